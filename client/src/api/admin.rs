@@ -88,12 +88,9 @@ impl Cluster {
             name: name.to_owned(),
             force_cluster_id: force_cluster_id.to_owned(),
         };
-        Ok(self
-            .client
-            .retrier
-            .write(IfUnknown::Stop, rpc!(cluster.remove, request.clone()))
-            .await?
-            .members)
+        let call = rpc!(cluster.remove, request.clone());
+        let response = self.client.retrier.write(IfUnknown::Stop, call).await?;
+        Ok(response.members)
     }
 
     /// Promotes a member to voter once it has caught up. Call it again to poll the progress.
@@ -101,18 +98,11 @@ impl Cluster {
     /// # Errors
     /// If the request fails or its outcome is unknown.
     pub async fn promote(&self, name: &str) -> Result<ChangeResponse, TxnError> {
-        self.client
-            .retrier
-            .write(
-                IfUnknown::Repeat,
-                rpc!(
-                    cluster.promote,
-                    PromoteRequest {
-                        name: name.to_owned()
-                    }
-                ),
-            )
-            .await
+        let request = PromoteRequest {
+            name: name.to_owned(),
+        };
+        let call = rpc!(cluster.promote, request.clone());
+        self.client.retrier.write(IfUnknown::Repeat, call).await
     }
 
     /// Turns a member into an observer. `force_cluster_id` is as for [`Self::remove`].
@@ -153,14 +143,10 @@ impl Cluster {
     /// If the change fails or its outcome is unknown.
     pub async fn transfer(&self, to: &str) -> Result<String, TxnError> {
         let request = TransferRequest { to: to.to_owned() };
-        let leader = self
-            .client
-            .retrier
-            .write(IfUnknown::Stop, rpc!(cluster.transfer, request.clone()))
-            .await?
-            .leader;
+        let call = rpc!(cluster.transfer, request.clone());
+        let response = self.client.retrier.write(IfUnknown::Stop, call).await?;
         self.client.discovery().refresh().await;
-        Ok(leader)
+        Ok(response.leader)
     }
 
     /// Makes the node at this address stop or resume accepting transactions.

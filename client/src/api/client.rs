@@ -48,7 +48,8 @@ pub(crate) fn check_size(bytes: usize) -> Result<(), TxnError> {
 pub(crate) fn with_timeout(request: &TxnRequest, budget: Duration) -> TxnRequest {
     // The node times out slightly before the client, so that the client receives the node's more
     // precise error.
-    let wait = budget.saturating_sub((budget / 10).min(Duration::from_millis(100)));
+    let margin = (budget / 10).min(Duration::from_millis(100));
+    let wait = budget.saturating_sub(margin);
     TxnRequest {
         timeout_ms: u32::try_from(wait.as_millis()).unwrap_or(u32::MAX).max(1),
         ..request.clone()
@@ -72,16 +73,14 @@ pub(crate) fn committed(response: TxnResponse, tries: Tries) -> Result<Committed
             tries,
         ));
     }
-    let attempts = tries.attempts;
-    let unknown_attempts = tries.unknown;
     Ok(Committed {
         txn_id,
         timeline,
         guards_held,
         results,
         results_dropped,
-        attempts,
-        unknown_attempts,
+        attempts: tries.attempts,
+        unknown_attempts: tries.unknown,
     })
 }
 
@@ -232,6 +231,7 @@ impl Client {
         };
         let request = txn.request;
         check_size(request.encoded_len())?;
+
         let call =
             |node: Connection, budget| node.txn(with_timeout(&request, budget), self.open_stream);
         let (response, tries) = self
@@ -239,6 +239,7 @@ impl Client {
             .run(if_unknown, deadline, call)
             .await
             .map_err(txn_error)?;
+
         let done = committed(response, tries)?;
         if !done.guards_held && tries.unknown > 0 {
             return Err(unknown(

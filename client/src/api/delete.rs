@@ -32,23 +32,16 @@ pub struct RangeDelete {
 impl Client {
     #[doc(hidden)]
     pub fn delete_range(&self, tree: impl Into<String>, range: Range) -> RangeDelete {
-        let client = self.clone();
-        let tree = tree.into();
-        let rest = Some(range);
-        let deleted = 0;
-        let parts = 0;
-        let attempts = 0;
-        let unknown_attempts = 0;
         RangeDelete {
-            client,
-            tree,
-            rest,
+            client: self.clone(),
+            tree: tree.into(),
+            rest: Some(range),
             session: None,
-            deleted,
-            parts,
+            deleted: 0,
+            parts: 0,
             txn_id: None,
-            attempts,
-            unknown_attempts,
+            attempts: 0,
+            unknown_attempts: 0,
         }
     }
 }
@@ -64,29 +57,29 @@ impl RangeDelete {
             return Ok(false);
         };
         let mut reopen = false;
-        if let Some(session) = self
-            .session
-            .as_ref()
-            .filter(|session| !session.unanswered().is_empty())
+        if let Some(session) = &self.session
+            && !session.unanswered().is_empty()
         {
             // The outcome of the last part is unknown. Closing its session ensures that no copy of
             // it runs later.
             session.close().await?;
-            (self.session, reopen) = (None, true);
+            self.session = None;
+            reopen = true;
         }
+
         let SplitResponse {
             first,
             rest,
             values,
         } = self.split(range.clone()).await?;
-        if (self.parts == 0 || reopen)
-            && (rest.is_some() || values.is_some())
-            && self.session.is_none()
-        {
+        let may_open_session = self.parts == 0 || reopen;
+        let has_several_parts = rest.is_some() || values.is_some();
+        if may_open_session && has_several_parts && self.session.is_none() {
             // A cluster that is low on space rejects new sessions, but needs the delete all the
             // more.
             self.session = self.client.session().await.ok();
         }
+
         let (part, rest) = match values {
             // The first key is too large for one part. It loses some values, and stays in the
             // range.
@@ -100,6 +93,7 @@ impl RangeDelete {
             Some(session) => session.txn(part).await?,
             None => self.client.txn(part).await?,
         };
+
         self.parts += 1;
         self.attempts += done.attempts;
         self.unknown_attempts += done.unknown_attempts;
@@ -108,7 +102,10 @@ impl RangeDelete {
             self.deleted += deleted;
         }
         self.rest = rest;
-        if let Some(session) = self.session.take_if(|_| self.rest.is_none()) {
+
+        if self.rest.is_none()
+            && let Some(session) = self.session.take()
+        {
             // If closing fails, the session expires.
             let _ = session.close().await;
         }

@@ -74,13 +74,13 @@ impl Client {
                 Ok((node, got))
             }
         };
-        Ok(self
+        let (_, response) = self
             .retrier
             .read_recent(call, |(node, got)| {
                 (node.address(), got.read_point.as_ref())
             })
-            .await?
-            .1)
+            .await?;
+        Ok(response)
     }
 
     pub async fn trees(

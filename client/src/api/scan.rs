@@ -192,6 +192,7 @@ impl Client {
             keys_only,
             at_least,
         };
+
         let begin = |node: Connection, _| {
             let request = request.clone();
             let discovery = self.discovery().clone();
@@ -218,6 +219,7 @@ impl Client {
                 (address, first.read_point.as_ref())
             })
             .await?;
+
         let read_point = first.read_point.clone().unwrap_or_default();
         let gap = self.options().attempt_timeout;
         let first = stream::iter(first.entries.into_iter().map(Ok));
@@ -244,10 +246,8 @@ fn rest(
             Err(_) => return Err(broken(AttemptError::silent(&address, gap).failure)),
         };
         Ok(chunk.map(|chunk| {
-            (
-                stream::iter(chunk.entries.into_iter().map(Ok)),
-                (address, chunks),
-            )
+            let entries = stream::iter(chunk.entries.into_iter().map(Ok));
+            (entries, (address, chunks))
         }))
     };
     stream::try_unfold((address, chunks), next).try_flatten()

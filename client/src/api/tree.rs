@@ -51,20 +51,12 @@ impl Client {
     /// If no node responds within the deadline.
     pub async fn list_trees(&self) -> Result<Vec<TreeStats>, ReadError> {
         let trees = self.trees(ReadAs::linearizable(), false).await?.trees;
-        Ok(trees
-            .into_iter()
-            .map(
-                |TreeInfo {
-                     name,
-                     entries,
-                     pages,
-                 }| TreeStats {
-                    name,
-                    entries,
-                    pages,
-                },
-            )
-            .collect())
+        let stats = |tree: TreeInfo| TreeStats {
+            name: tree.name,
+            entries: tree.entries,
+            pages: tree.pages,
+        };
+        Ok(trees.into_iter().map(stats).collect())
     }
 }
 
@@ -77,11 +69,10 @@ impl Tree {
     /// never see older data than before.
     #[must_use]
     pub fn local(&self, at_least: Option<Position>) -> Tree {
-        let seen = at_least.map(
-            |Position {
-                 txn_id, timeline, ..
-             }| SeenTxn { txn_id, timeline },
-        );
+        let seen = at_least.map(|position| SeenTxn {
+            txn_id: position.txn_id,
+            timeline: position.timeline,
+        });
         Tree {
             read: ReadAs::local().at_least(seen.unwrap_or_default()),
             ..self.clone()
@@ -142,12 +133,9 @@ impl Tree {
             consistency,
             at_least,
         };
-        Ok(self
-            .client
-            .retrier
-            .read_unhedged(rpc!(ranges.count, request.clone()))
-            .await?
-            .keys)
+        let call = rpc!(ranges.count, request.clone());
+        let response = self.client.retrier.read_unhedged(call).await?;
+        Ok(response.keys)
     }
 
     /// Writes one value. It is not retried after an unknown outcome: see [`Txn::idempotent`] and
@@ -187,13 +175,11 @@ impl Tree {
 
     /// Watches the committed changes to a range of keys, and to the tree as a whole.
     pub fn watch(&self, range: impl Into<KeyRange>, from: WatchFrom) -> Watch {
-        self.client.watch(
-            &self.name,
-            WatchOptions {
-                from,
-                range: range.into().0,
-                ..WatchOptions::default()
-            },
-        )
+        let options = WatchOptions {
+            from,
+            range: range.into().0,
+            ..WatchOptions::default()
+        };
+        self.client.watch(&self.name, options)
     }
 }

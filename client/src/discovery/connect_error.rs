@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::discovery::topology::TopologyError;
-use crate::transport::attempt_error::REFUSED;
+use crate::transport::cause::REFUSED;
 use crate::transport::endpoint::EndpointError;
 
 /// Why a client could not start.
@@ -44,10 +44,14 @@ impl ConnectError {
 }
 
 /// The address and the cause of the first refusal among failed probes.
+///
+/// This reads the text that `AttemptError` begins with [`REFUSED`], because the released
+/// [`ConnectError::Unreachable`] holds only text and cannot gain a field.
 pub(super) fn refusal(tried: &[String]) -> Option<(&str, &str)> {
-    tried.iter().find_map(|one| {
-        one.split_once(": ")
-            .and_then(|(address, why)| Some((address, why.strip_prefix(REFUSED)?)))
+    tried.iter().find_map(|failure| {
+        let (address, cause) = failure.split_once(": ")?;
+        let why = cause.strip_prefix(REFUSED)?;
+        Some((address, why))
     })
 }
 

@@ -48,9 +48,15 @@ impl Discovery {
         if last.is_some_and(|last| last.elapsed() < DIAGNOSE_EVERY / 2) {
             return;
         }
-        let found = Some(self.find_reason().await);
-        self.diagnostics
-            .note(found.filter(|waiting| report_slow || waiting.reason != WaitingReason::Slow));
+
+        let waiting = self.find_reason().await;
+        let is_worth_reporting = report_slow || waiting.reason != WaitingReason::Slow;
+        let found = if is_worth_reporting {
+            Some(waiting)
+        } else {
+            None
+        };
+        self.diagnostics.note(found);
         *last = Some(Instant::now());
     }
 
@@ -76,6 +82,7 @@ impl Discovery {
                 "{address}: it did not report the status of the other nodes"
             ));
         }
+
         let known = self.routing();
         if known.only_foreign() {
             return Waiting {
@@ -101,7 +108,8 @@ fn reason_from(view: &StatusResponse, refused: Option<String>) -> Waiting {
         voters: all,
         tolerates,
         ..
-    }) = view.quorum.filter(|quorum| quorum.tolerates < 0)
+    }) = view.quorum
+        && tolerates < 0
     {
         let asked = view.node.as_ref().map_or("this client", |node| &node.name);
         let missing: Vec<String> = voters
@@ -117,6 +125,7 @@ fn reason_from(view: &StatusResponse, refused: Option<String>) -> Waiting {
         );
         return waiting(WaitingReason::NoQuorum, message);
     }
+
     let leaders = view
         .members
         .iter()
@@ -152,16 +161,12 @@ fn missing(node: &NodeStatus) -> String {
 }
 
 fn state(node: &NodeStatus) -> String {
-    format!(
-        "{} ({}) {}",
-        node.name,
-        node.address,
-        if node.unreachable {
-            "does not answer"
-        } else {
-            &node.state
-        }
-    )
+    let state = if node.unreachable {
+        "does not answer"
+    } else {
+        &node.state
+    };
+    format!("{} ({}) {state}", node.name, node.address)
 }
 
 #[cfg(test)]

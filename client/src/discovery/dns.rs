@@ -17,11 +17,10 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn expand(endpoints: &[String]) -> Vec<String> {
     let lookups = endpoints.iter().map(|endpoint| async {
         let found = timeout(LOOKUP_TIMEOUT, lookup_host(endpoint.as_str())).await;
-        found
-            .ok()
-            .and_then(Result::ok)
-            .map(|found| several(found.collect()))
-            .unwrap_or_default()
+        match found {
+            Ok(Ok(addresses)) => several(addresses.collect()),
+            _ => Vec::new(),
+        }
     });
     join_all(lookups).await.concat()
 }

@@ -28,11 +28,11 @@ impl Discovery {
     /// Resolves when the cluster has gone on without the node at `address`, in a later term than
     /// `term`.
     pub async fn gone_on_without(&self, address: &str, term: u64) {
-        while self
-            .shared_look(address)
-            .await
-            .is_none_or(|later| later <= term)
-        {
+        loop {
+            let replaced_in = self.shared_look(address).await;
+            if replaced_in.is_some_and(|later| later > term) {
+                return;
+            }
             sleep(LOOK_EVERY).await;
         }
     }
@@ -57,9 +57,12 @@ impl Discovery {
             others.into_iter().map(|other| self.probe(other)).collect();
         let end = Instant::now() + STATUS_LIMIT;
         while let Ok(Some((other, answer))) = timeout_at(end, probes.next()).await {
-            let _ = answer.and_then(|status| self.learn(&other, status));
+            if let Ok(status) = answer {
+                let _ = self.learn(&other, status);
+            }
         }
         drop(probes);
+
         let term = self.elections.term();
         let leader = self.routing().topology.leader.clone()?;
         if leader == address {

@@ -37,27 +37,30 @@ impl Discovery {
                 let Some(discovery) = discovery.upgrade() else {
                     return;
                 };
-                let scope = discovery.routing().start_probe(&address);
-                let answers = match scope {
-                    // The node is no longer avoided or known, so there is nothing to probe.
-                    None => true,
-                    Some(Avoided::ByAll) => {
-                        let (address, answer) = discovery.probe(address.clone()).await;
-                        answer
-                            .and_then(|status| discovery.learn(&address, status))
-                            .is_ok()
-                    }
-                    Some(Avoided::ByReads) => {
-                        timeout(HEALTHY_READ, discovery.serves_reads(&address)).await == Ok(true)
-                    }
-                };
-                if answers {
+                if discovery.has_recovered(&address).await {
                     tracing::debug!(address, "a node has recovered");
                     discovery.routing().stop_avoiding(&address);
                     return;
                 }
             }
         });
+    }
+
+    /// Probes an avoided node.
+    async fn has_recovered(&self, address: &str) -> bool {
+        let scope = self.routing().start_probe(address);
+        match scope {
+            // The node is no longer avoided or known, so there is nothing to probe.
+            None => true,
+            Some(Avoided::ByAll) => {
+                let (_, answer) = self.probe(address.to_owned()).await;
+                let learnt = answer.and_then(|status| self.learn(address, status));
+                learnt.is_ok()
+            }
+            Some(Avoided::ByReads) => {
+                timeout(HEALTHY_READ, self.serves_reads(address)).await == Ok(true)
+            }
+        }
     }
 
     /// Whether any node but the one at `address` answers a linearizable read in time.

@@ -19,12 +19,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use calamus_proto::ROUTING_METADATA;
-use calamus_proto::v1::{NodeStatus, StatusRequest, StatusResponse};
+use calamus_proto::v1::{NodeStatus, StatusResponse};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout, timeout_at};
-use tonic::metadata::MetadataValue;
 
 use crate::discovery::elections::Elections;
 use crate::discovery::routing::{Avoided, Purpose, Routing};
@@ -93,14 +91,12 @@ impl Discovery {
     /// too.
     pub fn failed(self: &Arc<Self>, address: &str, unreachable: bool) {
         self.routing().failed(address);
-        self.avoid(
-            address,
-            if unreachable {
-                Avoided::ByAll
-            } else {
-                Avoided::ByReads
-            },
-        );
+        let scope = if unreachable {
+            Avoided::ByAll
+        } else {
+            Avoided::ByReads
+        };
+        self.avoid(address, scope);
     }
 
     /// Records the leader that a node named in an error.
@@ -135,6 +131,7 @@ impl Discovery {
             routing.refreshed_at = Instant::now();
             routing.addresses(false)
         };
+
         let mut probes: FuturesUnordered<_> = addresses
             .into_iter()
             .map(|address| self.probe(address))
@@ -158,29 +155,34 @@ impl Discovery {
             }
         }
         drop(probes);
+
         let members_known = {
             let mut routing = self.routing();
             routing.rounds += 1;
             routing.members_known
         };
-        if answered.is_none() {
-            self.look_up_names().await;
-        }
-        if let Some(address) = answered {
-            let discovery = self.clone();
-            let learning = tokio::spawn(async move { discovery.learn_members(&address).await });
-            // Wait for the member list only if the client has none. Wait longer if the topology
-            // file needs it.
-            if !members_known {
-                let limit = if self.file.is_some() {
-                    MEMBERS_TIMEOUT
-                } else {
-                    MEMBERS_GRACE
-                };
-                let _ = timeout(limit, learning).await;
-            }
+        match answered {
+            Some(address) => self.refresh_members(address, members_known).await,
+            None => self.look_up_names().await,
         }
         tried
+    }
+
+    /// Fetches the member list in the background. Waits for it only if the client has none.
+    async fn refresh_members(self: &Arc<Self>, address: String, members_known: bool) {
+        let discovery = self.clone();
+        let learning = tokio::spawn(async move { discovery.learn_members(&address).await });
+        if members_known {
+            return;
+        }
+
+        // Wait longer if the topology file needs the list.
+        let limit = if self.file.is_some() {
+            MEMBERS_TIMEOUT
+        } else {
+            MEMBERS_GRACE
+        };
+        let _ = timeout(limit, learning).await;
     }
 
     /// Returns a node's status, or a short explanation of the failure.
@@ -208,10 +210,8 @@ impl Discovery {
             Ok(node) => node?,
             Err(elapsed) => return Err(AttemptError::unreachable(address, &elapsed)),
         };
-        let mut request = node.request_to_any_cluster(StatusRequest { all_nodes });
-        request
-            .metadata_mut()
-            .insert(ROUTING_METADATA, MetadataValue::from_static("1"));
+
+        let request = node.routing_request(all_nodes);
         let error = match timeout_at(end, node.cluster().status(request)).await {
             Ok(Ok(answer)) => {
                 node.pulse().note_answer();
@@ -250,12 +250,12 @@ impl Discovery {
             }) if node.cluster_id == ours => members,
             _ => return,
         };
+
+        let is_ours =
+            |member: &NodeStatus| member.cluster_id.is_empty() || member.cluster_id == ours;
         let mut nodes: Vec<KnownNode> = members
             .into_iter()
-            .filter(|member| {
-                !member.address.is_empty()
-                    && (member.cluster_id.is_empty() || member.cluster_id == ours)
-            })
+            .filter(|member| !member.address.is_empty() && is_ours(member))
             .map(|member| KnownNode {
                 name: member.name,
                 address: member.address,
@@ -268,7 +268,8 @@ impl Discovery {
         nodes.sort();
         {
             let mut routing = self.routing();
-            (routing.topology.nodes, routing.members_known) = (nodes, true);
+            routing.topology.nodes = nodes;
+            routing.members_known = true;
         }
         self.save().await;
     }

@@ -122,6 +122,15 @@ impl Routing {
         }
     }
 
+    /// The leader, if `from` prefers it and its address belongs to this cluster.
+    fn preferred_leader(&self, from: ReadFrom) -> Option<&String> {
+        if from != ReadFrom::Leader {
+            return None;
+        }
+        let leader = self.topology.leader.as_ref();
+        leader.filter(|leader| !self.foreign.contains_key(*leader))
+    }
+
     /// Picks the address for the next attempt. `failed` just failed. Returns `None` if all
     /// addresses belong to other clusters.
     pub fn pick(
@@ -130,14 +139,13 @@ impl Routing {
         failed: Option<&str>,
         purpose: Purpose,
     ) -> Option<String> {
-        let leader = self
-            .topology
-            .leader
-            .as_ref()
-            .filter(|leader| from == ReadFrom::Leader && !self.foreign.contains_key(*leader));
-        if leader.is_some_and(|leader| self.rank(leader, failed) == 0) {
-            return leader.cloned();
+        let leader = self.preferred_leader(from);
+        if let Some(leader) = leader
+            && self.rank(leader, failed) == 0
+        {
+            return Some(leader.clone());
         }
+
         let mut all = self.addresses(from == ReadFrom::Endpoints);
         all.retain(|address| !self.foreign.contains_key(address));
         let best = all.iter().map(|address| self.rank(address, failed)).min()?;
@@ -152,6 +160,7 @@ impl Routing {
                 return Some(leader.clone());
             }
         }
+
         let mut good: Vec<String> = all
             .into_iter()
             .filter(|address| self.rank(address, failed) == best)
@@ -203,13 +212,9 @@ impl Routing {
     /// Marks a node as avoided. Returns `true` if it was not avoided before.
     pub fn avoid(&mut self, address: &str, scope: Avoided) -> bool {
         let before = self.avoided_by(address);
-        self.avoided.insert(
-            address.to_owned(),
-            (
-                before.map_or(scope, |before| before.max(scope)),
-                Instant::now(),
-            ),
-        );
+        let widest = before.map_or(scope, |before| before.max(scope));
+        self.avoided
+            .insert(address.to_owned(), (widest, Instant::now()));
         before.is_none()
     }
 
@@ -248,6 +253,9 @@ impl Routing {
 
     /// Describes the addresses that belong to other clusters, if there are any.
     pub fn foreign(&self) -> Option<String> {
+        if self.foreign.is_empty() {
+            return None;
+        }
         let parts = self
             .foreign
             .iter()
@@ -255,7 +263,7 @@ impl Routing {
                 "" => format!("{address} belongs to another cluster"),
                 cluster => format!("{address} belongs to cluster {cluster}"),
             });
-        (!self.foreign.is_empty()).then(|| parts.collect::<Vec<_>>().join(", "))
+        Some(parts.collect::<Vec<_>>().join(", "))
     }
 
     /// The error message for a client whose addresses all belong to other clusters.
@@ -292,32 +300,39 @@ impl Routing {
                 };
                 self.topology = Topology::new(status.cluster_id, vec![this], None);
                 self.members_known = false;
-            } else if !self.confirmed
-                && self
-                    .topology
-                    .nodes
-                    .iter()
-                    .all(|node| node.address != status.address)
-            {
+            } else if !self.confirmed && !self.is_member(&status.address) {
                 // The file is out of date.
                 self.members_known = false;
             }
             self.confirmed = true;
         }
-        let leader = status.leader_address;
+        Ok(self.learn_leader(address, status.leader_address, status.term))
+    }
+
+    fn is_member(&self, address: &str) -> bool {
+        self.topology
+            .nodes
+            .iter()
+            .any(|node| node.address == address)
+    }
+
+    /// Records the leader that the node at `address` names. Returns whether it is credible.
+    fn learn_leader(&mut self, address: &str, leader: String, term: u64) -> bool {
+        if leader.is_empty() || term < self.term {
+            return false;
+        }
         // Do not trust a suspect leader unless it has won a newer term: a partitioned leader
         // answers probes, but never completes a call. If it does still lead, the other nodes
         // forward to it.
-        let elected = leader == address && status.term > self.term;
-        let credible = !leader.is_empty()
-            && status.term >= self.term
-            && (!self.is_suspect(&leader) || elected);
-        if credible {
-            self.term = status.term;
-            self.suspects.remove(&leader);
-            self.topology.leader = Some(leader);
+        let elected = leader == address && term > self.term;
+        if self.is_suspect(&leader) && !elected {
+            return false;
         }
-        Ok(credible)
+
+        self.term = term;
+        self.suspects.remove(&leader);
+        self.topology.leader = Some(leader);
+        true
     }
 }
 

@@ -37,18 +37,11 @@ impl Discovery {
             .map(|seed| Endpoint::list(seed))
             .collect::<Result<Vec<_>, _>>()?;
         let seeds: Vec<String> = lists.into_iter().flatten().map(String::from).collect();
-        let topology = match options.topology_file.as_deref().map(Topology::load) {
-            None | Some(Ok(None)) => Topology::default(),
-            Some(Ok(Some(topology))) => topology,
-            Some(Err(error)) if seeds.is_empty() => return Err(error.into()),
-            Some(Err(error)) => {
-                tracing::warn!(%error, "continuing without the topology file");
-                Topology::default()
-            }
-        };
+        let topology = saved_topology(options, &seeds)?;
         if seeds.is_empty() && topology.nodes.is_empty() {
             return Err(ConnectError::NoEndpoints);
         }
+
         let discovery = Arc::new(Discovery {
             pool: Pool::new(
                 options.connect_timeout,
@@ -81,8 +74,10 @@ impl Discovery {
             if let Some(error) = self.check_file_cluster(begun) {
                 return Err(error.into());
             }
+
             let wait = options.backoff.wait(failures, &mut rng);
-            if begun.elapsed() + wait >= options.deadline || refusal(&tried).is_some() {
+            let is_out_of_time = begun.elapsed() + wait >= options.deadline;
+            if is_out_of_time || refusal(&tried).is_some() {
                 return Err(ConnectError::Unreachable {
                     waited: begun.elapsed(),
                     tried,
@@ -104,6 +99,7 @@ impl Discovery {
         if self.routing().seeds.len() < 2 {
             return None;
         }
+
         let mut probes: FuturesUnordered<_> = addresses
             .iter()
             .map(|address| self.probe(address.clone()))
@@ -124,6 +120,8 @@ impl Discovery {
             self.look_up_names().await;
             return Some(silent);
         }
+
+        // The first answer that is recorded chooses the cluster.
         let ids: Vec<String> = answers
             .iter()
             .map(|(_, status)| status.cluster_id.clone())
@@ -158,5 +156,20 @@ impl Discovery {
             path: self.file.clone().unwrap_or_default(),
             what,
         })
+    }
+}
+
+/// Reads the topology file, if there is one. A damaged file is an error only without `seeds`.
+fn saved_topology(options: &Options, seeds: &[String]) -> Result<Topology, TopologyError> {
+    let Some(path) = &options.topology_file else {
+        return Ok(Topology::default());
+    };
+    match Topology::load(path) {
+        Ok(topology) => Ok(topology.unwrap_or_default()),
+        Err(error) if seeds.is_empty() => Err(error),
+        Err(error) => {
+            tracing::warn!(%error, "continuing without the topology file");
+            Ok(Topology::default())
+        }
     }
 }

@@ -69,14 +69,11 @@ impl fmt::Debug for Diagnostics {
 
 impl Diagnostics {
     pub fn new(report: impl Fn(&Waiting) + Send + Sync + 'static) -> Diagnostics {
-        let diagnosed_at = tokio::sync::Mutex::default();
-        let found = Mutex::default();
-        let refused = Mutex::default();
         Diagnostics {
             report: Box::new(report),
-            diagnosed_at,
-            found,
-            refused,
+            diagnosed_at: tokio::sync::Mutex::default(),
+            found: Mutex::default(),
+            refused: Mutex::default(),
         }
     }
 
@@ -91,7 +88,10 @@ impl Diagnostics {
         let found = self.found.lock().unwrap_or_else(PoisonError::into_inner);
         let (at, waiting) = found.as_ref()?;
         let is_useful = !matches!(waiting.reason, WaitingReason::Slow | WaitingReason::Refused);
-        (*at >= begun && is_useful).then(|| waiting.clone())
+        if *at < begun || !is_useful {
+            return None;
+        }
+        Some(waiting.clone())
     }
 
     /// The message of the last retryable error, unless it is older than `limit`.
@@ -109,7 +109,10 @@ impl Diagnostics {
         let known = found.as_ref().map(|(_, known)| known.clone());
         *found = waiting.clone().map(|waiting| (Instant::now(), waiting));
         drop(found);
-        if let Some(waiting) = waiting.filter(|waiting| known.as_ref() != Some(waiting)) {
+
+        if let Some(waiting) = waiting
+            && known.as_ref() != Some(&waiting)
+        {
             (self.report)(&waiting);
         }
     }

@@ -134,5 +134,5 @@ impl Committed {
 
 /// The protocol uses txn id 0 for "no transaction".
 pub(crate) fn nonzero(txn_id: u64) -> Option<u64> {
-    (txn_id != 0).then_some(txn_id)
+    if txn_id == 0 { None } else { Some(txn_id) }
 }

@@ -33,38 +33,25 @@ pub struct ReadInfo {
 
 #[doc(hidden)]
 impl From<Entry> for KeyValue {
-    fn from(
-        Entry {
-            key,
-            value,
-            version,
-        }: Entry,
-    ) -> KeyValue {
+    fn from(entry: Entry) -> KeyValue {
         KeyValue {
-            key,
-            value,
-            version,
+            key: entry.key,
+            value: entry.value,
+            version: entry.version,
         }
     }
 }
 
 impl From<ReadPoint> for ReadInfo {
-    fn from(
-        ReadPoint {
-            txn_id,
-            age_micros,
-            node,
-            timeline,
-        }: ReadPoint,
-    ) -> ReadInfo {
+    fn from(point: ReadPoint) -> ReadInfo {
         let position = Position {
-            timeline,
-            ..Position::after_txn(txn_id)
+            timeline: point.timeline,
+            ..Position::after_txn(point.txn_id)
         };
         ReadInfo {
             position,
-            age: Duration::from_micros(age_micros),
-            node,
+            age: Duration::from_micros(point.age_micros),
+            node: point.node,
         }
     }
 }
@@ -85,19 +72,12 @@ pub struct KeyValues {
 
 #[doc(hidden)]
 impl From<v1::KeyValues> for KeyValues {
-    fn from(
-        v1::KeyValues {
-            key,
-            values,
-            count,
-            version,
-        }: v1::KeyValues,
-    ) -> KeyValues {
+    fn from(found: v1::KeyValues) -> KeyValues {
         KeyValues {
-            key,
-            values,
-            count,
-            version,
+            key: found.key,
+            values: found.values,
+            count: found.count,
+            version: found.version,
         }
     }
 }

@@ -74,7 +74,8 @@ impl KeyRange {
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
         let Range { start, end, prefix } = &self.0;
         let key = key.as_ref();
-        key.starts_with(prefix) && key >= &start[..] && (end.is_empty() || key < &end[..])
+        let is_before_end = end.is_empty() || key < &end[..];
+        key.starts_with(prefix) && key >= &start[..] && is_before_end
     }
 }
 

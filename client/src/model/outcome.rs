@@ -18,9 +18,10 @@ pub enum Outcome {
 impl Outcome {
     /// Classifies the result of [`crate::Client::txn`].
     pub fn of<T>(result: &Result<T, TxnError>) -> Outcome {
-        result
-            .as_ref()
-            .map_or_else(TxnError::outcome, |_| Outcome::Committed)
+        match result {
+            Ok(_) => Outcome::Committed,
+            Err(error) => error.outcome(),
+        }
     }
 }
 

@@ -30,33 +30,21 @@ impl Position {
 }
 
 impl From<WatchPosition> for Position {
-    fn from(
-        WatchPosition {
-            database_id,
-            timeline,
-            txn_id,
-        }: WatchPosition,
-    ) -> Position {
+    fn from(position: WatchPosition) -> Position {
         Position {
-            database_id,
-            timeline,
-            txn_id,
+            database_id: position.database_id,
+            timeline: position.timeline,
+            txn_id: position.txn_id,
         }
     }
 }
 
 impl From<Position> for WatchPosition {
-    fn from(
-        Position {
-            database_id,
-            timeline,
-            txn_id,
-        }: Position,
-    ) -> WatchPosition {
+    fn from(position: Position) -> WatchPosition {
         WatchPosition {
-            database_id,
-            timeline,
-            txn_id,
+            database_id: position.database_id,
+            timeline: position.timeline,
+            txn_id: position.txn_id,
         }
     }
 }
@@ -75,16 +63,17 @@ impl FromStr for Position {
         let [database_id, timeline, txn_id] = parts[..] else {
             return Err(PositionError);
         };
-        let hex = database_id.is_empty()
-            || database_id.len() == 32 && database_id.bytes().all(|b| b.is_ascii_hexdigit());
-        match (hex, timeline.parse(), txn_id.parse()) {
-            (true, Ok(timeline), Ok(txn_id)) => Ok(Position {
-                database_id: database_id.to_owned(),
-                timeline,
-                txn_id,
-            }),
-            _ => Err(PositionError),
+        let is_hex = database_id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        let has_valid_length = matches!(database_id.len(), 0 | 32);
+        if !is_hex || !has_valid_length {
+            return Err(PositionError);
         }
+
+        Ok(Position {
+            database_id: database_id.to_owned(),
+            timeline: timeline.parse().map_err(|_| PositionError)?,
+            txn_id: txn_id.parse().map_err(|_| PositionError)?,
+        })
     }
 }
 

@@ -14,9 +14,8 @@ use crate::discovery::routing::{Avoided, Purpose};
 use crate::model::options::ReadFrom;
 use crate::retries::Retrier;
 use crate::retries::call::{Attempt, Done, IfUnknown, Tries};
-use crate::transport::attempt_error::{
-    AttemptError, OTHER_CLUSTER, TIMEOUT, UNREACHABLE, was_closed,
-};
+use crate::transport::attempt_error::{AttemptError, TIMEOUT};
+use crate::transport::cause::was_closed;
 use crate::transport::connections::Connection;
 
 /// How many consecutive redirects to a leader the client follows without backing off.
@@ -66,6 +65,7 @@ impl Retrier {
         let mut redirects = 0;
         let mut failures = 0;
         let mut attempt_timeout = self.options.attempt_timeout;
+
         discovery.keep_fresh();
         loop {
             let left = end.saturating_duration_since(Instant::now());
@@ -78,8 +78,8 @@ impl Retrier {
             let (address, result) = match picked {
                 Ok(address) => {
                     if let Some(asked) = asked {
-                        address
-                            .clone_into(&mut asked.lock().unwrap_or_else(PoisonError::into_inner));
+                        let mut asked = asked.lock().unwrap_or_else(PoisonError::into_inner);
+                        address.clone_into(&mut asked);
                     }
                     let result = self.attempt(&address, budget, if_unknown, call).await;
                     (address, result)
@@ -96,44 +96,33 @@ impl Retrier {
                 unknown = error.unknown,
                 "attempt failed"
             );
+
             error.failure.attempts = tries.attempts;
-            let unreachable = error.failure.reason == UNREACHABLE;
-            let foreign = error.failure.reason == OTHER_CLUSTER;
-            tries.unknown += u32::from(error.unknown);
-            tries.sent += u32::from(!unreachable && !foreign);
+            tries.count_failure(&error);
             if error.failure.reason == TIMEOUT {
                 attempt_timeout = attempt_timeout.saturating_mul(2);
             }
-            if error.broken {
-                discovery.failed(&address, unreachable);
-            } else if foreign && !address.is_empty() {
-                discovery.routing().mark_foreign(&address, "");
-            }
-            let named = error
-                .leader
-                .as_deref()
-                .filter(|leader| **leader != *address);
-            // A forwarding node names the leader even if the leader did not respond. The client
-            // must not follow that hint.
-            let elsewhere = named.is_some() && !error.leader_is_silent();
-            match named {
-                Some(leader) if elsewhere => discovery.hint(leader),
-                Some(leader) => discovery.failed(leader, false),
-                None => {}
-            }
-            if !error.retryable || (error.unknown && if_unknown == IfUnknown::Stop) {
+            self.learn_about_node(&error, &address);
+            let redirected = self.learn_about_leader(&error, &address);
+
+            let is_unsafe_to_repeat = error.unknown && if_unknown == IfUnknown::Stop;
+            if !error.retryable || is_unsafe_to_repeat {
                 return Err((error, tries));
             }
             discovery.diagnostics.refused(&error.failure.message);
+
             // If the leader rejects a write temporarily, retry there. After a worse failure, let
             // another node forward the write. A read always moves to another node, because this one
             // may be seeding or lagging.
             let reads = purpose == Purpose::Read;
-            if reads && !error.broken && !foreign {
+            let is_unusable = error.broken || error.is_foreign();
+            if reads && !is_unusable {
                 discovery.avoid(&address, Avoided::ByReads);
             }
-            failed = (error.broken || error.unknown || foreign || reads).then_some(address);
-            if elsewhere && redirects < REDIRECTS {
+            let moves_on = reads || is_unusable || error.unknown;
+            failed = if moves_on { Some(address) } else { None };
+
+            if redirected && redirects < REDIRECTS {
                 redirects += 1;
                 continue;
             }
@@ -143,17 +132,47 @@ impl Retrier {
             if Instant::now() + wait + least >= end {
                 return Err((error, tries));
             }
-            // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals
-            // more.
-            let asked = timeout(
-                wait.max(Duration::from_millis(100)),
-                Box::pin(discovery.refresh()),
-            );
-            let _ = tokio::join!(sleep(wait), asked);
+            self.back_off(wait).await;
             if Instant::now() + least >= end {
                 return Err((error, tries));
             }
         }
+    }
+
+    /// Records what a failed attempt shows about the node at `address`.
+    fn learn_about_node(&self, error: &AttemptError, address: &str) {
+        if error.broken {
+            self.discovery.failed(address, error.is_unreachable());
+        } else if error.is_foreign() && !address.is_empty() {
+            self.discovery.routing().mark_foreign(address, "");
+        }
+    }
+
+    /// Records the leader that the node at `address` names in its error. Returns whether the next
+    /// attempt should go there.
+    fn learn_about_leader(&self, error: &AttemptError, address: &str) -> bool {
+        let Some(leader) = error.leader.as_deref() else {
+            return false;
+        };
+        if leader == address {
+            return false;
+        }
+        // A forwarding node names the leader even if the leader did not respond. The client must
+        // not follow that hint.
+        if error.leader_is_silent() {
+            self.discovery.failed(leader, false);
+            return false;
+        }
+        self.discovery.hint(leader);
+        true
+    }
+
+    /// Waits, and looks for the leader meanwhile.
+    async fn back_off(&self, wait: Duration) {
+        // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals more.
+        let limit = wait.max(Duration::from_millis(100));
+        let refresh = timeout(limit, Box::pin(self.discovery.refresh()));
+        let _ = tokio::join!(sleep(wait), refresh);
     }
 
     async fn attempt<T, F: Attempt<T>>(
@@ -171,14 +190,11 @@ impl Retrier {
             let node = match pool.connected(address) {
                 Some(node) if if_unknown == IfUnknown::Repeat || node.pulse().is_recent() => node,
                 _ => {
-                    Box::pin(self.connect_within(
-                        address,
-                        budget.saturating_sub(begun.elapsed()),
-                        if_unknown,
-                    ))
-                    .await?
+                    let left = budget.saturating_sub(begun.elapsed());
+                    Box::pin(self.connect_within(address, left, if_unknown)).await?
                 }
             };
+
             let left = budget.saturating_sub(begun.elapsed());
             let mut answer = pin!(call(node.clone(), left));
             let mut answered = timeout(left.min(LOOK_AFTER), &mut answer).await;
@@ -187,10 +203,12 @@ impl Retrier {
                     biased;
                     answered = timeout(budget.saturating_sub(begun.elapsed()), answer) => answered,
                     () = Box::pin(self.discovery.gone_on_without(address, term)) => {
-                        return Err(pool.evict_if_broken(&node, AttemptError::left_behind(address)));
+                        let error = AttemptError::left_behind(address);
+                        return Err(pool.evict_if_broken(&node, error));
                     }
                 };
             }
+
             let error = match answered {
                 Ok(Ok(value)) => {
                     node.pulse().note_answer();
@@ -229,6 +247,7 @@ impl Retrier {
             }
             Ok(node)
         });
+
         let early = budget.min(SHORT_CONNECT_TIMEOUT);
         let elapsed = match timeout(early, &mut connecting).await {
             Ok(node) => return node,

@@ -21,6 +21,17 @@ pub(crate) struct Tries {
     pub sent: u32,
 }
 
+impl Tries {
+    pub(super) fn count_failure(&mut self, error: &AttemptError) {
+        if error.unknown {
+            self.unknown += 1;
+        }
+        if !error.is_unreachable() && !error.is_foreign() {
+            self.sent += 1;
+        }
+    }
+}
+
 /// The result of a call after its last attempt.
 pub(crate) type Done<T> = Result<(T, Tries), (AttemptError, Tries)>;
 

@@ -40,13 +40,11 @@ impl Retrier {
         let done = match timeout(HEDGE_AFTER, &mut first).await {
             Ok(done) => done,
             Err(_) => {
-                self.discovery
-                    .with_diagnosis(Box::pin(self.hedge(first, &asked, begun, &call)))
-                    .await
+                let hedged = Box::pin(self.hedge(first, &asked, begun, &call));
+                self.discovery.with_diagnosis(hedged).await
             }
         };
-        done.map(|(value, _)| value)
-            .map_err(|(error, _)| ReadError(self.explained(error, begun).failure))
+        self.read_result(done, begun)
     }
 
     /// Runs a read that may legitimately take long.
@@ -59,8 +57,14 @@ impl Retrier {
             .discovery
             .with_diagnosis(self.attempts(self.read_plan(begun), &call))
             .await;
-        done.map(|(value, _)| value)
-            .map_err(|(error, _)| ReadError(self.explained(error, begun).failure))
+        self.read_result(done, begun)
+    }
+
+    fn read_result<T>(&self, done: Done<T>, begun: Instant) -> Result<T, ReadError> {
+        match done {
+            Ok((value, _)) => Ok(value),
+            Err((error, _)) => Err(ReadError(self.explained(error, begun).failure)),
+        }
     }
 
     fn read_plan(&self, begun: Instant) -> Plan<'static> {
@@ -121,27 +125,26 @@ impl Retrier {
             return Ok(first);
         }
         let age = |answer: &T| origin(answer).1.map(|point| point.age_micros);
-        let second = Box::pin(timeout(HEALTHY_READ, self.read(&call)))
-            .await
-            .ok()
-            .and_then(Result::ok);
-        Ok(second
-            .filter(|second| age(second) < age(&first))
-            .unwrap_or(first))
+        let second = Box::pin(timeout(HEALTHY_READ, self.read(&call))).await;
+        match second {
+            Ok(Ok(second)) if age(&second) < age(&first) => Ok(second),
+            _ => Ok(first),
+        }
     }
 
     /// Avoids a node that returned stale data, unless the application asked for that node only.
     /// Returns whether the node is now avoided.
     pub(crate) fn avoid_if_lagging(&self, address: &str, point: Option<&ReadPoint>) -> bool {
-        let is_named = || {
-            self.options.read_from == ReadFrom::Endpoints
-                && self.discovery.routing().seeds == [address]
-        };
-        let lags = point.is_some_and(|point| Duration::from_micros(point.age_micros) > MAX_LAG)
-            && !is_named();
-        if lags {
-            self.discovery.avoid(address, Avoided::ByReads);
+        let lags = point.is_some_and(|point| Duration::from_micros(point.age_micros) > MAX_LAG);
+        if !lags {
+            return false;
         }
-        lags
+        let is_named = self.options.read_from == ReadFrom::Endpoints
+            && self.discovery.routing().seeds == [address];
+        if is_named {
+            return false;
+        }
+        self.discovery.avoid(address, Avoided::ByReads);
+        true
     }
 }

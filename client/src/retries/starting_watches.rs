@@ -24,7 +24,8 @@ pub(crate) struct StartGuard(Arc<StartingWatches>);
 
 impl Drop for StartGuard {
     fn drop(&mut self) {
-        if self.0.running.fetch_sub(1, Ordering::SeqCst) == 1 {
+        let running_before = self.0.running.fetch_sub(1, Ordering::SeqCst);
+        if running_before == 1 {
             self.0.ended.notify_waiters();
         }
     }

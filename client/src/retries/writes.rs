@@ -20,11 +20,9 @@ impl Retrier {
         if_unknown: IfUnknown,
         call: impl Fn(Connection, Duration) -> F,
     ) -> Result<T, TxnError> {
-        Ok(self
-            .run(if_unknown, self.options.deadline, call)
-            .await
-            .map_err(txn_error)?
-            .0)
+        let done = self.run(if_unknown, self.options.deadline, call).await;
+        let (value, _) = done.map_err(txn_error)?;
+        Ok(value)
     }
 
     /// Retries a write until it succeeds, fails permanently, is unsafe to repeat, or reaches the

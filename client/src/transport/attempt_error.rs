@@ -1,8 +1,8 @@
 //! Classifies a failed attempt: whether its request may have run, and whether a retry can help.
 
 use std::error::Error;
+use std::io;
 use std::time::Duration;
-use std::{io, iter};
 
 use calamus_proto::ERROR_DETAIL_METADATA;
 use calamus_proto::v1::{ErrorDetail, error_detail::OutcomeClass};
@@ -10,15 +10,16 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use crate::model::outcome::Failure;
+use crate::transport::cause::{REFUSED, cause, is_other_protocol, never_sent};
 
 /// Failure reason: the attempt timed out, on the node or in the client.
 pub(crate) const TIMEOUT: &str = "timeout";
 
 /// Failure reason: the client could not reach the node, or the node could not reach the leader.
-pub(crate) const UNREACHABLE: &str = "unreachable";
+const UNREACHABLE: &str = "unreachable";
 
 /// Failure reason: the node belongs to another cluster and did nothing.
-pub(crate) const OTHER_CLUSTER: &str = "other_cluster";
+const OTHER_CLUSTER: &str = "other_cluster";
 
 /// Failure reason: the token has expired or was ended. A new one may work.
 pub(crate) const BAD_TOKEN: &str = "bad_token";
@@ -26,9 +27,6 @@ pub(crate) const BAD_TOKEN: &str = "bad_token";
 /// Failure reason: the node does not accept the certificate. A new connection may present a renewed
 /// one.
 const BAD_CERTIFICATE: &str = "bad_certificate";
-
-/// Begins the cause of a failure that only other credentials can mend.
-pub(crate) const REFUSED: &str = "refused: ";
 
 /// Failure reasons: the session or its stored result is gone. The outcome is unknown, and retrying
 /// cannot help.
@@ -121,6 +119,16 @@ impl AttemptError {
         }
     }
 
+    /// Whether the client could not reach the node, or the node could not reach the leader.
+    pub fn is_unreachable(&self) -> bool {
+        self.failure.reason == UNREACHABLE
+    }
+
+    /// Whether the node belongs to another cluster.
+    pub fn is_foreign(&self) -> bool {
+        self.failure.reason == OTHER_CLUSTER
+    }
+
     /// Whether the node names a leader from which it got no response itself.
     pub fn leader_is_silent(&self) -> bool {
         self.leader.is_some() && matches!(self.failure.reason.as_str(), TIMEOUT | UNREACHABLE)
@@ -137,6 +145,7 @@ impl AttemptError {
         let Some(detail) = encoded.and_then(|bytes| ErrorDetail::decode(bytes).ok()) else {
             return AttemptError::without_detail(status, node);
         };
+
         let message = if detail.message.is_empty() {
             status.message().to_owned()
         } else {
@@ -149,13 +158,14 @@ impl AttemptError {
             message.clone()
         };
         let failure = Failure::new(&detail.reason, message, status.code()).at(node);
+
         // An outcome class from a newer version counts as unknown.
         let unknown = detail.outcome != OutcomeClass::NotCommitted as i32;
         let leader = Some(detail.leader).filter(|leader| !leader.is_empty());
         // Another address may lead to this client's cluster.
         let elsewhere = detail.reason == OTHER_CLUSTER;
-        let retryable =
-            detail.retryable || elsewhere || (unknown && !GONE.contains(&detail.reason.as_str()));
+        let may_become_known = unknown && !GONE.contains(&detail.reason.as_str());
+        let retryable = detail.retryable || elsewhere || may_become_known;
         AttemptError {
             failure,
             cause,
@@ -170,13 +180,15 @@ impl AttemptError {
         if let Some(why) = never_sent(status) {
             return AttemptError::unreachable(node, why);
         }
+
         let unimplemented = status.code() == Code::Unimplemented;
+        let other_protocol = is_other_protocol(status);
         let (reason, next) = if unimplemented {
             (
                 "unimplemented",
                 "is this the address of a Calamus node of this version?",
             )
-        } else if is_other_protocol(status) {
+        } else if other_protocol {
             (
                 "connection_lost",
                 "another program seems to answer there, not a Calamus node",
@@ -192,7 +204,7 @@ impl AttemptError {
             status.code(),
             status.message()
         );
-        let cause = if unimplemented || is_other_protocol(status) {
+        let cause = if unimplemented || other_protocol {
             "another program answers there, not a Calamus node of this version".to_owned()
         } else {
             format!("the connection ended: {}", status.message())
@@ -210,12 +222,8 @@ impl AttemptError {
 
     /// A stream ended without an error status.
     pub fn lost(node: &str, what: &str) -> AttemptError {
-        let failure = Failure::new(
-            "connection_lost",
-            format!("node {node}: {what}"),
-            Code::Unavailable,
-        )
-        .at(node);
+        let message = format!("node {node}: {what}");
+        let failure = Failure::new("connection_lost", message, Code::Unavailable).at(node);
         let cause = what.to_owned();
         AttemptError {
             failure,
@@ -226,87 +234,6 @@ impl AttemptError {
             broken: true,
         }
     }
-}
-
-/// Whether the peer does not speak HTTP/2. It may be a web server, another database or a TLS port.
-fn is_other_protocol(status: &Status) -> bool {
-    let text = status.source().map(chain).unwrap_or_default();
-    [
-        "frame with invalid size",
-        "invalid preface",
-        "FRAME_SIZE_ERROR",
-        "PROTOCOL_ERROR",
-    ]
-    .iter()
-    .any(|word| text.contains(word))
-}
-
-/// Explains briefly why connecting failed.
-pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
-    for error in sources(Some(error)) {
-        if error.is::<calamus_tls::Rejected>() {
-            return format!("{REFUSED}{error}");
-        }
-        if let Some(error) = error.downcast_ref::<io::Error>() {
-            return match error.kind() {
-                io::ErrorKind::ConnectionRefused => {
-                    "connection refused: nothing listens there".to_owned()
-                }
-                io::ErrorKind::TimedOut => NO_CONNECTION.to_owned(),
-                _ => chain(error),
-            };
-        }
-        if error.is::<tokio::time::error::Elapsed>() {
-            return NO_CONNECTION.to_owned();
-        }
-    }
-    chain(error)
-}
-
-const NO_CONNECTION: &str = "no connection in time: the machine is down, or a firewall blocks it";
-
-/// Returns the error that proves a request was not sent: connecting failed, or the connection was
-/// already closed.
-fn never_sent(status: &Status) -> Option<&(dyn Error + 'static)> {
-    sources(status.source())
-        .find(|error| error.is::<tonic::ConnectError>() || is_closed_connection(*error))
-}
-
-/// Whether the connection was already closed, so that the request was not sent.
-pub(crate) fn was_closed(status: &Status) -> bool {
-    sources(status.source()).any(is_closed_connection)
-}
-
-fn is_closed_connection(error: &(dyn Error + 'static)) -> bool {
-    // A node that stops in order names the last request that it takes. `h2` fails only the later
-    // ones with its GOAWAY.
-    if let Some(error) = error.downcast_ref::<h2::Error>() {
-        return error.is_go_away()
-            && error.is_remote()
-            && error.reason() == Some(h2::Reason::NO_ERROR);
-    }
-    // On HTTP/2, `hyper` reports "canceled" only for requests that it never sent.
-    error
-        .downcast_ref::<hyper::Error>()
-        .is_some_and(hyper::Error::is_canceled)
-}
-
-/// Iterates over `first` and its chain of sources.
-fn sources<'a>(
-    first: Option<&'a (dyn Error + 'static)>,
-) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
-    iter::successors(first, |&error| error.source())
-}
-
-/// Formats an error and its sources, skipping text that an outer error already includes.
-pub(crate) fn chain(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    for inner in sources(error.source()).map(ToString::to_string) {
-        if !text.contains(&inner) {
-            text = format!("{text}: {inner}");
-        }
-    }
-    text
 }
 
 #[cfg(test)]

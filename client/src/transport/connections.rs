@@ -22,7 +22,8 @@ use tonic::codegen::Service;
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 
-use crate::transport::attempt_error::{AttemptError, BAD_TOKEN, was_closed};
+use crate::transport::attempt_error::{AttemptError, BAD_TOKEN};
+use crate::transport::cause::was_closed;
 use crate::transport::credentials::Credentials;
 use crate::transport::pulse::Pulse;
 use crate::transport::txn_stream::{Multiplexer, StreamFailures};
@@ -73,7 +74,7 @@ struct Caller {
 impl Caller {
     fn request<T>(&self, message: T, names_cluster: bool) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(cluster) = self.cluster.get().filter(|_| names_cluster) {
+        if names_cluster && let Some(cluster) = self.cluster.get() {
             request
                 .metadata_mut()
                 .insert(CLUSTER_METADATA, cluster.clone());
@@ -144,6 +145,15 @@ impl Connection {
         self.0.caller.request(message, false)
     }
 
+    /// Builds a status request whose answer serves only for routing. It names no cluster.
+    pub fn routing_request(&self, all_nodes: bool) -> Request<StatusRequest> {
+        let mut request = self.request_to_any_cluster(StatusRequest { all_nodes });
+        request
+            .metadata_mut()
+            .insert(ROUTING_METADATA, MetadataValue::from_static("1"));
+        request
+    }
+
     /// Returns once the node has answered lately. An error means that the caller's own request was
     /// not sent.
     pub async fn await_sign_of_life(&self) -> Result<(), AttemptError> {
@@ -151,10 +161,8 @@ impl Connection {
         if self.pulse().is_recent() {
             return Ok(());
         }
-        let mut request = self.request_to_any_cluster(StatusRequest { all_nodes: false });
-        request
-            .metadata_mut()
-            .insert(ROUTING_METADATA, MetadataValue::from_static("1"));
+
+        let request = self.routing_request(false);
         if let Err(status) = self.cluster().status(request).await {
             if was_closed(&status) {
                 // The caller's request meets the same error, and opens a new connection.
@@ -173,9 +181,8 @@ impl Connection {
 /// Whether the runtime that drove a connection has shut down. Synchronous programs often create a
 /// runtime per call.
 fn has_lost_its_runtime(mut channel: Channel) -> bool {
-    poll_fn(|context| channel.poll_ready(context))
-        .now_or_never()
-        .is_some_and(|ready| ready.is_err())
+    let ready = poll_fn(|context| channel.poll_ready(context)).now_or_never();
+    matches!(ready, Some(Err(_)))
 }
 
 /// The connections of a client, by address.
@@ -249,14 +256,21 @@ impl Pool {
         }
         let node = {
             let open = self.open.lock().expect("no panic while held");
-            let slots = open
-                .get(address)
-                .filter(|slots| slots.iter().all(|slot| slot.initialized()))?;
-            slots[self.next.fetch_add(1, Ordering::Relaxed) % self.per_node]
-                .get()?
-                .clone()
+            let slots = open.get(address)?;
+            if !slots.iter().all(|slot| slot.initialized()) {
+                return None;
+            }
+            slots[self.take_turn()].get()?.clone()
         };
-        (!has_lost_its_runtime(node.0.channel.clone())).then_some(node)
+        if has_lost_its_runtime(node.0.channel.clone()) {
+            return None;
+        }
+        Some(node)
+    }
+
+    /// Returns the index of the slot that the next call uses.
+    fn take_turn(&self) -> usize {
+        self.next.fetch_add(1, Ordering::Relaxed) % self.per_node
     }
 
     async fn connect_once(&self, address: &str) -> Result<Connection, AttemptError> {
@@ -264,7 +278,7 @@ impl Pool {
             let mut open = self.open.lock().expect("no panic while held");
             let slots = open.entry(address.to_owned()).or_default();
             slots.resize_with(self.per_node, Arc::default);
-            slots[self.next.fetch_add(1, Ordering::Relaxed) % self.per_node].clone()
+            slots[self.take_turn()].clone()
         };
         let connect = || async {
             let channel = self.dial(address).await?;
@@ -299,17 +313,14 @@ impl Pool {
         let shares = node.0.scans.clone();
         // The count includes the connection's own reference and this scan's.
         if Arc::strong_count(&shares) <= 1 + SHARED_SCANS {
-            return Ok((
-                node.kv(),
-                RunningScan {
-                    _shares: Some(shares),
-                },
-            ));
+            let running = RunningScan {
+                _shares: Some(shares),
+            };
+            return Ok((node.kv(), running));
         }
-        Ok((
-            kv(self.dial(node.address()).await?),
-            RunningScan { _shares: None },
-        ))
+
+        let channel = self.dial(node.address()).await?;
+        Ok((kv(channel), RunningScan { _shares: None }))
     }
 
     /// Opens a dedicated connection for a watch, which the application may consume arbitrarily
@@ -366,11 +377,12 @@ impl Pool {
     /// Evicts a failed connection, unless a new one has already replaced it.
     pub fn evict(&self, node: &Connection) {
         let mut open = self.open.lock().expect("no panic while held");
-        if let Some(slots) = open.get_mut(node.address()) {
-            for slot in slots
-                .iter_mut()
-                .filter(|slot| slot.get().is_some_and(|open| Arc::ptr_eq(&open.0, &node.0)))
-            {
+        let Some(slots) = open.get_mut(node.address()) else {
+            return;
+        };
+        for slot in slots {
+            let holds_it = slot.get().is_some_and(|held| Arc::ptr_eq(&held.0, &node.0));
+            if holds_it {
                 *slot = Arc::default();
             }
         }

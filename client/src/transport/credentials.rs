@@ -78,13 +78,13 @@ impl Credentials {
             user: user.into(),
             password: password.into(),
         };
-        let (token, refusal) = Default::default();
+        let account = Account {
+            request,
+            token: Mutex::default(),
+            refusal: tokio::sync::Mutex::default(),
+        };
         Credentials {
-            account: Some(Arc::new(Account {
-                request,
-                token,
-                refusal,
-            })),
+            account: Some(Arc::new(account)),
             ..self
         }
     }
@@ -107,23 +107,22 @@ impl Credentials {
     }
 
     pub(crate) fn attach_token<T>(&self, request: &mut Request<T>) {
-        if let Some(token) = self
-            .account
-            .as_ref()
-            .and_then(|account| account.token().clone())
-        {
+        let Some(account) = &self.account else {
+            return;
+        };
+        let token = account.token().clone();
+        if let Some(token) = token {
             request.metadata_mut().insert(TOKEN_METADATA, token.header);
         }
     }
 
     /// Whether a call can go ahead without [`Self::sign_in_if_due`].
     pub(crate) fn is_fresh(&self) -> bool {
-        self.account.as_ref().is_none_or(|account| {
-            account
-                .token()
-                .as_ref()
-                .is_some_and(|token| !token.is_due())
-        })
+        let Some(account) = &self.account else {
+            return true;
+        };
+        let token = account.token();
+        token.as_ref().is_some_and(|token| !token.is_due())
     }
 
     /// Drops a token that a node has rejected.
@@ -138,19 +137,9 @@ impl Credentials {
             return Ok(());
         };
         if !self.dialer.is_secure() {
-            let reason = "tls_required".to_owned();
-            let message = "a password needs TLS; add the cluster's ca.crt".into();
-            let detail = Some(ErrorDetail {
-                reason,
-                message,
-                ..ErrorDetail::default()
-            });
-            return Err(StreamError {
-                code: Code::Unauthenticated.into(),
-                detail,
-            }
-            .into());
+            return Err(tls_required());
         }
+
         let (old, is_usable) = match &mut *account.token() {
             Some(token) if !token.is_due() => return Ok(()),
             Some(token) => {
@@ -160,6 +149,7 @@ impl Credentials {
             }
             None => (None, false),
         };
+
         // A task, so that a caller with a short time limit does not abandon the sign-in again and
         // again.
         let signing_in = tokio::spawn(account.clone().replace_token(old, channel.clone()));
@@ -170,6 +160,19 @@ impl Credentials {
             .await
             .unwrap_or_else(|_| Err(Status::unavailable("the runtime has shut down")))
     }
+}
+
+fn tls_required() -> Status {
+    let detail = ErrorDetail {
+        reason: "tls_required".to_owned(),
+        message: "a password needs TLS; add the cluster's ca.crt".into(),
+        ..ErrorDetail::default()
+    };
+    let error = StreamError {
+        code: Code::Unauthenticated.into(),
+        detail: Some(detail),
+    };
+    error.into()
 }
 
 impl From<Dialer> for Credentials {
@@ -220,27 +223,36 @@ impl Account {
         channel: Channel,
     ) -> Result<(), Status> {
         let mut refusal = self.refusal.lock().await;
-        if self
+        let is_replaced = self
             .token()
             .as_ref()
-            .is_some_and(|token| Some(&token.header) != old.as_ref())
-        {
+            .is_some_and(|token| Some(&token.header) != old.as_ref());
+        if is_replaced {
             return Ok(());
         }
-        if let Some((status, _)) = refusal.as_ref().filter(|(_, at)| at.elapsed() < PAUSE) {
+        if let Some((status, at)) = refusal.as_ref()
+            && at.elapsed() < PAUSE
+        {
             return Err(status.clone());
         }
+
         let began = Instant::now();
         let mut client = AuthClient::new(channel);
         let answer = timeout(SIGN_IN_TIMEOUT, client.sign_in(self.request.clone())).await;
         let answer =
             answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("the sign-in got no answer")));
-        let answer = answer
-            .map(tonic::Response::into_inner)
-            .inspect_err(|status| {
-                *refusal = (status.code() == Code::Unauthenticated)
-                    .then(|| (status.clone(), Instant::now()));
-            })?;
+        let answer = match answer {
+            Ok(response) => response.into_inner(),
+            Err(status) => {
+                *refusal = if status.code() == Code::Unauthenticated {
+                    Some((status.clone(), Instant::now()))
+                } else {
+                    None
+                };
+                return Err(status);
+            }
+        };
+
         let header = format!("Bearer {}", answer.token).parse::<AsciiMetadataValue>();
         let mut header = header.map_err(|_| Status::internal("the node sent a malformed token"))?;
         header.set_sensitive(true);

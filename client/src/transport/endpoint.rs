@@ -46,12 +46,8 @@ impl Endpoint {
     /// The port.
     #[must_use]
     pub fn port(&self) -> u16 {
-        self.0
-            .rsplit_once(':')
-            .expect("checked when parsed")
-            .1
-            .parse()
-            .expect("checked when parsed")
+        let (_, port) = self.0.rsplit_once(':').expect("checked when parsed");
+        port.parse().expect("checked when parsed")
     }
 
     /// Parses zero or more addresses separated by commas, semicolons or whitespace.
@@ -104,9 +100,10 @@ impl FromStr for Endpoint {
         let text = text.trim_matches(is_padding);
         parse(text).map(Endpoint).map_err(|what| {
             // The text before an `@` may hold a password.
-            let endpoint = text
-                .rsplit_once('@')
-                .map_or_else(|| text.to_owned(), |(_, rest)| format!("...@{rest}"));
+            let endpoint = match text.rsplit_once('@') {
+                Some((_, rest)) => format!("...@{rest}"),
+                None => text.to_owned(),
+            };
             EndpointError { endpoint, what }
         })
     }
@@ -133,6 +130,7 @@ fn parse(text: &str) -> Result<String, &'static str> {
     if address.contains('@') {
         return Err("an address names no users; remove everything up to the @, and use --user");
     }
+
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !port.ends_with(']') => (host, port),
         _ if address.bytes().all(|b| b.is_ascii_digit()) => return Err("the host is empty"),
@@ -141,11 +139,17 @@ fn parse(text: &str) -> Result<String, &'static str> {
     if host.is_empty() {
         return Err("the host is empty");
     }
-    let digits = !port.is_empty() && port.bytes().all(|b| b.is_ascii_digit());
-    let Some(port) = port.parse::<u16>().ok().filter(|_| digits) else {
-        return Err("the port is not a number from 0 to 65535");
-    };
-    Ok(format!("{}:{port}", parse_host(host)?))
+    let port = parse_port(port).ok_or("the port is not a number from 0 to 65535")?;
+    let host = parse_host(host)?;
+    Ok(format!("{host}:{port}"))
+}
+
+fn parse_port(port: &str) -> Option<u16> {
+    // `parse` alone would accept a sign.
+    if !port.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    port.parse().ok()
 }
 
 fn parse_host(host: &str) -> Result<String, &'static str> {

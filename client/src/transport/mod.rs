@@ -2,6 +2,7 @@
 //! Nothing here chooses a node or retries a call.
 
 pub(crate) mod attempt_error;
+pub(crate) mod cause;
 pub(crate) mod connections;
 pub(crate) mod credentials;
 pub(crate) mod endpoint;

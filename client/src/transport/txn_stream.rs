@@ -84,15 +84,13 @@ impl Connection {
     ) -> Result<Option<CallResult>, Status> {
         let _in_flight = self.multiplexer().in_flight.clone();
         let (reply, delivery) = oneshot::channel();
-        self.multiplexer().submit(
-            self,
-            QueuedCall {
-                slots: request.slots(),
-                request,
-                reply,
-            },
-            open,
-        );
+        let call = QueuedCall {
+            slots: request.slots(),
+            request,
+            reply,
+        };
+        self.multiplexer().submit(self, call, open);
+
         match delivery.await {
             Ok(Delivery::Answered(result)) => Ok(result.map(detached)),
             Ok(Delivery::NotSent(request)) => Box::pin(self.single_call(request)).await.map(Some),
@@ -102,42 +100,44 @@ impl Connection {
     }
 
     async fn single_call(&self, request: CallRequest) -> Result<CallResult, Status> {
-        Ok(match request {
+        match request {
             CallRequest::Txn(txn) => {
-                CallResult::Txn(self.kv().txn(self.request(txn)).await?.into_inner())
+                let response = self.kv().txn(self.request(txn)).await?;
+                Ok(CallResult::Txn(response.into_inner()))
             }
             CallRequest::Get(get) => {
-                CallResult::Get(self.kv().get(self.request(get)).await?.into_inner())
+                let response = self.kv().get(self.request(get)).await?;
+                Ok(CallResult::Get(response.into_inner()))
             }
-        })
+        }
     }
 }
 
 /// Copies keys and values out of the stream's buffer. Otherwise a program that keeps one would keep
 /// the whole buffer.
 fn detached(mut result: CallResult) -> CallResult {
-    let copy = |bytes: &mut Bytes| *bytes = Bytes::copy_from_slice(bytes);
-    let copy_entry = |entry: &mut Entry| {
-        [&mut entry.key, &mut entry.value]
-            .into_iter()
-            .for_each(copy)
-    };
-    let copy_result = |kind: &mut Kind| match kind {
-        Kind::Get(got) => got.entry.iter_mut().for_each(copy_entry),
-        Kind::Scan(scan) => scan.entries.iter_mut().for_each(copy_entry),
-        Kind::PutNext(next) => copy(&mut next.key),
-        _ => {}
-    };
     match &mut result {
-        CallResult::Get(got) => got.entry.iter_mut().for_each(copy_entry),
-        CallResult::Txn(done) => done
-            .results
-            .iter_mut()
-            .flat_map(|result| &mut result.kind)
-            .for_each(copy_result),
+        CallResult::Get(got) => detach_entries(got.entry.as_mut_slice()),
+        CallResult::Txn(done) => {
+            for operation in &mut done.results {
+                match &mut operation.kind {
+                    Some(Kind::Get(got)) => detach_entries(got.entry.as_mut_slice()),
+                    Some(Kind::Scan(scan)) => detach_entries(&mut scan.entries),
+                    Some(Kind::PutNext(next)) => next.key = Bytes::copy_from_slice(&next.key),
+                    _ => {}
+                }
+            }
+        }
         CallResult::Error(_) => {}
     }
     result
+}
+
+fn detach_entries(entries: &mut [Entry]) {
+    for entry in entries {
+        entry.key = Bytes::copy_from_slice(&entry.key);
+        entry.value = Bytes::copy_from_slice(&entry.value);
+    }
 }
 
 fn status_of(result: Option<CallResult>) -> Status {
@@ -195,28 +195,26 @@ impl Multiplexer {
         let mut stream = self.stream.lock().expect("no panic while held");
         // The count includes the field itself and this call.
         let wanted = open == OpenStream::Always || Arc::strong_count(&self.in_flight) > 2;
-        if wanted
-            && stream
-                .as_ref()
-                .is_none_or(|stream| stream.queue.is_closed())
-            && !self.failed_recently(node)
-        {
+        let is_open = stream
+            .as_ref()
+            .is_some_and(|stream| !stream.queue.is_closed());
+        if wanted && !is_open && !self.failed_recently(node) {
             *stream = Some(StreamHandle::open(node, self.failures.clone()));
         }
+
+        let Some(handle) = stream.as_ref() else {
+            return call.hand_back();
+        };
         // Another runtime may be paused, and the stream's task with it.
-        match stream
-            .as_ref()
-            .filter(|stream| stream.runtime == Handle::current().id())
-        {
-            Some(stream)
-                if open == OpenStream::Always || stream.accepted.load(Ordering::Relaxed) =>
-            {
-                stream
-                    .queue
-                    .send(call)
-                    .unwrap_or_else(|closed| closed.0.hand_back());
-            }
-            _ => call.hand_back(),
+        if handle.runtime != Handle::current().id() {
+            return call.hand_back();
+        }
+        let takes_calls = open == OpenStream::Always || handle.accepted.load(Ordering::Relaxed);
+        if !takes_calls {
+            return call.hand_back();
+        }
+        if let Err(closed) = handle.queue.send(call) {
+            closed.0.hand_back();
         }
     }
 
@@ -295,33 +293,47 @@ impl StreamTask {
     async fn run(&mut self, mut answers: Streaming<TxnStreamResponse>) -> Result<(), String> {
         let mut accepting = true;
         let mut ticks = interval_at(Instant::now() + LIFETIME, LIFETIME);
-        while accepting
-            || self
-                .unanswered
-                .values()
-                .any(|(reply, _)| !reply.is_closed())
-        {
+        while accepting || self.has_waiting_caller() {
             tokio::select! {
                 biased;
                 // Later ticks only check whether any caller still waits.
                 _ = ticks.tick() => self.calls.close(),
                 message = answers.message() => self.receive(message)?,
                 call = self.calls.recv(), if accepting => match call {
-                    Some(first) => {
-                        // Let the other callers that are ready add their calls. The stream may
-                        // break meanwhile.
-                        tokio::task::yield_now().await;
-                        if let Some(Err(why)) = answers.message().now_or_never().map(|message| self.receive(message)) {
-                            first.hand_back();
-                            return Err(why);
-                        }
-                        self.send_message(first);
-                    }
+                    Some(first) => self.gather_and_send(first, &mut answers).await?,
                     None => accepting = false,
                 },
             }
         }
         Ok(())
+    }
+
+    fn has_waiting_caller(&self) -> bool {
+        self.unanswered
+            .values()
+            .any(|(reply, _)| !reply.is_closed())
+    }
+
+    /// Lets the other callers that are ready add their calls to `first`, and sends them together.
+    async fn gather_and_send(
+        &mut self,
+        first: QueuedCall,
+        answers: &mut Streaming<TxnStreamResponse>,
+    ) -> Result<(), String> {
+        tokio::task::yield_now().await;
+
+        // The stream may have broken meanwhile.
+        let arrived = answers.message().now_or_never();
+        let received = match arrived {
+            Some(message) => self.receive(message),
+            None => Ok(()),
+        };
+        if received.is_ok() {
+            self.send_message(first);
+        } else {
+            first.hand_back();
+        }
+        received
     }
 
     fn receive(
@@ -333,23 +345,20 @@ impl StreamTask {
         let message = message
             .map_err(|status| status.message().to_owned())?
             .ok_or("the node ended the stream")?;
-        message
-            .answers
-            .into_iter()
-            .for_each(|answer| self.deliver(answer));
+        for answer in message.answers {
+            self.deliver(answer);
+        }
         Ok(())
     }
 
     fn send_message(&mut self, first: QueuedCall) {
         let mut calls = Vec::with_capacity(MESSAGE_SLOTS.min(1 + self.calls.len()));
         let full = self.taken_slots + MESSAGE_SLOTS;
-        for call in std::iter::once(first).chain(std::iter::from_fn(|| self.calls.try_recv().ok()))
-        {
+        let queued = std::iter::from_fn(|| self.calls.try_recv().ok());
+        for call in std::iter::once(first).chain(queued) {
             // A call never waits for a slot on the node, where its timeout would not run.
-            if call.reply.is_closed()
-                || self.messages.is_closed()
-                || self.taken_slots + call.slots > STREAM_SLOTS
-            {
+            let lacks_slots = self.taken_slots + call.slots > STREAM_SLOTS;
+            if call.reply.is_closed() || self.messages.is_closed() || lacks_slots {
                 call.hand_back();
                 continue;
             }
@@ -374,10 +383,8 @@ impl StreamTask {
         // A stopping node first freezes. It lets single calls finish, but must cut a stream that
         // stays in use.
         if let Some(CallResult::Error(error)) = &answer.result
-            && error
-                .detail
-                .as_ref()
-                .is_some_and(|detail| matches!(&*detail.reason, "frozen" | "stopping"))
+            && let Some(detail) = &error.detail
+            && matches!(&*detail.reason, "frozen" | "stopping")
         {
             self.calls.close();
         }

@@ -105,17 +105,20 @@ impl Election {
             Err(ReadError(failure)) if failure.kind() == FailureKind::NotFound => return Ok(None),
             read => read?.0,
         };
-        Ok(self.0.contenders(&entries).first().map(|first| {
-            let key = value_key(&first.key);
-            let value = entries
-                .iter()
-                .find(|entry| entry.key == key)
-                .map(|entry| entry.value.clone());
-            Leader {
-                key: first.key.clone(),
-                fence: first.fence,
-                value: value.unwrap_or_default(),
-            }
+
+        let contenders = self.0.contenders(&entries);
+        let Some(first) = contenders.first() else {
+            return Ok(None);
+        };
+        let key = value_key(&first.key);
+        let value = entries
+            .iter()
+            .find(|entry| entry.key == key)
+            .map(|entry| entry.value.clone());
+        Ok(Some(Leader {
+            key: first.key.clone(),
+            fence: first.fence,
+            value: value.unwrap_or_default(),
         }))
     }
 
@@ -157,7 +160,8 @@ impl Leadership {
             value,
             lock.lease(),
         );
-        if tree.client.txn(txn).await?.guards_held {
+        let done = tree.client.txn(txn).await?;
+        if done.guards_held {
             Ok(())
         } else {
             Err(TxnError::NotCommitted(key_gone()))
@@ -189,13 +193,18 @@ impl Observer {
                         .tree
                         .watch(KeyRange::prefix(&queue.prefix), WatchFrom::Now)
                         .keys_only();
-                    watch.next_event().await.map(|_| self.watch = Some(watch))
+                    let began = watch.next_event().await;
+                    if began.is_ok() {
+                        self.watch = Some(watch);
+                    }
+                    began.map(drop)
                 }
                 Some(watch) if !self.stale => watch.next().await.map(drop),
                 Some(_) => {
                     let leader = self.election.leader().await?;
                     self.stale = false;
-                    if self.reported.replace(leader.clone()).as_ref() != Some(&leader) {
+                    let before = self.reported.replace(leader.clone());
+                    if before.as_ref() != Some(&leader) {
                         return Ok(leader);
                     }
                     continue;
@@ -204,7 +213,9 @@ impl Observer {
             self.stale = true;
             if let Err(error) = watched {
                 self.watch = None;
-                lasting(error).map_or(Ok(()), |failure| Err(ReadError(failure)))?;
+                if let Some(failure) = lasting(error) {
+                    return Err(ReadError(failure));
+                }
             }
         }
     }

@@ -142,8 +142,8 @@ pub(super) fn value_key(key: &[u8]) -> Vec<u8> {
 }
 
 pub(super) fn key_gone() -> Failure {
-    let message = "the lock's key was deleted or overwritten, so another client may hold the lock; take it \
-         again";
+    let message = "the lock's key was deleted or overwritten, so another client may hold the \
+                   lock; take it again";
     Failure::new("lock_lost", message, Code::FailedPrecondition)
 }
 
@@ -217,9 +217,9 @@ impl Queue {
         give_up: impl Future<Output = ()>,
     ) -> Result<Option<Lock>, TxnError> {
         let lease = self.tree.client.lease(ttl).await?;
-        let key = [&self.prefix[..], format!("{:016x}", lease.id()).as_bytes()]
-            .concat()
-            .into();
+        let id = format!("{:016x}", lease.id());
+        let key = [&self.prefix[..], id.as_bytes()].concat().into();
+
         // From here on, a drop leaves the queue.
         let mut lock = Lock {
             tree: self.tree.clone(),
@@ -242,14 +242,9 @@ impl Queue {
         waited.map(|_| None)
     }
 
-    /// Returns the fencing number, or `None` after giving up.
-    async fn join_and_wait(
-        &self,
-        lock: &Lock,
-        Joining { description, value }: Joining<'_>,
-        mut on_wait: impl FnMut(&[Contender]),
-        give_up: impl Future<Output = ()>,
-    ) -> Result<Option<u64>, TxnError> {
+    /// Writes the lock's key.
+    async fn join(&self, lock: &Lock, joining: Joining<'_>) -> Result<(), TxnError> {
+        let Joining { description, value } = joining;
         let tree = &self.tree.name;
         let key = &lock.key;
         let mut join = Txn::new()
@@ -261,9 +256,22 @@ impl Queue {
         }
         match self.tree.client.txn(join).await {
             // An earlier attempt has written the key.
-            Err(error) if error.failure().reason == "guards_after_unknown" => {}
-            joined => drop(joined?),
+            Err(error) if error.failure().reason == "guards_after_unknown" => Ok(()),
+            joined => joined.map(drop),
         }
+    }
+
+    /// Returns the fencing number, or `None` after giving up.
+    async fn join_and_wait(
+        &self,
+        lock: &Lock,
+        joining: Joining<'_>,
+        mut on_wait: impl FnMut(&[Contender]),
+        give_up: impl Future<Output = ()>,
+    ) -> Result<Option<u64>, TxnError> {
+        self.join(lock, joining).await?;
+
+        let key = &lock.key;
         let mut give_up = pin!(give_up);
         loop {
             let before = match self.read().await {
@@ -286,7 +294,9 @@ impl Queue {
             tokio::select! {
                 biased;
                 () = &mut give_up => return Ok(None),
-                changed = may_have_changed(&self.tree, before) => changed.map_err(TxnError::NotCommitted)?,
+                changed = may_have_changed(&self.tree, before) => {
+                    changed.map_err(TxnError::NotCommitted)?;
+                }
             }
         }
     }
@@ -296,12 +306,9 @@ impl Queue {
 /// briefly.
 async fn may_have_changed(tree: &Tree, since: Option<(Bytes, Position)>) -> Result<(), Failure> {
     if let Some((key, position)) = since {
-        match tree
-            .watch(&key..=&key, WatchFrom::After(position))
-            .keys_only()
-            .next()
-            .await
-        {
+        let from = WatchFrom::After(position);
+        let mut watch = tree.watch(&key..=&key, from).keys_only();
+        match watch.next().await {
             Ok(_) => return Ok(()),
             Err(WatchError::Refused(failure)) => return Err(failure),
             Err(_) => {}
@@ -378,7 +385,9 @@ impl Lock {
 impl Drop for Lock {
     fn drop(&mut self) {
         self.lease.give_up();
-        if let Some(runtime) = Handle::try_current().ok().filter(|_| !self.released) {
+        if !self.released
+            && let Ok(runtime) = Handle::try_current()
+        {
             let lease = self.lease.clone();
             runtime.spawn(async move { lease.revoke().await });
         }

@@ -134,16 +134,12 @@ impl Client {
         };
         let grant = |node: Connection, _| async move {
             let sent = Instant::now();
-            Ok((
-                sent,
-                node.leases()
-                    .grant(node.request(request))
-                    .await?
-                    .into_inner(),
-            ))
+            let response = node.leases().grant(node.request(request)).await?;
+            Ok((sent, response.into_inner()))
         };
         // If a response is lost, the lease that it granted just expires.
         let (sent, granted) = self.retrier.write(IfUnknown::Repeat, grant).await?;
+
         let id = granted.lease_id;
         let ttl = Duration::from_millis(granted.ttl_ms);
         let state = watch::Sender::new(State {
@@ -171,11 +167,8 @@ impl Client {
     /// # Errors
     /// If the lease is another user's, or no node responds within the deadline.
     pub async fn describe_lease(&self, lease_id: u64) -> Result<Option<LeaseInfo>, ReadError> {
-        match self
-            .retrier
-            .read(rpc!(leases.describe, LeaseRequest { lease_id }))
-            .await
-        {
+        let call = rpc!(leases.describe, LeaseRequest { lease_id });
+        match self.retrier.read(call).await {
             Ok(state) => Ok(Some(LeaseInfo {
                 ttl: Duration::from_millis(state.ttl_ms),
                 remaining: Duration::from_millis(state.remaining_ms),
@@ -196,13 +189,9 @@ impl Client {
     /// # Errors
     /// If the lease is another user's, or no node responds within the deadline.
     pub async fn revoke_lease(&self, lease_id: u64) -> Result<(), TxnError> {
-        self.retrier
-            .write(
-                IfUnknown::Repeat,
-                rpc!(leases.revoke, LeaseRequest { lease_id }),
-            )
-            .await
-            .map(drop)
+        let call = rpc!(leases.revoke, LeaseRequest { lease_id });
+        self.retrier.write(IfUnknown::Repeat, call).await?;
+        Ok(())
     }
 }
 
@@ -306,11 +295,11 @@ impl Lease {
     /// While renewals succeed, about three quarters of the time to live remain. Cancel safe.
     pub async fn ends_within(&self, margin: Duration) {
         let mut changes = self.0.state.subscribe();
-        while let Some(wait) = self
-            .remaining()
-            .checked_sub(margin)
-            .filter(|wait| !wait.is_zero())
-        {
+        loop {
+            let wait = self.remaining().saturating_sub(margin);
+            if wait.is_zero() {
+                return;
+            }
             let _ = tokio::time::timeout(wait, changes.changed()).await;
         }
     }

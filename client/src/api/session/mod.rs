@@ -111,10 +111,11 @@ impl Client {
             next: 1,
             unanswered: BTreeMap::new(),
         };
+        let ttl = Duration::from_millis(opened.ttl_ms);
         Ok(Session::new(
             self.clone(),
             opened.session_id,
-            Duration::from_millis(opened.ttl_ms),
+            ttl,
             sequences,
         ))
     }
@@ -125,12 +126,8 @@ impl Client {
     /// If the state is malformed or belongs to another cluster.
     pub fn resume(&self, state: &SessionState) -> Result<Session, ResumeError> {
         let sequences = state.sequences(&self.topology().cluster_id)?;
-        Ok(Session::new(
-            self.clone(),
-            state.session_id,
-            Duration::from_millis(state.ttl_ms),
-            sequences,
-        ))
+        let ttl = Duration::from_millis(state.ttl_ms);
+        Ok(Session::new(self.clone(), state.session_id, ttl, sequences))
     }
 }
 
@@ -253,14 +250,12 @@ impl Session {
             return None;
         }
         sequences.next += 1;
-        sequences.unanswered.insert(
-            sequence,
-            Unanswered {
-                request: request.clone(),
-                lost: false,
-                runs: 0,
-            },
-        );
+        let unanswered = Unanswered {
+            request: request.clone(),
+            lost: false,
+            runs: 0,
+        };
+        sequences.unanswered.insert(sequence, unanswered);
         Some(sequence)
     }
 
@@ -304,12 +299,9 @@ impl Session {
         let request = CloseSessionRequest {
             session_id: self.inner.id,
         };
-        Ok(self
-            .inner
-            .client
-            .retrier
-            .write(IfUnknown::Repeat, rpc!(kv.close_session, request))
-            .await?
-            .closed)
+        let call = rpc!(kv.close_session, request);
+        let retrier = &self.inner.client.retrier;
+        let response = retrier.write(IfUnknown::Repeat, call).await?;
+        Ok(response.closed)
     }
 }

@@ -73,6 +73,7 @@ impl Pending {
                 Code::FailedPrecondition,
             )));
         };
+
         let client = &self.session.inner.client;
         let call = |node: Connection, budget: Duration| {
             let mut copy = with_timeout(&request, budget);
@@ -84,7 +85,9 @@ impl Pending {
             .run(IfUnknown::Repeat, self.deadline, call)
             .await;
         let (Ok((_, tries)) | Err((_, tries))) = result;
-        let lost = self.end_run(tries.unknown > 0) || earlier;
+        let still_in_flight = self.end_run(tries.unknown > 0);
+        let lost = still_in_flight || earlier;
+
         let AttemptError {
             retryable, failure, ..
         } = match result {
@@ -95,12 +98,15 @@ impl Pending {
                 }
                 // This copy changed nothing, but a copy in flight could find different data and
                 // change it.
-                return Ok(self.resolve_by(end, tries).await?.unwrap_or(done));
+                let resolved = self.resolve_by(end, tries).await?;
+                return Ok(resolved.unwrap_or(done));
             }
             Err((error, _)) => error,
         };
+
         let reason = failure.reason.as_str();
-        if GONE.contains(&reason) || (reason == REUSED && lost) {
+        let reused_after_loss = reason == REUSED && lost;
+        if GONE.contains(&reason) || reused_after_loss {
             return Err(TxnError::Unknown(failure));
         }
         if retryable {
@@ -127,11 +133,8 @@ impl Pending {
     /// # Errors
     /// [`TxnError::Unknown`] if the deadline expires or the session is gone.
     pub async fn resolve(&self) -> Result<Option<Committed>, TxnError> {
-        self.resolve_by(
-            Instant::now() + self.deadline.min(MAX_TIMEOUT),
-            Tries::default(),
-        )
-        .await
+        let end = Instant::now() + self.deadline.min(MAX_TIMEOUT);
+        self.resolve_by(end, Tries::default()).await
     }
 
     async fn resolve_by(&self, end: Instant, tries: Tries) -> Result<Option<Committed>, TxnError> {
@@ -144,10 +147,10 @@ impl Pending {
         let left = end.saturating_duration_since(Instant::now());
         let client = &self.session.inner.client;
         match client.retrier.run(IfUnknown::Repeat, left, call).await {
-            Ok((resolved, _)) => resolved
-                .committed
-                .map(|response| committed(response, tries))
-                .transpose(),
+            Ok((resolved, _)) => match resolved.committed {
+                Some(response) => committed(response, tries).map(Some),
+                None => Ok(None),
+            },
             Err((error, _)) => Err(TxnError::Unknown(error.failure)),
         }
     }

@@ -1,8 +1,8 @@
 //! The saved state of a session.
 //!
 //! ```text
-//! {"format": 1, "cluster_id": "...", "session_id": 1099511627777, "ttl_ms": 3600000, "next_sequence": 8,
-//!  "unanswered": [{"sequence": 5, "request": "12..."}]}
+//! {"format": 1, "cluster_id": "...", "session_id": 1099511627777, "ttl_ms": 3600000,
+//!  "next_sequence": 8, "unanswered": [{"sequence": 5, "request": "12..."}]}
 //! ```
 //!
 //! `request` is a hex-encoded `calamus.v1.TxnRequest`. After a resume, every unanswered transaction
@@ -84,14 +84,14 @@ impl SessionState {
             );
             return Err(ResumeError::Malformed(what));
         }
-        let other =
-            !self.cluster_id.is_empty() && !cluster_id.is_empty() && self.cluster_id != cluster_id;
-        if other {
+        let both_are_known = !self.cluster_id.is_empty() && !cluster_id.is_empty();
+        if both_are_known && self.cluster_id != cluster_id {
             return Err(ResumeError::OtherCluster {
                 session: self.cluster_id.clone(),
                 found: cluster_id.to_owned(),
             });
         }
+
         let mut unanswered = BTreeMap::new();
         for UnansweredState { sequence, request } in &self.unanswered {
             let malformed =

@@ -30,7 +30,8 @@ struct RowsRead {
 impl Unpacker {
     /// Starts on a list. [`Self::next`] must have exhausted the previous one.
     pub(super) fn load(&mut self, list: WatchBatchList) {
-        (self.follows, self.waiting) = (list.follows, list.batches.into_iter());
+        self.follows = list.follows;
+        self.waiting = list.batches.into_iter();
     }
 
     /// Returns the next transaction, if any, with the position that it follows.
@@ -44,31 +45,29 @@ impl Unpacker {
             self.read = RowsRead::default();
             // Decoding a slice copies it, so a value that the application keeps does not pin the
             // whole message.
-            if self.batch.merge(&encoded[..]).is_err() || !columns_agree(&self.batch) {
+            let decoded = self.batch.merge(&encoded[..]);
+            if decoded.is_err() || !columns_agree(&self.batch) {
                 return Err(malformed());
             }
         }
+
         let txn_id = self.batch.txn_ids[self.read.txns];
         let count = self.batch.change_counts[self.read.txns];
         self.read.txns += 1;
         let mut changes = Vec::with_capacity(count as usize);
         for _ in 0..count {
             let change = self.next_change();
-            changes.push((
-                self.batch
-                    .trees
-                    .get(change.tree as usize)
-                    .ok_or_else(malformed)?
-                    .clone(),
-                change,
-            ));
+            let tree = self.batch.trees.get(change.tree as usize);
+            let tree = tree.ok_or_else(malformed)?;
+            changes.push((tree.clone(), change));
         }
         let txn = WatchedTxn {
             txn_id,
             wall_time_micros: self.batch.wall_time_micros,
             changes,
         };
-        Ok(Some((std::mem::replace(&mut self.follows, txn_id), txn)))
+        let follows = std::mem::replace(&mut self.follows, txn_id);
+        Ok(Some((follows, txn)))
     }
 
     fn next_change(&mut self) -> WatchChange {
@@ -100,6 +99,7 @@ fn columns_agree(batch: &WatchBatch) -> bool {
     batch.change_counts.len() == batch.txn_ids.len()
         && sum(&batch.change_counts) == batch.put_trees.len() as u64
         && batch.other_changes.len() == batch.put_trees.len() - puts
-        && (batch.key_lengths.len(), batch.value_lengths.len()) == (puts, puts)
+        && batch.key_lengths.len() == puts
+        && batch.value_lengths.len() == puts
         && sum(&batch.key_lengths) + sum(&batch.value_lengths) == batch.keys_and_values.len() as u64
 }

@@ -109,11 +109,12 @@ fn range(bounds: Option<KeyBounds>) -> KeyRange {
     } else {
         Included(start)
     };
-    (
-        start,
-        end.map_or(Unbounded, if end_included { Included } else { Excluded }),
-    )
-        .into()
+    let end = match end {
+        None => Unbounded,
+        Some(end) if end_included => Included(end),
+        Some(end) => Excluded(end),
+    };
+    (start, end).into()
 }
 
 fn change(kind: Option<Kind>) -> Change {

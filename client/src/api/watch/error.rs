@@ -109,11 +109,11 @@ impl NotHeldBy {
         if !self.asked.contains(&address) {
             self.asked.push(address);
         }
-        if self
+        let is_older = self
             .oldest
             .as_ref()
-            .is_none_or(|before| oldest.txn_id < before.txn_id)
-        {
+            .is_none_or(|before| oldest.txn_id < before.txn_id);
+        if is_older {
             self.oldest = Some(oldest);
         }
         self.members = members;

@@ -2,7 +2,8 @@
 //! fails.
 //!
 //! ```text
-//! position ──> a node: WatchRequest(after) ──> Begin(position) ──> Transaction | Progress ... ──> the next node
+//! position ──> a node: WatchRequest(after) ──> Begin(position) ──> Transaction | Progress ...
+//!          ──> the next node
 //! ```
 //!
 //! `order.rs` checks every message, so a missing, repeated or late transaction is an error and is
@@ -25,7 +26,8 @@ use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
 use calamus_proto::v1::{
-    Member, Range, ReadPoint, WatchEnd, WatchNow, WatchOldest, WatchRequest, watch_end,
+    Member, Range, ReadPoint, WatchBatchesResponse, WatchEnd, WatchNow, WatchOldest, WatchRequest,
+    watch_end,
 };
 use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout};
@@ -43,7 +45,7 @@ use crate::discovery::routing::Purpose;
 use crate::model::options::MAX_TIMEOUT;
 use crate::model::outcome::Failure;
 use crate::model::position::Position;
-use crate::transport::attempt_error::{AttemptError, OTHER_CLUSTER, UNREACHABLE};
+use crate::transport::attempt_error::AttemptError;
 
 /// Where a watch starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -145,13 +147,11 @@ enum StreamEnd {
 impl Client {
     /// Watches the committed changes to all trees.
     pub fn watch_all(&self, from: WatchFrom) -> Watch {
-        self.watch(
-            "",
-            WatchOptions {
-                from,
-                ..WatchOptions::default()
-            },
-        )
+        let options = WatchOptions {
+            from,
+            ..WatchOptions::default()
+        };
+        self.watch("", options)
     }
 
     #[doc(hidden)]
@@ -262,11 +262,11 @@ impl Watch {
         let Some(connected) = &mut self.connected else {
             return Ok(None);
         };
-        let next = connected.unpacker.next();
-        let taken = next.and_then(|next| {
-            next.map(|(follows, txn)| self.cursor.batched(follows, txn))
-                .transpose()
-        });
+        let taken = match connected.unpacker.next() {
+            Ok(Some((follows, txn))) => self.cursor.batched(follows, txn).map(Some),
+            Ok(None) => Ok(None),
+            Err(violation) => Err(violation),
+        };
         taken.map_err(|violation| self.out_of_order(violation))
     }
 
@@ -301,113 +301,139 @@ impl Watch {
                         since = Instant::now();
                     }
                     failed = error.failure.node.clone();
-                    let discovery = self.client.discovery();
-                    match failed.as_deref() {
-                        Some(node) if error.broken => {
-                            discovery.failed(node, error.failure.reason == UNREACHABLE)
-                        }
-                        Some(node) if error.failure.reason == OTHER_CLUSTER => {
-                            discovery.routing().mark_foreign(node, "");
-                        }
-                        _ => {}
-                    }
                     failures += 1;
-                    let wait = self.client.options().backoff.wait(failures, &mut self.rng);
-                    if since.elapsed() + wait >= self.client.options().deadline {
-                        let failure = self.client.retrier.explained(error, since).failure;
-                        let failure = Failure {
-                            attempts: failures,
-                            ..failure
-                        };
-                        let not_held = self.not_held.error(self.cursor.position_or_start());
-                        return Err(not_held.unwrap_or(WatchError::Unavailable(failure)));
-                    }
-                    let asked = timeout(wait.max(Duration::from_millis(100)), discovery.refresh());
-                    let diagnose = async {
-                        if since.elapsed() >= Duration::from_secs(1) {
-                            discovery.diagnose(true).await;
-                        }
-                    };
-                    let _ = tokio::join!(sleep(wait), asked, diagnose);
+                    self.back_off(error, failures, since).await?;
                 }
             }
         }
     }
 
+    /// Records a failed attempt, and waits before the next. Fails if that would pass the deadline,
+    /// which counts from `since`.
+    async fn back_off(
+        &mut self,
+        error: AttemptError,
+        failures: u32,
+        since: Instant,
+    ) -> Result<(), WatchError> {
+        let discovery = self.client.discovery();
+        match error.failure.node.as_deref() {
+            Some(node) if error.broken => discovery.failed(node, error.is_unreachable()),
+            Some(node) if error.is_foreign() => discovery.routing().mark_foreign(node, ""),
+            _ => {}
+        }
+
+        let options = self.client.options();
+        let wait = options.backoff.wait(failures, &mut self.rng);
+        if since.elapsed() + wait >= options.deadline {
+            let mut failure = self.client.retrier.explained(error, since).failure;
+            failure.attempts = failures;
+            let not_held = self.not_held.error(self.cursor.position_or_start());
+            return Err(not_held.unwrap_or(WatchError::Unavailable(failure)));
+        }
+
+        let refresh = timeout(wait.max(Duration::from_millis(100)), discovery.refresh());
+        let diagnose = async {
+            if since.elapsed() >= Duration::from_secs(1) {
+                discovery.diagnose(true).await;
+            }
+        };
+        let _ = tokio::join!(sleep(wait), refresh, diagnose);
+        Ok(())
+    }
+
     /// One attempt of [`Self::receive`].
     async fn try_next(&mut self, failed: Option<&str>) -> Result<Option<WatchEvent>, StreamEnd> {
-        if let Some(begin) = &mut self.begin {
-            let begun = begin.wait(self.client.options().deadline).await;
-            if !matches!(begun, Err(StartError::NotYet(_))) {
-                self.begin = None;
-            }
-            self.cursor = match begun {
-                Ok(position) => Cursor::at(Some(position)),
-                Err(StartError::NotYet(failure) | StartError::RuntimeEnded(failure)) => {
-                    return Err(StreamEnd::Fatal(WatchError::Unavailable(failure)));
-                }
-            };
-        }
-        if let Some(connected) = self.connected.as_mut().filter(|connected| connected.lags) {
-            // Without a quorum, no other node has anything newer.
-            if self
-                .client
-                .discovery()
-                .other_serves_reads(&connected.address)
-                .await
-            {
-                return Err(lost(
-                    &connected.address,
-                    "it has lost contact with the cluster",
-                ));
-            }
-            connected.lags = false;
-        }
+        self.await_start().await?;
+        self.leave_lagging_node().await?;
         if self.connected.is_none() {
             self.connect(failed).await?;
         }
+        let message = self.next_message().await?;
+        self.accept(message)
+    }
+
+    /// Waits for the start position, if it is still being fetched.
+    async fn await_start(&mut self) -> Result<(), StreamEnd> {
+        let Some(begin) = &mut self.begin else {
+            return Ok(());
+        };
+        let begun = begin.wait(self.client.options().deadline).await;
+        if !matches!(begun, Err(StartError::NotYet(_))) {
+            self.begin = None;
+        }
+        match begun {
+            Ok(position) => {
+                self.cursor = Cursor::at(Some(position));
+                Ok(())
+            }
+            Err(StartError::NotYet(failure) | StartError::RuntimeEnded(failure)) => {
+                Err(StreamEnd::Fatal(WatchError::Unavailable(failure)))
+            }
+        }
+    }
+
+    /// Ends the stream of a node that lags, if another node is up to date.
+    async fn leave_lagging_node(&mut self) -> Result<(), StreamEnd> {
+        let Some(connected) = &mut self.connected else {
+            return Ok(());
+        };
+        if !connected.lags {
+            return Ok(());
+        }
+
+        // Without a quorum, no other node has anything newer.
+        let discovery = self.client.discovery();
+        if discovery.other_serves_reads(&connected.address).await {
+            return Err(lost(
+                &connected.address,
+                "it has lost contact with the cluster",
+            ));
+        }
+        connected.lags = false;
+        Ok(())
+    }
+
+    /// Waits for the connected node's next message.
+    async fn next_message(&mut self) -> Result<WatchBatchesResponse, StreamEnd> {
         let connected = self.connected.as_mut().expect("connected just now");
-        // On a slow machine, two heartbeats may be late.
+        let discovery = self.client.discovery();
         let heartbeat = if self.options.heartbeat.is_zero() {
             Duration::from_secs(2)
         } else {
-            self.options.heartbeat
+            self.options.heartbeat.min(MAX_TIMEOUT)
         };
-        let gap = heartbeat.min(MAX_TIMEOUT) * 2 + self.client.options().attempt_timeout;
-        let discovery = self.client.discovery();
-        let start_diagnosis = || {
-            let discovery = discovery.clone();
-            tokio::spawn(async move { discovery.diagnose(false).await });
-        };
-        let late = (heartbeat.min(MAX_TIMEOUT) * 3 / 2).max(STALE).min(gap);
+        // On a slow machine, two heartbeats may be late.
+        let gap = heartbeat * 2 + self.client.options().attempt_timeout;
+        let late = (heartbeat * 3 / 2).max(STALE).min(gap);
+
         let mut message = timeout(late, connected.messages.message()).await;
         if message.is_err() {
-            start_diagnosis();
+            start_diagnosis(&self.client);
             message = tokio::select! {
                 biased;
                 message = timeout(gap - late, connected.messages.message()) => message,
                 () = discovery.gone_on_without(&connected.address, connected.term) => {
-                    return Err(StreamEnd::AttemptError(AttemptError::left_behind(&connected.address)));
+                    let error = AttemptError::left_behind(&connected.address);
+                    return Err(StreamEnd::AttemptError(error));
                 }
             };
         }
         connected.term = discovery.elections.term();
-        let message = match message {
-            Ok(Ok(Some(message))) => message,
-            Ok(Ok(None)) => return Err(lost(&connected.address, "the stream ended unexpectedly")),
-            Ok(Err(status)) => {
-                return Err(StreamEnd::AttemptError(AttemptError::of(
-                    &status,
-                    &connected.address,
-                )));
-            }
-            Err(_) => {
-                return Err(StreamEnd::AttemptError(AttemptError::silent(
-                    &connected.address,
-                    gap,
-                )));
-            }
+
+        let address = &connected.address;
+        let error = match message {
+            Ok(Ok(Some(message))) => return Ok(message),
+            Ok(Ok(None)) => AttemptError::lost(address, "the stream ended unexpectedly"),
+            Ok(Err(status)) => AttemptError::of(&status, address),
+            Err(_) => AttemptError::silent(address, gap),
         };
+        Err(StreamEnd::AttemptError(error))
+    }
+
+    /// Checks the order of a message, and turns it into an event.
+    fn accept(&mut self, message: WatchBatchesResponse) -> Result<Option<WatchEvent>, StreamEnd> {
+        let connected = self.connected.as_mut().expect("it has sent the message");
         let event = match message.content {
             Some(Content::List(list)) => {
                 connected.unpacker.load(list);
@@ -416,35 +442,29 @@ impl Watch {
             Some(Content::Single(single)) => single.event,
             None => None,
         };
+
         let taken = match event {
             Some(Event::Begin(begin)) => {
                 self.not_held = NotHeldBy::default();
-                self.cursor
-                    .begin(begin.position.unwrap_or_default())
-                    .map(Some)
+                let position = begin.position.unwrap_or_default();
+                self.cursor.begin(position).map(Some)
             }
             Some(Event::Transaction(part)) => self.cursor.transaction(part),
             Some(Event::Progress(progress)) => {
-                if progress
-                    .read_point
-                    .as_ref()
-                    .is_some_and(|point| Duration::from_micros(point.age_micros) > STALE)
-                {
-                    start_diagnosis();
+                let point = progress.read_point.as_ref();
+                let age_micros = point.map_or(0, |point| point.age_micros);
+                if Duration::from_micros(age_micros) > STALE {
+                    start_diagnosis(&self.client);
                 }
-                connected.lags = self
-                    .client
-                    .retrier
-                    .avoid_if_lagging(&connected.address, progress.read_point.as_ref());
+                let retrier = &self.client.retrier;
+                connected.lags = retrier.avoid_if_lagging(&connected.address, point);
                 self.cursor.progress(progress).map(Some)
             }
             Some(Event::End(end)) => return Err(self.ended(end)),
             // An event from a newer version. Skipping it could lose changes.
             None => {
-                return Err(lost(
-                    &connected.address,
-                    "it sent an event unknown to this version",
-                ));
+                let what = "it sent an event unknown to this version";
+                return Err(lost(&connected.address, what));
             }
         };
         taken.map_err(|violation| StreamEnd::Fatal(self.out_of_order(violation)))
@@ -477,27 +497,15 @@ impl Watch {
                 .pick(options.read_from, failed, Purpose::Read)
                 .map_err(StreamEnd::AttemptError)?,
         };
-        let heartbeat_ms = u32::try_from(self.options.heartbeat.as_millis()).unwrap_or(u32::MAX);
-        let start = match (self.position(), &self.options.from) {
-            (Some(position), _) => Start::After(position.clone().into()),
-            (None, WatchFrom::Oldest) => Start::Oldest(WatchOldest {}),
-            (None, _) => Start::Now(WatchNow {}),
-        };
-        let request = WatchRequest {
-            tree: self.tree.clone(),
-            range: Some(self.options.range.clone()),
-            start: Some(start),
-            keys_only: self.options.keys_only,
-            include_system: self.options.include_system,
-            heartbeat_ms,
-        };
-        let call = WatchMessages::open(&discovery.pool, &address, request, self.previous);
+
+        let call = WatchMessages::open(&discovery.pool, &address, self.request(), self.previous);
         let limit = options.attempt_timeout;
         let answered = discovery
             .with_diagnosis(timeout(limit, call))
             .await
             .unwrap_or_else(|_| Err(AttemptError::silent(&address, limit)));
         let messages = answered.map_err(StreamEnd::AttemptError)?;
+
         tracing::debug!(address, "watching");
         let term = discovery.elections.term();
         self.connected = Some(Connected {
@@ -508,6 +516,24 @@ impl Watch {
             lags: false,
         });
         Ok(())
+    }
+
+    /// The request that continues the watch at its position.
+    fn request(&self) -> WatchRequest {
+        let heartbeat_ms = u32::try_from(self.options.heartbeat.as_millis()).unwrap_or(u32::MAX);
+        let start = match (self.position(), &self.options.from) {
+            (Some(position), _) => Start::After(position.clone().into()),
+            (None, WatchFrom::Oldest) => Start::Oldest(WatchOldest {}),
+            (None, _) => Start::Now(WatchNow {}),
+        };
+        WatchRequest {
+            tree: self.tree.clone(),
+            range: Some(self.options.range.clone()),
+            start: Some(start),
+            keys_only: self.options.keys_only,
+            include_system: self.options.include_system,
+            heartbeat_ms,
+        }
     }
 
     fn ended(&self, end: WatchEnd) -> StreamEnd {
@@ -533,18 +559,18 @@ impl Watch {
 
     /// Returns the error once every known member has reported that it purged the position.
     fn purged_everywhere(&self) -> Option<WatchError> {
-        let more = self
-            .client
-            .discovery()
-            .routing()
-            .pick_except(&self.not_held.asked)
-            .is_some();
-        if more {
-            None
-        } else {
-            self.not_held.error(self.cursor.position_or_start())
+        let discovery = self.client.discovery();
+        let unasked = discovery.routing().pick_except(&self.not_held.asked);
+        if unasked.is_some() {
+            return None;
         }
+        self.not_held.error(self.cursor.position_or_start())
     }
+}
+
+fn start_diagnosis(client: &Client) {
+    let discovery = client.discovery().clone();
+    tokio::spawn(async move { discovery.diagnose(false).await });
 }
 
 fn lost(address: &str, what: &str) -> StreamEnd {

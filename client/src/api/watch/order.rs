@@ -92,6 +92,7 @@ impl Cursor {
             self.parts = Some(whole);
             return Ok(None);
         }
+
         let WatchTransaction {
             txn_id,
             wall_time_micros,
@@ -140,10 +141,15 @@ impl Cursor {
                 part.txn_id
             )));
         }
+        let may_follow = |current: u64| {
+            if may_stay {
+                txn_id >= current
+            } else {
+                txn_id > current
+            }
+        };
         match &mut self.position {
-            Some(position)
-                if txn_id > position.txn_id || (may_stay && txn_id == position.txn_id) =>
-            {
+            Some(position) if may_follow(position.txn_id) => {
                 position.txn_id = txn_id;
                 Ok(())
             }

@@ -94,23 +94,21 @@ impl StartTask {
                     .lock()
                     .unwrap_or_else(PoisonError::into_inner)
                     .clone();
-                Err(StartError::NotYet(last.unwrap_or_else(|| {
+                let failure = last.unwrap_or_else(|| {
                     let waited = deadline.as_millis();
                     let message =
                         format!("no node reported the cluster's position within {waited} ms");
                     Failure::new(TIMEOUT, message, Code::DeadlineExceeded)
-                })))
+                });
+                Err(StartError::NotYet(failure))
             }
         }
     }
 }
 
 async fn newest(client: &Client) -> Result<Position, ReadError> {
-    let point = client
-        .trees(ReadAs::linearizable(), false)
-        .await?
-        .read_point
-        .unwrap_or_default();
+    let response = client.trees(ReadAs::linearizable(), false).await?;
+    let point = response.read_point.unwrap_or_default();
     Ok(ReadInfo::from(point).position)
 }
 
@@ -126,40 +124,40 @@ fn spawn_fallback(client: &Client) -> (mpsc::Sender<()>, oneshot::Receiver<Posit
     };
     let credentials = client.discovery().pool.credentials().clone();
     let ask = async move {
-        let own = Client::connect_as(
-            addresses,
-            Options {
-                deadline: MAX_WAIT,
-                ..Options::default()
-            },
-            credentials,
-        )
-        .await
-        .ok()?;
-        sender
-            .send(
-                newest(&own)
-                    .await
-                    .ok()
-                    .filter(|_| own.topology().cluster_id == cluster)?,
-            )
-            .ok()
+        let options = Options {
+            deadline: MAX_WAIT,
+            ..Options::default()
+        };
+        let Ok(own) = Client::connect_as(addresses, options, credentials).await else {
+            return;
+        };
+        if let Ok(position) = newest(&own).await
+            && own.topology().cluster_id == cluster
+        {
+            let _ = sender.send(position);
+        }
     };
+
     if let Ok(permit) = FALLBACK_THREADS.try_acquire() {
-        let _ = std::thread::Builder::new()
-            .name("calamus-watch".to_owned())
-            .spawn(move || {
-                if runs.recv_timeout(BLOCKED) == Err(RecvTimeoutError::Timeout)
-                    && let Ok(runtime) = tokio::runtime::Builder::new_current_thread()
-                        .enable_all()
-                        .build()
-                {
-                    runtime.block_on(ask);
-                }
-                drop(permit);
-            });
+        let thread = std::thread::Builder::new().name("calamus-watch".to_owned());
+        let _ = thread.spawn(move || {
+            let is_blocked = runs.recv_timeout(BLOCKED) == Err(RecvTimeoutError::Timeout);
+            if is_blocked {
+                run_on_own_runtime(ask);
+            }
+            drop(permit);
+        });
     }
     (not_running, found)
+}
+
+fn run_on_own_runtime(work: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    if let Ok(runtime) = runtime {
+        runtime.block_on(work);
+    }
 }
 
 impl Drop for StartTask {
