@@ -131,13 +131,14 @@ impl Certificate {
     #[must_use]
     pub fn describe_expiry(expires: SystemTime) -> String {
         let on = date(expires);
-        match expires
-            .duration_since(SystemTime::now())
-            .map(|left| (left.as_secs() + DAY_SECONDS / 2) / DAY_SECONDS)
-        {
-            Err(_) => format!("expired on {on}"),
-            Ok(0 | 1) => format!("expires on {on}, in a day or less"),
-            Ok(days) => format!("expires on {on}, in {days} days"),
+        let Ok(left) = expires.duration_since(SystemTime::now()) else {
+            return format!("expired on {on}");
+        };
+        let days = (left.as_secs() + DAY_SECONDS / 2) / DAY_SECONDS;
+        if days <= 1 {
+            format!("expires on {on}, in a day or less")
+        } else {
+            format!("expires on {on}, in {days} days")
         }
     }
 
@@ -178,21 +179,15 @@ fn host(name: &GeneralName<'_>) -> Option<String> {
         GeneralName::DNSName(name) => Some(name.escape_debug().to_string()),
         GeneralName::IPAddress(bytes) => {
             let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            Some(
-                v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from))
-                    .ok()?
-                    .to_string(),
-            )
+            let v6 = <[u8; 16]>::try_from(*bytes).map(IpAddr::from);
+            let address = v4.or(v6).ok()?;
+            Some(address.to_string())
         }
         _ => None,
     }
 }
 
 fn time(time: ASN1Time) -> SystemTime {
-    UNIX_EPOCH
-        + Duration::from_secs(
-            u64::try_from(time.timestamp())
-                .unwrap_or(0)
-                .min(LAST_SECOND),
-        )
+    let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
+    UNIX_EPOCH + Duration::from_secs(seconds.min(LAST_SECOND))
 }

@@ -103,11 +103,8 @@ impl Dialer {
         match &self.source {
             None => endpoint.connect().await,
             Some(source) => {
-                Box::pin(
-                    self.with_origin(endpoint)
-                        .connect_with_connector(self.connector(source)),
-                )
-                .await
+                let endpoint = self.with_origin(endpoint);
+                Box::pin(endpoint.connect_with_connector(self.connector(source))).await
             }
         }
     }
@@ -126,11 +123,10 @@ impl Dialer {
     /// Makes requests name the scheme `https`. With it in the endpoint's own URI, tonic might add
     /// TLS a second time.
     fn with_origin(&self, endpoint: Endpoint) -> Endpoint {
-        match endpoint
-            .uri()
-            .authority()
-            .and_then(|address| format!("https://{address}").parse().ok())
-        {
+        let address = endpoint.uri().authority();
+        let origin: Option<Uri> =
+            address.and_then(|address| format!("https://{address}").parse().ok());
+        match origin {
             Some(origin) if self.is_secure() => endpoint.origin(origin),
             _ => endpoint,
         }
@@ -164,9 +160,8 @@ impl Source {
         };
         if tls.current().duty == Duty::Client {
             let files = tls.clone();
-            if let Ok(Err(error)) =
-                tokio::task::spawn_blocking(move || files.reload(|_| Ok(()))).await
-            {
+            let reloaded = tokio::task::spawn_blocking(move || files.reload(|_| Ok(()))).await;
+            if let Ok(Err(error)) = reloaded {
                 tracing::warn!(%error, "connecting with the earlier certificates");
             }
         }
@@ -186,26 +181,29 @@ async fn dial(uri: Uri, source: Source, falls_back: bool) -> Result<Connected, B
     let name =
         name.ok_or_else(|| Rejected(format!("no certificate can name the host of {address}")))?;
     let socket = buffered(tcp(address).await?);
-    let error = match TlsConnector::from(source.config().await)
-        .connect(name, socket)
-        .await
-    {
+    let connector = TlsConnector::from(source.config().await);
+    let error = match connector.connect(name, socket).await {
         Ok(stream) => return Ok(TokioIo::new(Box::new(stream))),
         Err(error) => error,
     };
-    match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+
+    let tls_error: Option<&rustls::Error> = error.get_ref().and_then(|inner| inner.downcast_ref());
+    let why = match tls_error {
         Some(rustls::Error::InvalidMessage(_)) | None if falls_back => {
-            Ok(TokioIo::new(Box::new(tcp(address).await?)))
+            let plain = tcp(address).await?;
+            return Ok(TokioIo::new(Box::new(plain)));
         }
-        Some(rustls::Error::InvalidMessage(_)) => Err(Rejected(
-            "it does not speak TLS; start that node with --certs, or connect without TLS".into(),
-        )
-        .into()),
-        Some(rustls::Error::General(why)) => Err(Rejected(why.clone()).into()),
-        Some(other) => Err(Rejected(format!("the TLS handshake failed: {other}")).into()),
-        None => Err(format!(
-            "the connection ended in the TLS handshake ({error}); does the node have --certs?"
-        )
-        .into()),
-    }
+        Some(rustls::Error::InvalidMessage(_)) => {
+            "it does not speak TLS; start that node with --certs, or connect without TLS".to_owned()
+        }
+        Some(rustls::Error::General(why)) => why.clone(),
+        Some(other) => format!("the TLS handshake failed: {other}"),
+        None => {
+            let why = format!(
+                "the connection ended in the TLS handshake ({error}); does the node have --certs?"
+            );
+            return Err(why.into());
+        }
+    };
+    Err(Rejected(why).into())
 }

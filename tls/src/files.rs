@@ -83,12 +83,14 @@ impl Files {
 
     /// Uses `ca.crt` in a directory and, if either exists, `tls.crt` and `tls.key`.
     pub fn in_dir(dir: impl AsRef<Path>) -> Files {
-        let [authorities, certificate, key] =
-            [AUTHORITIES, CERTIFICATE, KEY].map(|name| dir.as_ref().join(name));
-        let own = (certificate.exists() || key.exists()).then_some((certificate, key));
-        Files {
-            own,
-            ..Files::trusting(authorities)
+        let dir = dir.as_ref();
+        let certificate = dir.join(CERTIFICATE);
+        let key = dir.join(KEY);
+        let files = Files::trusting(dir.join(AUTHORITIES));
+        if certificate.exists() || key.exists() {
+            files.presenting(certificate, key)
+        } else {
+            files
         }
     }
 
@@ -182,13 +184,15 @@ pub fn exposure(path: &Path) -> Option<String> {
     #[cfg(unix)]
     {
         use std::os::unix::fs::MetadataExt;
-        let metadata = std::fs::metadata(path)
-            .ok()
-            .filter(std::fs::Metadata::is_file)?;
+        let metadata = std::fs::metadata(path).ok()?;
         let forbidden = if metadata.uid() == 0 { 0o004 } else { 0o044 };
+        if !metadata.is_file() || metadata.mode() & forbidden == 0 {
+            return None;
+        }
         let path = path.display();
-        (metadata.mode() & forbidden != 0)
-            .then(|| format!("other users may read {path}; run `chmod 600 {path}`"))
+        Some(format!(
+            "other users may read {path}; run `chmod 600 {path}`"
+        ))
     }
     #[cfg(not(unix))]
     None
@@ -250,23 +254,20 @@ pub fn certificates(
 ) -> Result<Vec<(CertificateDer<'static>, Certificate)>, FileError> {
     let found: Result<Vec<_>, _> =
         CertificateDer::pem_slice_iter(pem_text(bytes).as_bytes()).collect();
-    let found = found.ok().filter(|found| !found.is_empty());
-    let found = found.ok_or_else(|| not_found(path, bytes, "certificate", "x509"))?;
-    let malformed = || {
-        FileError::new(
-            path,
-            "it holds a malformed certificate",
-            "copy the file again",
-        )
-    };
-    found
-        .into_iter()
-        .map(|der| {
-            Certificate::parse(&der)
-                .map(|parsed| (der, parsed))
-                .ok_or_else(malformed)
-        })
-        .collect()
+    let found = found.unwrap_or_default();
+    if found.is_empty() {
+        return Err(not_found(path, bytes, "certificate", "x509"));
+    }
+
+    let mut certificates = Vec::new();
+    for der in found {
+        let Some(parsed) = Certificate::parse(&der) else {
+            let why = "it holds a malformed certificate";
+            return Err(FileError::new(path, why, "copy the file again"));
+        };
+        certificates.push((der, parsed));
+    }
+    Ok(certificates)
 }
 
 /// Parses the revocation lists in the contents of `path`, and returns their serial numbers without
@@ -285,6 +286,7 @@ pub(crate) fn revoked_serials(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>,
         }
         lists.push(bytes.to_vec().into());
     }
+
     let mut serials = Vec::new();
     for list in &lists {
         let mut rest: &[u8] = list;

@@ -149,10 +149,11 @@ impl Material {
         let own = files.own.as_ref().map(load).transpose()?;
         let caller = files.caller.as_ref().map(load).transpose()?;
         let client_config = client_config(&trust, duty, caller.as_ref().or(own.as_ref()));
-        let server_config = own
-            .as_ref()
-            .filter(|_| duty != Duty::Client)
-            .map(|own| server_config(&trust, duty, own));
+        let server_config = match &own {
+            Some(own) if duty != Duty::Client => Some(server_config(&trust, duty, own)),
+            _ => None,
+        };
+
         let material = Material {
             files,
             duty,
@@ -184,6 +185,7 @@ impl Material {
                 next,
             ));
         };
+
         let holder = &own.chain[0].holder;
         if !holder.is_node() {
             let next = format!(
@@ -197,6 +199,7 @@ impl Material {
                 next,
             ));
         }
+
         for side in [Side::Server, Side::Client] {
             if let Err(why) = self.check(&own.key.cert, side, SystemTime::now()) {
                 let next = format!(
@@ -255,9 +258,13 @@ impl Material {
             let why = format!("it is the certificate of the node {named:?}, and this is {name:?}");
             return Err(FileError::new(path, why, "give each node its own files"));
         }
-        let Some(host) = host.filter(|host| !is_valid_for_host(&own.key.cert[0], host)) else {
+
+        let Some(host) = host else {
             return Ok(());
         };
+        if is_valid_for_host(&own.key.cert[0], host) {
+            return Ok(());
+        }
         let why = format!(
             "it is valid for {}, and this node advertises {host}",
             certificate.host_list()
@@ -335,7 +342,9 @@ impl Own {
                 RENEW,
             ));
         }
-        let Some(signing_key) = load_key(&files::key(key, &contents[key])?) else {
+
+        let key_der = files::key(key, &contents[key])?;
+        let Some(signing_key) = load_key(&key_der) else {
             let next = "use P-256, P-384, P-521, Ed25519, or RSA of 2048 to 4096 bits";
             return Err(FileError::new(key, "its type is not supported", next));
         };
@@ -390,7 +399,11 @@ fn server_config(trust: &Arc<Trust>, duty: Duty, own: &Own) -> Arc<ServerConfig>
     let builder = if trust.authorities.is_empty() {
         builder.with_no_client_auth()
     } else {
-        let required = (duty == Duty::Server).then(|| trust.clone());
+        let required = if duty == Duty::Server {
+            Some(trust.clone())
+        } else {
+            None
+        };
         builder.with_client_cert_verifier(Arc::new(ClientCheck {
             hints: trust.hints(),
             required,

@@ -57,13 +57,10 @@ impl Authority {
     /// # Errors
     /// If the directory has one already, or cannot be written.
     pub fn create(dir: &Path, expires: SystemTime) -> Result<Authority, FileError> {
-        if let Some(file) = [AUTHORITIES, AUTHORITY_KEY]
-            .map(|name| dir.join(name))
-            .iter()
-            .find(|file| file.exists())
-        {
+        let own_files = [AUTHORITIES, AUTHORITY_KEY].map(|name| dir.join(name));
+        if let Some(file) = own_files.iter().find(|file| file.exists()) {
             let next = "add to it with `calamus pki node` or `calamus pki user`, or choose another \
-                 directory";
+                        directory";
             return Err(FileError::new(file, "there is an authority already", next));
         }
         create_dir(dir)?;
@@ -81,26 +78,18 @@ impl Authority {
             .take(4)
             .map(|byte| format!("{byte:02x}"))
             .collect();
-        let mut params = named(
-            &format!("Calamus authority {id}"),
-            CertificateParams::default(),
-            expires,
-        );
+        let name = format!("Calamus authority {id}");
+        let mut params = named(&name, CertificateParams::default(), expires);
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params
             .self_signed(&key)
             .map_err(|error| cannot_sign(dir, &error))?;
-        write(
-            &dir.join(AUTHORITIES),
-            &[certificate.pem().as_bytes(), earlier].concat(),
-            PUBLIC,
-        )?;
-        write(
-            &dir.join(AUTHORITY_KEY),
-            key.serialize_pem().as_bytes(),
-            PRIVATE,
-        )?;
+
+        let trusted = [certificate.pem().as_bytes(), earlier].concat();
+        write(&dir.join(AUTHORITIES), &trusted, PUBLIC)?;
+        let key_pem = key.serialize_pem();
+        write(&dir.join(AUTHORITY_KEY), key_pem.as_bytes(), PRIVATE)?;
         Authority::open(dir)
     }
 
@@ -115,26 +104,27 @@ impl Authority {
             let next = "name the directory that `calamus pki init` has made";
             return Err(FileError::new(&key_path, "it does not exist", next));
         }
-        let Some(key) = key_pair(&files::key(&key_path, &files::read(&key_path)?)?) else {
+        let key_der = files::key(&key_path, &files::read(&key_path)?)?;
+        let Some(key) = key_pair(&key_der) else {
             let next = "use an authority with P-256, P-384, Ed25519, or RSA of 2048 to 4096 bits";
             return Err(FileError::new(&key_path, "its type is not supported", next));
         };
+
         let has_key = |der: &CertificateDer<'_>| {
             X509Certificate::from_der(der)
                 .is_ok_and(|(_, one)| *one.public_key().subject_public_key.data == *key.der_bytes())
         };
         let trusted = files::certificates(&trusted_path, &files::read(&trusted_path)?)?;
-        let (der, certificate) = trusted
-            .iter()
-            .find(|(der, _)| has_key(der))
-            .cloned()
-            .ok_or_else(|| {
-                let why = format!(
-                    "it is not the key of an authority in {}",
-                    trusted_path.display()
-                );
-                FileError::new(&key_path, why, "restore both files from the same copy")
-            })?;
+        let found = trusted.iter().find(|(der, _)| has_key(der)).cloned();
+        let Some((der, certificate)) = found else {
+            let why = format!(
+                "it is not the key of an authority in {}",
+                trusted_path.display()
+            );
+            let next = "restore both files from the same copy";
+            return Err(FileError::new(&key_path, why, next));
+        };
+
         let issuer =
             Issuer::from_ca_cert_der(&der, key).map_err(|error| cannot_sign(dir, &error))?;
         let trusted = trusted
@@ -199,11 +189,8 @@ impl Authority {
                 "choose another name",
             ));
         }
-        self.issue(
-            name,
-            false,
-            named(name, CertificateParams::default(), expires),
-        )
+        let params = named(name, CertificateParams::default(), expires);
+        self.issue(name, false, params)
     }
 
     fn issue(
@@ -214,16 +201,13 @@ impl Authority {
     ) -> Result<PathBuf, FileError> {
         let dir = self.dir.join(name);
         check_name(name).map_err(|why| FileError::new(&dir, why, "choose another name"))?;
-        if let Some(old) = read_holder(&dir)
-            .ok()
-            .filter(|old| old.holder.is_node() != is_node)
+        if let Ok(old) = read_holder(&dir)
+            && old.holder.is_node() != is_node
         {
-            return Err(FileError::new(
-                &dir,
-                format!("it belongs to {}", old.holder),
-                "choose another name",
-            ));
+            let why = format!("it belongs to {}", old.holder);
+            return Err(FileError::new(&dir, why, "choose another name"));
         }
+
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params
@@ -234,6 +218,7 @@ impl Authority {
         let certificate = params
             .signed_by(&key, &self.issuer)
             .map_err(|error| cannot_sign(&dir, &error))?;
+
         create_dir(&dir)?;
         write(&dir.join(AUTHORITIES), &self.trusted, PUBLIC)?;
         write(&dir.join(KEY), key.serialize_pem().as_bytes(), PRIVATE)?;
@@ -284,7 +269,8 @@ impl Authority {
     /// If a file cannot be written.
     pub fn rotate(self, expires: SystemTime) -> Result<Authority, FileError> {
         let new = Authority::begin(&self.dir, &self.trusted, expires)?;
-        new.spread().map(|()| new)
+        new.spread()?;
+        Ok(new)
     }
 
     /// Removes all other authorities from every `ca.crt`.
@@ -294,9 +280,10 @@ impl Authority {
     pub fn retire_others(mut self) -> Result<Authority, FileError> {
         for name in self.holders()? {
             let dir = self.dir.join(name);
-            if Holder::Authority(read_holder(&dir)?.issuer) != self.certificate.holder {
-                let next = "run `calamus pki renew` and hand out the new files first, or remove that \
-                     directory";
+            let issuer = Holder::Authority(read_holder(&dir)?.issuer);
+            if issuer != self.certificate.holder {
+                let next = "run `calamus pki renew` and hand out the new files first, or remove \
+                            that directory";
                 return Err(FileError::new(
                     &dir.join(CERTIFICATE),
                     "an older authority has signed it",
@@ -304,6 +291,7 @@ impl Authority {
                 ));
             }
         }
+
         let path = self.dir.join(AUTHORITIES);
         let trusted = files::certificates(&path, &self.trusted)?;
         let current = trusted
@@ -311,18 +299,16 @@ impl Authority {
             .filter(|(_, parsed)| *parsed == self.certificate);
         self.trusted = current.flat_map(|(der, _)| pem(der).into_bytes()).collect();
         write(&path, &self.trusted, PUBLIC)?;
-        self.spread().map(|()| self)
+        self.spread()?;
+        Ok(self)
     }
 
     fn spread(&self) -> Result<(), FileError> {
-        let copy = |name: &String| {
-            write(
-                &self.dir.join(name).join(AUTHORITIES),
-                &self.trusted,
-                PUBLIC,
-            )
-        };
-        self.holders()?.iter().try_for_each(copy)
+        for name in self.holders()? {
+            let path = self.dir.join(name).join(AUTHORITIES);
+            write(&path, &self.trusted, PUBLIC)?;
+        }
+        Ok(())
     }
 }
 
@@ -335,8 +321,8 @@ pub fn check_name(name: &str) -> Result<String, String> {
         && !name.starts_with('.')
         && !name.contains(|c: char| c == '/' || c.is_control())
         && ![AUTHORITIES, AUTHORITY_KEY].contains(&name);
-    let rule = "a name has 1 to 64 bytes, no `/` and no leading dot, and is not that of the authority's \
-         files";
+    let rule = "a name has 1 to 64 bytes, no `/` and no leading dot, and is not that of the \
+                authority's files";
     if is_usable {
         Ok(name.to_owned())
     } else {
@@ -350,12 +336,14 @@ pub fn check_name(name: &str) -> Result<String, String> {
 /// Fails if the text is neither a host name nor an IP address.
 pub fn check_host(host: &str) -> Result<String, String> {
     let host = host.trim().trim_matches(['[', ']']);
-    match server_name(host.strip_prefix("*.").unwrap_or(host)) {
-        Some(_) if !host.contains('%') => Ok(host.to_owned()),
-        _ => Err(format!(
+    let without_wildcard = host.strip_prefix("*.").unwrap_or(host);
+    let has_zone = host.contains('%');
+    if server_name(without_wildcard).is_none() || has_zone {
+        return Err(format!(
             "{host:?} is not a host name or IP address without a port"
-        )),
+        ));
     }
+    Ok(host.to_owned())
 }
 
 /// Loads a key in any of its encodings. rcgen reads only PKCS #8, which is a wrapper around the
@@ -374,15 +362,16 @@ fn key_pair(key: &PrivateKeyDer<'_>) -> Option<KeyPair> {
             &der::wrap(OCTET_STRING, key.secret_der()),
         ]
         .concat();
-        KeyPair::try_from(&PrivateKeyDer::Pkcs8(der::wrap(SEQUENCE, &fields).into())).ok()
+        let wrapped = PrivateKeyDer::Pkcs8(der::wrap(SEQUENCE, &fields).into());
+        KeyPair::try_from(&wrapped).ok()
     })
 }
 
 fn read_holder(dir: &Path) -> Result<Certificate, FileError> {
     let path = dir.join(CERTIFICATE);
-    Ok(files::certificates(&path, &files::read(&path)?)?
-        .swap_remove(0)
-        .1)
+    let mut chain = files::certificates(&path, &files::read(&path)?)?;
+    let (_, certificate) = chain.swap_remove(0);
+    Ok(certificate)
 }
 
 fn named(name: &str, mut params: CertificateParams, expires: SystemTime) -> CertificateParams {

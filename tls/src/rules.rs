@@ -130,8 +130,8 @@ fn is_name_of(name: &str, suite: &SupportedCipherSuite) -> bool {
 }
 
 fn is_known(name: &str) -> bool {
-    let has_old_cipher =
-        name.starts_with("TLS_ECDHE_") && (name.contains("_CBC_") || name.contains("_RC4_"));
+    let has_cbc_or_rc4 = name.contains("_CBC_") || name.contains("_RC4_");
+    let has_old_cipher = name.starts_with("TLS_ECDHE_") && has_cbc_or_rc4;
     let has_old_exchange = name.starts_with("TLS_RSA_WITH_");
     has_old_cipher
         || has_old_exchange

@@ -39,12 +39,11 @@ pub(crate) struct Trust {
 impl Trust {
     /// Trusts no certificate yet.
     pub fn new(rules: Rules) -> Trust {
-        let (pinned, authorities, revoked) = Default::default();
         Trust {
             roots: RootCertStore::empty(),
-            pinned,
-            authorities,
-            revoked,
+            pinned: Vec::new(),
+            authorities: Vec::new(),
+            revoked: HashSet::new(),
             rules,
         }
     }
@@ -73,11 +72,8 @@ impl Trust {
             self.authorities.push(parsed.clone());
         }
         if self.authorities.is_empty() {
-            let why = format!(
-                "the certificate of {} {}",
-                found[0].1.holder,
-                found[0].1.expiry()
-            );
+            let (_, first) = &found[0];
+            let why = format!("the certificate of {} {}", first.holder, first.expiry());
             return Err(FileError::new(
                 path,
                 why,
@@ -153,8 +149,9 @@ impl Trust {
             Side::Client => KeyUsage::client_auth(),
             Side::Server => KeyUsage::server_auth(),
         };
+
         let holder = EndEntityCert::try_from(&stand_in.der)?;
-        match holder.verify_for_usage(
+        let verified = holder.verify_for_usage(
             &algorithms,
             &self.roots.roots,
             intermediates,
@@ -162,7 +159,8 @@ impl Trust {
             usage,
             None,
             None,
-        ) {
+        );
+        match verified {
             // webpki looks for the issuer after it has checked the dates and the usage.
             Err(Error::UnknownIssuer) if self.pinned.iter().any(|pinned| pinned[..] == own[..]) => {
                 Ok(())
@@ -185,18 +183,19 @@ impl Trust {
             allowed_hosts,
             ..
         } = &self.rules;
-        if !allowed_names.is_empty()
-            && !allowed_names
+        let has_allowed_name = allowed_names.is_empty()
+            || allowed_names
                 .iter()
-                .any(|name| name == parsed.holder.name())
-        {
+                .any(|name| name == parsed.holder.name());
+        if !has_allowed_name {
             return Err("has none of the allowed common names".to_owned());
         }
-        if !allowed_hosts.is_empty()
-            && !allowed_hosts
+
+        let has_allowed_host = allowed_hosts.is_empty()
+            || allowed_hosts
                 .iter()
-                .any(|host| is_valid_for_host(own, host))
-        {
+                .any(|host| is_valid_for_host(own, host));
+        if !has_allowed_host {
             return Err(format!(
                 "is valid for {}, and for none of the allowed hosts",
                 parsed.host_list()

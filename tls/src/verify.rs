@@ -40,7 +40,8 @@ pub(crate) fn is_valid_for_host(der: &CertificateDer<'_>, host: &str) -> bool {
 /// The name to verify for a host, which may be an IPv6 address in brackets with a zone.
 pub(crate) fn server_name(host: &str) -> Option<ServerName<'static>> {
     let host = host.trim_matches(['[', ']']);
-    ServerName::try_from(host.split('%').next().unwrap_or(host).to_owned()).ok()
+    let without_zone = host.split('%').next().unwrap_or(host);
+    ServerName::try_from(without_zone.to_owned()).ok()
 }
 
 /// The checks of the handshake's own signatures, which are the same on both sides.
