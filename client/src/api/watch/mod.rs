@@ -43,7 +43,6 @@ use start::{StartError, StartTask};
 use crate::api::client::Client;
 use crate::discovery::routing::Purpose;
 use crate::model::options::MAX_TIMEOUT;
-use crate::model::outcome::Failure;
 use crate::model::position::Position;
 use crate::transport::attempt_error::AttemptError;
 
