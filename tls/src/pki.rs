@@ -10,12 +10,14 @@
 //! holder's key changes before its certificate. So an interrupted command can be repeated, and a
 //! reader that sees a new key beside the old certificate keeps its earlier files.
 
-use std::fs::{self, DirBuilder, OpenOptions};
+use std::fs::{self, DirBuilder};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use atomic_write_file::AtomicWriteFile;
+use atomic_write_file::unix::OpenOptionsExt as _;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, PublicKeyData,
@@ -422,25 +424,40 @@ fn create_dir(dir: &Path) -> Result<(), FileError> {
 /// # Errors
 /// If a step fails. The file then has its old or its new contents.
 pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
-    let replace = || {
-        let temporary = path.with_added_extension("new");
-        let _ = fs::remove_file(&temporary);
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create_new(true)
-            .mode(mode)
-            .open(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        fs::File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()
-    };
-    replace().map_err(|error| cannot_write(path, &error))
+    replace(path, bytes, mode).map_err(|error| cannot_write(path, &error))
+}
+
+fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
+    // A new key must not inherit a wider mode, or another owner, from the file that it replaces.
+    let mut file = AtomicWriteFile::options()
+        .mode(mode)
+        .preserve_mode(false)
+        .preserve_owner(false)
+        .open(path)?;
+    file.write_all(bytes)?;
+    file.commit()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[test]
+    fn a_private_file_does_not_inherit_the_mode_of_a_public_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(KEY);
+        fs::write(&path, "old").unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(PUBLIC)).unwrap();
+
+        write(&path, b"new", PRIVATE).unwrap();
+
+        let mode = fs::metadata(&path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, PRIVATE);
+        assert_eq!(fs::read(&path).unwrap(), b"new");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
 
     #[test]
     fn keys_are_on_the_curve_with_fast_handshakes() {

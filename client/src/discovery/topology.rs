@@ -4,10 +4,13 @@
 //! The file is JSON, and is replaced atomically. Its members and leader are only hints. Its cluster
 //! id is binding: a client that has the file never writes to another cluster.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+use atomic_write_file::AtomicWriteFile;
+#[cfg(unix)]
+use atomic_write_file::unix::OpenOptionsExt;
 use serde::{Deserialize, Serialize};
 
 /// The version of the file format.
@@ -104,7 +107,7 @@ impl Topology {
     /// Replaces the file atomically: even after a crash, it has the old or the new content.
     ///
     /// # Errors
-    /// If writing, syncing or renaming fails. The old file is then unchanged.
+    /// If writing, syncing or renaming fails. The file then has its old or its new content.
     pub fn save(&self, path: &Path) -> Result<(), TopologyError> {
         let failed = |doing| {
             move |source| TopologyError::Io {
@@ -113,17 +116,19 @@ impl Topology {
                 source,
             }
         };
-        let mut name = path.file_name().unwrap_or_default().to_owned();
-        // Processes, and clients within one, may share the file, so each save has its own temporary
-        // name.
-        name.push(format!(".{:016x}.new", rand::random::<u64>()));
-        let temporary = path.with_file_name(name);
         let text = serde_json::to_vec_pretty(self).expect("strings and booleans encode");
-        let mut file = File::create(&temporary).map_err(failed("create a temporary file"))?;
+
+        let mut options = AtomicWriteFile::options();
+        // The old file may be a symbolic link, whose mode would let every user write.
+        #[cfg(unix)]
+        options.preserve_mode(false).preserve_owner(false);
+        let mut file = options
+            .open(path)
+            .map_err(failed("create a temporary file"))?;
         file.write_all(&text)
             .and_then(|()| file.sync_all())
             .map_err(failed("write a temporary file"))?;
-        fs::rename(&temporary, path).map_err(failed("rename the temporary file"))
+        file.commit().map_err(failed("rename the temporary file"))
     }
 }
 
