@@ -67,6 +67,8 @@ pub struct Script {
     /// The response that `Resolve` reports as committed.
     pub resolved: Option<TxnResponse>,
     pub reads: usize,
+    /// How many chunks each endless scan has handed to its connection.
+    pub endless_chunks: Vec<usize>,
     /// The number of calls in each message of `TxnStream`; `None` for a node without that call.
     pub streamed: Option<Vec<usize>>,
     /// The messages that each of the next watches sends before it breaks.
@@ -400,9 +402,17 @@ impl Kv for Service {
                     entries: vec![entry],
                     read_point,
                 };
-                return Ok(Response::new(
-                    futures::stream::repeat_with(move || Ok(chunk.clone())).boxed(),
-                ));
+                let script = self.script.clone();
+                let scan = {
+                    let mut script = script.lock().unwrap();
+                    script.endless_chunks.push(0);
+                    script.endless_chunks.len() - 1
+                };
+                let chunks = futures::stream::repeat_with(move || {
+                    script.lock().unwrap().endless_chunks[scan] += 1;
+                    Ok(chunk.clone())
+                });
+                return Ok(Response::new(chunks.boxed()));
             }
             _ => 3,
         };

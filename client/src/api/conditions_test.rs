@@ -89,8 +89,19 @@ async fn slowly_consumed_scans_block_no_other_call() {
         scan.next().await.unwrap().unwrap();
         scans.push(scan);
     }
-    // Let the stream windows fill up.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    // Four chunks fill a stream's window.
+    let windows_are_full = || {
+        let script = fakes[0].script.lock().unwrap();
+        script.endless_chunks.iter().all(|&chunks| chunks >= 4)
+    };
+    let begun = Instant::now();
+    while !windows_are_full() {
+        assert!(
+            begun.elapsed() < Duration::from_secs(30),
+            "the scans block each other"
+        );
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
     client.put("t", "k", "v").await.unwrap();
     assert_eq!(node_of_read(&client).await, "n1");
     assert!(scans[0].next().await.unwrap().is_ok());
