@@ -296,7 +296,7 @@ impl TxnError {
 #[non_exhaustive]
 pub enum NodeError {
     /// The operation requires the leader.
-    #[error("this node does not lead; {}", match leader { Some(leader) => format!("{} at {} does", leader.name, leader.address), None => "no leader is known".to_owned() })]
+    #[error("this node does not lead; {}", who_leads(leader.as_ref()))]
     NotLeader {
         /// The leader, if known.
         leader: Option<LeaderInfo>,
@@ -330,6 +330,13 @@ pub enum NodeError {
     /// A storage error.
     #[error(transparent)]
     Storage(#[from] StorageError),
+}
+
+fn who_leads(leader: Option<&LeaderInfo>) -> String {
+    match leader {
+        Some(leader) => format!("{} at {} does", leader.name, leader.address),
+        None => "no leader is known".to_owned(),
+    }
 }
 
 #[cfg(test)]

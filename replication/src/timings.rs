@@ -56,6 +56,33 @@ struct Recent {
 }
 
 impl Recent {
+    /// Forgets the frames from `first` on.
+    fn forget_from(&mut self, first: LogIndex) {
+        while let Some(frame) = self.frames.back()
+            && frame.log_id.index >= first
+        {
+            self.frames.pop_back();
+        }
+        while let Some((index, _)) = self.milestones.back()
+            && *index >= first
+        {
+            self.milestones.pop_back();
+        }
+    }
+
+    /// Forgets what exceeds the limits.
+    fn forget_oldest(&mut self) {
+        let extra_frames = self.frames.len().saturating_sub(TRACED_FRAMES);
+        self.frames.drain(..extra_frames);
+        let extra_milestones = self.milestones.len().saturating_sub(MILESTONES);
+        self.milestones.drain(..extra_milestones);
+    }
+
+    fn find(&mut self, log_id: LogId) -> Option<&mut FrameTrace> {
+        let newest = self.up_to(log_id).next();
+        newest.filter(|frame| frame.log_id == log_id)
+    }
+
     /// The frames up to `last`, newest first.
     fn up_to(&mut self, last: LogId) -> impl Iterator<Item = &mut FrameTrace> {
         self.frames
@@ -78,43 +105,24 @@ impl Timings {
                 return;
             };
             // A new leader may have replaced the end of the log.
-            while recent
-                .frames
-                .pop_back_if(|old| old.log_id.index >= first)
-                .is_some()
-            {}
-            while recent
-                .milestones
-                .pop_back_if(|(index, _)| *index >= first)
-                .is_some()
-            {}
-            if recent
-                .milestones
-                .back()
-                .is_none_or(|(_, at)| appended - *at >= SECOND)
-            {
+            recent.forget_from(first);
+
+            let newest = recent.milestones.back();
+            if newest.is_none_or(|(_, at)| appended - *at >= SECOND) {
                 recent.milestones.push_back((first, appended));
             }
-            recent.frames.extend(frames.iter().map(|frame| {
-                let log_id = frame.log_id();
-                let kind = frame.kind();
-                let bytes = frame.frame_bytes();
-                FrameTrace {
-                    log_id,
-                    kind,
-                    bytes,
+            for frame in frames {
+                recent.frames.push_back(FrameTrace {
+                    log_id: frame.log_id(),
+                    kind: frame.kind(),
+                    bytes: frame.frame_bytes(),
                     appended,
                     synced: None,
                     acknowledged: Vec::new(),
                     applied: None,
-                }
-            }));
-            recent
-                .frames
-                .drain(..recent.frames.len().saturating_sub(TRACED_FRAMES));
-            recent
-                .milestones
-                .drain(..recent.milestones.len().saturating_sub(MILESTONES));
+                });
+            }
+            recent.forget_oldest();
         });
     }
 
@@ -142,18 +150,16 @@ impl Timings {
             let new = recent
                 .up_to(last)
                 .take_while(|frame| frame.acknowledged.iter().all(|(id, _)| *id != peer));
-            new.for_each(|frame| frame.acknowledged.push((peer, now - frame.appended)));
+            for frame in new {
+                frame.acknowledged.push((peer, now - frame.appended));
+            }
         });
     }
 
     pub fn applied(&self, log_id: LogId, began: Instant) {
         self.update(|recent, now| {
             self.apply_times.record_time(now - began);
-            if let Some(frame) = recent
-                .up_to(log_id)
-                .next()
-                .filter(|frame| frame.log_id == log_id)
-            {
+            if let Some(frame) = recent.find(log_id) {
                 frame.applied = Some(now - frame.appended);
             }
         });
@@ -173,12 +179,7 @@ impl Timings {
     }
 
     pub fn sync_time(&self, log_id: LogId) -> Option<Duration> {
-        self.recent
-            .lock()
-            .up_to(log_id)
-            .next()
-            .filter(|frame| frame.log_id == log_id)?
-            .synced
+        self.recent.lock().find(log_id)?.synced
     }
 
     pub fn round_trips(&self, peer: RaftId) -> Distribution {
@@ -221,10 +222,8 @@ pub struct SlowLog {
 impl SlowLog {
     /// Sets the time from which work is slow; zero for never.
     pub fn set_limit(&self, limit: Duration) {
-        self.limit_micros.store(
-            u64::try_from(limit.as_micros()).unwrap_or(u64::MAX),
-            Relaxed,
-        );
+        let micros = u64::try_from(limit.as_micros()).unwrap_or(u64::MAX);
+        self.limit_micros.store(micros, Relaxed);
     }
 
     /// If work that `took` so long is due a line, returns how many lines were left out before it.

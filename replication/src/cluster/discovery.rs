@@ -45,6 +45,7 @@ const PAUSE_MOST: Duration = Duration::from_secs(2);
 /// The first round that warns about missing members, and the number of rounds between warnings.
 const COMPLAIN_FIRST: u32 = 5;
 const COMPLAIN_EVERY: u32 = 30;
+
 /// A member to locate.
 #[derive(Debug, Clone)]
 struct Sought {
@@ -86,26 +87,19 @@ fn place(sought: &Sought, known: Option<&String>, met: &[Met]) -> Option<String>
 
 /// Runs one round of probes. Returns the number of other members reached, and their total.
 pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
-    let (sought, mut ask): (Vec<Sought>, BTreeSet<String>) = {
-        let members = peers.members();
-        let others = members.iter().filter(|(id, _)| *id != peers.this());
-        let sought = others
-            .map(|(id, node)| Sought {
-                id: *id,
-                listed: peers.address_of(node).to_owned(),
-            })
-            .collect();
-        (
-            sought,
-            members
-                .iter()
-                .map(|(_, node)| peers.address_of(node).to_owned())
-                .collect(),
-        )
-    };
+    let mut sought = Vec::new();
+    let mut ask = BTreeSet::new();
+    for (id, node) in peers.members() {
+        let listed = peers.address_of(&node).to_owned();
+        ask.insert(listed.clone());
+        if id != peers.this() {
+            sought.push(Sought { id, listed });
+        }
+    }
     if sought.is_empty() {
         return (0, 0);
     }
+
     ask.extend(peers.address_book.all());
     let configured = peers
         .address_book
@@ -114,20 +108,32 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
         .map(|configured| resolve_all(configured, LIMIT));
     ask.extend(join_all(configured).await.into_iter().flatten());
     ask.remove(own);
+
     let mut met = probe_all(peers, own, &ask).await;
     let named: BTreeSet<String> = met
         .iter()
         .map(|met| met.own.clone())
         .filter(|own| is_address(own))
         .collect();
-    met.extend(probe_all(peers, own, &named.difference(&ask).cloned().collect()).await);
-    let mut found = peers.address_book.found.lock();
-    for member in sought
+    let not_asked: BTreeSet<String> = named.difference(&ask).cloned().collect();
+    met.extend(probe_all(peers, own, &not_asked).await);
+
+    record_places(peers, &sought, &met);
+    let reached = sought
         .iter()
-        .filter(|member| !peers.has_address_override(member.id))
-    {
+        .filter(|member| met.iter().any(|met| met.id == member.id));
+    (reached.count(), sought.len())
+}
+
+/// Updates the discovered addresses from the responses of one round.
+fn record_places(peers: &Peers, sought: &[Sought], met: &[Met]) {
+    let mut found = peers.address_book.found.lock();
+    for member in sought {
+        if peers.has_address_override(member.id) {
+            continue;
+        }
         let known = found.get(&member.id);
-        let now = place(member, found.get(&member.id), &met);
+        let now = place(member, known, met);
         if known == now.as_ref() {
             continue;
         }
@@ -142,13 +148,11 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
                 );
                 found.insert(member.id, address);
             }
-            None => drop(found.remove(&member.id)),
+            None => {
+                found.remove(&member.id);
+            }
         }
     }
-    let reached = sought
-        .iter()
-        .filter(|member| met.iter().any(|met| met.id == member.id));
-    (reached.count(), sought.len())
 }
 
 async fn probe_all(peers: &Peers, own: &str, ask: &BTreeSet<String>) -> Vec<Met> {
@@ -234,8 +238,9 @@ pub(crate) async fn run(core: Core) {
         if core.is_committed_member() && !core.was_removed() {
             let (reached, others) = discover(&core.peers, &core.own_address).await;
             rounds += 1;
-            // Warn if the reachable members, including this node, are not a majority.
-            if rounds % COMPLAIN_EVERY == COMPLAIN_FIRST && (reached + 1) * 2 <= others + 1 {
+            // This node counts as reachable too.
+            let lacks_majority = (reached + 1) * 2 <= others + 1;
+            if rounds % COMPLAIN_EVERY == COMPLAIN_FIRST && lacks_majority {
                 tracing::warn!(
                     "there is no leader, and {reached} of the {others} other members answer; \
                      start those that do not run; if they have new addresses, start this node \

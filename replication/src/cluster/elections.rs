@@ -54,7 +54,9 @@ impl FailedTerms {
         if term != known {
             // A jump counts once: a node that returns after a long time has seen none of the terms
             // between.
-            streak.failed += u32::from(!streak.has_committed);
+            if !streak.has_committed {
+                streak.failed += 1;
+            }
             streak.newest = Some((term, now));
         } else if now - since >= quiet {
             streak.failed = 0;
@@ -69,13 +71,11 @@ impl FailedTerms {
 /// Why the elections fail and what to do, if this node is in such a loop.
 pub(crate) fn trouble(core: &Core) -> Option<String> {
     let failed = core.failed_terms.count();
-    (failed >= FAILED_TERMS).then(|| {
-        explain(
-            failed,
-            core.vote_saves.longest(),
-            core.config.election_timeout.start,
-        )
-    })
+    if failed < FAILED_TERMS {
+        return None;
+    }
+    let save = core.vote_saves.longest();
+    Some(explain(failed, save, core.config.election_timeout.start))
 }
 
 fn explain(failed: u32, save: Duration, timeout: Duration) -> String {
@@ -116,8 +116,9 @@ pub(crate) async fn run(core: Core) {
                 logged_at = Some(Instant::now());
             }
             Some(_) => {}
-            None if logged_at.take().is_some() => {
-                tracing::warn!("the series of failed elections has ended")
+            None if logged_at.is_some() => {
+                logged_at = None;
+                tracing::warn!("the series of failed elections has ended");
             }
             None => {}
         }

@@ -90,9 +90,9 @@ pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
 
 fn leader_address(core: &Core, vote: &RaftVote) -> Option<String> {
     let leader = vote.leader_id.voted_for;
-    core.membership()
-        .get_node(&leader)
-        .and_then(|_| core.peers.way_to(RaftId(leader)))
+    let membership = core.membership();
+    membership.get_node(&leader)?;
+    core.peers.way_to(RaftId(leader))
 }
 
 /// Whether every connection attempt is refused.
@@ -119,7 +119,8 @@ pub(crate) async fn run(core: Core) {
             () = tokio::time::sleep(silence) => false,
             () = core.stopped() => return,
         };
-        if core.config.fast_failover && (ended || core.leader_contact.silent_for() > silence) {
+        let is_suspect = ended || core.leader_contact.silent_for() > silence;
+        if core.config.fast_failover && is_suspect {
             replace_leader(&core).await;
         }
     }
@@ -131,12 +132,11 @@ async fn replace_leader(core: &Core) {
     let vote = metrics.vote;
     let leader = vote.leader_id.voted_for;
     let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-    if core.was_removed()
-        || !voters.contains(&metrics.id)
-        || (vote.committed && leader == metrics.id)
-    {
+    let leads = vote.committed && leader == metrics.id;
+    if core.was_removed() || !voters.contains(&metrics.id) || leads {
         return;
     }
+
     if vote.committed {
         let Some(address) = leader_address(core, &vote) else {
             return;
@@ -158,7 +158,8 @@ async fn replace_leader(core: &Core) {
             return;
         }
         tracing::info!(leader, "a quorum has lost the leader: electing at once");
-        if !drop_lease(core, vote).await {
+        let is_running = drop_lease(core, vote).await;
+        if !is_running {
             return;
         }
     } else {
@@ -166,10 +167,12 @@ async fn replace_leader(core: &Core) {
         // time, then campaign too.
         tokio::time::sleep(ELECTION_PAUSE).await;
     }
+
     let mut ranks: Vec<u64> = voters.into_iter().filter(|id| *id != leader).collect();
     ranks.sort_unstable();
     let rank = ranks.iter().position(|id| *id == metrics.id).unwrap_or(0);
-    tokio::time::sleep(STAGGER * u32::try_from(rank).unwrap_or(u32::MAX).min(8)).await;
+    let steps = u32::try_from(rank).unwrap_or(u32::MAX).min(8);
+    tokio::time::sleep(STAGGER * steps).await;
     campaign(core, &vote).await;
 }
 
@@ -232,7 +235,10 @@ impl Limits {
         };
         let other = for_syncs.max(backoff).min(election.end);
         let own = election.start.min(CANDIDACY_LIMIT).max(other);
-        (!saves.is_saving()).then_some(Self { own, other })
+        if saves.is_saving() {
+            return None;
+        }
+        Some(Self { own, other })
     }
 }
 
@@ -255,10 +261,10 @@ impl Candidacy {
             self.0 = None;
             return true;
         }
-        let since = self
-            .0
-            .filter(|(known, _)| known == vote)
-            .map_or(now, |(_, since)| since);
+        let since = match self.0 {
+            Some((known, since)) if known == *vote => since,
+            _ => now,
+        };
         self.0 = Some((*vote, since));
         let limit = if vote.leader_id.voted_for == id {
             limits.own
@@ -320,12 +326,10 @@ async fn quorum_lost(core: &Core, vote: &RaftVote, voters: &[u64]) -> bool {
             VoteState::Electing => return true,
             VoteState::Led => return false,
         }
-        let answers = join_all(
-            others
-                .iter()
-                .map(|other| ask(&core.peers, RaftId(*other), vote)),
-        )
-        .await;
+        let asked = others
+            .iter()
+            .map(|other| ask(&core.peers, RaftId(*other), vote));
+        let answers = join_all(asked).await;
         let lost = 1 + answers.into_iter().filter(|lost| *lost).count();
         if lost > voters.len() / 2 {
             return true;
@@ -344,7 +348,8 @@ async fn ask(peers: &Peers, other: RaftId, vote: &RaftVote) -> bool {
         vote: Some(types::vote_to_wire(vote)),
     };
     let limit = PROBE_LIMIT * 2;
-    matches!(tokio::time::timeout(limit, client.leader_lost(request)).await, Ok(Ok(answer)) if answer.get_ref().lost)
+    let answer = tokio::time::timeout(limit, client.leader_lost(request)).await;
+    matches!(answer, Ok(Ok(answer)) if answer.get_ref().lost)
 }
 
 #[cfg(test)]

@@ -53,10 +53,12 @@ async fn ask(engine: &Engine, peers: &Peers, id: RaftId) -> Option<String> {
             .map(|vote| types::vote_to_wire(&types::to_raft_vote(vote))),
         last_log: engine.log_state().last.map(types::plain_log_id_to_wire),
     };
-    let answer = tokio::time::timeout(LIMIT, client.introduce(request))
-        .await
-        .ok()?
-        .ok()?
-        .into_inner();
-    (!answer.contradiction.is_empty()).then_some(answer.contradiction)
+    let Ok(Ok(answer)) = tokio::time::timeout(LIMIT, client.introduce(request)).await else {
+        return None;
+    };
+    let contradiction = answer.into_inner().contradiction;
+    if contradiction.is_empty() {
+        return None;
+    }
+    Some(contradiction)
 }

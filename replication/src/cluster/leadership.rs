@@ -71,7 +71,8 @@ pub(crate) async fn run(core: Core, leadership: watch::Sender<Leadership>) {
         tokio::select! {
             more = core.changed(&mut seen) => {
                 if !more && !matches!(core.role(), RaftRole::Stopped { .. }) {
-                    leadership.send_replace(Leadership::Stopped { why: "the consensus ended".to_owned() });
+                    let why = "the consensus ended".to_owned();
+                    leadership.send_replace(Leadership::Stopped { why });
                     return;
                 }
             }
@@ -135,7 +136,10 @@ fn following(core: &Core, term: Term, leader: Option<u64>) -> Leadership {
 
 async fn confirm(core: &Core, term: Term) -> bool {
     // Both checks contact a quorum, and they are independent.
-    let accepts_proposals = async { core.accepts_proposals().await.then_some(()).ok_or(()) };
+    let accepts_proposals = async {
+        let accepts = core.accepts_proposals().await;
+        if accepts { Ok(()) } else { Err(()) }
+    };
     let read_point = async { core.leader_read_index(Some(term)).await.map_err(drop) };
     let Ok(((), read)) = tokio::try_join!(accepts_proposals, read_point) else {
         return false;
@@ -230,12 +234,9 @@ pub(crate) async fn silence_without_quorum(core: Core) {
     let mut tick = tokio::time::interval((longest / 20).max(Duration::from_millis(5)));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while core.runs_after(tick.tick()).await {
-        core.peers.silence.set(loss.is_silent(
-            Instant::now(),
-            core.is_elected(),
-            core.leads_a_quorum(),
-            longest,
-        ));
+        let now = Instant::now();
+        let is_silent = loss.is_silent(now, core.is_elected(), core.leads_a_quorum(), longest);
+        core.peers.silence.set(is_silent);
     }
 }
 

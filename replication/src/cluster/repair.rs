@@ -43,49 +43,16 @@ pub(crate) async fn run(engine: Engine, core: Core) {
     let mut stalled: Option<(Option<LogId>, Instant)> = None;
     while core.runs_after(tokio::time::sleep(wait)).await {
         if engine.damage_counts().open == 0 {
-            (wait, stalled) = (REPAIR_POLL, None);
+            wait = REPAIR_POLL;
+            stalled = None;
             continue;
         }
         round = round.wrapping_add(1);
-        let mut repaired = false;
-        let mut gone = None;
-        let mut undecided = false;
-        for damage in engine.damaged() {
-            let mut members: Vec<RaftId> = core
-                .membership()
-                .nodes()
-                .map(|(id, _)| RaftId(*id))
-                .collect();
-            members.retain(|id| *id != core.peers.this());
-            let first = round % members.len().max(1);
-            members.rotate_left(first);
-            let donors = Donors {
-                engine: &engine,
-                peers: &core.peers,
-                members,
-                round,
-            };
-            repaired |= match damage.part {
-                DamagedPart::Page(number) => {
-                    let fetched = donors.page(number).await;
-                    // Pages with unknown checksums can only be verified together, so another page
-                    // may be the wrong one.
-                    undecided |= fetched == Fetched::NotYet;
-                    // Reseeding this node requires a quorum of at least two other members.
-                    if fetched == Fetched::Gone && donors.members.len() >= 2 {
-                        gone = Some(number);
-                    }
-                    if fetched == Fetched::Repaired && damage.found_by == FoundBy::Read {
-                        // Damage rarely affects just one page, and peers keep the required versions
-                        // only briefly.
-                        engine.hurry_scrub();
-                    }
-                    fetched == Fetched::Repaired
-                }
-                DamagedPart::Frame(log_id) => donors.frame(log_id).await,
-                _ => false,
-            };
-        }
+        let Attempt {
+            repaired,
+            undecided,
+            gone,
+        } = repair_all(&engine, &core, round).await;
         wait = if repaired {
             REPAIR_POLL
         } else {
@@ -94,7 +61,8 @@ pub(crate) async fn run(engine: Engine, core: Core) {
         let applied = engine.applied().log_id;
         let is_stuck =
             !repaired && !undecided && applied < engine.log_state().last && !core.leads_a_quorum();
-        match (gone.filter(|_| is_stuck), stalled) {
+        match (gone, stalled) {
+            _ if !is_stuck => stalled = None,
             (None, _) => stalled = None,
             (Some(number), Some((at, since))) if at == applied => {
                 if since.elapsed() >= STALLED {
@@ -105,9 +73,65 @@ pub(crate) async fn run(engine: Engine, core: Core) {
                     return core.shutdown(&why).await;
                 }
             }
-            (Some(_), _) => (wait, stalled) = (REPAIR_POLL, Some((applied, Instant::now()))),
+            (Some(_), _) => {
+                wait = REPAIR_POLL;
+                stalled = Some((applied, Instant::now()));
+            }
         }
     }
+}
+
+/// The result of one attempt at all damaged parts.
+#[derive(Default)]
+struct Attempt {
+    /// Whether any part was repaired.
+    repaired: bool,
+    /// Whether a page may still be repaired later.
+    undecided: bool,
+    /// A page that no member can supply, if seeding could replace it.
+    gone: Option<PageNumber>,
+}
+
+async fn repair_all(engine: &Engine, core: &Core, round: usize) -> Attempt {
+    let mut attempt = Attempt::default();
+    for damage in engine.damaged() {
+        let mut members: Vec<RaftId> = core
+            .membership()
+            .nodes()
+            .map(|(id, _)| RaftId(*id))
+            .collect();
+        members.retain(|id| *id != core.peers.this());
+        let first = round % members.len().max(1);
+        members.rotate_left(first);
+        let donors = Donors {
+            engine,
+            peers: &core.peers,
+            members,
+            round,
+        };
+
+        match damage.part {
+            DamagedPart::Page(number) => match donors.page(number).await {
+                Fetched::Repaired => {
+                    attempt.repaired = true;
+                    if damage.found_by == FoundBy::Read {
+                        // Damage rarely affects just one page, and peers keep the required versions
+                        // only briefly.
+                        engine.hurry_scrub();
+                    }
+                }
+                // Pages with unknown checksums can only be verified together, so another page may
+                // be the wrong one.
+                Fetched::NotYet => attempt.undecided = true,
+                // Reseeding this node requires a quorum of at least two other members.
+                Fetched::Gone if donors.members.len() >= 2 => attempt.gone = Some(number),
+                Fetched::Gone => {}
+            },
+            DamagedPart::Frame(log_id) => attempt.repaired |= donors.frame(log_id).await,
+            _ => {}
+        }
+    }
+    attempt
 }
 
 /// The result of asking all members for a page.
@@ -135,7 +159,12 @@ impl Donors<'_> {
             let mut copies = match self.copies(*member, number).await {
                 Ok(copies) => copies,
                 Err(error) => {
-                    tracing::warn!(member = %member.0, page = %number, error = error.message(), "cannot fetch a page from a peer");
+                    tracing::warn!(
+                        member = %member.0,
+                        page = %number,
+                        error = error.message(),
+                        "cannot fetch a page from a peer"
+                    );
                     otherwise = Fetched::NotYet;
                     continue;
                 }
@@ -156,7 +185,11 @@ impl Donors<'_> {
                     tokio::task::spawn_blocking(move || engine.repair_page(number, &copy)).await;
                 match offered {
                     Ok(Ok(())) => {
-                        tracing::warn!(page = %number, from = %member.0, "a damaged page is repaired");
+                        tracing::warn!(
+                            page = %number,
+                            from = %member.0,
+                            "a damaged page is repaired"
+                        );
                         return Fetched::Repaired;
                     }
                     Ok(Err(RepairError::NotDamaged(_))) => return Fetched::Repaired,
@@ -167,7 +200,12 @@ impl Donors<'_> {
                     // The engine verifies this copy once the other pages have been offered.
                     Ok(Err(RepairError::Kept(_))) => return Fetched::NotYet,
                     Ok(Err(error)) => {
-                        tracing::info!(page = %number, from = %member.0, %error, "a copy of a page was rejected")
+                        tracing::info!(
+                            page = %number,
+                            from = %member.0,
+                            %error,
+                            "a copy of a page was rejected"
+                        )
                     }
                     Err(panic) => tracing::error!(page = %number, %panic, "a repair panicked"),
                 }
@@ -197,10 +235,8 @@ impl Donors<'_> {
             envelope: self.peers.envelope(member),
             page: number.0,
         };
-        Ok(in_time(client.fetch_page(request))
-            .await?
-            .into_inner()
-            .copies)
+        let response = in_time(client.fetch_page(request)).await?;
+        Ok(response.into_inner().copies)
     }
 
     async fn frame(&self, log_id: LogId) -> bool {
@@ -209,7 +245,12 @@ impl Donors<'_> {
                 Ok(Some(raw)) => raw,
                 Ok(None) => continue,
                 Err(error) => {
-                    tracing::warn!(member = %member.0, frame = %log_id, error = error.message(), "cannot fetch a frame from a peer");
+                    tracing::warn!(
+                        member = %member.0,
+                        frame = %log_id,
+                        error = error.message(),
+                        "cannot fetch a frame from a peer"
+                    );
                     continue;
                 }
             };
@@ -219,12 +260,21 @@ impl Donors<'_> {
             let engine = self.engine.clone();
             match tokio::task::spawn_blocking(move || engine.repair_frame(&frame)).await {
                 Ok(Ok(())) => {
-                    tracing::warn!(frame = %log_id, from = %member.0, "a damaged frame is repaired");
+                    tracing::warn!(
+                        frame = %log_id,
+                        from = %member.0,
+                        "a damaged frame is repaired"
+                    );
                     return true;
                 }
                 Ok(Err(RepairError::NotDamaged(_))) => return true,
                 Ok(Err(error)) => {
-                    tracing::warn!(frame = %log_id, from = %member.0, %error, "a copy of a frame was rejected")
+                    tracing::warn!(
+                        frame = %log_id,
+                        from = %member.0,
+                        %error,
+                        "a copy of a frame was rejected"
+                    )
                 }
                 Err(panic) => tracing::error!(frame = %log_id, %panic, "a repair panicked"),
             }
@@ -246,10 +296,8 @@ impl Donors<'_> {
             envelope: self.peers.envelope(member),
             log_id,
         };
-        Ok(in_time(client.fetch_frame(request))
-            .await?
-            .into_inner()
-            .frame)
+        let response = in_time(client.fetch_frame(request)).await?;
+        Ok(response.into_inner().frame)
     }
 }
 

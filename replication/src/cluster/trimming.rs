@@ -31,6 +31,7 @@ use crate::raft::core::Core;
 
 /// The retry interval for a purge that a replication stream has delayed.
 const RETRY: Duration = Duration::from_secs(1);
+
 /// Runs until the core stops.
 pub(crate) async fn run(engine: Engine, core: Core) {
     let finished = Arc::new(Notify::new());
@@ -55,10 +56,8 @@ async fn trim(engine: &Engine, core: &Core) -> Result<(), String> {
     let Some(checkpointed) = engine.checkpointed().log_id else {
         return Ok(());
     };
-    if core
-        .declared_snapshot()
-        .is_none_or(|declared| declared.index < checkpointed.index)
-    {
+    let declared = core.declared_snapshot();
+    if declared.is_none_or(|declared| declared.index < checkpointed.index) {
         core.declare_snapshot(checkpointed).await?;
     }
     let Some(limit) = engine.purge_limit() else {
@@ -77,11 +76,8 @@ async fn trim(engine: &Engine, core: &Core) -> Result<(), String> {
     let limit = held
         .map_or(limit.index, |held| held.min(limit.index))
         .min(checkpointed.index);
-    if engine
-        .log_state()
-        .last_purged
-        .is_none_or(|purged| purged.index < limit)
-    {
+    let purged = engine.log_state().last_purged;
+    if purged.is_none_or(|purged| purged.index < limit) {
         core.purge(limit).await?;
     }
     Ok(())

@@ -73,7 +73,11 @@ impl Watchdog {
         if starved {
             self.starved_at = Some(now);
         }
-        queued_for.map(|age| self.starved_at.map_or(age, |at| age.min(now - at)))
+        let age = queued_for?;
+        match self.starved_at {
+            Some(at) => Some(age.min(now - at)),
+            None => Some(age),
+        }
     }
 
     fn step(
@@ -146,7 +150,8 @@ pub(crate) async fn run(engine: Engine, core: Core) {
             return;
         }
         let leads = core.leads_a_quorum();
-        if leads && (status.starved || status.space.level != SpaceLevel::Normal) {
+        let is_short = status.starved || status.space.level != SpaceLevel::Normal;
+        if leads && is_short {
             space_handover.move_leadership(&core, election);
         }
         let pending = watchdog.sync_age(Instant::now(), status.pending_sync_age, status.starved);
@@ -185,10 +190,9 @@ async fn give_up(core: &Core, why: &str) {
     {
         core.clone().try_transfer(to).await;
     }
-    core.shutdown(&format!(
-        "storage has failed: {why}. Local reads only, until the node has started again"
-    ))
-    .await;
+    let why =
+        format!("storage has failed: {why}. Local reads only, until the node has started again");
+    core.shutdown(&why).await;
 }
 
 #[cfg(test)]

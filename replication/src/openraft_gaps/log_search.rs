@@ -62,13 +62,17 @@ impl VoterLogEnds {
         log: impl Fn(LogIndex) -> Option<LogId>,
     ) -> Option<LogId> {
         let election = self.0.lock();
-        let own = election.own.filter(|_| election.term == term)?;
+        if election.term != term {
+            return None;
+        }
+        let own = election.own?;
         match election.others.get(&peer) {
             // The peer has not voted, so assume that it has everything.
             None => Some(own),
             Some(None) => None,
             Some(Some(theirs)) if theirs.index >= own.index => Some(own),
-            Some(Some(theirs)) => Some(*theirs).filter(|theirs| log(theirs.index) == Some(*theirs)),
+            Some(Some(theirs)) if log(theirs.index) == Some(*theirs) => Some(*theirs),
+            Some(Some(_)) => None,
         }
     }
 }
@@ -83,18 +87,19 @@ impl AckSkew {
     pub(crate) fn give(&self, asked: Instant, now: Instant) {
         let mut last = self.0.lock();
         let age = now - asked;
-        let others = last
-            .filter(|(given, _)| now - *given <= age)
-            .map_or(Duration::ZERO, |(_, others)| others);
+        let others = match *last {
+            Some((given, others)) if now - given <= age => others,
+            _ => Duration::ZERO,
+        };
         *last = Some((now, age.max(others)));
     }
 
     /// How much to subtract from `seen`, openraft's time of the last quorum acknowledgement.
     pub(crate) fn before(&self, seen: Instant) -> Duration {
-        self.0
-            .lock()
-            .filter(|(given, _)| seen <= *given)
-            .map_or(Duration::ZERO, |(_, age)| age)
+        match *self.0.lock() {
+            Some((given, age)) if seen <= given => age,
+            _ => Duration::ZERO,
+        }
     }
 }
 

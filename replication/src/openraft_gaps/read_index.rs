@@ -109,10 +109,8 @@ pub(crate) struct Witness {
 impl Witness {
     /// Whether it and the leader of `vote` are a quorum for that vote.
     pub(crate) fn completes_quorum(&self, vote: RaftVote, voter_sets: &[BTreeSet<u64>]) -> bool {
-        self.vote == vote
-            && is_quorum(voter_sets, |id| {
-                id == self.id.0 || id == vote.leader_id.voted_for
-            })
+        let is_one_of_both = |id: u64| id == self.id.0 || id == vote.leader_id.voted_for;
+        self.vote == vote && is_quorum(voter_sets, is_one_of_both)
     }
 }
 
@@ -174,11 +172,11 @@ impl<P: Probe> Rounds<P> {
             let asked = state.nodes.entry(id).or_default();
             // A probe for a later round counts for this one too.
             let newest = [asked.wanted.map(|(wanted, _)| wanted), asked.accepted];
-            if newest
+            let is_covered = newest
                 .iter()
                 .flatten()
-                .any(|(_, number)| *number >= round.1)
-            {
+                .any(|(_, number)| *number >= round.1);
+            if is_covered {
                 continue;
             }
             asked.wanted = Some((round, deadline));
@@ -206,11 +204,11 @@ impl<P: Probe> Rounds<P> {
         voter_sets: &[BTreeSet<u64>],
     ) -> Option<Result<(), Deposed>> {
         let mut state = self.state.lock();
-        if state
+        let is_refused = state
             .nodes
             .values()
-            .any(|asked| asked.refused == Some(vote))
-        {
+            .any(|asked| asked.refused == Some(vote));
+        if is_refused {
             return Some(Err(Deposed));
         }
         let accepts = |id: &u64| {
@@ -241,14 +239,8 @@ impl<P: Probe> Rounds<P> {
 
     async fn ask(self: Arc<Self>, id: u64) {
         while let Some(round) = self.next(id) {
-            let accepts = timeout(
-                self.answer_limit,
-                self.peers.accepts_leader(RaftId(id), round.0),
-            )
-            .await
-            .ok()
-            .flatten();
-            let Some(accepts) = accepts else {
+            let probe = self.peers.accepts_leader(RaftId(id), round.0);
+            let Ok(Some(accepts)) = timeout(self.answer_limit, probe).await else {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             };

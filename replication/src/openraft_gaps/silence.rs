@@ -32,7 +32,8 @@ impl Silence {
     }
 
     pub(crate) fn set(&self, silent: bool) {
-        if self.0.swap(silent, Ordering::Relaxed) != silent {
+        let was_silent = self.0.swap(silent, Ordering::Relaxed);
+        if was_silent != silent {
             let what = if silent {
                 "falls silent, so that another can be elected"
             } else {
@@ -64,9 +65,11 @@ impl QuorumLoss {
         let since = now - *self.0.get_or_insert(now);
         let quiet = longest * 5 / 2;
         let loud = longest;
-        since
-            .checked_sub(loud)
-            .is_some_and(|past| past.as_nanos() % (quiet + loud).as_nanos() < quiet.as_nanos())
+        let Some(past) = since.checked_sub(loud) else {
+            return false;
+        };
+        let period = quiet + loud;
+        past.as_nanos() % period.as_nanos() < quiet.as_nanos()
     }
 }
 

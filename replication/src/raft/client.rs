@@ -524,7 +524,6 @@ impl AppendResponses {
                     }
                     Some(answer)
                 }
-
                 Err(status) => {
                     if status.code() == Code::ResourceExhausted {
                         tracing::warn!(

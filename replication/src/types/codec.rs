@@ -54,7 +54,9 @@ pub fn encode(membership: &Membership) -> Bytes {
     out.put_u16_le(count(membership.nodes().count()));
     for set in sets {
         out.put_u16_le(count(set.len()));
-        set.iter().for_each(|id| out.put_u64_le(*id));
+        for id in set {
+            out.put_u64_le(*id);
+        }
     }
     for (id, node) in membership.nodes() {
         out.put_u64_le(*id);
@@ -68,7 +70,9 @@ pub fn encode(membership: &Membership) -> Bytes {
             out.put_u16_le(count(text.len()));
             out.put_slice(text.as_bytes());
         }
-        node.replaces.iter().for_each(|id| out.put_u64_le(*id));
+        if let Some(replaced) = node.replaces {
+            out.put_u64_le(replaced);
+        }
     }
     out.freeze()
 }
@@ -125,15 +129,13 @@ impl Reader<'_> {
     }
 
     fn u16(&mut self) -> Result<u16, MembershipError> {
-        Ok(u16::from_le_bytes(
-            self.take(2)?.try_into().expect("2 bytes"),
-        ))
+        let bytes = self.take(2)?.try_into().expect("2 bytes");
+        Ok(u16::from_le_bytes(bytes))
     }
 
     fn u64(&mut self) -> Result<u64, MembershipError> {
-        Ok(u64::from_le_bytes(
-            self.take(8)?.try_into().expect("8 bytes"),
-        ))
+        let bytes = self.take(8)?.try_into().expect("8 bytes");
+        Ok(u64::from_le_bytes(bytes))
     }
 
     fn text(&mut self) -> Result<String, MembershipError> {

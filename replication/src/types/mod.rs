@@ -393,6 +393,7 @@ pub fn check_envelope(
     }
     Ok(RaftId(envelope.from))
 }
+
 /// An `UNAVAILABLE` status with the text of `error`.
 pub(crate) fn unavailable(error: impl fmt::Display) -> Status {
     Status::unavailable(error.to_string())

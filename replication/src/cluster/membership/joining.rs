@@ -31,12 +31,13 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
         return set_node(core, membership, request, known, aim).await;
     }
     unstarted::check_new(membership, request)?;
+
     let mut inherited = None;
     let mut lost_learners = BTreeSet::new();
-    for (id, node) in membership
+    let namesakes = membership
         .nodes()
-        .filter(|(_, node)| node.name == request.name)
-    {
+        .filter(|(_, node)| node.name == request.name);
+    for (id, node) in namesakes {
         if !request.replace {
             return Err(NodeError::Refused(format!(
                 "{} is a member already, as raft id {id:016x}: choose another name, or say that \
@@ -56,13 +57,20 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
             lost_learners.insert(*id);
         }
     }
+
     let info = NodeInfo {
         name: request.name.clone(),
         address: request.address.clone(),
         aim: aim.or(inherited).unwrap_or_default(),
         replaces: None,
     };
-    tracing::info!(name = %info.name, raft_id = request.raft_id, address = %info.address, aim = ?info.aim, "a node joins");
+    tracing::info!(
+        name = %info.name,
+        raft_id = request.raft_id,
+        address = %info.address,
+        aim = ?info.aim,
+        "a node joins"
+    );
     // A voter stays until its successor is promoted. A member without a vote goes now, as no
     // promotion may follow.
     let changes = vec![
@@ -91,9 +99,11 @@ async fn set_node(
         )));
     }
     let moved = known.address != request.address;
-    let aim = aim
-        .filter(|_| !moved && !request.replace)
-        .unwrap_or(known.aim);
+    let aim = if moved || request.replace {
+        known.aim
+    } else {
+        aim.unwrap_or(known.aim)
+    };
     if moved {
         // A leader that has moved is alive by definition, so the liveness check does not apply to
         // it.
@@ -122,12 +132,8 @@ async fn set_node(
     if *known == wanted {
         return Ok(());
     }
-    change_locked(
-        core,
-        Change::SetNodes(BTreeMap::from([(id, wanted)])),
-        FormerVoters::Leave,
-    )
-    .await
+    let update = Change::SetNodes(BTreeMap::from([(id, wanted)]));
+    change_locked(core, update, FormerVoters::Leave).await
 }
 
 /// The maximum length of a node name. The server's flag has the same limit.

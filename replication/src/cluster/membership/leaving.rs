@@ -35,8 +35,9 @@ pub(crate) async fn remove(core: &Core, request: &RemoveRequest) -> Result<(), N
     let membership = core.membership();
     let membership = membership.membership();
     let ids = ids_named(membership, &request.name)?;
-    let mut out = ids.clone();
-    out.extend(dead_voters_to_remove(core, membership, &request.name, &ids, forced).await?);
+    let dead = dead_voters_to_remove(core, membership, &request.name, &ids, forced).await?;
+    let mut out = ids;
+    out.extend(dead);
     tracing::info!(name = %request.name, ?out, "nodes are removed");
     change_locked(core, removal_of(membership, &out), FormerVoters::Leave).await
 }
@@ -69,14 +70,12 @@ pub(crate) async fn observe(
     let ids = ids_named(membership, &request.name)?;
     let done = Ok(ChangeProgress { done: true, lag: 0 });
     let observed = |(id, node): (&u64, &NodeInfo)| {
-        (
-            *id,
-            NodeInfo {
-                aim: Aim::Observer,
-                replaces: None,
-                ..node.clone()
-            },
-        )
+        let observer = NodeInfo {
+            aim: Aim::Observer,
+            replaces: None,
+            ..node.clone()
+        };
+        (*id, observer)
     };
     let set: BTreeMap<u64, NodeInfo> = membership
         .nodes()
@@ -88,15 +87,15 @@ pub(crate) async fn observe(
         .filter(|id| ids.contains(id))
         .collect();
     if voters.is_empty() {
-        if set
+        let is_current = set
             .iter()
-            .all(|(id, node)| membership.get_node(id) == Some(node))
-        {
-            return done;
+            .all(|(id, node)| membership.get_node(id) == Some(node));
+        if !is_current {
+            change_locked(core, Change::SetNodes(set), FormerVoters::Stay).await?;
         }
-        change_locked(core, Change::SetNodes(set), FormerVoters::Stay).await?;
         return done;
     }
+
     // Removals and demotions need separate changes: a leader that finishes a change treats all
     // former voters alike.
     let dead = dead_voters_to_remove(core, membership, &request.name, &voters, forced).await?;
@@ -105,26 +104,22 @@ pub(crate) async fn observe(
             ?dead,
             "removing unresponsive voters, because the change is forced"
         );
-        change_locked(
-            core,
-            Change::RemoveVoters(dead.clone()),
-            FormerVoters::Leave,
-        )
-        .await?;
+        let removal = Change::RemoveVoters(dead.clone());
+        change_locked(core, removal, FormerVoters::Leave).await?;
     }
     tracing::info!(name = %request.name, "a voter becomes an observer");
     let changes = vec![Change::SetNodes(set), Change::RemoveVoters(voters)];
     let out = dead.len();
-    change_locked(core, Change::Batch(changes), FormerVoters::Stay).await.map_err(|error| match out {
-        0 => error,
+    match change_locked(core, Change::Batch(changes), FormerVoters::Stay).await {
+        Ok(()) => done,
+        Err(error) if out == 0 => Err(error),
         // The first change is committed, so the error must not claim that nothing changed.
-        _ => NodeError::Unknown(format!(
+        Err(error) => Err(NodeError::Unknown(format!(
             "{out} voters that do not answer were taken out, and must be wiped to come back; {} \
              still votes: {error}",
             request.name
-        )),
-    })?;
-    done
+        ))),
+    }
 }
 
 /// Whether the request is forced, which requires the correct cluster id.
@@ -211,11 +206,11 @@ async fn answers_now(core: &Core, membership: &Membership, id: u64) -> bool {
 /// Whether a voter is this node or has responded recently.
 pub(super) fn answers(core: &Core, id: u64) -> bool {
     let limit = core.config.election_timeout.end * 2;
-    id == core.metrics().id
-        || core
-            .progress(id)
-            .last_answer
-            .is_some_and(|age| age <= limit)
+    if id == core.metrics().id {
+        return true;
+    }
+    let last_answer = core.progress(id).last_answer;
+    last_answer.is_some_and(|age| age <= limit)
 }
 
 /// Whether a set of voters can be removed.

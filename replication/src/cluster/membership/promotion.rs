@@ -59,12 +59,8 @@ async fn aim_to_vote(
     if *node == wanted {
         return Ok(());
     }
-    change(
-        core,
-        Change::SetNodes(BTreeMap::from([(id, wanted)])),
-        FormerVoters::Leave,
-    )
-    .await
+    let update = Change::SetNodes(BTreeMap::from([(id, wanted)]));
+    change(core, update, FormerVoters::Leave).await
 }
 
 /// Whether `seen` is the newest membership, committed and not joint.
@@ -82,11 +78,8 @@ fn is_settled(core: &Core, seen: &Membership) -> bool {
 /// How many entries a member lacks, as far as this leader knows.
 fn lag(core: &Core, id: u64) -> u64 {
     let last = core.last_log_index().map_or(0, |last| last.0);
-    last - core
-        .progress(id)
-        .matched
-        .map_or(0, |matched| matched.0)
-        .min(last)
+    let matched = core.progress(id).matched.map_or(0, |matched| matched.0);
+    last.saturating_sub(matched)
 }
 
 /// Replaces a member with a node of another name. The new node joins as a learner, and its
@@ -127,16 +120,40 @@ pub(crate) async fn replace(
         }
         Err(error) => return Err(error),
     };
-    let (Some(old_id), 1) = (old.first().copied(), old.len()) else {
+    let old_id = replaceable_voter(membership, &old, request, new)?;
+    check_old(core, membership, request, old_id).await?;
+
+    if votes {
+        let _lock = core.membership_lock.lock().await;
+        dead_voters_to_remove(core, membership, &request.old, &old, false).await?;
+        change_locked(core, removal_of(membership, &old), FormerVoters::Leave).await?;
+        return Ok(ChangeProgress { done: true, lag: 0 });
+    }
+    add_replacement(core, membership, new, old_id).await?;
+    Ok(ChangeProgress {
+        done: false,
+        lag: lag(core, new.raft_id),
+    })
+}
+
+/// The one voter among the members `old`, unless another node is replacing it already.
+fn replaceable_voter(
+    membership: &Membership,
+    old: &BTreeSet<u64>,
+    request: &ReplaceRequest,
+    new: &AddRequest,
+) -> Result<u64, NodeError> {
+    if old.len() != 1 {
         return Err(NodeError::Busy(format!(
             "{} is being replaced already",
             request.old
         )));
-    };
-    if membership
+    }
+    let old_id = *old.first().expect("there is one");
+    let has_other_replacement = membership
         .nodes()
-        .any(|(id, node)| node.replaces == Some(old_id) && *id != new.raft_id)
-    {
+        .any(|(id, node)| node.replaces == Some(old_id) && *id != new.raft_id);
+    if has_other_replacement {
         return Err(NodeError::Busy(format!(
             "{} is being replaced by another node already",
             request.old
@@ -149,18 +166,7 @@ pub(crate) async fn replace(
             request.old
         )));
     }
-    check_old(core, membership, request, old_id).await?;
-    if votes {
-        let _lock = core.membership_lock.lock().await;
-        dead_voters_to_remove(core, membership, &request.old, &old, false).await?;
-        change_locked(core, removal_of(membership, &old), FormerVoters::Leave).await?;
-        return Ok(ChangeProgress { done: true, lag: 0 });
-    }
-    add_replacement(core, membership, new, old_id).await?;
-    Ok(ChangeProgress {
-        done: false,
-        lag: lag(core, new.raft_id),
-    })
+    Ok(old_id)
 }
 
 /// Rejects the replacement of a live node, unless the request allows it.
@@ -218,13 +224,14 @@ async fn add_replacement(
         aim: Aim::Voter,
         replaces: Some(old),
     };
-    tracing::info!(name = %info.name, raft_id = new.raft_id, replaces = old, "a node joins to replace another");
-    change(
-        core,
-        Change::AddNodes(BTreeMap::from([(new.raft_id, info)])),
-        FormerVoters::Leave,
-    )
-    .await
+    tracing::info!(
+        name = %info.name,
+        raft_id = new.raft_id,
+        replaces = old,
+        "a node joins to replace another"
+    );
+    let addition = Change::AddNodes(BTreeMap::from([(new.raft_id, info)]));
+    change(core, addition, FormerVoters::Leave).await
 }
 
 /// Promotes learners and finishes joint memberships, while this node leads. Runs until the core
@@ -303,10 +310,10 @@ async fn next_change(core: &Core, membership: &Membership) -> Option<(Change, Fo
 
 async fn has_live_namesake(core: &Core, membership: &Membership, learner: u64) -> bool {
     let name = membership.get_node(&learner).map(|node| node.name.as_str());
-    for (id, node) in membership
+    let namesakes = membership
         .nodes()
-        .filter(|(id, node)| Some(node.name.as_str()) == name && **id != learner)
-    {
+        .filter(|(id, node)| Some(node.name.as_str()) == name && **id != learner);
+    for (id, node) in namesakes {
         if removal::is_alive(&core.peers, RaftId(*id), node).await {
             return true;
         }
@@ -318,10 +325,16 @@ async fn has_live_namesake(core: &Core, membership: &Membership, learner: u64) -
 fn promotion(membership: &Membership, learner: u64) -> Change {
     let node = membership.get_node(&learner).expect("it is a member");
     let goes = |(id, other): &(&u64, &NodeInfo)| {
-        **id != learner && (other.name == node.name || node.replaces == Some(**id))
+        let is_replaced = other.name == node.name || node.replaces == Some(**id);
+        **id != learner && is_replaced
     };
     let old: BTreeSet<u64> = membership.nodes().filter(goes).map(|(id, _)| *id).collect();
-    tracing::info!(raft_id = learner, name = %node.name, replaces = ?old, "a learner becomes a voter");
+    tracing::info!(
+        raft_id = learner,
+        name = %node.name,
+        replaces = ?old,
+        "a learner becomes a voter"
+    );
     let mut changes = vec![Change::AddVoterIds(BTreeSet::from([learner]))];
     if node.replaces.is_some() {
         let info = NodeInfo {

@@ -44,18 +44,18 @@ pub(super) async fn is_alive_except_at(
         return true;
     }
     let mut places = vec![peers.address_of(node).to_owned()];
-    places.extend(
-        peers
-            .address_book
-            .of(id)
-            .filter(|found| found != address && *found != places[0]),
-    );
+    if let Some(found) = peers.address_book.of(id)
+        && found != address
+        && found != places[0]
+    {
+        places.push(found);
+    }
     for place in places {
-        if is_there(peers, id, &place).await
-            && discovery::own_address(peers, &place)
-                .await
-                .is_none_or(|own| own != address)
-        {
+        if !is_there(peers, id, &place).await {
+            continue;
+        }
+        let advertised = discovery::own_address(peers, &place).await;
+        if advertised.is_none_or(|own| own != address) {
             return true;
         }
     }
@@ -113,10 +113,12 @@ pub(crate) fn watch(core: Core) -> impl Future<Output = ()> + Send {
             }
             let is_member = core.is_committed_member();
             let as_of: Option<LogId> = *notice.borrow_and_update();
-            let removed = (was_member && !is_member)
-                || as_of.is_some_and(|as_of| core.believes_removal(as_of));
-            if removed && core.leave() {
-                tracing::error!("{}", text(core.peers.this()));
+            let has_left = was_member && !is_member;
+            if has_left || as_of.is_some_and(|as_of| core.believes_removal(as_of)) {
+                let is_news = core.leave();
+                if is_news {
+                    tracing::error!("{}", text(core.peers.this()));
+                }
             }
             was_member |= is_member;
         }

@@ -82,10 +82,8 @@ pub(super) async fn amend(core: &Core, old: &str, new: &AddRequest) -> Result<()
         .await
         .map_err(NodeError::Stopped)?;
     let membership = newest.membership();
-    let Some(known) = membership
-        .get_node(&new.raft_id)
-        .filter(|node| node.name == old)
-    else {
+    let listed = membership.get_node(&new.raft_id);
+    let Some(known) = listed.filter(|node| node.name == old) else {
         return Err(NodeError::Refused(format!(
             "no member is called {old} any more: it has started, or was removed"
         )));
@@ -105,39 +103,27 @@ pub(super) async fn amend(core: &Core, old: &str, new: &AddRequest) -> Result<()
         address: new.address.clone(),
         ..known.clone()
     };
-    change_locked(
-        core,
-        Change::SetNodes(BTreeMap::from([(new.raft_id, wanted)])),
-        FormerVoters::Leave,
-    )
-    .await
+    let update = Change::SetNodes(BTreeMap::from([(new.raft_id, wanted)]));
+    change_locked(core, update, FormerVoters::Leave).await
 }
 
 /// The first membership of a cluster in which all of `voters` vote.
 pub(crate) fn of_voters(voters: &[Member]) -> Result<Membership, NodeError> {
     let mut nodes = BTreeMap::new();
-    for Member {
-        name,
-        raft_id,
-        address,
-        ..
-    } in voters.iter().cloned()
-    {
+    for voter in voters {
         let request = AddRequest {
-            name,
-            raft_id,
-            address,
+            name: voter.name.clone(),
+            raft_id: voter.raft_id,
+            address: voter.address.clone(),
             ..AddRequest::default()
         };
         super::joining::check_request(&request)?;
-        nodes.insert(
-            raft_id,
-            NodeInfo {
-                name: request.name,
-                address: request.address,
-                ..NodeInfo::default()
-            },
-        );
+        let info = NodeInfo {
+            name: request.name,
+            address: request.address,
+            ..NodeInfo::default()
+        };
+        nodes.insert(voter.raft_id, info);
     }
     if nodes.len() != voters.len() {
         return Err(NodeError::Invalid(

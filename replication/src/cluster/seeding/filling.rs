@@ -213,21 +213,20 @@ impl Filling {
                 self.total = u64::from(manifest.page_count) * PAGE_BYTES as u64;
             }
             (watch.progress)(self.received, self.total);
-            let done = match &chunk {
-                SeedChunk::Done { last, .. } => {
-                    let reached = last.filter(|last| last.index >= watch.at_least.index);
-                    // Withhold the final chunk, so that another source can resume.
-                    reached.ok_or(SeedingError::TooOld {
-                        got: *last,
-                        wanted: watch.at_least,
-                    })?;
-                    true
-                }
-                _ => false,
-            };
+            if let SeedChunk::Done { last, .. } = &chunk
+                && last.is_none_or(|last| last.index < watch.at_least.index)
+            {
+                // Withhold the final chunk, so that another source can resume.
+                return Err(SeedingError::TooOld {
+                    got: *last,
+                    wanted: watch.at_least,
+                });
+            }
+            let done = matches!(chunk, SeedChunk::Done { .. });
             // A closed channel means that the engine rejected a chunk. The feeding thread returns
             // the error.
-            if sender.send(chunk).await.is_err() || done {
+            let sent = sender.send(chunk).await;
+            if sent.is_err() || done {
                 return Ok(done);
             }
         }
@@ -248,10 +247,8 @@ impl Filling {
         let verifying = tokio::task::spawn_blocking(move || receiver.verify());
         let received = self.received;
         let total = self.total;
-        let verified = watched(verifying, &steps, watch.stall_limit, || {
-            (watch.progress)(received, total)
-        })
-        .await?;
+        let report = || (watch.progress)(received, total);
+        let verified = watched(verifying, &steps, watch.stall_limit, report).await?;
         self.content = Content::Verified(Box::new(verified));
         Ok(())
     }

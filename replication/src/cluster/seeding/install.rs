@@ -113,11 +113,12 @@ impl Report {
     /// Reports progress. If the leader reads slowly, the report is dropped.
     fn progress(&self, bytes_done: u64) {
         *self.last.lock() = (bytes_done, Instant::now());
-        drop(self.sender.try_send(Ok(wire::InstallSnapshotResponse {
+        let report = wire::InstallSnapshotResponse {
             vote: None,
             installed: None,
             bytes_done,
-        })));
+        };
+        let _ = self.sender.try_send(Ok(report));
     }
 
     /// Reports progress if enough bytes or time have passed.
@@ -157,12 +158,18 @@ impl Job {
         let outvoted = self.outvoted();
         let applied = self.engine.applied().log_id;
         // There is nothing to do if the leader is outdated or this node has caught up.
-        if outvoted.is_some() || applied.is_some_and(|applied| applied.index >= self.at_least.index)
-        {
+        let has_caught_up = applied.is_some_and(|applied| applied.index >= self.at_least.index);
+        if outvoted.is_some() || has_caught_up {
             return Ok(answer(&outvoted.unwrap_or(self.vote), applied, 0));
         }
+
         let mut filling = self.filling().await.map_err(types::unavailable)?;
-        tracing::info!(from = %self.from, at_least = %self.at_least, received = filling.received(), "this node seeds itself");
+        tracing::info!(
+            from = %self.from,
+            at_least = %self.at_least,
+            received = filling.received(),
+            "this node seeds itself"
+        );
         let filled = self.fill(&mut filling).await;
         // A node that has applied nothing would rejoin with the same empty files, again and again.
         let has_data = applied.is_some();
@@ -177,6 +184,7 @@ impl Job {
             self.core.shutdown(&why).await;
             return Err(Status::unavailable(why));
         }
+
         let later = filling
             .term()
             .is_some_and(|term| term > self.vote.leader_id.term);
@@ -243,22 +251,22 @@ impl Job {
                     Ok(()) => continue,
                     Err(error) => {
                         // Any of the sources may have sent the bad data.
-                        filling
-                            .sources()
-                            .for_each(|source| self.running.mark_failed(source));
+                        for source in filling.sources() {
+                            self.running.mark_failed(source);
+                        }
                         error
                     }
                 },
                 Err(error) => error,
             };
             let useless = filling.is_gone() || matches!(error, SeedingError::CannotResume(_));
-            if !useless || filling.received() == 0 || std::mem::replace(&mut restarted, true) {
+            if !useless || filling.received() == 0 || restarted {
                 return Err(error);
             }
+            restarted = true;
             tracing::warn!(why = %error, "the received data is unusable; restarting the seeding");
-            *filling = self
-                .restart(std::mem::replace(filling, Filling::gone()))
-                .await?;
+            let unusable = std::mem::replace(filling, Filling::gone());
+            *filling = self.restart(unusable).await?;
         }
         Ok(())
     }
@@ -288,17 +296,16 @@ impl Job {
                     .raft_id()
                     .is_some_and(|source| self.running.has_failed(source))
             });
-            for origin in origins
-                .iter()
-                .filter(|origin| backups || matches!(origin, Origin::Node(_)))
-            {
+            if !backups {
+                origins.retain(|origin| matches!(origin, Origin::Node(_)));
+            }
+
+            for origin in &origins {
                 let before = filling.received();
                 // Reset the leader's timer, because connecting may be slow.
                 self.report.progress(before);
-                let error = match self
-                    .ask(filling, origin, watch, self.interrupted(&mut preferred))
-                    .await
-                {
+                let interrupted = self.interrupted(&mut preferred);
+                let error = match self.ask(filling, origin, watch, interrupted).await {
                     Ok(true) => return Ok(()),
                     // The backups are exhausted. A node supplies the rest.
                     Ok(false) => continue,
@@ -326,7 +333,8 @@ impl Job {
                 let none = || SeedingError::Unusable("no node was named as a source".to_owned());
                 let refusals = self.running.refused(refused.is_some());
                 let all_refuse = last.is_none() || refusals >= REFUSALS;
-                return Err(if all_refuse { refused.or(last) } else { last }.unwrap_or_else(none));
+                let error = if all_refuse { refused.or(last) } else { last };
+                return Err(error.unwrap_or_else(none));
             }
             self.running.refused(false);
         }
@@ -352,16 +360,16 @@ impl Job {
                     Some(_) => self.running.resumes(),
                     None => self.running.begins(),
                 }
-                if filling.feed(stream, watch, interrupted).await? {
+                let is_complete = filling.feed(stream, watch, interrupted).await?;
+                if is_complete {
                     return Ok(true);
                 }
                 let ended = Status::aborted("the stream ended before it was done");
                 Err(SeedingError::Source(Box::new(ended)))
             }
             Origin::Archive(archive) => {
-                filling
-                    .feed(pieces_of(Arc::clone(archive), resume), watch, interrupted)
-                    .await
+                let pieces = pieces_of(Arc::clone(archive), resume);
+                filling.feed(pieces, watch, interrupted).await
             }
         }
     }
@@ -379,13 +387,19 @@ impl Job {
 
     /// This node's vote, if it is higher than the instructing leader's.
     fn outvoted(&self) -> Option<RaftVote> {
-        Some(self.core.metrics().vote).filter(|own| *own > self.vote)
+        let own = self.core.metrics().vote;
+        if own > self.vote { Some(own) } else { None }
     }
 
     async fn until_outvoted(&self) {
         let core = &self.core;
         let mut seen = core.watch();
-        while self.outvoted().is_none() && core.changed(&mut seen).await {}
+        while self.outvoted().is_none() {
+            let is_running = core.changed(&mut seen).await;
+            if !is_running {
+                return;
+            }
+        }
     }
 
     async fn open(

@@ -70,7 +70,9 @@ pub(crate) fn origins(
         SeedFrom::Any | SeedFrom::Archive(_) => false,
     };
     let (wanted, others): (Vec<_>, Vec<_>) = named.iter().cloned().partition(first);
-    if let (SeedFrom::Node(name), true) = (preferred, wanted.is_empty()) {
+    if let SeedFrom::Node(name) = preferred
+        && wanted.is_empty()
+    {
         tracing::warn!(
             name,
             "the preferred seed source is not a peer of this node; using another source"

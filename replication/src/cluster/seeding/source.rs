@@ -47,12 +47,8 @@ pub(crate) async fn stream(
         resume.and_then(|resume| resume.target),
         resume.and_then(|resume| resume.last),
     ];
-    if let Some(needed) = needed
-        .into_iter()
-        .flatten()
-        .map(plain_log_id_from_wire)
-        .max_by_key(|at| at.index)
-    {
+    let needed = needed.into_iter().flatten().map(plain_log_id_from_wire);
+    if let Some(needed) = needed.max_by_key(|at| at.index) {
         reach(core, needed).await?;
     }
     let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
@@ -95,7 +91,10 @@ fn shorten_the_log(engine: &Engine) {
     if engine.status().checkpoint_lag_bytes > MOST_LAG_BYTES
         && let Err(error) = engine.checkpoint()
     {
-        tracing::warn!(%error, "no checkpoint before seeding another node; the seed has more frames instead");
+        tracing::warn!(
+            %error,
+            "no checkpoint before seeding another node; the seed has more frames instead"
+        );
     }
 }
 
@@ -106,19 +105,17 @@ fn begin(
 ) -> Result<SeedSource, Status> {
     let Some(resume) = &request.resume else {
         shorten_the_log(engine);
-        return Ok(engine
+        let source = engine
             .seed_source(hold_bytes)
-            .map_err(|error| refusal(&error))?
-            .frames_beside());
+            .map_err(|error| refusal(&error))?;
+        return Ok(source.frames_beside());
     };
     let resume = resume_from_wire(engine, resume).map_err(Status::invalid_argument)?;
     // The remaining pages must not be older than those already copied. Checkpoint if that helps;
     // otherwise the engine rejects the request.
     let old = engine.checkpointed().log_id < resume.checkpoint.log_id;
-    if old
-        && resume.next_page.0 < resume.page_count
-        && engine.applied().log_id >= resume.checkpoint.log_id
-    {
+    let has_pages_left = resume.next_page.0 < resume.page_count;
+    if old && has_pages_left && engine.applied().log_id >= resume.checkpoint.log_id {
         engine
             .checkpoint()
             .map_err(|error| Status::internal(error.to_string()))?;
@@ -140,12 +137,8 @@ fn pump(
         0 => CHUNK_BYTES,
         preferred => preferred.clamp(64 << 10, 4 << 20),
     };
-    let receiver = RaftId(
-        request
-            .envelope
-            .as_ref()
-            .map_or(0, |envelope| envelope.from),
-    );
+    let envelope = request.envelope.as_ref();
+    let receiver = RaftId(envelope.map_or(0, |envelope| envelope.from));
     pace.begins();
     while let Some(chunk) = source.next(chunk_bytes).map_err(|error| refusal(&error))? {
         let until = Instant::now() + pace.wait(chunk.carried_bytes(), Instant::now());

@@ -48,12 +48,13 @@ pub(crate) struct Running(Arc<Seeding>);
 impl Running {
     /// Returns `None` while another seeding runs.
     pub(crate) fn begin(seeding: &Arc<Seeding>) -> Option<Self> {
-        let free = !seeding.running.swap(true, Ordering::AcqRel);
-        free.then(|| {
-            seeding.received.store(0, Ordering::Relaxed);
-            seeding.total.store(0, Ordering::Relaxed);
-            Self(Arc::clone(seeding))
-        })
+        let was_running = seeding.running.swap(true, Ordering::AcqRel);
+        if was_running {
+            return None;
+        }
+        seeding.received.store(0, Ordering::Relaxed);
+        seeding.total.store(0, Ordering::Relaxed);
+        Some(Self(Arc::clone(seeding)))
     }
 
     /// Records the current source.
@@ -150,10 +151,12 @@ impl Seeding {
     /// until known).
     #[must_use]
     pub fn progress(&self) -> Option<(u64, u64)> {
-        let read = |number: &AtomicU64| number.load(Ordering::Relaxed);
-        self.running
-            .load(Ordering::Acquire)
-            .then(|| (read(&self.received), read(&self.total)))
+        if !self.running.load(Ordering::Acquire) {
+            return None;
+        }
+        let received = self.received.load(Ordering::Relaxed);
+        let total = self.total.load(Ordering::Relaxed);
+        Some((received, total))
     }
 
     /// The name of the current source.

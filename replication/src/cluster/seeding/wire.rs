@@ -48,36 +48,34 @@ pub(super) fn to_wire(chunk: SeedChunk) -> wire::SeedChunk {
 pub(crate) fn from_wire(chunk: wire::SeedChunk) -> Result<SeedChunk, SeedingError> {
     use wire::seed_chunk::Kind;
     let unusable = |what: String| SeedingError::Unusable(what);
-    Ok(
-        match chunk
-            .kind
-            .ok_or_else(|| unusable("the chunk has no kind".to_owned()))?
-        {
-            Kind::Manifest(manifest) => SeedChunk::Manifest(manifest.manifest),
-            Kind::Pages(pages) => SeedChunk::Pages {
-                first: PageNumber(pages.first),
-                bytes: pages.bytes,
-                target: pages.target.map(log_id_from_wire),
-            },
-            Kind::PagesDone(done) => SeedChunk::PagesDone {
-                target: done.target.map(log_id_from_wire),
-                target_txn: TxnId(done.target_txn),
-                pages_sent: done.pages_sent,
-            },
-            Kind::Frames(frames) => {
-                let frames = frames
-                    .frames
-                    .into_iter()
-                    .map(frame_from_wire)
-                    .collect::<Result<Vec<_>, _>>();
-                SeedChunk::Frames(frames.map_err(|error| unusable(error.to_string()))?)
-            }
-            Kind::Done(done) => SeedChunk::Done {
-                last: done.last.map(log_id_from_wire),
-                chain: done.chain,
-            },
+    let Some(kind) = chunk.kind else {
+        return Err(unusable("the chunk has no kind".to_owned()));
+    };
+    Ok(match kind {
+        Kind::Manifest(manifest) => SeedChunk::Manifest(manifest.manifest),
+        Kind::Pages(pages) => SeedChunk::Pages {
+            first: PageNumber(pages.first),
+            bytes: pages.bytes,
+            target: pages.target.map(log_id_from_wire),
         },
-    )
+        Kind::PagesDone(done) => SeedChunk::PagesDone {
+            target: done.target.map(log_id_from_wire),
+            target_txn: TxnId(done.target_txn),
+            pages_sent: done.pages_sent,
+        },
+        Kind::Frames(frames) => {
+            let frames = frames
+                .frames
+                .into_iter()
+                .map(frame_from_wire)
+                .collect::<Result<Vec<_>, _>>();
+            SeedChunk::Frames(frames.map_err(|error| unusable(error.to_string()))?)
+        }
+        Kind::Done(done) => SeedChunk::Done {
+            last: done.last.map(log_id_from_wire),
+            chain: done.chain,
+        },
+    })
 }
 
 /// Encodes the position at which a stream to `engine` resumes.
