@@ -10,10 +10,9 @@ const AMOUNT: i64 = 40;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    run(&std::env::args()
-        .nth(1)
-        .ok_or("pass the address of a node, such as 127.0.0.1:7001")?)
-    .await
+    let address = std::env::args().nth(1);
+    let address = address.ok_or("pass the address of a node, such as 127.0.0.1:7001")?;
+    run(&address).await
 }
 
 pub async fn run(address: &str) -> Result<(), Box<dyn Error>> {

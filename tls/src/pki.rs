@@ -1,7 +1,7 @@
 //! An authority in a directory, and the certificates that it has issued.
 //!
 //! ```text
-//! DIR/ca.crt          the trusted authorities: the current one, and older ones until they are retired
+//! DIR/ca.crt          the trusted authorities: the current one, and older ones until retired
 //! DIR/ca.key          the current authority's key. No node needs it
 //! DIR/NAME/           all that one node or user needs: ca.crt, tls.crt, tls.key
 //! ```

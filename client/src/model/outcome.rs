@@ -1,4 +1,5 @@
-//! The outcomes and errors of calls. Separate types keep committed, not committed and unknown apart.
+//! The outcomes and errors of calls. Separate types keep committed, not committed and unknown
+//! apart.
 
 use std::fmt;
 

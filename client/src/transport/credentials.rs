@@ -33,7 +33,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// use calamus_client::{Client, Credentials, Options, TlsFiles};
 ///
 /// let by_certificate = Credentials::from_dir("certs/app")?;
-/// let by_password = Credentials::from_files(TlsFiles::trusting("certs/ca.crt"))?.with_password("ann", password);
+/// let files = TlsFiles::trusting("certs/ca.crt");
+/// let by_password = Credentials::from_files(files)?.with_password("ann", password);
 /// let client = Client::connect_as(["db1.example:7001"], Options::default(), by_password).await?;
 /// # Ok(()) }
 /// ```
