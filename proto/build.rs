@@ -6,17 +6,6 @@ use std::{env, fs};
 use prost::Message;
 use tonic_prost_build::{Builder, FileDescriptorSet};
 
-const FILES: [&str; 9] = [
-    "calamus/v1/kv.proto",
-    "calamus/v1/lease.proto",
-    "calamus/v1/watch.proto",
-    "calamus/v1/cluster.proto",
-    "calamus/v1/values.proto",
-    "calamus/v1/backup.proto",
-    "calamus/v1/auth.proto",
-    "calamus/v1/monitor.proto",
-    "calamus/raft/v1/raft.proto",
-];
 
 const ETCD_FILES: [&str; 6] = [
     "etcd/data.proto",
@@ -65,7 +54,7 @@ const ADDED_CALLS: &[(&str, &str, &str)] = &[
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=calamus");
     println!("cargo:rerun-if-changed=etcd");
-    let descriptors = protox::compile(FILES, ["."])?;
+    let descriptors = protox::compile(own_files()?, ["."])?;
     // For the reflection service.
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
@@ -93,6 +82,20 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         generator(&descriptors).compile_fds(descriptors)?;
     }
     Ok(())
+}
+
+/// Calamus' own files: all of `calamus/v1`, and the protocol between nodes.
+fn own_files() -> std::io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir("calamus/v1")? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "proto") {
+            files.push(path);
+        }
+    }
+    files.sort();
+    files.push("calamus/raft/v1/raft.proto".into());
+    Ok(files)
 }
 
 /// Configures the generator. Each type that is not frozen becomes `non_exhaustive`, with the types

@@ -1,15 +1,3 @@
-// The folders, from the application down to the network:
-//
-// api/         what applications call: trees, transactions, scans, sessions, watches, leases, and
-//              the operators' calls. `raw.rs` and `compat.rs` hold hidden and deprecated methods
-// retries/     turns attempts into a call: the retry loop, hedged reads, deadlines
-// discovery/   finds the members and the leader, picks a node, and diagnoses slow calls
-// transport/   one attempt on one node: credentials, connections, streams, what a failure means
-// model/       plain values: options, outcomes, entries, key ranges, positions
-//
-// A folder imports only from those listed after it. It names them by their own paths, such as
-// `crate::transport::endpoint`, and never through the re-exports of this file.
-
 #![doc = include_str!("../README.md")]
 //!
 //! # Guarantees
@@ -18,13 +6,24 @@
 //!   outcome unknown.
 //! - After an unknown outcome, the client retries a transaction only if it is read-only,
 //!   [`Txn::idempotent`], or part of a [`Session`], where it runs at most once.
-//! - Concurrent transactions and gets share one stream per connection, which is several times as
-//!   fast. Share one client.
+//! - Concurrent transactions and gets share one stream per connection, which is faster than single
+//!   calls. Share one client.
 //! - A slow read is also sent to a second node. Writes go to one node at a time.
 //! - A client stays bound to one cluster, even if another cluster takes over its addresses.
 //! - Every call ends within its deadline ([`Options::deadline`], [`Txn::deadline`]). If a call has
 //!   to wait for the cluster, the client logs the reason within 3 s, and adds it to the final
 //!   error. [`Client::connect_and_report`] takes a callback.
+//!
+//! # The sources
+//! Each room imports only from the rooms below it, and names them by their own paths.
+//!
+//! | room | job |
+//! | --- | --- |
+//! | `api` | what applications call: trees, transactions, scans, sessions, watches, leases |
+//! | `retries` | turns attempts into a call: the retry loop, hedged reads, deadlines |
+//! | `discovery` | finds the members and the leader, picks a node, and diagnoses slow calls |
+//! | `transport` | one attempt on one node: credentials, connections, streams, what a failure means |
+//! | `model` | plain values: options, outcomes, entries, key ranges, positions |
 
 #![allow(
     clippy::result_large_err,

@@ -28,8 +28,8 @@ moved! {
 #[deprecated(note = "use `startup::open`")]
 pub mod place {
     use crate::failure::Failure;
-    pub use crate::startup::directory::clear_unfinished;
-    use crate::startup::directory::{DirectoryState, inspect};
+    pub use calamus_host::startup::directory::clear_unfinished;
+    use calamus_host::startup::directory::{DirectoryState, inspect};
 
     #[derive(Clone, Debug, PartialEq, Eq)]
     pub enum Place {

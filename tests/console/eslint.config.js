@@ -13,7 +13,7 @@ export default [
     rules: { eqeqeq: "error", "prefer-const": "error", "no-var": "error" },
   },
   {
-    files: ["server/src/web/console/*.js"],
+    files: ["server/host/console/*.js", "server/features/*/console/*.js"],
     rules: {
       "no-restricted-properties": [
         "error",

@@ -7,7 +7,8 @@ import { fileURLToPath } from "node:url";
 /** @typedef {import("playwright-core").Locator} Locator */
 /** @typedef {{browser: import("playwright-core").Browser, sources?: boolean, pictures?: string}} Setup */
 
-const SOURCES = fileURLToPath(new URL("../../server/src/web/console", import.meta.url));
+/** `run` copies the sources of the host and of all features here. */
+const SOURCES = fileURLToPath(new URL("served", import.meta.url));
 /** @type {Record<string, string>} */
 const TYPES = { html: "text/html", css: "text/css", js: "text/javascript" };
 
@@ -149,6 +150,7 @@ export async function shows(element, text) {
  */
 async function serveSource(route) {
   const name = route.request().url().split("/").at(-1) || "index.html";
+  if (name === "pages.js") return route.continue();
   const policy = (await route.fetch()).headers();
   delete policy["content-length"];
   const headers = { ...policy, "content-type": `${TYPES[name.split(".")[1]]}; charset=utf-8` };

@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import { request } from "node:http";
 import { join } from "node:path";
-import { Schema } from "../../server/src/web/console/protobuf.js";
+import { Schema } from "../../server/host/console/protobuf.js";
 import { Tab, shows } from "./tab.js";
 
 /** @typedef {{setup: import("./tab.js").Setup, cluster: import("./cluster.js").Cluster}} Stage */

@@ -11,14 +11,14 @@ use self::bolt_reader::BoltReader;
 use self::bolt_writer::BoltWriter;
 use self::page::Meta;
 
-#[path = "../../../etcd/src/snapshot/bolt_reader.rs"]
+#[path = "../../../server/features/etcd/api/src/snapshot/bolt_reader.rs"]
 mod bolt_reader;
-#[path = "../../../etcd/src/snapshot/bolt_writer.rs"]
+#[path = "../../../server/features/etcd/api/src/snapshot/bolt_writer.rs"]
 mod bolt_writer;
 #[expect(dead_code, reason = "some errors concern etcd's records")]
-#[path = "../../../etcd/src/snapshot/error.rs"]
+#[path = "../../../server/features/etcd/api/src/snapshot/error.rs"]
 mod error;
-#[path = "../../../etcd/src/snapshot/page.rs"]
+#[path = "../../../server/features/etcd/api/src/snapshot/page.rs"]
 mod page;
 
 const PAGE_BYTES: usize = 512;

@@ -74,6 +74,7 @@ impl<L: Layer> Erased for L {
 /// A layer, and what the merger keeps for it.
 pub(crate) struct Slot<L: ?Sized = dyn Erased> {
     pub(crate) name: &'static str,
+    pub(crate) public_trees: &'static [super::PublicTree],
     /// The term for which [`Layer::lead`] has yet to succeed.
     pub(crate) must_lead: Option<Term>,
     /// The term before that one in the log.
@@ -91,6 +92,7 @@ impl<L: Layer> Slot<L> {
     pub(crate) fn new(layer: L) -> Self {
         Self {
             name: L::NAME,
+            public_trees: L::PUBLIC_TREES,
             must_lead: None,
             previous_term: None,
             has_written: false,

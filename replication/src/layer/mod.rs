@@ -86,6 +86,7 @@ pub(crate) mod erased;
 pub(crate) mod feed;
 mod idle;
 mod led_time;
+mod public;
 mod txn;
 
 #[cfg(test)]
@@ -108,6 +109,7 @@ pub use self::feed::FeedReader;
 pub use self::idle::IdleTimes;
 pub(crate) use self::idle::time_left;
 pub use self::led_time::LedTime;
+pub use self::public::{PublicTree, PublicTrees};
 pub use self::txn::LayerTxn;
 use crate::error::{TxnError, reason};
 
@@ -118,6 +120,8 @@ use crate::error::{TxnError, reason};
 pub trait Layer: Send + 'static {
     /// The layer owns the tree `$NAME`, and all trees that begin with `$NAME.`.
     const NAME: &str;
+    /// Those of its trees that clients may read and watch, and that grants may name.
+    const PUBLIC_TREES: &[PublicTree] = &[];
     /// What a caller asks for.
     type Request: Message + Default;
     /// What it gets.
@@ -253,7 +257,7 @@ impl Layers {
     /// Adds a layer.
     ///
     /// # Panics
-    /// Panics if its name is taken, is empty, or contains a dot.
+    /// Panics if its name is taken, is empty, or contains a dot, or if a public tree is not its own.
     #[must_use]
     pub fn with<L: Layer>(mut self, layer: L) -> Self {
         let is_taken =
@@ -263,8 +267,17 @@ impl Layers {
             "{:?} cannot name a layer",
             L::NAME
         );
+        let own_tree = format!("${}", L::NAME);
+        for tree in L::PUBLIC_TREES {
+            let family = tree.name().split('.').next();
+            assert_eq!(family, Some(&*own_tree), "a layer may publish only its own trees");
+        }
         self.0.push(Box::new(Slot::new(layer)));
         self
+    }
+
+    pub(crate) fn public_trees(&self) -> PublicTrees {
+        self.0.iter().flat_map(|slot| slot.public_trees).copied().collect()
     }
 }
 

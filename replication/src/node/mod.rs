@@ -26,23 +26,22 @@ mod reads_test;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use calamus_tls::Dialer;
 use calamus_disk::ids::{RaftId, Term};
 use calamus_engine::ReadTxn;
 use calamus_engine::replica::Engine;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_server::RaftServer;
-use calamus_proto::v1::{
-    AddRequest, AddResponse, ChangeResponse, Consistency, FreezeResponse, Member, NodeStatus,
-    ObserveRequest, PromoteRequest, ReadPoint, RemoveRequest, RemoveResponse, ReplaceRequest,
-    SeenTxn, TransferRequest, TransferResponse, TxnRequest, TxnResponse,
-};
+use calamus_proto::v1::{AddRequest, AddResponse, ChangeResponse, Consistency, FreezeResponse, Member, NodeStatus, ObserveRequest, PromoteRequest, ReadPoint, RemoveRequest, RemoveResponse, ReplaceRequest, SeenTxn, TransferRequest, TransferResponse, TxnRequest, TxnResponse};
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
+use crate::layer::{PublicTrees, Layers};
+use crate::leader::merger::{WallClock, Merger, MergerStats, consensus_stopped};
 use self::forward::{Forwarding, unless_superseded};
 use self::reads::Reads;
 use self::service::{Forwarder, RaftService};
@@ -53,9 +52,7 @@ use crate::cluster::seeding::state::Seeding;
 use crate::cluster::{discovery, failover, leadership, membership, repair, trimming, watchdog};
 use crate::consensus::{Consensus, Leadership};
 use crate::error::{NodeError, TxnError, reason};
-use crate::layer::Layers;
 use crate::layer::feed::Feeding;
-use crate::leader::merger::{Merger, MergerStats, consensus_stopped};
 use crate::options::NodeConfig;
 use crate::raft::core::Core;
 use crate::types::NodeInfo;
@@ -81,6 +78,9 @@ struct NodeParts {
     seeding: Arc<Seeding>,
     seed_pace: Arc<Pace>,
     tasks: Mutex<JoinSet<()>>,
+    public_trees: PublicTrees,
+    wall_clock: WallClock,
+    dialer: Dialer,
     _feeds: Vec<Feeding>,
 }
 
@@ -104,6 +104,7 @@ impl Node {
         mut layers: Layers,
     ) -> Result<Self, NodeError> {
         let _feeds = layers::recover(&engine, &mut layers)?;
+        let public_trees = layers.public_trees();
         let identity = engine.identity();
         // Opening the engine has applied every entry that the journal records as committed.
         let known_committed = engine.applied().log_id;
@@ -140,6 +141,7 @@ impl Node {
         let reads = Reads::start(engine.clone(), consensus, known_committed);
         let timeout = config.merger.default_timeout;
         let reach = config.reach;
+        let dialer = reach.dialer.clone();
         let forwarding = Forwarding::new(
             identity.cluster_id,
             identity.raft_id,
@@ -160,12 +162,29 @@ impl Node {
             forwarding,
             seeding,
             seed_pace,
-            tasks,
-            _feeds,
+            tasks, public_trees, wall_clock: config.merger.clock, dialer, _feeds,
         };
         Ok(Self {
             inner: Arc::new(parts),
         })
+    }
+
+    /// The trees that this node's layers publish.
+    #[must_use]
+    pub fn public_trees(&self) -> &PublicTrees {
+        &self.inner.public_trees
+    }
+
+    /// The clock that dates this node's records.
+    #[must_use]
+    pub fn wall_clock(&self) -> &WallClock {
+        &self.inner.wall_clock
+    }
+
+    /// How this node connects to others.
+    #[must_use]
+    pub fn dialer(&self) -> &Dialer {
+        &self.inner.dialer
     }
 
     /// The gRPC service for the other nodes. The server mounts it.

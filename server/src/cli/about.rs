@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use clap::{CommandFactory, Subcommand};
+use clap::{Subcommand, CommandFactory};
 use clap_complete::Shell;
 use serde_json::json;
+use calamus_commands::common::print;
 
-use super::common::print;
 use super::{Cli, Exit, Failure};
 
 /// The version of everything that is stored: directories, backups, session and topology files.

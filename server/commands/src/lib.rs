@@ -1,0 +1,39 @@
+//! What the commands of `calamus` share, and the commands that belong to no feature.
+//!
+//! Results go to stdout, as text or, with `--json`, as one JSON document or JSON lines. Progress,
+//! logs and errors go to stderr. An error says what happened, why, and what to do next. This crate
+//! is a part of `calamus-server`, and its API may change in any release.
+//!
+//! Each room imports only from the rooms below it:
+//!
+//! | room | job |
+//! | --- | --- |
+//! | [`serve`] | `calamus serve` |
+//! | [`dev`] | `calamus dev`: a cluster of child processes on one machine |
+//! | [`drill`] | `calamus drill` |
+//! | [`pki`] | `calamus pki` |
+//! | [`offline`] | the commands that read a directory: `check`, `journal`, `page`, `salvage` |
+//! | [`args`] | the flags for ranges, reads and time limits |
+//! | [`bytes`] | keys and values as text, hex and JSON |
+//! | [`bar`] | the progress of backups and restores |
+//! | [`words`] | backups and restores in words |
+//! | [`table`] | tables, sizes and times in words |
+//! | [`common`] | connecting to the cluster, printing, and the async runtime |
+//! | [`credentials`] | certificates and passwords |
+//! | [`interrupt`] | cleaning up after a signal |
+//! | [`unreachable`](mod@unreachable) | advice for a node that does not answer |
+
+pub mod args;
+pub mod bar;
+pub mod bytes;
+pub mod common;
+pub mod credentials;
+pub mod dev;
+pub mod drill;
+pub mod interrupt;
+pub mod offline;
+pub mod pki;
+pub mod serve;
+pub mod table;
+pub mod unreachable;
+pub mod words;

@@ -1,0 +1,405 @@
+//! `calamus backup list|verify|expire`: these commands access a backup location directly.
+//!
+//! `list` can also ask a node, for operators who have no access to the location.
+
+use std::io::{Write, stderr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_engine::backup::{BackupId, ChainError, ExpireReport, Keep, RestoreError, RestoreOptions, VerifyReport};
+use calamus_engine::{Disk, RealDisk};
+use calamus_proto::v1::{ListBackupsRequest, ListBackupsResponse};
+use clap::Args;
+use serde_json::json;
+use calamus_commands::bar::Bar;
+use calamus_commands::{words, interrupt, table};
+use calamus_host::places::describe;
+use calamus_host::places::keys::{Key, KeySource};
+use calamus_host::places::targets::PlaceUrl;
+use calamus_commands::common::{print, block_on};
+use calamus_commands::credentials::{CredentialFlags, warn};
+use calamus_host::config::Endpoint;
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::peer::clock;
+use calamus_host::scratch::ScratchDir;
+
+use super::run::{CHECK_STATUS, connect};
+use super::{CHECK_PLACE, KeyFlags, advice, open};
+
+/// Options of `backup list`.
+#[derive(Debug, Args)]
+pub struct ListArgs {
+    /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
+    #[arg(
+        long,
+        value_name = "URL",
+        required_unless_present = "node",
+        conflicts_with = "node"
+    )]
+    at: Option<PlaceUrl>,
+    /// Ask this node to list the backups in its --target.
+    #[arg(long, value_name = "HOST:PORT", requires = "target")]
+    node: Option<Endpoint>,
+    /// The target, by its name in the node's configuration.
+    #[arg(long, value_name = "NAME", requires = "node")]
+    target: Option<String>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    key: KeyFlags,
+    #[command(flatten)]
+    credentials: CredentialFlags,
+}
+
+/// Runs `backup list`.
+pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
+    let found = match (&args.at, &args.node, &args.target) {
+        (Some(at), ..) => {
+            let backups = open(at, &args.key)?;
+            let catalog = backups.list().map_err(|error| unreadable(at, &error))?;
+            describe::catalog(&catalog)
+        }
+        (None, Some(node), Some(target)) => {
+            args.credentials.apply()?;
+            of_target(node, target)?
+        }
+        _ => unreachable!("clap requires --at, or --node with --target"),
+    };
+    let text = if args.json {
+        words::document(&words::list_json(&found))
+    } else {
+        words::list(&found)
+    };
+    let is_empty =
+        found.chains.is_empty() && found.leftovers.is_empty() && found.problems.is_empty();
+    if is_empty && let Some(at) = &args.at {
+        warn_of_no_backup(at);
+    }
+    print(
+        text,
+        if found.problems.is_empty() && !is_empty {
+            Exit::Done
+        } else {
+            Exit::No
+        },
+    )
+}
+
+/// Says why a location may have no backup.
+fn warn_of_no_backup(at: &PlaceUrl) {
+    let is_missing = at.directory().is_some_and(|directory| !directory.is_dir());
+    let why = if is_missing {
+        "there is no such directory"
+    } else {
+        "it holds no complete backup"
+    };
+    warn(&format!(
+        "nothing can be restored from {at}: {why}; check the URL and, for a disk, that it is \
+         mounted"
+    ));
+}
+
+fn of_target(address: &Endpoint, target: &str) -> Result<ListBackupsResponse, Failure> {
+    let request = ListBackupsRequest {
+        target: target.to_owned(),
+    };
+    let found = block_on(async {
+        let (mut client, request) = connect(address, request).await?;
+        client.list(request).await
+    });
+    found.map(tonic::Response::into_inner).map_err(|error| {
+        let what = format!("cannot list the backups of {address} in `{target}`");
+        Failure::new(what, error.message(), CHECK_STATUS)
+    })
+}
+
+fn unreadable(at: &PlaceUrl, error: &ChainError) -> Failure {
+    Failure::new(
+        format!("cannot read the backups at {at}"),
+        error,
+        advice(error),
+    )
+}
+
+/// Options of `backup verify`.
+#[derive(Debug, Args)]
+pub struct VerifyArgs {
+    /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "URL")]
+    at: PlaceUrl,
+    /// Also restore each chain and check the result. Needs free space for one restored database.
+    #[arg(long)]
+    deep: bool,
+    /// The directory in which --deep creates its temporary restore. Defaults to the system's
+    /// temporary directory.
+    #[arg(long, requires = "deep", value_name = "DIR")]
+    scratch: Option<PathBuf>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    key: KeyFlags,
+}
+
+/// Runs `backup verify`.
+pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
+    let backups = open(&args.at, &args.key)?;
+    let bar = Bar::new(!args.json);
+    let failed = |error: RestoreError| {
+        if matches!(error, RestoreError::Stopped) {
+            return Failure::new(
+                "the verification was interrupted",
+                "it received a signal",
+                "run it again",
+            );
+        }
+        let next = if let RestoreError::Chain(error) = &error {
+            advice(error)
+        } else {
+            CHECK_PLACE
+        };
+        Failure::new(
+            format!("cannot verify the backups at {}", args.at),
+            error,
+            next,
+        )
+    };
+    let report = if args.deep {
+        let parent = args.scratch.clone().unwrap_or_else(std::env::temp_dir);
+        let scratch = ScratchDir::create(&parent, "calamus-verify-").map_err(|error| {
+            let what = format!("cannot create a directory in {}", parent.display());
+            Failure::new(what, error, "choose another directory with --scratch")
+        })?;
+        let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+        let directory = scratch.work_path();
+        let _interrupt = interrupt::guard(interrupt::GRACE, scratch.remover());
+        backups
+            .verify_deep(&disk, &directory, &RestoreOptions::default(), &mut |at| {
+                bar.show(at)
+            })
+            .map_err(failed)?
+    } else {
+        let _interrupt = interrupt::guard(interrupt::GRACE, || {});
+        backups.verify(&mut |at| bar.show(at)).map_err(failed)?
+    };
+    drop(bar);
+    if report.backups == 0 && report.problems.is_empty() {
+        warn_of_no_backup(&args.at);
+    }
+    let text = if args.json {
+        verify_json(args, &report)
+    } else {
+        verify_text(args, &report)
+    };
+    print(
+        text,
+        if report.is_sound() {
+            Exit::Done
+        } else {
+            Exit::No
+        },
+    )
+}
+
+fn verify_text(args: &VerifyArgs, report: &VerifyReport) -> String {
+    let mut lines: Vec<_> = report
+        .problems
+        .iter()
+        .map(|problem| format!("PROBLEM {}: {}", problem.object, problem.what))
+        .collect();
+    let how = if args.deep {
+        "read, restored and checked"
+    } else {
+        "read"
+    };
+    lines.push(format!(
+        "{} backups of {} {how}",
+        report.backups,
+        table::bytes(report.stored_bytes)
+    ));
+    let verdict = if report.is_sound() {
+        "sound"
+    } else {
+        "NOT sound"
+    };
+    lines.push(verdict.to_owned());
+    lines.join("\n") + "\n"
+}
+
+fn verify_json(args: &VerifyArgs, report: &VerifyReport) -> String {
+    let problems = report.problems.iter();
+    let problems = problems
+        .map(|problem| words::problem_json(problem.id.as_str(), &problem.object, &problem.what));
+    words::document(&json!({
+        "sound": report.is_sound(),
+        "deep": args.deep,
+        "backups": report.backups,
+        "stored_bytes": report.stored_bytes,
+        "problems": problems.collect::<Vec<_>>(),
+    }))
+}
+
+/// Options of `backup expire`.
+#[derive(Debug, Args)]
+#[command(
+    group = clap::ArgGroup::new("keep")
+        .required(true)
+        .multiple(true)
+        .args(["keep_chains", "keep_days"])
+)]
+pub struct ExpireArgs {
+    /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "URL")]
+    at: PlaceUrl,
+    /// Keep the newest N chains. With --keep-days, a chain is removed if it exceeds either limit.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    keep_chains: Option<u32>,
+    /// Keep the chains needed to restore any time in the last N days.
+    #[arg(long, value_name = "N")]
+    keep_days: Option<u32>,
+    /// Only show which backups would be removed.
+    #[arg(long)]
+    dry_run: bool,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    key: KeyFlags,
+}
+
+/// Runs `backup expire`.
+pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
+    let mut keep = Keep::default();
+    keep.chains = args.keep_chains.map(|chains| chains as usize);
+    keep.age = args
+        .keep_days
+        .map(|days| Duration::from_secs(u64::from(days) * 86_400));
+    let backups = open(&args.at, &args.key)?;
+    if let Some(kept) = keep.age {
+        let chains = backups
+            .list()
+            .map_err(|error| unreadable(&args.at, &error))?
+            .chains;
+        let made = chains
+            .iter()
+            .flat_map(|chain| &chain.backups)
+            .map(|backup| backup.manifest.as_of_micros);
+        let moments: Vec<u64> = made.chain([clock::machine_micros()]).collect();
+        if let Some(days) = suspicious_pause(&moments, kept) {
+            let advice = "if a clock was wrong, --keep-days mistakes recent backups for old ones; \
+                 --keep-chains does not";
+            let _ = writeln!(
+                stderr(),
+                "calamus: no backup seems to have been made for {days} days: {advice}"
+            );
+        }
+    }
+    let report = backups
+        .expire(keep, args.dry_run)
+        .map_err(|error| unreadable(&args.at, &error))?;
+    if report.kept.is_empty() {
+        warn_of_no_backup(&args.at);
+    }
+    let text = if args.json {
+        expire_json(args, &report)
+    } else {
+        expire_text(args, &report)
+    };
+    print(
+        text,
+        if report.kept.is_empty() {
+            Exit::No
+        } else {
+            Exit::Done
+        },
+    )
+}
+
+/// The longest gap between these times (microseconds since 1970), in days, if it exceeds both
+/// `kept` and a month.
+fn suspicious_pause(moments: &[u64], kept: Duration) -> Option<u64> {
+    let gaps = moments
+        .windows(2)
+        .map(|pair| pair[1].saturating_sub(pair[0]));
+    let pause = Duration::from_micros(gaps.max()?);
+    let days = pause.as_secs() / 86_400;
+    let is_suspicious = pause > kept && days > 31;
+    is_suspicious.then_some(days)
+}
+
+fn expire_text(args: &ExpireArgs, report: &ExpireReport) -> String {
+    let verb = if args.dry_run {
+        "would remove"
+    } else {
+        "removed"
+    };
+    let lines: String = report
+        .removed
+        .iter()
+        .map(|id| format!("{verb} {id}\n"))
+        .collect();
+    let removed = report.removed.len();
+    let size = table::bytes(report.bytes);
+    let kept = report.kept.len();
+    let mut text = format!("{lines}{verb} {removed} backups of {size}; {kept} chains stay\n");
+    if let Some(full) = &report.being_read {
+        text += &format!(
+            "{full} and the newer chains stay, because another process reads it; expire again \
+             later\n"
+        );
+    }
+    text
+}
+
+fn expire_json(args: &ExpireArgs, report: &ExpireReport) -> String {
+    let ids = |ids: &[BackupId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>();
+    words::document(&json!({
+        "dry_run": args.dry_run,
+        "removed": ids(&report.removed),
+        "removed_bytes": report.bytes,
+        "kept_chains": ids(&report.kept),
+        "being_read": report.being_read.as_ref().map(BackupId::as_str),
+    }))
+}
+
+/// Runs `backup key`.
+pub fn create_key(file: &Path) -> Result<Exit, Failure> {
+    let old = if file.exists() {
+        KeySource::File(file.to_owned()).load()?
+    } else {
+        Vec::new()
+    };
+    let mut lines = hex::encode(rand::random::<Key>()) + "\n";
+    for key in &old {
+        lines += &hex::encode(key);
+        lines.push('\n');
+    }
+    calamus_tls::pki::write(file, lines.as_bytes(), 0o600)?;
+    let file = file.display();
+    let older = old.len();
+    print(
+        format!(
+            "{file} has a new key, and {older} older ones. Keep a copy elsewhere: no backup opens \
+             without its key.\n"
+        ),
+        Exit::Done,
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_year_without_backups_is_suspicious_and_a_month_is_not() {
+        let of = |days: [u64; 3]| {
+            suspicious_pause(
+                &days.map(|day| day * 86_400_000_000),
+                Duration::from_secs(86_400),
+            )
+        };
+        assert_eq!([of([0, 365, 366]), of([0, 31, 62])], [Some(365), None]);
+    }
+}

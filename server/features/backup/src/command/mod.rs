@@ -1,0 +1,118 @@
+//! `calamus backup`: takes and manages backups.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `run` | `full`, `incremental`, `follow` and `status`, which call a node |
+//! | `manage` | `list`, `verify`, `expire` and `key`, which need no node |
+//! | `bar`, `words` | progress, tables and JSON, shared with `calamus restore` |
+//!
+//! As with `calamus check`, exit code 4 means that damage was found, or no backup at all.
+
+
+mod manage;
+mod run;
+
+
+use std::path::PathBuf;
+
+use calamus_engine::backup::{BackupOptions, Backups, ChainError, StoreError};
+use calamus_proto::v1::RunKind;
+use clap::{Args, Subcommand};
+use calamus_commands::credentials::warn;
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::places::keys::KeySource;
+use calamus_host::places::targets::PlaceUrl;
+
+/// Takes and manages backups. `calamus restore` creates a new cluster from a backup.
+#[derive(Debug, Args)]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    command: BackupCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum BackupCommand {
+    /// Takes a full backup of a running node. Resumes an interrupted one.
+    Full(run::RunArgs),
+    /// Archives the commits since the newest backup. If that is not possible, takes a full backup
+    /// and reports why.
+    Incremental(run::RunArgs),
+    /// Archives commits continuously until interrupted. Takes full backups when they are due.
+    Follow(run::FollowArgs),
+    /// Shows a node's current run, the result of its last run, and the newest backup of each
+    /// target.
+    Status(run::NodeArgs),
+    /// Lists the backups in a location. Reads only the manifests. Exit code 4: damage was found, or
+    /// nothing.
+    List(manage::ListArgs),
+    /// Verifies every byte of the backups in a location. Exit code 0: intact; 4: damaged, or there
+    /// is no backup; 1: unreadable.
+    #[command(visible_alias = "check")]
+    Verify(manage::VerifyArgs),
+    /// Removes old backups: whole chains, oldest first. Always keeps the newest chain, and those
+    /// that are being read. Exit code 4: there is no backup.
+    Expire(manage::ExpireArgs),
+    /// Creates a key for encrypted backups. If FILE exists, the new key goes first, and the old
+    /// ones still decrypt.
+    Key {
+        /// The key file.
+        file: PathBuf,
+    },
+}
+
+/// Runs the subcommand.
+pub fn run(args: BackupArgs) -> Result<Exit, Failure> {
+    match args.command {
+        BackupCommand::Full(args) => run::run(&args, RunKind::Full, 0),
+        BackupCommand::Incremental(args) => run::run(&args, RunKind::Incremental, 0),
+        BackupCommand::Follow(args) => run::run(&args.run, RunKind::Follow, args.every * 1000),
+        BackupCommand::Status(args) => run::status(&args),
+        BackupCommand::List(args) => manage::list(&args),
+        BackupCommand::Verify(args) => manage::verify(&args),
+        BackupCommand::Expire(args) => manage::expire(&args),
+        BackupCommand::Key { file } => manage::create_key(&file),
+    }
+}
+
+/// The key of an encrypted location.
+#[derive(Debug, Args)]
+pub struct KeyFlags {
+    /// The file with the key of encrypted backups.
+    #[arg(long, env = "CALAMUS_BACKUP_KEY_FILE", value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// A shell command that prints that key.
+    #[arg(
+        long,
+        env = "CALAMUS_BACKUP_KEY_COMMAND",
+        hide_env_values = true,
+        value_name = "COMMAND"
+    )]
+    key_command: Option<String>,
+}
+
+/// Opens the backups in a location.
+///
+/// # Errors
+/// See [`PlaceUrl::open`].
+pub fn open(place: &PlaceUrl, key: &KeyFlags) -> Result<Backups, Failure> {
+    let mut place = place.clone();
+    place.key = KeySource::of(key.key_file.clone(), key.key_command.clone())
+        .map_err(|next| Failure::new("two keys are named", "", next).with_exit(Exit::Usage))?;
+    if let Some(warning) = place.key.as_ref().and_then(KeySource::exposure) {
+        warn(&warning);
+    }
+    Ok(Backups::new(place.open()?, BackupOptions::default()))
+}
+
+/// The advice for an unreadable location.
+const CHECK_PLACE: &str =
+    "check the URL, the permissions and, for a bucket, the AWS_ environment variables";
+
+/// The advice for a location that gives this error. An error about the key has its own.
+pub fn advice(error: &ChainError) -> &'static str {
+    if matches!(error, ChainError::Store(StoreError::Key(_))) {
+        ""
+    } else {
+        CHECK_PLACE
+    }
+}

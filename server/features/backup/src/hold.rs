@@ -1,0 +1,141 @@
+//! Pins the journal after the newest backup of each target, so that the next backup can continue
+//! without a gap.
+//!
+//! Any node may take the next backup, so every node that has the target configured holds a pin. A
+//! node finds the end of the newest backup by listing the target. It does so only after a
+//! checkpoint, because only then does the pin retain more.
+//!
+//! Writes have priority. The pin is released when it exceeds its limit or the free space, or when
+//! the disk runs low.
+
+use std::convert::Infallible;
+use std::time::{Duration, Instant};
+
+use calamus_engine::replica::{Engine, LogIndex, Pin};
+use calamus_engine::space::SpaceLevel;
+use tracing::warn;
+use calamus_host::places::targets::{CurrentTargets, Targets};
+
+/// How often the checkpoint and the free space are checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Buckets charge per request, so each listing is followed by a pause of this many times its
+/// duration, up to [`LONGEST_PAUSE`].
+const PAUSE_FACTOR: u32 = 200;
+const LONGEST_PAUSE: Duration = Duration::from_secs(600);
+
+/// The pin for one target.
+pub(crate) struct JournalHold {
+    engine: Engine,
+    targets: Targets,
+    target: String,
+    max_bytes: u64,
+    pin: Option<Pin>,
+}
+
+/// Pins the whole journal for each target, up to `max_bytes`. Call it before starting Raft, which
+/// may purge at once.
+pub(crate) fn begin(engine: &Engine, targets: &Targets, max_bytes: u64) -> Vec<JournalHold> {
+    let hold = |(target, _): (&String, _)| {
+        let engine = engine.clone();
+        let targets = targets.clone();
+        let target = target.clone();
+        let mut hold = JournalHold {
+            engine,
+            targets,
+            target,
+            max_bytes,
+            pin: None,
+        };
+        let purged = hold.engine.log_state().last_purged;
+        hold.pin = hold.pin_from(purged.map_or(LogIndex(0), |log_id| log_id.index.next()));
+        hold
+    };
+    targets.iter().map(hold).collect()
+}
+
+/// Advances the pins as backups complete, and replaces them when the targets change. Runs until the
+/// node stops.
+pub(crate) async fn keep(
+    mut holds: Vec<JournalHold>,
+    engine: &Engine,
+    mut targets: CurrentTargets,
+    max_bytes: u64,
+) -> Infallible {
+    loop {
+        let advancing = futures::future::join_all(holds.into_iter().map(JournalHold::keep));
+        let mut advancing = std::pin::pin!(async {
+            advancing.await;
+            std::future::pending::<Infallible>().await
+        });
+        tokio::select! {
+            never = &mut advancing => match never {},
+            // The old pins still hold, so nothing is purged in between.
+            Ok(()) = targets.changed() => holds = begin(engine, &targets.borrow(), max_bytes),
+        }
+    }
+}
+
+impl JournalHold {
+    async fn keep(mut self) {
+        let mut listed_at = LogIndex(0);
+        loop {
+            // A backup that completes after the listing includes this checkpoint.
+            let checkpoint = self.engine.checkpointed().log_end().next_index();
+            let mut pause = CHECK_INTERVAL;
+            if checkpoint != listed_at {
+                let targets = self.targets.clone();
+                let target = self.target.clone();
+                let began = Instant::now();
+                let listing = tokio::task::spawn_blocking(move || {
+                    targets.open(&target, None).ok()?.list().ok()
+                });
+                // If the target cannot be read, the pin does not move.
+                if let Ok(Some(catalog)) = self.watch_space_during(listing).await {
+                    let cluster = self.engine.identity().cluster_id;
+                    let newest = catalog.chains.last().map(|chain| &chain.newest().manifest);
+                    let needed = newest
+                        .filter(|newest| newest.cluster_id() == cluster)
+                        .map(|newest| newest.end.next_index());
+                    self.pin = needed
+                        .and_then(|from| self.pin_from(from))
+                        .or_else(|| self.pin_from(checkpoint));
+                }
+                listed_at = checkpoint;
+                pause = (began.elapsed() * PAUSE_FACTOR).clamp(CHECK_INTERVAL, LONGEST_PAUSE);
+            }
+            self.watch_space_during(tokio::time::sleep(pause)).await;
+        }
+    }
+
+    fn pin_from(&self, from: LogIndex) -> Option<Pin> {
+        if !self.has_space(from) {
+            return None;
+        }
+        let name = format!("next backup to {}", self.target);
+        self.engine.pin(&name, from, self.max_bytes).ok()
+    }
+
+    fn has_space(&self, from: LogIndex) -> bool {
+        let space = self.engine.space();
+        space.level == SpaceLevel::Normal
+            && self.engine.journal_bytes_from(from) <= space.room_bytes()
+    }
+
+    async fn watch_space_during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = std::pin::pin!(work);
+        loop {
+            if let Some(pin) = &self.pin
+                && !self.has_space(pin.from())
+            {
+                warn!(
+                    backup_target = self.target,
+                    "no disk space to keep the journal for the next backup; back up more often"
+                );
+                self.pin = None;
+            }
+            if let Ok(done) = tokio::time::timeout(CHECK_INTERVAL, &mut work).await {
+                return done;
+            }
+        }
+    }
+}

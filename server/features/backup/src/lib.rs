@@ -1,0 +1,126 @@
+//! Backups: the service `Backup`, the schedule, and the commands `backup` and `restore`.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `service`, `seed_stream` | the gRPC service |
+//! | `runs` | executes backups (*runs*), one at a time for each target, and keeps their status |
+//! | `listings` | lists targets for callers, so that a hung one holds up no other |
+//! | `schedule` | decides when a scheduled backup is due, and which node takes it |
+//! | `hold` | pins the journal for the next backup |
+//! | `report` | the metrics, and the backups' part of the status |
+//! | `command`, `restore` | the commands |
+//!
+//! [`calamus_host::places`] opens the directories and buckets. [`calamus_engine::backup`] describes
+//! the backups themselves, and why a restore is correct.
+
+mod command;
+mod hold;
+mod listings;
+mod report;
+mod restore;
+pub mod runs;
+pub mod schedule;
+mod seed_stream;
+mod service;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_host::access::calls::{Call, call};
+use calamus_host::database::Database;
+use calamus_host::failure::Failure;
+use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
+use clap::{ArgMatches, Command, Subcommand};
+use calamus_host::access::calls::Need::Right;
+use calamus_proto::v1::Privilege::Backup;
+use calamus_engine::replica::Engine;
+use calamus_host::config::ServeConfig;
+use calamus_host::places::targets::Targets;
+use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::backup_server::BackupServer;
+
+use self::hold::JournalHold;
+use self::report::BackupReport;
+use self::runs::Runs;
+use self::service::BackupService;
+
+/// Creates the feature.
+pub fn feature() -> Box<dyn Feature> {
+    Box::new(Backups::default())
+}
+
+/// Creates the feature with runs that the caller observes and ends.
+pub fn feature_with(runs: Runs) -> Box<dyn Feature> {
+    Box::new(Backups { runs: Some(runs), holds: Vec::new() })
+}
+
+/// How long a backup may take to save its progress at shutdown.
+const STOP_LIMIT: Duration = Duration::from_secs(2);
+
+static CALLS: &[Call] = &[
+    call("/calamus.v1.Backup/Run", Right(Backup)).stream().reads().audited(),
+    call("/calamus.v1.Backup/Stream", Right(Backup)).stream().reads().audited(),
+    call("/calamus.v1.Backup/List", Right(Backup)).audited(),
+    call("/calamus.v1.Backup/Status", Right(Backup)).audited(),
+];
+
+#[derive(Subcommand)]
+enum Commands {
+    Backup(command::BackupArgs),
+    Restore(Box<restore::RestoreArgs>),
+}
+
+#[derive(Default)]
+struct Backups {
+    runs: Option<Runs>,
+    holds: Vec<JournalHold>,
+}
+
+impl Feature for Backups {
+    fn calls(&self) -> &'static [Call] { CALLS }
+
+    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+
+    fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
+        let outcome = match chosen(given)? {
+Commands::Backup(args) => command::run(args),
+Commands::Restore(args) => restore::run(&args),
+        };
+        Some(outcome)
+    }
+
+    fn before_start(&mut self, engine: &Engine, config: &ServeConfig, targets: &Targets) {
+        self.holds = hold::begin(engine, targets, hold_bytes(config));
+    }
+
+    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
+        let Database { node, targets, .. } = &**database;
+        let runs = self.runs.unwrap_or_else(|| Runs::with_clock(node.wall_clock().clone()));
+        let service = BackupService::new(node.clone(), targets.clone(), runs.clone());
+        running.serve(BackupServer::new(service).max_encoding_message_size(MAX_MESSAGE_BYTES));
+        running.report(BackupReport { runs: runs.clone() });
+        running.run(keep_schedule(database.clone(), runs.clone()));
+        running.run(keep_holds(database.clone(), self.holds));
+        // A backup must save its progress before the journal that it reads is closed.
+        running.before_stop(async move {
+            let _ = tokio::task::spawn_blocking(move || runs.end(STOP_LIMIT)).await;
+        });
+        Ok(())
+    }
+}
+
+async fn keep_schedule(database: Arc<Database>, runs: Runs) -> Infallible {
+    let targets = database.targets.clone();
+    schedule::keep_current(&database.node, &database.config.dir, targets, &runs).await
+}
+
+async fn keep_holds(database: Arc<Database>, holds: Vec<JournalHold>) -> Infallible {
+    let targets = database.targets.clone();
+    let max_bytes = hold_bytes(&database.config);
+    hold::keep(holds, database.node.engine(), targets, max_bytes).await
+}
+
+fn hold_bytes(config: &ServeConfig) -> u64 {
+    u64::from(config.seed_hold_mib) << 20
+}

@@ -1,0 +1,78 @@
+//! Lists a node's targets for callers, so that a hung target holds up no other.
+//!
+//! A listing blocks a thread, and a thread that waits for a hung folder cannot be ended. So each
+//! target gets only a few threads. Further callers wait for one without occupying any.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_engine::backup::Catalog;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
+use calamus_host::places::error::RunError;
+use calamus_host::places::targets::Targets;
+
+/// The most listings of one target that run at once.
+const THREADS_PER_TARGET: usize = 4;
+
+/// The listings of a node.
+#[derive(Default)]
+pub(crate) struct Listings {
+    /// The free threads, by a target's name and URL.
+    threads: Mutex<HashMap<(String, String), Arc<Semaphore>>>,
+}
+
+impl Listings {
+    /// Lists a target, however long that takes.
+    pub async fn list(&self, targets: &Targets, target: &str) -> Result<Catalog, RunError> {
+        self.list_notifying(targets, target, Arc::default()).await
+    }
+
+    /// Lists a target. Returns `None` once it has been silent for `patience`; a long listing that
+    /// advances continues.
+    pub async fn list_unless_silent(
+        &self,
+        targets: &Targets,
+        target: &str,
+        patience: Duration,
+    ) -> Option<Result<Catalog, RunError>> {
+        let answered = Arc::new(Notify::new());
+        let silence = async {
+            loop {
+                let answer = tokio::time::timeout(patience, answered.notified()).await;
+                if answer.is_err() {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            listed = self.list_notifying(targets, target, answered.clone()) => Some(listed),
+            () = silence => None,
+        }
+    }
+
+    async fn list_notifying(
+        &self,
+        targets: &Targets,
+        target: &str,
+        answered: Arc<Notify>,
+    ) -> Result<Catalog, RunError> {
+        let key = (target.to_owned(), targets.place(target)?.to_string());
+        let new = || Arc::new(Semaphore::new(THREADS_PER_TARGET));
+        let threads = self.threads.lock().entry(key).or_insert_with(new).clone();
+        let permit = threads
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed");
+        let targets = targets.clone();
+        let target = target.to_owned();
+        let listing = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            let backups = targets.open(&target, None)?;
+            answered.notify_one();
+            Ok(backups.list_reporting(&|| answered.notify_one())?)
+        });
+        listing.await.unwrap_or(Err(RunError::Broken))
+    }
+}

@@ -1,0 +1,83 @@
+//! What operators see of the backups: metrics, status and activity.
+
+use calamus_host::database::{Database, Report};
+use calamus_host::metrics::exposition::{Page, labels, unix};
+use calamus_host::peer::clock;
+use calamus_proto::v1::{NodeActivity, NodeStatus, StatusResponse};
+
+use crate::runs::Runs;
+use crate::schedule::{care, record};
+
+pub struct BackupReport {
+    pub runs: Runs,
+}
+
+#[tonic::async_trait]
+impl Report for BackupReport {
+    fn add_metrics(&self, database: &Database, page: &mut Page) {
+        let engine = database.node.engine();
+        let targets = database.targets.borrow().clone();
+        let scheduled = targets.scheduled().map(|(name, plan)| {
+            (
+                labels(&[("target", name)]),
+                plan,
+                record::local(engine, name),
+                care::local(engine, name, &plan.care),
+            )
+        });
+        let scheduled: Vec<_> = scheduled.collect();
+        macro_rules! by_target {
+            ($(
+                $name:literal = |$plan:pat, $record:pat, $care:pat_param| $value:expr,
+                $help:literal;
+            )*) => {
+                $(page.each(
+                    $name,
+                    $help,
+                    scheduled.iter().map(|(target, $plan, $record, $care)| (target, $value)),
+                );)*
+            };
+        }
+
+        let age = |micros: Option<u64>| match micros {
+            Some(micros) => clock::age(micros, database.node.wall_clock().micros()).unwrap_or_default(),
+            None => database.uptime(),
+        };
+        by_target! {
+            "calamus_backup_interval_seconds" = |plan, _, _| plan.interval(),
+                "The time between scheduled backups.";
+            "calamus_backup_age_seconds" = |_, record, _| age(record.success_micros),
+                "The age of the newest scheduled backup; before the first, of this process.";
+            "calamus_backup_last_full_timestamp_seconds" =
+                |_, record, _| unix(record.full_micros.unwrap_or(0)),
+                "When the newest scheduled full backup began; 0 before the first.";
+            "calamus_backup_failing" = |_, record, _| record.failed_micros > 0,
+                "1 if the last scheduled backup failed.";
+            "calamus_backup_expiry_failing" = |_, _, care| !care.expiry_error.is_empty(),
+                "1 if old backups could not be removed after the last one.";
+            "calamus_restore_test_timestamp_seconds" =
+                |_, _, care| unix(care.tested_micros.unwrap_or(0)),
+                "When the last test restore ended; 0 before the first.";
+            "calamus_restore_test_failing" = |_, _, care| !care.test_error.is_empty(),
+                "1 if the last test restore failed.";
+        }
+        page.one(
+            "calamus_backup_running",
+            "1 if this node is running a backup.",
+            self.runs.now().is_some(),
+        );
+    }
+
+
+    fn add_to_node_status(&self, database: &Database, status: &mut NodeStatus) {
+        status.backup_care = care::all(database.node.engine(), &database.targets.borrow());
+    }
+
+    async fn add_to_cluster_status(&self, database: &Database, status: &mut StatusResponse) {
+        status.backups = record::all(&database.node).await;
+    }
+
+    fn add_to_activity(&self, activity: &mut NodeActivity) {
+        activity.backup = self.runs.now();
+    }
+}

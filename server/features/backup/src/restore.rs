@@ -1,0 +1,204 @@
+//! `calamus restore`: creates a new single-node cluster from a backup.
+//!
+//! The engine builds the directory, which leaves only the server's own files. The first start
+//! writes `home`, as it does for a directory of an earlier release. A replaced directory may
+//! contain `first-start`, which would make the node join the wrong cluster, so it is removed after
+//! the switch. After a crash in between, the node reports the problem at startup, and the restore
+//! can be repeated.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use calamus_engine::backup::{BackupId, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, RestoreReport, StoreError};
+use calamus_engine::{Disk, RealDisk, TxnId};
+use calamus_replication::cluster::membership;
+use clap::Args;
+use serde_json::json;
+use calamus_commands::bar::Bar;
+use calamus_commands::words::{self, moment, parse_moment};
+use calamus_commands::common::print;
+use calamus_host::config::Endpoint;
+use calamus_host::failure::{Exit, Failure};
+use calamus_commands::interrupt;
+use calamus_host::places::targets::PlaceUrl;
+use calamus_host::names::node_name;
+use calamus_host::startup::refill;
+
+use crate::command;
+
+/// Restores a backup into a directory, as the first node of a new cluster. Start it with
+/// `calamus serve --dir DIR`; other nodes can then join. Existing data is untouched until the
+/// restored state is verified. Exit code 4: the backups are damaged.
+#[derive(Debug, Args)]
+pub struct RestoreArgs {
+    /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
+    #[arg(long, value_name = "URL")]
+    from: PlaceUrl,
+    /// The new node's directory. It must be empty or not exist, unless --replace is given.
+    #[arg(long, value_name = "DIR")]
+    to: PathBuf,
+    /// Restore only up to this transaction.
+    #[arg(long, value_name = "N", conflicts_with = "to_time")]
+    to_txn: Option<u64>,
+    /// Restore only the commits up to this time, by the leaders' clocks. Example:
+    /// 2026-11-26T22:22:54Z.
+    #[arg(long, value_name = "RFC3339", value_parser = parse_moment)]
+    to_time: Option<u64>,
+    /// Use only this backup and those that it depends on. By default, the newest chain that covers
+    /// the point is used.
+    #[arg(long, value_name = "BACKUP", value_parser = backup_id)]
+    backup: Option<BackupId>,
+    /// Replace the database in the directory, after the restored one is verified. This cannot be
+    /// undone.
+    #[arg(long)]
+    replace: bool,
+    /// The new node's name.
+    #[arg(long, default_value = "n1", value_parser = node_name, value_name = "NAME")]
+    name: String,
+    /// The listen address. Port 0 picks a free port at the first start and keeps it.
+    /// `calamus serve --listen` changes the address.
+    #[arg(long, default_value = "127.0.0.1:0", value_name = "HOST:PORT")]
+    listen: Endpoint,
+    /// The address for other nodes and clients, if it differs from the listen address.
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise: Option<Endpoint>,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    key: command::KeyFlags,
+}
+
+fn backup_id(text: &str) -> Result<BackupId, String> {
+    let expected =
+        "a backup id looks like 20261126t222254.123456z-1a2b3c4d; `calamus backup list` shows them";
+    BackupId::parse(text).ok_or_else(|| expected.to_owned())
+}
+
+/// Runs the command.
+pub fn run(args: &RestoreArgs) -> Result<Exit, Failure> {
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+    let backups = command::open(&args.from, &args.key)?;
+    let mut options = RestoreOptions::default();
+    options.point = match (args.to_txn, args.to_time) {
+        (Some(txn_id), _) => RestorePoint::Txn(TxnId(txn_id)),
+        (None, Some(micros)) => RestorePoint::Time(micros),
+        (None, None) => RestorePoint::End,
+    };
+    options.upto.clone_from(&args.backup);
+    options.replace = args.replace;
+    let node = NewNode {
+        name: &args.name,
+        listen: args.listen.as_str(),
+        advertise: args.advertise.as_ref().unwrap_or(&args.listen).as_str(),
+        membership: Some(&membership::of_node_alone),
+    };
+    // Only the restore itself knows whether its files may be removed, so there is no last resort.
+    let _interrupt = interrupt::guard(interrupt::GRACE, || {});
+    let bar = Bar::new(!args.json);
+    let restored = backups.restore(&disk, &args.to, node, &options, &mut |at| bar.show(at));
+    drop(bar);
+    let report = restored.map_err(|error| explain(args, &error))?;
+    refill::abandon(&*disk, &args.to).map_err(|error| {
+        let what = format!(
+            "{} is restored, but still contains `first-start` or `setting-aside`",
+            args.to.display()
+        );
+        Failure::new(what, error, "remove that file before the node is started")
+            .with_exit(Exit::Unknown)
+    })?;
+    // The restore has succeeded even if stdout fails.
+    let text = if args.json {
+        json(args, &report)
+    } else {
+        text(args, &report)
+    };
+    print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
+}
+
+fn explain(args: &RestoreArgs, error: &RestoreError) -> Failure {
+    let what = format!(
+        "cannot restore the backups at {} to {}",
+        args.from,
+        args.to.display()
+    );
+    let (next, exit) = match error {
+        RestoreError::NoBackup
+        | RestoreError::Chain(ChainError::Store(StoreError::NotFound { .. })) => (
+            "check the URL; `calamus backup list --at URL` shows the available backups",
+            Exit::Failed,
+        ),
+        RestoreError::Chain(error @ ChainError::Store(_)) => (command::advice(error), Exit::Failed),
+        RestoreError::Chain(_) | RestoreError::Differs(_) => (
+            "`calamus backup verify --at URL` shows the damage; --backup selects an earlier backup",
+            Exit::No,
+        ),
+        RestoreError::Point(_) => (
+            "`calamus backup list --at URL` shows the available backups",
+            Exit::Failed,
+        ),
+        RestoreError::NotEmpty { .. } => {
+            ("choose an empty directory, or pass --replace", Exit::Failed)
+        }
+        RestoreError::Stopped => ("run the same command again: it starts over", Exit::Failed),
+        RestoreError::Locked(_) => ("stop the node that runs there first", Exit::Failed),
+        _ => (
+            "check the disk and its free space; the directory is unchanged",
+            Exit::Failed,
+        ),
+    };
+    Failure::new(what, error, next).with_exit(exit)
+}
+
+fn text(args: &RestoreArgs, report: &RestoreReport) -> String {
+    let identity = &report.identity;
+    let at = report
+        .restored
+        .log_id()
+        .map_or_else(|| "-".to_owned(), |at| at.to_string());
+    let uncertain = |txn| {
+        format!(
+            "note: a clock was set back after txn {txn}; times near it are uncertain, --to-txn is \
+             exact\n"
+        )
+    };
+    let notes: String = report.clock_set_back_after.iter().map(uncertain).collect();
+    format!(
+        "restored {} backups: txn {} at {at}, of {}, digest {:032x}\n\
+         node {}, cluster {}, timeline {} (forked from {})\n\
+         {notes}start it: calamus serve --dir {}\n",
+        report.backups.len(),
+        report.restored.txn_id,
+        moment(report.restored.wall_time_micros),
+        report.restored.digest,
+        identity.name,
+        identity.cluster_id,
+        report.timeline,
+        report.forked_from,
+        args.to.display()
+    )
+}
+
+fn json(args: &RestoreArgs, report: &RestoreReport) -> String {
+    let identity = &report.identity;
+    let restored = &report.restored;
+    let set_back_after: Vec<_> = report
+        .clock_set_back_after
+        .iter()
+        .map(|txn| txn.0)
+        .collect();
+    words::document(&json!({
+        "directory": args.to.display().to_string(),
+        "name": identity.name,
+        "cluster_id": identity.cluster_id.to_string(),
+        "raft_id": format!("{:016x}", identity.raft_id.0),
+        "timeline": report.timeline.0,
+        "forked_from": report.forked_from.0,
+        "backups": report.backups.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "txn_id": restored.txn_id,
+        "time": moment(restored.wall_time_micros),
+        "digest": format!("{:032x}", restored.digest),
+        "clock_set_back_after": set_back_after,
+        "log_id": restored.log_id().map(|at| json!({ "term": at.term.0, "index": at.index.0 })),
+    }))
+}

@@ -1,0 +1,502 @@
+//! Executes backup runs, and keeps their status. A node runs one at a time for each target, so a
+//! hung target holds up no other.
+//!
+//! A *run* is a single backup or a continuous one. It blocks on disks and networks, so it needs its
+//! own thread. [`Runs::begin`] starts a run, [`work`] executes it, and dropping the [`Run`] ends
+//! it. At each progress report the run checks whether its client has disconnected or the node is
+//! shutting down ([`Runs::end`]). [`Runs::now`] and [`Runs::last`] return the status, which is kept
+//! only in memory.
+//!
+//! A continuous run takes a full backup whenever no increment can follow. It reports a transient
+//! error and retries after [`RETRY`], from the newest stored backup. A permanent error, such as
+//! another cluster's backups or a second writer, ends the run. When cancelled, it archives the
+//! commits so far and seals the increment.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use calamus_replication::leader::merger::WallClock;
+use calamus_host::peer::clock::machine_micros;
+use calamus_engine::backup::{BackupError, Backups, ChainError, Followed, Follower, Keep, StoreError};
+use calamus_engine::replica::Engine;
+use calamus_proto::v1::backup_event::Event;
+use calamus_proto::v1::{BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble, RunKind};
+use parking_lot::{Condvar, Mutex};
+use calamus_host::places::describe;
+use calamus_host::places::error::RunError;
+use calamus_host::places::targets::PlaceUrl;
+
+/// How long a continuous run waits before it retries after a transient error.
+pub const RETRY: Duration = Duration::from_secs(1);
+/// How often a continuous run checks for cancellation.
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a cancelled run keeps reading applied frames.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The runs of a node.
+#[derive(Clone, Default)]
+pub struct Runs(Arc<SharedRuns>);
+
+#[derive(Default)]
+struct SharedRuns {
+/// Without one, runs are dated by this machine.
+clock: Option<WallClock>,
+    state: Mutex<RunsState>,
+    changed: Condvar,
+}
+
+#[derive(Default)]
+struct RunsState {
+    ending: bool,
+    /// The runs in progress, oldest first. Their targets differ.
+    now: Vec<Running>,
+    last: Option<BackupRunEnd>,
+}
+
+struct Running {
+    status: BackupRun,
+    /// Where it writes; `None` if that is unknown.
+    place: Option<PlaceUrl>,
+}
+
+impl RunsState {
+    /// The run that a new one must wait for: it has the same target, or may write to the same
+    /// place.
+    fn in_the_way(&self, target: &str, place: Option<&PlaceUrl>) -> Option<&Running> {
+        self.now
+            .iter()
+            .find(|running| match (&running.place, place) {
+                (Some(theirs), Some(ours)) => {
+                    running.status.target == target || theirs.is_same_place(ours)
+                }
+                _ => true,
+            })
+    }
+}
+
+/// A run in progress.
+pub struct Run {
+    runs: Runs,
+    /// The result, which is published on drop.
+    end: BackupRunEnd,
+    cancelled: Box<dyn Fn() -> bool + Send>,
+}
+
+impl Runs {
+    /// Runs that are dated by the clock of a node.
+    pub(crate) fn with_clock(clock: WallClock) -> Runs {
+        Runs(Arc::new(SharedRuns { clock: Some(clock), ..SharedRuns::default() }))
+    }
+
+    /// The wall time, in seconds since 1970.
+    fn seconds(&self) -> u64 {
+        let micros = match &self.0.clock {
+            Some(clock) => clock.micros(),
+            None => machine_micros(),
+        };
+        micros / 1_000_000
+    }
+
+
+    /// Starts a run that excludes all others, unless one is in progress. The run stops when
+    /// `cancelled` returns `true`.
+    ///
+    /// # Errors
+    /// [`RunError::Busy`], [`RunError::Ending`].
+    pub fn begin(
+        &self,
+        target: &str,
+        kind: RunKind,
+        cancelled: impl Fn() -> bool + Send + 'static,
+    ) -> Result<Run, RunError> {
+        self.start(target, None, kind, Box::new(cancelled))
+    }
+
+    /// Like [`Self::begin`], for a run that writes to `place`. Runs to other targets and places may
+    /// proceed beside it.
+    pub(crate) fn begin_in(
+        &self,
+        target: &str,
+        place: &PlaceUrl,
+        kind: RunKind,
+        cancelled: impl Fn() -> bool + Send + 'static,
+    ) -> Result<Run, RunError> {
+        self.start(target, Some(place), kind, Box::new(cancelled))
+    }
+
+    /// Whether [`Self::begin_in`] would have to wait for another run.
+    pub(crate) fn is_busy(&self, target: &str, place: &PlaceUrl) -> bool {
+        self.0
+            .state
+            .lock()
+            .in_the_way(target, Some(place))
+            .is_some()
+    }
+
+    fn start(
+        &self,
+        target: &str,
+        place: Option<&PlaceUrl>,
+        kind: RunKind,
+        cancelled: Box<dyn Fn() -> bool + Send>,
+    ) -> Result<Run, RunError> {
+        let mut state = self.0.state.lock();
+        if state.ending {
+            return Err(RunError::Ending);
+        }
+        if let Some(other) = state.in_the_way(target, place) {
+            return Err(RunError::Busy {
+                target: other.status.target.clone(),
+            });
+        }
+
+        let target = target.to_owned();
+        let status = BackupRun {
+            target: target.clone(),
+            kind: kind.into(),
+            since: self.seconds(),
+            ..BackupRun::default()
+        };
+        state.now.push(Running {
+            status,
+            place: place.cloned(),
+        });
+        let end = BackupRunEnd {
+            target,
+            kind: kind.into(),
+            ..BackupRunEnd::default()
+        };
+        Ok(Run {
+            runs: self.clone(),
+            end,
+            cancelled,
+        })
+    }
+
+    /// The run in progress. Of several, the one that began last, so that a hung run does not hide
+    /// the others.
+    #[must_use]
+    pub fn now(&self) -> Option<BackupRun> {
+        self.0
+            .state
+            .lock()
+            .now
+            .last()
+            .map(|running| running.status.clone())
+    }
+
+    /// The result of the last finished run.
+    #[must_use]
+    pub fn last(&self) -> Option<BackupRunEnd> {
+        self.0.state.lock().last.clone()
+    }
+
+    /// Cancels the current runs and rejects new ones. Waits at most `timeout` for them to end,
+    /// because one may hang in an unresponsive store.
+    pub fn end(&self, timeout: Duration) {
+        let mut state = self.0.state.lock();
+        state.ending = true;
+        self.0.changed.notify_all();
+        let _ = self
+            .0
+            .changed
+            .wait_while_for(&mut state, |state| !state.now.is_empty(), timeout);
+    }
+}
+
+impl Run {
+    /// Returns `false` once the run is cancelled or the node is shutting down.
+    #[must_use]
+    pub fn should_continue(&self) -> bool {
+        !self.runs.0.state.lock().ending && !(self.cancelled)()
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `should_continue`")]
+    pub fn goes_on(&self) -> bool {
+        self.should_continue()
+    }
+
+    /// Sleeps for `time`, or until the node shuts down.
+    pub fn pause(&self, time: Duration) {
+        let mut state = self.runs.0.state.lock();
+        let _ = self
+            .runs
+            .0
+            .changed
+            .wait_while_for(&mut state, |state| !state.ending, time);
+    }
+
+    /// Records the run's progress.
+    pub fn progress(&self, at: BackupProgress) {
+        self.change(|now| now.progress = Some(at));
+    }
+
+    /// Records the position that a continuous run has archived.
+    pub fn saved(&self, saved: BackupSaved) {
+        self.change(|now| {
+            now.saved = Some(saved);
+            now.progress = None;
+            now.trouble.clear();
+        });
+    }
+
+    /// Records a transient error.
+    pub fn trouble(&self, message: &str) {
+        self.change(|now| message.clone_into(&mut now.trouble));
+    }
+
+    /// Records a completed backup.
+    pub fn done(&mut self, done: BackupDone) {
+        self.end.done = Some(done);
+    }
+
+    /// Records the error that ends the run.
+    pub fn failed(&mut self, error: &RunError) {
+        self.end.error = error.to_string();
+    }
+
+    fn change(&self, change: impl FnOnce(&mut BackupRun)) {
+        let mut state = self.runs.0.state.lock();
+        let own = state
+            .now
+            .iter_mut()
+            .find(|running| running.status.target == self.end.target);
+        change(&mut own.expect("the run is in progress").status);
+    }
+}
+
+impl Drop for Run {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.end.error = RunError::Broken.to_string();
+        }
+        let mut state = self.runs.0.state.lock();
+        state
+            .now
+            .retain(|running| running.status.target != self.end.target);
+        state.last = Some(BackupRunEnd {
+            ended_at: self.runs.seconds(),
+            ..std::mem::take(&mut self.end)
+        });
+        self.runs.0.changed.notify_all();
+    }
+}
+
+
+
+/// Executes `run`, and passes its events to `notify`. A continuous run archives each commit within
+/// `every`.
+///
+/// # Errors
+/// [`BackupError::Stopped`] if a backup is cancelled. Also fails if the node or the store does.
+pub fn work(
+    run: &mut Run,
+    engine: &Engine,
+    backups: &Backups,
+    kind: RunKind,
+    every: Duration,
+    notify: &mut dyn FnMut(Event),
+) -> Result<(), RunError> {
+    let mut job = BackupJob {
+        run,
+        engine,
+        backups,
+        notify,
+    };
+    match kind {
+        RunKind::Full | RunKind::Incremental => job.back_up(kind),
+        RunKind::Follow => job.follow_with_retries(every),
+        RunKind::Unspecified => Err(RunError::Invalid(
+            "the kind of run must be full, incremental or follow".into(),
+        )),
+    }
+}
+
+struct BackupJob<'j> {
+    run: &'j mut Run,
+    engine: &'j Engine,
+    backups: &'j Backups,
+    notify: &'j mut dyn FnMut(Event),
+}
+
+impl BackupJob<'_> {
+    fn back_up(&mut self, kind: RunKind) -> Result<(), RunError> {
+        let back_up = if kind == RunKind::Full {
+            Backups::full
+        } else {
+            Backups::incremental
+        };
+        let report = back_up(self.backups, self.engine, &mut |progress| {
+            let progress = describe::progress(&progress);
+            self.run.progress(progress.clone());
+            (self.notify)(Event::Progress(progress));
+            if self.run.should_continue() {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            }
+        })?;
+        // Without limits, an expiry removes only the interrupted backups that can no longer resume.
+        if report.found_leftovers
+            && let Err(error) = self.backups.expire(Keep::default(), false)
+        {
+            tracing::warn!(
+                why = %error,
+                "cannot remove an interrupted backup; the next backup tries again"
+            );
+        }
+
+        let done = describe::done(&report);
+        self.run.done(done.clone());
+        (self.notify)(Event::Done(done));
+        Ok(())
+    }
+
+    fn follow_with_retries(&mut self, every: Duration) -> Result<(), RunError> {
+        loop {
+            let error = match self.follow(every) {
+                Err(RunError::Backup(error)) if is_transient(&error) => error,
+                ended => return ended,
+            };
+            let message = error.to_string();
+            tracing::warn!(why = message, "cannot archive the journal; retrying");
+            self.run.trouble(&message);
+            (self.notify)(Event::Trouble(BackupTrouble { message }));
+            self.run.pause(RETRY);
+            if !self.run.should_continue() {
+                return Err(error.into());
+            }
+        }
+    }
+
+    fn follow(&mut self, every: Duration) -> Result<(), RunError> {
+        while self.run.should_continue() {
+            let Ok(mut follower) = self.backups.follow(self.engine, every)? else {
+                // This falls back to a full backup for the same reason, and reports that reason.
+                self.back_up(RunKind::Incremental)?;
+                continue;
+            };
+            loop {
+                if !self.run.should_continue() {
+                    return self.drain(&mut follower);
+                }
+                match follower.step(CANCEL_CHECK_INTERVAL.min(every))? {
+                    Followed::Saved(at) => {
+                        let saved = BackupSaved {
+                            position: describe::log_id(at.log_id()),
+                            txn_id: at.txn_id,
+                        };
+                        self.run.saved(saved);
+                        (self.notify)(Event::Saved(saved));
+                    }
+                    Followed::Nothing => {}
+                    Followed::FullDue(why) => {
+                        tracing::info!(%why, "a full backup is due");
+                        break;
+                    }
+                    Followed::Closed => return Err(RunError::Ending),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Archives the frames that this node has applied, and seals the increment.
+    fn drain(&self, follower: &mut Follower<'_>) -> Result<(), RunError> {
+        let until = self.engine.applied().log_end().next_index();
+        // An applied frame may not be durable here yet, and the disk may hang.
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while follower.next_index() < until && Instant::now() < deadline {
+            if let Followed::FullDue(_) | Followed::Closed = follower.step(CANCEL_CHECK_INTERVAL)? {
+                return Ok(());
+            }
+        }
+        Ok(follower.end()?)
+    }
+}
+
+fn is_transient(error: &BackupError) -> bool {
+    match error {
+        BackupError::Chain(ChainError::Store(StoreError::Storage(error))) => {
+            error.damage().is_none()
+        }
+        BackupError::Chain(ChainError::Store(StoreError::Key(_))) => false,
+        BackupError::Chain(error) => matches!(error, ChainError::Store(_)),
+        error => matches!(
+            error,
+            BackupError::Seed(_) | BackupError::Pin(_) | BackupError::Tail(_)
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn runs_are_exclusive_and_report_their_status() {
+        let runs = Runs::default();
+        let mut first = runs.begin("a", RunKind::Full, || false).unwrap();
+        assert!(first.should_continue());
+        assert!(
+            matches!(runs.begin("b", RunKind::Full, || false), Err(RunError::Busy { target }) if target == "a")
+        );
+        first.progress(BackupProgress {
+            done_bytes: 7,
+            ..BackupProgress::default()
+        });
+        assert_eq!(runs.now().unwrap().progress.unwrap().done_bytes, 7);
+        first.failed(&RunError::Broken);
+        drop(first);
+        assert_eq!(runs.now(), None);
+        assert_eq!(runs.last().unwrap().error, RunError::Broken.to_string());
+        let gone = runs.begin("b", RunKind::Follow, || true).unwrap();
+        assert!(!gone.should_continue(), "the run is cancelled");
+        drop(gone);
+        assert_eq!(
+            (
+                runs.last().unwrap().target.as_str(),
+                runs.last().unwrap().error.as_str()
+            ),
+            ("b", "")
+        );
+    }
+
+    #[test]
+    fn runs_exclude_each_other_only_in_one_target_or_place() {
+        let runs = Runs::default();
+        let begin = |target, place: &str| {
+            runs.begin_in(target, &place.parse().unwrap(), RunKind::Full, || false)
+        };
+        let first = begin("a", "/a").unwrap();
+        let second = begin("b", "/b").unwrap();
+        assert!(matches!(begin("a", "/moved"), Err(RunError::Busy { target }) if target == "a"));
+        assert!(
+            matches!(begin("c", "file:///b/"), Err(RunError::Busy { target }) if target == "b")
+        );
+        first.trouble("of the first");
+        assert_eq!(runs.now().unwrap().trouble, "");
+        drop(second);
+        assert_eq!(runs.now().unwrap().trouble, "of the first");
+    }
+
+    #[test]
+    fn shutdown_waits_for_the_run_with_a_timeout() {
+        let runs = Runs::default();
+        let run = runs.begin("a", RunKind::Full, || false).unwrap();
+        runs.end(Duration::from_millis(1));
+        assert!(!run.should_continue() && runs.now().is_some());
+        let waiter = std::thread::spawn({
+            let runs = runs.clone();
+            move || runs.end(Duration::from_secs(60))
+        });
+        drop(run);
+        waiter.join().unwrap();
+        assert!(matches!(
+            runs.begin("a", RunKind::Full, || false),
+            Err(RunError::Ending)
+        ));
+    }
+}

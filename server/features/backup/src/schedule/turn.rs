@@ -1,0 +1,249 @@
+//! One scheduled backup: claim it, run it while renewing the claim, and record the result.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use calamus_proto::v1::{BackupKind, RunKind};
+use calamus_proto::v1::backup_event::Event;
+use calamus_replication::Node;
+use tokio::time::Instant;
+use tracing::warn;
+use calamus_host::places::error::RunError;
+use calamus_host::places::targets::Targets;
+
+use super::record::{Claim, Record, VersionedRecord};
+use super::{GIVE_UP, RENEW};
+use crate::runs::{Runs, work};
+
+/// How long to retry recording the result. After that the claim expires, and the next node finds
+/// the backup in the store.
+pub(super) const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The delay between those retries.
+pub(super) const RELEASE_RETRY: Duration = Duration::from_millis(250);
+
+/// A backup that this node has claimed.
+pub(super) struct Turn<'t> {
+    node: &'t Node,
+    target: &'t str,
+    known: VersionedRecord,
+    /// When the last committed renewal was sent.
+    renewed_at: Instant,
+    began_micros: u64,
+    is_lost: Arc<AtomicBool>,
+}
+
+/// On success, whether the backup was a full one.
+type TurnResult = Result<bool, RunError>;
+
+impl<'t> Turn<'t> {
+    /// Claims the backup. Returns `None` if another node was first, or the transaction failed.
+    pub(super) async fn claim(
+        node: &'t Node,
+        target: &'t str,
+        known: VersionedRecord,
+    ) -> Option<Self> {
+        let renewed_at = Instant::now();
+        let began_micros = node.wall_clock().micros();
+        let identity = node.engine().identity();
+        let running = Some(Claim {
+            raft_id: identity.raft_id.0,
+            name: identity.name,
+            renewed: 0,
+        });
+        let record = Record {
+            running,
+            ..known.record.clone()
+        };
+        match known.replace(node, target, record).await {
+            Ok(claimed) => Some(Self {
+                node,
+                target,
+                known: claimed?,
+                renewed_at,
+                began_micros,
+                is_lost: Arc::default(),
+            }),
+            Err(error) => {
+                warn!(
+                    backup_target = target,
+                    why = %error,
+                    "cannot claim a scheduled backup; retrying"
+                );
+                None
+            }
+        }
+    }
+
+    /// Runs the backup at no more than `rate` bytes per second, and records the result.
+    pub(super) async fn take(
+        mut self,
+        targets: &Targets,
+        runs: &Runs,
+        kind: RunKind,
+        rate: Option<u64>,
+    ) -> Result<(), RunError> {
+        let result = self.run(targets, runs, kind, rate).await;
+        let began_micros = self.began_micros;
+        let name = self.node.engine().identity().name;
+        self.release(|record| match &result {
+            Ok(full) => {
+                record.success_micros = Some(began_micros);
+                if *full {
+                    record.full_micros = Some(began_micros);
+                }
+                record.made_by.clone_from(&name);
+                record.failed_micros = 0;
+                record.error = String::new();
+            }
+            // A manual run was first, or the node is shutting down. Neither is a failure of the
+            // target.
+            Err(RunError::Busy { .. } | RunError::Ending) => {}
+            Err(error) => {
+                record.failed_micros = self.node.wall_clock().micros();
+                record.error = error.to_string();
+            }
+        })
+        .await;
+        result.map(|_| ())
+    }
+
+    async fn run(
+        &mut self,
+        targets: &Targets,
+        runs: &Runs,
+        kind: RunKind,
+        rate: Option<u64>,
+    ) -> TurnResult {
+        let place = targets.place(self.target)?;
+        let mut run = runs.begin_in(self.target, place, kind, self.is_over())?;
+        let engine = self.node.engine().clone();
+        let targets = targets.clone();
+        let target = self.target.to_owned();
+        let clock = self.node.wall_clock().clone();
+let back_up = move || {
+            let mut full = false;
+            let mut notify = |event: Event| {
+                if let Event::Done(done) = event {
+                    full = done
+                        .backup
+                        .is_some_and(|backup| backup.kind() == BackupKind::Full);
+                }
+            };
+            let backups = targets.open_with_clock(&target, rate, clock);
+            let result = backups.and_then(|backups| {
+                work(
+                    &mut run,
+                    &engine,
+                    &backups,
+                    kind,
+                    Duration::ZERO,
+                    &mut notify,
+                )
+            });
+            if let Err(error) = &result {
+                run.failed(error);
+            }
+            result.map(|()| full)
+        };
+        self.hold_during(back_up)
+            .await
+            .unwrap_or(Err(RunError::Broken))
+    }
+
+    /// Returns a check for whether the claim is lost, or this turn was dropped. The work must then
+    /// stop.
+    pub(super) fn is_over(&self) -> impl Fn() -> bool + Send + use<> {
+        let is_lost = Arc::downgrade(&self.is_lost);
+        move || {
+            is_lost
+                .upgrade()
+                .is_none_or(|is_lost| is_lost.load(Ordering::Relaxed))
+        }
+    }
+
+    /// Runs `work` on a blocking thread, and renews the claim meanwhile. Returns `None` if it
+    /// panics.
+    pub(super) async fn hold_during<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        let mut working = tokio::task::spawn_blocking(work);
+        loop {
+            if let Ok(ended) = tokio::time::timeout(RENEW, &mut working).await {
+                return ended.ok();
+            }
+            if !self.renew().await {
+                self.is_lost.store(true, Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// Renews the claim. Returns whether the run may continue.
+    async fn renew(&mut self) -> bool {
+        let asked_at = Instant::now();
+        let mut record = self.known.record.clone();
+        let Some(running) = &mut record.running else {
+            return false;
+        };
+        running.renewed += 1;
+        // A slower renewal would overlap the next one.
+        let renewing =
+            tokio::time::timeout(RENEW, self.known.replace(self.node, self.target, record));
+        match renewing.await {
+            Ok(Ok(Some(known))) => {
+                self.known = known;
+                self.renewed_at = asked_at;
+                true
+            }
+            // Either another node took over, or an earlier renewal with an unknown outcome was
+            // committed.
+            Ok(Ok(None)) => self.is_still_ours().await,
+            Ok(Err(_)) | Err(_) => self.renewed_at.elapsed() < GIVE_UP,
+        }
+    }
+
+    /// Reads the record again after a version conflict.
+    async fn is_still_ours(&mut self) -> bool {
+        let own = self.node.engine().identity().raft_id.0;
+        let Some(known) = VersionedRecord::read(self.node, self.target).await else {
+            return false;
+        };
+        let holder = known.record.running.as_ref().map(|claim| claim.raft_id);
+        if holder != Some(own) {
+            return false;
+        }
+        self.known = known;
+        self.renewed_at.elapsed() < GIVE_UP
+    }
+
+    /// Releases the claim. `note` writes the result into the record.
+    pub(super) async fn release(&mut self, note: impl Fn(&mut Record)) {
+        let until = Instant::now() + RELEASE_TIMEOUT;
+        loop {
+            let mut record = Record {
+                running: None,
+                ..self.known.record.clone()
+            };
+            note(&mut record);
+            let recorded = self.known.replace(self.node, self.target, record).await;
+            let is_settled = match recorded {
+                Ok(Some(_)) => true,
+                Ok(None) => !self.is_still_ours().await,
+                Err(_) => false,
+            };
+            if is_settled {
+                return;
+            }
+            if Instant::now() >= until {
+                warn!(
+                    backup_target = self.target,
+                    "the result of a scheduled backup could not be recorded"
+                );
+                return;
+            }
+            tokio::time::sleep(RELEASE_RETRY).await;
+        }
+    }
+}

@@ -1,0 +1,570 @@
+//! `calamus cluster status`.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use calamus_commands::credentials::{user_peers, CHECK_CREDENTIALS};
+use calamus_proto::v1::{Aim, BackupCare, NodeStatus, Position, Quorum, Role, ScheduledBackup, Security, StatusResponse, security};
+use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
+use serde_json::{Value, json};
+use tonic::Status;
+use calamus_commands::common::{print, waits_for, ClientArgs};
+use calamus_commands::table::role_word;
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::peer::{self, clock};
+
+use super::{STATUS_TIMEOUT, rows, unreachable_advice};
+
+/// The delay before the next endpoint is also asked, while earlier endpoints have not responded.
+const STAGGER: Duration = Duration::from_millis(100);
+
+/// The delay before a command reports what it is waiting for.
+pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(1500);
+
+/// Fetches and prints the cluster status.
+pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
+    let mut found = ask(client).await.map_err(|error| failed(client, &error))?;
+    if let Some(asked) = &found.node
+        && asked.version.is_empty()
+    {
+        let relay = asked.raft_id;
+        let others = found
+            .members
+            .iter_mut()
+            .filter(|node| node.raft_id != relay && !node.unreachable);
+        futures::future::join_all(others.map(ask_version)).await;
+    }
+    show(client, found, wide)
+}
+
+/// Asks a member itself, because a node of version 0.1.0 drops the versions of the others.
+async fn ask_version(member: &mut NodeStatus) {
+    let own = user_peers().status(&member.address, false, NOTICE_DELAY)
+        .await
+        .ok()
+        .and_then(|answer| answer.node);
+    member.version = match own {
+        Some(own) if own.raft_id == member.raft_id => own.version,
+        _ => "unknown".to_owned(),
+    };
+}
+
+/// Reports that no endpoint gave the status.
+pub(crate) fn failed(client: &ClientArgs, error: &Status) -> Failure {
+    if peer::is_refusal(error) {
+        return refused(client, error);
+    }
+    client.tell(&json!({ "error": "unreachable", "message": error.message() }));
+    let usual = unreachable_advice(client);
+    let next = calamus_commands::unreachable::advice(error.message(), &usual);
+    Failure::new(
+        "cannot get the status of the cluster",
+        error.message(),
+        next,
+    )
+}
+
+/// Reports that the credentials do not give the status.
+pub(super) fn refused(client: &ClientArgs, error: &Status) -> Failure {
+    client.tell(&json!({ "error": "refused", "message": error.message() }));
+    Failure::new(
+        "cannot get the status of the cluster",
+        error.message(),
+        CHECK_CREDENTIALS,
+    )
+}
+
+/// Fetches the status from any endpoint, and says so if that takes long.
+pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
+    let first = first_answer(client, |address| {
+        user_peers().status(address, true, STATUS_TIMEOUT)
+    });
+    let mut first = std::pin::pin!(first);
+    match tokio::time::timeout(NOTICE_DELAY, &mut first).await {
+        Ok(answer) => answer,
+        Err(_) => {
+            waits_for("no node has answered yet", &unreachable_advice(client));
+            first.await
+        }
+    }
+}
+
+/// Returns the first answer from any endpoint, so that a hung node causes no delay.
+pub(crate) async fn first_answer<'c, T, F: Future<Output = Result<T, Status>>>(
+    client: &'c ClientArgs,
+    call: impl Fn(&'c str) -> F,
+) -> Result<T, Status> {
+    if client.endpoints.is_empty() {
+        return Err(Status::unavailable("there are no endpoints"));
+    }
+    // A refusal says more than the failure of a later endpoint that is down.
+    let refusal = &std::sync::OnceLock::new();
+    let call = &call;
+    let asked = client.endpoints.iter().zip(0..).map(|(endpoint, at)| {
+        Box::pin(async move {
+            tokio::time::sleep(STAGGER * at).await;
+            let answer = call(endpoint.as_str()).await;
+            if let Err(error) = &answer
+                && peer::is_refusal(error)
+            {
+                let _ = refusal.set(error.clone());
+            }
+            answer
+        })
+    });
+    let answer = futures::future::select_ok(asked).await;
+    answer
+        .map(|(found, _)| found)
+        .map_err(|last| refusal.get().cloned().unwrap_or(last))
+}
+
+/// The number of entries by which a node lags the leader; `None` if either is unreachable.
+pub(super) fn lag(node: &NodeStatus, members: &[NodeStatus]) -> Option<u64> {
+    let leader = leader(members)?;
+    if node.unreachable {
+        return None;
+    }
+    Some(last_index(leader).saturating_sub(last_index(node)))
+}
+
+/// The leader with the highest term among the nodes that responded.
+pub(crate) fn leader(members: &[NodeStatus]) -> Option<&NodeStatus> {
+    members
+        .iter()
+        .filter(|node| node.role() == Role::Leader)
+        .max_by_key(|node| node.term)
+}
+
+/// The index of a node's last log entry, or 0 if its log is empty.
+pub(super) fn last_index(node: &NodeStatus) -> u64 {
+    node.last_log.as_ref().map_or(0, |at| at.index)
+}
+
+/// The number of working voters, derived from the number of tolerated failures.
+fn working(quorum: &Quorum) -> i64 {
+    i64::from(quorum.tolerates) + i64::from(quorum.voters / 2 + 1)
+}
+
+pub(crate) fn quorum_line(quorum: &Quorum) -> String {
+    let mut voters = format!("{} of {} voters answer", quorum.answer, quorum.voters);
+    if working(quorum) != i64::from(quorum.answer) {
+        voters += &format!(", and {} work", working(quorum));
+    }
+    match quorum.tolerates {
+        0 => format!("{voters}: tolerates no more failure\n"),
+        1 => format!("{voters}: tolerates 1 more failure\n"),
+        more if more > 0 => format!("{voters}: tolerates {more} more failures\n"),
+        -1 => format!("{voters}: no quorum, 1 is missing\n"),
+        missing => format!(
+            "{voters}: no quorum, {} are missing\n",
+            missing.unsigned_abs()
+        ),
+    }
+}
+
+fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, Failure> {
+    let asked = found.node.clone().unwrap_or_default();
+    let members = if found.members.is_empty() {
+        vec![asked.clone()]
+    } else {
+        found.members.clone()
+    };
+    if client.json {
+        let nodes: Vec<Value> = members
+            .iter()
+            .map(|node| node_json(node, &members))
+            .collect();
+        let quorum = found.quorum.map(|quorum| {
+            json!({
+                "voters": quorum.voters,
+                "answer": quorum.answer,
+                "working": working(&quorum),
+                "tolerates": quorum.tolerates,
+            })
+        });
+        let backups: Vec<Value> = found
+            .backups
+            .iter()
+            .map(|backup| backup_json(backup, &asked))
+            .collect();
+        let all = json!({
+            "cluster_id": asked.cluster_id,
+            "database_id": asked.database_id,
+            "leader": asked.leader,
+            "asked": asked.name,
+            "quorum": quorum,
+            "nodes": nodes,
+            "backups": backups,
+        });
+        return print(format!("{all:#}\n"), Exit::Done);
+    }
+
+    let mut text = format!("cluster {}", asked.cluster_id);
+    if wide {
+        text += &format!(", database {}\n", asked.database_id);
+        text += &rows::wide(&members);
+    } else {
+        text.push('\n');
+        text += &rows::narrow(&members);
+    }
+    text += &found.quorum.as_ref().map(quorum_line).unwrap_or_default();
+    for node in &members {
+        for damage in &node.damage {
+            text += &format!("{}: {damage}\n", node.name);
+        }
+    }
+    text += &version_line(&members);
+    text += &clock_lines(&members);
+    text += &security_lines(&members);
+    text += &backup_lines(&found, &asked);
+    print(if wide { text } else { rows::fold(&text) }, Exit::Done)
+}
+
+pub(super) fn version(node: &NodeStatus) -> &str {
+    if node.version.is_empty() {
+        "0.1.0"
+    } else {
+        &node.version
+    }
+}
+
+/// The versions of the nodes that answer and, if they differ, what that means.
+fn version_line(members: &[NodeStatus]) -> String {
+    let mut names = BTreeMap::<_, Vec<_>>::new();
+    for node in members.iter().filter(|node| !node.unreachable) {
+        names
+            .entry(version(node))
+            .or_default()
+            .push(node.name.as_str());
+    }
+    if names.len() <= 1 {
+        return names
+            .keys()
+            .map(|version| format!("version {version}\n"))
+            .collect();
+    }
+    let versions: Vec<_> = names
+        .iter()
+        .map(|(version, names)| format!("{version} on {}", names.join(", ")))
+        .collect();
+    format!(
+        "mixed versions: {}. Reads, writes, failovers, backups and membership changes work; \
+         finish the upgrade before you use a newer feature\n",
+        versions.join("; ")
+    )
+}
+
+/// A line for each node whose clock differs from the majority's, or from this machine's where there
+/// is no majority.
+fn clock_lines(members: &[NodeStatus]) -> String {
+    let clocks: Vec<u64> = members
+        .iter()
+        .filter_map(|node| node.clock_micros)
+        .collect();
+    let right = clock::majority(&clocks, clocks.len()).unwrap_or_else(clock::machine_micros);
+    let line = |node: &NodeStatus| {
+        let error = clock::describe_offset(node.clock_micros?, right)?;
+        Some(format!(
+            "{}: its clock is {error}; check its time service\n",
+            node.name
+        ))
+    };
+    members.iter().filter_map(line).collect()
+}
+
+/// The state of access control if any node has TLS, and a line for each open port and each expiring
+/// certificate.
+fn security_lines(members: &[NodeStatus]) -> String {
+    let all = || {
+        members
+            .iter()
+            .filter_map(|node| Some((&node.name, node.security.as_ref()?)))
+    };
+    let has_tls = all().any(|(_, one)| one.tls() != security::Tls::Off);
+    let mut text = String::new();
+    if has_tls {
+        let is_on = all().any(|(_, one)| one.access_control);
+        text += if is_on {
+            "TLS and access control are on\n"
+        } else {
+            "access control is off: see `calamus auth enable`\n"
+        };
+    }
+    for (name, one) in all() {
+        if one.exposed {
+            text += &format!(
+                "{name}: open to the network without TLS; see docs/operations/security.md\n"
+            );
+        } else if has_tls && one.tls() != security::Tls::Required {
+            text += &format!("{name}: takes connections without TLS\n");
+        }
+        let expires = one
+            .expires_at
+            .and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
+        if let Some(expires) = expires
+            && expires < SystemTime::now() + WARN_BEFORE_EXPIRY
+        {
+            text += &format!(
+                "{name}: the certificate of {} {}\n",
+                one.expires_first,
+                Certificate::describe_expiry(expires)
+            );
+        }
+    }
+    text
+}
+
+fn security_json(one: &Security) -> Value {
+    let tls = one
+        .tls()
+        .as_str_name()
+        .trim_start_matches("TLS_")
+        .to_lowercase();
+    json!({
+        "tls": tls,
+        "exposed": one.exposed,
+        "access_control": one.access_control,
+        "expires_at": one.expires_at,
+    })
+}
+
+/// The state of all scheduled backups, with their tests and expiry.
+pub(crate) fn backup_lines(found: &StatusResponse, asked: &NodeStatus) -> String {
+    let mut text: String = found.backups.iter().map(backup_line).collect();
+    for care in &asked.backup_care {
+        let BackupCare {
+            target,
+            tested_at,
+            tested_by,
+            test_error,
+            expiry_error,
+        } = care;
+        if let Some(at) = tested_at {
+            let age = (asked.clock_micros() / 1_000_000).saturating_sub(*at);
+            let result = if test_error.is_empty() {
+                "passed".to_owned()
+            } else {
+                format!("FAILED: {test_error}")
+            };
+            text += &format!("test restore from {target}, {age} s ago on {tested_by}: {result}\n");
+        }
+        if !expiry_error.is_empty() {
+            text += &format!("old backups in {target} are not removed: {expiry_error}\n");
+        }
+    }
+    text
+}
+
+/// Summarizes the scheduled backups of one target.
+fn backup_line(backup: &ScheduledBackup) -> String {
+    let mut line = match backup.age_seconds {
+        Some(age) => format!(
+            "backups to {}: the newest {age} s ago, by {}",
+            backup.target, backup.made_by
+        ),
+        None if backup.last_success_at.is_some() => {
+            format!(
+                "backups to {}: the newest is dated in the future, by {}",
+                backup.target, backup.made_by
+            )
+        }
+        None => format!("backups to {}: none yet", backup.target),
+    };
+    if !backup.running_on.is_empty() {
+        line += &format!("; a backup is running on {}", backup.running_on);
+    }
+    if !backup.error.is_empty() {
+        line += &format!("; the last attempt failed: {}", backup.error);
+    }
+    line + "\n"
+}
+
+fn backup_json(backup: &ScheduledBackup, asked: &NodeStatus) -> Value {
+    let care = asked
+        .backup_care
+        .iter()
+        .find(|care| care.target == backup.target)
+        .cloned()
+        .unwrap_or_default();
+    let word = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+    json!({
+        "target": backup.target,
+        "running_on": word(&backup.running_on),
+        "last_success_at": backup.last_success_at,
+        "age_seconds": backup.age_seconds,
+        "last_full_at": backup.last_full_at,
+        "made_by": word(&backup.made_by),
+        "error": word(&backup.error),
+        "tested_at": care.tested_at,
+        "tested_by": word(&care.tested_by),
+        "test_error": word(&care.test_error),
+        "expiry_error": word(&care.expiry_error),
+    })
+}
+
+fn node_json(node: &NodeStatus, members: &[NodeStatus]) -> Value {
+    let at = |position: &Option<Position>| {
+        position
+            .as_ref()
+            .map(|at| json!({ "term": at.term, "index": at.index }))
+    };
+    let mut all = json!({
+        "name": node.name,
+        "raft_id": format!("{:016x}", node.raft_id),
+        "address": node.address,
+        "role": role_word(node.role()),
+        "voter": node.voter,
+        "unreachable": node.unreachable,
+        "state": node.state,
+        "frozen": node.frozen,
+        "term": node.term,
+        "leader": node.leader,
+        "leader_address": node.leader_address,
+        "last_log": at(&node.last_log),
+        "durable": at(&node.durable),
+        "committed": at(&node.committed),
+        "applied": at(&node.applied),
+        "checkpointed": at(&node.checkpointed),
+        "purged": at(&node.purged),
+        "applied_txn": node.applied_txn,
+        "digest": node.digest,
+        "page_count": node.page_count,
+        "free_pages": node.free_pages,
+        "journal_bytes": node.journal_bytes,
+        "version_bytes": node.version_bytes,
+        "checkpoints": node.checkpoints,
+        "tree_mutations": node.tree_mutations,
+        "void_records": node.void_records,
+        "generation": node.generation,
+        "free_disk_bytes": node.free_disk_bytes,
+        "space_level": node.space_level,
+        "reserve_bytes": node.reserve_bytes,
+        "needed_bytes": node.needed_bytes,
+        "process_id": node.process_id,
+        "damaged": node.damaged,
+        "damage_found": node.damage_found,
+        "damage_repaired": node.damage_repaired,
+        "damage": node.damage,
+        "scrub_passes": node.scrub_passes,
+        "scrub_done_bytes": node.scrub_done_bytes,
+        "scrub_total_bytes": node.scrub_total_bytes,
+        "scrub_pass_seconds": node.scrub_pass_seconds,
+        "scrub_finished_at": node.scrub_finished_at,
+    });
+    all["seeding"] = json!(node.seeding.as_ref().map(|seeding| {
+        json!({
+            "from": seeding.from,
+            "received_bytes": seeding.received_bytes,
+            "total_bytes": seeding.total_bytes,
+        })
+    }));
+    all["seedings_begun"] = json!(node.seedings_begun);
+    all["seedings_resumed"] = json!(node.seedings_resumed);
+    all["seedings_served"] = json!(node.seedings_served);
+    all["lag"] = json!(lag(node, members));
+    all["aim"] = json!(aim_word(node.aim()));
+    all["working"] = json!(node.working);
+    all["security"] = json!(node.security.as_ref().map(security_json));
+    all["version"] = json!((!node.unreachable).then(|| version(node)));
+    all["clock_micros"] = json!(node.clock_micros);
+    all
+}
+
+/// The name of a member's intended role.
+pub(super) fn aim_word(aim: Aim) -> Option<&'static str> {
+    match aim {
+        Aim::Unspecified => None,
+        Aim::Voter => Some("voter"),
+        Aim::Learner => Some("learner"),
+        Aim::Observer => Some("observer"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_quorum_line_reports_tolerated_failures_or_missing_voters() {
+        let line = |voters, answer, tolerates| {
+            quorum_line(&Quorum {
+                voters,
+                answer,
+                tolerates,
+            })
+        };
+        assert_eq!(
+            line(5, 5, 2),
+            "5 of 5 voters answer: tolerates 2 more failures\n"
+        );
+        assert_eq!(
+            line(3, 3, 1),
+            "3 of 3 voters answer: tolerates 1 more failure\n"
+        );
+        assert_eq!(
+            line(3, 2, 0),
+            "2 of 3 voters answer: tolerates no more failure\n"
+        );
+        assert_eq!(
+            line(5, 1, -2),
+            "1 of 5 voters answer: no quorum, 2 are missing\n"
+        );
+        assert_eq!(
+            line(3, 1, -1),
+            "1 of 3 voters answer: no quorum, 1 is missing\n"
+        );
+        assert_eq!(
+            line(3, 3, 0),
+            "3 of 3 voters answer, and 2 work: tolerates no more failure\n"
+        );
+    }
+
+    #[test]
+    fn a_node_without_a_version_runs_the_first_and_a_silent_one_runs_none() {
+        let node = |name: &str, version: &str| NodeStatus {
+            name: name.into(),
+            version: version.into(),
+            ..NodeStatus::default()
+        };
+        let silent = NodeStatus {
+            unreachable: true,
+            ..node("n3", "")
+        };
+        assert_eq!(
+            version_line(&[node("n1", "0.1.1"), silent]),
+            "version 0.1.1\n"
+        );
+        let mixed = version_line(&[node("n1", "0.1.1"), node("n2", ""), node("n3", "")]);
+        assert!(
+            mixed.starts_with("mixed versions: 0.1.0 on n2, n3; 0.1.1 on n1."),
+            "{mixed}"
+        );
+    }
+
+    #[test]
+    fn lag_is_relative_to_the_leader_of_the_newest_term() {
+        let at = |index| Some(Position { term: 1, index });
+        let node = |role: Role, term, index| NodeStatus {
+            role: role.into(),
+            term,
+            last_log: at(index),
+            ..NodeStatus::default()
+        };
+        let old = node(Role::Leader, 3, 90);
+        let leader = node(Role::Leader, 4, 100);
+        let follower = node(Role::Follower, 4, 93);
+        let silent = NodeStatus {
+            unreachable: true,
+            ..NodeStatus::default()
+        };
+        let all = [old, leader, follower.clone(), silent.clone()];
+        assert_eq!(
+            (
+                lag(&follower, &all),
+                lag(&silent, &all),
+                lag(&follower, &[])
+            ),
+            (Some(7), None, None)
+        );
+    }
+}

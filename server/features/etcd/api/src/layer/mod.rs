@@ -1,0 +1,287 @@
+//! The part that runs on the leader: every request that writes, or that needs the leases' clock.
+//!
+//! # One revision, one transaction
+//!
+//! A request is one transaction of Calamus, so its changes, its entries in the log and its leases
+//! commit together or not at all. The revision is the last one in the log, so no crash and no
+//! failover can repeat or skip one.
+//!
+//! # Large deletes
+//!
+//! A delete writes a change for each key, and may exceed a transaction. Its request then commits
+//! only a *deferred* delete: the range, and the positions reserved for it. From then on the
+//! revision is decided. Further transactions carry it out, by whichever node leads, and other
+//! writes of etcd's keys wait. Readers see the revision before, as a read in the past, until the
+//! last part makes the new one visible. Only then does the client get its answer.
+//!
+//! | file | role |
+//! | --- | --- |
+//! | `request` | the messages between a node and the leader |
+//! | `writer` | the changes of one revision |
+//! | `txn` | `Txn`, and the single operations |
+//! | `leases` | grants, renewals, expiry |
+//! | `compaction` | when history is given up, and its removal |
+//! | `ages` | how old the revisions are |
+//! | `import` | the steps of an import |
+//! | `jump` | where the revision continues after a restore or an import |
+
+mod ages;
+mod compaction;
+mod import;
+mod jump;
+mod leases;
+mod request;
+mod txn;
+mod writer;
+
+#[cfg(test)]
+mod order_test;
+
+use std::time::Duration;
+
+use calamus_replication::layer::{PublicTree, Layer, LayerError, LayerTxn};
+use calamus_disk::ids::Term;
+use calamus_engine::ReadTxn;
+use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
+use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+
+use crate::KEYS;
+use crate::store::layout::TRAILER_BYTES;
+use self::compaction::Compactor;
+pub use self::compaction::Retention;
+use self::leases::Clocks;
+pub(crate) use self::request::{Command, Revoke};
+pub use self::request::{Reply, Request};
+use self::writer::Writer;
+use crate::error::Refusal;
+use crate::store::{Budget, State, View};
+
+/// What a client's write may read, while all other writes wait. That takes about a tenth of a
+/// second.
+const READ_BYTES: usize = 256 << 20;
+/// The most alarms that operators may raise.
+const MAX_ALARMS: usize = 64;
+
+/// etcd's keys and leases, as a [`Layer`]. It writes nothing until a client does.
+pub struct EtcdLayer {
+    /// The staged state.
+    cached: Option<State>,
+    clock: Clocks,
+    compactor: Compactor,
+    upkeep: Upkeep,
+    policy: (&'static str, &'static [u8]),
+}
+
+/// What the next [`Command::Sweep`] has to do.
+#[derive(Default, PartialEq)]
+struct Upkeep {
+    stores_idle_times: bool,
+    stores_ages: bool,
+    removes_history: bool,
+}
+
+impl EtcdLayer {
+    /// `policy` is the tree and key under which the host stores its users; see
+    /// [`Visitor::check`](crate::Visitor::check).
+    #[must_use]
+    pub fn new(retention: Option<Retention>, policy: (&'static str, &'static [u8])) -> Self {
+        Self {
+            cached: None,
+            clock: Clocks::new(),
+            compactor: Compactor::new(retention),
+            upkeep: Upkeep::default(),
+            policy,
+        }
+    }
+
+    fn dispatch(
+        &mut self,
+        writer: &mut Writer<'_, '_>,
+        command: Command,
+    ) -> Result<Reply, LayerError> {
+        let mut reply = Reply::default();
+        if command.changes_keys() {
+            writer.state.check_usable()?;
+            // A compaction may be what frees the space for the rest of the delete.
+            if !writer.state.deferred.is_empty() && !matches!(command, Command::Compact(_)) {
+                return Err(Refusal::DELETING.into());
+            }
+        }
+        match command {
+            Command::Write(operation) => reply.response = Some(txn::run(writer, operation)?),
+            Command::Compact(revision) => compaction::compact(writer, revision)?,
+            Command::Grant(grant) => {
+                reply.lease = Some(leases::grant(writer, &mut self.clock, grant)?)
+            }
+            Command::Revoke(revoke) => leases::revoke(writer, &mut self.clock, revoke)?,
+            Command::Expire(id) => leases::expire(writer, &mut self.clock, id)?,
+            Command::Renew(id) => reply.lease = leases::renew(writer, &mut self.clock, id)?,
+            Command::Describe(asked) => {
+                reply.lease = leases::describe(writer, &mut self.clock, asked)?
+            }
+            Command::ListLeases(()) => reply.leases = leases::list(writer, &mut self.clock)?,
+            Command::Continue(()) => writer.continue_deletes()?,
+            Command::Sweep(()) => self.keep_up(writer)?,
+            Command::Import(step) => import::run(writer, &mut self.clock, step)?,
+            Command::Alarm(request) => reply.alarms = alarm(writer, request)?,
+            Command::Publish(mut member) => {
+                match member.client_ur_ls.pop() {
+                    Some(url) => writer.state.urls.insert(member.id, url),
+                    None => writer.state.urls.remove(&member.id),
+                };
+                writer.state.store(writer.txn)?;
+            }
+        }
+        Ok(reply)
+    }
+
+    fn keep_up(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
+        // An import may have begun since this was due.
+        if writer.state.importing.is_some() {
+            return Ok(());
+        }
+        if self.upkeep.removes_history {
+            compaction::sweep(writer)?;
+        }
+        if self.upkeep.stores_idle_times {
+            self.clock.idle.store(writer.txn)?;
+        }
+        if self.upkeep.stores_ages {
+            self.compactor.store_ages(writer)?;
+        }
+        Ok(())
+    }
+}
+
+impl Layer for EtcdLayer {
+    const NAME: &str = "etcd";
+    /// Clients of Calamus' own API see a value without its revisions.
+    const PUBLIC_TREES: &[PublicTree] = &[PublicTree::new(KEYS).with_trailer(TRAILER_BYTES)];
+    type Request = Request;
+    type Response = Reply;
+
+    fn run(
+        &mut self,
+        txn: &mut LayerTxn<'_>,
+        Request { command, policy }: Request,
+    ) -> Result<Reply, LayerError> {
+        let command = command
+            .ok_or_else(|| LayerError::refused("the leader runs an older version; upgrade it"))?;
+        if let Some(checked) = policy {
+            let (tree, key) = self.policy;
+            let current = txn.get(tree, key)?.map_or(0, |entry| entry.version.0);
+            if current != checked {
+                return Err(Refusal::OLD_POLICY.into());
+            }
+        }
+
+        // An error leaves the cache empty.
+        let mut state = match self.cached.take() {
+            Some(state) => state,
+            None => State::read(&**txn)?,
+        };
+        let read_bytes = if matches!(command, Command::Write(_)) {
+            READ_BYTES
+        } else {
+            usize::MAX
+        };
+        let mut writer = Writer::new(txn, &mut state, read_bytes);
+        if writer.state.must_jump(writer.txn.timeline().0) {
+            // A store without a state has no chores, so its first request makes it jump.
+            if writer.state.format != 0 && !matches!(command, Command::Continue(())) {
+                return Err(Refusal::DELETING.into());
+            }
+            jump::after_restore(&mut writer)?;
+        }
+        let reply = self.dispatch(&mut writer, command)?;
+        let is_deferred = writer.finish()?;
+        let revision = state.revision + i64::from(is_deferred);
+        self.cached = Some(state);
+        Ok(Reply {
+            revision,
+            is_deferred,
+            ..reply
+        })
+    }
+
+    fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {
+        match State::read(state) {
+            // Damage is repaired once the node runs.
+            Ok(_) | Err(LayerError::Storage(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    fn succeed(&mut self, previous_term: Option<Term>) {
+        self.clock.idle.succeed(previous_term);
+    }
+
+    fn lead(&mut self, term: Term, applied: &ReadTxn, now: Duration) -> Result<(), LayerError> {
+        self.clock.lead(term, applied, now)?;
+        self.compactor.lead(applied, now)
+    }
+
+    fn forget(&mut self) {
+        self.cached = None;
+    }
+
+    fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
+        let state = State::read(applied)?;
+        let budget = Budget::unlimited();
+        let view = View::new(applied, 0, &[], &budget);
+        let must_jump = state.must_jump(applied.view().superblock.timeline.0);
+        let mut chores = Vec::new();
+        if state.format == 0 {
+            return Ok(Vec::new());
+        }
+        if must_jump || !state.deferred.is_empty() {
+            chores.push(Command::Continue(()));
+        }
+        if !must_jump && state.check_usable().is_ok() {
+            let ttl_of = |id: u64| Ok(view.lease(id.cast_signed())?.map(leases::duration));
+            let due = if chores.is_empty() {
+                self.clock.living.due(now, applied.txn_id(), ttl_of)?
+            } else {
+                Vec::new()
+            };
+            chores.extend(due.into_iter().map(|id| Command::Expire(id.cast_signed())));
+            if let Some(revision) = self.compactor.due(applied, &state, now)? {
+                chores.push(Command::Compact(revision));
+            }
+            self.upkeep = Upkeep {
+                stores_idle_times: self.clock.idle.is_due(applied, now)?,
+                stores_ages: self.compactor.must_store_ages(applied, &state, now)?,
+                removes_history: view
+                    .first_change()?
+                    .is_some_and(|first| first.revision < state.oldest()),
+            };
+            if self.upkeep != Upkeep::default() {
+                chores.push(Command::Sweep(()));
+            }
+        }
+        Ok(chores.into_iter().map(Request::from).collect())
+    }
+}
+
+/// Raises or clears an alarm, and returns it if that was possible.
+fn alarm(
+    writer: &mut Writer<'_, '_>,
+    request: AlarmRequest,
+) -> Result<Vec<AlarmMember>, LayerError> {
+    let alarm = AlarmMember {
+        member_id: request.member_id,
+        alarm: request.alarm,
+    };
+    let alarms = &mut writer.state.alarms;
+    match (request.action(), alarms.contains(&alarm)) {
+        (AlarmAction::Activate, true) => return Ok(vec![alarm]),
+        (AlarmAction::Activate, false) if alarms.len() >= MAX_ALARMS => {
+            return Err(Refusal::TOO_MANY_REQUESTS.into());
+        }
+        (AlarmAction::Activate, false) if alarm.alarm() != AlarmType::None => alarms.push(alarm),
+        (AlarmAction::Deactivate, true) => alarms.retain(|other| *other != alarm),
+        _ => return Ok(Vec::new()),
+    }
+    writer.state.store(writer.txn)?;
+    Ok(vec![alarm])
+}

@@ -1,0 +1,132 @@
+//! etcd's API on a node of Calamus, and the command `etcd`.
+//!
+//! The crate `calamus-etcd` in `api/` is the API itself: its layer, its services and its snapshot
+//! files. This crate connects it to the host.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `calls`, `dialect`, `visit` | the calls, and how the port admits and ends them |
+//! | `auth`, `accounts` | etcd's users, roles and permissions as those of Calamus |
+//! | `members`, `node_host` | changes of the membership, and what else the services ask of the node |
+//! | `flags`, `options` | the settings |
+//! | `metrics` | the metrics under etcd's names |
+//! | `directory` | refuses to start on a data directory of etcd |
+//! | `serve` | `calamus etcd serve`: a node by etcd's own flags |
+//! | `command` | `calamus etcd import` and `export` |
+
+mod accounts;
+mod auth;
+mod calls;
+mod command;
+mod dialect;
+mod directory;
+mod flags;
+mod members;
+mod metrics;
+mod node_host;
+mod options;
+mod serve;
+mod visit;
+
+
+use std::sync::Arc;
+use std::convert::Infallible;
+
+use calamus_host::access::calls::Call;
+use calamus_host::database::Database;
+use calamus_host::failure::Failure;
+use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
+use clap::{ArgMatches, Command, Subcommand, Args};
+use calamus_etcd::{Etcd, EtcdLayer};
+use calamus_host::access::policy;
+use calamus_host::config::ServeConfig;
+use calamus_proto::etcd::etcdserverpb::auth_server::AuthServer;
+use calamus_replication::Node;
+use calamus_replication::layer::Layers;
+use tokio::task::JoinSet;
+
+use self::auth::EtcdAuth;
+use self::calls::CALLS;
+use self::dialect::EtcdDialect;
+use self::flags::EtcdConfig;
+use self::metrics::EtcdReport;
+use self::node_host::NodeHost;
+
+/// Creates the feature.
+pub fn feature() -> Box<dyn Feature> {
+    Box::new(EtcdFeature)
+}
+
+#[derive(Subcommand)]
+enum Commands {
+    /// Run in place of etcd, and move data from etcd or back.
+    #[command(subcommand)]
+    Etcd(Box<command::EtcdCommand>),
+}
+
+struct EtcdFeature;
+
+impl Feature for EtcdFeature {
+    fn calls(&self) -> &'static [Call] { CALLS }
+
+    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+
+    fn run_command(&self, given: &ArgMatches, features: Features) -> Option<Outcome> {
+        let outcome = match chosen(given)? {
+Commands::Etcd(command) => command::run(*command, features),
+        };
+        Some(outcome)
+    }
+
+    fn run_foreign_command(&self, features: Features) -> Option<Outcome> {
+        Some(serve::run(serve::arguments()?, features))
+    }
+
+    fn flags(&self, serve: Command) -> Command { EtcdConfig::augment_args(serve) }
+
+    fn check(&self, config: &ServeConfig) -> Result<(), Failure> { directory::refuse(config) }
+
+    /// Every node has the layer, so that leases expire and other nodes' clients are served whichever
+    /// node leads.
+    fn layers(&self, layers: Layers, config: &ServeConfig) -> Layers {
+        let flags: EtcdConfig = config.flags();
+        layers.with(EtcdLayer::new(flags.etcd_retention, (policy::TREE, policy::KEY)))
+    }
+
+    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
+        let Database { node, access, config, .. } = &**database;
+        if !config.etcd.is_on() {
+            return Ok(());
+        }
+        let flags: EtcdConfig = config.flags();
+        options::log_sockets(&database.host.foreign_ports);
+        let host = Arc::new(NodeHost { access: access.clone() });
+        let etcd = Etcd::new(node, host, options::options_of(database, &flags));
+
+        running.serve_routes(|routes| etcd.add_to(routes));
+        running.add_shortcut(etcd.kv_server());
+        running.serve(AuthServer::new(EtcdAuth { etcd: etcd.clone(), access: access.clone() }));
+        running.speak(EtcdDialect { etcd: etcd.clone(), access: access.clone(), has_v2: config.etcd.etcd_v2, answers_plain_probes: flags.etcd_probes });
+        running.report(EtcdReport(etcd.clone()));
+        running.run(keep_current(etcd));
+        running.run(ping_members(node.clone()));
+        Ok(())
+    }
+}
+
+/// Runs etcd's background work in a task of its own, so that a commit does not wake all other
+/// background work.
+async fn keep_current(etcd: Etcd) -> Infallible {
+    let mut task = JoinSet::new();
+    task.spawn(async move { etcd.run().await });
+    match task.join_next().await.expect("it was spawned") {
+        Ok(never) => never,
+        Err(error) => std::panic::resume_unwind(error.into_panic()),
+    }
+}
+
+/// etcd's metrics have the round trips to the peers.
+async fn ping_members(node: Node) -> Infallible {
+    node.ping_members().await;
+    std::future::pending().await
+}

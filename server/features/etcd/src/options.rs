@@ -1,0 +1,89 @@
+//! Turns the flags and the ports into the options of etcd's services.
+
+use std::time::Duration;
+
+use calamus_etcd::Options;
+use calamus_host::config::urls::{Scheme, Urls};
+use calamus_host::database::{Database, ForeignPort};
+
+use crate::flags::EtcdConfig;
+
+pub fn options_of(database: &Database, flags: &EtcdConfig) -> Options {
+    let own_scheme = database.access.ports().own_scheme();
+    let own_address = database.node.engine().identity().advertise;
+    let urls = advertised(flags, &database.host.foreign_ports, &own_address, own_scheme);
+
+    let mut options = Options::default();
+    options.max_request_bytes = (flags.etcd_request_kib as usize) << 10;
+    options.max_txn_ops = flags.etcd_txn_ops as usize;
+    options.max_learners = flags.etcd_max_learners as usize;
+    options.progress_interval = Duration::from_millis(flags.etcd_progress_ms.into());
+    options.election_timeout = database.config.election_timeout().start;
+    options.scheme = own_scheme.as_str();
+    options.scratch.clone_from(&database.config.dir);
+    if !urls.is_empty() {
+        options.url = Some(urls.join(","));
+    }
+    options
+}
+
+/// This node's URLs for etcd's clients. It has none if they use its own port, whose address is
+/// `own`.
+fn advertised(
+    flags: &EtcdConfig,
+    listeners: &[ForeignPort],
+    own: &str,
+    own_scheme: Scheme,
+) -> Vec<String> {
+    let mut urls = Vec::new();
+    for url in Urls::of(&flags.etcd_advertise) {
+        let same_port = listeners
+            .iter()
+            .find(|listener| listener.bound.port() == url.address.port());
+        let implied = same_port
+            .or(listeners.first())
+            .map_or(own_scheme, |listener| listener.port.scheme);
+        let scheme = url.scheme.unwrap_or(implied);
+        urls.push(format!("{}://{}", scheme.as_str(), url.address));
+    }
+    if !urls.is_empty() {
+        return urls;
+    }
+    // A client on another machine would take a loopback address for its own.
+    let all_are_loopback = listeners.iter().all(ForeignPort::is_loopback);
+    let reachable = listeners
+        .iter()
+        .filter(|one| all_are_loopback || !one.is_loopback());
+    for ForeignPort { bound, port } in reachable {
+        let address = match own.rsplit_once(':') {
+            Some((host, _)) if bound.ip().is_unspecified() => format!("{host}:{}", bound.port()),
+            _ => bound.to_string(),
+        };
+        urls.push(format!("{}://{address}", port.scheme.as_str()));
+    }
+    urls
+}
+
+
+/// Logs where etcd's API is served, and warns if that is unprotected.
+pub fn log_sockets(sockets: &[ForeignPort]) {
+    let bound: Vec<String> = sockets
+        .iter()
+        .map(|socket| socket.bound.to_string())
+        .collect();
+    tracing::info!(
+        also_at = (!bound.is_empty()).then(|| tracing::field::display(bound.join(","))),
+        "serving etcd's API"
+    );
+
+    let is_exposed = sockets
+        .iter()
+        .any(|socket| socket.port.allows_plain && !socket.is_loopback());
+    if is_exposed {
+        tracing::warn!(
+            "etcd's port is beyond loopback and takes connections without TLS; see \
+             docs/operations/etcd.md"
+        );
+    }
+}
+

@@ -1,0 +1,163 @@
+//! `calamus etcd serve`, and the program under the name `etcd`: runs a node by etcd's own settings.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `table` | every flag of etcd, and what becomes of it |
+//! | `given`, `file` | the command line, the variables and the configuration file |
+//! | `values` | Go's numbers and durations, and URLs |
+//! | `translate` | the arguments of `calamus serve` that do the same |
+//!
+//! clap never sees these arguments, because Go's syntax differs from its own. A node that restarts
+//! itself keeps its arguments and the name under which it was called, so it comes here again.
+//! SIGHUP resolves the translated ones again.
+
+mod file;
+mod given;
+mod table;
+mod translate;
+mod values;
+
+#[cfg(test)]
+mod translate_test;
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::Path;
+
+use calamus_host::feature::Features;
+use calamus_disk::RealDisk;
+use tracing::warn;
+use calamus_commands::common::print;
+use calamus_host::failure::{Exit, Failure};
+use calamus_commands::serve;
+use calamus_host::config::faults::FaultGate;
+use calamus_host::config::flags::{self, Variables};
+use calamus_host::process::restart;
+use calamus_host::startup::cluster_file::ClusterFile;
+
+use self::given::Asked;
+use self::table::{ALSO_EXPERIMENTAL, Fate, GROUPS};
+
+const HELP: &str = "see `calamus etcd serve --help`";
+
+const INTRODUCTION: &str = "\
+Runs one node of Calamus by the flags, the ETCD_* variables or the configuration file of etcd 3.4 to 3.6.
+
+Usage: calamus etcd serve [FLAGS]
+       etcd [FLAGS]                  through a link of that name
+
+A flag overrides its variable. With --config-file, neither counts. The CALAMUS_* variables of `calamus serve` set what
+etcd has no flag for. See docs/operations/etcd-serve.md.
+";
+
+/// The arguments for etcd, if this process was called as `etcd` or as `calamus etcd serve`.
+pub fn arguments() -> Option<Vec<OsString>> {
+    let all: Vec<OsString> = std::env::args_os().collect();
+    match &all[..] {
+        [_, rest @ ..] if restart::is_called_etcd() => Some(rest.to_vec()),
+        [_, command, subcommand, rest @ ..] if command == "etcd" && subcommand == "serve" => {
+            Some(rest.to_vec())
+        }
+        _ => None,
+    }
+}
+
+/// Runs the node, or prints the help or the version.
+pub fn run(arguments: Vec<OsString>, features: Features) -> Result<Exit, Failure> {
+    let arguments: Result<Vec<String>, _> =
+        arguments.into_iter().map(OsString::into_string).collect();
+    let arguments = arguments
+        .map_err(|argument| given::invalid(&argument.to_string_lossy(), "it is not UTF-8"))?;
+    let variables = variables()?;
+    let given = match given::read(&arguments, &variables)? {
+        Asked::Help => return print(help(), Exit::Done),
+        Asked::Version => return print(version(), Exit::Done),
+        Asked::Serve(given) => given,
+    };
+    let stored = ClusterFile::read(&RealDisk::new(), Path::new(&translate::directory(&given)));
+    let translation = translate::translate(&given, &variables, stored.as_ref())?;
+
+    let arguments: Vec<OsString> = translation
+        .arguments
+        .into_iter()
+        .map(OsString::from)
+        .collect();
+    let mut config = flags::resolve(&features.serve_flags(), &arguments, Variables::Read)?;
+    config.as_etcd = Some(translation.start);
+    serve::start_log(&config)?;
+    if restart::is_first_process() {
+        for note in translation.notes {
+            warn!("{note}");
+        }
+    }
+    calamus_host::serve::run(config, features, FaultGate::Shut)?;
+    Ok(Exit::Done)
+}
+
+/// The variables of etcd and of Calamus.
+fn variables() -> Result<BTreeMap<String, String>, Failure> {
+    let mut variables = BTreeMap::new();
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_string_lossy().into_owned();
+        match value.into_string() {
+            Ok(value) if name.starts_with("ETCD_") || name.starts_with("CALAMUS_") => {
+                variables.insert(name, value);
+            }
+            Err(_) if name.starts_with("ETCD_") => {
+                return Err(given::invalid(&name, "it is not UTF-8"));
+            }
+            _ => {}
+        }
+    }
+    Ok(variables)
+}
+
+/// The four lines of `etcd --version`. Tools take the version from the first.
+fn version() -> String {
+    let commit = option_env!("CALAMUS_COMMIT").unwrap_or("unknown");
+    let architecture = match std::env::consts::ARCH {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    let lines = [
+        format!("etcd Version: {}", calamus_etcd::VERSION),
+        format!("Git SHA: {commit}"),
+        format!(
+            "Go Version: none, this is Calamus {}",
+            env!("CARGO_PKG_VERSION")
+        ),
+        format!("Go OS/Arch: {}/{architecture}", std::env::consts::OS),
+    ];
+    lines.join("\n") + "\n"
+}
+
+fn help() -> String {
+    let mut text = INTRODUCTION.to_owned();
+    let mut previous = String::new();
+    for group in GROUPS {
+        let heading = match group.fate {
+            Fate::Translated => "Translated".to_owned(),
+            Fate::Meaningless(why) => format!("Without meaning here; {why}"),
+            Fate::Refused {
+                harmless: [], why, ..
+            } => format!("Refused; {why}"),
+            Fate::Refused { harmless, why, .. } => {
+                format!("Refused unless `{}`; {why}", harmless.join("` or `"))
+            }
+        };
+        if heading != previous {
+            text += &format!("\n{heading}:\n");
+        }
+        for (name, _) in group.flags {
+            let alias = if ALSO_EXPERIMENTAL.contains(name) {
+                format!(", --experimental-{name}")
+            } else {
+                String::new()
+            };
+            text += &format!("  --{name}{alias}\n");
+        }
+        previous = heading;
+    }
+    text
+}

@@ -1,0 +1,160 @@
+//! Writes entries in the formats of `dump`.
+//!
+//! The lossless format has a JSON object per line. A key or value is text if it is UTF-8, and hex
+//! digits otherwise. The first and last lines let `load` tell a whole dump from a part of one:
+//!
+//! ```text
+//! {"calamus_dump":{"format":1,"tree":"t"}}
+//! {"key":"a","value_hex":"00ff"}
+//! {"calamus_dump_end":{"entries":1,"timeline":1,"txn_id":7}}
+//! ```
+//!
+//! A multi-value tree has a line or row for each value. Its first line and its CSV header differ,
+//! so that no version of `load` takes it for a plain tree, in which only the last value of each key
+//! would remain.
+
+use calamus_client::Position;
+use calamus_engine::tree::btree::TreeKind;
+use memchr::{memchr, memchr_iter, memchr3};
+use serde_json::json;
+use calamus_commands::bytes::{push_hex, push_json_string};
+
+use crate::commands::{scan, spreadsheet};
+
+/// The number of the lossless format, for a plain tree and for a multi-value tree.
+pub(in crate::commands) const PLAIN_FORMAT: u32 = 1;
+pub(in crate::commands) const MULTI_VALUE_FORMAT: u32 = 2;
+/// The name of the second column of CSV, for a plain tree and for a multi-value tree.
+pub(in crate::commands) const PLAIN_COLUMN: &str = "value";
+pub(in crate::commands) const MULTI_VALUE_COLUMN: &str = "multi_value";
+
+/// How entries are written.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(in crate::commands) enum Format {
+    Entries,
+    Jsonl,
+    Csv {
+        separator: u8,
+        for_spreadsheet: bool,
+    },
+}
+
+impl Format {
+    /// Appends what precedes the entries.
+    pub fn begin(self, out: &mut Vec<u8>, tree: &str, kind: TreeKind) {
+        let (format, column) = match kind {
+            TreeKind::Multi => (MULTI_VALUE_FORMAT, MULTI_VALUE_COLUMN),
+            TreeKind::Plain => (PLAIN_FORMAT, PLAIN_COLUMN),
+        };
+        let text = match self {
+            Format::Entries => format!(
+                "{}\n",
+                json!({ "calamus_dump": { "format": format, "tree": tree } })
+            ),
+            Format::Jsonl => String::new(),
+            Format::Csv {
+                separator,
+                for_spreadsheet,
+            } => {
+                // Without the byte-order mark, Excel assumes a legacy encoding.
+                let mark = if for_spreadsheet { "\u{feff}" } else { "" };
+                format!("{mark}key{}{column}\r\n", char::from(separator))
+            }
+        };
+        out.extend_from_slice(text.as_bytes());
+    }
+
+    /// Appends an entry. If the format cannot hold it, appends nothing and says why.
+    pub fn entry(self, out: &mut Vec<u8>, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+        match self {
+            Format::Entries => {
+                push_field(out, b"{\"key", key);
+                push_field(out, b",\"value", value);
+                out.extend_from_slice(b"}\n");
+            }
+            Format::Jsonl => {
+                out.extend(scan::document(value).ok_or("its value is not a JSON object")?)
+            }
+            Format::Csv {
+                separator,
+                for_spreadsheet,
+            } => {
+                str::from_utf8(key).map_err(|_| "CSV holds only text, and the key is not UTF-8")?;
+                str::from_utf8(value)
+                    .map_err(|_| "CSV holds only text, and its value is not UTF-8")?;
+                // Without quotes, this key could look like the header of an appended file.
+                let is_like_header = key.ends_with(b"key")
+                    && [PLAIN_COLUMN, MULTI_VALUE_COLUMN]
+                        .map(str::as_bytes)
+                        .contains(&value);
+                push_cell(
+                    out,
+                    key,
+                    for_spreadsheet,
+                    is_like_header || needs_quotes(key),
+                );
+                out.push(separator);
+                push_cell(out, value, for_spreadsheet, needs_quotes(value));
+                out.extend_from_slice(b"\r\n");
+            }
+        }
+        Ok(())
+    }
+
+    /// Appends what follows the entries.
+    pub fn end(self, out: &mut Vec<u8>, entries: u64, snapshot: &Position) {
+        if self == Format::Entries {
+            let end = json!({
+                "entries": entries,
+                "timeline": snapshot.timeline,
+                "txn_id": snapshot.txn_id,
+            });
+            out.extend_from_slice(format!("{}\n", json!({ "calamus_dump_end": end })).as_bytes());
+        }
+    }
+}
+
+/// Appends a JSON field whose name begins with `opening`.
+fn push_field(out: &mut Vec<u8>, opening: &[u8], bytes: &[u8]) {
+    out.extend_from_slice(opening);
+    if let Ok(text) = str::from_utf8(bytes) {
+        out.extend_from_slice(b"\":");
+        push_json_string(out, text);
+    } else {
+        out.extend_from_slice(b"_hex\":\"");
+        push_hex(out, bytes);
+        out.push(b'"');
+    }
+}
+
+/// Whether a reader could split or trim the cell. Every usual separator counts, because a
+/// spreadsheet may assume any.
+fn needs_quotes(cell: &[u8]) -> bool {
+    let [comma, semicolon, tab, bar] = spreadsheet::SEPARATORS;
+    let edges = [cell.first(), cell.last()];
+    let has_blank_edge = edges.into_iter().flatten().any(|edge| *edge <= b' ');
+    has_blank_edge
+        || memchr3(comma, semicolon, tab, cell).is_some()
+        || memchr3(b'"', b'\n', b'\r', cell).is_some()
+        || memchr(bar, cell).is_some()
+}
+
+fn push_cell(out: &mut Vec<u8>, cell: &[u8], for_spreadsheet: bool, is_quoted: bool) {
+    if is_quoted {
+        out.push(b'"');
+    }
+    if for_spreadsheet && spreadsheet::needs_guard(cell) {
+        out.push(b'\'');
+    }
+    let mut start = 0;
+    for quote in memchr_iter(b'"', cell) {
+        // The quote ends this piece and begins the next, so it is written twice.
+        out.extend_from_slice(&cell[start..=quote]);
+        start = quote;
+    }
+    out.extend_from_slice(&cell[start..]);
+    if is_quoted {
+        out.push(b'"');
+    }
+}

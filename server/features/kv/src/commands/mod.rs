@@ -1,0 +1,208 @@
+//! The commands that read and write data, through the client crate.
+//!
+//! Keys and values are bytes. On the command line they are text, or hex digits with `--hex`. `get`
+//! prints a value unchanged, and `scan` escapes unprintable bytes. In JSON output a byte string has
+//! two fields: `"key_hex"`, and (without `--hex`) `"key"`, which is null unless the bytes are
+//! UTF-8. JSON input accepts either field.
+
+
+
+pub(super) mod count;
+mod del;
+pub(super) mod dump;
+mod get;
+mod input;
+mod load;
+pub(super) mod lock;
+pub(super) mod previous;
+mod put;
+mod scan;
+mod session;
+mod spreadsheet;
+pub(super) mod trees;
+mod txn;
+mod txn_json;
+pub(super) mod values;
+
+#[cfg(test)]
+mod data_test;
+#[cfg(test)]
+mod del_test;
+#[cfg(test)]
+mod fake_test;
+#[cfg(test)]
+mod session_test;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use calamus_commands::args::seconds;
+use calamus_commands::bytes;
+use calamus_client::{Client, Options, Outcome, ReadError, ReadFrom, TxnError};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use calamus_commands::common::{replace_private_file, write, ClientArgs, block_on};
+use calamus_commands::credentials::CredentialFlags;
+use calamus_host::failure::{Exit, Failure};
+
+/// Stands for the count in the answer to a write, if the node withholds it.
+const WITHHELD: &str = "the count is withheld, because this user may not read there";
+
+/// The data commands. Each has a module of the same name.
+#[derive(Debug, Subcommand)]
+pub enum DataCommand {
+    /// Print the value of one key, byte for byte.
+    Get(get::GetArgs),
+    /// Write one value.
+    Put(put::PutArgs),
+    /// Delete one key, or a range of keys.
+    Del(del::DelArgs),
+    /// Print a range of keys and values in order.
+    Scan(scan::ScanArgs),
+    /// Run a transaction described in JSON.
+    #[command(after_long_help = txn_json::HELP)]
+    Txn(txn::TxnArgs),
+    /// Load JSON documents, a CSV table or a dump, from a file or stdin.
+    Load(load::LoadArgs),
+    /// Close a session that --session opened.
+    Session(session::SessionCommandArgs),
+}
+
+/// The options of every data command.
+#[derive(Clone, Debug, Args)]
+pub struct DataArgs {
+    #[command(flatten)]
+    client: ClientArgs,
+    /// Time limit of the command, including retries.
+    #[arg(long, default_value_t = 15.0, value_parser = seconds, value_name = "SECONDS")]
+    timeout: f64,
+    /// Save the cluster's addresses in this file, and use them to find the cluster later.
+    #[arg(long, env = "CALAMUS_TOPOLOGY", value_name = "FILE")]
+    topology: Option<PathBuf>,
+    #[command(flatten)]
+    credentials: CredentialFlags,
+}
+
+
+impl DataArgs {
+    fn json(&self) -> bool {
+        self.client.json
+    }
+
+    /// Connects. Reads go to the given endpoints in order, so that naming one node reads from that
+    /// node.
+    async fn connect(&self) -> Result<Client, Failure> {
+        self.credentials.apply()?;
+        let deadline = Duration::from_secs_f64(self.timeout);
+        let topology_file = self.topology.clone();
+        let options = Options {
+            deadline,
+            topology_file,
+            read_from: ReadFrom::Endpoints,
+            ..Options::default()
+        };
+        self.client.connect(options).await
+    }
+
+    /// Converts a read error. With `--json`, also prints it.
+    fn read_failed(&self, what: &str, error: &ReadError) -> Failure {
+        self.client
+            .tell(&json!({ "error": error.0.reason, "message": error.0.message }));
+        let failure = Failure::new(format!("{what} failed"), error, next_step(&error.0.reason));
+        if error.0.reason == "no_such_tree" {
+            failure.with_exit(Exit::No)
+        } else {
+            failure
+        }
+    }
+
+    /// Converts a transaction error. With `--json`, also prints it.
+    fn txn_failed(&self, what: &str, error: &TxnError) -> Failure {
+        let unknown = error.outcome() == Outcome::Unknown;
+        let word = if unknown { "unknown" } else { "not_committed" };
+        let failure = error.failure();
+        let attempts = failure.attempts;
+        let error = &failure.reason;
+        let message = &failure.message;
+        self.client.tell(
+            &json!({ "outcome": word, "error": error, "message": message, "attempts": attempts }),
+        );
+        if unknown {
+            let next = "it may have been committed: read before you try again";
+            return Failure::new(format!("{what}: the outcome is unknown"), failure, next)
+                .with_exit(Exit::Unknown);
+        }
+        Failure::new(
+            format!("{what}: not committed, nothing was changed"),
+            failure,
+            next_step(&failure.reason),
+        )
+    }
+}
+
+fn next_step(reason: &str) -> &'static str {
+    match reason {
+        "no_such_tree" => "`calamus trees` lists the trees; `calamus put` creates one",
+        "tree_kind" => {
+            "`calamus values` reads and changes a multi-value tree; get, put and scan are for \
+             plain trees"
+        }
+        "unreachable" | "connection_lost" | "timeout" | "no_leader" => {
+            "check `calamus cluster status`, or name more nodes with --endpoints A,B,C"
+        }
+        _ => "",
+    }
+}
+
+/// The JSON fields that all committed writes share.
+fn committed_json(txn_id: u64, (attempts, unknown_attempts): (u32, u32)) -> Value {
+    json!({
+        "outcome": "committed",
+        "txn_id": txn_id,
+        "attempts": attempts,
+        "unknown_attempts": unknown_attempts,
+    })
+}
+
+/// Replaces a JSON file atomically and durably.
+fn replace_file(path: &Path, content: &impl serde::Serialize) -> io::Result<()> {
+    let bytes = serde_json::to_vec_pretty(content)?;
+    replace_private_file(path, &bytes)
+}
+
+/// Prints the result of a committed transaction. If stdout fails, the error still reports the
+/// commit.
+fn print_done(text: &str, txn_id: u64, exit: Exit) -> Result<Exit, Failure> {
+    write(text.as_bytes()).map(|()| exit).map_err(|error| {
+        let what = match txn_id {
+            0 => "done, nothing had to be changed; but the answer cannot be written to stdout"
+                .to_owned(),
+            txn_id => {
+                format!("committed as txn {txn_id}; but the answer cannot be written to stdout")
+            }
+        };
+        Failure::new(what, error, "do not run it again only because of this")
+            .with_exit(Exit::Unknown)
+    })
+}
+
+/// Runs a data command.
+///
+/// # Errors
+/// If the command fails. The failure carries the exit code.
+pub fn run(command: DataCommand) -> Result<Exit, Failure> {
+    block_on(execute(command))
+}
+
+async fn execute(command: DataCommand) -> Result<Exit, Failure> {
+    match command {
+        DataCommand::Get(args) => get::run(args).await,
+        DataCommand::Put(args) => put::run(args).await,
+        DataCommand::Del(args) => del::run(args).await,
+        DataCommand::Scan(args) => scan::run(args).await,
+        DataCommand::Txn(args) => txn::run(args).await,
+        DataCommand::Load(args) => load::run(args).await,
+        DataCommand::Session(args) => session::close(args).await,
+    }
+}

@@ -1,0 +1,137 @@
+//! `calamus scan TREE`
+
+use std::io::{self, BufWriter, Write};
+
+use calamus_client::KeyValue;
+use clap::Args;
+use calamus_commands::args::{RangeArgs, ReadArgs};
+use calamus_commands::bytes;
+use calamus_commands::common::{stdout_failed, unless_gone};
+use calamus_host::failure::{Exit, Failure};
+
+use super::input::json;
+use super::DataArgs;
+
+/// Options of `scan`.
+#[derive(Clone, Debug, Args)]
+pub struct ScanArgs {
+    /// The tree.
+    tree: String,
+    #[command(flatten)]
+    range: RangeArgs,
+    /// Print at most this many entries; 0 for no limit.
+    #[arg(long, default_value_t = 0)]
+    limit: u64,
+    /// Print in descending key order.
+    #[arg(long)]
+    reverse: bool,
+    /// Print keys only.
+    #[arg(long)]
+    keys: bool,
+    /// Keys and values are hex digits.
+    #[arg(long)]
+    hex: bool,
+    /// Print only the values, one JSON document per line, for `calamus load`.
+    #[arg(long, conflicts_with_all = ["keys", "hex", "json"])]
+    jsonl: bool,
+    #[command(flatten)]
+    read: ReadArgs,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+pub(super) async fn run(args: ScanArgs) -> Result<Exit, Failure> {
+    let mut out = BufWriter::with_capacity(1 << 16, io::stdout());
+    scan(&args, &mut out).await?;
+    flush(&mut out).map(|()| Exit::Done)
+}
+
+fn flush(out: &mut impl Write) -> Result<(), Failure> {
+    unless_gone(out.flush()).map_err(|error| stdout_failed(&error))
+}
+
+/// Writes the entries to `out`, and returns their number.
+pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, Failure> {
+    let range = args.range.range(args.hex)?;
+    let tree = args.read.tree(&args.data.connect().await?, &args.tree);
+    let scan = if args.limit == 0 {
+        tree.scan(range)
+    } else {
+        tree.scan(range).limit(args.limit)
+    };
+    let scan = if args.reverse { scan.reverse() } else { scan };
+    let scan = if args.keys { scan.keys_only() } else { scan };
+    let failed = |error| args.data.read_failed("scan", &error);
+    let mut entries = scan.await.map_err(failed)?;
+    let mut count = 0;
+    let mut others = 0;
+    let mut first_other = None;
+    loop {
+        let entry = match entries.next_entry().await {
+            Ok(Some(entry)) => entry,
+            Ok(None) => break,
+            Err(error) => {
+                // The entries so far are printed before the error.
+                flush(out)?;
+                return Err(failed(error));
+            }
+        };
+        let line = if args.jsonl {
+            document(&entry.value)
+        } else {
+            Some(line(args, &entry).into_bytes())
+        };
+        let Some(line) = line else {
+            others += 1;
+            first_other.get_or_insert(entry.key);
+            continue;
+        };
+        match out.write_all(&line) {
+            Ok(()) => {}
+            // The reader has closed the pipe, as `head` does.
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(count),
+            Err(error) => return Err(stdout_failed(&error)),
+        }
+        count += 1;
+    }
+    let Some(key) = first_other else {
+        return Ok(count);
+    };
+    flush(out)?;
+    let what =
+        format!("not all values are JSON documents: {count} were printed, {others} were left out");
+    let why = format!(
+        "the first of them is under the key `{}`",
+        bytes::shorten(&bytes::escape(&key))
+    );
+    let next = "`calamus dump` writes every entry, and `calamus load` reads that format";
+    Err(Failure::new(what, why, next))
+}
+
+/// The value as one line, if it is a JSON object.
+pub(super) fn document(value: &[u8]) -> Option<Vec<u8>> {
+    let text = std::str::from_utf8(value).ok()?.trim_ascii().as_bytes();
+    let is_whole = json::object(text, "", true).is_ok_and(|object| object.end == text.len());
+    if !is_whole {
+        return None;
+    }
+    let mut line = json::on_one_line(text.to_vec());
+    line.push(b'\n');
+    Some(line)
+}
+
+fn line(args: &ScanArgs, entry: &KeyValue) -> String {
+    if args.data.json() {
+        return format!("{}\n", bytes::entry_json(entry, args.keys, args.hex));
+    }
+    let show = if args.hex {
+        bytes::to_hex
+    } else {
+        bytes::escape
+    };
+    if args.keys {
+        format!("{}\n", show(&entry.key))
+    } else {
+        format!("{}\t{}\n", show(&entry.key), show(&entry.value))
+    }
+}

@@ -1,0 +1,139 @@
+//! Transactions, reads, sessions and leases: the services `Kv`, `Ranges`, `Values` and `Leases`,
+//! their commands, and the console's page of data.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `kv`, `ranges`, `values`, `leases` | the four services |
+//! | `get`, `scan`, `value_scan` | reads, in chunks that fit the memory budget |
+//! | `txn_stream` | many transactions and gets on one stream |
+//! | `permitted`, `withheld` | the checks of a transaction, and the results that a user may not see |
+//! | `txn_memory` | the memory of a transaction's answer |
+//! | `commands` | `get`, `put`, `load`, `dump`, `lock` and the others |
+
+pub mod commands;
+mod get;
+mod kv;
+mod leases;
+mod permitted;
+mod ranges;
+mod scan;
+mod txn_memory;
+mod txn_stream;
+mod value_scan;
+mod values;
+mod withheld;
+
+
+use std::sync::Arc;
+
+use calamus_host::access::calls::{Call, call, FLAT, Shape, Traffic};
+use calamus_host::database::Database;
+use calamus_host::failure::Failure;
+use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
+use clap::{ArgMatches, Command, Subcommand};
+use calamus_host::access::calls::Need::Data;
+use calamus_commands::common::block_on;
+use calamus_host::config::faults;
+use calamus_host::console_page;
+use calamus_host::database::console::ConsolePage;
+use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::kv_server::KvServer;
+use calamus_proto::v1::leases_server::LeasesServer;
+use calamus_proto::v1::ranges_server::RangesServer;
+use calamus_proto::v1::values_server::ValuesServer;
+
+use self::commands::{DataCommand, count, dump, lock, previous, trees};
+use self::kv::KvService;
+
+/// Creates the feature.
+pub fn feature() -> Box<dyn Feature> {
+    Box::new(Kv)
+}
+
+static CALLS: &[Call] = &[
+    call("/calamus.v1.Kv/Txn", Data).counts_as(Traffic::Txns),
+    call("/calamus.v1.Kv/Get", Data).reads().counts_as(Traffic::Gets),
+    call("/calamus.v1.Kv/TxnStream", Data).open_stream().drains_itself().shaped(&STREAM_REQUEST),
+    call("/calamus.v1.Kv/Scan", Data).stream().reads(),
+    call("/calamus.v1.Kv/ListTrees", Data).reads(),
+    call("/calamus.v1.Kv/DescribeTrees", Data).reads(),
+    call("/calamus.v1.Kv/OpenSession", Data),
+    call("/calamus.v1.Kv/CloseSession", Data),
+    call("/calamus.v1.Kv/Resolve", Data),
+    call("/calamus.v1.Ranges/Split", Data).reads(),
+    call("/calamus.v1.Ranges/Count", Data).reads(),
+    call("/calamus.v1.Values/List", Data).reads(),
+    call("/calamus.v1.Leases/Grant", Data),
+    call("/calamus.v1.Leases/Renew", Data),
+    call("/calamus.v1.Leases/Describe", Data).reads(),
+    call("/calamus.v1.Leases/Revoke", Data),
+];
+
+/// The calls inside a `TxnStream` count as these.
+static TXN: &Call = &CALLS[0];
+static GET: &Call = &CALLS[1];
+
+static STREAM_REQUEST: Shape = Shape { has_entries: true, of_field: |number| (number == 1).then_some(&STREAM_CALL) };
+static STREAM_CALL: Shape = Shape { has_entries: false, of_field: |number| (number == 2).then_some(&FLAT) };
+
+#[derive(Subcommand)]
+enum Commands {
+    #[command(flatten)]
+    Data(DataCommand),
+    /// List the trees.
+    Trees(trees::TreesArgs),
+    Dump(Box<dump::DumpArgs>),
+    /// Print the number of keys in a range, without reading them.
+    Count(count::CountArgs),
+    /// Add, remove and list the values of a multi-value tree, in which a key holds a sorted set.
+    Values(Box<commands::values::ValuesArgs>),
+    /// Make a tree keep the values that puts and deletes replace, for `watch --previous`.
+    KeepPrevious(previous::KeepPreviousArgs),
+    /// Run a command while holding a lock.
+    Lock(Box<lock::LockArgs>),
+    /// Run a command as the leader of an election, or show who leads.
+    Elect(Box<lock::elect::ElectArgs>),
+    /// Becomes the command of `lock`.
+    #[command(hide = true)]
+    LockChild(lock::LockChildArgs),
+}
+
+struct Kv;
+
+impl Feature for Kv {
+    fn calls(&self) -> &'static [Call] { CALLS }
+
+    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+
+    fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
+        let outcome = match chosen(given)? {
+Commands::Data(command) => commands::run(command),
+Commands::Trees(args) => block_on(trees::run(args)),
+Commands::Dump(args) => block_on(dump::run(*args)),
+Commands::Count(args) => block_on(count::run(args)),
+Commands::Values(args) => block_on(commands::values::run(*args)),
+Commands::KeepPrevious(args) => block_on(previous::run(args)),
+Commands::Lock(args) => block_on(lock::run(*args)),
+Commands::Elect(args) => block_on(lock::elect::run(*args)),
+Commands::LockChild(args) => lock::run_child(&args),
+        };
+        Some(outcome)
+    }
+
+    fn console_page(&self) -> Option<ConsolePage> {
+        Some(console_page!["data", "entry", "json", "paging", "value", "values"])
+    }
+
+    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
+        let service = KvService { node: database.node.clone(), reads: database.host.reads.clone() };
+        if !faults::kv_is_shut() {
+            let kv = KvServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
+            running.serve(kv.clone());
+            running.add_shortcut(kv);
+        }
+        running.serve(RangesServer::new(service.clone()));
+        running.serve(ValuesServer::new(service.clone()));
+        running.serve(LeasesServer::new(service).max_encoding_message_size(MAX_MESSAGE_BYTES));
+        Ok(())
+    }
+}

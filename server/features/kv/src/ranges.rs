@@ -1,0 +1,148 @@
+//! `calamus.v1.Ranges`: counts a range, or splits it into parts that one transaction each can
+//! delete.
+
+use bytes::Bytes;
+use calamus_engine::ReadTxn;
+use calamus_engine::tree::btree::{ReadError, TreeKind};
+use calamus_proto::v1::ranges_server::Ranges;
+use calamus_proto::v1::{Consistency, CountRequest, CountResponse, Range, RemoveValues, SplitRequest, SplitResponse};
+use calamus_replication::error::TxnError;
+use calamus_replication::leader::execute::range::KeyRange;
+use tonic::Request;
+use calamus_host::service::{Reply, consistency, reply, require_range};
+
+use crate::kv::KvService;
+use crate::scan;
+
+/// A key with more values than this, or more bytes of them, is deleted in parts of its own.
+const PART_VALUES: usize = 100_000;
+const PART_BYTES: usize = 32 << 20;
+
+#[tonic::async_trait]
+impl Ranges for KvService {
+    async fn split(&self, request: Request<SplitRequest>) -> Reply<SplitResponse> {
+        let SplitRequest { tree, range } = request.get_ref();
+        require_range(&request, tree, range.as_ref())?;
+        reply(self.first_part(request.into_inner()).await)
+    }
+
+    async fn count(&self, request: Request<CountRequest>) -> Reply<CountResponse> {
+        let CountRequest { tree, range, .. } = request.get_ref();
+        require_range(&request, tree, range.as_ref())?;
+        reply(self.count_keys(request.into_inner()).await)
+    }
+}
+
+impl KvService {
+    async fn first_part(&self, request: SplitRequest) -> Result<SplitResponse, TxnError> {
+        scan::check_tree_name(&self.node, &request.tree)?;
+        let whole = scan::check_range(request.range.as_ref(), "the range is malformed")?;
+        let (txn, _) = self.node.read(Consistency::Linearizable).await?;
+        self.reads.run(move || split(&txn, request, &whole))
+            .await?
+            .map_err(scan::read_failed)
+    }
+
+    async fn count_keys(&self, request: CountRequest) -> Result<CountResponse, TxnError> {
+        scan::check_tree_name(&self.node, &request.tree)?;
+        let range = scan::check_range(request.range.as_ref(), "the range to count")?;
+        let seen = request.at_least.unwrap_or_default();
+        let consistency = consistency(request.consistency)?;
+        let (txn, point) = self.node.read_at_least(consistency, seen).await?;
+        scan::check_tree_exists(&txn, &request.tree)?;
+        let count = self.reads.run(move || {
+            let (start, end) = range.bounds();
+            txn.count_range(&request.tree, start, end)
+        })
+        .await?;
+        Ok(CountResponse {
+            keys: count.map_err(scan::read_failed)?.unwrap_or(0),
+            read_point: Some(point),
+        })
+    }
+}
+
+fn split(
+    txn: &ReadTxn,
+    request: SplitRequest,
+    whole: &KeyRange,
+) -> Result<SplitResponse, ReadError> {
+    let SplitRequest { tree, range } = request;
+    let (_, next) = txn.read_part_ahead(&tree, whole.start(), whole.end(), false)?;
+    let mut next = next.map(Bytes::from);
+    let mut values = None;
+    // The part ends with the key that fills it, so only that key can be of any size.
+    let last = last_key(txn, &tree, whole.start(), next.as_deref().or(whole.end()))?;
+    if let Some((key, is_only)) = last
+        && let Some(end) = end_of_first_values(txn, &tree, &key)?
+    {
+        if is_only {
+            values = Some(RemoveValues {
+                tree,
+                key,
+                range: Some(Range {
+                    end,
+                    ..Range::default()
+                }),
+            });
+        } else {
+            next = Some(key);
+        }
+    }
+    let (first, rest) = next.map(|key| whole.split_at(key)).unzip();
+    Ok(SplitResponse {
+        first: Some(first.or(range).unwrap_or_default()),
+        rest,
+        values,
+    })
+}
+
+/// The last key from `start` to before `end`, and whether it is the only one. `None` unless the
+/// tree is multi-value.
+fn last_key(
+    txn: &ReadTxn,
+    tree: &str,
+    start: &[u8],
+    end: Option<&[u8]>,
+) -> Result<Option<(Bytes, bool)>, ReadError> {
+    let Some(view) = txn.open_tree(tree)? else {
+        return Ok(None);
+    };
+    if view.state().kind != TreeKind::Multi {
+        return Ok(None);
+    }
+    let mut keys = view.keys();
+    let found = match end {
+        None => keys.last()?,
+        Some(end) => {
+            let found = keys.seek_back(end)?;
+            if found && keys.key() >= end {
+                keys.previous()?
+            } else {
+                found
+            }
+        }
+    };
+    if !found || keys.key() < start {
+        return Ok(None);
+    }
+    let key = Bytes::copy_from_slice(keys.key());
+    let has_previous = keys.previous()?;
+    let is_only = !has_previous || keys.key() < start;
+    Ok(Some((key, is_only)))
+}
+
+/// The first value of a key that does not fit into one part, if there is one.
+fn end_of_first_values(txn: &ReadTxn, tree: &str, key: &[u8]) -> Result<Option<Bytes>, ReadError> {
+    let mut values = txn.values(tree, key)?;
+    let mut count = 0;
+    let mut bytes = 0;
+    while values.next()? {
+        if count == PART_VALUES || bytes >= PART_BYTES {
+            return Ok(Some(Bytes::copy_from_slice(values.value())));
+        }
+        count += 1;
+        bytes += values.value().len();
+    }
+    Ok(None)
+}

@@ -1,0 +1,169 @@
+//! What the node is doing now, for the console and `calamus top`.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use calamus_host::access::calls::Traffic;
+use calamus_disk::histogram::Distribution;
+use calamus_engine::journal::FrameKind;
+use calamus_proto::v1::{Acknowledgement, FollowerLag, FrameWay, Latency, Member, NodeActivity, Position};
+use calamus_replication::node::measures::PeerLag;
+use calamus_replication::timings::FrameTrace;
+use calamus_host::metrics::calls::CallResult;
+use calamus_host::database::Database;
+use calamus_host::metrics::process;
+
+/// Rates reach back to the oldest of this many samples.
+const SAMPLES: usize = 3;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const FRAMES_SHOWN: usize = 12;
+
+/// The last samples, the newest first.
+#[derive(Clone, Default)]
+pub struct Samples(Arc<Mutex<VecDeque<Sample>>>);
+
+/// The counters behind the rates, at one moment.
+#[derive(Clone)]
+struct Sample {
+    at: Instant,
+    applied_txn: u64,
+    failures: u64,
+    txns: Distribution,
+    gets: Distribution,
+    syncs: Distribution,
+}
+
+    fn sample(database: &Database) -> Sample {
+        let mut failures = 0;
+        for (_, figures) in database.calls.all().filter(|(call, _)| call.is_data()) {
+            let results = figures.results();
+            failures +=
+                results[CallResult::Failed as usize] + results[CallResult::Limited as usize];
+        }
+        Sample {
+            at: Instant::now(),
+            applied_txn: database.node.engine().applied().txn_id.0,
+            failures,
+            txns: times_of(database, Traffic::Txns),
+            gets: times_of(database, Traffic::Gets),
+            syncs: database.node.engine().status().sync_times,
+        }
+    }
+
+    /// The times of all calls that count for this rate.
+    fn times_of(database: &Database, traffic: Traffic) -> Distribution {
+        let mut all = Distribution::default();
+        for (call, figures) in database.calls.all() {
+            if call.traffic != Some(traffic) {
+                continue;
+            }
+            let times = figures.times.read();
+            all.sum += times.sum;
+            for (total, count) in all.buckets.iter_mut().zip(times.buckets) {
+                *total += count;
+            }
+        }
+        all
+    }
+
+impl Samples {
+
+
+    /// The background task that takes the samples.
+    pub async fn keep_current(self, database: Arc<Database>) -> Infallible {
+        loop {
+            if let Some(sample) = database.inspect(sample).await {
+                let mut samples = self.0.lock();
+                samples.push_front(sample);
+                samples.truncate(SAMPLES);
+            }
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// May wait for the disk: call it through [`Database::inspect`].
+    pub fn activity(&self, database: &Database) -> NodeActivity {
+        let now = sample(database);
+        let oldest = self.0.lock().back().cloned();
+        let then = oldest.unwrap_or_else(|| now.clone());
+        let elapsed = (now.at - then.at).max(Duration::from_millis(1));
+        let rate = |now_count: u64, then_count| {
+            now_count.saturating_sub(then_count) as f64 / elapsed.as_secs_f64()
+        };
+        let latency = |now: &Distribution, then: &Distribution| {
+            let seconds_at = |share| now.since(then).quantile(share).unwrap_or(0.0) / 1e6;
+            Some(Latency {
+                per_second: rate(now.count(), then.count()),
+                p50_seconds: seconds_at(0.5),
+                p99_seconds: seconds_at(0.99),
+            })
+        };
+
+        let members = database.node.members();
+        let frames = database.node.recent_frames();
+        let shown_frames = &frames[frames.len().saturating_sub(FRAMES_SHOWN)..];
+        let followers = if database.node.leads() {
+            database.node.peer_lags()
+        } else {
+            Vec::new()
+        };
+        let mut activity = NodeActivity { name: database.node.engine().identity().name,
+            not_ready: database.not_ready.lock().clone().unwrap_or_default(),
+            uptime_seconds: database.uptime().as_secs(),
+            commits_per_second: rate(now.applied_txn, then.applied_txn),
+            txns: latency(&now.txns, &then.txns),
+            gets: latency(&now.gets, &then.gets),
+            syncs: latency(&now.syncs, &then.syncs),
+            failures_per_second: rate(now.failures, then.failures),
+            waiting_txns: database.node.merger_stats().queued,
+            connections: (database.host.count_connections)() as u64,
+            watchers: database.count_watchers() as u64,
+            sessions: database.node.count_sessions().unwrap_or(0),
+            memory_bytes: process::memory()[1],
+            followers: followers.into_iter().map(follower).collect(),
+            long_calls: database.calls.long(),
+            frames: shown_frames.iter().map(|one| way(one, &members)).collect(),
+            backup: None, };
+for report in database.reports() { report.add_to_activity(&mut activity); }
+activity
+    }
+}
+
+fn follower(lag: PeerLag) -> FollowerLag {
+    FollowerLag {
+        name: lag.name,
+        entries: lag.entries,
+        bytes: lag.bytes,
+        seconds: lag.age.as_secs_f64(),
+    }
+}
+
+fn way(frame: &FrameTrace, members: &[Member]) -> FrameWay {
+    let acknowledged = frame.acknowledged.iter().filter_map(|(peer, after)| {
+        let member = members.iter().find(|member| member.raft_id == peer.0)?;
+        Some(Acknowledgement {
+            name: member.name.clone(),
+            seconds: after.as_secs_f64(),
+        })
+    });
+    let kind = match frame.kind {
+        FrameKind::Blank => "blank",
+        FrameKind::Membership => "membership",
+        FrameKind::Record => "record",
+    };
+    FrameWay {
+        position: Some(Position {
+            term: frame.log_id.term.0,
+            index: frame.log_id.index.0,
+        }),
+        kind: kind.to_owned(),
+        bytes: frame.bytes as u64,
+        age_seconds: frame.appended.elapsed().as_secs_f64(),
+        synced: frame.synced.map(|after| after.as_secs_f64()),
+        acknowledged: acknowledged.collect(),
+        applied: frame.applied.map(|after| after.as_secs_f64()),
+    }
+}

@@ -1,0 +1,59 @@
+//! What a node is doing now, and how it is set: the service `Monitor`, and the command `config`.
+//!
+//! The console and `calamus top` show the activity. The metrics for Prometheus come from the host.
+
+mod activity;
+mod command;
+mod service;
+
+use std::sync::Arc;
+
+use calamus_host::access::calls::{Call, call};
+use calamus_host::database::Database;
+use calamus_host::failure::Failure;
+use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
+use clap::{ArgMatches, Command, Subcommand};
+use calamus_host::access::calls::Need::Right;
+use calamus_proto::v1::Privilege::{Membership, Status};
+use calamus_proto::v1::monitor_server::MonitorServer;
+
+use self::activity::Samples;
+use self::service::MonitorService;
+
+/// Creates the feature.
+pub fn feature() -> Box<dyn Feature> {
+    Box::new(Monitor)
+}
+
+static CALLS: &[Call] = &[
+    call("/calamus.v1.Monitor/Activity", Right(Status)),
+    call("/calamus.v1.Monitor/Settings", Right(Membership)).audited(),
+    call("/calamus.v1.Monitor/SetLogFilter", Right(Membership)).audited(),
+];
+
+#[derive(Subcommand)]
+enum Commands {
+    Config(Box<command::ConfigArgs>),
+}
+
+struct Monitor;
+
+impl Feature for Monitor {
+    fn calls(&self) -> &'static [Call] { CALLS }
+
+    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+
+    fn run_command(&self, given: &ArgMatches, features: Features) -> Option<Outcome> {
+        let outcome = match chosen(given)? {
+Commands::Config(args) => command::run(*args, features),
+        };
+        Some(outcome)
+    }
+
+    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
+        let samples = Samples::default();
+        running.run(samples.clone().keep_current(database.clone()));
+        running.serve(MonitorServer::new(MonitorService { database: database.clone(), samples }));
+        Ok(())
+    }
+}

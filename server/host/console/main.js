@@ -1,0 +1,144 @@
+// The console's entry: signs in, switches between the pages, and asks the node once a second how the cluster is.
+//
+//   pages      the page of each feature, from that feature's folder `console`; the node writes this module
+//   sign-in    who the user is; rights says what follows from that
+//   rpc        gRPC-Web, over protobuf
+//   the rest   dom, format, bytes and spans are used everywhere
+
+import { badge, button, byId, fill, h, notice, patch } from "./dom.js";
+import { messageOf } from "./format.js";
+import { pages } from "./pages.js";
+import { Rights } from "./rights.js";
+import { CallError, Connection, NO_ANSWER, reasonOf } from "./rpc.js";
+import { identify, signOut } from "./sign-in.js";
+
+/** @typedef {import("./pages.js").View} View */
+/** @typedef {import("./protobuf.js").Message} Message */
+
+const POLL_MS = 1000;
+/** A node waits less than a second for each member, so this much silence is its own. */
+const POLL_OPTIONS = { seconds: 4 };
+
+const connection = new Connection();
+
+/** The last status, and when it came. @type {{status: Message, at: Date} | undefined} */
+let known;
+
+/** Waits for the next turn, which does not come while the tab is hidden. */
+async function nextTurn() {
+  await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+  while (document.hidden)
+    await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
+}
+
+/** @type {(tone: import("./dom.js").Tone, text: string) => void} */
+function showHealth(tone, text) {
+  patch(byId("health"), badge(tone, text));
+  document.title = `${text} · Calamus`;
+}
+
+/** @param {unknown} error */
+function showOutage(error) {
+  if (!(error instanceof CallError)) reportError(error);
+  const isSilent = reasonOf(error) === NO_ANSWER;
+  const name = known?.status.node.name ?? location.host;
+  /** @type {Message[]} */
+  const others = known?.status.members.filter((/** @type {Message} */ member) => member.name !== name) ?? [];
+  const links = others.map(({ name, address }) =>
+    h("a", { href: `${location.protocol}//${address}/` }, `${name} (${address})`),
+  );
+  const age = known ? ` What you see is from ${known.at.toLocaleTimeString()}.` : "";
+  const banner = notice(
+    "bad",
+    h("strong", {}, `${name}, which serves this page, ${isSilent ? "does not answer" : "gives no status"}.`),
+    h("p", {}, `The last attempt: ${messageOf(error)}. The page keeps trying.${age}`),
+    links.length > 0 && h("p", { class: "links" }, "Other members have the same console:", ...links),
+  );
+  patch(byId("outage"), banner);
+  document.body.classList.add("stale");
+  showHealth("bad", isSilent ? "No answer" : "No status");
+}
+
+function endOutage() {
+  fill(byId("outage"));
+  document.body.classList.remove("stale");
+}
+
+async function identifyWhenPossible() {
+  for (; ; await nextTurn()) {
+    try {
+      return await identify(connection);
+    } catch (error) {
+      showOutage(error);
+    }
+  }
+}
+
+/** @type {(rights: Rights, views: Map<string, View>) => Promise<void>} */
+async function poll(rights, views) {
+  // With this header, every user learns the members' addresses.
+  const options = rights.seesStatus ? POLL_OPTIONS : { ...POLL_OPTIONS, headers: { "calamus-routing": "1" } };
+  const asked = connection.call("Cluster/Status", { all_nodes: true }, options);
+  const refreshing = [...views.values()].map((view) => view.refresh?.(asked, options));
+  const [status, ...verdicts] = await Promise.all([asked, ...refreshing]);
+  known = { status, at: new Date() };
+  patch(byId("served-by"), `on ${status.node.name}`);
+  const [tone, text] = verdicts.find((verdict) => verdict !== undefined) ?? ["quiet", "Connected"];
+  showHealth(tone, text);
+}
+
+/**
+ * Gives each page its tab and its place, and creates the views that this user may see.
+ * @param {Rights} rights
+ */
+function createViews(rights) {
+  /** @type {Map<string, View>} */
+  const views = new Map();
+  for (const page of pages) {
+    const tab = h("a", { id: `${page.name}-tab`, href: `#${page.name}` }, page.title);
+    const root = h("div", { id: `${page.name}-view` });
+    tab.hidden = !page.isAllowed(rights);
+    root.hidden = true;
+    byId("tabs").append(tab);
+    byId("views").append(root);
+    if (!tab.hidden) views.set(page.name, page.create(root, connection, rights));
+  }
+  return views;
+}
+
+/**
+ * The address names the page, as in `#cluster` or `#data?tree=NAME`. The default is the first one.
+ * @param {Map<string, View>} views
+ */
+function route(views) {
+  const [wanted, query] = location.hash.slice(1).split("?");
+  const current = views.has(wanted) ? wanted : [...views.keys()][0];
+  for (const name of views.keys()) {
+    byId(`${name}-view`).hidden = name !== current;
+    byId(`${name}-tab`).ariaCurrent = name === current ? "page" : null;
+  }
+  views.get(current)?.open?.(new URLSearchParams(query));
+}
+
+async function main() {
+  const who = await identifyWhenPossible();
+  const rights = new Rights(who);
+  if (who)
+    fill(
+      byId("user"),
+      h("span", { title: `by ${who.by}` }, who.name),
+      who.by === "token" && button("Sign out", signOut),
+    );
+
+  const views = createViews(rights);
+  addEventListener("hashchange", () => route(views));
+  route(views);
+
+  for (; ; await nextTurn()) {
+    // While the user is asked to sign in again, each call would only add a refusal to the audit log.
+    if (who?.by === "token" && !connection.token) showHealth("quiet", "Signed out");
+    else await poll(rights, views).then(endOutage, showOutage);
+  }
+}
+
+main();

@@ -1,0 +1,239 @@
+//! Exchanges a password for a token, and checks tokens. An unknown name gets the answers of a known
+//! one, after the same work.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use calamus_replication::leader::merger::WallClock;
+use calamus_disk::ids::ClusterId;
+use calamus_proto::v1::{SignInRequest, SignInResponse};
+use calamus_replication::error::{TxnError, reason};
+use parking_lot::Mutex;
+
+use super::Access;
+use super::change::MAX_NAME_BYTES;
+use super::hashers::{Hashers, Issued, Turn};
+use super::password::{self, Claims, PASSWORD_BYTES, Verifier};
+use super::policy::Policy;
+use super::throttle::Throttle;
+
+/// The most checked tokens that are remembered. A check costs as much as a put.
+const KNOWN_TOKENS: usize = 20_000;
+/// A token is a signature, an expiry and a user's name, in hex.
+const MAX_TOKEN_BYTES: usize = 2 * (72 + MAX_NAME_BYTES);
+
+/// A token whose signature is right. It holds while its user has this key.
+pub struct Token {
+    pub claims: Claims,
+    pub public_key: Vec<u8>,
+}
+
+pub struct SignIns {
+    cluster: ClusterId,
+    lifetime: Duration,
+clock: WallClock,
+hashers: Hashers,
+    throttle: Mutex<Throttle>,
+    known: Mutex<HashMap<Box<[u8]>, Arc<Token>>>,
+    stand_in: Verifier,
+}
+
+impl SignIns {
+    pub fn new(cluster: ClusterId, lifetime: Duration, clock: WallClock) -> SignIns {
+        SignIns {
+            cluster,
+            lifetime, clock, hashers: Hashers::default(),
+            throttle: Mutex::default(),
+            known: Mutex::default(),
+            stand_in: Verifier::matching_nothing(),
+        }
+    }
+
+    fn verifier<'a>(&'a self, policy: &'a Policy, name: &str) -> &'a Verifier {
+        policy
+            .user(name)
+            .and_then(|(user, _)| user.verifier.as_ref())
+            .unwrap_or(&self.stand_in)
+    }
+
+    fn check_throttle(&self, name: &str, from: IpAddr) -> Result<(), TxnError> {
+        slow_down(self.throttle.lock().wait(name, from, Instant::now()))
+    }
+
+    /// Returns a token if the password is right.
+    fn issue(
+        &self,
+        turn: &Turn,
+        verifier: &Verifier,
+        user: &str,
+        password: &str,
+    ) -> Option<SignInResponse> {
+        let lifetime_ms = self.lifetime.as_millis() as u64;
+        // With the key in it, a token is not shared across a change of the password.
+        let secret = [&verifier.public_key, password.as_bytes()].concat();
+        if let Some(shared) = turn.shared(user, &secret) {
+            let left_ms = shared.expires_micros.saturating_sub(self.clock.micros()) / 1000;
+            if left_ms > lifetime_ms / 2 {
+                return Some(SignInResponse {
+                    token: shared.token,
+                    lifetime_ms: left_ms,
+                });
+            }
+        }
+        let claims = Claims {
+            user: user.to_owned(),
+            expires_micros: self.clock.micros() + lifetime_ms * 1000,
+        };
+        let token = verifier.sign_in(password, &claims, self.cluster)?;
+        let issued = Issued {
+            token: token.clone(),
+            expires_micros: claims.expires_micros,
+        };
+        turn.share(user, &secret, issued);
+        Some(SignInResponse { token, lifetime_ms })
+    }
+}
+
+fn slow_down(wait: Duration) -> Result<(), TxnError> {
+    if wait.is_zero() {
+        return Ok(());
+    }
+    let seconds = wait.as_secs() + 1;
+    let text = format!(
+        "too many sign-ins of this name or from this address have failed; try again in {seconds} s"
+    );
+    Err(TxnError::not_committed(reason::SLOW_DOWN, text))
+}
+
+pub fn bad_token() -> TxnError {
+    let text =
+        "the token is not valid: it has expired, or its user's password has changed; sign in again";
+    TxnError::not_committed(reason::BAD_TOKEN, text)
+}
+
+impl Access {
+    pub async fn sign_in(
+        self: &Arc<Self>,
+        request: SignInRequest,
+        from: IpAddr,
+    ) -> Result<SignInResponse, TxnError> {
+        let wrong =
+            || TxnError::invalid(reason::BAD_CREDENTIALS, "the name or the password is wrong");
+        let SignInRequest { user, password } = request;
+        if user.len() > MAX_NAME_BYTES || password.len() > *PASSWORD_BYTES.end() {
+            return Err(wrong());
+        }
+        self.check_caught_up()?;
+        self.sign_ins.check_throttle(&user, from)?;
+        let access = self.clone();
+        // The failure is recorded here, so that it counts even if the caller has gone, and before
+        // the next guess begins.
+        let check = move |turn: &Turn| {
+            let sign_ins = &access.sign_ins;
+            let policy = access.policy()?;
+            sign_ins.check_throttle(&user, from)?;
+            let verifier = sign_ins.verifier(&policy, &user);
+            let response = sign_ins.issue(turn, verifier, &user, &password);
+            let mut throttle = sign_ins.throttle.lock();
+            let waived = throttle.wait_of_stranger(&user, from, Instant::now());
+            throttle.record(&user, from, response.is_some(), Instant::now());
+            if let Some(response) = response {
+                return Ok(response);
+            }
+            // The answer must not show that the name is familiar here.
+            slow_down(waived)?;
+            Err(wrong())
+        };
+        self.sign_ins.hashers.run(from, check).await?
+    }
+
+    /// Prepares a new password for storing.
+    pub async fn verifier_of(&self, password: String, from: IpAddr) -> Result<Verifier, TxnError> {
+        if !PASSWORD_BYTES.contains(&password.len()) {
+            let (least, most) = PASSWORD_BYTES.into_inner();
+            return Err(TxnError::invalid(
+                reason::BAD_OPERATION,
+                format!("a password has {least} to {most} bytes"),
+            ));
+        }
+        self.sign_ins
+            .hashers
+            .run(from, move |_| Verifier::of(&password))
+            .await
+    }
+
+    /// Prepares a password that comes through etcd's API, which has no least length. Also returns
+    /// its bcrypt hash.
+    pub async fn hashes_of(
+        &self,
+        password: String,
+        from: IpAddr,
+    ) -> Result<(Verifier, Vec<u8>), TxnError> {
+        if password.len() > *PASSWORD_BYTES.end() {
+            let text = format!("a password has at most {} bytes", PASSWORD_BYTES.end());
+            return Err(TxnError::invalid(reason::LAYER_REFUSED, text));
+        }
+        self.sign_ins
+            .hashers
+            .run(from, move |_| {
+                (Verifier::of(&password), password::bcrypt_of(&password))
+            })
+            .await
+    }
+
+    /// Returns a verifier for the password of an imported user, if it matches etcd's hash.
+    /// [`Self::sign_in`] must follow, because it counts the failure.
+    pub async fn adopt(
+        &self,
+        request: &SignInRequest,
+        bcrypt: Vec<u8>,
+        from: IpAddr,
+    ) -> Result<Option<Verifier>, TxnError> {
+        self.sign_ins.check_throttle(&request.user, from)?;
+        let password = request.password.clone();
+        let check = move |_: &Turn| {
+            password::matches_bcrypt(&password, &bcrypt).then(|| Verifier::of(&password))
+        };
+        self.sign_ins.hashers.run(from, check).await
+    }
+
+    /// Checks the signature in the value of an `authorization` header. The caller checks the expiry
+    /// and the key.
+    pub(super) fn token(&self, header: &[u8]) -> Result<Arc<Token>, TxnError> {
+        let malformed = || {
+            let text = "the metadata `authorization` is not `Bearer TOKEN`, with a token from \
+                 `Auth.SignIn`";
+            TxnError::invalid(reason::BAD_TOKEN, text)
+        };
+        let (scheme, text) = header.split_at_checked(7).ok_or_else(malformed)?;
+        let text = text.trim_ascii();
+        if !scheme.eq_ignore_ascii_case(b"bearer ") || text.len() > MAX_TOKEN_BYTES {
+            return Err(malformed());
+        }
+        let sign_ins = &self.sign_ins;
+        if let Some(known) = sign_ins.known.lock().get(text) {
+            return Ok(known.clone());
+        }
+
+        let (claims, signature) = Claims::parse(text).ok_or_else(malformed)?;
+        self.check_caught_up()?;
+        let policy = self.policy()?;
+        let verifier = sign_ins.verifier(&policy, &claims.user);
+        if !verifier.has_signed(&claims, sign_ins.cluster, &signature) {
+            return Err(bad_token());
+        }
+
+        let token = Arc::new(Token {
+            claims,
+            public_key: verifier.public_key.clone(),
+        });
+        let mut known = sign_ins.known.lock();
+        if known.len() >= KNOWN_TOKENS {
+            known.clear();
+        }
+        known.insert(text.into(), token.clone());
+        Ok(token)
+    }
+}

@@ -1,0 +1,320 @@
+//! The flags of `calamus serve` in the configuration file, and where each value in force comes
+//! from.
+//!
+//! clap's declarations are the only list of flags. The file's values are checked by clap's own
+//! parsers, and then become its defaults. So a new flag works in the file at once, and a flag
+//! overrides its variable, which overrides the file.
+
+use std::error::Error;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+
+use calamus_proto::v1::Setting;
+use clap::error::ContextKind;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use toml::Value;
+
+use super::file::ConfigFile;
+use super::{ServeConfig, without_empty_variables};
+use crate::failure::{Exit, Failure};
+use crate::process::log;
+
+/// A flag in the file.
+#[derive(Clone, Debug)]
+pub struct WrittenFlag {
+    /// Without the leading dashes.
+    long: String,
+    values: Vec<String>,
+    line: usize,
+}
+
+/// The host's flags, with none required. The features add theirs to it, and the result is the
+/// argument `declared` of the functions here.
+pub fn of_host() -> Command {
+    let command = Command::new("calamus serve").no_binary_name(true);
+    ServeConfig::augment_args(command).mut_args(|arg| arg.required(false))
+}
+
+pub(super) fn default_matches(declared: &Command) -> ArgMatches {
+    let command = declared.clone().mut_args(|arg| arg.env(None));
+    let no_arguments: [&str; 0] = [];
+    command.mut_arg("dir", may_be_empty).get_matches_from(no_arguments)
+}
+
+/// Makes the empty path the default of a flag.
+fn may_be_empty(arg: Arg) -> Arg {
+    arg.value_parser(|text: &str| Ok::<_, String>(PathBuf::from(text))).default_value("")
+}
+
+fn find<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
+    command
+        .get_arguments()
+        .find(|arg| arg.get_long() == Some(&name.replace('_', "-")) && name != "config")
+}
+
+pub(super) fn exists(declared: &Command, name: &str) -> bool { find(declared, name).is_some()
+}
+
+pub(super) fn scalar(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Integer(number) => Some(number.to_string()),
+        _ => None,
+    }
+}
+
+/// Checks the top-level entries of a file, each with its line.
+pub(super) fn read<'t>(declared: &Command, 
+    written: impl Iterator<Item = (usize, &'t str, &'t Value)>,
+) -> Result<Vec<WrittenFlag>, String> {
+    let mut written: Vec<_> = written.collect();
+    written.sort_by_key(|(line, ..)| *line);
+    let command = declared.clone().mut_args(|arg| arg.env(None));
+    let mut flags = Vec::<WrittenFlag>::new();
+    for (line, name, value) in written {
+        let long = name.replace('_', "-");
+        let at = |why| format!("line {line} ({}): {why}", name.escape_debug());
+        if flags.iter().any(|flag| flag.long == long) {
+            return Err(at("it is set twice".to_owned()));
+        }
+        flags.push(WrittenFlag {
+            values: values_of(&command, &long, value).map_err(at)?,
+            long,
+            line,
+        });
+    }
+    Ok(flags)
+}
+
+fn values_of(command: &Command, long: &str, value: &Value) -> Result<Vec<String>, String> {
+    let parse = |text: &str| {
+        command
+            .clone()
+            .try_get_matches_from([format!("--{long}={text}")])
+    };
+    let Some(arg) = find(command, long) else {
+        let similar = parse("1")
+            .err()
+            .and_then(|error| Some(error.get(ContextKind::SuggestedArg)?.to_string()));
+        let similar = similar.map(|flag| {
+            format!(
+                "; is it `{}`?",
+                flag.trim_start_matches('-').replace('-', "_")
+            )
+        });
+        return Err(format!(
+            "there is no such setting{}",
+            similar.unwrap_or_default()
+        ));
+    };
+
+    let values = match (arg.get_action(), value) {
+        (ArgAction::SetTrue, Value::Boolean(is_set)) => return Ok(vec![is_set.to_string()]),
+        (ArgAction::SetTrue, _) => return Err("it takes true or false, without quotes".to_owned()),
+        (_, Value::Boolean(is_set)) if arg.is_require_equals_set() => {
+            Some(vec![is_set.to_string()])
+        }
+        (ArgAction::Append, Value::Array(list)) => list.iter().map(scalar).collect(),
+        (_, value) => scalar(value).map(|text| vec![text]),
+    };
+    let values = values.ok_or("it takes one value: text in quotes, or a whole number")?;
+
+    for text in &values {
+        let matches = parse(text).map_err(|error| why_invalid(&error))?;
+        let is_path = matches
+            .try_get_one::<PathBuf>(arg.get_id().as_str())
+            .is_ok();
+        let is_keyword = long == "audit" && ["log", "off"].contains(&text.as_str());
+        if is_path && !is_keyword && Path::new(text).is_relative() {
+            return Err("it is relative to the working directory; use an absolute path".to_owned());
+        }
+        if long == "log" {
+            log::check_filter(text)?;
+        }
+    }
+    Ok(values)
+}
+
+/// Explains why clap has rejected a value.
+fn why_invalid(error: &clap::Error) -> String {
+    if let Some(cause) = error.source() {
+        return cause.to_string();
+    }
+    match error.get(ContextKind::ValidValue) {
+        Some(valid) if !valid.to_string().is_empty() => format!("it takes one of {valid}"),
+        _ => "it is empty; give it a value, or remove the line".to_owned(),
+    }
+}
+
+/// Whether [`resolve`] reads the environment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Variables {
+    Read,
+    Ignore,
+}
+
+/// Combines the arguments of `calamus serve`, the environment and the file that they name. `dir` is
+/// empty if none of them sets it.
+pub fn resolve(declared: &Command, arguments: &[OsString], variables: Variables) -> Result<ServeConfig, Failure> {
+    let wrong = |error: clap::Error| {
+        let text = error.to_string();
+        let first_line = text.lines().next().unwrap_or_default();
+        let why = first_line.trim_start_matches("error: ");
+        Failure::new("the flags are invalid", why, "see `calamus serve --help`")
+            .with_exit(Exit::Usage)
+    };
+    let mut command = match variables {
+        Variables::Read => without_empty_variables(declared.clone()),
+        Variables::Ignore => declared.clone().mut_args(|arg| arg.env(None)),
+    };
+    let given = command
+        .clone()
+        .try_get_matches_from(arguments)
+        .map_err(wrong)?;
+
+    let file = ConfigFile::read(declared, given.get_one::<PathBuf>("config").map(PathBuf::as_path))?;
+    command = command.mut_args(|arg| {
+        let written = file
+            .flags
+            .iter()
+            .find(|flag| arg.get_long() == Some(&flag.long));
+        match written {
+            Some(flag) => arg.default_values(flag.values.clone()),
+            None if arg.get_id() == "dir" && !given.contains_id("dir") => may_be_empty(arg), None => arg,
+        }
+    });
+    let matches = command
+        .clone()
+        .try_get_matches_from(arguments)
+        .map_err(wrong)?;
+
+    let mut config = ServeConfig::of_matches(matches.clone()).map_err(wrong)?;
+    config.settings = command
+        .get_arguments()
+        .filter_map(|arg| setting(arg, &matches, &file))
+        .collect();
+    config.fit_to_memory();
+    config.settings.extend(file.target_lines.iter().cloned());
+    config.arguments = Some(arguments.to_vec());
+    config.file = Some(file);
+    Ok(config)
+}
+
+/// The source of a setting in this line of the file.
+pub(super) fn in_file(line: usize) -> String {
+    format!("file, line {line}")
+}
+
+fn setting(arg: &Arg, matches: &ArgMatches, file: &ConfigFile) -> Option<Setting> {
+    let long = arg.get_long()?;
+    let id = arg.get_id().as_str();
+    let values: Vec<_> = matches
+        .get_raw(id)
+        .into_iter()
+        .flatten()
+        .map(|value| value.to_string_lossy())
+        .collect();
+    let written = file.flags.iter().find(|flag| flag.long == long);
+    let source = match (matches.value_source(id), written) {
+        (Some(ValueSource::CommandLine), _) => "flag".to_owned(),
+        (Some(ValueSource::EnvVariable), _) => format!("variable {}", arg.get_env()?.display()),
+        (_, Some(flag)) => in_file(flag.line),
+        _ if arg.is_hide_set() => return None,
+        _ => "default".to_owned(),
+    };
+    Some(Setting {
+        name: long.replace('-', "_"),
+        value: values.join(","),
+        source,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn resolved(text: &str, flags: &[&str]) -> ServeConfig {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, text).unwrap();
+        let arguments = ["--config".into(), file.path().into()]
+            .into_iter()
+            .chain(flags.iter().map(OsString::from));
+        resolve(&of_host(), &arguments.collect::<Vec<_>>(), Variables::Ignore).unwrap()
+    }
+
+    #[test]
+    fn a_flag_overrides_the_file_and_the_file_overrides_the_default() {
+        let text = "dir = '/d'\nworkers = 3\nretention-mib = 7\nbootstrap = true\njoin = ['a:1', \
+             'b:2']\ncerts = '/c'";
+        let config = resolved(text, &["--workers", "5"]);
+        assert_eq!(
+            (config.dir.to_str(), config.workers, config.retention_mib),
+            (Some("/d"), 5, 7)
+        );
+        assert_eq!(
+            (config.bootstrap, config.hosts()),
+            (true, vec!["a:1".to_owned(), "b:2".to_owned()])
+        );
+        assert_eq!(
+            config.security.certificates.certs.as_deref(),
+            Some(Path::new("/c"))
+        );
+        let source = |name: &str| {
+            config
+                .settings
+                .iter()
+                .find(|one| one.name == name)
+                .unwrap()
+                .source
+                .clone()
+        };
+        assert_eq!(
+            ["workers", "retention_mib", "token_s"].map(source),
+            ["flag", "file, line 3", "default"]
+        );
+        assert_eq!(resolved(text, &["--join", "c:3"]).hosts(), ["c:3"]);
+        assert!(
+            resolved("join = []\nbootstrap = false", &[])
+                .hosts()
+                .is_empty()
+        );
+    }
+
+    #[test]
+    fn every_flag_can_stand_in_the_file() {
+        for arg in of_host().get_arguments()
+            .filter(|arg| arg.get_id() != "config")
+        {
+            let name = arg.get_long().unwrap().replace('-', "_");
+            let kind = arg.get_value_names().map(|names| names[0].as_str());
+            let value = match (arg.get_default_values(), kind) {
+                _ if !arg.get_action().takes_values() => "true",
+                ([default], _) => default.to_str().unwrap(),
+                (_, Some("HOST:PORT")) => "a:1",
+                (_, Some("NAME=HOST:PORT")) => "n=a:1",
+                (_, Some("NAME" | "WHAT")) => "leader",
+                (_, Some("ROLE")) => "voter",
+                (_, Some("PROTECTIONS")) => "tls",
+                (_, Some("LIMIT")) => "1h",
+                _ => "/path",
+            };
+            let written = if value == "true" {
+                value.to_owned()
+            } else {
+                format!("'{value}'")
+            };
+            let expected = Setting {
+                name: name.clone(),
+                value: value.to_owned(),
+                source: "file, line 1".to_owned(),
+            };
+            assert!(
+                resolved(&format!("{name} = {written}"), &[])
+                    .settings
+                    .contains(&expected),
+                "{name}"
+            );
+        }
+    }
+}

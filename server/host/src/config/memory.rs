@@ -1,0 +1,323 @@
+//! The node's memory budget: its flag, its default, and its parts.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Args, value_parser};
+
+use super::ServeConfig;
+
+/// The smallest budget. A node needs about half of it without any client.
+const LEAST_MIB: u32 = 64;
+/// The budget where neither the machine's memory nor a limit is known.
+const FALLBACK_MIB: u32 = 2048;
+/// The most that is set aside for the program itself, its batches, its journal's queue and its
+/// connections.
+const OWN_MIB: u32 = 256;
+/// `--client-mib` always allows the largest message.
+const LEAST_CLIENT_MIB: u32 = 17;
+
+/// The flag for the budget.
+#[derive(Clone, Copy, Debug, Args)]
+pub struct MemoryConfig {
+    /// The memory that this node may take, in MiB, besides the kernel's cache of its files.
+    ///
+    /// The default is three quarters of the cgroup's limit, and at most half of the machine's
+    /// memory. Below 2048, --versions-mib and the limits on one client shrink with it, unless they
+    /// are set. See docs/operations/memory.md.
+    #[arg(
+        long,
+        env = "CALAMUS_MEMORY_MIB",
+        default_value_t = default_mib(),
+        value_parser = value_parser!(u32).range(i64::from(LEAST_MIB)..),
+        value_name = "MIB"
+    )]
+    pub memory_mib: u32,
+}
+
+impl Default for MemoryConfig {
+    fn default() -> MemoryConfig {
+        MemoryConfig {
+            memory_mib: default_mib(),
+        }
+    }
+}
+
+impl ServeConfig {
+    /// Lowers the settings that are parts of the budget, unless the operator has set them.
+    pub(super) fn fit_to_memory(&mut self) {
+        let budget = self.memory.memory_mib;
+        let limits = &mut self.security.limits;
+        let parts = [
+            ("versions_mib", &mut self.node.versions_mib, budget / 8),
+            (
+                "client_mib",
+                &mut limits.client_mib,
+                LEAST_CLIENT_MIB.max(budget / 8),
+            ),
+            (
+                "client_calls",
+                &mut limits.client_calls,
+                budget.saturating_mul(8),
+            ),
+            (
+                "client_streams",
+                &mut limits.client_streams,
+                budget.saturating_mul(4),
+            ),
+            (
+                "client_connections",
+                &mut limits.client_connections,
+                budget.saturating_mul(4),
+            ),
+        ];
+        for (name, value, fitting) in parts {
+            let unset = self
+                .settings
+                .iter_mut()
+                .find(|setting| setting.name == name && setting.source == "default");
+            if let Some(setting) = unset
+                && fitting < *value
+            {
+                *value = fitting;
+                setting.value = fitting.to_string();
+                "default, lowered for memory_mib".clone_into(&mut setting.source);
+            }
+        }
+    }
+
+    /// The part of the budget for the calls of clients, in bytes. Warns if the settings leave too
+    /// little for it.
+    pub fn call_memory_bytes(&self) -> usize {
+        let budget = self.memory.memory_mib;
+        // Page versions grow to 1.5 times their limit before the readers that hold them expire.
+        let versions = self.versions_mib.saturating_add(self.versions_mib / 2);
+        let own = OWN_MIB.min(budget / 4);
+        let left = (budget - own).saturating_sub(versions);
+        let least = budget / 4;
+        if left < least {
+            tracing::warn!(
+                memory_mib = budget,
+                versions_mib = self.versions_mib,
+                "page versions leave too little for calls, so this node may exceed --memory-mib; \
+                 lower --versions-mib"
+            );
+        }
+        (left.max(least) as usize) << 20
+    }
+}
+
+fn default_mib() -> u32 {
+    default_mib_under(Path::new("/"))
+}
+
+/// `root` is the directory that holds `proc` and `sys`.
+fn default_mib_under(root: &Path) -> u32 {
+    // The cgroup also counts socket buffers and the cache of the data file, and other programs use
+    // the machine.
+    let of_cgroup = cgroup_limit_bytes(root).map(|bytes| bytes / 4 * 3);
+    let of_machine = machine_bytes(root).map(|bytes| bytes / 2);
+    let Some(bytes) = of_cgroup.into_iter().chain(of_machine).min() else {
+        return FALLBACK_MIB;
+    };
+    u32::try_from(bytes >> 20)
+        .unwrap_or(u32::MAX)
+        .max(LEAST_MIB)
+}
+
+fn machine_bytes(root: &Path) -> Option<u64> {
+    let text = std::fs::read_to_string(root.join("proc/meminfo")).ok()?;
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
+}
+
+/// The lowest limit of this process's cgroup and of its parents, in version 1 or 2. See cgroups(7).
+fn cgroup_limit_bytes(root: &Path) -> Option<u64> {
+    let groups = std::fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
+    let mounts = std::fs::read(root.join("proc/self/mountinfo")).ok()?;
+    let mounts = String::from_utf8_lossy(&mounts);
+
+    let mut limits = Vec::new();
+    for mount in mounts.lines().filter_map(Mount::parse) {
+        let Some(group) = groups.lines().find_map(|line| mount.own_group(line)) else {
+            continue;
+        };
+        // A container may see only its own group, mounted as the top.
+        let below_top = Path::new(group)
+            .strip_prefix(&mount.top_group)
+            .unwrap_or(Path::new(""));
+        let top = root.join(mount.place.strip_prefix("/").unwrap_or(&mount.place));
+        for level in below_top.ancestors() {
+            limits.extend(limits_in(&top.join(level)));
+        }
+    }
+    limits.into_iter().min()
+}
+
+/// The limits of one group. Version 2 writes `max` for none, and version 1 a huge number.
+fn limits_in(directory: &Path) -> Vec<u64> {
+    let read = |name: &str| std::fs::read_to_string(directory.join(name)).unwrap_or_default();
+    let mut texts = Vec::from(["memory.max", "memory.high", "memory.limit_in_bytes"].map(read));
+    // Version 1 also tells the limit of the parents that a container cannot see.
+    let statistics = read("memory.stat");
+    let inherited = statistics
+        .lines()
+        .find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    texts.extend(inherited.map(str::to_owned));
+    texts
+        .iter()
+        .filter_map(|text| text.trim().parse().ok())
+        .collect()
+}
+
+/// A mounted hierarchy of cgroups that may limit memory.
+struct Mount {
+    is_version_2: bool,
+    /// The group that appears at `place`.
+    top_group: PathBuf,
+    place: PathBuf,
+}
+
+impl Mount {
+    /// Reads a line of `mountinfo`. See proc(5).
+    fn parse(line: &str) -> Option<Mount> {
+        let (general, specific) = line.split_once(" - ")?;
+        let is_version_2 = match specific.split(' ').collect::<Vec<_>>()[..] {
+            ["cgroup2", ..] => true,
+            ["cgroup", _, options] if options.split(',').any(|option| option == "memory") => false,
+            _ => return None,
+        };
+        let unescape =
+            |field: &str| PathBuf::from(field.replace(r"\040", " ").replace(r"\134", r"\"));
+        let mut fields = general.split(' ').skip(3).map(unescape);
+        Some(Mount {
+            is_version_2,
+            top_group: fields.next()?,
+            place: fields.next()?,
+        })
+    }
+
+    /// The group in a line of `/proc/self/cgroup`, if the line is about this hierarchy.
+    fn own_group<'a>(&self, line: &'a str) -> Option<&'a str> {
+        let (_, rest) = line.split_once(':')?;
+        let (controllers, group) = rest.split_once(':')?;
+        let wanted = if self.is_version_2 { "" } else { "memory" };
+        if !controllers
+            .split(',')
+            .any(|controller| controller == wanted)
+        {
+            return None;
+        }
+        Some(group)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::OsString;
+
+    use super::*;
+    use crate::config::flags::{Variables, resolve};
+
+    const MACHINE: (&str, &str) = (
+        "proc/meminfo",
+        "MemTotal:       16777216 kB\nMemFree: 1 kB\n",
+    );
+    const VERSION_2: (&str, &str) = (
+        "proc/self/mountinfo",
+        "4 3 0:4 / /sys/fs/cgroup rw shared:9 - cgroup2 cgroup2 rw\n",
+    );
+
+    fn default_with(files: &[(&str, &str)]) -> u32 {
+        let root = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            let path = root.path().join(name);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, text).unwrap();
+        }
+        default_mib_under(root.path())
+    }
+
+    #[test]
+    fn the_default_follows_the_lowest_limit_of_version_2() {
+        let group = ("proc/self/cgroup", "0::/db.slice/calamus.service\n");
+        let own = ("sys/fs/cgroup/db.slice/calamus.service/memory.max", "max\n");
+        let parent = ("sys/fs/cgroup/db.slice/memory.max", "1073741824\n");
+        let high = (
+            "sys/fs/cgroup/db.slice/calamus.service/memory.high",
+            "536870912\n",
+        );
+        assert_eq!(default_with(&[MACHINE, VERSION_2, group, own]), 8192);
+        assert_eq!(default_with(&[MACHINE, VERSION_2, group, own, parent]), 768);
+        assert_eq!(
+            default_with(&[MACHINE, VERSION_2, group, own, parent, high]),
+            384
+        );
+
+        let container = ("proc/self/cgroup", "0::/\n");
+        assert_eq!(
+            default_with(&[
+                MACHINE,
+                VERSION_2,
+                container,
+                ("sys/fs/cgroup/memory.max", "1000\n")
+            ]),
+            LEAST_MIB
+        );
+        assert_eq!(default_with(&[]), FALLBACK_MIB);
+    }
+
+    #[test]
+    fn the_default_follows_version_1_also_where_the_parents_are_hidden() {
+        let group = (
+            "proc/self/cgroup",
+            "5:cpu:/other\n4:memory:/docker/a\n0::/\n",
+        );
+        let mount = (
+            "proc/self/mountinfo",
+            "4 3 0:4 /docker/a /sys/fs/cgroup/memory ro - cgroup cgroup rw,memory\n",
+        );
+        let none = (
+            "sys/fs/cgroup/memory/memory.limit_in_bytes",
+            "9223372036854771712\n",
+        );
+        let own = ("sys/fs/cgroup/memory/memory.limit_in_bytes", "2147483648\n");
+        let parent = (
+            "sys/fs/cgroup/memory/memory.stat",
+            "cache 1\nhierarchical_memory_limit 1073741824\n",
+        );
+        assert_eq!(default_with(&[MACHINE, group, mount, none]), 8192);
+        assert_eq!(default_with(&[MACHINE, group, mount, own]), 1536);
+        assert_eq!(default_with(&[MACHINE, group, mount, none, parent]), 768);
+    }
+
+    #[test]
+    fn the_parts_shrink_with_the_budget_unless_they_are_set() {
+        let parts = |flags: &[&str]| {
+            let arguments: Vec<OsString> = flags.iter().map(OsString::from).collect();
+            let config = resolve(&arguments, Variables::Ignore).unwrap();
+            let limits = config.security.limits;
+            (
+                config.versions_mib,
+                limits.client_mib,
+                limits.client_streams,
+                config.call_memory_bytes() >> 20,
+            )
+        };
+        assert_eq!(parts(&["--memory-mib", "8192"]), (256, 256, 8192, 7552));
+        assert_eq!(parts(&["--memory-mib", "512"]), (64, 64, 2048, 288));
+        assert_eq!(
+            parts(&[
+                "--memory-mib",
+                "512",
+                "--versions-mib",
+                "256",
+                "--client-mib",
+                "99"
+            ]),
+            (256, 99, 2048, 128)
+        );
+    }
+}

@@ -1,0 +1,54 @@
+//! The value of `--seed-from`.
+
+use std::str::FromStr;
+
+use crate::names::node_name;
+use crate::places::targets::PlaceUrl;
+
+/// The source that a node tries first when it needs seeding.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub enum PreferredSource {
+    /// The leader's choice.
+    #[default]
+    Any,
+    /// The leader.
+    Leader,
+    /// The node with this name.
+    Node(String),
+    /// The backups in a configured target.
+    Target(String),
+    /// The backups at a URL.
+    Place(PlaceUrl),
+}
+
+impl std::fmt::Display for PreferredSource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::Any => write!(f, "any"),
+            Self::Leader => write!(f, "leader"),
+            Self::Node(name) => write!(f, "node:{name}"),
+            Self::Target(name) => write!(f, "backup:{name}"),
+            Self::Place(place) => write!(f, "backup:{place}"),
+        }
+    }
+}
+
+impl FromStr for PreferredSource {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text.split_once(':') {
+            None if text == "any" => Ok(Self::Any),
+            None if text == "leader" => Ok(Self::Leader),
+            Some(("node", name)) => Ok(Self::Node(node_name(name)?)),
+            // Target names follow the rules for node names, so only a URL contains a slash.
+            Some(("backup", place)) if place.contains('/') => Ok(Self::Place(place.parse()?)),
+            Some(("backup", name)) => Ok(Self::Target(node_name(name)?)),
+            _ => Err(format!(
+                "`{text}` is not a seed source; use `any`, `leader`, `node:NAME`, or \
+                 `backup:TARGET` with a target from the node's configuration"
+            )),
+        }
+    }
+}
+

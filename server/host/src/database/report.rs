@@ -1,0 +1,31 @@
+//! What a feature tells operators.
+
+use calamus_proto::v1::{NodeActivity, NodeStatus, StatusResponse};
+
+use super::Database;
+use crate::metrics::exposition::Page;
+
+/// The figures of one feature. Each method has a default that adds nothing.
+///
+/// The database holds its reports. So a report gets the database as an argument, and must not keep
+/// it.
+#[tonic::async_trait]
+pub trait Report: Send + Sync + 'static {
+    /// Adds the feature's metrics to a scrape. It runs on a blocking thread.
+    ///
+    /// Names are released like flags. Every series exists from the start, and no label holds users'
+    /// data.
+    fn add_metrics(&self, _database: &Database, _page: &mut Page) {}
+
+    /// Adds to what `calamus cluster status` knows of this node.
+    fn add_to_node_status(&self, _database: &Database, _status: &mut NodeStatus) {}
+
+    /// Adds to what `calamus cluster status` knows of the whole cluster.
+    async fn add_to_cluster_status(&self, _database: &Database, _status: &mut StatusResponse) {}
+
+    /// Adds to what the console and `calamus top` show.
+    fn add_to_activity(&self, _activity: &mut NodeActivity) {}
+
+    /// The number of streams by which clients watch for changes.
+    fn watchers(&self) -> usize { 0 }
+}

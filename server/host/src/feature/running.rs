@@ -1,0 +1,122 @@
+//! Starts the features of a database, and collects what they serve and run.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tonic::service::Routes;
+
+use super::Feature;
+use crate::database::{Database, Dialect, OfFeatures, Report};
+use crate::failure::Failure;
+use crate::port::health::Health;
+use crate::port::router::{GrpcServer, Shortcut};
+
+/// What the features add to a database as they start.
+#[derive(Default)]
+pub struct Running {
+    routes: Routes,
+    shortcuts: Vec<Shortcut>,
+    tasks: Vec<BoxFuture<'static, Infallible>>,
+    last_work: Vec<BoxFuture<'static, ()>>,
+    of_features: OfFeatures,
+}
+
+impl Running {
+    /// Serves a gRPC service, whose calls the feature has declared.
+    pub fn serve(&mut self, server: impl GrpcServer) {
+        self.serve_routes(|routes| routes.add_service(server));
+    }
+
+    /// Serves the gRPC services that `add` adds.
+    pub fn serve_routes(&mut self, add: impl FnOnce(Routes) -> Routes) {
+        self.routes = add(std::mem::take(&mut self.routes));
+    }
+
+    /// Lets the calls of a service, which is served already, bypass the router. Each shortcut costs
+    /// all other calls a comparison, so it is only for the most frequent ones.
+    pub fn add_shortcut(&mut self, server: impl GrpcServer) {
+        self.shortcuts.push(Shortcut::new(server));
+    }
+
+    /// Adds metrics, or other figures for operators.
+    pub fn report(&mut self, report: impl Report) {
+        self.of_features.reports.push(Box::new(report));
+    }
+
+    /// Runs a task until the node stops. All tasks share one thread, so it must not block.
+    pub fn run(&mut self, task: impl Future<Output = Infallible> + Send + 'static) {
+        self.tasks.push(task.boxed());
+    }
+
+    /// Runs `work` at the beginning of an orderly shutdown, which waits for it.
+    pub fn before_stop(&mut self, work: impl Future<Output = ()> + Send + 'static) {
+        self.last_work.push(work.boxed());
+    }
+
+    /// Turns the feature's foreign API on.
+    ///
+    /// # Panics
+    /// If another feature has a dialect.
+    pub fn speak(&mut self, dialect: impl Dialect) {
+        let earlier = self.of_features.dialect.replace(Arc::new(dialect));
+        assert!(earlier.is_none(), "a database has at most one dialect");
+    }
+}
+
+/// The services and tasks of the host and of all features.
+pub struct Assembled {
+    pub routes: Routes,
+    pub shortcuts: Vec<Shortcut>,
+    /// It starts as NOT_SERVING.
+    pub health: Health,
+    pub tasks: Vec<BoxFuture<'static, Infallible>>,
+    pub last_work: Vec<BoxFuture<'static, ()>>,
+}
+
+impl Assembled {
+    /// Starts the features, and adds the host's own services: Raft, health and reflection.
+    pub async fn start(database: &Arc<Database>, features: Vec<Box<dyn Feature>>) -> Result<Assembled, Failure> {
+        let mut running = Running::default();
+        for feature in features {
+            feature.start(database, &mut running)?;
+        }
+
+        let (reporter, health_server) = tonic_health::server::health_reporter();
+        let services = public_services(database);
+        let health = Health::new(reporter, &services, database.not_ready.clone()).await;
+        running.serve(database.node.raft_server());
+        running.serve(health_server);
+        add_reflection(&mut running).map_err(|error| {
+            Failure::new("cannot describe the services", error, "report this as a bug")
+        })?;
+
+        database.complete(running.of_features);
+        Ok(Assembled { routes: running.routes, shortcuts: running.shortcuts, health, tasks: running.tasks, last_work: running.last_work })
+    }
+}
+
+/// The full names of Calamus' services for clients and operators.
+fn public_services(database: &Database) -> Vec<&'static str> {
+    let mut names = Vec::new();
+    for call in database.calls.table.iter() {
+        let name = call.path.split('/').nth(1).unwrap_or_default();
+        if name.starts_with("calamus.v1.") && !names.contains(&name) {
+            names.push(name);
+        }
+    }
+    names
+}
+
+fn add_reflection(running: &mut Running) -> Result<(), tonic_reflection::server::Error> {
+    let described = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(calamus_proto::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    running.serve(described().build_v1()?);
+    // Many tools still use only this version of the protocol.
+    running.serve(described().build_v1alpha()?);
+    Ok(())
+}

@@ -1,0 +1,49 @@
+//! The host of a Calamus node: everything that is the same whichever features it serves.
+//!
+//! The host opens the directory, joins the cluster, accepts connections, admits calls, and measures
+//! them. What the calls do is the business of the [features](feature), none of which it imports.
+//! This crate is a part of `calamus-server`, and its API may change in any release.
+//!
+//! Each room imports only from the rooms below it:
+//!
+//! | room | job |
+//! | --- | --- |
+//! | [`serve`] | the life of one node: start, background tasks, reload, shutdown. Read this first |
+//! | [`feature`] | what a feature declares, and how the host puts the features together |
+//! | [`port`] | the way of a request: connections, TLS, admission, routing, HTTP pages |
+//! | [`database`] | the state of one running database, which features get as an argument |
+//! | [`service`] | helpers for writing a gRPC service |
+//! | [`startup`] | opening or creating the directory, binding the socket, joining a cluster |
+//! | [`seeding`] | the preferred source for seeding this node |
+//! | [`metrics`] | the figures of calls and of the process, and Prometheus' formats |
+//! | [`access`] | who calls, what they may do, and the audit log |
+//! | [`config`] | flags, environment variables, the configuration file, fault injection |
+//! | [`peer`] | calls to other nodes: status, membership, addresses, clocks |
+//! | [`status`] | errors as gRPC statuses |
+//! | [`places`] | directories and buckets that hold backups, from which a node can be seeded |
+//! | [`process`] | signals, the log, non-blocking output, automatic restart |
+//! | [`small_file`] | the small files of a node's directory |
+//! | [`scratch`] | temporary directories that a killed process does not leave for long |
+//! | [`text`] | text files as editors save them |
+//! | [`names`] | the names of nodes and targets |
+//! | [`failure`] | exit codes and errors for people |
+
+pub mod access;
+pub mod config;
+pub mod database;
+pub mod failure;
+pub mod feature;
+pub mod metrics;
+pub mod names;
+pub mod peer;
+pub mod places;
+pub mod port;
+pub mod process;
+pub mod scratch;
+pub mod seeding;
+pub mod serve;
+pub mod service;
+pub mod small_file;
+pub mod startup;
+pub mod status;
+pub mod text;

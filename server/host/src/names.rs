@@ -1,0 +1,39 @@
+//! The names of nodes and of backup targets.
+
+/// The maximum length of a node name.
+pub const MAX_NODE_NAME_BYTES: usize = 64;
+
+/// Validates a node name. Names appear in `node.meta`, in tables and in paths.
+pub fn node_name(text: &str) -> Result<String, String> {
+    let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
+    if text.is_empty() || text.len() > MAX_NODE_NAME_BYTES {
+        return Err(format!(
+            "a node name has 1 to {MAX_NODE_NAME_BYTES} characters, this one has {}",
+            text.len()
+        ));
+    }
+    match text.chars().find(|c| !allowed(*c)) {
+        None if text.starts_with('.') => Err("a node name must not start with a dot".to_owned()),
+        None => Ok(text.to_owned()),
+        Some(c) => Err(format!(
+            "a node name allows letters, digits, `-`, `_` and `.`, not `{}`",
+            c.escape_default()
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+use super::*;
+
+    #[test]
+    fn node_names_are_validated() {
+        for good in ["n1", "db-3.eu_west", "A"] {
+            assert_eq!(node_name(good).as_deref(), Ok(good));
+        }
+        for bad in ["", ".n", "a b", "a/b", "ä", &"x".repeat(65)] {
+            assert!(node_name(bad).is_err(), "{bad}");
+        }
+    }
+
+}

@@ -1,0 +1,315 @@
+//! Backup locations, and the named targets that a node may write to.
+//!
+//! | URL | location |
+//! | --- | --- |
+//! | `file:///var/backups/a`, `/var/backups/a`, `backups/a` | a local directory |
+//! | `s3://BUCKET`, `s3://BUCKET/PREFIX` | an S3-compatible bucket, see [`super::object`] |
+//!
+//! URLs are parsed when the node starts, so a malformed URL is rejected before the first backup is
+//! due. Parsing and [`PlaceUrl::open`] do not access the location; a missing location shows on
+//! first use.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_engine::backup::{Clock, SystemClock, BackupOptions, BackupStore, Backups, DirectoryStore};
+use calamus_replication::leader::merger::WallClock;
+use calamus_engine::RealDisk;
+use tokio::sync::watch;
+use url::Url;
+
+use super::encrypted::EncryptedStore;
+use super::error::RunError;
+use super::keys::KeySource;
+use super::object::{BucketStore, RetryPolicy};
+use super::settings::{BackupSettings, CareSettings, ScheduleSettings, TargetSettings};
+use crate::failure::Failure;
+
+/// The backup locations in the node's configuration, by name.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Targets(BTreeMap<String, (PlaceUrl, Plan)>);
+
+/// The targets of a running node, which a reload replaces.
+pub type CurrentTargets = watch::Receiver<Targets>;
+
+/// What a node does with a target by itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Plan {
+    pub schedule: ScheduleSettings,
+    pub care: CareSettings,
+}
+
+impl Plan {
+    /// The time between two backups of any kind.
+    pub fn interval(&self) -> Duration {
+        self.schedule
+            .full_every
+            .into_iter()
+            .chain(self.schedule.incremental_every)
+            .min()
+            .unwrap_or_default()
+    }
+}
+
+impl Targets {
+    /// Collects the targets of a configuration.
+    #[must_use]
+    pub fn new(settings: &BackupSettings) -> Self {
+        Self::with_care(settings, &BTreeMap::new())
+    }
+
+    pub fn with_care(
+        settings: &BackupSettings,
+        care: &BTreeMap<String, CareSettings>,
+    ) -> Self {
+        let target = |(name, target): (&String, &TargetSettings)| {
+            let plan = Plan {
+                schedule: target.schedule(),
+                care: care.get(name).cloned().unwrap_or_default(),
+            };
+            (name.clone(), (target.url.clone(), plan))
+        };
+        Self(settings.targets.iter().map(target).collect())
+    }
+
+    /// These targets, for a node that never reloads them.
+    pub fn fixed(self) -> CurrentTargets {
+        watch::channel(self).1
+    }
+
+    /// The names and locations, sorted by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &PlaceUrl)> {
+        self.0.iter().map(|(name, (place, _))| (name, place))
+    }
+
+    /// The targets that have a schedule.
+    pub fn scheduled(&self) -> impl Iterator<Item = (&String, &Plan)> {
+        self.0
+            .iter()
+            .map(|(name, (_, plan))| (name, plan))
+            .filter(|(_, plan)| plan.schedule.is_set())
+    }
+
+    pub fn plan(&self, name: &str) -> Option<&Plan> {
+        self.0.get(name).map(|(_, plan)| plan)
+    }
+
+    /// Whether both have the same settings for a target.
+    pub fn agrees_with(&self, other: &Targets, name: &str) -> bool {
+        self.0.get(name) == other.0.get(name)
+    }
+
+    /// The location of a target.
+    ///
+    /// # Errors
+    /// [`RunError::NoTarget`].
+    pub fn place(&self, name: &str) -> Result<&PlaceUrl, RunError> {
+        let missing = || RunError::NoTarget {
+            name: name.to_owned(),
+            known: self.0.keys().cloned().collect(),
+        };
+        self.0.get(name).map(|(place, _)| place).ok_or_else(missing)
+    }
+
+    /// Opens the backups in a target. New ones are dated by this machine's clock.
+    ///
+    /// # Errors
+    /// See [`Self::place`] and [`PlaceUrl::open`].
+    pub fn open(&self, name: &str, bytes_per_second: Option<u64>) -> Result<Backups, RunError> {
+        self.open_with_clock(name, bytes_per_second, WallClock::system())
+    }
+
+    /// As [`Self::open`], with the clock of a node.
+    pub fn open_with_clock(&self, name: &str, bytes_per_second: Option<u64>, wall: WallClock) -> Result<Backups, RunError> {
+        let store = self.place(name)?.open().map_err(RunError::Place)?;
+        let clock = BackupClock { system: SystemClock::default(), wall };
+        let mut options = BackupOptions::default();
+        options.bytes_per_second = bytes_per_second;
+        Ok(Backups::with(store, Arc::new(clock), options))
+    }
+}
+
+/// The URL of a backup location, and the source of its key if it is encrypted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlaceUrl {
+    text: String,
+    kind: StoreKind,
+    pub key: Option<KeySource>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum StoreKind {
+    Directory(PathBuf),
+    Bucket { bucket: String, prefix: String },
+}
+
+impl PlaceUrl {
+    /// Opens the store at this location.
+    ///
+    /// # Errors
+    /// If the key cannot be had. For a bucket, if the environment lacks a valid S3 configuration.
+    pub fn open(&self) -> Result<Arc<dyn BackupStore>, Failure> {
+        let keys = match &self.key {
+            Some(source) => source.load()?,
+            None => Vec::new(),
+        };
+        let store: Arc<dyn BackupStore> = match &self.kind {
+            StoreKind::Directory(path) => {
+                Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), path))
+            }
+            StoreKind::Bucket { bucket, prefix } => {
+                Arc::new(BucketStore::open(bucket, prefix, RetryPolicy::default())?)
+            }
+        };
+        Ok(Arc::new(EncryptedStore::new(store, keys)))
+    }
+
+    /// Whether both name the same directory or prefix.
+    pub fn is_same_place(&self, other: &PlaceUrl) -> bool {
+        self.kind == other.kind
+    }
+
+    /// The path, if the location is a directory.
+    #[must_use]
+    pub fn directory(&self) -> Option<&Path> {
+        match &self.kind {
+            StoreKind::Directory(path) => Some(path),
+            StoreKind::Bucket { .. } => None,
+        }
+    }
+}
+
+impl std::fmt::Display for PlaceUrl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.text)
+    }
+}
+
+impl FromStr for PlaceUrl {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let kind = StoreKind::parse(text).map_err(|why| {
+            // The text before an `@` may hold a secret.
+            let text = text
+                .rsplit_once('@')
+                .map_or_else(|| text.to_owned(), |(_, rest)| format!("...@{rest}"));
+            format!(
+                "`{text}` is not a backup location: {why}; use a directory (`/var/backups/a`, \
+                 `file:///var/backups/a`) or a bucket (`s3://BUCKET/PREFIX`)"
+            )
+        })?;
+        Ok(Self {
+            text: text.to_owned(),
+            kind,
+            key: None,
+        })
+    }
+}
+
+impl StoreKind {
+    fn parse(text: &str) -> Result<Self, String> {
+        let Some((scheme, _)) = text.split_once("://") else {
+            return if text.is_empty() {
+                Err("it is empty".into())
+            } else {
+                Ok(Self::Directory(text.into()))
+            };
+        };
+        let url = Url::parse(text).map_err(|error| error.to_string())?;
+        let has_credentials = !url.username().is_empty() || url.password().is_some();
+        if has_credentials || url.query().is_some() || url.fragment().is_some() {
+            return Err("it has more than a path; credentials belong in the environment".into());
+        }
+        match scheme {
+            "file" => Ok(Self::Directory(
+                url.to_file_path()
+                    .map_err(|()| "its path is not on this machine")?,
+            )),
+            "s3" => {
+                let (Some(bucket), None) = (url.host_str(), url.port()) else {
+                    return Err("it has no valid bucket name".into());
+                };
+                let prefix = url.path().trim_matches('/');
+                if prefix.contains("//") || prefix.contains('%') {
+                    return Err(
+                        "its prefix has an empty part or a character that needs percent-encoding"
+                            .into(),
+                    );
+                }
+                Ok(Self::Bucket {
+                    bucket: bucket.to_owned(),
+                    prefix: prefix.to_owned(),
+                })
+            }
+            _ => Err(format!("the scheme `{scheme}` is not supported")),
+        }
+    }
+}
+
+
+/// The system's clock for backups, but with the wall time of a node.
+struct BackupClock {
+    system: SystemClock,
+    wall: WallClock,
+}
+
+impl Clock for BackupClock {
+    fn elapsed(&self) -> Duration { self.system.elapsed() }
+
+    fn wall_micros(&self) -> u64 { self.wall.micros() }
+
+    fn sleep(&self, how_long: Duration) { self.system.sleep(how_long); }
+
+    fn draw(&self) -> u128 { self.system.draw() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn directories_and_buckets() {
+        let directory = |path: &str| StoreKind::Directory(PathBuf::from(path));
+        let bucket = |bucket: &str, prefix: &str| StoreKind::Bucket {
+            bucket: bucket.to_owned(),
+            prefix: prefix.to_owned(),
+        };
+        for (text, kind) in [
+            ("/var/backups/a", directory("/var/backups/a")),
+            ("backups", directory("backups")),
+            ("file:///var/backups/a%20b", directory("/var/backups/a b")),
+            ("s3://cold", bucket("cold", "")),
+            ("s3://cold/", bucket("cold", "")),
+            ("s3://cold/calamus/eu-1/", bucket("cold", "calamus/eu-1")),
+        ] {
+            let parsed: PlaceUrl = text.parse().expect(text);
+            assert_eq!((&parsed.kind, parsed.to_string()), (&kind, text.to_owned()));
+        }
+    }
+
+    #[test]
+    fn an_invalid_url_is_rejected_with_the_supported_forms() {
+        for (bad, why) in [
+            ("", "empty"),
+            ("gs://cold/a", "`gs`"),
+            ("https://s3.example/cold", "`https`"),
+            ("file://elsewhere/var", "this machine"),
+            ("s3:///a", "bucket"),
+            ("s3://cold:9000/a", "bucket"),
+            ("s3://key:secret@cold/a", "environment"),
+            ("s3://cold/a?region=x", "more than a path"),
+            ("s3://cold/a//b", "empty part"),
+        ] {
+            let error = bad.parse::<PlaceUrl>().expect_err(bad);
+            assert!(
+                error.contains(why) && error.contains("s3://BUCKET/PREFIX"),
+                "{bad}: {error}"
+            );
+            assert!(!error.contains("secret"), "{error}");
+        }
+    }
+}

@@ -1,0 +1,336 @@
+//! The admission of requests: everything between a connection and a service.
+//!
+//! A request must be in the table of calls, and its caller must meet the need there
+//! ([`crate::access`]). It must then fit the node's descriptors and its client's limits. A refusal
+//! reaches no service.
+//!
+//! Addresses get reused, so a client may reach a different cluster than it intends. It can name the
+//! expected cluster id in the metadata of each call. On a mismatch, the call is rejected with the
+//! reason `other_cluster`. Calls without an id are accepted.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+
+use calamus_memory::Account;
+use calamus_proto::CLUSTER_METADATA;
+use calamus_replication::error::{TxnError, reason};
+use calamus_replication::node::service::CertifiedName;
+use pin_project_lite::pin_project;
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
+use tonic::{Code, Status};
+use tower::Service;
+
+use crate::access::calls::{ForeignApi, Call, Need};
+use crate::database::Database;
+use super::bodies::{Admitted, RequestBody, ResponseBody};
+use super::connections::{Connection, InFlight};
+use super::handshake::{Origin, cut_soon};
+use super::limits::Limits;
+use crate::status::{self, of_txn_error};
+use crate::access::caller::{Who, client_address};
+use crate::access::Caller;
+use crate::metrics::calls::{Ending, StreamMeter};
+
+/// The path prefix of all services for clients and operators. Their calls get the cluster id check.
+const PUBLIC_SERVICES: &str = "/calamus.v1.";
+
+/// The layer in front of all services.
+#[derive(Clone)]
+pub struct Admission<S> {
+    inner: S,
+    gate: Arc<Gate>,
+}
+
+struct Gate {
+    /// The cluster id as 32 hex digits.
+    cluster: String,
+    database: Arc<Database>,
+limits: Arc<Limits>,
+    port: Port,
+}
+
+/// What a port serves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Port {
+    Own,
+    /// The address of `--etcd-listen`: only the foreign API, and health checks.
+Foreign,
+}
+
+impl<S> Admission<S> {
+    pub fn new(database: &Arc<Database>, limits: Arc<Limits>, port: Port, inner: S) -> Self {
+        let cluster = database.node.engine().identity().cluster_id.to_string();
+        Self {
+            inner,
+            gate: Arc::new(Gate {
+                cluster,
+                database: database.clone(), limits,
+                port,
+            }),
+        }
+    }
+}
+
+impl Gate {
+    fn admit(&self, request: &Request<Body>) -> Result<Admitted, Status> {
+        let calls = &self.database.calls;
+        let Some(call) = calls.table.find(request.uri().path()) else {
+            return Err(Status::unimplemented("this node has no such call"));
+        };
+        self.check_is_served(call)?;
+        let checked = self.check(call, request);
+        if let Err(rejection) = &checked {
+            calls.count(call, Ending::of(rejection.code()));
+        }
+        checked
+    }
+
+    /// Refuses a call of an API that is turned off, or that belongs on another port.
+    fn check_is_served(&self, call: &Call) -> Result<(), Status> {
+        if let Some(ForeignApi { name, flag, .. }) = call.api
+            && self.database.dialect().is_none()
+        {
+            let text = format!("this node of Calamus serves {name}'s API only with {flag}");
+            return Err(Status::unimplemented(text));
+        }
+        let is_for_every_port = matches!(call.need, Need::Foreign | Need::Nothing);
+        if self.port == Port::Foreign && !is_for_every_port {
+            let api = self.database.calls.table.foreign_api();
+            let name = api.map_or("another system", |api| api.name);
+            let text = format!("this port serves only {name}'s API; use the node's own");
+            return Err(Status::unimplemented(text));
+        }
+        Ok(())
+    }
+
+    fn check(&self, call: &'static Call, request: &Request<Body>) -> Result<Admitted, Status> {
+        let (connection, origin) = origin_of(request);
+        let in_flight = InFlight::begin(connection);
+        let caller = Caller::admit(
+            &self.database.access, (origin.address, &origin.proof),
+            call,
+            request.headers(),
+        );
+        let caller = caller.map_err(|error| {
+            if call.need == Need::Node {
+                // A peer keeps its connection for ever, even after it has got the right files.
+                cut_soon(connection, |_| true);
+            }
+            of_txn_error(&error)
+        })?;
+        let is_peer = call.need == Need::Node || caller.is_node();
+        if call.need == Need::Node {
+            connection.is_peer.store(true, Ordering::Relaxed);
+        } else if call.is_data() && connection.is_over_capacity() {
+            // Peers and operators must still get through.
+            return Err(overloaded());
+        }
+        if call.path.starts_with(PUBLIC_SERVICES)
+            && let Some(rejection) = check_cluster(self.cluster.as_bytes(), request.headers())
+        {
+            return Err(rejection);
+        }
+
+        let ticket = if is_peer {
+            None
+        } else {
+            let admitted = self.limits.admit(origin, &caller, call.is_stream);
+            Some(admitted.map_err(|error| of_txn_error(&caller.refuse(error)))?)
+        };
+        let timer = self.database.calls.begin(call, caller.who(), origin.address);
+        let account = match request.extensions().get::<Account>() {
+            // The JSON gateway has made this call.
+            Some(translated) => translated.clone(),
+            None if call.need == Need::Node => Account::default(),
+            None => Account::new(
+                self.limits.memory_client(origin, ticket.as_deref()),
+                connection.clone(),
+            ),
+        };
+        Ok(Admitted {
+            call,
+            caller,
+            ticket,
+            account,
+            timer,
+            _in_flight: in_flight,
+        })
+    }
+
+    /// Gives the handler what it needs of the admission, and counts the bytes of the request.
+    fn prepare(&self, mut request: Request<Body>, admitted: &Admitted) -> Request<Body> {
+        if admitted.account.is_limited() {
+            request.extensions_mut().insert(admitted.account.clone());
+        }
+        if admitted.call.need == Need::Foreign
+ && let Some(dialect) = self.database.dialect() {
+            request = request.map(|body| self.database.calls.count_foreign_request(body));
+            let from = client_address(origin_of(&request).1.address);
+            dialect.identify(admitted.call, &admitted.caller, from, &mut request);
+        } else if admitted.caller.is_active() {
+            request.extensions_mut().insert(admitted.caller.clone());
+        }
+if admitted.call.has_endless_requests { return request; }
+        if let Who::Node(Some(name)) = admitted.caller.who() {
+            request.extensions_mut().insert(CertifiedName(name.clone()));
+        }
+        if admitted.call.is_stream {
+            let meter = StreamMeter {
+                calls: self.database.calls.clone(),
+                from: origin_of(&request).1.address,
+            };
+            request.extensions_mut().insert(meter);
+        }
+        if admitted.call.need == Need::Node {
+            return request;
+        }
+        if admitted.call.is_stream
+            && let Some(ticket) = &admitted.ticket
+        {
+            request.extensions_mut().insert(ticket.clone());
+        }
+        request.map(|body| Body::new(RequestBody::of_call(body, admitted)))
+    }
+}
+
+/// The connection on which a request came.
+pub fn origin_of<B>(request: &Request<B>) -> (&Arc<Connection>, &Origin) {
+    let connection = request
+        .extensions()
+        .get::<Arc<Connection>>()
+        .expect("the server adds the connection");
+    let origin = connection.origin.get().expect("the handshake is over");
+    (connection, origin)
+}
+
+/// Returns the rejection for a call that names another cluster.
+fn check_cluster(ours: &[u8], headers: &HeaderMap) -> Option<Status> {
+    let mut named = headers
+        .get_all(CLUSTER_METADATA)
+        .iter()
+        .map(HeaderValue::as_bytes);
+    let other = named.find(|id| !id.is_empty() && !id.eq_ignore_ascii_case(ours))?;
+    let message = format!(
+        "this node belongs to cluster {}, and the call is for cluster {}: another cluster has \
+         taken over this address; nothing was changed; use the addresses of your cluster, or \
+         restart your program to use this one",
+        String::from_utf8_lossy(ours),
+        String::from_utf8_lossy(other)
+            .escape_debug()
+            .take(64)
+            .collect::<String>(),
+    );
+    Some(status::with_detail(
+        Code::FailedPrecondition,
+        TxnError::invalid(reason::OTHER_CLUSTER, message).to_detail(),
+    ))
+}
+
+fn overloaded() -> Status {
+    of_txn_error(&TxnError::not_committed(
+        reason::OVERLOADED,
+        "this node has too many connections for its limit of open files; nothing was changed, \
+         send it to another node, or close connections that are not needed",
+    ))
+}
+
+impl<S: Service<Request<Body>, Response = Response<Body>>> Service<Request<Body>> for Admission<S> {
+    type Response = Response<ResponseBody>;
+    type Error = S::Error;
+    type Future = ResponseFuture<S::Future>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> ResponseFuture<S::Future> {
+        let admitted = self.gate.admit(&request);
+        let work = match &admitted {
+            Ok(admitted) => {
+                let request = self.gate.prepare(request, admitted);
+                Some(self.inner.call(request))
+            }
+            Err(_) => None,
+        };
+        ResponseFuture {
+            work,
+            admitted: Some(admitted),
+        }
+    }
+}
+
+pin_project! {
+    /// Resolves to the service's response, or to the rejection if the request was not admitted.
+    pub struct ResponseFuture<F> {
+        #[pin]
+        work: Option<F>,
+        admitted: Option<Result<Admitted, Status>>,
+    }
+}
+
+impl<F: Future<Output = Result<Response<Body>, E>>, E> Future for ResponseFuture<F> {
+    type Output = Result<Response<ResponseBody>, E>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let this = self.project();
+        let response = match this.work.as_pin_mut() {
+            Some(work) => ready!(work.poll(cx))?,
+            None => Response::default(),
+        };
+        let admitted = this
+            .admitted
+            .take()
+            .expect("a finished future is not polled again");
+        let response = match admitted {
+            Ok(admitted) => admitted.answer(response),
+            Err(rejection) => rejection.into_http(),
+        };
+        Poll::Ready(Ok(response))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_disk::ids::ClusterId;
+    use calamus_proto::v1::error_detail::OutcomeClass;
+
+    use super::*;
+
+    #[test]
+    fn only_a_call_that_names_another_cluster_is_rejected() {
+        let rejection = |names: &[&'static str]| {
+            let mut headers = HeaderMap::new();
+            for name in names {
+                headers.append(CLUSTER_METADATA, HeaderValue::from_static(name));
+            }
+            check_cluster(ClusterId(0xabc).to_string().as_bytes(), &headers)
+        };
+        let ours = "00000000000000000000000000000abc";
+        let theirs = "00000000000000000000000000000abd";
+        for taken in [
+            &[][..],
+            &[""],
+            &[ours],
+            &["00000000000000000000000000000ABC"],
+        ] {
+            assert!(rejection(taken).is_none(), "{taken:?}");
+        }
+        for refused in [&[theirs][..], &["abc"], &[ours, theirs]] {
+            let status = rejection(refused).expect("another cluster");
+            assert_eq!(status.code(), Code::FailedPrecondition);
+            let detail = status::detail_of(&status);
+            assert_eq!(
+                (detail.outcome(), detail.reason.as_str()),
+                (OutcomeClass::NotCommitted, "other_cluster")
+            );
+            assert!(
+                detail.message.contains(ours) && !detail.retryable,
+                "{}",
+                detail.message
+            );
+        }
+    }
+}

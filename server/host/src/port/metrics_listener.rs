@@ -1,0 +1,114 @@
+//! The addresses of `--metrics-listen`: probes and metrics over HTTP/1.1, and nothing else.
+//!
+//! It answers before the directory is open, so a supervisor can tell a long recovery from a dead
+//! process.
+
+use std::convert::Infallible;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use calamus_tls::{Tls, Transport};
+use http_body_util::Full;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, body};
+use hyper_util::rt::TokioIo;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+use crate::access::calls::ForeignApi;
+use super::pages::{Stage, self};
+use crate::config::Endpoint;
+use crate::failure::Failure;
+use crate::database::Database;
+use super::handshake::{Http, accept_tls};
+
+/// These come out of the descriptors that the node reserves for itself. Further connections wait in
+/// the backlog.
+const CONNECTIONS: usize = 32;
+/// A connection serves one request, within this time.
+const LIFETIME: Duration = Duration::from_secs(5);
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The node that the probes ask about.
+pub struct Probed {
+    api: Option<&'static ForeignApi>,
+    pub database: OnceLock<Arc<Database>>,
+}
+
+impl Probed {
+    fn stage(&self) -> Stage<'_> {
+        match self.database.get() {
+            Some(database) => Stage::Running(database),
+            None => Stage::Opening(self.api),
+        }
+    }
+}
+
+/// Starts to serve at `addresses`. The caller sets the database as soon as the node runs.
+pub async fn start(
+    addresses: &[(Endpoint, Option<Tls>)], api: Option<&'static ForeignApi>) -> Result<Arc<Probed>, Failure> {
+    let probed = Arc::new(Probed { api, database: OnceLock::new() });
+    for (address, tls) in addresses {
+        let unusable = |error| {
+            let next = "give --metrics-listen a free port on an address of this machine";
+            Failure::new(
+                format!("cannot listen on {address} for metrics"),
+                error,
+                next,
+            )
+        };
+        let listener = TcpListener::bind(address.as_str())
+            .await
+            .map_err(unusable)?;
+        tracing::info!(
+            address = %listener.local_addr().map_err(unusable)?,
+            "serving metrics and probes"
+        );
+        tokio::spawn(accept(listener, tls.clone(), probed.clone()));
+    }
+    Ok(probed)
+}
+
+async fn accept(listener: TcpListener, tls: Option<Tls>, probed: Arc<Probed>) {
+    let mut connections = JoinSet::new();
+    loop {
+        if connections.len() >= CONNECTIONS {
+            connections.join_next().await;
+        }
+        match listener.accept().await {
+            Ok((socket, _)) => {
+                let served = serve(socket, tls.clone(), probed.clone());
+                connections.spawn(tokio::time::timeout(LIFETIME, served));
+            }
+            Err(_) => tokio::time::sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn secure(socket: TcpStream, tls: Option<Tls>) -> std::io::Result<Box<dyn Transport>> {
+    let Some(tls) = tls else {
+        return Ok(Box::new(socket));
+    };
+    let ends = (socket.peer_addr()?, socket.local_addr()?);
+    let deadline = tokio::time::Instant::now() + LIFETIME / 2;
+    let stream = accept_tls(&tls, socket, Http::One, ends, deadline).await?;
+    Ok(Box::new(stream))
+}
+
+async fn serve(socket: TcpStream, tls: Option<Tls>, probed: Arc<Probed>) {
+    let Ok(socket) = secure(socket, tls).await else {
+        return;
+    };
+    let probed = &probed;
+    let answer = |request: Request<body::Incoming>| async move {
+        let request = request.map(drop);
+        let page = pages::for_machines(probed.stage(), &request).await;
+        Ok::<_, Infallible>(page.map(Full::new))
+    };
+    // An error concerns only this client.
+    let _ = http1::Builder::new()
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(socket), service_fn(answer))
+        .await;
+}

@@ -1,0 +1,111 @@
+//! The way of a request, from the socket to its service.
+//!
+//! ```text
+//! connections   accepts a connection, within the limit of open files
+//! handshake     TLS, and the greeting of HTTP/2; `authority` and `hpack` mend its headers
+//! drain         serves the connection, until a shutdown ends it
+//! front         tells gRPC from pages: `pages`, `probes`, `gateway`
+//! resume        ends a call so that its client resumes it
+//! admission     checks the call, its caller and its `limits`; `bodies` count its bytes
+//! router        hands it to its service
+//! ```
+//!
+//! `listeners` and `metrics_listener` bind the addresses besides the node's own, and `health`
+//! reports whether the node reaches a quorum.
+
+pub mod admission;
+mod authority;
+mod bodies;
+pub mod connections;
+pub mod drain;
+mod failed_handshakes;
+mod front;
+mod gateway;
+pub mod handshake;
+pub mod health;
+mod hpack;
+mod incoming;
+pub mod limits;
+pub mod listeners;
+pub mod metrics_listener;
+mod pages;
+mod probes;
+mod resume;
+pub mod router;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::Response;
+use tokio::task::JoinHandle;
+use tonic::body::Body;
+use tonic::transport::Server;
+use tower::ServiceExt;
+
+use self::admission::{Admission, Port};
+use self::connections::Connections;
+use self::drain::Drain;
+use self::front::Front;
+use self::gateway::Gateway;
+use self::handshake::Handshakes;
+use self::limits::Limits;
+use self::resume::Resumable;
+use self::router::Router;
+use crate::access::ports::Door;
+use crate::database::{Database, Grpc};
+use crate::failure::Failure;
+
+/// The idle time before a keep-alive ping, and the timeout for its response. It tolerates a briefly
+/// suspended process.
+const KEEPALIVE: Duration = Duration::from_secs(30);
+
+/// The HTTP/2 flow control window per stream; a connection gets four times as much. Values reach
+/// 8 MiB, and hundreds of clients must not exhaust the memory.
+const STREAM_WINDOW_BYTES: u32 = 2 << 20;
+
+/// The maximum size of an incoming HTTP/2 frame. The default of 16 KiB splits large values and
+/// batches into many frames, each with its own overhead.
+const FRAME_BYTES: u32 = 256 << 10;
+
+
+/// What all ports of a node share.
+pub struct Servers {
+    pub database: Arc<Database>,
+    pub router: Router,
+    pub connections: Arc<Connections>,
+    pub limits: Arc<Limits>,
+    pub drain: Drain,
+}
+
+impl Servers {
+    /// Serves a port until the drain ends it.
+    pub fn start(&self, socket: std::net::TcpListener, port: Port, door: Arc<Door>) -> Result<JoinHandle<()>, Failure> {
+        let Servers { database, limits, drain, .. } = self;
+        let unusable = |error| Failure::resource_limit("cannot use the socket", error);
+        socket.set_nonblocking(true).map_err(unusable)?;
+        let socket = tokio::net::TcpListener::from_std(socket).map_err(unusable)?;
+        let accepted = self.connections.clone().accept(socket);
+        let incoming = Handshakes::new(database.access.clone(), door, limits.clone()).run(accepted);
+
+        let grpc = Admission::new(database, limits.clone(), port, self.router.clone());
+        let grpc = Resumable::new(grpc, drain.clone(), database.clone());
+        let for_pages = grpc.clone().map_response(|response: Response<_>| response.map(Body::new));
+        let gateway = Gateway::new(database, Grpc::new(for_pages), limits.clone());
+        let front = Front { database: database.clone(), grpc, gateway };
+
+    let server = Server::builder()
+        .accept_http1(true)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES)
+        // Detects clients that vanish without closing their connection, and frees their resources.
+        .http2_keepalive_interval(Some(KEEPALIVE))
+        .http2_keepalive_timeout(Some(KEEPALIVE))
+        // Cancelled calls never end a connection. They cannot pile up: the server takes all new
+        // calls after each turn of reading, and tokio bounds that turn.
+        .http2_max_pending_accept_reset_streams(Some(usize::MAX))
+        .http2_max_local_error_reset_streams(Some(usize::MAX));
+
+        Ok(tokio::spawn(drain.clone().serve(server, front, incoming)))
+    }
+}

@@ -1,0 +1,79 @@
+//! Hands an admitted call to its service.
+//!
+//! tonic's router allocates about ten times for each call. So the services that a feature has
+//! marked as frequent get their calls directly.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tonic::codegen::http::{Request, Response};
+use tonic::server::NamedService;
+use tonic::service::Routes;
+use tower::Service;
+
+type Answer = BoxFuture<Response<Body>, Infallible>;
+
+/// A service that gets its calls without the router.
+pub struct Shortcut {
+    /// `/SERVICE/`.
+    prefix: String,
+    call: Box<dyn Fn(Request<Body>) -> Answer + Send + Sync>,
+}
+
+/// A server that tonic has generated for a service.
+pub trait GrpcServer:
+    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>
+    + NamedService + Clone + Send + Sync + 'static
+{
+}
+
+impl<S> GrpcServer for S where
+    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>
+        + NamedService + Clone + Send + Sync + 'static
+{
+}
+
+impl Shortcut {
+    pub fn new<S: GrpcServer>(server: S) -> Shortcut {
+        Shortcut {
+            prefix: format!("/{}/", S::NAME),
+            // A generated server is a handle, so its clone allocates nothing.
+            call: Box::new(move |request| server.clone().call(request)),
+        }
+    }
+}
+
+#[derive(Clone)]
+pub struct Router {
+    shortcuts: Arc<[Shortcut]>,
+    others: Routes,
+}
+
+impl Router {
+    pub fn new(shortcuts: Vec<Shortcut>, others: Routes) -> Router {
+        Router { shortcuts: shortcuts.into(), others: others.prepare() }
+    }
+}
+
+impl Service<Request<Body>> for Router {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Answer;
+
+    /// Generated servers and tonic's router are always ready.
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Answer {
+        for shortcut in self.shortcuts.iter() {
+            if request.uri().path().starts_with(&shortcut.prefix) {
+                return (shortcut.call)(request);
+            }
+        }
+        Box::pin(self.others.call(request))
+    }
+}

@@ -1,0 +1,390 @@
+//! Automatic restart of a node whose consensus has stopped.
+//!
+//! A storage failure stops the consensus permanently, because only recovery can determine what a
+//! failed write left on disk. The process therefore replaces itself with `exec`. It keeps its
+//! process id, so neither a supervisor nor `calamus dev` sees it exit. For the directory this is an
+//! ordinary crash and restart.
+//!
+//! | event | action |
+//! | --- | --- |
+//! | the consensus has stopped | probe every few seconds: the database exists, and files can be opened, written and synced |
+//! | the probe succeeds | restart; the backoff doubles with each consecutive restart, up to a minute |
+//! | the cause was unrepaired damage, or a seed that cannot fit | the new process first asks its peers for a refill: see `startup::refill` |
+//! | the restart fails | retry with backoff; after ten consecutive failures, exit with code 1 |
+//! | the node runs for ten minutes | reset the backoff |
+
+use std::io::{self, ErrorKind, IoSlice};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, OpenMode};
+use calamus_engine::replica::Engine;
+use calamus_replication::cluster::seeding::NO_SPACE_FOR_TWO_COPIES;
+use rustix::io::Errno;
+use tracing::{info, warn};
+
+use crate::failure::Failure;
+use crate::process::output;
+
+/// Passes [`Restarts`] to the new process.
+const VARIABLE: &str = "CALAMUS_STARTED_AGAIN";
+/// Passes the damage that stopped the consensus to the new process.
+const DAMAGE_VARIABLE: &str = "CALAMUS_STOPPED_BY_DAMAGE";
+/// Set in a process that replaces one without data: see [`start_over`].
+const OVER_VARIABLE: &str = "CALAMUS_STARTED_OVER";
+const PROBE_FILE: &str = "try.new";
+/// More than a full disk has left by chance, and no more than a start writes.
+const PROBE_BYTES: usize = 64 << 10;
+/// Enough descriptors for a new journal segment and a few connections.
+const PROBE_DESCRIPTORS: usize = 16;
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(4);
+const MIN_BACKOFF: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The process exits after this many consecutive failed restarts.
+const MAX_FAILURES: u32 = 10;
+/// After this uptime, a stop counts as unrelated to the previous stop.
+const STABLE_UPTIME: Duration = Duration::from_secs(600);
+
+/// The restart history of this process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Restarts {
+    /// Consecutive automatic restarts.
+    times: u32,
+    /// Consecutive failed restarts before the current start.
+    failed: u32,
+}
+
+impl Restarts {
+    fn of_this_process() -> Restarts {
+        std::env::var(VARIABLE)
+            .ok()
+            .and_then(|text| Restarts::parse(&text))
+            .unwrap_or_default()
+    }
+
+    fn parse(text: &str) -> Option<Restarts> {
+        let (times, failed) = text.split_once(' ')?;
+        Some(Restarts {
+            times: times.parse().ok()?,
+            failed: failed.parse().ok()?,
+        })
+    }
+}
+
+/// Whether the current start is an automatic restart.
+#[must_use]
+pub fn is_restart() -> bool {
+    Restarts::of_this_process().times > 0
+}
+
+/// Whether this process has not replaced an earlier one.
+pub fn is_first_process() -> bool {
+    !is_restart() && std::env::var_os(OVER_VARIABLE).is_none()
+}
+
+/// Whether the program was called through a link named `etcd`. A restart keeps that name.
+pub fn is_called_etcd() -> bool {
+    std::env::args_os()
+        .next()
+        .is_some_and(|called| Path::new(&called).file_name() == Some("etcd".as_ref()))
+}
+
+/// What has stopped the consensus, as far as it decides how the node starts again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopCause {
+    /// Damage that was not repaired.
+    Damage,
+    /// The node's files are outdated, and a seed does not fit beside them.
+    Outdated,
+    /// A cause that a restart may cure.
+    Other,
+}
+
+impl StopCause {
+    /// Classifies the reason for a stop. Only its text is available: openraft turns every storage
+    /// error into text, and a restart passes the reason on in an environment variable.
+    pub fn of(why: &str) -> StopCause {
+        if why.starts_with(NO_SPACE_FOR_TWO_COPIES) {
+            StopCause::Outdated
+        } else if why.contains(" is damaged") {
+            StopCause::Damage
+        } else {
+            StopCause::Other
+        }
+    }
+}
+
+/// Returns the damage that a restart would hit again, if any. `why` is the reason the consensus
+/// stopped.
+#[must_use]
+pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<String> {
+    if StopCause::of(why) != StopCause::Other {
+        return Some(why.to_owned());
+    }
+    // A second consecutive stop with unrepaired damage: the disk may be rejecting the write that
+    // would repair it.
+    let damage = engine.damaged().into_iter().next()?;
+    let is_consecutive = is_restart() && began.elapsed() <= STABLE_UPTIME;
+    if !is_consecutive {
+        return None;
+    }
+    Some(format!("{} is damaged: {}", damage.part, damage.what))
+}
+
+/// The result of [`lasting_damage`] before the restart.
+#[must_use]
+pub fn damage_before() -> Option<String> {
+    if !is_restart() {
+        return None;
+    }
+    std::env::var(DAMAGE_VARIABLE)
+        .ok()
+        .filter(|damage| !damage.is_empty())
+}
+
+/// Restores the process name, which an `exec` through `/proc` loses. Call this on the main thread.
+pub fn keep_name() {
+    let name = if is_called_etcd() { "etcd" } else { "calamus" };
+    let _ = std::fs::write("/proc/self/comm", name);
+}
+
+
+fn pause(times: u32) -> Duration {
+    MIN_BACKOFF
+        .saturating_mul(1 << times.min(16))
+        .min(MAX_BACKOFF)
+}
+
+/// Restarts this process as soon as its directory is usable. Returns only if `exec` fails.
+///
+/// `began` is the start time of this process. `damage` is passed to the new process.
+pub async fn when_possible(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    began: Instant,
+    damage: Option<&str>,
+) -> Failure {
+    let times = if began.elapsed() > STABLE_UPTIME {
+        0
+    } else {
+        Restarts::of_this_process().times
+    };
+
+    let mut next = pause(times);
+    let mut last_logged = String::new();
+    loop {
+        tokio::time::sleep(next).await;
+        let disk = Arc::clone(disk);
+        let directory = directory.to_path_buf();
+        // No timeout: if the disk hangs, the restart waits for it.
+        let probed = tokio::task::spawn_blocking(move || probe_directory(&*disk, &directory)).await;
+        match probed {
+            Ok(Ok(())) => {
+                let history = Restarts {
+                    times: times + 1,
+                    failed: 0,
+                };
+                return start(history, damage);
+            }
+            Ok(Err(error)) if error.to_string() == last_logged => {}
+            Ok(Err(error)) => {
+                last_logged = error.to_string();
+                warn!(
+                    why = last_logged,
+                    "this node cannot start again yet; it retries every few seconds"
+                );
+            }
+            Err(error) => warn!(%error, "this node could not probe its disk"),
+        }
+        next = (next * 2).clamp(MIN_BACKOFF, MAX_PROBE_INTERVAL);
+    }
+}
+
+/// The backoff after a failed start. `None` if that start was manual, or if the retries are used
+/// up.
+#[must_use]
+pub fn pause_after_failure() -> Option<Duration> {
+    let before = Restarts::of_this_process();
+    let was_manual = before.times == 0;
+    if was_manual || before.failed + 1 >= MAX_FAILURES {
+        return None;
+    }
+    Some(pause(before.times))
+}
+
+/// Restarts after a failed restart. Returns only if `exec` fails.
+#[must_use]
+pub fn retry() -> Failure {
+    let before = Restarts::of_this_process();
+    let history = Restarts {
+        times: before.times + 1,
+        failed: before.failed + 1,
+    };
+    start(history, None)
+}
+
+/// Checks that the database exists and that files can be opened, written and synced.
+///
+/// If only this process is out of descriptors, the probe succeeds, because a restart frees them.
+fn probe_directory(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
+    let lacks_descriptors = std::fs::File::open("/dev/null")
+        .is_err_and(|error| error.raw_os_error() == Some(Errno::MFILE.raw_os_error()));
+    if lacks_descriptors {
+        return Ok(());
+    }
+
+    if !Engine::exists(disk, directory)? {
+        let why = "the database is missing; if it is on a separate disk, is that disk mounted?";
+        let missing = io::Error::new(ErrorKind::NotFound, why);
+        return Err(StorageError::io(directory, 0, "inspect", &missing));
+    }
+
+    let file = directory.join(PROBE_FILE);
+    if disk.exists(&file)? {
+        disk.remove_file(&file)?;
+    }
+    let probed = write_probe(disk, directory, &file);
+    let removed = disk.remove_file(&file);
+    probed.and(removed)
+}
+
+fn write_probe(disk: &dyn Disk, directory: &Path, file: &Path) -> Result<(), StorageError> {
+    let first = disk.open(file, OpenMode::CreateNew)?;
+    let _more = (0..PROBE_DESCRIPTORS)
+        .map(|_| disk.open(file, OpenMode::Read))
+        .collect::<Result<Vec<_>, _>>()?;
+    first.write_at(&[IoSlice::new(&[1; PROBE_BYTES])], 0)?;
+    first.sync_data()?;
+    disk.sync_dir(directory)
+}
+
+/// Executes the same program with the same arguments in place of this process. Returns only on
+/// failure.
+fn start(before: Restarts, damage: Option<&str>) -> Failure {
+    info!(times = before.times, "this node restarts automatically");
+    let history = format!("{} {}", before.times, before.failed);
+    replace_process(&[
+        (DAMAGE_VARIABLE, damage.unwrap_or_default()),
+        (VARIABLE, &history),
+    ])
+}
+
+/// Repeats the first start of a node that has given up its empty database. Returns only on failure.
+pub fn start_over() -> Failure {
+    replace_process(&[(OVER_VARIABLE, "1")])
+}
+
+fn replace_process(variables: &[(&str, &str)]) -> Failure {
+    output::finish();
+    let mut arguments = std::env::args_os();
+    let mut command = Command::new(program());
+    if let Some(name) = arguments.next() {
+        command.arg0(name);
+    }
+    let error = command
+        .args(arguments)
+        .envs(variables.iter().copied())
+        .exec();
+    Failure::new(
+        "this node could not restart automatically",
+        error,
+        "restart it manually",
+    )
+}
+
+/// The running executable, even if its file was replaced or removed: only an operator may change
+/// the version.
+fn program() -> PathBuf {
+    // The process name comes from this path, so prefer the real path while it is valid.
+    std::env::current_exe()
+        .ok()
+        .filter(|path| path.exists())
+        .unwrap_or_else(|| "/proc/self/exe".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_disk::{Fault, SimDisk, Trouble};
+
+    use super::*;
+
+    #[test]
+    fn the_probe_detects_failures_and_leaves_no_file() {
+        let disk = SimDisk::new(1);
+        let directory = Path::new("/node");
+        disk.create_dir_all(directory).unwrap();
+        assert!(
+            probe_directory(&disk, directory)
+                .unwrap_err()
+                .to_string()
+                .contains("mounted")
+        );
+        disk.open(&directory.join("node.meta"), OpenMode::CreateNew)
+            .unwrap();
+        for fault in [Fault::FailWrite, Fault::FailSync] {
+            disk.plan(Trouble::new(fault).of(PROBE_FILE).times(1));
+            assert!(probe_directory(&disk, directory).is_err(), "{fault:?}");
+            probe_directory(&disk, directory).unwrap();
+            assert_eq!(disk.list_dir(directory).unwrap(), ["node.meta"]);
+        }
+    }
+
+    #[test]
+    fn the_restart_history_is_parsed() {
+        assert_eq!(
+            Restarts::parse("12 3"),
+            Some(Restarts {
+                times: 12,
+                failed: 3
+            })
+        );
+        assert_eq!(Restarts::parse("yes"), None);
+    }
+
+    #[test]
+    fn damage_errors_are_recognized_by_their_text() {
+        use calamus_engine::{ApplyError, LogId, PageNumber};
+        let page = PageNumber(3);
+        let log_id = LogId::new(1, 2);
+        let errors: [ApplyError; 4] = [
+            StorageError::corrupted("data", 0, "").into(),
+            StorageError::DamagedPage {
+                file: "data".into(),
+                offset: 0,
+                page,
+                what: String::new(),
+            }
+            .into(),
+            StorageError::DamagedFrame {
+                file: "1.seg".into(),
+                offset: 0,
+                log_id,
+                what: String::new(),
+            }
+            .into(),
+            ApplyError::PageDiffers {
+                log_id,
+                page,
+                expected: 1,
+                found: 2,
+            },
+        ];
+        for error in errors {
+            assert_eq!(StopCause::of(&error.to_string()), StopCause::Damage);
+        }
+        let failed_sync = StorageError::io("data", 0, "sync", &Errno::IO.into());
+        assert_eq!(StopCause::of(&failed_sync.to_string()), StopCause::Other);
+        assert_eq!(StopCause::of(NO_SPACE_FOR_TWO_COPIES), StopCause::Outdated);
+    }
+
+    #[test]
+    fn pauses_double_up_to_a_minute() {
+        assert_eq!(pause(0), MIN_BACKOFF);
+        assert_eq!(pause(1), MIN_BACKOFF * 2);
+        assert_eq!(pause(1000), MAX_BACKOFF);
+    }
+}

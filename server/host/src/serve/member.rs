@@ -1,0 +1,128 @@
+//! Makes the local node a ready member of its cluster, and restarts it if its consensus stops.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use calamus_disk::Disk;
+use calamus_proto::v1::Aim;
+use calamus_replication::{Leadership, Node, NodeError};
+use tracing::{error, info, warn};
+
+use crate::access::Access;
+use crate::config::ServeConfig;
+use crate::failure::Failure;
+use crate::peer::{self, address};
+use crate::port::health::Health;
+use crate::process::{notify, output, restart};
+use crate::startup::first_start::{FirstStart, How};
+use crate::startup::{self, cluster_file, join};
+
+/// How often a node logs that it is not ready yet.
+const READY_LIMIT: Duration = Duration::from_secs(10);
+
+/// Makes the local node a ready member of its cluster, and then monitors it.
+pub(super) struct LocalMember<'a> {
+    pub node: &'a Node,
+    pub disk: &'a Arc<dyn Disk>,
+    pub config: &'a ServeConfig,
+    pub health: &'a Health,
+    pub access: &'a Access,
+    pub began: Instant,
+}
+
+impl LocalMember<'_> {
+    /// Returns only if the node cannot continue.
+    pub async fn run(self, first_start: Option<FirstStart>) -> Result<(), Failure> {
+        if let Some(first_start) = &first_start {
+            self.bootstrap_or_join(first_start).await?;
+            FirstStart::remove(&**self.disk, &self.config.dir).map_err(|error| {
+                Failure::new(
+                    "cannot remove the file `first-start`",
+                    error,
+                    "check the disk of --dir",
+                )
+            })?;
+        }
+
+        let dir = &self.config.dir;
+        tokio::select! {
+            ended = self.become_ready() => ended,
+            never = address::keep_known(self.node) => match never {},
+            never = cluster_file::keep_updated(self.node, self.disk, dir) => match never {},
+        }
+    }
+
+    async fn become_ready(&self) -> Result<(), Failure> {
+        loop {
+            match self.node.wait_ready(READY_LIMIT).await {
+                Ok(()) => break,
+                // The node will never be ready. This error returns immediately, so retrying would
+                // starve signal handling.
+                Err(NodeError::Stopped(_)) => return self.monitor().await,
+                Err(error) => warn!(why = %error, "not ready yet"),
+            }
+        }
+
+        let status = self.node.status();
+        self.access.set_ready();
+        self.health.set(true).await;
+        notify::ready();
+        info!(leader = status.leader, term = status.term, "ready");
+        output::say(&format!(
+            "calamus: {} is ready; {} leads",
+            status.name, status.leader
+        ));
+        self.monitor().await
+    }
+
+    async fn bootstrap_or_join(&self, first_start: &FirstStart) -> Result<(), Failure> {
+        if let Some(start) = startup::founding::under_way(self.config, &**self.disk) {
+            return startup::founding::run(self.node, &**self.disk, self.config, start).await;
+        }
+        match &first_start.how {
+            How::Bootstrap => self.node.bootstrap().await.map_err(|error| {
+                Failure::new(
+                    "cannot create a new cluster",
+                    error,
+                    "give --dir a new directory, or use --join",
+                )
+            }),
+            How::Join(host) => {
+                let aim = first_start.join_as.map_or(Aim::Unspecified, Aim::from);
+                let request = peer::add_request(self.node, aim, true);
+join::become_member(&self.config.peers, host, request).await
+            }
+        }
+    }
+
+    /// Keeps the health status current until the consensus stops, then restarts the process as soon
+    /// as possible.
+    async fn monitor(&self) -> Result<(), Failure> {
+        let mut leadership = self.node.leadership();
+        let stopped = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. }));
+        let longest_timeout = self.config.election_timeout().end;
+        let why = tokio::select! {
+            stopped = stopped => match stopped.as_deref() {
+                Ok(Leadership::Stopped { why }) => why.clone(),
+                _ => "its task has ended".to_owned(),
+            },
+            never = self.health.monitor(self.node, longest_timeout) => match never {},
+        };
+        error!(
+            why,
+            "the consensus has stopped; this node serves only local reads until it can restart"
+        );
+        self.health
+            .report(Some(
+                "the consensus has stopped on this node; it restarts itself once its disk works",
+            ))
+            .await;
+
+        let damage = restart::lasting_damage(self.node.engine(), &why, self.began);
+        let failure =
+            restart::when_possible(self.disk, &self.config.dir, self.began, damage.as_deref())
+                .await;
+        Err(failure)
+    }
+}
+

@@ -1,0 +1,214 @@
+//! The start of a node, until its ports take calls.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use calamus_disk::{Disk, file_system_limits};
+use calamus_engine::replica::Engine;
+use calamus_replication::layer::Layers;
+use calamus_replication::leader::merger::MergerOptions;
+use calamus_replication::{Node, NodeConfig as ReplicationConfig, NodeError};
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tracing::{info, warn};
+
+use super::reload;
+use crate::access::ports::Ports;
+use crate::access::protections::Protections;
+use crate::access::{Access, Audit, certificates};
+use crate::config::ServeConfig;
+use crate::config::faults::{self, FaultGate};
+use crate::config::file::ConfigFile;
+use crate::database::{Database, ForeignPort, Host};
+use crate::failure::Failure;
+use crate::feature::{Assembled, Feature, Features, calls_of, console_of};
+use crate::peer::Peers;
+use crate::peer::clock::AgreedClock;
+use crate::places::targets::Targets;
+use crate::port::admission::Port;
+use crate::port::connections::{self, Connections};
+use crate::port::drain::Drain;
+use crate::port::health::Health;
+use crate::port::limits::Limits;
+use crate::port::metrics_listener::{self, Probed};
+use crate::port::router::Router;
+use crate::port::{Servers, listeners};
+use crate::process::output;
+use crate::seeding::SeedPreference;
+use crate::small_file;
+use crate::startup::first_start::FirstStart;
+use crate::startup::{Opened, PID_FILE};
+
+/// A node whose settings are checked, and whose directory is still untouched.
+pub(super) struct Prepared {
+    pub config: ServeConfig,
+    pub disk: Arc<dyn Disk>,
+    features: Vec<Box<dyn Feature>>,
+    targets: Targets,
+    ports: Ports,
+    audit: Audit,
+    protections: Protections,
+    connections: Arc<Connections>,
+    probed: Arc<Probed>,
+    foreign_sockets: Vec<(TcpListener, ForeignPort)>,
+}
+
+/// A node that takes calls.
+pub(super) struct Started {
+    pub servers: Servers,
+    /// The task of each port.
+    pub serving: Vec<JoinHandle<()>>,
+    pub disk: Arc<dyn Disk>,
+    pub clock: AgreedClock,
+    pub health: Health,
+    /// Set if the node still has to bootstrap or join a cluster.
+    pub first_start: Option<FirstStart>,
+    pub set_targets: watch::Sender<Targets>,
+    /// The features' background tasks, and their work before a shutdown.
+    pub tasks: Vec<BoxFuture<'static, std::convert::Infallible>>,
+    pub last_work: Vec<BoxFuture<'static, ()>>,
+}
+
+/// Reads the configuration and the certificates, and binds the addresses besides the node's own.
+pub(super) async fn prepare(mut config: ServeConfig, features: Features, gate: FaultGate) -> Result<Prepared, Failure> {
+    let connections = Connections::new(connections::raise_limit());
+    let file = match &config.file {
+        Some(file) => file.clone(),
+        None => ConfigFile::read(&features.serve_flags(), config.config.as_deref())?,
+    };
+    file.check_keys()?;
+    let targets = file.targets();
+    let ports = certificates::load(&config)?;
+    config.peers = Peers::new(ports.dialer().into());
+    let audit = Audit::open(&config.security, ports.has_tls())?;
+    let disk = faults::from_environment(gate)?;
+    let protections = Protections::check(&*disk, &config, &ports, &targets)?;
+
+    let features = features.create();
+    let foreign_api = calls_of(&features).foreign_api();
+    let probed = metrics_listener::start(&ports.metrics, foreign_api).await?;
+    let foreign_sockets = listeners::listen(&ports)?;
+    for feature in &features {
+        feature.check(&config)?;
+    }
+    Ok(Prepared { config, disk, features, targets, ports, audit, protections, connections, probed, foreign_sockets })
+}
+
+impl Prepared {
+    /// Starts the consensus, the features and the ports.
+    pub async fn start(mut self, opened: Opened) -> Result<Started, Failure> {
+        let Opened { disk, engine, listening, first_start } = opened;
+        if let Err(failure) = self.claim_directory(&engine) {
+            engine.close();
+            return Err(failure);
+        }
+        let name = engine.identity().name;
+        let config = self.config;
+
+        let mut layers = Layers::default();
+        for feature in &mut self.features {
+            feature.before_start(&engine, &config, &self.targets);
+            layers = feature.layers(layers, &config);
+        }
+        let clock = AgreedClock::default();
+        let node = start_node(engine, &config, &clock, layers).await?;
+
+        let bound = listening.socket.local_addr();
+        let beyond_loopback = bound.is_ok_and(|bound| !bound.ip().to_canonical().is_loopback());
+        let access = Access::new(&node, self.ports, self.audit, &config.security, beyond_loopback);
+        if access.status().exposed {
+            warn!("{EXPOSED}");
+        }
+        let (set_targets, targets) = watch::channel(self.targets);
+        let seeding = SeedPreference::following(disk.clone(), &config.dir, targets.clone());
+        seeding.at_start(&node, config.seed_from.as_ref())?;
+
+        let limits = Limits::new(&config);
+        let counted = self.connections.clone();
+        let host = Host {
+            foreign_ports: self.foreign_sockets.iter().map(|(_, port)| port.clone()).collect(),
+            memory: Some(limits.memory()),
+            count_connections: Box::new(move || counted.count()),
+            ..Host::default()
+        };
+        let calls = calls_of(&self.features);
+        let console = console_of(&self.features);
+        let database = Database::new(Arc::new(host), access, config, targets, seeding, calls, console);
+        reload::apply_at_start(&database);
+        let assembled = Assembled::start(&database, self.features).await?;
+        self.probed.database.get_or_init(|| database.clone());
+
+        let own_door = database.access.ports().own.clone();
+        let servers = Servers {
+            database,
+            router: Router::new(assembled.shortcuts, assembled.routes),
+            connections: self.connections,
+            limits,
+            drain: Drain::default(),
+        };
+        let mut serving = vec![servers.start(listening.socket, Port::Own, own_door)?];
+        for (socket, foreign) in self.foreign_sockets {
+            serving.push(servers.start(socket, Port::Foreign, foreign.port.door)?);
+        }
+        info!(name, listen = listening.listen, advertise = listening.advertise, "listening");
+        output::say(&format!("calamus: {name} listens on {}", listening.listen));
+
+        Ok(Started { servers, serving, disk, clock, health: assembled.health, first_start, set_targets, tasks: assembled.tasks, last_work: assembled.last_work })
+    }
+
+    /// Checks that the open directory fits the certificates, and records how it is now served.
+    fn claim_directory(&self, engine: &Engine) -> Result<(), Failure> {
+        certificates::check(&self.ports, engine, &self.config)?;
+        self.protections.remember(&*self.disk, &self.config)?;
+        if let Some(limits) = file_system_limits(&self.config.dir) {
+            warn!("{limits}");
+        }
+        write_pid(&*self.disk, &self.config)
+    }
+}
+
+const EXPOSED: &str = "this node listens beyond loopback and takes connections without TLS: any \
+                       host that reaches its port can read and change all data; see \
+                       docs/operations/security.md";
+
+fn write_pid(disk: &dyn Disk, config: &ServeConfig) -> Result<(), Failure> {
+    let line = format!("{}\n", std::process::id());
+    small_file::write(disk, &config.dir, PID_FILE, line.as_bytes()).map_err(|error| {
+        Failure::new(
+            "cannot write the file `pid`",
+            error,
+            "check the disk of --dir",
+        )
+    })
+}
+
+async fn start_node(engine: Engine, config: &ServeConfig, clock: &AgreedClock, layers: Layers) -> Result<Node, Failure> {
+    let replication = ReplicationConfig {
+        election_timeout: config.election_timeout(),
+        heartbeat_interval: config.heartbeat_interval(),
+        seed_bytes_per_second: u64::from(config.seed_mib_s) << 20,
+        seed_hold_bytes: u64::from(config.seed_hold_mib) << 20,
+        reach: config
+            .reach()?
+            .with_members_at(config.hosts())
+            .with_dialer(config.peers.credentials().dialer().clone()),
+        merger: MergerOptions {
+            clock: clock.wall_clock(),
+            ..MergerOptions::default()
+        },
+        ..ReplicationConfig::default()
+    };
+    let started = Node::start_with_layers(engine, replication, layers).await;
+    started.map_err(|error| {
+        let next = match error {
+            NodeError::RolledBack(_) => {
+                "this directory must never be used again: remove it, and start the node with its \
+                 --name and --join; its peers then seed it"
+            }
+            _ => "run `calamus check DIR`",
+        };
+        Failure::new("cannot start the consensus of this node", error, next)
+    })
+}
+

@@ -1,0 +1,469 @@
+//! The founding of a cluster by several nodes that start with the same `--initial-cluster`, in any
+//! order.
+//!
+//! 1. A new node asks the listed members. If one of them *proposes* a cluster, it creates its
+//!    directory with that cluster's ids, and so *supports* it. Otherwise it draws ids of its own,
+//!    and proposes them.
+//! 2. Once a majority of the list supports it, itself included, the proposer *begins*: it writes
+//!    the first membership. All listed members are voters in it, the supporters under their raft
+//!    ids and the rest as unstarted members.
+//! 3. Raft elects a leader. A node that holds an entry of a leader is *founded*, and leaves this
+//!    module for good.
+//! 4. A node that is not founded *starts over* if its proposal has lost: it discards its database,
+//!    and returns to step 1.
+//!
+//! The nodes learn all this from each other's status. The high half of a cluster id is the
+//! fingerprint of the token and the list. The low half is a hash of the proposer's raft id, so it
+//! is random, and shows who may begin.
+//!
+//! # Why there are never two clusters
+//!
+//! - A cluster commits nothing, and so serves nothing, until a majority of the *whole list* holds
+//!   an entry of its leader. A directory belongs to one cluster, and is discarded only if it holds
+//!   no such entry after the consensus has stopped. Two majorities share a member, so at most one
+//!   proposal ever commits. No timeout matters for this.
+//! - Only the proposer writes a first membership, and only into an empty log. So a cluster id has
+//!   one first entry.
+//! - A restart changes nothing: the directory keeps its ids, its vote and its log. A node that
+//!   starts over draws a new raft id, so its old vote never counts again.
+//! - A member that has lost its directory joins if it reaches a founded member. If it reaches none,
+//!   it proposes, finds no majority, and starts over as soon as a founded member answers.
+//! - A node with another token or list has another fingerprint. It supports none of the others, and
+//!   none supports it.
+//!
+//! The limit is that of etcd: if a majority of the list has empty directories, and none of them
+//! reaches a founded member, they found a new cluster. The old members then belong to another
+//! cluster id, and never mix with them.
+
+use std::time::Duration;
+
+use calamus_disk::Disk;
+use calamus_proto::v1::{Member, NodeStatus};
+use calamus_replication::Node;
+use calamus_replication::cluster::membership::unstarted_name;
+use futures::future::join_all;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::peer::Peers;
+use super::first_start::{self, FirstStartFile};
+use super::join::RESPONSE_TIMEOUT;
+use super::new_raft_id;
+use crate::small_file;
+use crate::config::ServeConfig;
+use crate::config::as_etcd::AsEtcd;
+use crate::failure::Failure;
+use crate::process::{log, restart};
+
+const PAUSE: Duration = Duration::from_millis(100);
+/// How long a proposer with a majority waits for the rest.
+const GRACE: Duration = Duration::from_millis(500);
+/// How long a node waits for a silent proposer or for the first election, besides some election
+/// timeouts.
+const PATIENCE: Duration = Duration::from_secs(10);
+const PATIENT_ELECTIONS: u32 = 5;
+/// The time before the first line about missing members, and between such lines.
+const REPORT_FIRST: Duration = Duration::from_secs(2);
+const REPORT_EVERY: Duration = Duration::from_secs(15);
+
+/// The ids of a new directory.
+pub(super) struct Ids {
+    pub cluster_id: u128,
+    pub database_id: u128,
+    pub raft_id: u64,
+}
+
+/// What a node's status says about its part in a founding.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Standing {
+    pub name: String,
+    pub address: String,
+    raft_id: u64,
+    cluster_id: u128,
+    database_id: u128,
+    /// It has this node's token and list.
+    pub is_akin: bool,
+    is_proposer: bool,
+    has_voted: bool,
+    /// Its log is not empty.
+    pub has_begun: bool,
+    /// Its log has an entry of a leader.
+    pub is_founded: bool,
+}
+
+impl Standing {
+    fn of(status: NodeStatus, start: &AsEtcd) -> Standing {
+        let cluster_id = u128::from_str_radix(&status.cluster_id, 16).unwrap_or_default();
+        Standing {
+            raft_id: status.raft_id,
+            cluster_id,
+            database_id: u128::from_str_radix(&status.database_id, 16).unwrap_or_default(),
+            is_akin: (cluster_id >> 64) as u64 == start.fingerprint(),
+            is_proposer: cluster_id == proposed_id(start, status.raft_id),
+            has_voted: status.term > 0,
+            has_begun: status.last_log.is_some(),
+            is_founded: status.last_log.is_some_and(|last| last.index > 0),
+            name: status.name,
+            address: status.address,
+        }
+    }
+}
+
+fn proposed_id(start: &AsEtcd, raft_id: u64) -> u128 {
+    (u128::from(start.fingerprint()) << 64) | u128::from(xxh3_64(&raft_id.to_le_bytes()))
+}
+
+/// The answers of the other listed members.
+pub(super) struct Survey {
+    pub peers: Vec<Standing>,
+    /// Why each of the rest cannot take part.
+    missing: Vec<String>,
+}
+
+/// Asks each of the other listed members once.
+pub(super) async fn survey(caller: &Peers, start: &AsEtcd) -> Survey {
+    let asked = start
+        .others()
+        .map(|listed| caller.status(&listed.address, false, RESPONSE_TIMEOUT));
+    let answers = join_all(asked).await;
+
+    let mut survey = Survey {
+        peers: Vec::new(),
+        missing: Vec::new(),
+    };
+    for (listed, answer) in start.others().zip(answers) {
+        let mut peer = match answer {
+            Ok(answer) => Standing::of(answer.node.unwrap_or_default(), start),
+            Err(error) => {
+                survey
+                    .missing
+                    .push(format!("{}: {}", listed.name, error.message()));
+                continue;
+            }
+        };
+        if !peer.is_akin {
+            survey.missing.push(format!(
+                "{} has another --initial-cluster or --initial-cluster-token",
+                listed.name
+            ));
+        }
+        // Two addresses may lead to one node, which must not count twice.
+        if peer.name != listed.name && !peer.is_founded {
+            survey.missing.push(format!(
+                "{} answers at the address of {}",
+                peer.name, listed.name
+            ));
+            continue;
+        }
+        peer.address.clone_from(&listed.address);
+        survey.peers.push(peer);
+    }
+    survey
+}
+
+/// The ids with which a new directory supports the first proposer among `peers`, or else proposes.
+pub(super) fn ids_among(start: &AsEtcd, peers: &[Standing]) -> Ids {
+    let raft_id = new_raft_id();
+    let proposers = peers.iter().filter(|peer| peer.is_proposer);
+    match proposers.min_by_key(|peer| &peer.name) {
+        Some(proposer) => Ids {
+            cluster_id: proposer.cluster_id,
+            database_id: proposer.database_id,
+            raft_id,
+        },
+        None => Ids {
+            cluster_id: proposed_id(start, raft_id),
+            database_id: rand::random(),
+            raft_id,
+        },
+    }
+}
+
+/// What a node that is not founded does next.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Step {
+    /// Others must start or act.
+    Wait,
+    /// As `Wait`, but what it waits for may never happen.
+    WaitPatiently,
+    /// A majority supports this proposer.
+    Begin {
+        has_all: bool,
+    },
+    /// Its cluster is founded. The member at this address knows whether this node came in time to
+    /// be listed.
+    AskWhetherListed(String),
+    StartOver(&'static str),
+}
+
+fn decide(own: &Standing, peers: &[Standing], listed: usize) -> Step {
+    let (fellows, rivals): (Vec<_>, Vec<_>) = peers
+        .iter()
+        .partition(|peer| peer.cluster_id == own.cluster_id);
+    if let Some(founded) = fellows.iter().find(|peer| peer.is_founded) {
+        return Step::AskWhetherListed(founded.address.clone());
+    }
+    if rivals.iter().any(|peer| peer.is_founded) {
+        return Step::StartOver("a listed member belongs to a founded cluster");
+    }
+    if own.has_begun {
+        return Step::WaitPatiently;
+    }
+
+    let mut proposers = rivals.iter().filter(|peer| peer.is_proposer);
+    if !own.is_proposer {
+        if fellows.iter().any(|peer| peer.is_proposer) {
+            return Step::Wait;
+        }
+        if !own.has_voted && proposers.next().is_some() {
+            return Step::StartOver("another member proposes the cluster now");
+        }
+        return Step::WaitPatiently;
+    }
+    if proposers.any(|peer| peer.has_begun || peer.name < own.name) {
+        return Step::StartOver("another member proposes the cluster too, and comes first");
+    }
+
+    let supporters = fellows.len() + 1;
+    if supporters > listed / 2 {
+        Step::Begin {
+            has_all: supporters == listed,
+        }
+    } else {
+        Step::Wait
+    }
+}
+
+/// The settings of the founding that the directory takes part in, if it does.
+pub fn under_way<'c>(config: &'c ServeConfig, disk: &dyn Disk) -> Option<&'c AsEtcd> {
+    let start = config.as_etcd.as_ref()?;
+    let file: FirstStartFile =
+        small_file::read_json(disk, &config.dir, first_start::FILE).ok()??;
+    file.is_founding.then_some(start)
+}
+
+/// Returns once `node` is founded. If it starts over, the process is replaced.
+pub async fn run(
+    node: &Node,
+    disk: &dyn Disk,
+    config: &ServeConfig,
+    start: &AsEtcd,
+) -> Result<(), Failure> {
+    let founded = async {
+        while !is_founded(node) {
+            sleep(PAUSE / 5).await;
+        }
+    };
+    let patience = PATIENCE + config.election_timeout().end * PATIENT_ELECTIONS;
+    let why = tokio::select! {
+        biased;
+        () = founded => return Ok(()),
+        why = take_part(node, start, patience) => why,
+    };
+
+    info!(why, "this node has no data yet, and starts over");
+    log::expect_shutdown();
+    let failed = |error: &dyn std::fmt::Display| {
+        Failure::new("this node cannot start over", error, "start it again")
+    };
+    node.shutdown(false).await.map_err(|error| failed(&error))?;
+    // An entry may have arrived until the consensus stopped. Without `node.meta`, the next start
+    // clears the rest.
+    if !is_founded(node) {
+        small_file::remove(disk, &config.dir, "node.meta").map_err(|error| failed(&error))?;
+    }
+    Err(restart::start_over())
+}
+
+fn is_founded(node: &Node) -> bool {
+    node.engine()
+        .log_state()
+        .last
+        .is_some_and(|last| last.index.0 > 0)
+}
+
+/// Proposes or supports. Returns only with the reason to start over.
+async fn take_part(node: &Node, start: &AsEtcd, patience: Duration) -> &'static str {
+    let caller = Peers::of(node);
+let mut previous = Step::Wait;
+    let mut since = Instant::now();
+    let mut next_report = since + REPORT_FIRST;
+    loop {
+        let Survey { peers, missing } = survey(&caller, start).await;
+        let own = Standing::of(node.status(), start);
+        if !own.is_akin || !start.is_new {
+            return "the initial cluster, its token or its state has changed";
+        }
+
+        let step = decide(&own, &peers, start.members.len());
+        if step != previous {
+            since = Instant::now();
+        }
+        match &step {
+            Step::StartOver(why) => return why,
+            Step::WaitPatiently if since.elapsed() > patience => {
+                return "the founding makes no progress";
+            }
+            Step::AskWhetherListed(host) if is_left_out(&caller, host, own.raft_id).await => {
+                return "the cluster was founded before its proposer saw this node";
+            }
+            Step::Begin { has_all } if *has_all || since.elapsed() > GRACE => {
+                info!("a majority of the initial cluster is there; founding the cluster");
+                let members = first_members(start, &own, &peers);
+                if let Err(error) = node.bootstrap_with(&members).await {
+                    warn!(%error, "cannot write the first membership");
+                    sleep(patience).await;
+                    return "the founding has failed";
+                }
+            }
+            _ => {}
+        }
+
+        if Instant::now() >= next_report {
+            warn!(
+                missing = missing.join("; "),
+                "waiting for a majority of --initial-cluster"
+            );
+            next_report = Instant::now() + REPORT_EVERY;
+        }
+        previous = step;
+        sleep(PAUSE).await;
+    }
+}
+
+/// Whether the node at `host` knows the members, and `raft_id` is not among them.
+async fn is_left_out(caller: &Peers, host: &str, raft_id: u64) -> bool {
+    let Ok(answer) = caller.status(host, true, RESPONSE_TIMEOUT).await else {
+        return false;
+    };
+    let is_listed = answer
+        .members
+        .iter()
+        .any(|member| member.raft_id == raft_id);
+    !answer.members.is_empty() && !is_listed
+}
+
+fn first_members(start: &AsEtcd, own: &Standing, peers: &[Standing]) -> Vec<Member> {
+    let supporters = peers
+        .iter()
+        .chain([own])
+        .filter(|peer| peer.cluster_id == own.cluster_id);
+    let mut members = Vec::new();
+    for listed in &start.members {
+        let (name, raft_id) = match supporters.clone().find(|peer| peer.name == listed.name) {
+            Some(supporter) => (supporter.name.clone(), supporter.raft_id),
+            None => {
+                let raft_id = new_raft_id();
+                (unstarted_name(raft_id), raft_id)
+            }
+        };
+        members.push(Member {
+            name,
+            raft_id,
+            address: listed.address.clone(),
+            ..Member::default()
+        });
+    }
+    members
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn supporter(name: &str, cluster_id: u128) -> Standing {
+        Standing {
+            name: name.to_owned(),
+            address: name.to_owned(),
+            cluster_id,
+            is_akin: true,
+            ..Standing::default()
+        }
+    }
+
+    fn proposer(name: &str, cluster_id: u128) -> Standing {
+        Standing {
+            is_proposer: true,
+            ..supporter(name, cluster_id)
+        }
+    }
+
+    fn founded(name: &str, cluster_id: u128) -> Standing {
+        Standing {
+            has_begun: true,
+            is_founded: true,
+            ..supporter(name, cluster_id)
+        }
+    }
+
+    fn starts_over(own: &Standing, peers: &[Standing]) -> bool {
+        matches!(decide(own, peers, 3), Step::StartOver(_))
+    }
+
+    #[test]
+    fn only_a_proposer_with_a_majority_of_the_whole_list_begins() {
+        let own = proposer("a", 1);
+        assert_eq!(decide(&own, &[], 3), Step::Wait);
+        assert_eq!(
+            decide(&own, &[supporter("b", 2), supporter("c", 2)], 3),
+            Step::Wait
+        );
+        assert_eq!(decide(&own, &[supporter("b", 1)], 4), Step::Wait);
+        assert_eq!(
+            decide(&own, &[supporter("b", 1)], 3),
+            Step::Begin { has_all: false }
+        );
+        assert_eq!(
+            decide(&own, &[supporter("b", 1)], 2),
+            Step::Begin { has_all: true }
+        );
+        assert_eq!(
+            decide(&supporter("b", 1), &[own.clone(), supporter("c", 1)], 3),
+            Step::Wait
+        );
+        let begun = Standing {
+            has_begun: true,
+            ..own
+        };
+        assert_eq!(decide(&begun, &[supporter("b", 1)], 3), Step::WaitPatiently);
+    }
+
+    #[test]
+    fn of_two_proposers_exactly_one_gives_way() {
+        assert!(!starts_over(&proposer("a", 1), &[proposer("b", 2)]));
+        assert!(starts_over(&proposer("b", 2), &[proposer("a", 1)]));
+        let begun = Standing {
+            has_begun: true,
+            ..proposer("b", 2)
+        };
+        assert!(starts_over(&proposer("a", 1), std::slice::from_ref(&begun)));
+        assert!(!starts_over(&begun, &[proposer("a", 1)]));
+    }
+
+    #[test]
+    fn a_founded_member_ends_every_other_proposal() {
+        assert!(starts_over(
+            &proposer("a", 1),
+            &[supporter("b", 1), founded("c", 2)]
+        ));
+        assert!(starts_over(
+            &supporter("b", 1),
+            &[proposer("a", 1), founded("c", 2)]
+        ));
+        assert_eq!(
+            decide(&supporter("b", 1), &[founded("c", 1)], 3),
+            Step::AskWhetherListed("c".to_owned())
+        );
+    }
+
+    #[test]
+    fn a_supporter_that_has_voted_does_not_leave_at_once() {
+        assert!(starts_over(&supporter("b", 1), &[proposer("c", 2)]));
+        let voted = Standing {
+            has_voted: true,
+            ..supporter("b", 1)
+        };
+        assert_eq!(decide(&voted, &[proposer("c", 2)], 3), Step::WaitPatiently);
+    }
+}
