@@ -6,7 +6,6 @@ use std::{env, fs};
 use prost::Message;
 use tonic_prost_build::{Builder, FileDescriptorSet};
 
-
 const ETCD_FILES: [&str; 6] = [
     "etcd/data.proto",
     "etcd/cluster.proto",
@@ -89,7 +88,10 @@ fn own_files() -> std::io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir("calamus/v1")? {
         let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "proto") {
+        if path
+            .extension()
+            .is_some_and(|extension| extension == "proto")
+        {
             files.push(path);
         }
     }

@@ -23,6 +23,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         list += &format!("{name}::feature, ");
     }
     list += "]";
-    fs::write(PathBuf::from(env::var("OUT_DIR")?).join("features.rs"), list)?;
+    fs::write(
+        PathBuf::from(env::var("OUT_DIR")?).join("features.rs"),
+        list,
+    )?;
     Ok(())
 }

@@ -5,7 +5,9 @@
 pub mod backup {
     /// Converts the engine's types to protocol messages.
     pub mod describe {
-        pub use calamus_host::places::describe::{backup, catalog, done, log_id, newest, progress, stage};
+        pub use calamus_host::places::describe::{
+            backup, catalog, done, log_id, newest, progress, stage,
+        };
     }
 
     /// The errors of backup requests.
@@ -17,7 +19,9 @@ pub mod backup {
     pub mod object {
         #[doc(hidden)]
         pub use calamus_host::places::object::RetryPolicy as Patience;
-        pub use calamus_host::places::object::{BucketStore, PIECE_BYTES, PIECES_UNDER_WAY, RetryPolicy};
+        pub use calamus_host::places::object::{
+            BucketStore, PIECE_BYTES, PIECES_UNDER_WAY, RetryPolicy,
+        };
     }
 
     /// Backup locations, and their names in a node's configuration.
@@ -39,13 +43,17 @@ pub mod config {
 
     /// Fault injection, for tests and drills.
     pub mod faults {
-        pub use calamus_host::config::faults::{FaultGate, from_environment, kv_is_shut, raft_id_is_kept, split_percent};
+        pub use calamus_host::config::faults::{
+            FaultGate, from_environment, kv_is_shut, raft_id_is_kept, split_percent,
+        };
     }
 
     /// The backup targets of a configuration file.
     pub mod file {
         pub use calamus_host::config::file::Settings;
-        pub use calamus_host::places::settings::{BackupSettings, ScheduleSettings, TargetSettings};
+        pub use calamus_host::places::settings::{
+            BackupSettings, ScheduleSettings, TargetSettings,
+        };
     }
 }
 
@@ -66,7 +74,10 @@ pub mod peer {
     use calamus_host::peer::Peers;
     pub use calamus_host::peer::{FORWARDED_METADATA, innermost, mark_forwarded, may_pass};
     use calamus_proto::v1::cluster_client::ClusterClient;
-    use calamus_proto::v1::{AddRequest, AddResponse, FreezeRequest, FreezeResponse, SeedFromRequest, SeedFromResponse, StatusResponse};
+    use calamus_proto::v1::{
+        AddRequest, AddResponse, FreezeRequest, FreezeResponse, SeedFromRequest, SeedFromResponse,
+        StatusResponse,
+    };
     use tonic::Status;
     use tonic::transport::Channel;
 
@@ -76,7 +87,10 @@ pub mod peer {
     }
 
     /// Connects to the `Cluster` service at `address` (HOST:PORT).
-    pub async fn connect(address: &str, within: Duration) -> Result<ClusterClient<Channel>, Status> {
+    pub async fn connect(
+        address: &str,
+        within: Duration,
+    ) -> Result<ClusterClient<Channel>, Status> {
         Peers::default().connect(address, within).await
     }
 
@@ -87,22 +101,38 @@ pub mod peer {
 
     /// Fetches the status of the node at `address`, and with `all_nodes` that of every member it
     /// knows.
-    pub async fn status(address: &str, all_nodes: bool, limit: Duration) -> Result<StatusResponse, Status> {
+    pub async fn status(
+        address: &str,
+        all_nodes: bool,
+        limit: Duration,
+    ) -> Result<StatusResponse, Status> {
         Peers::default().status(address, all_nodes, limit).await
     }
 
     /// Adds a node to the cluster of the node at `address`.
-    pub async fn add(address: &str, request: AddRequest, limit: Duration) -> Result<AddResponse, Status> {
+    pub async fn add(
+        address: &str,
+        request: AddRequest,
+        limit: Duration,
+    ) -> Result<AddResponse, Status> {
         Peers::default().add(address, request, limit).await
     }
 
     /// Stops or resumes the admission of transactions on the node at `address`.
-    pub async fn freeze(address: &str, request: FreezeRequest, limit: Duration) -> Result<FreezeResponse, Status> {
+    pub async fn freeze(
+        address: &str,
+        request: FreezeRequest,
+        limit: Duration,
+    ) -> Result<FreezeResponse, Status> {
         Peers::default().freeze(address, request, limit).await
     }
 
     /// Sets the preferred seeding source of the node at `address`.
-    pub async fn seed_from(address: &str, request: SeedFromRequest, limit: Duration) -> Result<SeedFromResponse, Status> {
+    pub async fn seed_from(
+        address: &str,
+        request: SeedFromRequest,
+        limit: Duration,
+    ) -> Result<SeedFromResponse, Status> {
         Peers::default().seed_from(address, request, limit).await
     }
 }
@@ -166,7 +196,12 @@ pub mod services {
     /// Builds the services of `node`, and the handle that sets their health. Health starts as
     /// NOT_SERVING. The services admit every caller: TLS and access control belong to
     /// `calamus serve`, as do the features that need a layer.
-    pub async fn routes(node: &Node, targets: Targets, runs: Runs, wishes: SeedPreference) -> Result<(Routes, Health), tonic_reflection::server::Error> {
+    pub async fn routes(
+        node: &Node,
+        targets: Targets,
+        runs: Runs,
+        wishes: SeedPreference,
+    ) -> Result<(Routes, Health), tonic_reflection::server::Error> {
         let features = vec![
             feature_backup::feature_with(runs),
             feature_cluster::feature(),
@@ -178,9 +213,19 @@ pub mod services {
         let config = ServeConfig::defaults(&FEATURES.serve_flags());
         let calls = calls_of(&features);
         let console = console_of(&features);
-        let database = Database::new(Arc::default(), Access::plain(node), config, targets.fixed(), wishes, calls, console);
+        let database = Database::new(
+            Arc::default(),
+            Access::plain(node),
+            config,
+            targets.fixed(),
+            wishes,
+            calls,
+            console,
+        );
         let assembled = Assembled::start(&database, features).await;
-        let assembled = assembled.map_err(|failure| tonic_reflection::server::Error::InvalidFileDescriptorSet(failure.to_string()))?;
+        let assembled = assembled.map_err(|failure| {
+            tonic_reflection::server::Error::InvalidFileDescriptorSet(failure.to_string())
+        })?;
         Ok((assembled.routes, assembled.health))
     }
 }

@@ -33,7 +33,11 @@ fn no_crate_of_the_server_knows_a_feature_but_the_server_itself() {
             forbidden.push("calamus-commands");
         }
         for name in forbidden {
-            assert!(!dependencies.contains(name), "{} depends on {name}", folder.display());
+            assert!(
+                !dependencies.contains(name),
+                "{} depends on {name}",
+                folder.display()
+            );
         }
     }
 }
@@ -64,8 +68,12 @@ fn each_way_to_name_a_room_is_found() {
 fn rooms_of(sources: &Path) -> Vec<String> {
     let lib = fs::read_to_string(sources.join("lib.rs")).unwrap();
     let (_, table) = lib.split_once("//! | room |").expect("a table of rooms");
-    let rows = table.lines().skip(2).take_while(|line| line.starts_with("//! |"));
-    rows.map(|row| row.split('`').nth(1).unwrap().to_owned()).collect()
+    let rows = table
+        .lines()
+        .skip(2)
+        .take_while(|line| line.starts_with("//! |"));
+    rows.map(|row| row.split('`').nth(1).unwrap().to_owned())
+        .collect()
 }
 
 fn check_rooms(sources: &Path) {
@@ -96,13 +104,18 @@ fn check_rooms(sources: &Path) {
         }
     }
     assert!(imports > 20, "only {imports} imports were found");
-    assert!(faults.is_empty(), "import a later room, by its own path: {faults:#?}");
+    assert!(
+        faults.is_empty(),
+        "import a later room, by its own path: {faults:#?}"
+    );
 }
 
 /// The first segment of each path from the crate's root, in a module that is `depth` below it.
 fn named_rooms(source: &str, depth: usize) -> Vec<String> {
     let product = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
-    let lines = product.lines().filter(|line| !line.trim_start().starts_with("//"));
+    let lines = product
+        .lines()
+        .filter(|line| !line.trim_start().starts_with("//"));
     let code = lines.collect::<Vec<_>>().join("\n");
     let mut rooms = Vec::new();
     for root in ["crate::".to_owned(), "super::".repeat(depth)] {

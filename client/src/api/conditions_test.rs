@@ -438,7 +438,9 @@ async fn reads_avoid_a_failed_or_lagging_node_unless_it_is_the_only_endpoint() {
     };
     for (named, asked) in [(&fakes[..], "n2"), (&fakes[..1], "n1")] {
         let client = connect(named, options()).await;
-        client.avoid_if_lagging(&fakes[0].address, Some(&old));
+        client
+            .retrier
+            .avoid_if_lagging(&fakes[0].address, Some(&old));
         assert_eq!(node_of_read(&client).await, asked);
     }
     fakes[0].script.lock().unwrap().status.working = Some(false);

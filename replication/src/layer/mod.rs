@@ -270,14 +270,22 @@ impl Layers {
         let own_tree = format!("${}", L::NAME);
         for tree in L::PUBLIC_TREES {
             let family = tree.name().split('.').next();
-            assert_eq!(family, Some(&*own_tree), "a layer may publish only its own trees");
+            assert_eq!(
+                family,
+                Some(&*own_tree),
+                "a layer may publish only its own trees"
+            );
         }
         self.0.push(Box::new(Slot::new(layer)));
         self
     }
 
     pub(crate) fn public_trees(&self) -> PublicTrees {
-        self.0.iter().flat_map(|slot| slot.public_trees).copied().collect()
+        self.0
+            .iter()
+            .flat_map(|slot| slot.public_trees)
+            .copied()
+            .collect()
     }
 }
 

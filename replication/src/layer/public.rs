@@ -16,13 +16,19 @@ impl PublicTree {
     /// The tree `name`, which includes its `$`.
     #[must_use]
     pub const fn new(name: &'static str) -> PublicTree {
-        PublicTree { name, trailer_bytes: 0 }
+        PublicTree {
+            name,
+            trailer_bytes: 0,
+        }
     }
 
     /// Hides the last bytes of each value, in which the layer keeps data of its own.
     #[must_use]
     pub const fn with_trailer(self, trailer_bytes: usize) -> PublicTree {
-        PublicTree { trailer_bytes, ..self }
+        PublicTree {
+            trailer_bytes,
+            ..self
+        }
     }
 
     /// The name of the tree.

@@ -26,22 +26,24 @@ mod reads_test;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use calamus_tls::Dialer;
 use calamus_disk::ids::{RaftId, Term};
 use calamus_engine::ReadTxn;
 use calamus_engine::replica::Engine;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_server::RaftServer;
-use calamus_proto::v1::{AddRequest, AddResponse, ChangeResponse, Consistency, FreezeResponse, Member, NodeStatus, ObserveRequest, PromoteRequest, ReadPoint, RemoveRequest, RemoveResponse, ReplaceRequest, SeenTxn, TransferRequest, TransferResponse, TxnRequest, TxnResponse};
+use calamus_proto::v1::{
+    AddRequest, AddResponse, ChangeResponse, Consistency, FreezeResponse, Member, NodeStatus,
+    ObserveRequest, PromoteRequest, ReadPoint, RemoveRequest, RemoveResponse, ReplaceRequest,
+    SeenTxn, TransferRequest, TransferResponse, TxnRequest, TxnResponse,
+};
+use calamus_tls::Dialer;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
 
-use crate::layer::{PublicTrees, Layers};
-use crate::leader::merger::{WallClock, Merger, MergerStats, consensus_stopped};
 use self::forward::{Forwarding, unless_superseded};
 use self::reads::Reads;
 use self::service::{Forwarder, RaftService};
@@ -53,6 +55,8 @@ use crate::cluster::{discovery, failover, leadership, membership, repair, trimmi
 use crate::consensus::{Consensus, Leadership};
 use crate::error::{NodeError, TxnError, reason};
 use crate::layer::feed::Feeding;
+use crate::layer::{Layers, PublicTrees};
+use crate::leader::merger::{Merger, MergerStats, WallClock, consensus_stopped};
 use crate::options::NodeConfig;
 use crate::raft::core::Core;
 use crate::types::NodeInfo;
@@ -162,7 +166,11 @@ impl Node {
             forwarding,
             seeding,
             seed_pace,
-            tasks, public_trees, wall_clock: config.merger.clock, dialer, _feeds,
+            tasks,
+            public_trees,
+            wall_clock: config.merger.clock,
+            dialer,
+            _feeds,
         };
         Ok(Self {
             inner: Arc::new(parts),

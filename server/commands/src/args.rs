@@ -1,8 +1,8 @@
 //! Options that several data commands share.
 
 use calamus_client::{Client, KeyRange, Position, Range, ReadAs, SeenTxn, Tree};
-use clap::Args;
 use calamus_host::failure::{Exit, Failure};
+use clap::Args;
 
 use crate::bytes;
 use crate::common::say_if_not_there_yet;
@@ -128,4 +128,3 @@ pub fn seconds(text: &str) -> Result<f64, String> {
         _ => Err("a number of seconds above 0 and at most 1000000".to_owned()),
     }
 }
-

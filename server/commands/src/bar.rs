@@ -4,9 +4,9 @@ use std::io::IsTerminal;
 use std::ops::ControlFlow;
 
 use calamus_engine::backup::BackupProgress;
+use calamus_host::places::describe;
 use calamus_proto::v1;
 use indicatif::{ProgressBar, ProgressStyle};
-use calamus_host::places::describe;
 
 use crate::interrupt;
 

@@ -3,8 +3,8 @@
 use std::fmt::Write;
 
 use calamus_client::KeyValue;
-use serde_json::{Map, Value, json};
 use calamus_host::failure::{Exit, Failure};
+use serde_json::{Map, Value, json};
 
 /// Parses an argument as text or as hex digits. `what` names it in errors.
 pub fn parse(text: &str, hex: bool, what: &str) -> Result<Vec<u8>, Failure> {
@@ -83,12 +83,7 @@ pub fn escape(bytes: &[u8]) -> String {
 
 /// Sets `NAME_hex` to the hex digits. Without `hex`, also sets `NAME` to the text, or to null if
 /// the bytes are not UTF-8, so that the set of fields does not depend on the data.
-pub fn set_json(
-    object: &mut Map<String, Value>,
-    name: &str,
-    bytes: &[u8],
-    hex: bool,
-) {
+pub fn set_json(object: &mut Map<String, Value>, name: &str, bytes: &[u8], hex: bool) {
     if !hex {
         object.insert(name.to_owned(), std::str::from_utf8(bytes).ok().into());
     }

@@ -8,12 +8,12 @@ use std::path::Path;
 use atomic_write_file::AtomicWriteFile;
 use atomic_write_file::unix::OpenOptionsExt as _;
 use calamus_client::{Client, ConnectError, Options, ReadAs, Waiting, WaitingReason};
-use clap::{ArgMatches, Args, Command, FromArgMatches};
-use serde_json::Value;
 use calamus_host::config::{Endpoint, EndpointList};
 use calamus_host::failure::{Exit, Failure};
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use serde_json::Value;
 
-use crate::credentials::{user_peers, CHECK_CREDENTIALS};
+use crate::credentials::{CHECK_CREDENTIALS, user_peers};
 
 /// Where `calamus dev` listens by default, when those ports are free.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
@@ -101,9 +101,13 @@ impl ClientArgs {
         let new_file = options.topology_file.clone().filter(|file| !file.exists());
         let is_decided = options.topology_file.is_some() && new_file.is_none();
         let endpoints = self.endpoints.iter().map(Endpoint::as_str);
-        let client =
-            Client::connect_as_and_report(endpoints, options, user_peers().credentials().clone(), report_waiting)
-                .await;
+        let client = Client::connect_as_and_report(
+            endpoints,
+            options,
+            user_peers().credentials().clone(),
+            report_waiting,
+        )
+        .await;
         let client = client.map_err(|error| not_connected(&error))?;
         if is_decided {
             return Ok(client);

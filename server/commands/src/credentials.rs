@@ -6,14 +6,14 @@
 use std::io::{IsTerminal, Write, stderr};
 use std::path::{Path, PathBuf};
 
-use parking_lot::Mutex;
-use calamus_host::peer::Peers;
 use calamus_client::Credentials;
+use calamus_host::config::security::CertificateFlags;
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::peer::Peers;
+use calamus_host::text::decode_text;
 use calamus_tls::{Dialer, Role, Tls};
 use clap::Args;
-use calamus_host::failure::{Exit, Failure};
-use calamus_host::text::decode_text;
-use calamus_host::config::security::CertificateFlags;
+use parking_lot::Mutex;
 
 /// The advice after a node has refused the credentials, or its certificate was refused.
 pub const CHECK_CREDENTIALS: &str =

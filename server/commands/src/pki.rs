@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::names::node_name;
 use calamus_tls::pki::{AUTHORITY_KEY, Authority, check_host, check_name, in_days};
 use calamus_tls::{Certificate, FileError, Files, Holder, Role, Tls, date, files};
 use clap::{Args, Subcommand, value_parser};
 use serde_json::{Value, json};
-use calamus_host::failure::{Exit, Failure};
-use calamus_host::names::node_name;
 
 use crate::common::print;
 

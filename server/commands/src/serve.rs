@@ -1,13 +1,13 @@
 //! `calamus serve`: combines the flags with the file, sets up the log and runs one node.
 
-use calamus_host::feature::Features;
-use clap::Args;
-use calamus_host::failure::{Exit, Failure};
 use calamus_host::config::ServeConfig;
 use calamus_host::config::faults::FaultGate;
 use calamus_host::config::flags::{self, Variables};
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::feature::Features;
 use calamus_host::process::log::{self, LogFormat};
 use calamus_host::process::output;
+use clap::Args;
 
 /// Runs one node.
 ///

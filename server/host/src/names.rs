@@ -24,7 +24,7 @@ pub fn node_name(text: &str) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
-use super::*;
+    use super::*;
 
     #[test]
     fn node_names_are_validated() {
@@ -35,5 +35,4 @@ use super::*;
             assert!(node_name(bad).is_err(), "{bad}");
         }
     }
-
 }

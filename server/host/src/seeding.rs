@@ -22,16 +22,12 @@ use calamus_replication::cluster::seeding::archive::SeedArchive;
 use tracing::{info, warn};
 
 use crate::config::PreferredSource;
-use crate::places::targets::{CurrentTargets, PlaceUrl, Targets};
 use crate::failure::Failure;
+use crate::places::targets::{CurrentTargets, PlaceUrl, Targets};
 use crate::small_file;
-
 
 /// The file that stores the preference.
 const FILE: &str = "seed-from";
-
-
-
 
 /// Stores a node's preferred source, and passes it to replication.
 #[derive(Clone)]
@@ -56,9 +52,7 @@ impl SeedPreference {
         }
     }
 
-    
-
-/// Applies the source `given` on the command line, or else the stored one.
+    /// Applies the source `given` on the command line, or else the stored one.
     ///
     /// # Errors
     /// If `given` is an unknown target, or the disk fails.

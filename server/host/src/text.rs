@@ -26,4 +26,3 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
         }),
     }
 }
-

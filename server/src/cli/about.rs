@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
-use clap::{Subcommand, CommandFactory};
+use calamus_commands::common::print;
+use clap::{CommandFactory, Subcommand};
 use clap_complete::Shell;
 use serde_json::json;
-use calamus_commands::common::print;
 
 use super::{Cli, Exit, Failure};
 

@@ -39,7 +39,6 @@ const EXIT_CODES: &str = "Exit codes: 0 success; 1 failed without changing anyth
                           command line; 3 outcome unknown; 4 negative result (key not found, \
                           guards failed, damage found, drill failed, condition not met).";
 
-
 // The commands that run a node. The features add their flags to both.
 #[derive(Subcommand)]
 enum NodeCommand {
@@ -66,7 +65,8 @@ struct Given(ArgMatches);
 
 impl Subcommand for Given {
     fn augment_subcommands(program: Command) -> Command {
-        let mut program = NodeCommand::augment_subcommands(program).mut_subcommands(|serve| FEATURES.add_flags(serve));
+        let mut program = NodeCommand::augment_subcommands(program)
+            .mut_subcommands(|serve| FEATURES.add_flags(serve));
         program = OwnCommand::augment_subcommands(program);
         for feature in FEATURES.create() {
             program = feature.commands(program);
@@ -148,4 +148,3 @@ fn finish(ended: Result<Exit, Failure>) -> ExitCode {
     output::finish();
     exit.into()
 }
-

@@ -82,7 +82,7 @@ impl TwinTrees {
                 );
             }
             Appended::NotAtEdge => {
-                drop(insert_with_last_leaf(store, tree, edge, &name, &value, TxnId(1)).unwrap())
+                insert_with_last_leaf(store, tree, edge, &name, &value, TxnId(1)).unwrap();
             }
         }
         let (store, tree) = &mut self.inserted;

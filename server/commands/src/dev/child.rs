@@ -6,10 +6,10 @@ use std::process::{Command, ExitStatus};
 
 use calamus_harness::process::Process;
 use calamus_harness::serve::{self, SERVE};
-use tokio::signal::unix::{Signal, SignalKind};
 use calamus_host::config::security::CertificateFlags;
 use calamus_host::failure::Failure;
 use calamus_host::process::signals::take;
+use tokio::signal::unix::{Signal, SignalKind};
 
 use super::layout::{DevNode, Layout};
 

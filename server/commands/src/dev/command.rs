@@ -2,9 +2,9 @@
 
 use std::path::PathBuf;
 
-use clap::Args;
-use calamus_host::failure::{Exit, Failure};
 use calamus_host::config::DEFAULT_LOG;
+use calamus_host::failure::{Exit, Failure};
+use clap::Args;
 
 use crate::dev::{DEFAULT_FIRST_PORT, DevOptions, Extras};
 

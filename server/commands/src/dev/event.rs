@@ -1,8 +1,8 @@
 //! The events that `dev` prints, as text or as JSON lines.
 
+use calamus_host::process::output;
 use comfy_table::Table;
 use serde::Serialize;
-use calamus_host::process::output;
 
 use super::layout::{DEFAULT_FIRST_PORT, Layout, program, shell_path, short};
 use super::monitor::{Monitor, NodeView};
@@ -150,7 +150,11 @@ fn hints(layout: &Layout) -> String {
         );
     }
     if let [first, _, _, ..] = &layout.nodes[..] {
-        let pid_file = shell_path(&layout.node_dir(&first.name).join(calamus_host::startup::PID_FILE));
+        let pid_file = shell_path(
+            &layout
+                .node_dir(&first.name)
+                .join(calamus_host::startup::PID_FILE),
+        );
         text +=
             &format!("Then kill a node and repeat the commands:\n  kill -9 $(cat {pid_file})\n");
     }

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use calamus_disk::{Disk, RealDisk};
 use calamus_engine::replica::Engine;
 use calamus_harness::ports::free_address;
-use serde::{Deserialize, Serialize};
 use calamus_host::failure::Failure;
-use calamus_host::startup::PID_FILE;
 use calamus_host::small_file;
+use calamus_host::startup::PID_FILE;
+use serde::{Deserialize, Serialize};
 
 use super::DevOptions;
 

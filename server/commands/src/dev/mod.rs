@@ -28,13 +28,13 @@ mod start;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use tokio::signal::unix::{Signal, SignalKind};
 use calamus_host::failure::Failure;
 use calamus_host::process::signals::{Harmless, take};
 use calamus_host::process::{output, parent};
 use child::Children;
 use event::{Event, Printer};
 use monitor::Monitor;
+use tokio::signal::unix::{Signal, SignalKind};
 
 pub use layout::DEFAULT_FIRST_PORT;
 

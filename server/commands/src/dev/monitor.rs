@@ -11,10 +11,10 @@ use calamus_proto::v1::{NodeStatus, Role};
 use futures::future::join_all;
 use serde::Serialize;
 
-use crate::credentials::user_peers;
 use super::child::Children;
 use super::event::Event;
 use super::layout::Layout;
+use crate::credentials::user_peers;
 use crate::table::role_word;
 
 /// A node that takes longer to respond counts as silent.
@@ -108,7 +108,10 @@ impl Monitor {
     /// Requests the status of every node.
     pub async fn probe(&self, children: &Children) -> Vec<NodeProbe> {
         join_all(self.layout.nodes.iter().map(|node| async {
-            match user_peers().status(&node.address, false, STATUS_TIMEOUT).await {
+            match user_peers()
+                .status(&node.address, false, STATUS_TIMEOUT)
+                .await
+            {
                 Ok(probe) => match probe.node {
                     Some(status) if self.is_ours(&status, &node.name, children) => {
                         NodeProbe::Status(Box::new(status))

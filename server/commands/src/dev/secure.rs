@@ -2,14 +2,14 @@
 //! password, and may only read and write the tree `greetings`.
 
 use calamus_client::{Client, Credentials, Options};
+use calamus_host::failure::Failure;
 use calamus_proto::v1::change_access_request::Change;
 use calamus_proto::v1::{AccessRole, Grant, NewPassword, UserChange};
 use calamus_tls::pki::{self, Authority, in_days};
 use rand::distr::{Alphanumeric, SampleString};
-use calamus_host::failure::Failure;
 
-use crate::credentials::{user_peers, act_as};
 use super::layout::{CERTS, Layout};
+use crate::credentials::{act_as, user_peers};
 
 /// The file in the certificates' directory that holds ann's password.
 pub const PASSWORD_FILE: &str = "ann.password";

@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use calamus_disk::{Disk, RealDisk};
 use calamus_harness::Wait;
-use calamus_proto::v1::{FreezeRequest, NodeStatus, Role};
-use futures::future::join_all;
-use rustix::process::{Pid, Signal, kill_process};
 use calamus_host::failure::Failure;
 use calamus_host::small_file;
 use calamus_host::startup::PID_FILE;
+use calamus_proto::v1::{FreezeRequest, NodeStatus, Role};
+use futures::future::join_all;
+use rustix::process::{Pid, Signal, kill_process};
 
-use crate::credentials::user_peers;
 use super::child::Children;
 use super::event::{Event, Printer};
 use super::layout::Layout;
 use super::monitor::{Monitor, NodeProbe};
+use crate::credentials::user_peers;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the nodes may take to reach the same state.
@@ -37,9 +37,9 @@ pub async fn shut_down(
 ) -> Result<(), Failure> {
     printer.print(&Event::Ending);
     let ours = live(children, monitor).await;
-    let freezes = ours
-        .iter()
-        .map(|node| user_peers().freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT));
+    let freezes = ours.iter().map(|node| {
+        user_peers().freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT)
+    });
     join_all(freezes).await;
     let converged = converge(children, monitor).await;
     printer.print(&converged);
@@ -104,7 +104,9 @@ async fn converge(children: &Children, monitor: &Monitor) -> Event {
         let mut live = live(children, monitor).await;
         // A removed node receives no more entries, so wait only for the leader's members.
         if let Some(leader) = live.iter().find(|status| status.role() == Role::Leader)
-            && let Ok(view) = user_peers().status(&leader.address, true, CALL_TIMEOUT).await
+            && let Ok(view) = user_peers()
+                .status(&leader.address, true, CALL_TIMEOUT)
+                .await
         {
             live.retain(|status| {
                 view.members

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use calamus_harness::Wait;
 use calamus_harness::process::tail;
-use calamus_proto::v1::{NodeStatus, Role};
 use calamus_host::failure::Failure;
+use calamus_proto::v1::{NodeStatus, Role};
 
 use super::child::{ChildExit, Children};
 use super::event::Printer;

@@ -16,15 +16,15 @@ use calamus_drill::scenario::{self, Monitoring, RunningCluster, Scenario, Settin
 use calamus_drill::timeline::{Gap, Timeline};
 use calamus_drill::verdict::Run;
 use calamus_harness::{Cluster, Plan};
-use clap::{Args, ValueEnum};
-use serde_json::json;
-use tokio::signal::unix::{SignalKind, signal};
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
+use clap::{Args, ValueEnum};
 use live::Live;
+use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
 
-use crate::credentials::{user_peers, CredentialFlags};
 use crate::common::print;
+use crate::credentials::{CredentialFlags, user_peers};
 
 /// Injects faults into a cluster under load and reports whether any write was lost. By default it
 /// runs the standard scenarios, each on a temporary three-node cluster on this machine. Exits with

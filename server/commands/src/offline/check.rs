@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use calamus_engine::care::{DirectoryReport, Finding, check_directory};
+use calamus_host::failure::{Exit, Failure};
 use clap::Args;
 use serde_json::json;
-use calamus_host::failure::{Exit, Failure};
 
 use super::{node_disk, open_advice, print_report, progress_bar};
 use crate::table::{log_id_json, or_dash};

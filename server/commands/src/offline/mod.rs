@@ -13,8 +13,8 @@ use calamus_disk::{Disk, RealDisk};
 use calamus_engine::OpenError;
 use calamus_engine::care::verify::Progress;
 use calamus_engine::replica::Engine;
-use indicatif::{ProgressBar, ProgressStyle};
 use calamus_host::failure::{Exit, Failure};
+use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::common::print;
 

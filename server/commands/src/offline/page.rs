@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use calamus_disk::ids::PageNumber;
 use calamus_engine::care::{PageContent, PageReport, inspect_page};
 use calamus_engine::tree::page::PageKind;
+use calamus_host::failure::{Exit, Failure};
 use clap::Args;
 use serde_json::{Value, json};
-use calamus_host::failure::{Exit, Failure};
 
 use super::{node_disk, open_advice, print_report};
 

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use calamus_engine::TreeKind;
 use calamus_engine::care::{Lost, SalvageError, SalvageReport, salvage_until};
+use calamus_host::failure::{Exit, Failure};
 use clap::Args;
 use serde_json::{Value, json};
-use calamus_host::failure::{Exit, Failure};
 
 use super::{node_disk, open_advice, print_report, progress_bar};
 use crate::bytes::to_hex;

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use calamus_engine::replica::{Engine, LogIndex, Pin};
 use calamus_engine::space::SpaceLevel;
-use tracing::warn;
 use calamus_host::places::targets::{CurrentTargets, Targets};
+use tracing::warn;
 
 /// How often the checkpoint and the free space are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -27,18 +27,18 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_engine::replica::Engine;
+use calamus_host::access::calls::Need::Right;
 use calamus_host::access::calls::{Call, call};
+use calamus_host::config::ServeConfig;
 use calamus_host::database::Database;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
-use clap::{ArgMatches, Command, Subcommand};
-use calamus_host::access::calls::Need::Right;
-use calamus_proto::v1::Privilege::Backup;
-use calamus_engine::replica::Engine;
-use calamus_host::config::ServeConfig;
 use calamus_host::places::targets::Targets;
 use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::Privilege::Backup;
 use calamus_proto::v1::backup_server::BackupServer;
+use clap::{ArgMatches, Command, Subcommand};
 
 use self::hold::JournalHold;
 use self::report::BackupReport;
@@ -52,15 +52,24 @@ pub fn feature() -> Box<dyn Feature> {
 
 /// Creates the feature with runs that the caller observes and ends.
 pub fn feature_with(runs: Runs) -> Box<dyn Feature> {
-    Box::new(Backups { runs: Some(runs), holds: Vec::new() })
+    Box::new(Backups {
+        runs: Some(runs),
+        holds: Vec::new(),
+    })
 }
 
 /// How long a backup may take to save its progress at shutdown.
 const STOP_LIMIT: Duration = Duration::from_secs(2);
 
 static CALLS: &[Call] = &[
-    call("/calamus.v1.Backup/Run", Right(Backup)).stream().reads().audited(),
-    call("/calamus.v1.Backup/Stream", Right(Backup)).stream().reads().audited(),
+    call("/calamus.v1.Backup/Run", Right(Backup))
+        .stream()
+        .reads()
+        .audited(),
+    call("/calamus.v1.Backup/Stream", Right(Backup))
+        .stream()
+        .reads()
+        .audited(),
     call("/calamus.v1.Backup/List", Right(Backup)).audited(),
     call("/calamus.v1.Backup/Status", Right(Backup)).audited(),
 ];
@@ -78,14 +87,18 @@ struct Backups {
 }
 
 impl Feature for Backups {
-    fn calls(&self) -> &'static [Call] { CALLS }
+    fn calls(&self) -> &'static [Call] {
+        CALLS
+    }
 
-    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+    fn commands(&self, program: Command) -> Command {
+        Commands::augment_subcommands(program)
+    }
 
     fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
         let outcome = match chosen(given)? {
-Commands::Backup(args) => command::run(args),
-Commands::Restore(args) => restore::run(&args),
+            Commands::Backup(args) => command::run(args),
+            Commands::Restore(args) => restore::run(&args),
         };
         Some(outcome)
     }
@@ -94,9 +107,15 @@ Commands::Restore(args) => restore::run(&args),
         self.holds = hold::begin(engine, targets, hold_bytes(config));
     }
 
-    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        running: &mut Running,
+    ) -> Result<(), Failure> {
         let Database { node, targets, .. } = &**database;
-        let runs = self.runs.unwrap_or_else(|| Runs::with_clock(node.wall_clock().clone()));
+        let runs = self
+            .runs
+            .unwrap_or_else(|| Runs::with_clock(node.wall_clock().clone()));
         let service = BackupService::new(node.clone(), targets.clone(), runs.clone());
         running.serve(BackupServer::new(service).max_encoding_message_size(MAX_MESSAGE_BYTES));
         running.report(BackupReport { runs: runs.clone() });

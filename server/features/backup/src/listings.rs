@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_engine::backup::Catalog;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
 use calamus_host::places::error::RunError;
 use calamus_host::places::targets::Targets;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, Semaphore};
 
 /// The most listings of one target that run at once.
 const THREADS_PER_TARGET: usize = 4;

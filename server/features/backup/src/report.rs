@@ -40,7 +40,9 @@ impl Report for BackupReport {
         }
 
         let age = |micros: Option<u64>| match micros {
-            Some(micros) => clock::age(micros, database.node.wall_clock().micros()).unwrap_or_default(),
+            Some(micros) => {
+                clock::age(micros, database.node.wall_clock().micros()).unwrap_or_default()
+            }
             None => database.uptime(),
         };
         by_target! {
@@ -67,7 +69,6 @@ impl Report for BackupReport {
             self.runs.now().is_some(),
         );
     }
-
 
     fn add_to_node_status(&self, database: &Database, status: &mut NodeStatus) {
         status.backup_care = care::all(database.node.engine(), &database.targets.borrow());

@@ -9,20 +9,23 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use calamus_engine::backup::{BackupId, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, RestoreReport, StoreError};
+use calamus_commands::bar::Bar;
+use calamus_commands::common::print;
+use calamus_commands::interrupt;
+use calamus_commands::words::{self, moment, parse_moment};
+use calamus_engine::backup::{
+    BackupId, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, RestoreReport,
+    StoreError,
+};
 use calamus_engine::{Disk, RealDisk, TxnId};
+use calamus_host::config::Endpoint;
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::names::node_name;
+use calamus_host::places::targets::PlaceUrl;
+use calamus_host::startup::refill;
 use calamus_replication::cluster::membership;
 use clap::Args;
 use serde_json::json;
-use calamus_commands::bar::Bar;
-use calamus_commands::words::{self, moment, parse_moment};
-use calamus_commands::common::print;
-use calamus_host::config::Endpoint;
-use calamus_host::failure::{Exit, Failure};
-use calamus_commands::interrupt;
-use calamus_host::places::targets::PlaceUrl;
-use calamus_host::names::node_name;
-use calamus_host::startup::refill;
 
 use crate::command;
 

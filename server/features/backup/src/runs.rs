@@ -16,16 +16,20 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_replication::leader::merger::WallClock;
-use calamus_host::peer::clock::machine_micros;
-use calamus_engine::backup::{BackupError, Backups, ChainError, Followed, Follower, Keep, StoreError};
+use calamus_engine::backup::{
+    BackupError, Backups, ChainError, Followed, Follower, Keep, StoreError,
+};
 use calamus_engine::replica::Engine;
-use calamus_proto::v1::backup_event::Event;
-use calamus_proto::v1::{BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble, RunKind};
-use parking_lot::{Condvar, Mutex};
+use calamus_host::peer::clock::machine_micros;
 use calamus_host::places::describe;
 use calamus_host::places::error::RunError;
 use calamus_host::places::targets::PlaceUrl;
+use calamus_proto::v1::backup_event::Event;
+use calamus_proto::v1::{
+    BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble, RunKind,
+};
+use calamus_replication::leader::merger::WallClock;
+use parking_lot::{Condvar, Mutex};
 
 /// How long a continuous run waits before it retries after a transient error.
 pub const RETRY: Duration = Duration::from_secs(1);
@@ -40,8 +44,8 @@ pub struct Runs(Arc<SharedRuns>);
 
 #[derive(Default)]
 struct SharedRuns {
-/// Without one, runs are dated by this machine.
-clock: Option<WallClock>,
+    /// Without one, runs are dated by this machine.
+    clock: Option<WallClock>,
     state: Mutex<RunsState>,
     changed: Condvar,
 }
@@ -86,7 +90,10 @@ pub struct Run {
 impl Runs {
     /// Runs that are dated by the clock of a node.
     pub(crate) fn with_clock(clock: WallClock) -> Runs {
-        Runs(Arc::new(SharedRuns { clock: Some(clock), ..SharedRuns::default() }))
+        Runs(Arc::new(SharedRuns {
+            clock: Some(clock),
+            ..SharedRuns::default()
+        }))
     }
 
     /// The wall time, in seconds since 1970.
@@ -97,7 +104,6 @@ impl Runs {
         };
         micros / 1_000_000
     }
-
 
     /// Starts a run that excludes all others, unless one is in progress. The run stops when
     /// `cancelled` returns `true`.
@@ -283,8 +289,6 @@ impl Drop for Run {
         self.runs.0.changed.notify_all();
     }
 }
-
-
 
 /// Executes `run`, and passes its events to `notify`. A continuous run archives each commit within
 /// `every`.

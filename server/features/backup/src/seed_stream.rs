@@ -14,14 +14,17 @@ use calamus_engine::backup::BackupError;
 use calamus_engine::replica::seed::SeedChunk;
 use calamus_engine::replica::{Engine, Frame, LogId, LogIndex, RateLimiter, TailNext};
 use calamus_engine::tree::page::PAGE_BYTES;
+use calamus_host::places::describe::log_id;
+use calamus_host::places::error::RunError;
+use calamus_host::status::of_run_error;
 use calamus_proto::v1::backup_stream_chunk::Chunk;
-use calamus_proto::v1::{BackupFrames, BackupPages, BackupPagesDone, BackupStreamBegin, BackupStreamChunk, BackupStreamEnd, BackupStreamRequest};
+use calamus_proto::v1::{
+    BackupFrames, BackupPages, BackupPagesDone, BackupStreamBegin, BackupStreamChunk,
+    BackupStreamEnd, BackupStreamRequest,
+};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use calamus_host::status::of_run_error;
-use calamus_host::places::describe::log_id;
-use calamus_host::places::error::RunError;
 
 /// The approximate size of a message. Frames are never split.
 const CHUNK_BYTES: usize = 1 << 20;

@@ -7,23 +7,26 @@
 
 use std::time::{Duration, Instant};
 
+use calamus_host::access::Caller;
+use calamus_host::peer::clock;
+use calamus_host::places::describe;
+use calamus_host::places::targets::{CurrentTargets, PlaceUrl, Targets};
+use calamus_host::status::of_run_error;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::backup_server::Backup;
-use calamus_proto::v1::{BackupEvent, BackupStatusRequest, BackupStatusResponse, BackupStreamRequest, BackupTarget, ListBackupsRequest, ListBackupsResponse, RunBackupRequest};
+use calamus_proto::v1::{
+    BackupEvent, BackupStatusRequest, BackupStatusResponse, BackupStreamRequest, BackupTarget,
+    ListBackupsRequest, ListBackupsResponse, RunBackupRequest,
+};
 use calamus_replication::Node;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
-use calamus_host::status::of_run_error;
-use calamus_host::access::Caller;
-use calamus_host::places::describe;
-use calamus_host::places::targets::{CurrentTargets, PlaceUrl, Targets};
-use calamus_host::peer::clock;
 
-use crate::seed_stream::{self, SeedStream};
 use crate::listings::Listings;
 use crate::runs::{Run, Runs, work};
+use crate::seed_stream::{self, SeedStream};
 
 /// The capacity of the channel to a client.
 const EVENTS: usize = 16;
@@ -66,7 +69,9 @@ impl BackupService {
         match listed {
             Some(Ok(catalog)) => {
                 target.newest = describe::newest(&catalog);
-                let age = |as_of| clock::age(as_of, self.node.wall_clock().micros()).map(|age| age.as_secs());
+                let age = |as_of| {
+                    clock::age(as_of, self.node.wall_clock().micros()).map(|age| age.as_secs())
+                };
                 target.age_seconds = target
                     .newest
                     .as_ref()

@@ -7,17 +7,17 @@ mod top;
 
 use std::sync::Arc;
 
+use calamus_host::access::calls::Need::Right;
 use calamus_host::access::calls::{Call, call};
+use calamus_host::console_page;
 use calamus_host::database::Database;
+use calamus_host::database::console::ConsolePage;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
-use clap::{ArgMatches, Command, Subcommand};
-use calamus_host::access::calls::Need::Right;
-use calamus_proto::v1::Privilege::{Membership, Status};
-use calamus_host::console_page;
-use calamus_host::database::console::ConsolePage;
 use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::Privilege::{Membership, Status};
 use calamus_proto::v1::cluster_server::ClusterServer;
+use clap::{ArgMatches, Command, Subcommand};
 
 use self::service::ClusterService;
 
@@ -27,7 +27,9 @@ pub fn feature() -> Box<dyn Feature> {
 }
 
 static CALLS: &[Call] = &[
-    call("/calamus.v1.Cluster/Status", Right(Status)).for_new_nodes().serves_routing(),
+    call("/calamus.v1.Cluster/Status", Right(Status))
+        .for_new_nodes()
+        .serves_routing(),
     call("/calamus.v1.Cluster/Add", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/Promote", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/Observe", Right(Membership)).audited(),
@@ -35,7 +37,9 @@ static CALLS: &[Call] = &[
     call("/calamus.v1.Cluster/Remove", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/Transfer", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/Freeze", Right(Membership)).audited(),
-    call("/calamus.v1.Cluster/SeedFrom", Right(Membership)).audited().for_new_nodes(),
+    call("/calamus.v1.Cluster/SeedFrom", Right(Membership))
+        .audited()
+        .for_new_nodes(),
 ];
 
 #[derive(Subcommand)]
@@ -47,14 +51,18 @@ enum Commands {
 struct Cluster;
 
 impl Feature for Cluster {
-    fn calls(&self) -> &'static [Call] { CALLS }
+    fn calls(&self) -> &'static [Call] {
+        CALLS
+    }
 
-    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+    fn commands(&self, program: Command) -> Command {
+        Commands::augment_subcommands(program)
+    }
 
     fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
         let outcome = match chosen(given)? {
-Commands::Cluster(args) => command::run(args),
-Commands::Top(args) => top::run(&args),
+            Commands::Cluster(args) => command::run(args),
+            Commands::Top(args) => top::run(&args),
         };
         Some(outcome)
     }
@@ -63,9 +71,18 @@ Commands::Top(args) => top::run(&args),
         Some(console_page!["cluster", "charts", "frames", "health"])
     }
 
-    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
-        let service = ClusterService { node: database.node.clone(), database: database.clone() };
-        let server = ClusterServer::new(service).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        running: &mut Running,
+    ) -> Result<(), Failure> {
+        let service = ClusterService {
+            node: database.node.clone(),
+            database: database.clone(),
+        };
+        let server = ClusterServer::new(service)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
         running.serve(server);
         Ok(())
     }

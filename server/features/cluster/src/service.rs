@@ -6,33 +6,32 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_host::access::Caller;
+use calamus_host::access::caller::Who;
+use calamus_host::config::PreferredSource;
 use calamus_host::database::Database;
-use calamus_host::peer::{Peers, membership, FORWARDED_METADATA, mark_forwarded};
+use calamus_host::peer::{FORWARDED_METADATA, Peers, mark_forwarded, membership};
+use calamus_host::status::of_txn_error;
 use calamus_proto::v1::cluster_server::Cluster;
-use calamus_proto::v1::{AddRequest, AddResponse, ChangeResponse, FreezeRequest, FreezeResponse, Member, NodeStatus, ObserveRequest, Privilege, PromoteRequest, Quorum, RemoveRequest, RemoveResponse, ReplaceRequest, Role, SeedFromRequest, SeedFromResponse, StatusRequest, StatusResponse, TransferRequest, TransferResponse};
+use calamus_proto::v1::{
+    AddRequest, AddResponse, ChangeResponse, FreezeRequest, FreezeResponse, Member, NodeStatus,
+    ObserveRequest, Privilege, PromoteRequest, Quorum, RemoveRequest, RemoveResponse,
+    ReplaceRequest, Role, SeedFromRequest, SeedFromResponse, StatusRequest, StatusResponse,
+    TransferRequest, TransferResponse,
+};
+use calamus_replication::Node;
 use calamus_replication::cluster::membership::is_unstarted;
 use calamus_replication::error::{TxnError, reason};
-use calamus_replication::Node;
 use tonic::{Request, Response, Status};
-use calamus_host::access::caller::Who;
-use calamus_host::access::Caller;
-use calamus_host::config::PreferredSource;
-use calamus_host::status::of_txn_error;
 
 /// The timeout for another node's status. A hung node must not block the status of the whole
 /// cluster.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
 
-
-
 pub struct ClusterService {
-pub node: Node,
-pub database: Arc<Database>,
+    pub node: Node,
+    pub database: Arc<Database>,
 }
-
-
-
-
 
 /// The caller of a membership call, whose request is its subject in the audit log.
 fn described<T: std::fmt::Debug>(request: &Request<T>) -> Caller {
@@ -43,7 +42,10 @@ fn described<T: std::fmt::Debug>(request: &Request<T>) -> Caller {
 
 /// Checks the privilege again, by a policy with every change that was acknowledged before the call.
 async fn permit_change(caller: Caller) -> Result<(), Status> {
-    caller.require_current(|_| Ok(())).await.map_err(|error| of_txn_error(&error))
+    caller
+        .require_current(|_| Ok(()))
+        .await
+        .map_err(|error| of_txn_error(&error))
 }
 
 /// A node adds itself only under the name in its certificate.
@@ -81,16 +83,18 @@ fn for_routing(status: NodeStatus) -> NodeStatus {
     }
 }
 
-
-
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn status(
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
-let database = &*self.database;
-        let _survey = if request.get_ref().all_nodes { Some(database.host.turn_to_survey().await) } else { None };
+        let database = &*self.database;
+        let _survey = if request.get_ref().all_nodes {
+            Some(database.host.turn_to_survey().await)
+        } else {
+            None
+        };
         let mut node = self.node.status();
         node.security = Some(database.access.status());
         for report in database.reports() {
@@ -119,7 +123,12 @@ let database = &*self.database;
                 quorum,
             }));
         }
-let mut status = StatusResponse { node: Some(node), members, backups: Vec::new(), quorum };
+        let mut status = StatusResponse {
+            node: Some(node),
+            members,
+            backups: Vec::new(),
+            quorum,
+        };
         for report in database.reports() {
             report.add_to_cluster_status(database, &mut status).await;
         }
@@ -129,7 +138,7 @@ let mut status = StatusResponse { node: Some(node), members, backups: Vec::new()
     async fn add(&self, request: Request<AddRequest>) -> Result<Response<AddResponse>, Status> {
         check_own_name(&request)?;
         permit_change(described(&request)).await?;
-membership::add(&self.node, request).await
+        membership::add(&self.node, request).await
     }
 
     async fn remove(
@@ -137,7 +146,7 @@ membership::add(&self.node, request).await
         request: Request<RemoveRequest>,
     ) -> Result<Response<RemoveResponse>, Status> {
         permit_change(described(&request)).await?;
-membership::remove(&self.node, request).await
+        membership::remove(&self.node, request).await
     }
 
     async fn promote(
@@ -145,7 +154,7 @@ membership::remove(&self.node, request).await
         request: Request<PromoteRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         permit_change(described(&request)).await?;
-membership::promote(&self.node, request).await
+        membership::promote(&self.node, request).await
     }
 
     async fn observe(
@@ -153,7 +162,7 @@ membership::promote(&self.node, request).await
         request: Request<ObserveRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         permit_change(described(&request)).await?;
-membership::observe(&self.node, request).await
+        membership::observe(&self.node, request).await
     }
 
     async fn replace(
@@ -161,7 +170,7 @@ membership::observe(&self.node, request).await
         request: Request<ReplaceRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         permit_change(described(&request)).await?;
-membership::replace(&self.node, request).await
+        membership::replace(&self.node, request).await
     }
 
     async fn transfer(
@@ -169,7 +178,7 @@ membership::replace(&self.node, request).await
         request: Request<TransferRequest>,
     ) -> Result<Response<TransferResponse>, Status> {
         permit_change(described(&request)).await?;
-membership::transfer(&self.node, request).await
+        membership::transfer(&self.node, request).await
     }
 
     async fn freeze(
@@ -216,7 +225,10 @@ impl ClusterService {
             let host = host.clone();
             tokio::time::timeout(2 * STATUS_TIMEOUT, async move {
                 let request = mark_forwarded(StatusRequest { all_nodes: true });
-                let mut client = Peers::of(&self.node).connect(&host, STATUS_TIMEOUT).await.ok()?;
+                let mut client = Peers::of(&self.node)
+                    .connect(&host, STATUS_TIMEOUT)
+                    .await
+                    .ok()?;
                 let answer = client.status(request).await.ok()?.into_inner();
                 let is_same_cluster = answer.node?.cluster_id == own.cluster_id;
                 is_same_cluster.then_some(answer.members)
@@ -289,7 +301,9 @@ async fn ask(node: &Node, member: Member) -> NodeStatus {
     let answer = if is_unstarted(&member) {
         Err(Status::unavailable("it was added, and has not started yet"))
     } else {
-        Peers::of(node).status(&node.way_to(&member), false, STATUS_TIMEOUT).await
+        Peers::of(node)
+            .status(&node.way_to(&member), false, STATUS_TIMEOUT)
+            .await
     };
     let state = match answer {
         Ok(StatusResponse {
@@ -395,5 +409,4 @@ mod tests {
             .map(|quorum| quorum.tolerates);
         assert_eq!(tolerates, Some(1), "all voters work and can elect a leader");
     }
-
 }

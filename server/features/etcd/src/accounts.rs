@@ -7,16 +7,16 @@
 use std::collections::BTreeMap;
 
 use calamus_etcd::{KEYS, Refusal, Span};
+use calamus_host::access::change::{MAX_GRANTS, check_name};
+use calamus_host::access::policy::{ADMIN, Policy, Stored, StoredUser};
+use calamus_host::access::rights::Area;
+use calamus_host::status::of_node_error;
 use calamus_proto::etcd::authpb::permission::Type;
 use calamus_proto::etcd::authpb::{Permission, Role, User, UserAddOptions};
 use calamus_proto::etcd::importpb::Accounts;
 use calamus_proto::v1::{AccessRole, Grant, Privilege};
 use calamus_replication::leader::execute::range::KeyRange;
 use tonic::Status;
-use calamus_host::access::change::{MAX_GRANTS, check_name};
-use calamus_host::access::policy::{ADMIN, Policy, Stored, StoredUser};
-use calamus_host::access::rights::Area;
-use calamus_host::status::of_node_error;
 
 use crate::visit::range_of;
 

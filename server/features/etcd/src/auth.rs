@@ -2,17 +2,28 @@
 
 use std::sync::Arc;
 
-use calamus_host::access::{Access, change};
-use calamus_host::access::confirm::wait_for_members;
 use calamus_etcd::{Etcd, Refusal, Span, status_of, through_failover};
+use calamus_host::access::caller::Who;
+use calamus_host::access::confirm::wait_for_members;
+use calamus_host::access::policy::{Policy, Stored, StoredUser};
+use calamus_host::access::{Access, change};
+use calamus_host::status::of_node_error;
 use calamus_proto::etcd::etcdserverpb::auth_server::Auth;
-use calamus_proto::etcd::etcdserverpb::{AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest, AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse, AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest, AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest, AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse, AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse, AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest, AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader};
+use calamus_proto::etcd::etcdserverpb::{
+    AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse,
+    AuthRoleAddRequest, AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse,
+    AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleGrantPermissionRequest,
+    AuthRoleGrantPermissionResponse, AuthRoleListRequest, AuthRoleListResponse,
+    AuthRoleRevokePermissionRequest, AuthRoleRevokePermissionResponse, AuthStatusRequest,
+    AuthStatusResponse, AuthUserAddRequest, AuthUserAddResponse, AuthUserChangePasswordRequest,
+    AuthUserChangePasswordResponse, AuthUserDeleteRequest, AuthUserDeleteResponse,
+    AuthUserGetRequest, AuthUserGetResponse, AuthUserGrantRoleRequest, AuthUserGrantRoleResponse,
+    AuthUserListRequest, AuthUserListResponse, AuthUserRevokeRoleRequest,
+    AuthUserRevokeRoleResponse, AuthenticateRequest, AuthenticateResponse, ResponseHeader,
+};
 use calamus_proto::v1::{Consistency, Privilege, SignInRequest};
 use calamus_replication::error::reason;
 use tonic::{Request, Response, Status};
-use calamus_host::access::caller::Who;
-use calamus_host::access::policy::{Policy, Stored, StoredUser};
-use calamus_host::status::of_node_error;
 
 use crate::accounts::{self, ROOT};
 use crate::visit::Visit;
@@ -25,7 +36,10 @@ pub struct EtcdAuth {
 type Answer<T> = Result<Response<T>, Status>;
 
 async fn newest_policy(access: &Access) -> Result<Arc<Policy>, Status> {
-    through_failover(access.node(), || access.node().read(Consistency::Linearizable)).await?;
+    through_failover(access.node(), || {
+        access.node().read(Consistency::Linearizable)
+    })
+    .await?;
     access.set_ready();
     access.policy().map_err(status_of)
 }
@@ -42,7 +56,8 @@ pub async fn change(
         edit(&policy, &mut next)?;
         let next = change::checked(next).map_err(|error| of_node_error(&error))?;
         let replace = next.replace(policy.version());
-        let done = through_failover(access.node(), || access.node().system_txn(replace.clone())).await?;
+        let done =
+            through_failover(access.node(), || access.node().system_txn(replace.clone())).await?;
         if done.guards_held {
             wait_for_members(access.node(), done.txn_id).await;
             return Ok(());

@@ -4,21 +4,44 @@ use calamus_etcd::http::Probe;
 use calamus_etcd::{status_of, status_of_shortage};
 use calamus_host::access::calls::{Call, ForeignApi, Shape, Traffic, foreign_call};
 
-static API: ForeignApi = ForeignApi { name: "etcd", flag: "--etcd", status_of, status_of_shortage, is_probe: |uri| Probe::of(uri).is_some() };
+static API: ForeignApi = ForeignApi {
+    name: "etcd",
+    flag: "--etcd",
+    status_of,
+    status_of_shortage,
+    is_probe: |uri| Probe::of(uri).is_some(),
+};
 
 /// A transaction has two lists of operations, and an operation may be a transaction.
-static TXN: Shape = Shape { has_entries: true, of_field: |number| matches!(number, 2 | 3).then_some(&OPERATION) };
-static OPERATION: Shape = Shape { has_entries: false, of_field: |number| (number == 4).then_some(&TXN) };
+static TXN: Shape = Shape {
+    has_entries: true,
+    of_field: |number| matches!(number, 2 | 3).then_some(&OPERATION),
+};
+static OPERATION: Shape = Shape {
+    has_entries: false,
+    of_field: |number| (number == 4).then_some(&TXN),
+};
 
 pub static CALLS: &[Call] = &[
-    foreign_call("/etcdserverpb.KV/Range", &API).reads().counts_as(Traffic::Gets),
+    foreign_call("/etcdserverpb.KV/Range", &API)
+        .reads()
+        .counts_as(Traffic::Gets),
     foreign_call("/etcdserverpb.KV/Put", &API).counts_as(Traffic::Txns),
-    foreign_call("/etcdserverpb.KV/Txn", &API).counts_as(Traffic::Txns).shaped(&TXN),
+    foreign_call("/etcdserverpb.KV/Txn", &API)
+        .counts_as(Traffic::Txns)
+        .shaped(&TXN),
     foreign_call("/etcdserverpb.KV/DeleteRange", &API).counts_as(Traffic::Txns),
     foreign_call("/etcdserverpb.KV/Compact", &API),
-    foreign_call("/etcdserverpb.KV/RangeStream", &API).stream().reads(),
-    foreign_call("/etcdserverpb.Watch/Watch", &API).open_stream().reads().endless_requests(),
-    foreign_call("/etcdserverpb.Lease/LeaseKeepAlive", &API).open_stream().endless_requests(),
+    foreign_call("/etcdserverpb.KV/RangeStream", &API)
+        .stream()
+        .reads(),
+    foreign_call("/etcdserverpb.Watch/Watch", &API)
+        .open_stream()
+        .reads()
+        .endless_requests(),
+    foreign_call("/etcdserverpb.Lease/LeaseKeepAlive", &API)
+        .open_stream()
+        .endless_requests(),
     foreign_call("/etcdserverpb.Lease/LeaseGrant", &API),
     foreign_call("/etcdserverpb.Lease/LeaseRevoke", &API),
     foreign_call("/etcdserverpb.Lease/LeaseTimeToLive", &API),
@@ -42,23 +65,58 @@ pub static CALLS: &[Call] = &[
     foreign_call("/etcdserverpb.Maintenance/HashKV", &API).audited(),
     foreign_call("/etcdserverpb.Maintenance/MoveLeader", &API).audited(),
     foreign_call("/etcdserverpb.Maintenance/Downgrade", &API).audited(),
-    foreign_call("/etcdserverpb.Maintenance/Snapshot", &API).stream().reads().audited(),
+    foreign_call("/etcdserverpb.Maintenance/Snapshot", &API)
+        .stream()
+        .reads()
+        .audited(),
     foreign_call("/etcdserverpb.Auth/AuthStatus", &API),
-    foreign_call("/etcdserverpb.Auth/AuthEnable", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/AuthDisable", &API).audited().changes_users(),
+    foreign_call("/etcdserverpb.Auth/AuthEnable", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/AuthDisable", &API)
+        .audited()
+        .changes_users(),
     foreign_call("/etcdserverpb.Auth/Authenticate", &API).audited(),
-    foreign_call("/etcdserverpb.Auth/UserAdd", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/UserGet", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/UserList", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/UserDelete", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/UserChangePassword", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/UserGrantRole", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/UserRevokeRole", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/RoleAdd", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/RoleGet", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/RoleList", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/RoleDelete", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/RoleGrantPermission", &API).audited().changes_users(),
-    foreign_call("/etcdserverpb.Auth/RoleRevokePermission", &API).audited().changes_users(),
-    foreign_call("/importpb.Import/Step", &API).audited().changes_users(),
+    foreign_call("/etcdserverpb.Auth/UserAdd", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/UserGet", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/UserList", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/UserDelete", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/UserChangePassword", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/UserGrantRole", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/UserRevokeRole", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/RoleAdd", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/RoleGet", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/RoleList", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/RoleDelete", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/RoleGrantPermission", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/etcdserverpb.Auth/RoleRevokePermission", &API)
+        .audited()
+        .changes_users(),
+    foreign_call("/importpb.Import/Step", &API)
+        .audited()
+        .changes_users(),
 ];

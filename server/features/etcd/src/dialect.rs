@@ -51,20 +51,32 @@ impl Dialect for EtcdDialect {
         manners
     }
 
-    fn has_page(&self, path: &str) -> bool { Http::serves(path) }
-
-    fn is_open_page(&self, path: &str) -> bool { matches!(path, "/health" | "/version") }
-
-    async fn page(&self, request: Request<Body>, grpc: Grpc) -> Response<Body> {
-        Http::new(self.etcd.clone(), grpc, self.has_v2).answer(request).await
+    fn has_page(&self, path: &str) -> bool {
+        Http::serves(path)
     }
 
-    fn error_page(&self, status: &Status) -> Response<Body> { error_page(status) }
+    fn is_open_page(&self, path: &str) -> bool {
+        matches!(path, "/health" | "/version")
+    }
+
+    async fn page(&self, request: Request<Body>, grpc: Grpc) -> Response<Body> {
+        Http::new(self.etcd.clone(), grpc, self.has_v2)
+            .answer(request)
+            .await
+    }
+
+    fn error_page(&self, status: &Status) -> Response<Body> {
+        error_page(status)
+    }
 
     /// `/livez` and `/readyz` are also Calamus' own, with other words, and a node that does not vote
     /// is ready by them. Load balancers rely on that. So these two keep Calamus' answer, unless the
     /// request has a parameter of etcd's or the node runs with `--etcd-probes`.
-    async fn probe(&self, request: &Request<()>, not_ready: Option<&str>) -> Option<Response<Bytes>> {
+    async fn probe(
+        &self,
+        request: &Request<()>,
+        not_ready: Option<&str>,
+    ) -> Option<Response<Bytes>> {
         let probe = Probe::of(request.uri())?;
         if probe.is_plain() && !self.answers_plain_probes {
             return None;

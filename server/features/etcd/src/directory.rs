@@ -6,11 +6,11 @@
 
 use std::path::{Path, PathBuf};
 
-use calamus_host::startup::directory::ETCD_SET_ASIDE as SET_ASIDE;
 use calamus_etcd::snapshot::Backlog;
 use calamus_host::access::ports::Ports;
 use calamus_host::config::ServeConfig;
 use calamus_host::failure::Failure;
+use calamus_host::startup::directory::ETCD_SET_ASIDE as SET_ASIDE;
 
 /// The folder in which etcd keeps everything.
 const MEMBER: &str = "member";

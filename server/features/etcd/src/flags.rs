@@ -1,9 +1,9 @@
 //! The flags for etcd's API.
 
 use calamus_etcd::Retention;
+use calamus_host::config::urls::Urls;
 use clap::builder::FalseyValueParser;
 use clap::{Args, value_parser};
-use calamus_host::config::urls::Urls;
 
 const DEFAULT_PROGRESS_MS: u32 = 5000;
 /// A change holds two values, and must fit one value of the engine.
@@ -64,5 +64,3 @@ pub(crate) struct EtcdConfig {
     )]
     pub etcd_max_learners: u32,
 }
-
-

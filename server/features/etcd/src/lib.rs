@@ -28,21 +28,20 @@ mod options;
 mod serve;
 mod visit;
 
-
-use std::sync::Arc;
 use std::convert::Infallible;
+use std::sync::Arc;
 
+use calamus_etcd::{Etcd, EtcdLayer};
 use calamus_host::access::calls::Call;
+use calamus_host::access::policy;
+use calamus_host::config::ServeConfig;
 use calamus_host::database::Database;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
-use clap::{ArgMatches, Command, Subcommand, Args};
-use calamus_etcd::{Etcd, EtcdLayer};
-use calamus_host::access::policy;
-use calamus_host::config::ServeConfig;
 use calamus_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use calamus_replication::Node;
 use calamus_replication::layer::Layers;
+use clap::{ArgMatches, Args, Command, Subcommand};
 use tokio::task::JoinSet;
 
 use self::auth::EtcdAuth;
@@ -67,13 +66,17 @@ enum Commands {
 struct EtcdFeature;
 
 impl Feature for EtcdFeature {
-    fn calls(&self) -> &'static [Call] { CALLS }
+    fn calls(&self) -> &'static [Call] {
+        CALLS
+    }
 
-    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+    fn commands(&self, program: Command) -> Command {
+        Commands::augment_subcommands(program)
+    }
 
     fn run_command(&self, given: &ArgMatches, features: Features) -> Option<Outcome> {
         let outcome = match chosen(given)? {
-Commands::Etcd(command) => command::run(*command, features),
+            Commands::Etcd(command) => command::run(*command, features),
         };
         Some(outcome)
     }
@@ -82,31 +85,57 @@ Commands::Etcd(command) => command::run(*command, features),
         Some(serve::run(serve::arguments()?, features))
     }
 
-    fn flags(&self, serve: Command) -> Command { EtcdConfig::augment_args(serve) }
+    fn flags(&self, serve: Command) -> Command {
+        EtcdConfig::augment_args(serve)
+    }
 
-    fn check(&self, config: &ServeConfig) -> Result<(), Failure> { directory::refuse(config) }
+    fn check(&self, config: &ServeConfig) -> Result<(), Failure> {
+        directory::refuse(config)
+    }
 
     /// Every node has the layer, so that leases expire and other nodes' clients are served whichever
     /// node leads.
     fn layers(&self, layers: Layers, config: &ServeConfig) -> Layers {
         let flags: EtcdConfig = config.flags();
-        layers.with(EtcdLayer::new(flags.etcd_retention, (policy::TREE, policy::KEY)))
+        layers.with(EtcdLayer::new(
+            flags.etcd_retention,
+            (policy::TREE, policy::KEY),
+        ))
     }
 
-    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
-        let Database { node, access, config, .. } = &**database;
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        running: &mut Running,
+    ) -> Result<(), Failure> {
+        let Database {
+            node,
+            access,
+            config,
+            ..
+        } = &**database;
         if !config.etcd.is_on() {
             return Ok(());
         }
         let flags: EtcdConfig = config.flags();
         options::log_sockets(&database.host.foreign_ports);
-        let host = Arc::new(NodeHost { access: access.clone() });
+        let host = Arc::new(NodeHost {
+            access: access.clone(),
+        });
         let etcd = Etcd::new(node, host, options::options_of(database, &flags));
 
         running.serve_routes(|routes| etcd.add_to(routes));
         running.add_shortcut(etcd.kv_server());
-        running.serve(AuthServer::new(EtcdAuth { etcd: etcd.clone(), access: access.clone() }));
-        running.speak(EtcdDialect { etcd: etcd.clone(), access: access.clone(), has_v2: config.etcd.etcd_v2, answers_plain_probes: flags.etcd_probes });
+        running.serve(AuthServer::new(EtcdAuth {
+            etcd: etcd.clone(),
+            access: access.clone(),
+        }));
+        running.speak(EtcdDialect {
+            etcd: etcd.clone(),
+            access: access.clone(),
+            has_v2: config.etcd.etcd_v2,
+            answers_plain_probes: flags.etcd_probes,
+        });
         running.report(EtcdReport(etcd.clone()));
         running.run(keep_current(etcd));
         running.run(ping_members(node.clone()));

@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use calamus_replication::{Node, NodeConfig};
-use calamus_host::peer::{Peers, membership};
 use calamus_etcd::Refusal;
+use calamus_host::peer::{Peers, membership};
 use calamus_proto::v1::{AddRequest, Member, PromoteRequest, RemoveRequest, ReplaceRequest};
+use calamus_replication::{Node, NodeConfig};
 use tonic::{Code, Request, Response, Status};
 
 /// How long a change waits for another one to end, for a leader, or for the promotion that it has
@@ -58,7 +58,8 @@ pub async fn promote(node: &Node, name: String) -> Result<(), Status> {
     let request = PromoteRequest { name };
     let deadline = Instant::now() + PATIENCE;
     loop {
-        let promotion = patiently(|| membership::promote(node, Request::new(request.clone()))).await?;
+        let promotion =
+            patiently(|| membership::promote(node, Request::new(request.clone()))).await?;
         if promotion.done {
             return Ok(());
         }
@@ -70,7 +71,6 @@ pub async fn promote(node: &Node, name: String) -> Result<(), Status> {
 }
 
 async fn has_caught_up(node: &Node, name: &str) -> bool {
-    
     let is_learner = |member: &Member| member.name == name && !member.voter;
     let Some(learner) = node.members().into_iter().find(is_learner) else {
         // The leader knows what has become of it.
@@ -80,7 +80,10 @@ async fn has_caught_up(node: &Node, name: &str) -> bool {
         .status()
         .committed
         .map_or(0, |committed| committed.index);
-    let Ok(answer) = Peers::of(node).status(&node.way_to(&learner), false, CATCH_UP_LIMIT).await else {
+    let Ok(answer) = Peers::of(node)
+        .status(&node.way_to(&learner), false, CATCH_UP_LIMIT)
+        .await
+    else {
         return false;
     };
     let status = answer.node.unwrap_or_default();

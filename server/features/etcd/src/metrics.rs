@@ -6,14 +6,14 @@
 
 use std::sync::atomic::Ordering::Relaxed;
 
-use calamus_host::database::{Report, Database};
 use calamus_engine::replica::EngineStatus;
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_etcd::{Etcd, VERSION};
-use calamus_proto::v1::{NodeStatus, Position, Role};
+use calamus_host::access::calls::{Call, Need};
+use calamus_host::database::{Database, Report};
 use calamus_host::metrics::calls::Figures;
 use calamus_host::metrics::exposition::{Page, SECONDS, labels};
-use calamus_host::access::calls::{Call, Need};
+use calamus_proto::v1::{NodeStatus, Position, Role};
 
 /// The values of the label `grpc_code`, by the number of the code.
 const CODE_LABELS: [&str; calamus_host::metrics::calls::CODES] = [
@@ -49,195 +49,197 @@ impl Report for EtcdReport {
         call_metrics(database, page);
     }
 
-    fn watchers(&self) -> usize { self.0.watchers() }
+    fn watchers(&self) -> usize {
+        self.0.watchers()
+    }
 }
 
+fn server_metrics(database: &Database, page: &mut Page, etcd: &Etcd, status: &NodeStatus) {
+    let id = labels(&[("server_id", &member_label(status.raft_id))]);
+    page.each("etcd_server_id", "The member's id. Always 1.", [(id, true)]);
+    let version = labels(&[("server_version", VERSION)]);
+    page.each(
+        "etcd_server_version",
+        "The version of etcd that this node follows. Always 1.",
+        [(version, true)],
+    );
+    let minor_version = VERSION
+        .rsplit_once('.')
+        .map_or(VERSION, |(minor_version, _)| minor_version);
+    let version = labels(&[("cluster_version", minor_version)]);
+    page.each(
+        "etcd_cluster_version",
+        "The same, without its last number. Always 1.",
+        [(version, true)],
+    );
 
+    let has_leader = database.node.has_live_leader();
+    let is_leader = has_leader && status.role() == Role::Leader;
+    page.one(
+        "etcd_server_has_leader",
+        "1 if this node hears from a leader, or leads a quorum.",
+        has_leader,
+    );
+    page.one(
+        "etcd_server_is_leader",
+        "1 if this node leads a quorum.",
+        is_leader,
+    );
+    page.one(
+        "etcd_server_is_learner",
+        "1 if this node does not vote.",
+        !status.voter,
+    );
+    let help = "The leaders that this node has seen, including its first.";
+    page.one(
+        "etcd_server_leader_changes_seen_total",
+        help,
+        database.leaders_seen(),
+    );
 
-    fn server_metrics(database: &Database, page: &mut Page, etcd: &Etcd, status: &NodeStatus) {
-        let id = labels(&[("server_id", &member_label(status.raft_id))]);
-        page.each("etcd_server_id", "The member's id. Always 1.", [(id, true)]);
-        let version = labels(&[("server_version", VERSION)]);
-        page.each(
-            "etcd_server_version",
-            "The version of etcd that this node follows. Always 1.",
-            [(version, true)],
-        );
-        let minor_version = VERSION
-            .rsplit_once('.')
-            .map_or(VERSION, |(minor_version, _)| minor_version);
-        let version = labels(&[("cluster_version", minor_version)]);
-        page.each(
-            "etcd_cluster_version",
-            "The same, without its last number. Always 1.",
-            [(version, true)],
-        );
-
-        let has_leader = database.node.has_live_leader();
-        let is_leader = has_leader && status.role() == Role::Leader;
-        page.one(
-            "etcd_server_has_leader",
-            "1 if this node hears from a leader, or leads a quorum.",
-            has_leader,
-        );
-        page.one(
-            "etcd_server_is_leader",
-            "1 if this node leads a quorum.",
-            is_leader,
-        );
-        page.one(
-            "etcd_server_is_learner",
-            "1 if this node does not vote.",
-            !status.voter,
-        );
-        let help = "The leaders that this node has seen, including its first.";
-        page.one(
-            "etcd_server_leader_changes_seen_total",
-            help,
-            database.leaders_seen(),
-        );
-
-        let index = |position: Option<Position>| position.unwrap_or_default().index;
-        let help = "The index of the last committed log entry. An entry holds a batch of writes.";
-        page.gauge(
-            "etcd_server_proposals_committed_total",
-            help,
-            index(status.committed),
-        );
-        let help = "The index of the last applied log entry.";
-        page.gauge(
-            "etcd_server_proposals_applied_total",
-            help,
-            index(status.applied),
-        );
-        let proposals = etcd.proposal_counts();
-        let help = "The writes that this node has taken from etcd's clients, and that wait for \
+    let index = |position: Option<Position>| position.unwrap_or_default().index;
+    let help = "The index of the last committed log entry. An entry holds a batch of writes.";
+    page.gauge(
+        "etcd_server_proposals_committed_total",
+        help,
+        index(status.committed),
+    );
+    let help = "The index of the last applied log entry.";
+    page.gauge(
+        "etcd_server_proposals_applied_total",
+        help,
+        index(status.applied),
+    );
+    let proposals = etcd.proposal_counts();
+    let help = "The writes that this node has taken from etcd's clients, and that wait for \
                     their outcome.";
-        page.one("etcd_server_proposals_pending", help, proposals.pending);
-        let help = "The writes that this node has taken from etcd's clients, and that timed out or \
+    page.one("etcd_server_proposals_pending", help, proposals.pending);
+    let help = "The writes that this node has taken from etcd's clients, and that timed out or \
                     were given up.";
-        page.one("etcd_server_proposals_failed_total", help, proposals.failed);
-    }
+    page.one("etcd_server_proposals_failed_total", help, proposals.failed);
+}
 
-    fn disk_metrics(database: &Database, page: &mut Page, status: &NodeStatus, engine: &EngineStatus) {
-        let size = status.page_count * PAGE_BYTES as u64;
-        let free = status.free_pages * PAGE_BYTES as u64;
-        let quota = size.saturating_add(engine.space.growth_bytes);
-        page.one(
-            "etcd_mvcc_db_total_size_in_bytes",
-            "The length of the data file.",
-            size,
-        );
-        page.one(
-            "etcd_mvcc_db_total_size_in_use_in_bytes",
-            "The data file without its free pages.",
-            size - free,
-        );
-        let help =
-            "The length of the data file at which this node's disk would admit no more growth.";
-        page.one("etcd_server_quota_backend_bytes", help, quota);
-        let help = "The time to write and sync a group of frames in the journal.";
-        page.histogram(
-            "etcd_disk_wal_fsync_duration_seconds",
-            help,
-            SECONDS,
-            engine.sync_times,
-        );
-        let help = "The time from queuing a batch for the disk until it is durable on this node.";
-        page.histogram(
-            "etcd_disk_backend_commit_duration_seconds",
-            help,
-            SECONDS,
-            database.node.durable_times(),
-        );
-    }
+fn disk_metrics(database: &Database, page: &mut Page, status: &NodeStatus, engine: &EngineStatus) {
+    let size = status.page_count * PAGE_BYTES as u64;
+    let free = status.free_pages * PAGE_BYTES as u64;
+    let quota = size.saturating_add(engine.space.growth_bytes);
+    page.one(
+        "etcd_mvcc_db_total_size_in_bytes",
+        "The length of the data file.",
+        size,
+    );
+    page.one(
+        "etcd_mvcc_db_total_size_in_use_in_bytes",
+        "The data file without its free pages.",
+        size - free,
+    );
+    let help = "The length of the data file at which this node's disk would admit no more growth.";
+    page.one("etcd_server_quota_backend_bytes", help, quota);
+    let help = "The time to write and sync a group of frames in the journal.";
+    page.histogram(
+        "etcd_disk_wal_fsync_duration_seconds",
+        help,
+        SECONDS,
+        engine.sync_times,
+    );
+    let help = "The time from queuing a batch for the disk until it is durable on this node.";
+    page.histogram(
+        "etcd_disk_backend_commit_duration_seconds",
+        help,
+        SECONDS,
+        database.node.durable_times(),
+    );
+}
 
-    fn peer_metrics(database: &Database, page: &mut Page, status: &NodeStatus) {
-        let links = database.node.peer_links();
-        let by = |label| {
-            links
-                .iter()
-                .map(move |link| (labels(&[(label, &member_label(link.raft_id))]), link))
-        };
-
-        let help = "The bytes of frames, heartbeats, forwarded writes, seedings and their answers, \
-                    sent to the peer.";
-        page.each(
-            "etcd_network_peer_sent_bytes_total",
-            help,
-            by("To").map(|(to, link)| (to, link.sent_bytes)),
-        );
-        let help = "The bytes of the same messages, received from the peer.";
-        let received = by("From").map(|(from, link)| (from, link.received_bytes));
-        page.each("etcd_network_peer_received_bytes_total", help, received);
-        let help = "The pings that the peer has not answered. There is about one ping a second.";
-        page.each(
-            "etcd_network_peer_sent_failures_total",
-            help,
-            by("To").map(|(to, link)| (to, link.failed_pings)),
-        );
-        let help = "The time in which the peer answers a ping.";
-        let round_trips = by("To").map(|(to, link)| (to, link.round_trips));
-        page.histograms(
-            "etcd_network_peer_round_trip_time_seconds",
-            help,
-            SECONDS,
-            round_trips,
-        );
-        let local = labels(&[("Local", &member_label(status.raft_id))]);
-        let active = by("Remote").map(|(remote, link)| (format!("{local},{remote}"), link.answers));
-        page.each(
-            "etcd_network_active_peers",
-            "1 if the peer has answered the last ping.",
-            active,
-        );
-    }
-
-    fn call_metrics(database: &Database, page: &mut Page) {
-        let of_etcd = database.calls.all().filter(|(call, _)| call.need == Need::Foreign);
-        let methods: Vec<(String, &Call, &Figures)> = of_etcd
-            .map(|(call, figures)| (method_labels(call), call, figures))
-            .collect();
-
-        // Ended calls are read first, so that no scrape shows more of them than have begun.
-        let mut handled = Vec::new();
-        for (method, _, figures) in &methods {
-            for (code, count) in CODE_LABELS.iter().zip(figures.codes()) {
-                handled.push((format!("grpc_code=\"{code}\",{method}"), count));
-            }
-        }
-        page.each(
-            "grpc_server_handled_total",
-            "The calls of etcd's API that have ended.",
-            handled,
-        );
-        let started = methods
+fn peer_metrics(database: &Database, page: &mut Page, status: &NodeStatus) {
+    let links = database.node.peer_links();
+    let by = |label| {
+        links
             .iter()
-            .map(|(method, _, figures)| (method, figures.begun()));
-        page.each(
-            "grpc_server_started_total",
-            "The calls of etcd's API that have begun.",
-            started,
-        );
-        let timed = methods.iter().filter(|(_, call, _)| !call.is_stream);
-        let times = timed.map(|(method, _, figures)| (method, figures.times.read()));
-        let help = "The time to answer a call of etcd's API, except streams and calls that wait \
-                    for a lock.";
-        page.histograms("grpc_server_handling_seconds", help, SECONDS, times);
+            .map(move |link| (labels(&[(label, &member_label(link.raft_id))]), link))
+    };
 
-        let help = "The bytes of the messages that etcd's clients have sent to this node.";
-        page.one(
-            "etcd_network_client_grpc_received_bytes_total",
-            help,
-            database.calls.foreign_received_bytes.load(Relaxed),
-        );
-        let help = "The bytes of the messages that this node has sent to etcd's clients.";
-        page.one(
-            "etcd_network_client_grpc_sent_bytes_total",
-            help,
-            database.calls.foreign_sent_bytes.load(Relaxed),
-        );
+    let help = "The bytes of frames, heartbeats, forwarded writes, seedings and their answers, \
+                    sent to the peer.";
+    page.each(
+        "etcd_network_peer_sent_bytes_total",
+        help,
+        by("To").map(|(to, link)| (to, link.sent_bytes)),
+    );
+    let help = "The bytes of the same messages, received from the peer.";
+    let received = by("From").map(|(from, link)| (from, link.received_bytes));
+    page.each("etcd_network_peer_received_bytes_total", help, received);
+    let help = "The pings that the peer has not answered. There is about one ping a second.";
+    page.each(
+        "etcd_network_peer_sent_failures_total",
+        help,
+        by("To").map(|(to, link)| (to, link.failed_pings)),
+    );
+    let help = "The time in which the peer answers a ping.";
+    let round_trips = by("To").map(|(to, link)| (to, link.round_trips));
+    page.histograms(
+        "etcd_network_peer_round_trip_time_seconds",
+        help,
+        SECONDS,
+        round_trips,
+    );
+    let local = labels(&[("Local", &member_label(status.raft_id))]);
+    let active = by("Remote").map(|(remote, link)| (format!("{local},{remote}"), link.answers));
+    page.each(
+        "etcd_network_active_peers",
+        "1 if the peer has answered the last ping.",
+        active,
+    );
+}
+
+fn call_metrics(database: &Database, page: &mut Page) {
+    let of_etcd = database
+        .calls
+        .all()
+        .filter(|(call, _)| call.need == Need::Foreign);
+    let methods: Vec<(String, &Call, &Figures)> = of_etcd
+        .map(|(call, figures)| (method_labels(call), call, figures))
+        .collect();
+
+    // Ended calls are read first, so that no scrape shows more of them than have begun.
+    let mut handled = Vec::new();
+    for (method, _, figures) in &methods {
+        for (code, count) in CODE_LABELS.iter().zip(figures.codes()) {
+            handled.push((format!("grpc_code=\"{code}\",{method}"), count));
+        }
     }
+    page.each(
+        "grpc_server_handled_total",
+        "The calls of etcd's API that have ended.",
+        handled,
+    );
+    let started = methods
+        .iter()
+        .map(|(method, _, figures)| (method, figures.begun()));
+    page.each(
+        "grpc_server_started_total",
+        "The calls of etcd's API that have begun.",
+        started,
+    );
+    let timed = methods.iter().filter(|(_, call, _)| !call.is_stream);
+    let times = timed.map(|(method, _, figures)| (method, figures.times.read()));
+    let help = "The time to answer a call of etcd's API, except streams and calls that wait \
+                    for a lock.";
+    page.histograms("grpc_server_handling_seconds", help, SECONDS, times);
+
+    let help = "The bytes of the messages that etcd's clients have sent to this node.";
+    page.one(
+        "etcd_network_client_grpc_received_bytes_total",
+        help,
+        database.calls.foreign_received_bytes.load(Relaxed),
+    );
+    let help = "The bytes of the messages that this node has sent to etcd's clients.";
+    page.one(
+        "etcd_network_client_grpc_sent_bytes_total",
+        help,
+        database.calls.foreign_sent_bytes.load(Relaxed),
+    );
+}
 
 fn key_metrics(page: &mut Page, etcd: &Etcd) {
     let figures = etcd.figures();
@@ -323,7 +325,10 @@ mod tests {
                         (true, true) => "bidi_stream",
                     };
                     assert_eq!(
-                        type_label(crate::CALLS.iter().find(|call| call.path == path).unwrap(), method.name()),
+                        type_label(
+                            crate::CALLS.iter().find(|call| call.path == path).unwrap(),
+                            method.name()
+                        ),
                         expected,
                         "{path}"
                     );

@@ -35,7 +35,10 @@ impl Host for NodeHost {
         if imported == Accounts::default() {
             return Ok(());
         }
-        auth::change(&self.access, |_, stored| accounts::import(stored, &imported)).await
+        auth::change(&self.access, |_, stored| {
+            accounts::import(stored, &imported)
+        })
+        .await
     }
 
     fn note_caught_up(&self) {
@@ -57,4 +60,3 @@ impl Host for NodeHost {
         members::change_address(self.access.node(), member).await
     }
 }
-

@@ -11,7 +11,12 @@ use crate::flags::EtcdConfig;
 pub fn options_of(database: &Database, flags: &EtcdConfig) -> Options {
     let own_scheme = database.access.ports().own_scheme();
     let own_address = database.node.engine().identity().advertise;
-    let urls = advertised(flags, &database.host.foreign_ports, &own_address, own_scheme);
+    let urls = advertised(
+        flags,
+        &database.host.foreign_ports,
+        &own_address,
+        own_scheme,
+    );
 
     let mut options = Options::default();
     options.max_request_bytes = (flags.etcd_request_kib as usize) << 10;
@@ -64,7 +69,6 @@ fn advertised(
     urls
 }
 
-
 /// Logs where etcd's API is served, and warns if that is unprotected.
 pub fn log_sockets(sockets: &[ForeignPort]) {
     let bound: Vec<String> = sockets
@@ -86,4 +90,3 @@ pub fn log_sockets(sockets: &[ForeignPort]) {
         );
     }
 }
-

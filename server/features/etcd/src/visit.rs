@@ -10,16 +10,15 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use calamus_host::access::caller::{foreign_token_of, Who};
 use calamus_etcd::{KEYS, Refusal, Span, Visitor, status_of};
+use calamus_host::access::caller::{Who, foreign_token_of};
+use calamus_host::access::policy::{Policy, StoredUser};
+use calamus_host::access::rights::{Action, Rights};
+use calamus_host::access::{Access, Caller};
 use calamus_proto::v1::{Privilege, Range};
 use calamus_replication::error::{TxnError, reason};
 use tonic::codegen::http::HeaderMap;
 use tonic::{Code, Status};
-use calamus_host::access::policy::{Policy, StoredUser};
-use calamus_host::access::rights::{Action, Rights};
-use calamus_host::access::{Access, Caller};
-
 
 pub struct Visit {
     pub access: Arc<Access>,

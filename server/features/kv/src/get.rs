@@ -1,14 +1,14 @@
 //! Reads one key, for `Kv.Get` and for the gets of a stream.
 
-use calamus_replication::layer::PublicTrees;
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
+use calamus_host::service::consistency;
+use calamus_host::service::memory::{error_of, memory_of};
 use calamus_memory::Account;
 use calamus_proto::v1::{Consistency, Entry, GetRequest, GetResponse};
 use calamus_replication::error::TxnError;
+use calamus_replication::layer::PublicTrees;
 use prost::Message;
-use calamus_host::service::consistency;
-use calamus_host::service::memory::{error_of, memory_of};
 
 use crate::kv::KvService;
 use crate::scan;
@@ -20,7 +20,8 @@ pub const INLINE_BYTES: usize = 64 << 10;
 
 /// Runs a get. Before it copies a value above [`INLINE_BYTES`], it awaits `turn` and then the
 /// memory, without a snapshot.
-pub async fn run(KvService { node, reads }: &KvService,
+pub async fn run(
+    KvService { node, reads }: &KvService,
     account: &Account,
     request: GetRequest,
     turn: impl Future,
@@ -63,7 +64,8 @@ pub async fn run(KvService { node, reads }: &KvService,
         let tree = tree.clone();
         let key = key.clone();
         let public = node.public_trees().clone();
-let lookup = Box::pin(reads.run(move || find(txn, &public, &tree, &key, max_bytes))).await??;
+        let lookup =
+            Box::pin(reads.run(move || find(txn, &public, &tree, &key, max_bytes))).await??;
         match lookup {
             Lookup::Copied(entry) => {
                 let answer = GetResponse {
@@ -85,7 +87,13 @@ enum Lookup {
 }
 
 /// Copies an entry of at most `max_bytes`, and drops the snapshot.
-fn find(txn: ReadTxn, public: &PublicTrees, tree: &str, key: &Bytes, max_bytes: usize) -> Result<Lookup, TxnError> {
+fn find(
+    txn: ReadTxn,
+    public: &PublicTrees,
+    tree: &str,
+    key: &Bytes,
+    max_bytes: usize,
+) -> Result<Lookup, TxnError> {
     let Some(found) = txn.get(tree, key).map_err(scan::read_failed)? else {
         scan::check_tree_exists(&txn, tree)?;
         return Ok(Lookup::Copied(None));

@@ -1,31 +1,34 @@
 //! `calamus.v1.Kv`: transactions and reads, on any node.
 
+use calamus_host::access::Caller;
+use calamus_host::access::rights::{Action, Rights};
 use calamus_host::service::read_pool::ReadPool;
-use calamus_host::service::{Reply, reply, consistency, require, require_range, memory};
+use calamus_host::service::{Reply, consistency, memory, reply, require, require_range};
+use calamus_host::status::of_txn_error;
 use calamus_memory::Account;
 use calamus_proto::v1::kv_server::Kv;
-use calamus_proto::v1::{CloseSessionRequest, CloseSessionResponse, DescribeTreesRequest, DescribeTreesResponse, GetRequest, GetResponse, ListTreesRequest, ListTreesResponse, OpenSessionRequest, OpenSessionResponse, ResolveRequest, ResolveResponse, ScanRequest, TreeDescription, TreeInfo, TxnRequest, TxnResponse, TxnStreamRequest, TxnStreamResponse};
+use calamus_proto::v1::{
+    CloseSessionRequest, CloseSessionResponse, DescribeTreesRequest, DescribeTreesResponse,
+    GetRequest, GetResponse, ListTreesRequest, ListTreesResponse, OpenSessionRequest,
+    OpenSessionResponse, ResolveRequest, ResolveResponse, ScanRequest, TreeDescription, TreeInfo,
+    TxnRequest, TxnResponse, TxnStreamRequest, TxnStreamResponse,
+};
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 use prost::Message;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Streaming};
-use calamus_host::access::Caller;
-use calamus_host::access::rights::{Action, Rights};
-use calamus_host::status::of_txn_error;
 
-use crate::{txn_memory, get, permitted, scan, txn_stream};
 use crate::value_scan::ValueScan;
+use crate::{get, permitted, scan, txn_memory, txn_stream};
 
 const PAGE: u64 = calamus_engine::tree::page::PAGE_BYTES as u64;
 
 #[derive(Clone)]
 pub struct KvService {
     pub node: Node,
-pub reads: ReadPool,
+    pub reads: ReadPool,
 }
-
-
 
 #[tonic::async_trait]
 impl Kv for KvService {
@@ -128,10 +131,6 @@ pub async fn run_txn(
     account.queue(memory, || answer.encoded_len());
     Ok(answer)
 }
-
-
-
-
 
 impl KvService {
     /// A user sees the trees that a grant concerns, and the sizes of those that it may read whole.

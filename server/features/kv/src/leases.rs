@@ -1,12 +1,12 @@
 //! `calamus.v1.Leases`. A lease belongs to the user who took it, as a session does.
 
+use calamus_host::access::Caller;
+use calamus_host::access::rights::{Action, Rights};
+use calamus_host::service::{Reply, reply};
 use calamus_proto::v1::leases_server::Leases;
 use calamus_proto::v1::{GrantLeaseRequest, LeaseRequest, LeaseState, RevokeLeaseResponse};
 use calamus_replication::error::{TxnError, reason};
 use tonic::Request;
-use calamus_host::service::{Reply, reply};
-use calamus_host::access::Caller;
-use calamus_host::access::rights::{Action, Rights};
 
 use crate::kv::KvService;
 use crate::permitted::{Owned, WriteRecord, check_owner, owner_id};

@@ -23,24 +23,23 @@ mod value_scan;
 mod values;
 mod withheld;
 
-
 use std::sync::Arc;
 
-use calamus_host::access::calls::{Call, call, FLAT, Shape, Traffic};
-use calamus_host::database::Database;
-use calamus_host::failure::Failure;
-use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
-use clap::{ArgMatches, Command, Subcommand};
-use calamus_host::access::calls::Need::Data;
 use calamus_commands::common::block_on;
+use calamus_host::access::calls::Need::Data;
+use calamus_host::access::calls::{Call, FLAT, Shape, Traffic, call};
 use calamus_host::config::faults;
 use calamus_host::console_page;
+use calamus_host::database::Database;
 use calamus_host::database::console::ConsolePage;
+use calamus_host::failure::Failure;
+use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::kv_server::KvServer;
 use calamus_proto::v1::leases_server::LeasesServer;
 use calamus_proto::v1::ranges_server::RangesServer;
 use calamus_proto::v1::values_server::ValuesServer;
+use clap::{ArgMatches, Command, Subcommand};
 
 use self::commands::{DataCommand, count, dump, lock, previous, trees};
 use self::kv::KvService;
@@ -52,8 +51,13 @@ pub fn feature() -> Box<dyn Feature> {
 
 static CALLS: &[Call] = &[
     call("/calamus.v1.Kv/Txn", Data).counts_as(Traffic::Txns),
-    call("/calamus.v1.Kv/Get", Data).reads().counts_as(Traffic::Gets),
-    call("/calamus.v1.Kv/TxnStream", Data).open_stream().drains_itself().shaped(&STREAM_REQUEST),
+    call("/calamus.v1.Kv/Get", Data)
+        .reads()
+        .counts_as(Traffic::Gets),
+    call("/calamus.v1.Kv/TxnStream", Data)
+        .open_stream()
+        .drains_itself()
+        .shaped(&STREAM_REQUEST),
     call("/calamus.v1.Kv/Scan", Data).stream().reads(),
     call("/calamus.v1.Kv/ListTrees", Data).reads(),
     call("/calamus.v1.Kv/DescribeTrees", Data).reads(),
@@ -73,8 +77,14 @@ static CALLS: &[Call] = &[
 static TXN: &Call = &CALLS[0];
 static GET: &Call = &CALLS[1];
 
-static STREAM_REQUEST: Shape = Shape { has_entries: true, of_field: |number| (number == 1).then_some(&STREAM_CALL) };
-static STREAM_CALL: Shape = Shape { has_entries: false, of_field: |number| (number == 2).then_some(&FLAT) };
+static STREAM_REQUEST: Shape = Shape {
+    has_entries: true,
+    of_field: |number| (number == 1).then_some(&STREAM_CALL),
+};
+static STREAM_CALL: Shape = Shape {
+    has_entries: false,
+    of_field: |number| (number == 2).then_some(&FLAT),
+};
 
 #[derive(Subcommand)]
 enum Commands {
@@ -101,33 +111,48 @@ enum Commands {
 struct Kv;
 
 impl Feature for Kv {
-    fn calls(&self) -> &'static [Call] { CALLS }
+    fn calls(&self) -> &'static [Call] {
+        CALLS
+    }
 
-    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+    fn commands(&self, program: Command) -> Command {
+        Commands::augment_subcommands(program)
+    }
 
     fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
         let outcome = match chosen(given)? {
-Commands::Data(command) => commands::run(command),
-Commands::Trees(args) => block_on(trees::run(args)),
-Commands::Dump(args) => block_on(dump::run(*args)),
-Commands::Count(args) => block_on(count::run(args)),
-Commands::Values(args) => block_on(commands::values::run(*args)),
-Commands::KeepPrevious(args) => block_on(previous::run(args)),
-Commands::Lock(args) => block_on(lock::run(*args)),
-Commands::Elect(args) => block_on(lock::elect::run(*args)),
-Commands::LockChild(args) => lock::run_child(&args),
+            Commands::Data(command) => commands::run(command),
+            Commands::Trees(args) => block_on(trees::run(args)),
+            Commands::Dump(args) => block_on(dump::run(*args)),
+            Commands::Count(args) => block_on(count::run(args)),
+            Commands::Values(args) => block_on(commands::values::run(*args)),
+            Commands::KeepPrevious(args) => block_on(previous::run(args)),
+            Commands::Lock(args) => block_on(lock::run(*args)),
+            Commands::Elect(args) => block_on(lock::elect::run(*args)),
+            Commands::LockChild(args) => lock::run_child(&args),
         };
         Some(outcome)
     }
 
     fn console_page(&self) -> Option<ConsolePage> {
-        Some(console_page!["data", "entry", "json", "paging", "value", "values"])
+        Some(console_page![
+            "data", "entry", "json", "paging", "value", "values"
+        ])
     }
 
-    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
-        let service = KvService { node: database.node.clone(), reads: database.host.reads.clone() };
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        running: &mut Running,
+    ) -> Result<(), Failure> {
+        let service = KvService {
+            node: database.node.clone(),
+            reads: database.host.reads.clone(),
+        };
         if !faults::kv_is_shut() {
-            let kv = KvServer::new(service.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
+            let kv = KvServer::new(service.clone())
+                .max_decoding_message_size(MAX_MESSAGE_BYTES)
+                .max_encoding_message_size(MAX_MESSAGE_BYTES);
             running.serve(kv.clone());
             running.add_shortcut(kv);
         }

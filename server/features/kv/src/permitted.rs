@@ -4,13 +4,16 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use calamus_host::service::owners::{Owned, check_owner, owner_id};
-use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{CloseSessionRequest, CloseSessionResponse, OpenSessionRequest, OpenSessionResponse, Operation, ResolveRequest, ResolveResponse, TxnRequest, TxnResponse};
-use calamus_replication::Node;
-use calamus_replication::error::{TxnError, reason};
 use calamus_host::access::Caller;
 use calamus_host::access::rights::{Rights, quote};
+use calamus_host::service::owners::{Owned, check_owner, owner_id};
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{
+    CloseSessionRequest, CloseSessionResponse, OpenSessionRequest, OpenSessionResponse, Operation,
+    ResolveRequest, ResolveResponse, TxnRequest, TxnResponse,
+};
+use calamus_replication::Node;
+use calamus_replication::error::{TxnError, reason};
 
 use crate::withheld::{self, Masks};
 
@@ -196,9 +199,6 @@ fn write_of(operation: &Operation) -> Option<Write<'_>> {
         Kind::Get(_) | Kind::Scan(_) | Kind::Session(_) | Kind::Layer(_) => return None,
     })
 }
-
-
-
 
 pub async fn open_session(
     node: &Node,

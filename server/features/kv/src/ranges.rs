@@ -4,12 +4,14 @@
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::{ReadError, TreeKind};
+use calamus_host::service::{Reply, consistency, reply, require_range};
 use calamus_proto::v1::ranges_server::Ranges;
-use calamus_proto::v1::{Consistency, CountRequest, CountResponse, Range, RemoveValues, SplitRequest, SplitResponse};
+use calamus_proto::v1::{
+    Consistency, CountRequest, CountResponse, Range, RemoveValues, SplitRequest, SplitResponse,
+};
 use calamus_replication::error::TxnError;
 use calamus_replication::leader::execute::range::KeyRange;
 use tonic::Request;
-use calamus_host::service::{Reply, consistency, reply, require_range};
 
 use crate::kv::KvService;
 use crate::scan;
@@ -38,7 +40,8 @@ impl KvService {
         scan::check_tree_name(&self.node, &request.tree)?;
         let whole = scan::check_range(request.range.as_ref(), "the range is malformed")?;
         let (txn, _) = self.node.read(Consistency::Linearizable).await?;
-        self.reads.run(move || split(&txn, request, &whole))
+        self.reads
+            .run(move || split(&txn, request, &whole))
             .await?
             .map_err(scan::read_failed)
     }
@@ -50,11 +53,13 @@ impl KvService {
         let consistency = consistency(request.consistency)?;
         let (txn, point) = self.node.read_at_least(consistency, seen).await?;
         scan::check_tree_exists(&txn, &request.tree)?;
-        let count = self.reads.run(move || {
-            let (start, end) = range.bounds();
-            txn.count_range(&request.tree, start, end)
-        })
-        .await?;
+        let count = self
+            .reads
+            .run(move || {
+                let (start, end) = range.bounds();
+                txn.count_range(&request.tree, start, end)
+            })
+            .await?;
         Ok(CountResponse {
             keys: count.map_err(scan::read_failed)?.unwrap_or(0),
             read_point: Some(point),

@@ -9,27 +9,27 @@
 
 use std::time::Duration;
 
-use calamus_replication::layer::PublicTrees;
-use calamus_host::service::read_pool::ReadPool;
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::{Cursor, ReadError};
+use calamus_host::service::consistency;
+use calamus_host::service::memory::memory_of;
+use calamus_host::service::read_pool::ReadPool;
+use calamus_host::status::of_txn_error;
 use calamus_memory::{Account, FREE_BYTES, Reservation};
 use calamus_proto::v1::{Entry, Range, ReadPoint, ScanRequest, ScanResponse};
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
+use calamus_replication::layer::PublicTrees;
 use calamus_replication::leader::execute::range::KeyRange;
 use calamus_replication::leader::execute::validate::{self, Limits};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use calamus_host::service::consistency;
-use calamus_host::service::memory::memory_of;
-use calamus_host::status::of_txn_error;
 
-use crate::kv::KvService;
 use crate::get::INLINE_BYTES;
+use crate::kv::KvService;
 use crate::value_scan::{Room, ValueScan};
 
 /// The approximate size of the keys and values in one message. A larger entry is sent alone.
@@ -48,7 +48,8 @@ pub(super) const ENTRY_OVERHEAD_BYTES: usize = 64;
 pub type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
 
 /// Opens a snapshot and starts a scan that copies chunks as fast as the client consumes them.
-pub async fn start(KvService { node, reads }: &KvService,
+pub async fn start(
+    KvService { node, reads }: &KvService,
     account: &Account,
     request: ScanRequest,
     values: Option<ValueScan>,
@@ -57,7 +58,7 @@ pub async fn start(KvService { node, reads }: &KvService,
     check_tree_name(node, &request.tree)?;
     let seen = request.at_least.unwrap_or_default();
     let mut scan = Scan::new(request)?;
-scan.public = node.public_trees().clone();
+    scan.public = node.public_trees().clone();
     let (txn, read_point) = node.read_at_least(consistency, seen).await?;
     check_tree_exists(&txn, &scan.tree)?;
     if values.is_some() {
@@ -79,13 +80,21 @@ scan.public = node.public_trees().clone();
         }
     }
     if !scan.done {
-        tokio::spawn(produce(reads.clone(), scan, txn, read_point, account.clone(), sender));
+        tokio::spawn(produce(
+            reads.clone(),
+            scan,
+            txn,
+            read_point,
+            account.clone(),
+            sender,
+        ));
     }
     Ok(ReceiverStream::new(receiver))
 }
 
 /// Sends chunks until the range ends, the client disconnects or the snapshot expires.
-async fn produce(reads: ReadPool, 
+async fn produce(
+    reads: ReadPool,
     mut scan: Scan,
     mut txn: ReadTxn,
     mut read_point: Option<ReadPoint>,
@@ -166,7 +175,7 @@ async fn until_expired(txn: &ReadTxn) {
 
 /// The state of a scan between chunks.
 struct Scan {
-public: PublicTrees,
+    public: PublicTrees,
     tree: String,
     range: KeyRange,
     reverse: bool,
@@ -192,7 +201,8 @@ impl Scan {
             limit,
             ..
         } = request;
-        Ok(Scan { public: PublicTrees::default(),
+        Ok(Scan {
+            public: PublicTrees::default(),
             tree,
             range,
             reverse,
@@ -242,7 +252,8 @@ impl Scan {
             let value = if self.keys_only {
                 Bytes::new()
             } else {
-                self.public.value_of(&self.tree, cursor.value().to_vec()?.into())
+                self.public
+                    .value_of(&self.tree, cursor.value().to_vec()?.into())
             };
             entries.push(Entry {
                 key: Bytes::copy_from_slice(cursor.key()),

@@ -16,9 +16,18 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use calamus_host::access::Caller;
+use calamus_host::access::rights::{Action, Rights};
+use calamus_host::metrics::calls::{Ending, StreamMeter};
+use calamus_host::port::drain::{Drain, shutting_down};
+use calamus_host::port::limits::Ticket;
+use calamus_host::status;
 use calamus_memory::{Account, Reservation};
 use calamus_proto::STREAM_SLOTS;
-use calamus_proto::v1::{GetRequest, GetResponse, StreamAnswer, StreamCall, TxnStreamRequest, TxnStreamResponse, stream_answer, stream_call};
+use calamus_proto::v1::{
+    GetRequest, GetResponse, StreamAnswer, StreamCall, TxnStreamRequest, TxnStreamResponse,
+    stream_answer, stream_call,
+};
 use calamus_replication::error::{TxnError, reason};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -26,15 +35,9 @@ use prost::Message;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
-use calamus_host::port::drain::{Drain, shutting_down};
-use calamus_host::port::limits::Ticket;
-use calamus_host::status;
-use calamus_host::access::Caller;
-use calamus_host::access::rights::{Action, Rights};
-use calamus_host::metrics::calls::{Ending, StreamMeter};
 
-use crate::kv::{KvService, self};
 use crate::get;
+use crate::kv::{self, KvService};
 
 /// The size limit of a message that has several answers.
 const MESSAGE_BYTES: usize = 256 << 10;
@@ -241,9 +244,11 @@ async fn run<'a>(
         Err(refusal) => Err(refusal),
         // The client then closes the stream.
         Ok(_) if drain.as_ref().is_some_and(Drain::has_begun) => Err(shutting_down()),
-        Ok(Some(stream_call::Request::Txn(txn))) => kv::run_txn(&service.node, caller, account, txn)
-            .await
-            .map(stream_answer::Result::Txn),
+        Ok(Some(stream_call::Request::Txn(txn))) => {
+            kv::run_txn(&service.node, caller, account, txn)
+                .await
+                .map(stream_answer::Result::Txn)
+        }
         Ok(Some(stream_call::Request::Get(get))) => {
             let turn = async { large_value = large_values.acquire().await.ok() };
             permitted_get(service, caller, account, get, turn)

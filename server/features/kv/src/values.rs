@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::ReadError;
+use calamus_host::service::{Reply, consistency, reply, require_range};
 use calamus_memory::{Account, FREE_BYTES, Reservation};
 use calamus_proto::v1::values_server::Values;
 use calamus_proto::v1::{KeyValues, ListValuesRequest, ListValuesResponse, ValuePlace};
@@ -10,7 +11,6 @@ use calamus_replication::error::{TxnError, reason};
 use calamus_replication::leader::execute::range::KeyRange;
 use prost::Message;
 use tonic::Request;
-use calamus_host::service::{Reply, consistency, reply, require_range};
 
 use crate::kv::KvService;
 use crate::scan;
@@ -55,7 +55,10 @@ impl KvService {
         } else {
             FREE_BYTES / MEMORY_FACTOR
         };
-        let page = self.reads.run(move || page(&txn, &request, &keys, &values, page_bytes)).await?;
+        let page = self
+            .reads
+            .run(move || page(&txn, &request, &keys, &values, page_bytes))
+            .await?;
         let page = page.map_err(|error| match error {
             ReadError::OtherKind(_) => TxnError::invalid(
                 reason::TREE_KIND,

@@ -15,13 +15,15 @@
 //! the node adds a mask, it comes last.
 
 use bytes::Bytes;
+use calamus_host::access::rights::Rights;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
-use calamus_proto::v1::{GetOperation, GetResult, Operation, OperationResult, Put, TxnRequest, TxnResponse};
+use calamus_proto::v1::{
+    GetOperation, GetResult, Operation, OperationResult, Put, TxnRequest, TxnResponse,
+};
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::leader::execute::{Limits, validate};
-use calamus_host::access::rights::Rights;
 
 const TREE: &str = "$withheld";
 const KEY: &[u8] = b"\xff\0the mask of withheld results";

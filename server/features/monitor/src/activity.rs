@@ -1,20 +1,22 @@
 //! What the node is doing now, for the console and `calamus top`.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-use calamus_host::access::calls::Traffic;
 use calamus_disk::histogram::Distribution;
 use calamus_engine::journal::FrameKind;
-use calamus_proto::v1::{Acknowledgement, FollowerLag, FrameWay, Latency, Member, NodeActivity, Position};
+use calamus_host::access::calls::Traffic;
+use calamus_host::database::Database;
+use calamus_host::metrics::calls::CallResult;
+use calamus_host::metrics::process;
+use calamus_proto::v1::{
+    Acknowledgement, FollowerLag, FrameWay, Latency, Member, NodeActivity, Position,
+};
 use calamus_replication::node::measures::PeerLag;
 use calamus_replication::timings::FrameTrace;
-use calamus_host::metrics::calls::CallResult;
-use calamus_host::database::Database;
-use calamus_host::metrics::process;
+use parking_lot::Mutex;
 
 /// Rates reach back to the oldest of this many samples.
 const SAMPLES: usize = 3;
@@ -36,42 +38,39 @@ struct Sample {
     syncs: Distribution,
 }
 
-    fn sample(database: &Database) -> Sample {
-        let mut failures = 0;
-        for (_, figures) in database.calls.all().filter(|(call, _)| call.is_data()) {
-            let results = figures.results();
-            failures +=
-                results[CallResult::Failed as usize] + results[CallResult::Limited as usize];
-        }
-        Sample {
-            at: Instant::now(),
-            applied_txn: database.node.engine().applied().txn_id.0,
-            failures,
-            txns: times_of(database, Traffic::Txns),
-            gets: times_of(database, Traffic::Gets),
-            syncs: database.node.engine().status().sync_times,
-        }
+fn sample(database: &Database) -> Sample {
+    let mut failures = 0;
+    for (_, figures) in database.calls.all().filter(|(call, _)| call.is_data()) {
+        let results = figures.results();
+        failures += results[CallResult::Failed as usize] + results[CallResult::Limited as usize];
     }
+    Sample {
+        at: Instant::now(),
+        applied_txn: database.node.engine().applied().txn_id.0,
+        failures,
+        txns: times_of(database, Traffic::Txns),
+        gets: times_of(database, Traffic::Gets),
+        syncs: database.node.engine().status().sync_times,
+    }
+}
 
-    /// The times of all calls that count for this rate.
-    fn times_of(database: &Database, traffic: Traffic) -> Distribution {
-        let mut all = Distribution::default();
-        for (call, figures) in database.calls.all() {
-            if call.traffic != Some(traffic) {
-                continue;
-            }
-            let times = figures.times.read();
-            all.sum += times.sum;
-            for (total, count) in all.buckets.iter_mut().zip(times.buckets) {
-                *total += count;
-            }
+/// The times of all calls that count for this rate.
+fn times_of(database: &Database, traffic: Traffic) -> Distribution {
+    let mut all = Distribution::default();
+    for (call, figures) in database.calls.all() {
+        if call.traffic != Some(traffic) {
+            continue;
         }
-        all
+        let times = figures.times.read();
+        all.sum += times.sum;
+        for (total, count) in all.buckets.iter_mut().zip(times.buckets) {
+            *total += count;
+        }
     }
+    all
+}
 
 impl Samples {
-
-
     /// The background task that takes the samples.
     pub async fn keep_current(self, database: Arc<Database>) -> Infallible {
         loop {
@@ -110,7 +109,8 @@ impl Samples {
         } else {
             Vec::new()
         };
-        let mut activity = NodeActivity { name: database.node.engine().identity().name,
+        let mut activity = NodeActivity {
+            name: database.node.engine().identity().name,
             not_ready: database.not_ready.lock().clone().unwrap_or_default(),
             uptime_seconds: database.uptime().as_secs(),
             commits_per_second: rate(now.applied_txn, then.applied_txn),
@@ -126,9 +126,12 @@ impl Samples {
             followers: followers.into_iter().map(follower).collect(),
             long_calls: database.calls.long(),
             frames: shown_frames.iter().map(|one| way(one, &members)).collect(),
-            backup: None, };
-for report in database.reports() { report.add_to_activity(&mut activity); }
-activity
+            backup: None,
+        };
+        for report in database.reports() {
+            report.add_to_activity(&mut activity);
+        }
+        activity
     }
 }
 

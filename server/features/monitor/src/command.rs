@@ -4,22 +4,22 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use calamus_commands::bytes::escape;
+use calamus_commands::common::{block_on, print};
+use calamus_commands::credentials::{CHECK_CREDENTIALS, CredentialFlags, user_peers};
+use calamus_commands::table;
+use calamus_host::access::certificates;
+use calamus_host::config::file::ConfigFile;
+use calamus_host::config::flags::{self, Variables};
+use calamus_host::config::{Endpoint, ServeConfig};
+use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Features;
-use calamus_commands::credentials::{user_peers, CHECK_CREDENTIALS, CredentialFlags};
+use calamus_host::peer;
 use calamus_proto::v1::monitor_client::MonitorClient;
 use calamus_proto::v1::{SetLogFilterRequest, Setting, SettingsRequest};
 use clap::{Args, Subcommand};
 use serde_json::json;
 use tonic::{Code, Status};
-use calamus_commands::common::{print, block_on};
-use calamus_commands::bytes::escape;
-use calamus_host::config::{Endpoint, ServeConfig};
-use calamus_host::failure::{Exit, Failure};
-use calamus_commands::table;
-use calamus_host::access::certificates;
-use calamus_host::config::file::ConfigFile;
-use calamus_host::config::flags::{self, Variables};
-use calamus_host::peer;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -80,12 +80,8 @@ pub fn run(args: ConfigArgs, features: Features) -> Result<Exit, Failure> {
             credentials.apply()?;
             let send =
                 |channel, request| async { MonitorClient::new(channel).settings(request).await };
-            let answer = block_on(user_peers().call_on(
-                node.as_str(),
-                TIMEOUT,
-                SettingsRequest {},
-                send,
-            ));
+            let answer =
+                block_on(user_peers().call_on(node.as_str(), TIMEOUT, SettingsRequest {}, send));
             let answer = answer
                 .map_err(|error| failed(format!("cannot get the settings of {node}"), &error))?;
             show(&answer.settings, json)
@@ -135,7 +131,11 @@ pub fn run(args: ConfigArgs, features: Features) -> Result<Exit, Failure> {
 }
 
 fn check(file: &Path, features: Features) -> Result<Exit, Failure> {
-    let config = flags::resolve(&features.serve_flags(), &["--config".into(), file.into()], Variables::Ignore)?;
+    let config = flags::resolve(
+        &features.serve_flags(),
+        &["--config".into(), file.into()],
+        Variables::Ignore,
+    )?;
     check_together(&config).map_err(|failure| with_lines(failure, file, &config.settings))?;
     print(format!("{} is valid\n", file.display()), Exit::Done)
 }

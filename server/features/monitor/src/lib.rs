@@ -8,14 +8,14 @@ mod service;
 
 use std::sync::Arc;
 
+use calamus_host::access::calls::Need::Right;
 use calamus_host::access::calls::{Call, call};
 use calamus_host::database::Database;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
-use clap::{ArgMatches, Command, Subcommand};
-use calamus_host::access::calls::Need::Right;
 use calamus_proto::v1::Privilege::{Membership, Status};
 use calamus_proto::v1::monitor_server::MonitorServer;
+use clap::{ArgMatches, Command, Subcommand};
 
 use self::activity::Samples;
 use self::service::MonitorService;
@@ -39,21 +39,32 @@ enum Commands {
 struct Monitor;
 
 impl Feature for Monitor {
-    fn calls(&self) -> &'static [Call] { CALLS }
+    fn calls(&self) -> &'static [Call] {
+        CALLS
+    }
 
-    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+    fn commands(&self, program: Command) -> Command {
+        Commands::augment_subcommands(program)
+    }
 
     fn run_command(&self, given: &ArgMatches, features: Features) -> Option<Outcome> {
         let outcome = match chosen(given)? {
-Commands::Config(args) => command::run(*args, features),
+            Commands::Config(args) => command::run(*args, features),
         };
         Some(outcome)
     }
 
-    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        running: &mut Running,
+    ) -> Result<(), Failure> {
         let samples = Samples::default();
         running.run(samples.clone().keep_current(database.clone()));
-        running.serve(MonitorServer::new(MonitorService { database: database.clone(), samples }));
+        running.serve(MonitorServer::new(MonitorService {
+            database: database.clone(),
+            samples,
+        }));
         Ok(())
     }
 }

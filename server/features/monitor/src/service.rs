@@ -1,17 +1,20 @@
-//! `calamus.v1.Monitor`: the live activity and the settings. 
+//! `calamus.v1.Monitor`: the live activity and the settings.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_host::peer::Peers;
-use calamus_proto::v1::monitor_server::Monitor as MonitorCalls;
-use calamus_proto::v1::{ActivityRequest, ActivityResponse, Member, NodeActivity, SetLogFilterRequest, SetLogFilterResponse, SettingsRequest, SettingsResponse};
-use calamus_replication::error::{TxnError, reason};
-use tonic::{Request, Response, Status};
-use calamus_host::status::of_txn_error;
 use calamus_host::access::Caller;
 use calamus_host::database::Database;
+use calamus_host::peer::Peers;
 use calamus_host::process::log;
+use calamus_host::status::of_txn_error;
+use calamus_proto::v1::monitor_server::Monitor as MonitorCalls;
+use calamus_proto::v1::{
+    ActivityRequest, ActivityResponse, Member, NodeActivity, SetLogFilterRequest,
+    SetLogFilterResponse, SettingsRequest, SettingsResponse,
+};
+use calamus_replication::error::{TxnError, reason};
+use tonic::{Request, Response, Status};
 
 use crate::activity::Samples;
 
@@ -19,8 +22,8 @@ use crate::activity::Samples;
 const PEER_TIMEOUT: Duration = Duration::from_millis(700);
 
 pub struct MonitorService {
-pub database: Arc<Database>,
-pub samples: Samples,
+    pub database: Arc<Database>,
+    pub samples: Samples,
 }
 
 #[tonic::async_trait]
@@ -30,8 +33,10 @@ impl MonitorCalls for MonitorService {
         request: Request<ActivityRequest>,
     ) -> Result<Response<ActivityResponse>, Status> {
         let samples = self.samples.clone();
-let own = self.database.inspect(move |database| samples.activity(database));
-let mut nodes = Vec::from_iter(own.await);
+        let own = self
+            .database
+            .inspect(move |database| samples.activity(database));
+        let mut nodes = Vec::from_iter(own.await);
         if request.get_ref().all_nodes {
             let _survey = self.database.host.turn_to_survey().await;
             let this = self.database.node.engine().identity().raft_id.0;
@@ -67,14 +72,17 @@ let mut nodes = Vec::from_iter(own.await);
             return Err(refused(why.to_owned()));
         }
         Ok(Response::new(SetLogFilterResponse {
-            previous: self.database.note_setting("log", filter, "calamus config log"),
+            previous: self
+                .database
+                .note_setting("log", filter, "calamus config log"),
         }))
     }
 }
 
 impl MonitorService {
     async fn ask(&self, member: Member) -> Option<NodeActivity> {
-        let answer = Peers::of(&self.database.node).activity(&self.database.node.way_to(&member), false, PEER_TIMEOUT)
+        let answer = Peers::of(&self.database.node)
+            .activity(&self.database.node.way_to(&member), false, PEER_TIMEOUT)
             .await
             .ok()?;
         answer

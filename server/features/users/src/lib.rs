@@ -8,14 +8,14 @@ mod service;
 
 use std::sync::Arc;
 
+use calamus_host::access::calls::Need::{Identity, Right, Tls};
 use calamus_host::access::calls::{Call, call};
 use calamus_host::database::Database;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
-use clap::{ArgMatches, Command, Subcommand};
-use calamus_host::access::calls::Need::{Identity, Right, Tls};
 use calamus_proto::v1::Privilege;
 use calamus_proto::v1::auth_server::AuthServer;
+use clap::{ArgMatches, Command, Subcommand};
 
 use self::service::AuthService;
 
@@ -27,8 +27,13 @@ pub fn feature() -> Box<dyn Feature> {
 static CALLS: &[Call] = &[
     call("/calamus.v1.Auth/SignIn", Tls).audited().about_users(),
     call("/calamus.v1.Auth/WhoAmI", Identity).about_users(),
-    call("/calamus.v1.Auth/List", Right(Privilege::Users)).reads().audited().about_users(),
-    call("/calamus.v1.Auth/Change", Right(Privilege::Users)).audited().about_users(),
+    call("/calamus.v1.Auth/List", Right(Privilege::Users))
+        .reads()
+        .audited()
+        .about_users(),
+    call("/calamus.v1.Auth/Change", Right(Privilege::Users))
+        .audited()
+        .about_users(),
 ];
 
 #[derive(Subcommand)]
@@ -41,21 +46,32 @@ enum Commands {
 struct Users;
 
 impl Feature for Users {
-    fn calls(&self) -> &'static [Call] { CALLS }
+    fn calls(&self) -> &'static [Call] {
+        CALLS
+    }
 
-    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+    fn commands(&self, program: Command) -> Command {
+        Commands::augment_subcommands(program)
+    }
 
     fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
         let outcome = match chosen(given)? {
-Commands::Auth(args) => commands::run(*args),
-Commands::User(args) => commands::run_user(*args),
-Commands::Role(args) => commands::run_role(*args),
+            Commands::Auth(args) => commands::run(*args),
+            Commands::User(args) => commands::run_user(*args),
+            Commands::Role(args) => commands::run_role(*args),
         };
         Some(outcome)
     }
 
-    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
-        running.serve(AuthServer::new(AuthService { node: database.node.clone(), access: database.access.clone() }));
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        running: &mut Running,
+    ) -> Result<(), Failure> {
+        running.serve(AuthServer::new(AuthService {
+            node: database.node.clone(),
+            access: database.access.clone(),
+        }));
         Ok(())
     }
 }

@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
+use calamus_host::access::caller::Who;
 use calamus_host::access::confirm::{status_of, wait_for_members};
+use calamus_host::access::policy::{Policy, StoredUser};
+use calamus_host::access::{Access, Caller, change};
+use calamus_host::status::{of_node_error, of_txn_error};
 use calamus_proto::v1::auth_server::Auth;
 use calamus_proto::v1::change_access_request::Change;
-use calamus_proto::v1::{ChangeAccessRequest, ChangeAccessResponse, Consistency, ListAccessRequest, ListAccessResponse, SignInRequest, SignInResponse, User, WhoAmIRequest, WhoAmIResponse, security};
+use calamus_proto::v1::{
+    ChangeAccessRequest, ChangeAccessResponse, Consistency, ListAccessRequest, ListAccessResponse,
+    SignInRequest, SignInResponse, User, WhoAmIRequest, WhoAmIResponse, security,
+};
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::{Node, NodeError};
 use tonic::{Request, Response, Status};
-use calamus_host::status::{of_node_error, of_txn_error};
-use calamus_host::access::caller::Who;
-use calamus_host::access::policy::{Policy, StoredUser};
-use calamus_host::access::{Access, Caller, change};
-
 
 pub struct AuthService {
     pub node: Node,
@@ -121,7 +123,12 @@ impl Auth for AuthService {
         };
         loop {
             let policy = self.newest_policy(&caller).await?;
-            let next = change::apply(policy.stored().clone(), &change, verifier.clone(), self.node.public_trees());
+            let next = change::apply(
+                policy.stored().clone(),
+                &change,
+                verifier.clone(),
+                self.node.public_trees(),
+            );
             let next = next.map_err(|error| of_node_error(&error))?;
             if matches!(change, Change::Enable(_)) {
                 self.check_all_require_tls()
@@ -154,7 +161,6 @@ impl AuthService {
         Ok(policy)
     }
 
-
     /// A member that takes plain connections would be cut off, or would let them past access
     /// control.
     async fn check_all_require_tls(&self) -> Result<(), NodeError> {
@@ -176,5 +182,4 @@ impl AuthService {
         }
         Ok(())
     }
-
 }

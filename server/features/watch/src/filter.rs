@@ -3,12 +3,17 @@
 use std::collections::HashMap;
 use std::ops::Bound;
 
-use calamus_replication::layer::PublicTrees;
 use bytes::Bytes;
-use calamus_engine::replica::feed::{Change, ChangeKind, ChangedValue, FrameChanges, KeyBounds as Bounds};
+use calamus_engine::replica::feed::{
+    Change, ChangeKind, ChangedValue, FrameChanges, KeyBounds as Bounds,
+};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::watch_change::Kind;
-use calamus_proto::v1::{DeleteChange, DeleteRangeChange, KeyBounds, PreviousValue, PutChange, TreeCreated, TreeDropped, TreeRenamed, ValueChange, ValuesRemoved, WatchBatch, WatchChange, WatchTransaction};
+use calamus_proto::v1::{
+    DeleteChange, DeleteRangeChange, KeyBounds, PreviousValue, PutChange, TreeCreated, TreeDropped,
+    TreeRenamed, ValueChange, ValuesRemoved, WatchBatch, WatchChange, WatchTransaction,
+};
+use calamus_replication::layer::PublicTrees;
 use calamus_replication::leader::execute::range::KeyRange;
 use calamus_replication::leader::previous;
 use prost::Message;
@@ -32,8 +37,8 @@ pub struct Filter {
     pub previous: bool,
     /// Report of a range delete only the part within `range`.
     pub clips: bool,
-/// The trees of layers whose values have a part that clients do not see.
-pub public: PublicTrees,
+    /// The trees of layers whose values have a part that clients do not see.
+    pub public: PublicTrees,
 }
 
 impl Filter {

@@ -46,7 +46,8 @@ fn filter(tree: &str, prefix: &str) -> Filter {
         keys_only: false,
         include_system: false,
         previous: false,
-        clips: false, public: Default::default(),
+        clips: false,
+        public: Default::default(),
     }
 }
 

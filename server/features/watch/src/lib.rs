@@ -39,15 +39,15 @@ pub use self::stream::{WatchStream, Watches};
 
 use std::sync::Arc;
 
+use calamus_host::access::calls::Need::Data;
 use calamus_host::access::calls::{Call, call};
 use calamus_host::database::{Database, Report};
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
-use clap::{ArgMatches, Command, Subcommand};
-use calamus_host::access::calls::Need::Data;
 use calamus_host::metrics::exposition::Page;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::watch_server::WatchServer;
+use clap::{ArgMatches, Command, Subcommand};
 
 /// Creates the feature.
 pub fn feature() -> Box<dyn Feature> {
@@ -61,7 +61,9 @@ const TIP_BYTES: usize = 8 << 20;
 
 static CALLS: &[Call] = &[
     call("/calamus.v1.Watch/Watch", Data).open_stream().reads(),
-    call("/calamus.v1.Watch/WatchBatches", Data).open_stream().reads(),
+    call("/calamus.v1.Watch/WatchBatches", Data)
+        .open_stream()
+        .reads(),
 ];
 
 #[derive(Subcommand)]
@@ -72,20 +74,29 @@ enum Commands {
 struct Watch;
 
 impl Feature for Watch {
-    fn calls(&self) -> &'static [Call] { CALLS }
+    fn calls(&self) -> &'static [Call] {
+        CALLS
+    }
 
-    fn commands(&self, program: Command) -> Command { Commands::augment_subcommands(program) }
+    fn commands(&self, program: Command) -> Command {
+        Commands::augment_subcommands(program)
+    }
 
     fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
         let outcome = match chosen(given)? {
-Commands::Watch(args) => command::run(&args),
+            Commands::Watch(args) => command::run(&args),
         };
         Some(outcome)
     }
 
-    fn start(self: Box<Self>, database: &Arc<Database>, running: &mut Running) -> Result<(), Failure> {
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        running: &mut Running,
+    ) -> Result<(), Failure> {
         let watches = Watches::new(database.node.clone());
-        running.serve(WatchServer::new(watches.clone()).max_encoding_message_size(MAX_MESSAGE_BYTES));
+        running
+            .serve(WatchServer::new(watches.clone()).max_encoding_message_size(MAX_MESSAGE_BYTES));
         running.report(watches);
         Ok(())
     }
@@ -97,5 +108,7 @@ impl Report for Watches {
         page.one("calamus_watcher_lag_txns", help, self.largest_lag());
     }
 
-    fn watchers(&self) -> usize { self.count() }
+    fn watchers(&self) -> usize {
+        self.count()
+    }
 }

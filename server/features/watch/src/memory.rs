@@ -15,7 +15,6 @@ const CHANGE_BYTES: usize = 256;
 /// they must be few.
 pub const READS_AT_ONCE: usize = 2;
 
-
 /// The memory of a turn with these frames, for a watcher at `place`.
 pub fn memory_of(frames: &[Arc<SharedFrame>], place: &FeedPlace) -> usize {
     let mut place = place.clone();
@@ -26,4 +25,3 @@ pub fn memory_of(frames: &[Arc<SharedFrame>], place: &FeedPlace) -> usize {
     }
     bytes
 }
-

@@ -1,15 +1,15 @@
 //! `calamus.v1.Watch`: committed changes as a stream, on any node. See [`crate`].
 
+use calamus_host::access::Caller;
+use calamus_host::access::rights::{Action, Rights};
+use calamus_host::service::memory::respond;
+use calamus_host::service::require;
+use calamus_host::status::of_txn_error;
 use calamus_memory::Account;
 use calamus_proto::v1::watch_server::Watch;
 use calamus_proto::v1::{WatchBatchesRequest, WatchBatchesResponse, WatchRequest};
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
-use calamus_host::service::require;
-use calamus_host::service::memory::respond;
-use calamus_host::access::Caller;
-use calamus_host::access::rights::{Action, Rights};
-use calamus_host::status::of_txn_error;
 
 use crate::{WatchStream, Watches};
 
@@ -51,7 +51,10 @@ fn permit<T>(
     let is_limited =
         Caller::of(request).with_user(|user| user.is_some_and(|(_, rights)| reads_part(rights)));
     let is_limited = is_limited.map_err(|error| of_txn_error(&error))?;
-require(request, || { let public = watches.public_trees().clone(); move |rights: &Rights| rights.watch(&watch, &public) })?;
+    require(request, || {
+        let public = watches.public_trees().clone();
+        move |rights: &Rights| rights.watch(&watch, &public)
+    })?;
     // The bounds of a range delete are often keys, which this user may not be allowed to read.
     Ok(watches.clipping(is_limited))
 }

@@ -4,25 +4,29 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{Semaphore, mpsc, watch};
-use calamus_replication::layer::PublicTrees;
 use calamus_engine::TxnId;
 use calamus_engine::replica::feed::{FeedError, FeedPlace, FrameChanges};
 use calamus_engine::replica::{Engine, Timeline};
+use calamus_host::status::of_txn_error;
 use calamus_memory::{Account, Reservation};
 use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
-use calamus_proto::v1::{Consistency, WatchBatchList, WatchBatchesRequest, WatchBatchesResponse, WatchBegin, WatchEnd, WatchNotHeld, WatchOtherTimeline, WatchPosition, WatchProgress, WatchRequest, WatchResponse, watch_end};
+use calamus_proto::v1::{
+    Consistency, WatchBatchList, WatchBatchesRequest, WatchBatchesResponse, WatchBegin, WatchEnd,
+    WatchNotHeld, WatchOtherTimeline, WatchPosition, WatchProgress, WatchRequest, WatchResponse,
+    watch_end,
+};
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
+use calamus_replication::layer::PublicTrees;
 use calamus_replication::leader::execute::range::KeyRange;
 use calamus_replication::leader::execute::validate;
+use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tracing::warn;
-use calamus_host::status::of_txn_error;
 
 use crate::READ_BYTES;
 use crate::filter::Filter;
@@ -52,8 +56,8 @@ pub struct Watches {
     node: Node,
     tip: SharedTip,
     pace: Arc<Pace>,
-/// The turns of lagging watchers to read the journal.
-reads: Arc<Semaphore>,
+    /// The turns of lagging watchers to read the journal.
+    reads: Arc<Semaphore>,
     positions: Arc<Positions>,
     clips: bool,
 }
@@ -123,15 +127,18 @@ impl Watches {
         Watches {
             node,
             tip: SharedTip::default(),
-            pace: Arc::default(), reads: Arc::new(Semaphore::new(memory::READS_AT_ONCE)),
+            pace: Arc::default(),
+            reads: Arc::new(Semaphore::new(memory::READS_AT_ONCE)),
             positions: Arc::default(),
             clips: false,
         }
     }
 
-    pub(crate) fn public_trees(&self) -> &PublicTrees { self.node.public_trees() }
+    pub(crate) fn public_trees(&self) -> &PublicTrees {
+        self.node.public_trees()
+    }
 
-/// With `clips`, its watches see of a range delete only the part within their own range.
+    /// With `clips`, its watches see of a range delete only the part within their own range.
     pub(crate) fn clipping(&self, clips: bool) -> Watches {
         Watches {
             clips,
@@ -229,7 +236,8 @@ impl Watches {
             account: account.clone(),
             filter: Arc::new(filter),
             tip,
-            pace: self.pace.clone(), reads: self.reads.clone(),
+            pace: self.pace.clone(),
+            reads: self.reads.clone(),
             passed: self.positions.register(),
             heartbeat,
             outlet,
@@ -239,7 +247,11 @@ impl Watches {
     }
 }
 
-fn filter_of(request: &WatchRequest, previous: bool, public: &PublicTrees) -> Result<Filter, TxnError> {
+fn filter_of(
+    request: &WatchRequest,
+    previous: bool,
+    public: &PublicTrees,
+) -> Result<Filter, TxnError> {
     let name = request.tree.as_str();
     let is_all_trees = name.is_empty();
     let is_system_tree = request.include_system && name.starts_with('$');
@@ -253,7 +265,9 @@ fn filter_of(request: &WatchRequest, previous: bool, public: &PublicTrees) -> Re
         range,
         keys_only: request.keys_only,
         include_system: request.include_system,
-        previous, clips: false, public: public.clone(),
+        previous,
+        clips: false,
+        public: public.clone(),
     })
 }
 
@@ -263,8 +277,8 @@ struct Watcher {
     filter: Arc<Filter>,
     tip: Arc<Tip>,
     pace: Arc<Pace>,
-/// The turns of lagging watchers to read the journal.
-reads: Arc<Semaphore>,
+    /// The turns of lagging watchers to read the journal.
+    reads: Arc<Semaphore>,
     passed: Passed,
     heartbeat: Duration,
     outlet: Outlet,

@@ -18,9 +18,9 @@ use super::calls::{Call, Need, SCRAPE};
 use super::policy::{Policy, StoredUser};
 pub use super::proof::Proof;
 
+use super::Access;
 use super::rights::{Rights, Verdict};
 use super::sign_in::{Token, bad_token};
-use super::Access;
 
 #[derive(Clone)]
 pub enum Who {
@@ -544,4 +544,3 @@ pub fn foreign_token_of(headers: &HeaderMap) -> Option<&[u8]> {
     let token = value.strip_prefix(b"Bearer ").unwrap_or(value);
     (!token.is_empty()).then_some(token)
 }
-

@@ -63,7 +63,10 @@ pub struct Shape {
 }
 
 /// A message whose entries hold no further lists.
-pub static FLAT: Shape = Shape { has_entries: true, of_field: |_| None };
+pub static FLAT: Shape = Shape {
+    has_entries: true,
+    of_field: |_| None,
+};
 
 /// The rates of the console that a call counts for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,51 +98,126 @@ pub struct Call {
 
 /// A call with one request and one answer. `path` is `/PACKAGE.SERVICE/METHOD`.
 pub const fn call(path: &'static str, need: Need) -> Call {
-    Call { path, need, api: None, shape: &FLAT, traffic: None, is_stream: false, stays_open: false, has_endless_requests: false, drains_itself: false,
-        is_read: false, is_audited: false, is_for_new_nodes: false, serves_routing: false, is_about_users: false, changes_users: false }
+    Call {
+        path,
+        need,
+        api: None,
+        shape: &FLAT,
+        traffic: None,
+        is_stream: false,
+        stays_open: false,
+        has_endless_requests: false,
+        drains_itself: false,
+        is_read: false,
+        is_audited: false,
+        is_for_new_nodes: false,
+        serves_routing: false,
+        is_about_users: false,
+        changes_users: false,
+    }
 }
 
 /// As [`call`], for a call of a foreign API.
 pub const fn foreign_call(path: &'static str, api: &'static ForeignApi) -> Call {
-    Call { api: Some(api), ..call(path, Need::Foreign) }
+    Call {
+        api: Some(api),
+        ..call(path, Need::Foreign)
+    }
 }
 
 impl Call {
     /// It counts as a stream for the limits.
-    pub const fn stream(self) -> Call { Call { is_stream: true, ..self } }
+    pub const fn stream(self) -> Call {
+        Call {
+            is_stream: true,
+            ..self
+        }
+    }
 
     /// It is a stream that is meant to last, so its age says nothing, and a shutdown ends it.
-    pub const fn open_stream(self) -> Call { Call { stays_open: true, ..self.stream() } }
+    pub const fn open_stream(self) -> Call {
+        Call {
+            stays_open: true,
+            ..self.stream()
+        }
+    }
 
     /// Its requests are read one by one, and little of each is kept, so they are not counted.
-    pub const fn endless_requests(self) -> Call { Call { has_endless_requests: true, ..self } }
+    pub const fn endless_requests(self) -> Call {
+        Call {
+            has_endless_requests: true,
+            ..self
+        }
+    }
 
     /// A shutdown does not end this stream. Its handler gets the node's `Drain` instead.
-    pub const fn drains_itself(self) -> Call { Call { drains_itself: true, ..self } }
+    pub const fn drains_itself(self) -> Call {
+        Call {
+            drains_itself: true,
+            ..self
+        }
+    }
 
     /// Each message of its answer is checked again, and can be withheld.
-    pub const fn reads(self) -> Call { Call { is_read: true, ..self } }
+    pub const fn reads(self) -> Call {
+        Call {
+            is_read: true,
+            ..self
+        }
+    }
 
     /// The audit log records it whatever its outcome.
-    pub const fn audited(self) -> Call { Call { is_audited: true, ..self } }
+    pub const fn audited(self) -> Call {
+        Call {
+            is_audited: true,
+            ..self
+        }
+    }
 
     /// A new node serves it before it knows the users.
-    pub const fn for_new_nodes(self) -> Call { Call { is_for_new_nodes: true, ..self } }
+    pub const fn for_new_nodes(self) -> Call {
+        Call {
+            is_for_new_nodes: true,
+            ..self
+        }
+    }
 
     /// Any user may make it to look for the leader, and then gets a smaller answer.
-    pub const fn serves_routing(self) -> Call { Call { serves_routing: true, ..self } }
+    pub const fn serves_routing(self) -> Call {
+        Call {
+            serves_routing: true,
+            ..self
+        }
+    }
 
     /// It needs TLS even on a node that takes plain connections.
-    pub const fn about_users(self) -> Call { Call { is_about_users: true, ..self } }
+    pub const fn about_users(self) -> Call {
+        Call {
+            is_about_users: true,
+            ..self
+        }
+    }
 
     /// It needs TLS on a node that has certificates, even if that takes plain connections.
-    pub const fn changes_users(self) -> Call { Call { changes_users: true, ..self } }
+    pub const fn changes_users(self) -> Call {
+        Call {
+            changes_users: true,
+            ..self
+        }
+    }
 
     /// Its requests have lists within their lists.
-    pub const fn shaped(self, shape: &'static Shape) -> Call { Call { shape, ..self } }
+    pub const fn shaped(self, shape: &'static Shape) -> Call {
+        Call { shape, ..self }
+    }
 
     /// The console and `calamus top` show it in this rate.
-    pub const fn counts_as(self, traffic: Traffic) -> Call { Call { traffic: Some(traffic), ..self } }
+    pub const fn counts_as(self, traffic: Traffic) -> Call {
+        Call {
+            traffic: Some(traffic),
+            ..self
+        }
+    }
 
     /// Whether it reads or writes for a client, and should be quick.
     pub fn is_data(&self) -> bool {
@@ -162,12 +240,17 @@ impl Call {
 
     /// The name in metrics, which tells the two versions of reflection apart.
     pub fn label(&self) -> String {
-        if self.path.contains(".v1alpha.") { self.name() + "Alpha" } else { self.name() }
+        if self.path.contains(".v1alpha.") {
+            self.name() + "Alpha"
+        } else {
+            self.name()
+        }
     }
 }
 
 /// `GET /metrics` on the node's own port.
-pub static SCRAPE: Call = call("/calamus.Http/Metrics", Need::Right(Privilege::Status)).for_new_nodes();
+pub static SCRAPE: Call =
+    call("/calamus.Http/Metrics", Need::Right(Privilege::Status)).for_new_nodes();
 
 /// The calls that the host serves itself.
 static HOST_CALLS: &[Call] = &[
@@ -188,8 +271,16 @@ static HOST_CALLS: &[Call] = &[
     call("/calamus.raft.v1.Raft/Seed", Need::Node).stream(),
     call("/grpc.health.v1.Health/Check", Need::Nothing),
     call("/grpc.health.v1.Health/Watch", Need::Nothing).open_stream(),
-    call("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo", Need::Identity).stream(),
-    call("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", Need::Identity).stream(),
+    call(
+        "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
+        Need::Identity,
+    )
+    .stream(),
+    call(
+        "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
+        Need::Identity,
+    )
+    .stream(),
 ];
 
 /// The calls of the host and of all features. It is built once, at the start.
@@ -221,7 +312,9 @@ impl CallTable {
 
     /// The declaration for a request's path.
     pub fn find(&self, path: &str) -> Option<&'static Call> {
-        let place = self.by_path.binary_search_by_key(&search_key(path), |call| search_key(call.path));
+        let place = self
+            .by_path
+            .binary_search_by_key(&search_key(path), |call| search_key(call.path));
         Some(self.by_path[place.ok()?])
     }
 

@@ -1,9 +1,9 @@
 //! Changes to users and roles: each turns one stored policy into the next, or fails and says why.
 
-use calamus_replication::layer::PublicTrees;
 use calamus_proto::v1::change_access_request::Change;
 use calamus_proto::v1::{AccessRole, Grant, Privilege, UserChange};
 use calamus_replication::NodeError::{self, Invalid, Refused};
+use calamus_replication::layer::PublicTrees;
 use calamus_replication::leader::execute::validate;
 use calamus_tls::NODE_MARK;
 use prost::Message;
@@ -29,7 +29,10 @@ pub fn user_change(change: &mut Change) -> Option<&mut UserChange> {
 pub fn apply(
     mut stored: Stored,
     change: &Change,
-    verifier: Option<Verifier>, public: &PublicTrees) -> Result<Stored, NodeError> { match change {
+    verifier: Option<Verifier>,
+    public: &PublicTrees,
+) -> Result<Stored, NodeError> {
+    match change {
         Change::Enable(_) if stored.enabled => {
             return Err(Refused("access control is on already".to_owned()));
         }
@@ -268,7 +271,11 @@ fn grant(stored: &mut Stored, rights: &AccessRole, public: &PublicTrees) -> Resu
     Ok(())
 }
 
-fn revoke(role: &mut AccessRole, rights: &AccessRole, public: &PublicTrees) -> Result<(), NodeError> {
+fn revoke(
+    role: &mut AccessRole,
+    rights: &AccessRole,
+    public: &PublicTrees,
+) -> Result<(), NodeError> {
     check_rights(rights, public)?;
     let missing = |what: String| {
         Refused(format!(
@@ -408,7 +415,7 @@ mod tests {
         changes
             .iter()
             .try_fold(Stored::default(), |stored, change| {
-                apply(stored, change, None)
+                apply(stored, change, None, &PublicTrees::default())
             })
             .map_err(|e| e.to_string())
     }

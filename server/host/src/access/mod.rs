@@ -116,7 +116,8 @@ impl Access {
             changed: Arc::default(),
             sign_ins: SignIns::new(
                 node.engine().identity().cluster_id,
-                Duration::from_secs(config.token_s.into()), node.wall_clock().clone(),
+                Duration::from_secs(config.token_s.into()),
+                node.wall_clock().clone(),
             ),
             audit,
         })
@@ -133,12 +134,16 @@ impl Access {
         )
     }
 
-    pub fn node(&self) -> &Node { &self.node }
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
 
-/// The time by which tokens expire, in microseconds since 1970.
-pub fn now_micros(&self) -> u64 { self.node.wall_clock().micros() }
+    /// The time by which tokens expire, in microseconds since 1970.
+    pub fn now_micros(&self) -> u64 {
+        self.node.wall_clock().micros()
+    }
 
-pub fn ports(&self) -> &Ports {
+    pub fn ports(&self) -> &Ports {
         &self.ports
     }
 

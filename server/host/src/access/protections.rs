@@ -17,10 +17,10 @@ use calamus_tls::Version;
 use tracing::warn;
 
 use super::ports::{Door, Ports};
-use crate::places::targets::Targets;
 use crate::config::ServeConfig;
 use crate::config::etcd_tls::items;
 use crate::failure::Failure;
+use crate::places::targets::Targets;
 use crate::small_file;
 
 const FILE: &str = "protections";

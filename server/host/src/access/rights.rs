@@ -14,9 +14,9 @@
 
 use std::sync::Arc;
 
-use calamus_replication::layer::PublicTrees;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Grant, Operation, Privilege, Range, TxnRequest, WatchRequest};
+use calamus_replication::layer::PublicTrees;
 use calamus_replication::leader::execute::range::KeyRange;
 
 /// A grant whose range is well formed.
@@ -453,20 +453,23 @@ mod tests {
             include_system,
             ..Default::default()
         };
+        let public = PublicTrees::from_iter([calamus_replication::layer::PublicTree::new("$etcd")]);
         let some = rights(&[("r", "app*", range::all())]);
         let all = rights(&[("r", "*", range::all())]);
         assert!(
-            some.watch(&watch("apple", false)).is_ok() && some.watch(&watch("", false)).is_err()
+            some.watch(&watch("apple", false), &public).is_ok()
+                && some.watch(&watch("", false), &public).is_err()
         );
-        assert!(all.watch(&watch("", false)).is_ok());
+        assert!(all.watch(&watch("", false), &public).is_ok());
         assert!(
-            all.watch(&watch("", true)).is_err() && all.watch(&watch("$sessions", true)).is_err()
+            all.watch(&watch("", true), &public).is_err()
+                && all.watch(&watch("$sessions", true), &public).is_err()
         );
         let etcd = rights(&[("r", "$etcd", range::all())]);
         assert!(
-            etcd.watch(&watch("$etcd", false)).is_ok()
-                && some.watch(&watch("$etcd", false)).is_err()
+            etcd.watch(&watch("$etcd", false), &public).is_ok()
+                && some.watch(&watch("$etcd", false), &public).is_err()
         );
-        assert!(all.watch(&watch("$etcd.log", true)).is_err());
+        assert!(all.watch(&watch("$etcd.log", true), &public).is_err());
     }
 }

@@ -6,10 +6,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_replication::leader::merger::WallClock;
 use calamus_disk::ids::ClusterId;
 use calamus_proto::v1::{SignInRequest, SignInResponse};
 use calamus_replication::error::{TxnError, reason};
+use calamus_replication::leader::merger::WallClock;
 use parking_lot::Mutex;
 
 use super::Access;
@@ -33,8 +33,8 @@ pub struct Token {
 pub struct SignIns {
     cluster: ClusterId,
     lifetime: Duration,
-clock: WallClock,
-hashers: Hashers,
+    clock: WallClock,
+    hashers: Hashers,
     throttle: Mutex<Throttle>,
     known: Mutex<HashMap<Box<[u8]>, Arc<Token>>>,
     stand_in: Verifier,
@@ -44,7 +44,9 @@ impl SignIns {
     pub fn new(cluster: ClusterId, lifetime: Duration, clock: WallClock) -> SignIns {
         SignIns {
             cluster,
-            lifetime, clock, hashers: Hashers::default(),
+            lifetime,
+            clock,
+            hashers: Hashers::default(),
             throttle: Mutex::default(),
             known: Mutex::default(),
             stand_in: Verifier::matching_nothing(),

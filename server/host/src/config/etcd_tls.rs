@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
-use clap::builder::{FalseyValueParser, BoolishValueParser};
 use calamus_tls::{Files, Protocols, Version};
+use clap::builder::{BoolishValueParser, FalseyValueParser};
 use clap::{ArgAction, Args, ValueEnum};
 
 use super::urls::Urls;
@@ -321,6 +321,7 @@ pub struct EtcdPortFlags {
 }
 
 impl EtcdPortFlags {
-    pub fn is_on(&self) -> bool { self.etcd || self.etcd_listen.is_some() || self.etcd_v2 }
+    pub fn is_on(&self) -> bool {
+        self.etcd || self.etcd_listen.is_some() || self.etcd_v2
+    }
 }
-

@@ -28,19 +28,19 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use clap::Command;
 use calamus_proto::v1::Setting;
+use clap::Command;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use toml::{Spanned, Table, Value};
 
-use crate::places::settings::{BackupSettings, CareSettings, WholeTarget};
-use crate::text::decode_text;
 use super::flags::{self, WrittenFlag};
-use crate::places::keys::KeySource;
-use crate::places::targets::Targets;
-use crate::names::node_name;
 use crate::failure::Failure;
+use crate::names::node_name;
+use crate::places::keys::KeySource;
+use crate::places::settings::{BackupSettings, CareSettings, WholeTarget};
+use crate::places::targets::Targets;
+use crate::text::decode_text;
 
 const MAX_BYTES: usize = 1 << 20;
 
@@ -52,19 +52,6 @@ pub struct Settings {
     #[serde(default)]
     pub backup: BackupSettings,
 }
-
-
-
-
-
-
-
-
-
-
-
-
-
 
 impl Settings {
     /// Reads `file`, or returns the defaults for `None`.
@@ -141,7 +128,9 @@ impl ConfigFile {
             )
         });
         let mut file = ConfigFile::default();
-if let Some(declared) = declared { file.flags = flags::read(declared, written)?; }
+        if let Some(declared) = declared {
+            file.flags = flags::read(declared, written)?;
+        }
 
         for (name, WholeTarget(settings, care)) in targets_in(declared, text)? {
             node_name(&name).map_err(|why| {
@@ -195,7 +184,10 @@ if let Some(declared) = declared { file.flags = flags::read(declared, written)?;
 }
 
 /// Reads each table under `backup.targets` as a `T`, and ignores the flags.
-fn targets_in<T: DeserializeOwned>(declared: Option<&Command>, text: &str) -> Result<BTreeMap<String, T>, String> {
+fn targets_in<T: DeserializeOwned>(
+    declared: Option<&Command>,
+    text: &str,
+) -> Result<BTreeMap<String, T>, String> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
     struct Backup<T> {
@@ -205,7 +197,8 @@ fn targets_in<T: DeserializeOwned>(declared: Option<&Command>, text: &str) -> Re
     struct Tables<T> {
         backup: Option<Backup<T>>,
     }
-    let tables: Tables<T> = toml::from_str(text).map_err(|error| describe(declared, &error, text))?;
+    let tables: Tables<T> =
+        toml::from_str(text).map_err(|error| describe(declared, &error, text))?;
     Ok(tables
         .backup
         .and_then(|backup| backup.targets)
@@ -270,10 +263,12 @@ fn hint(line: &str) -> &'static str {
     }
 }
 
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
+    use crate::places::settings::ScheduleSettings;
 
     fn parse(text: &str) -> Result<Settings, String> {
         ConfigFile::parse(Some(&flags::of_host()), text).map(|file| file.settings)

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use calamus_proto::v1::Setting;
 use clap::error::ContextKind;
 use clap::parser::ValueSource;
-use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command};
 use toml::Value;
 
 use super::file::ConfigFile;
@@ -39,12 +39,15 @@ pub fn of_host() -> Command {
 pub(super) fn default_matches(declared: &Command) -> ArgMatches {
     let command = declared.clone().mut_args(|arg| arg.env(None));
     let no_arguments: [&str; 0] = [];
-    command.mut_arg("dir", may_be_empty).get_matches_from(no_arguments)
+    command
+        .mut_arg("dir", may_be_empty)
+        .get_matches_from(no_arguments)
 }
 
 /// Makes the empty path the default of a flag.
 fn may_be_empty(arg: Arg) -> Arg {
-    arg.value_parser(|text: &str| Ok::<_, String>(PathBuf::from(text))).default_value("")
+    arg.value_parser(|text: &str| Ok::<_, String>(PathBuf::from(text)))
+        .default_value("")
 }
 
 fn find<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
@@ -53,7 +56,8 @@ fn find<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
         .find(|arg| arg.get_long() == Some(&name.replace('_', "-")) && name != "config")
 }
 
-pub(super) fn exists(declared: &Command, name: &str) -> bool { find(declared, name).is_some()
+pub(super) fn exists(declared: &Command, name: &str) -> bool {
+    find(declared, name).is_some()
 }
 
 pub(super) fn scalar(value: &Value) -> Option<String> {
@@ -65,7 +69,8 @@ pub(super) fn scalar(value: &Value) -> Option<String> {
 }
 
 /// Checks the top-level entries of a file, each with its line.
-pub(super) fn read<'t>(declared: &Command, 
+pub(super) fn read<'t>(
+    declared: &Command,
     written: impl Iterator<Item = (usize, &'t str, &'t Value)>,
 ) -> Result<Vec<WrittenFlag>, String> {
     let mut written: Vec<_> = written.collect();
@@ -156,7 +161,11 @@ pub enum Variables {
 
 /// Combines the arguments of `calamus serve`, the environment and the file that they name. `dir` is
 /// empty if none of them sets it.
-pub fn resolve(declared: &Command, arguments: &[OsString], variables: Variables) -> Result<ServeConfig, Failure> {
+pub fn resolve(
+    declared: &Command,
+    arguments: &[OsString],
+    variables: Variables,
+) -> Result<ServeConfig, Failure> {
     let wrong = |error: clap::Error| {
         let text = error.to_string();
         let first_line = text.lines().next().unwrap_or_default();
@@ -173,7 +182,10 @@ pub fn resolve(declared: &Command, arguments: &[OsString], variables: Variables)
         .try_get_matches_from(arguments)
         .map_err(wrong)?;
 
-    let file = ConfigFile::read(declared, given.get_one::<PathBuf>("config").map(PathBuf::as_path))?;
+    let file = ConfigFile::read(
+        declared,
+        given.get_one::<PathBuf>("config").map(PathBuf::as_path),
+    )?;
     command = command.mut_args(|arg| {
         let written = file
             .flags
@@ -181,7 +193,8 @@ pub fn resolve(declared: &Command, arguments: &[OsString], variables: Variables)
             .find(|flag| arg.get_long() == Some(&flag.long));
         match written {
             Some(flag) => arg.default_values(flag.values.clone()),
-            None if arg.get_id() == "dir" && !given.contains_id("dir") => may_be_empty(arg), None => arg,
+            None if arg.get_id() == "dir" && !given.contains_id("dir") => may_be_empty(arg),
+            None => arg,
         }
     });
     let matches = command
@@ -240,7 +253,12 @@ mod tests {
         let arguments = ["--config".into(), file.path().into()]
             .into_iter()
             .chain(flags.iter().map(OsString::from));
-        resolve(&of_host(), &arguments.collect::<Vec<_>>(), Variables::Ignore).unwrap()
+        resolve(
+            &of_host(),
+            &arguments.collect::<Vec<_>>(),
+            Variables::Ignore,
+        )
+        .unwrap()
     }
 
     #[test]
@@ -283,7 +301,8 @@ mod tests {
 
     #[test]
     fn every_flag_can_stand_in_the_file() {
-        for arg in of_host().get_arguments()
+        for arg in of_host()
+            .get_arguments()
             .filter(|arg| arg.get_id() != "config")
         {
             let name = arg.get_long().unwrap().replace('-', "_");

@@ -297,7 +297,12 @@ mod tests {
     fn the_parts_shrink_with_the_budget_unless_they_are_set() {
         let parts = |flags: &[&str]| {
             let arguments: Vec<OsString> = flags.iter().map(OsString::from).collect();
-            let config = resolve(&arguments, Variables::Ignore).unwrap();
+            let config = resolve(
+                &crate::config::flags::of_host(),
+                &arguments,
+                Variables::Ignore,
+            )
+            .unwrap();
             let limits = config.security.limits;
             (
                 config.versions_mib,

@@ -24,22 +24,22 @@ use std::ops::Deref;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{ArgMatches, FromArgMatches, Arg, ArgAction, Args, Command, ValueEnum};
 use calamus_engine::replica::SpaceOptions;
 use calamus_proto::v1::{Aim, Setting};
 use calamus_replication::options::Reach;
 use clap::builder::{FalseyValueParser, Resettable};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum};
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::process::log::LogFormat;
 use crate::names::node_name;
 use crate::peer::Peers;
-pub use seed_source::PreferredSource;
+use crate::process::log::LogFormat;
 pub use endpoint::Endpoint;
 pub use endpoint::EndpointList;
 use file::ConfigFile;
 use security::SecurityConfig;
+pub use seed_source::PreferredSource;
 
 /// The default log filter. It silences openraft, which logs every retry; Calamus logs the important
 /// events itself.
@@ -357,7 +357,10 @@ impl Deref for ServeConfig {
 impl ServeConfig {
     /// `node`, with the default for every other flag in `declared`.
     pub fn new(node: &NodeConfig, declared: &Command) -> ServeConfig {
-        ServeConfig { node: node.clone(), ..ServeConfig::defaults(declared) }
+        ServeConfig {
+            node: node.clone(),
+            ..ServeConfig::defaults(declared)
+        }
     }
 
     /// The default for every flag in `declared`, whatever the environment holds. `dir` is empty.
@@ -379,18 +382,18 @@ impl ServeConfig {
         F::from_arg_matches(&self.matches).expect("the flags were declared and parsed")
     }
 
-/// Clears the flags that apply to a single start. The directory records the listen address, which
-/// port 0 would change.
-pub fn clear_one_time_flags(&mut self) {
-let config = &mut self.node;
-    config.name = None;
-    config.listen = None;
-    config.advertise = None;
-    config.join_as = None;
-    config.bootstrap = false;
-    // The flag applies to one start, the environment variable to every start.
-    config.directory_was_moved &= std::env::var_os("CALAMUS_DIRECTORY_WAS_MOVED").is_some();
-}
+    /// Clears the flags that apply to a single start. The directory records the listen address, which
+    /// port 0 would change.
+    pub fn clear_one_time_flags(&mut self) {
+        let config = &mut self.node;
+        config.name = None;
+        config.listen = None;
+        config.advertise = None;
+        config.join_as = None;
+        config.bootstrap = false;
+        // The flag applies to one start, the environment variable to every start.
+        config.directory_was_moved &= std::env::var_os("CALAMUS_DIRECTORY_WAS_MOVED").is_some();
+    }
 
     /// The `--join` addresses in their given order, without duplicates.
     pub fn hosts(&self) -> Vec<String> {
@@ -472,8 +475,6 @@ fn reach_entry(text: &str) -> Result<(String, Endpoint), String> {
     Ok((node_name(name)?, address.parse()?))
 }
 
-
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -517,5 +518,4 @@ mod tests {
         );
         assert_eq!(hosts(&["--join", "a:1,b"]), None);
     }
-
 }

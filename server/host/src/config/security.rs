@@ -139,7 +139,6 @@ pub struct SecurityConfig {
         env = "CALAMUS_DROP_PROTECTION",
         help_heading = "Security",
         value_delimiter = ',',
-        
         value_name = "PROTECTIONS"
     )]
     pub drop_protection: Vec<String>,

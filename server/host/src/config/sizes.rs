@@ -39,7 +39,9 @@ mod tests {
 
     fn fitted(flags: &[&str]) -> [bool; 5] {
         let flags: Vec<OsString> = flags.iter().map(OsString::from).collect();
-        let fitted = resolve(&flags, Variables::Ignore).unwrap().fitted();
+        let fitted = resolve(&crate::config::flags::of_host(), &flags, Variables::Ignore)
+            .unwrap()
+            .fitted();
         [
             fitted.checkpoint,
             fitted.retention,

@@ -27,7 +27,9 @@ macro_rules! console_page {
 }
 
 /// The modules that every page may import.
-const FRAME: ConsolePage = console_page!["main", "bytes", "dom", "format", "protobuf", "rights", "rpc", "sign-in", "spans"];
+const FRAME: ConsolePage = console_page![
+    "main", "bytes", "dom", "format", "protobuf", "rights", "rpc", "sign-in", "spans"
+];
 
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
@@ -56,7 +58,9 @@ impl Console {
     }
 
     fn add(&mut self, path: &str, content_type: &'static str, content: impl Into<Bytes>) {
-        let earlier = self.0.insert(path.to_owned(), (content_type, content.into()));
+        let earlier = self
+            .0
+            .insert(path.to_owned(), (content_type, content.into()));
         assert!(earlier.is_none(), "the console has two files {path}");
     }
 

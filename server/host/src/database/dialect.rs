@@ -52,7 +52,11 @@ pub trait Dialect: Send + Sync + 'static {
 
     /// Answers a health check, or returns `None` if the host's answer applies. `not_ready` is the
     /// host's reason, if it has one.
-    async fn probe(&self, request: &Request<()>, not_ready: Option<&str>) -> Option<Response<Bytes>>;
+    async fn probe(
+        &self,
+        request: &Request<()>,
+        not_ready: Option<&str>,
+    ) -> Option<Response<Bytes>>;
 
     /// A reason of its own why the node is not ready.
     fn why_not_ready(&self) -> Option<&'static str>;

@@ -26,14 +26,23 @@ pub struct Host {
 
 impl Default for Host {
     fn default() -> Host {
-        Host { reads: ReadPool::default(), foreign_ports: Vec::new(), memory: None, count_connections: Box::new(|| 0), surveys: Semaphore::new(SURVEYS_AT_ONCE) }
+        Host {
+            reads: ReadPool::default(),
+            foreign_ports: Vec::new(),
+            memory: None,
+            count_connections: Box::new(|| 0),
+            surveys: Semaphore::new(SURVEYS_AT_ONCE),
+        }
     }
 }
 
 impl Host {
     /// Waits until a call may ask all members. Hold the permit until they have answered.
     pub async fn turn_to_survey(&self) -> SemaphorePermit<'_> {
-        self.surveys.acquire().await.expect("the semaphore is never closed")
+        self.surveys
+            .acquire()
+            .await
+            .expect("the semaphore is never closed")
     }
 }
 

@@ -11,9 +11,9 @@ use calamus_engine::replica::{EngineStatus, SpaceLevel};
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::v1::{NodeStatus, Position, Role, security};
 
-use crate::metrics::exposition::{unix, BYTES, COUNTS, Format, Page, SECONDS, labels};
-use crate::metrics::calls::CallResult;
 use super::Database;
+use crate::metrics::calls::CallResult;
+use crate::metrics::exposition::{BYTES, COUNTS, Format, Page, SECONDS, labels, unix};
 use crate::metrics::process;
 
 /// Adds metrics without labels. Each entry is `NAME = value, HELP;`.
@@ -36,13 +36,15 @@ impl Database {
         let disk_bytes = process::file_system_bytes(&self.config.dir);
         storage_metrics(&mut page, &status, &engine, disk_bytes);
         repair_metrics(&mut page, &status);
-        
+
         self.client_metrics(&mut page);
         if let Some(memory) = &self.host.memory {
             memory.add_metrics(&mut page);
         }
         self.process_metrics(&mut page);
-        for report in self.reports() { report.add_metrics(self, &mut page); }
+        for report in self.reports() {
+            report.add_metrics(self, &mut page);
+        }
         page.finish()
     }
 
@@ -229,7 +231,6 @@ impl Database {
         page.histograms("calamus_batch_duration_seconds", help, SECONDS, parts);
     }
 
-
     fn client_metrics(&self, page: &mut Page) {
         metrics! { page;
             "calamus_connections" = (self.host.count_connections)(),
@@ -394,4 +395,3 @@ fn repair_metrics(page: &mut Page, status: &NodeStatus) {
             "The seeding streams that this node has begun to send.";
     }
 }
-

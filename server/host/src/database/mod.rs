@@ -74,7 +74,15 @@ pub(crate) struct OfFeatures {
 }
 
 impl Database {
-    pub fn new(host: Arc<Host>, access: Arc<Access>, config: ServeConfig, targets: CurrentTargets, seeding: SeedPreference, calls: CallTable, console: Console) -> Arc<Database> {
+    pub fn new(
+        host: Arc<Host>,
+        access: Arc<Access>,
+        config: ServeConfig,
+        targets: CurrentTargets,
+        seeding: SeedPreference,
+        calls: CallTable,
+        console: Console,
+    ) -> Arc<Database> {
         let node = access.node().clone();
         Arc::new(Database {
             host,
@@ -98,8 +106,13 @@ impl Database {
 
     pub(crate) fn complete(&self, of_features: OfFeatures) {
         let has_dialect = of_features.dialect.is_some();
-        self.calls.serves_foreign_api.store(has_dialect, Ordering::Relaxed);
-        assert!(self.of_features.set(of_features).is_ok(), "the features start once");
+        self.calls
+            .serves_foreign_api
+            .store(has_dialect, Ordering::Relaxed);
+        assert!(
+            self.of_features.set(of_features).is_ok(),
+            "the features start once"
+        );
     }
 
     /// The reports of all features.
@@ -114,7 +127,10 @@ impl Database {
 
     /// Runs `read`, which may wait for the disk, on a blocking thread. Returns `None` if it panics,
     /// or the node is shutting down.
-    pub async fn inspect<T: Send + 'static>(self: &Arc<Self>, read: impl FnOnce(&Database) -> T + Send + 'static) -> Option<T> {
+    pub async fn inspect<T: Send + 'static>(
+        self: &Arc<Self>,
+        read: impl FnOnce(&Database) -> T + Send + 'static,
+    ) -> Option<T> {
         let database = self.clone();
         let turn = self.inspector.clone().acquire_owned().await;
         let read = move || {
@@ -173,5 +189,4 @@ impl Database {
         source.clone_into(&mut setting.source);
         std::mem::replace(&mut setting.value, value.to_owned())
     }
-
 }

@@ -27,5 +27,7 @@ pub trait Report: Send + Sync + 'static {
     fn add_to_activity(&self, _activity: &mut NodeActivity) {}
 
     /// The number of streams by which clients watch for changes.
-    fn watchers(&self) -> usize { 0 }
+    fn watchers(&self) -> usize {
+        0
+    }
 }

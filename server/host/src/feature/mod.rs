@@ -31,35 +31,57 @@ pub type Outcome = Result<Exit, Failure>;
 /// [`start`](Self::start), in this order and on one value.
 pub trait Feature {
     /// Its gRPC calls, each with the right that it needs.
-    fn calls(&self) -> &'static [Call] { &[] }
+    fn calls(&self) -> &'static [Call] {
+        &[]
+    }
 
     /// Adds its flags to `calamus serve`. They also work in the configuration file, and
     /// [`ServeConfig::flags`] returns their values.
-    fn flags(&self, serve: Command) -> Command { serve }
+    fn flags(&self, serve: Command) -> Command {
+        serve
+    }
 
     /// Adds its commands to the program.
-    fn commands(&self, program: Command) -> Command { program }
+    fn commands(&self, program: Command) -> Command {
+        program
+    }
 
     /// Runs the command that was given, if it is one of its own. [`chosen`] finds that out.
-    fn run_command(&self, _given: &ArgMatches, _features: Features) -> Option<Outcome> { None }
+    fn run_command(&self, _given: &ArgMatches, _features: Features) -> Option<Outcome> {
+        None
+    }
 
     /// Runs the program, if its arguments are in a syntax that only this feature can parse.
-    fn run_foreign_command(&self, _features: Features) -> Option<Outcome> { None }
+    fn run_foreign_command(&self, _features: Features) -> Option<Outcome> {
+        None
+    }
 
     /// Its page of the console.
-    fn console_page(&self) -> Option<ConsolePage> { None }
+    fn console_page(&self) -> Option<ConsolePage> {
+        None
+    }
 
     /// May refuse the start, before the node's directory is touched.
-    fn check(&self, _config: &ServeConfig) -> Result<(), Failure> { Ok(()) }
+    fn check(&self, _config: &ServeConfig) -> Result<(), Failure> {
+        Ok(())
+    }
 
     /// Called when the engine is open, and the consensus has not begun to change it.
     fn before_start(&mut self, _engine: &Engine, _config: &ServeConfig, _targets: &Targets) {}
 
     /// Adds its layers. Every node must have the same ones, because any node may lead.
-    fn layers(&self, layers: Layers, _config: &ServeConfig) -> Layers { layers }
+    fn layers(&self, layers: Layers, _config: &ServeConfig) -> Layers {
+        layers
+    }
 
     /// Adds its services, metrics and background tasks to `running`. No call has arrived yet.
-    fn start(self: Box<Self>, _database: &Arc<Database>, _running: &mut Running) -> Result<(), Failure> { Ok(()) }
+    fn start(
+        self: Box<Self>,
+        _database: &Arc<Database>,
+        _running: &mut Running,
+    ) -> Result<(), Failure> {
+        Ok(())
+    }
 }
 
 /// The command that was given, if it is one of `C`. For an invalid one, clap ends the process.
@@ -105,6 +127,9 @@ pub fn calls_of(features: &[Box<dyn Feature>]) -> CallTable {
 
 /// The console, with the pages of these features.
 pub fn console_of(features: &[Box<dyn Feature>]) -> Console {
-    let pages: Vec<_> = features.iter().filter_map(|feature| feature.console_page()).collect();
+    let pages: Vec<_> = features
+        .iter()
+        .filter_map(|feature| feature.console_page())
+        .collect();
     Console::new(&pages)
 }

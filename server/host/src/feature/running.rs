@@ -77,7 +77,10 @@ pub struct Assembled {
 
 impl Assembled {
     /// Starts the features, and adds the host's own services: Raft, health and reflection.
-    pub async fn start(database: &Arc<Database>, features: Vec<Box<dyn Feature>>) -> Result<Assembled, Failure> {
+    pub async fn start(
+        database: &Arc<Database>,
+        features: Vec<Box<dyn Feature>>,
+    ) -> Result<Assembled, Failure> {
         let mut running = Running::default();
         for feature in features {
             feature.start(database, &mut running)?;
@@ -89,11 +92,21 @@ impl Assembled {
         running.serve(database.node.raft_server());
         running.serve(health_server);
         add_reflection(&mut running).map_err(|error| {
-            Failure::new("cannot describe the services", error, "report this as a bug")
+            Failure::new(
+                "cannot describe the services",
+                error,
+                "report this as a bug",
+            )
         })?;
 
         database.complete(running.of_features);
-        Ok(Assembled { routes: running.routes, shortcuts: running.shortcuts, health, tasks: running.tasks, last_work: running.last_work })
+        Ok(Assembled {
+            routes: running.routes,
+            shortcuts: running.shortcuts,
+            health,
+            tasks: running.tasks,
+            last_work: running.last_work,
+        })
     }
 }
 

@@ -16,8 +16,8 @@ use slab::Slab;
 use tonic::Code;
 use tonic::body::Body;
 
-use crate::access::calls::{CallTable, Call, Need};
 use crate::access::caller::Who;
+use crate::access::calls::{Call, CallTable, Need};
 
 /// A call is long from this time on.
 const LONG: Duration = Duration::from_secs(1);
@@ -116,7 +116,7 @@ pub struct Calls {
     pub foreign_received_bytes: AtomicU64,
     pub foreign_sent_bytes: AtomicU64,
     pub table: CallTable,
-/// In the order of `table`.
+    /// In the order of `table`.
     figures: Vec<Figures>,
     running: Mutex<Slab<Running>>,
 }
@@ -129,7 +129,6 @@ pub struct Running {
     pub from: SocketAddr,
     pub began: Instant,
 }
-
 
 impl Calls {
     pub fn new(table: CallTable) -> Calls {
@@ -242,7 +241,9 @@ impl Calls {
         for (_, running) in self.running.lock().iter() {
             counts[self.table.number(running.call)] += 1;
         }
-        self.all().map(|(call, _)| counts[self.table.number(call)]).collect()
+        self.all()
+            .map(|(call, _)| counts[self.table.number(call)])
+            .collect()
     }
 
     /// The calls that have run longest.
@@ -283,7 +284,9 @@ impl CallTimer {
     /// Counts messages of the call's answer.
     pub fn count_sent(&self, bytes: usize) {
         if self.is_foreign {
-            self.calls.foreign_sent_bytes.fetch_add(bytes as u64, Relaxed);
+            self.calls
+                .foreign_sent_bytes
+                .fetch_add(bytes as u64, Relaxed);
         }
     }
 }
@@ -310,24 +313,24 @@ pub struct StreamMeter {
 #[cfg(test)]
 mod tests {
     use super::*;
-use crate::access::calls::call;
+    use crate::access::calls::call;
 
     #[test]
     fn a_call_is_running_until_its_timer_is_dropped_and_a_watch_is_never_long() {
-        static DECLARED: &[Call] = &[call("/calamus.v1.Kv/Get", Need::Data), call("/calamus.v1.Watch/Watch", Need::Data).open_stream()];
-let calls = Arc::new(Calls::new(CallTable::new([DECLARED])));
+        static DECLARED: &[Call] = &[
+            call("/calamus.v1.Kv/Get", Need::Data),
+            call("/calamus.v1.Watch/Watch", Need::Data).open_stream(),
+        ];
+        let calls = Arc::new(Calls::new(CallTable::new([DECLARED])));
         let from = "127.0.0.1:1".parse().unwrap();
         let get = &DECLARED[0];
-let watch = &DECLARED[1];
+        let watch = &DECLARED[1];
         let mut timers = [get, get, watch].map(|call| {
             calls
                 .begin(call, &Who::Certificate("ann".into()), from)
                 .unwrap()
         });
-        assert_eq!(
-            (calls.count_running()[0], calls.long()),
-            (2, vec![])
-        );
+        assert_eq!((calls.count_running()[0], calls.long()), (2, vec![]));
         calls
             .running
             .lock()

@@ -218,7 +218,6 @@ fn decimal(bound: f64) -> String {
     }
 }
 
-
 /// Converts microseconds since 1970 to seconds.
 pub fn unix(micros: u64) -> f64 {
     micros as f64 / 1e6

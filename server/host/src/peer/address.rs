@@ -153,7 +153,10 @@ async fn announce(node: &Node, request: &AddRequest) -> Result<(), String> {
     let leader_id = leader.map(|leader| leader.raft_id.0);
     others.sort_by_key(|member| Some(member.raft_id) != leader_id);
     for member in &others {
-        match Peers::of(node).add(&node.way_to(member), request.clone(), CALL_TIMEOUT).await {
+        match Peers::of(node)
+            .add(&node.way_to(member), request.clone(), CALL_TIMEOUT)
+            .await
+        {
             Ok(_) => return Ok(()),
             Err(error) => last = format!("{}: {}", member.name, error.message()),
         }

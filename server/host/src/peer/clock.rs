@@ -12,20 +12,19 @@
 //! transactions marks the correction. A restore to a time between the correction and the next write
 //! needs that mark to decide whether the misdated records came before or after that time.
 
-use std::sync::Arc;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use calamus_replication::leader::merger::WallClock;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Delete, Operation, Put, TxnRequest};
+use calamus_replication::leader::merger::WallClock;
 use calamus_replication::{Leadership, Node};
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
 use super::Peers;
-
 
 /// Clocks agree if they differ by at most this much. It exceeds [`RESPONSE_TIMEOUT`].
 const TOLERANCE_MICROS: u64 = 3_000_000;
@@ -105,7 +104,6 @@ pub fn machine_micros() -> u64 {
 fn agree(one: u64, other: u64) -> bool {
     one.abs_diff(other) <= TOLERANCE_MICROS
 }
-
 
 /// The time from `then` to `now`, both in microseconds; `None` if `then` is in the future.
 pub fn age(then: u64, now: u64) -> Option<Duration> {
@@ -198,7 +196,10 @@ async fn ask_members(node: &Node, own: u64, others: &mut BTreeMap<u64, Reading>)
         .map(|member| async {
             let asked_at = Instant::now();
             let address = node.way_to(member);
-            let answer = Peers::of(node).status(&address, false, RESPONSE_TIMEOUT).await.ok()?;
+            let answer = Peers::of(node)
+                .status(&address, false, RESPONSE_TIMEOUT)
+                .await
+                .ok()?;
             let status = answer.node?;
             // If this process was suspended, a stale response can arrive despite the timeout.
             let valid = status.raft_id == member.raft_id && asked_at.elapsed() <= RESPONSE_TIMEOUT;
@@ -267,8 +268,6 @@ fn set_back_from(node: &Node) -> Option<u64> {
     let value = entry.value.to_vec().ok()?;
     String::from_utf8(value).ok()?.parse().ok()
 }
-
-
 
 #[cfg(test)]
 mod tests {

@@ -31,7 +31,9 @@ macro_rules! on_leader {
             let message = request.into_inner();
             let leader = match node.$call(message.clone()).await {
                 Ok(response) => return Ok(Response::new(response)),
-                Err(NodeError::NotLeader { leader: Some(leader) }) if !is_forwarded => leader,
+                Err(NodeError::NotLeader {
+                    leader: Some(leader),
+                }) if !is_forwarded => leader,
                 Err(error) => return Err(of_node_error(&error)),
             };
 
@@ -149,5 +151,4 @@ mod tests {
             "the leader's error is kept"
         );
     }
-
 }

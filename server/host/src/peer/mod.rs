@@ -4,14 +4,17 @@ pub mod address;
 pub mod clock;
 pub mod membership;
 
-use std::fmt;
 use std::error::Error;
+use std::fmt;
 use std::time::Duration;
 
 use calamus_client::Credentials;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::monitor_client::MonitorClient;
-use calamus_proto::v1::{ActivityRequest, ActivityResponse, AddRequest, AddResponse, Aim, FreezeRequest, FreezeResponse, SeedFromRequest, SeedFromResponse, StatusRequest, StatusResponse};
+use calamus_proto::v1::{
+    ActivityRequest, ActivityResponse, AddRequest, AddResponse, Aim, FreezeRequest, FreezeResponse,
+    SeedFromRequest, SeedFromResponse, StatusRequest, StatusResponse,
+};
 use calamus_replication::Node;
 use calamus_tls::Rejected;
 use tonic::transport::{Channel, Endpoint};
@@ -24,11 +27,6 @@ pub const FORWARDED_METADATA: &str = "calamus-forwarded";
 /// The connect timeout. Within a machine or data centre, connecting takes milliseconds.
 const CONNECT: Duration = Duration::from_secs(2);
 
-
-
-
-
-
 /// Calls nodes with the credentials of one node or one user. The default has no TLS.
 #[derive(Clone, Default)]
 pub struct Peers {
@@ -36,151 +34,172 @@ pub struct Peers {
 }
 
 impl Peers {
-    pub fn new(credentials: Credentials) -> Peers { Peers { credentials } }
+    pub fn new(credentials: Credentials) -> Peers {
+        Peers { credentials }
+    }
 
     /// Calls others as `node` does.
-    pub fn of(node: &Node) -> Peers { Peers::new(node.dialer().clone().into()) }
+    pub fn of(node: &Node) -> Peers {
+        Peers::new(node.dialer().clone().into())
+    }
 
-    pub fn credentials(&self) -> &Credentials { &self.credentials }
+    pub fn credentials(&self) -> &Credentials {
+        &self.credentials
+    }
 
-/// Connects to the `Cluster` service at `address` (HOST:PORT).
-pub async fn connect(&self, address: &str, within: Duration) -> Result<ClusterClient<Channel>, Status> {
-    let channel = self.channel(address, within).await?;
-    Ok(ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES))
-}
+    /// Connects to the `Cluster` service at `address` (HOST:PORT).
+    pub async fn connect(
+        &self,
+        address: &str,
+        within: Duration,
+    ) -> Result<ClusterClient<Channel>, Status> {
+        let channel = self.channel(address, within).await?;
+        Ok(ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES))
+    }
 
-/// Opens a channel to the node at `address` (HOST:PORT).
-pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, Status> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| Status::invalid_argument(format!("{address} is not HOST:PORT: {error}")))?
-        .connect_timeout(within.min(CONNECT))
-        .tcp_nodelay(true);
-    let connecting = self.credentials.dialer().connect(endpoint).await;
-    connecting.map_err(|error| {
-        let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
-        let code = if causes.any(|cause| cause.is::<Rejected>()) {
-            Code::Unauthenticated
-        } else {
-            Code::Unavailable
+    /// Opens a channel to the node at `address` (HOST:PORT).
+    pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, Status> {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))
+            .map_err(|error| {
+                Status::invalid_argument(format!("{address} is not HOST:PORT: {error}"))
+            })?
+            .connect_timeout(within.min(CONNECT))
+            .tcp_nodelay(true);
+        let connecting = self.credentials.dialer().connect(endpoint).await;
+        connecting.map_err(|error| {
+            let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+            let code = if causes.any(|cause| cause.is::<Rejected>()) {
+                Code::Unauthenticated
+            } else {
+                Code::Unavailable
+            };
+            Status::new(
+                code,
+                format!("no connection to {address}: {}", innermost(&error)),
+            )
+        })
+    }
+
+    /// Connects and makes one call, both within `limit`.
+    pub async fn call_on<M, T, F>(
+        &self,
+        address: &str,
+        limit: Duration,
+        message: M,
+        send: impl FnOnce(Channel, Request<M>) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let call = async {
+            let channel = self.channel(address, limit).await?;
+            let request = self.credentials.request(&channel, message).await?;
+            send(channel, request).await
         };
-        Status::new(
-            code,
-            format!("no connection to {address}: {}", innermost(&error)),
-        )
-    })
-}
+        // Boxed, so that the large connect future is not embedded in the future of every caller.
+        match tokio::time::timeout(limit, Box::pin(call)).await {
+            Ok(response) => response.map(Response::into_inner),
+            Err(_) => Err(Status::deadline_exceeded(format!(
+                "{address} did not answer within {} ms",
+                limit.as_millis()
+            ))),
+        }
+    }
 
-/// Connects and makes one call, both within `limit`.
-pub async fn call_on<M, T, F>(&self, 
-    address: &str,
-    limit: Duration,
-    message: M,
-    send: impl FnOnce(Channel, Request<M>) -> F,
-) -> Result<T, Status>
-where
-    F: Future<Output = Result<Response<T>, Status>>,
-{
-    let call = async {
-        let channel = self.channel(address, limit).await?;
-        let request = self.credentials.request(&channel, message).await?;
-        send(channel, request).await
-    };
-    // Boxed, so that the large connect future is not embedded in the future of every caller.
-    match tokio::time::timeout(limit, Box::pin(call)).await {
-        Ok(response) => response.map(Response::into_inner),
-        Err(_) => Err(Status::deadline_exceeded(format!(
-            "{address} did not answer within {} ms",
-            limit.as_millis()
-        ))),
+    /// As [`Self::call_on`], for the `Cluster` service.
+    async fn call<M, T, F>(
+        &self,
+        address: &str,
+        limit: Duration,
+        message: M,
+        send: impl FnOnce(ClusterClient<Channel>, Request<M>) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let client = |channel| {
+            ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES)
+        };
+        self.call_on(address, limit, message, |channel, request| {
+            send(client(channel), request)
+        })
+        .await
+    }
+
+    /// Fetches the activity of the node at `address`, or with `all_nodes` that of every member that
+    /// answers it.
+    pub async fn activity(
+        &self,
+        address: &str,
+        all_nodes: bool,
+        limit: Duration,
+    ) -> Result<ActivityResponse, Status> {
+        let send =
+            |channel, request| async move { MonitorClient::new(channel).activity(request).await };
+        self.call_on(address, limit, ActivityRequest { all_nodes }, send)
+            .await
+    }
+
+    /// Fetches the status of the node at `address`, and with `all_nodes` that of every member it knows.
+    pub async fn status(
+        &self,
+        address: &str,
+        all_nodes: bool,
+        limit: Duration,
+    ) -> Result<StatusResponse, Status> {
+        self.call(
+            address,
+            limit,
+            StatusRequest { all_nodes },
+            |mut client, request| async move { client.status(request).await },
+        )
+        .await
+    }
+
+    /// Adds a node to the cluster of the node at `address`.
+    pub async fn add(
+        &self,
+        address: &str,
+        request: AddRequest,
+        limit: Duration,
+    ) -> Result<AddResponse, Status> {
+        self.call(address, limit, request, |mut client, request| async move {
+            client.add(request).await
+        })
+        .await
+    }
+
+    /// Stops or resumes the admission of transactions on the node at `address`.
+    pub async fn freeze(
+        &self,
+        address: &str,
+        request: FreezeRequest,
+        limit: Duration,
+    ) -> Result<FreezeResponse, Status> {
+        self.call(address, limit, request, |mut client, request| async move {
+            client.freeze(request).await
+        })
+        .await
+    }
+
+    /// Sets the preferred seeding source of the node at `address`.
+    pub async fn seed_from(
+        &self,
+        address: &str,
+        request: SeedFromRequest,
+        limit: Duration,
+    ) -> Result<SeedFromResponse, Status> {
+        self.call(address, limit, request, |mut client, request| async move {
+            client.seed_from(request).await
+        })
+        .await
     }
 }
 
-/// As [`Self::call_on`], for the `Cluster` service.
-async fn call<M, T, F>(&self, 
-    address: &str,
-    limit: Duration,
-    message: M,
-    send: impl FnOnce(ClusterClient<Channel>, Request<M>) -> F,
-) -> Result<T, Status>
-where
-    F: Future<Output = Result<Response<T>, Status>>,
-{
-    let client = |channel| {
-        ClusterClient::new(channel).max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES)
-    };
-    self.call_on(address, limit, message, |channel, request| {
-        send(client(channel), request)
-    })
-    .await
-}
-
-/// Fetches the activity of the node at `address`, or with `all_nodes` that of every member that
-/// answers it.
-pub async fn activity(&self, 
-    address: &str,
-    all_nodes: bool,
-    limit: Duration,
-) -> Result<ActivityResponse, Status> {
-    let send =
-        |channel, request| async move { MonitorClient::new(channel).activity(request).await };
-    self.call_on(address, limit, ActivityRequest { all_nodes }, send).await
-}
-
-/// Fetches the status of the node at `address`, and with `all_nodes` that of every member it knows.
-pub async fn status(&self, 
-    address: &str,
-    all_nodes: bool,
-    limit: Duration,
-) -> Result<StatusResponse, Status> {
-    self.call(
-        address,
-        limit,
-        StatusRequest { all_nodes },
-        |mut client, request| async move { client.status(request).await },
-    )
-    .await
-}
-
-/// Adds a node to the cluster of the node at `address`.
-pub async fn add(&self, 
-    address: &str,
-    request: AddRequest,
-    limit: Duration,
-) -> Result<AddResponse, Status> {
-    self.call(address, limit, request, |mut client, request| async move {
-        client.add(request).await
-    })
-    .await
-}
-
-/// Stops or resumes the admission of transactions on the node at `address`.
-pub async fn freeze(&self, 
-    address: &str,
-    request: FreezeRequest,
-    limit: Duration,
-) -> Result<FreezeResponse, Status> {
-    self.call(address, limit, request, |mut client, request| async move {
-        client.freeze(request).await
-    })
-    .await
-}
-
-/// Sets the preferred seeding source of the node at `address`.
-pub async fn seed_from(&self, 
-    address: &str,
-    request: SeedFromRequest,
-    limit: Duration,
-) -> Result<SeedFromResponse, Status> {
-    self.call(address, limit, request, |mut client, request| async move {
-        client.seed_from(request).await
-    })
-    .await
-}
-
-}
-
 impl fmt::Debug for Peers {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result { f.write_str("Peers") }
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Peers")
+    }
 }
 
 /// The root cause of an error: "Connection refused" rather than "transport error".
@@ -205,13 +224,6 @@ pub fn may_pass(error: &Status) -> bool {
 pub fn is_refusal(error: &Status) -> bool {
     matches!(error.code(), Code::Unauthenticated | Code::PermissionDenied)
 }
-
-
-
-
-
-
-
 
 /// The request that adds `node` to its cluster or updates its address.
 pub fn add_request(node: &Node, aim: Aim, replace: bool) -> AddRequest {

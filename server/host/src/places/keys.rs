@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use crate::text::decode_text;
 use crate::failure::Failure;
+use crate::text::decode_text;
 
 pub type Key = [u8; 32];
 

@@ -192,4 +192,3 @@ fn place<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<PlaceUrl, 
         _ => Ok(place),
     }
 }
-

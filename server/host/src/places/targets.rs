@@ -15,9 +15,11 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::backup::{Clock, SystemClock, BackupOptions, BackupStore, Backups, DirectoryStore};
-use calamus_replication::leader::merger::WallClock;
 use calamus_engine::RealDisk;
+use calamus_engine::backup::{
+    BackupOptions, BackupStore, Backups, Clock, DirectoryStore, SystemClock,
+};
+use calamus_replication::leader::merger::WallClock;
 use tokio::sync::watch;
 use url::Url;
 
@@ -61,10 +63,7 @@ impl Targets {
         Self::with_care(settings, &BTreeMap::new())
     }
 
-    pub fn with_care(
-        settings: &BackupSettings,
-        care: &BTreeMap<String, CareSettings>,
-    ) -> Self {
+    pub fn with_care(settings: &BackupSettings, care: &BTreeMap<String, CareSettings>) -> Self {
         let target = |(name, target): (&String, &TargetSettings)| {
             let plan = Plan {
                 schedule: target.schedule(),
@@ -123,9 +122,17 @@ impl Targets {
     }
 
     /// As [`Self::open`], with the clock of a node.
-    pub fn open_with_clock(&self, name: &str, bytes_per_second: Option<u64>, wall: WallClock) -> Result<Backups, RunError> {
+    pub fn open_with_clock(
+        &self,
+        name: &str,
+        bytes_per_second: Option<u64>,
+        wall: WallClock,
+    ) -> Result<Backups, RunError> {
         let store = self.place(name)?.open().map_err(RunError::Place)?;
-        let clock = BackupClock { system: SystemClock::default(), wall };
+        let clock = BackupClock {
+            system: SystemClock::default(),
+            wall,
+        };
         let mut options = BackupOptions::default();
         options.bytes_per_second = bytes_per_second;
         Ok(Backups::with(store, Arc::new(clock), options))
@@ -250,7 +257,6 @@ impl StoreKind {
     }
 }
 
-
 /// The system's clock for backups, but with the wall time of a node.
 struct BackupClock {
     system: SystemClock,
@@ -258,13 +264,21 @@ struct BackupClock {
 }
 
 impl Clock for BackupClock {
-    fn elapsed(&self) -> Duration { self.system.elapsed() }
+    fn elapsed(&self) -> Duration {
+        self.system.elapsed()
+    }
 
-    fn wall_micros(&self) -> u64 { self.wall.micros() }
+    fn wall_micros(&self) -> u64 {
+        self.wall.micros()
+    }
 
-    fn sleep(&self, how_long: Duration) { self.system.sleep(how_long); }
+    fn sleep(&self, how_long: Duration) {
+        self.system.sleep(how_long);
+    }
 
-    fn draw(&self) -> u128 { self.system.draw() }
+    fn draw(&self) -> u128 {
+        self.system.draw()
+    }
 }
 
 #[cfg(test)]

@@ -23,16 +23,16 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::{Code, Status};
 use tower::Service;
 
-use crate::access::calls::{ForeignApi, Call, Need};
-use crate::database::Database;
 use super::bodies::{Admitted, RequestBody, ResponseBody};
 use super::connections::{Connection, InFlight};
 use super::handshake::{Origin, cut_soon};
 use super::limits::Limits;
-use crate::status::{self, of_txn_error};
-use crate::access::caller::{Who, client_address};
 use crate::access::Caller;
+use crate::access::caller::{Who, client_address};
+use crate::access::calls::{Call, ForeignApi, Need};
+use crate::database::Database;
 use crate::metrics::calls::{Ending, StreamMeter};
+use crate::status::{self, of_txn_error};
 
 /// The path prefix of all services for clients and operators. Their calls get the cluster id check.
 const PUBLIC_SERVICES: &str = "/calamus.v1.";
@@ -48,7 +48,7 @@ struct Gate {
     /// The cluster id as 32 hex digits.
     cluster: String,
     database: Arc<Database>,
-limits: Arc<Limits>,
+    limits: Arc<Limits>,
     port: Port,
 }
 
@@ -57,7 +57,7 @@ limits: Arc<Limits>,
 pub enum Port {
     Own,
     /// The address of `--etcd-listen`: only the foreign API, and health checks.
-Foreign,
+    Foreign,
 }
 
 impl<S> Admission<S> {
@@ -67,7 +67,8 @@ impl<S> Admission<S> {
             inner,
             gate: Arc::new(Gate {
                 cluster,
-                database: database.clone(), limits,
+                database: database.clone(),
+                limits,
                 port,
             }),
         }
@@ -110,7 +111,8 @@ impl Gate {
         let (connection, origin) = origin_of(request);
         let in_flight = InFlight::begin(connection);
         let caller = Caller::admit(
-            &self.database.access, (origin.address, &origin.proof),
+            &self.database.access,
+            (origin.address, &origin.proof),
             call,
             request.headers(),
         );
@@ -140,7 +142,10 @@ impl Gate {
             let admitted = self.limits.admit(origin, &caller, call.is_stream);
             Some(admitted.map_err(|error| of_txn_error(&caller.refuse(error)))?)
         };
-        let timer = self.database.calls.begin(call, caller.who(), origin.address);
+        let timer = self
+            .database
+            .calls
+            .begin(call, caller.who(), origin.address);
         let account = match request.extensions().get::<Account>() {
             // The JSON gateway has made this call.
             Some(translated) => translated.clone(),
@@ -166,14 +171,17 @@ impl Gate {
             request.extensions_mut().insert(admitted.account.clone());
         }
         if admitted.call.need == Need::Foreign
- && let Some(dialect) = self.database.dialect() {
+            && let Some(dialect) = self.database.dialect()
+        {
             request = request.map(|body| self.database.calls.count_foreign_request(body));
             let from = client_address(origin_of(&request).1.address);
             dialect.identify(admitted.call, &admitted.caller, from, &mut request);
         } else if admitted.caller.is_active() {
             request.extensions_mut().insert(admitted.caller.clone());
         }
-if admitted.call.has_endless_requests { return request; }
+        if admitted.call.has_endless_requests {
+            return request;
+        }
         if let Who::Node(Some(name)) = admitted.caller.who() {
             request.extensions_mut().insert(CertifiedName(name.clone()));
         }

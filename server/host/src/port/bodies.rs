@@ -17,14 +17,14 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Code, Status};
 
-use crate::access::calls::{ForeignApi, Call};
 use super::connections::InFlight;
 use super::incoming::Incoming;
 use super::limits::Ticket;
+use crate::access::Caller;
+use crate::access::calls::{Call, ForeignApi};
+use crate::metrics::calls::{CallTimer, Ending};
 use crate::service::memory;
 use crate::status::of_txn_error;
-use crate::access::Caller;
-use crate::metrics::calls::{CallTimer, Ending};
 
 /// What a call holds from its admission to the end of its answer.
 pub struct Admitted {
@@ -156,7 +156,7 @@ fn error_of(status: Status) -> TxnError {
 pub struct RequestBody {
     body: Body,
     api: Option<&'static ForeignApi>,
-is_read: bool,
+    is_read: bool,
     ticket: Option<Arc<Ticket>>,
     caller: Caller,
     incoming: Incoming,
@@ -174,18 +174,25 @@ impl RequestBody {
         let incoming = Incoming::of_call(account.clone(), call);
         RequestBody {
             body,
-            api: call.api, is_read: call.is_read,
+            api: call.api,
+            is_read: call.is_read,
             ticket: ticket.clone(),
             caller: caller.clone(),
             incoming,
         }
     }
 
-    pub fn of_json(body: Body, api: &'static ForeignApi, ticket: Arc<Ticket>, account: Account) -> RequestBody {
+    pub fn of_json(
+        body: Body,
+        api: &'static ForeignApi,
+        ticket: Arc<Ticket>,
+        account: Account,
+    ) -> RequestBody {
         let incoming = Incoming::of_json(account);
         RequestBody {
             body,
-            api: Some(api), is_read: false,
+            api: Some(api),
+            is_read: false,
             ticket: Some(ticket),
             caller: Caller::default(),
             incoming,

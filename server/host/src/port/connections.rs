@@ -438,4 +438,3 @@ impl Link for Connection {
         true
     }
 }
-

@@ -13,7 +13,6 @@
 //!   address, `localhost` or the node's own host.
 //! - A browser speaks HTTP/2 only over TLS, and plain gRPC needs HTTP/2.
 
-
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,12 +29,12 @@ use tonic::body::Body;
 use tonic_web::GrpcWebLayer;
 use tower::{Layer, Service};
 
-use super::pages;
-use super::gateway::Gateway;
-use crate::access::caller::Proof;
-use crate::database::Database;
 use super::admission::origin_of;
 use super::bodies::ResponseBody;
+use super::gateway::Gateway;
+use super::pages;
+use crate::access::caller::Proof;
+use crate::database::Database;
 
 /// The layer in front of the admission.
 #[derive(Clone)]
@@ -77,7 +76,8 @@ where
 
         let answer = if let Proof::Barred(refusal) = &origin_of(&request).1.proof {
             forbidden(&refusal.message)
-        } else if let Some(gateway) = &self.gateway && gateway.serves(request.uri().path())
+        } else if let Some(gateway) = &self.gateway
+            && gateway.serves(request.uri().path())
         {
             gateway.answer(request).map(Ok).boxed()
         } else if !is_web {

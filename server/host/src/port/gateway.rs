@@ -41,11 +41,16 @@ impl Gateway {
     }
 
     /// The body counts against the limits of its address while it is read.
-    pub fn answer(&self, mut request: Request<Body>) -> impl Future<Output = Response<Body>> + use<> {
+    pub fn answer(
+        &self,
+        mut request: Request<Body>,
+    ) -> impl Future<Output = Response<Body>> + use<> {
         let (connection, origin) = origin_of(&request);
         let needs_tls = !self.allows_plain && !self.dialect.is_open_page(request.uri().path());
         let ticket = if needs_tls && matches!(origin.proof, Proof::Plain) {
-            Err(Status::unauthenticated("this node requires TLS: use https://"))
+            Err(Status::unauthenticated(
+                "this node requires TLS: use https://",
+            ))
         } else {
             let admitted = self.limits.admit(origin, &Caller::default(), false);
             admitted.map_err(self.api.status_of)
@@ -62,7 +67,8 @@ impl Gateway {
                 Ok(ticket) => ticket,
                 Err(status) => return dialect.error_page(&status),
             };
-            let counted = |body| Body::new(RequestBody::of_json(body, api, ticket, account.clone()));
+            let counted =
+                |body| Body::new(RequestBody::of_json(body, api, ticket, account.clone()));
             let response = dialect.page(request.map(counted), grpc).await;
             response.map(|body| Body::new(ResponseBody::of_json(body, account)))
         }

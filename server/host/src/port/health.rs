@@ -19,7 +19,6 @@ use tokio::time::Instant;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
 
-
 /// SERVING as long as the process answers.
 const LIVENESS: &str = "liveness";
 
@@ -34,19 +33,25 @@ const GRACE: u32 = 3;
 #[derive(Clone)]
 pub struct Health {
     reporter: HealthReporter,
-/// The full names of the services whose health is reported, and "" for the node as a whole.
-names: Arc<[&'static str]>,
-not_ready: Arc<Mutex<Option<String>>>, }
+    /// The full names of the services whose health is reported, and "" for the node as a whole.
+    names: Arc<[&'static str]>,
+    not_ready: Arc<Mutex<Option<String>>>,
+}
 
 impl Health {
     /// Starts as NOT_SERVING.
-    pub(crate) async fn new(reporter: HealthReporter, services: &[&'static str],
+    pub(crate) async fn new(
+        reporter: HealthReporter,
+        services: &[&'static str],
         not_ready: Arc<Mutex<Option<String>>>,
     ) -> Health {
         reporter
             .set_service_status(LIVENESS, ServingStatus::Serving)
             .await;
-        let health = Health { reporter, names: [&[""], services].concat().into(), not_ready,
+        let health = Health {
+            reporter,
+            names: [&[""], services].concat().into(),
+            not_ready,
         };
         let why = "this node has not caught up with a leader since it started";
         health.report(Some(why)).await;

@@ -28,8 +28,6 @@ const DEEPEST: usize = 100;
 /// What each byte of JSON takes: as it is received, parsed, and turned into a message.
 const JSON_FACTOR: usize = 4;
 
-
-
 /// What the next byte of a message is.
 #[derive(Clone, Copy, Default)]
 enum Expect {
@@ -144,8 +142,8 @@ pub struct Incoming {
     account: Account,
     /// `None` for JSON.
     shape: Option<&'static Shape>,
-/// Its messages carry calls of their own, which must not wait behind a large one.
-is_multiplexed: bool,
+    /// Its messages carry calls of their own, which must not wait behind a large one.
+    is_multiplexed: bool,
     header: [u8; HEADER_BYTES],
     /// How much of the header has come. For JSON, how much of the body.
     received_bytes: usize,
@@ -159,14 +157,19 @@ is_multiplexed: bool,
 
 impl Incoming {
     pub fn of_call(account: Account, call: &Call) -> Incoming {
-        Incoming { shape: Some(call.shape), is_multiplexed: call.drains_itself, ..Incoming::of_json(account) }
+        Incoming {
+            shape: Some(call.shape),
+            is_multiplexed: call.drains_itself,
+            ..Incoming::of_json(account)
+        }
     }
 
     /// For a request of a foreign API over HTTP.
     pub fn of_json(account: Account) -> Incoming {
         Incoming {
             account,
-            shape: None, is_multiplexed: false,
+            shape: None,
+            is_multiplexed: false,
             header: [0; HEADER_BYTES],
             received_bytes: 0,
             walk: Walk::default(),
@@ -210,8 +213,7 @@ impl Incoming {
                 self.walk.entries.max(likely_entries)
             };
             let bytes = self.walk.memory_with(entries);
-            let must_wait =
-                self.is_multiplexed && bytes > FREE_BYTES && self.memory.is_empty();
+            let must_wait = self.is_multiplexed && bytes > FREE_BYTES && self.memory.is_empty();
             if !must_wait {
                 return Poll::Ready(self.cover().map(|()| data));
             }
@@ -296,12 +298,24 @@ mod tests {
     use prost::Message;
 
     use super::*;
-use crate::access::calls::FLAT;
+    use crate::access::calls::FLAT;
 
-static STREAM: Shape = Shape { has_entries: true, of_field: |number| (number == 1).then_some(&STREAM_CALL) };
-static STREAM_CALL: Shape = Shape { has_entries: false, of_field: |number| (number == 2).then_some(&FLAT) };
-static NESTED_TXN: Shape = Shape { has_entries: true, of_field: |number| matches!(number, 2 | 3).then_some(&OPERATION) };
-static OPERATION: Shape = Shape { has_entries: false, of_field: |number| (number == 4).then_some(&NESTED_TXN) };
+    static STREAM: Shape = Shape {
+        has_entries: true,
+        of_field: |number| (number == 1).then_some(&STREAM_CALL),
+    };
+    static STREAM_CALL: Shape = Shape {
+        has_entries: false,
+        of_field: |number| (number == 2).then_some(&FLAT),
+    };
+    static NESTED_TXN: Shape = Shape {
+        has_entries: true,
+        of_field: |number| matches!(number, 2 | 3).then_some(&OPERATION),
+    };
+    static OPERATION: Shape = Shape {
+        has_entries: false,
+        of_field: |number| (number == 4).then_some(&NESTED_TXN),
+    };
 
     fn entries_of(shape: &'static Shape, message: &[u8]) -> usize {
         let counts = [1, 3, 1000, message.len()].map(|step| {
@@ -331,10 +345,7 @@ static OPERATION: Shape = Shape { has_entries: false, of_field: |number| (number
         let calls = TxnStreamRequest {
             calls: vec![call.clone(), StreamCall::default(), call],
         };
-        assert_eq!(
-            entries_of(&STREAM, &calls.encode_to_vec()),
-            1003
-        );
+        assert_eq!(entries_of(&STREAM, &calls.encode_to_vec()), 1003);
 
         let operation = |request| RequestOp {
             request: Some(request),

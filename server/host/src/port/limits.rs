@@ -105,8 +105,8 @@ impl<K: Hash + Eq> Clients<K> {
 pub struct Limits {
     pub config: ClientLimits,
     budget: Arc<Budget>,
-/// The memory of the whole node, of which `budget` is the part for calls.
-budget_bytes: u64,
+    /// The memory of the whole node, of which `budget` is the part for calls.
+    budget_bytes: u64,
     addresses: Clients<IpAddr>,
     users: Clients<String>,
 }
@@ -139,7 +139,7 @@ impl Limits {
         let client_answer_bytes = (ANSWER_FACTOR * limits.client_mib as usize) << 20;
         let budget = Budget::new(config.call_memory_bytes(), client_answer_bytes);
         budget.start();
-let memory_mib = config.memory.memory_mib;
+        let memory_mib = config.memory.memory_mib;
         tracing::info!(
             memory_mib,
             versions_mib = config.versions_mib,
@@ -150,10 +150,20 @@ let memory_mib = config.memory.memory_mib;
         let users = Clients(Mutex::default());
         Arc::new(Limits {
             config: limits,
-            budget, budget_bytes: u64::from(memory_mib) << 20, addresses, users, }) }
+            budget,
+            budget_bytes: u64::from(memory_mib) << 20,
+            addresses,
+            users,
+        })
+    }
 
-/// The budget, for its metrics.
-pub fn memory(&self) -> Memory { Memory { budget_bytes: self.budget_bytes, calls: self.budget.clone() } }
+    /// The budget, for its metrics.
+    pub fn memory(&self) -> Memory {
+        Memory {
+            budget_bytes: self.budget_bytes,
+            calls: self.budget.clone(),
+        }
+    }
 
     /// The client whose share of the memory a call uses. A call without a ticket counts for its
     /// address.

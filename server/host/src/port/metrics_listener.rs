@@ -16,12 +16,12 @@ use hyper_util::rt::TokioIo;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::access::calls::ForeignApi;
-use super::pages::{Stage, self};
-use crate::config::Endpoint;
-use crate::failure::Failure;
-use crate::database::Database;
 use super::handshake::{Http, accept_tls};
+use super::pages::{self, Stage};
+use crate::access::calls::ForeignApi;
+use crate::config::Endpoint;
+use crate::database::Database;
+use crate::failure::Failure;
 
 /// These come out of the descriptors that the node reserves for itself. Further connections wait in
 /// the backlog.
@@ -47,8 +47,13 @@ impl Probed {
 
 /// Starts to serve at `addresses`. The caller sets the database as soon as the node runs.
 pub async fn start(
-    addresses: &[(Endpoint, Option<Tls>)], api: Option<&'static ForeignApi>) -> Result<Arc<Probed>, Failure> {
-    let probed = Arc::new(Probed { api, database: OnceLock::new() });
+    addresses: &[(Endpoint, Option<Tls>)],
+    api: Option<&'static ForeignApi>,
+) -> Result<Arc<Probed>, Failure> {
+    let probed = Arc::new(Probed {
+        api,
+        database: OnceLock::new(),
+    });
     for (address, tls) in addresses {
         let unusable = |error| {
             let next = "give --metrics-listen a free port on an address of this machine";

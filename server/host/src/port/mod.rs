@@ -67,7 +67,6 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// batches into many frames, each with its own overhead.
 const FRAME_BYTES: u32 = 256 << 10;
 
-
 /// What all ports of a node share.
 pub struct Servers {
     pub database: Arc<Database>,
@@ -79,8 +78,18 @@ pub struct Servers {
 
 impl Servers {
     /// Serves a port until the drain ends it.
-    pub fn start(&self, socket: std::net::TcpListener, port: Port, door: Arc<Door>) -> Result<JoinHandle<()>, Failure> {
-        let Servers { database, limits, drain, .. } = self;
+    pub fn start(
+        &self,
+        socket: std::net::TcpListener,
+        port: Port,
+        door: Arc<Door>,
+    ) -> Result<JoinHandle<()>, Failure> {
+        let Servers {
+            database,
+            limits,
+            drain,
+            ..
+        } = self;
         let unusable = |error| Failure::resource_limit("cannot use the socket", error);
         socket.set_nonblocking(true).map_err(unusable)?;
         let socket = tokio::net::TcpListener::from_std(socket).map_err(unusable)?;
@@ -89,22 +98,28 @@ impl Servers {
 
         let grpc = Admission::new(database, limits.clone(), port, self.router.clone());
         let grpc = Resumable::new(grpc, drain.clone(), database.clone());
-        let for_pages = grpc.clone().map_response(|response: Response<_>| response.map(Body::new));
+        let for_pages = grpc
+            .clone()
+            .map_response(|response: Response<_>| response.map(Body::new));
         let gateway = Gateway::new(database, Grpc::new(for_pages), limits.clone());
-        let front = Front { database: database.clone(), grpc, gateway };
+        let front = Front {
+            database: database.clone(),
+            grpc,
+            gateway,
+        };
 
-    let server = Server::builder()
-        .accept_http1(true)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES)
-        // Detects clients that vanish without closing their connection, and frees their resources.
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
-        // Cancelled calls never end a connection. They cannot pile up: the server takes all new
-        // calls after each turn of reading, and tokio bounds that turn.
-        .http2_max_pending_accept_reset_streams(Some(usize::MAX))
-        .http2_max_local_error_reset_streams(Some(usize::MAX));
+        let server = Server::builder()
+            .accept_http1(true)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES)
+            // Detects clients that vanish without closing their connection, and frees their resources.
+            .http2_keepalive_interval(Some(KEEPALIVE))
+            .http2_keepalive_timeout(Some(KEEPALIVE))
+            // Cancelled calls never end a connection. They cannot pile up: the server takes all new
+            // calls after each turn of reading, and tokio bounds that turn.
+            .http2_max_pending_accept_reset_streams(Some(usize::MAX))
+            .http2_max_local_error_reset_streams(Some(usize::MAX));
 
         Ok(tokio::spawn(drain.clone().serve(server, front, incoming)))
     }

@@ -7,17 +7,15 @@ use calamus_replication::error::reason;
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
 
-use crate::access::calls::{ForeignApi, SCRAPE};
+use super::admission::origin_of;
 use super::probes;
 use crate::access::Caller;
 use crate::access::caller::Proof;
+use crate::access::calls::{ForeignApi, SCRAPE};
 use crate::database::Database;
 use crate::metrics::exposition::Format;
-use super::admission::origin_of;
 
 pub type Page = Response<Bytes>;
-
-
 
 /// The console loads nothing from elsewhere, runs no text as code, and is shown in no other page.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src \
@@ -124,7 +122,10 @@ async fn metrics(database: &Arc<Database>, request: &Request<()>) -> Page {
         .get(header::ACCEPT)
         .and_then(|accept| accept.to_str().ok());
     let format = Format::accepted_by(accept.unwrap_or_default());
-    match database.inspect(move |database| database.metrics(format)).await {
+    match database
+        .inspect(move |database| database.metrics(format))
+        .await
+    {
         Some(metrics) => page(StatusCode::OK, format.content_type(), metrics),
         None => text(
             StatusCode::SERVICE_UNAVAILABLE,

@@ -32,7 +32,10 @@ pub fn readiness(database: &Database) -> Page {
     if let Some(why) = why_not {
         return not_ready(&why);
     }
-    match database.dialect().and_then(|dialect| dialect.why_not_ready()) {
+    match database
+        .dialect()
+        .and_then(|dialect| dialect.why_not_ready())
+    {
         Some(why) => not_ready(why),
         None => text(StatusCode::OK, "ready"),
     }
@@ -44,5 +47,8 @@ pub fn opening() -> Page {
 }
 
 fn not_ready(why: &str) -> Page {
-    text(StatusCode::SERVICE_UNAVAILABLE, &format!("not ready: {why}"))
+    text(
+        StatusCode::SERVICE_UNAVAILABLE,
+        &format!("not ready: {why}"),
+    )
 }

@@ -42,7 +42,10 @@ struct Causes {
 
 impl<S> Resumable<S> {
     pub fn new(inner: S, drain: Drain, database: Arc<Database>) -> Self {
-        Resumable { inner, causes: Arc::new(Causes { drain, database }) }
+        Resumable {
+            inner,
+            causes: Arc::new(Causes { drain, database }),
+        }
     }
 }
 
@@ -50,7 +53,12 @@ type Answer = Result<Response<ResponseBody>, Infallible>;
 
 impl<S> Service<Request<Body>> for Resumable<S>
 where
-    S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible, Future: Send + 'static>,
+    S: Service<
+            Request<Body>,
+            Response = Response<ResponseBody>,
+            Error = Infallible,
+            Future: Send + 'static,
+        >,
 {
     type Response = Response<ResponseBody>;
     type Error = Infallible;
@@ -71,7 +79,10 @@ where
             return Either::Left(self.inner.call(request));
         }
 
-        let Manners { rewording, dismissal } = match database.dialect() {
+        let Manners {
+            rewording,
+            dismissal,
+        } = match database.dialect() {
             Some(dialect) if call.need == Need::Foreign => dialect.manners(call, request.headers()),
             _ => Manners::default(),
         };
@@ -92,7 +103,11 @@ where
 }
 
 /// Resolves to the error that ends the call.
-async fn end_of(call: &'static Call, drain: Drain, dismissal: Option<BoxFuture<'static, Status>>) -> Status {
+async fn end_of(
+    call: &'static Call,
+    drain: Drain,
+    dismissal: Option<BoxFuture<'static, Status>>,
+) -> Status {
     let dismissal = async {
         match dismissal {
             Some(dismissal) => dismissal.await,
@@ -131,7 +146,10 @@ async fn answer_until(
 /// Changes the error in these headers or trailers, if they have one.
 fn reword(headers: &mut HeaderMap, rewording: Option<&Rewording>) {
     let Some(rewording) = rewording else { return };
-    if headers.get(Status::GRPC_STATUS).is_none_or(|code| code == "0") {
+    if headers
+        .get(Status::GRPC_STATUS)
+        .is_none_or(|code| code == "0")
+    {
         return;
     }
     if let Some(status) = Status::from_header_map(headers) {
@@ -151,8 +169,13 @@ impl HttpBody for EndingBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some((body, end)) = &mut self.open else { return Poll::Ready(None) };
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Some((body, end)) = &mut self.open else {
+            return Poll::Ready(None);
+        };
         let mut trailers = match Pin::new(body).poll_frame(cx)? {
             Poll::Ready(None) => return Poll::Ready(None),
             Poll::Ready(Some(frame)) => match frame.into_trailers() {

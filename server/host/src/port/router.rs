@@ -26,13 +26,21 @@ pub struct Shortcut {
 /// A server that tonic has generated for a service.
 pub trait GrpcServer:
     Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>
-    + NamedService + Clone + Send + Sync + 'static
+    + NamedService
+    + Clone
+    + Send
+    + Sync
+    + 'static
 {
 }
 
 impl<S> GrpcServer for S where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>
-        + NamedService + Clone + Send + Sync + 'static
+        + NamedService
+        + Clone
+        + Send
+        + Sync
+        + 'static
 {
 }
 
@@ -54,7 +62,10 @@ pub struct Router {
 
 impl Router {
     pub fn new(shortcuts: Vec<Shortcut>, others: Routes) -> Router {
-        Router { shortcuts: shortcuts.into(), others: others.prepare() }
+        Router {
+            shortcuts: shortcuts.into(),
+            others: others.prepare(),
+        }
     }
 }
 

@@ -152,7 +152,6 @@ pub fn keep_name() {
     let _ = std::fs::write("/proc/self/comm", name);
 }
 
-
 fn pause(times: u32) -> Duration {
     MIN_BACKOFF
         .saturating_mul(1 << times.min(16))

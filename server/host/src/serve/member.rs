@@ -90,7 +90,7 @@ impl LocalMember<'_> {
             How::Join(host) => {
                 let aim = first_start.join_as.map_or(Aim::Unspecified, Aim::from);
                 let request = peer::add_request(self.node, aim, true);
-join::become_member(&self.config.peers, host, request).await
+                join::become_member(&self.config.peers, host, request).await
             }
         }
     }
@@ -125,4 +125,3 @@ join::become_member(&self.config.peers, host, request).await
         Err(failure)
     }
 }
-

@@ -59,8 +59,6 @@ const SUCCESSOR_LIMIT: Duration = Duration::from_millis(500);
 /// How long connections may take to close after the node has stopped.
 const DRAIN: Duration = Duration::from_millis(500);
 
-
-
 /// Runs a node until it receives a shutdown signal.
 pub fn run(mut config: ServeConfig, features: Features, gate: FaultGate) -> Result<(), Failure> {
     parent::tie();
@@ -111,7 +109,12 @@ async fn serve(config: &ServeConfig, features: Features, gate: FaultGate) -> Res
     }
 }
 
-async fn run_node(config: &ServeConfig, features: Features, gate: FaultGate, signals: &mut ShutdownSignals) -> Result<(), Failure> {
+async fn run_node(
+    config: &ServeConfig,
+    features: Features,
+    gate: FaultGate,
+    signals: &mut ShutdownSignals,
+) -> Result<(), Failure> {
     let began = Instant::now();
     let prepared = start::prepare(config.clone(), features, gate).await?;
     let opened = tokio::select! {
@@ -121,7 +124,9 @@ async fn run_node(config: &ServeConfig, features: Features, gate: FaultGate, sig
     let mut started = Box::pin(prepared.start(opened)).await?;
     let result = Box::pin(run_until_shutdown(&mut started, features, began, signals)).await;
 
-    let Servers { database, drain, .. } = &started.servers;
+    let Servers {
+        database, drain, ..
+    } = &started.servers;
     if result.is_err() {
         let _ = database.node.shutdown(false).await;
     }
@@ -133,10 +138,31 @@ async fn run_node(config: &ServeConfig, features: Features, gate: FaultGate, sig
 }
 
 /// Runs the background tasks of the host and the features, until one fails or a signal arrives.
-async fn run_until_shutdown(started: &mut Started, features: Features, began: Instant, signals: &mut ShutdownSignals) -> Result<(), Failure> {
-    let Servers { database, connections, .. } = &started.servers;
-    let Database { node, access, config, .. } = &**database;
-    let member = LocalMember { node, disk: &started.disk, config, health: &started.health, access, began };
+async fn run_until_shutdown(
+    started: &mut Started,
+    features: Features,
+    began: Instant,
+    signals: &mut ShutdownSignals,
+) -> Result<(), Failure> {
+    let Servers {
+        database,
+        connections,
+        ..
+    } = &started.servers;
+    let Database {
+        node,
+        access,
+        config,
+        ..
+    } = &**database;
+    let member = LocalMember {
+        node,
+        disk: &started.disk,
+        config,
+        health: &started.health,
+        access,
+        began,
+    };
     let cut_distrusted = || {
         let connections = connections.clone();
         tokio::task::spawn_blocking(move || handshake::cut_distrusted(&connections));
@@ -172,8 +198,6 @@ async fn run_until_shutdown(started: &mut Started, features: Features, began: In
     shut_down(&started.servers, &started.health, hand_over, signals).await
 }
 
-
-
 /// Transfers leadership if this node cannot accept connections. Otherwise its heartbeats would keep
 /// it leader while no write can reach it.
 async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> Infallible {
@@ -192,12 +216,14 @@ async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> In
     }
 }
 
-
-
-
-async fn shut_down(servers: &Servers, health: &Health, hand_over: bool, signals: &mut ShutdownSignals) -> Result<(), Failure> {
-let node = &servers.database.node;
-health.report(Some("this node is shutting down")).await;
+async fn shut_down(
+    servers: &Servers,
+    health: &Health,
+    hand_over: bool,
+    signals: &mut ShutdownSignals,
+) -> Result<(), Failure> {
+    let node = &servers.database.node;
+    health.report(Some("this node is shutting down")).await;
 
     let stop = async {
         let has_successors = node.members().iter().filter(|member| member.voter).count() > 1;

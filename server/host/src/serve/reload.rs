@@ -11,14 +11,14 @@ use calamus_proto::v1::Setting;
 use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
 
-use crate::feature::Features;
 use crate::access::protections::Protections;
-use crate::places::targets::Targets;
 use crate::config::file::ConfigFile;
 use crate::config::flags::{self, Variables};
 use crate::config::{MonitoringConfig, ServeConfig};
-use crate::failure::Failure;
 use crate::database::Database;
+use crate::failure::Failure;
+use crate::feature::Features;
+use crate::places::targets::Targets;
 use crate::process::log;
 
 fn is_reloadable(setting: &Setting) -> bool {
@@ -28,9 +28,9 @@ fn is_reloadable(setting: &Setting) -> bool {
 
 /// Puts the settings of a starting node into force.
 pub fn apply_at_start(database: &Database) {
-let config = &database.config;
+    let config = &database.config;
     apply(database, &config.monitoring);
-    
+
     let identity = database.node.engine().identity();
     for (name, stored) in [
         ("name", identity.name),
@@ -55,11 +55,14 @@ fn apply(database: &Database, config: &MonitoringConfig) {
     database.node.set_tracing(!config.no_metrics);
 }
 
-/// The background task that reloads on each signal. 
+/// The background task that reloads on each signal.
 pub async fn on_signal(
     signal: &Notify,
-    database: &Database, features: Features, targets: &watch::Sender<Targets>) -> Infallible {
-let started = &database.config;
+    database: &Database,
+    features: Features,
+    targets: &watch::Sender<Targets>,
+) -> Infallible {
+    let started = &database.config;
     loop {
         signal.notified().await;
         let source = started.clone();
@@ -88,7 +91,7 @@ fn read_again(mut config: ServeConfig, features: Features) -> Result<ServeConfig
     }
 
     let declared = features.serve_flags();
-match &config.arguments {
+    match &config.arguments {
         Some(arguments) => config = flags::resolve(&declared, arguments, Variables::Read)?,
         None => config.file = Some(ConfigFile::read(&declared, config.config.as_deref())?),
     }

@@ -71,7 +71,11 @@ pub(super) struct Started {
 }
 
 /// Reads the configuration and the certificates, and binds the addresses besides the node's own.
-pub(super) async fn prepare(mut config: ServeConfig, features: Features, gate: FaultGate) -> Result<Prepared, Failure> {
+pub(super) async fn prepare(
+    mut config: ServeConfig,
+    features: Features,
+    gate: FaultGate,
+) -> Result<Prepared, Failure> {
     let connections = Connections::new(connections::raise_limit());
     let file = match &config.file {
         Some(file) => file.clone(),
@@ -92,13 +96,29 @@ pub(super) async fn prepare(mut config: ServeConfig, features: Features, gate: F
     for feature in &features {
         feature.check(&config)?;
     }
-    Ok(Prepared { config, disk, features, targets, ports, audit, protections, connections, probed, foreign_sockets })
+    Ok(Prepared {
+        config,
+        disk,
+        features,
+        targets,
+        ports,
+        audit,
+        protections,
+        connections,
+        probed,
+        foreign_sockets,
+    })
 }
 
 impl Prepared {
     /// Starts the consensus, the features and the ports.
     pub async fn start(mut self, opened: Opened) -> Result<Started, Failure> {
-        let Opened { disk, engine, listening, first_start } = opened;
+        let Opened {
+            disk,
+            engine,
+            listening,
+            first_start,
+        } = opened;
         if let Err(failure) = self.claim_directory(&engine) {
             engine.close();
             return Err(failure);
@@ -116,7 +136,13 @@ impl Prepared {
 
         let bound = listening.socket.local_addr();
         let beyond_loopback = bound.is_ok_and(|bound| !bound.ip().to_canonical().is_loopback());
-        let access = Access::new(&node, self.ports, self.audit, &config.security, beyond_loopback);
+        let access = Access::new(
+            &node,
+            self.ports,
+            self.audit,
+            &config.security,
+            beyond_loopback,
+        );
         if access.status().exposed {
             warn!("{EXPOSED}");
         }
@@ -127,14 +153,26 @@ impl Prepared {
         let limits = Limits::new(&config);
         let counted = self.connections.clone();
         let host = Host {
-            foreign_ports: self.foreign_sockets.iter().map(|(_, port)| port.clone()).collect(),
+            foreign_ports: self
+                .foreign_sockets
+                .iter()
+                .map(|(_, port)| port.clone())
+                .collect(),
             memory: Some(limits.memory()),
             count_connections: Box::new(move || counted.count()),
             ..Host::default()
         };
         let calls = calls_of(&self.features);
         let console = console_of(&self.features);
-        let database = Database::new(Arc::new(host), access, config, targets, seeding, calls, console);
+        let database = Database::new(
+            Arc::new(host),
+            access,
+            config,
+            targets,
+            seeding,
+            calls,
+            console,
+        );
         reload::apply_at_start(&database);
         let assembled = Assembled::start(&database, self.features).await?;
         self.probed.database.get_or_init(|| database.clone());
@@ -151,10 +189,25 @@ impl Prepared {
         for (socket, foreign) in self.foreign_sockets {
             serving.push(servers.start(socket, Port::Foreign, foreign.port.door)?);
         }
-        info!(name, listen = listening.listen, advertise = listening.advertise, "listening");
+        info!(
+            name,
+            listen = listening.listen,
+            advertise = listening.advertise,
+            "listening"
+        );
         output::say(&format!("calamus: {name} listens on {}", listening.listen));
 
-        Ok(Started { servers, serving, disk, clock, health: assembled.health, first_start, set_targets, tasks: assembled.tasks, last_work: assembled.last_work })
+        Ok(Started {
+            servers,
+            serving,
+            disk,
+            clock,
+            health: assembled.health,
+            first_start,
+            set_targets,
+            tasks: assembled.tasks,
+            last_work: assembled.last_work,
+        })
     }
 
     /// Checks that the open directory fits the certificates, and records how it is now served.
@@ -183,7 +236,12 @@ fn write_pid(disk: &dyn Disk, config: &ServeConfig) -> Result<(), Failure> {
     })
 }
 
-async fn start_node(engine: Engine, config: &ServeConfig, clock: &AgreedClock, layers: Layers) -> Result<Node, Failure> {
+async fn start_node(
+    engine: Engine,
+    config: &ServeConfig,
+    clock: &AgreedClock,
+    layers: Layers,
+) -> Result<Node, Failure> {
     let replication = ReplicationConfig {
         election_timeout: config.election_timeout(),
         heartbeat_interval: config.heartbeat_interval(),
@@ -211,4 +269,3 @@ async fn start_node(engine: Engine, config: &ServeConfig, clock: &AgreedClock, l
         Failure::new("cannot start the consensus of this node", error, next)
     })
 }
-

@@ -7,10 +7,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status};
 
-
 /// What an entry of an answer takes beyond its bytes.
 const ENTRY_BYTES: usize = 128;
-
 
 /// The error for a call that gets no memory.
 pub fn error_of(shortage: Shortage) -> TxnError {
@@ -42,4 +40,3 @@ pub fn respond<M: Message + 'static>(
     let (_, closed) = mpsc::channel(1);
     OwnBody::of_messages(messages).respond(ReceiverStream::new(closed))
 }
-

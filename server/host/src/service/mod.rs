@@ -61,4 +61,3 @@ pub fn require_range<T>(
         move |rights: &Rights| rights.range(Action::Read, &tree, range.as_ref())
     })
 }
-

@@ -45,4 +45,3 @@ pub async fn check_owner(node: &Node, caller: &Caller, owned: Owned) -> Result<(
         _ => Err(format!("use another user's {what}")),
     })
 }
-

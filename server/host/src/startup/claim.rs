@@ -15,11 +15,11 @@ use calamus_proto::v1::{AddRequest, Aim, NodeStatus, ReplaceRequest};
 use calamus_replication::cluster::membership::unstarted_name;
 use tracing::{info, warn};
 
-use crate::peer::Peers;
 use super::first_start::FirstStart;
 use super::join::{self, ADD_TIMEOUT, Joined, PAUSE, RESPONSE_TIMEOUT, WARN_EVERY};
 use crate::config::JoinAs;
 use crate::failure::Failure;
+use crate::peer::Peers;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -77,7 +77,8 @@ async fn resolve(address: &str) -> Vec<SocketAddr> {
 /// Claims `place` through the node at `host`, and retries while the cluster has no quorum.
 ///
 /// Returns whether this node may use the raft id. It may not if the answer to its claim was lost.
-pub(super) async fn claim(peers: &Peers, 
+pub(super) async fn claim(
+    peers: &Peers,
     host: &str,
     cluster: ClusterId,
     place: &Place,
@@ -100,7 +101,10 @@ pub(super) async fn claim(peers: &Peers,
     let refusal = loop {
         let send =
             |channel, request| async move { ClusterClient::new(channel).replace(request).await };
-        let Err(error) = peers.call_on(host, ADD_TIMEOUT, request.clone(), send).await else {
+        let Err(error) = peers
+            .call_on(host, ADD_TIMEOUT, request.clone(), send)
+            .await
+        else {
             info!(
                 id = format!("{:x}", place.raft_id),
                 "this node takes the place that the cluster lists for it"

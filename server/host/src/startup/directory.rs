@@ -19,8 +19,8 @@ use rustix::io::Errno;
 
 use super::first_start::{self, FirstStartFile};
 use super::{cluster_file, refill};
-use crate::small_file;
 use crate::failure::Failure;
+use crate::small_file;
 
 pub enum DirectoryState {
     /// The directory holds a database.

@@ -9,12 +9,15 @@ use calamus_disk::ids::ClusterId;
 use calamus_engine::replica::{Engine, NodeIdentity};
 use tracing::{info, warn};
 
-use crate::peer::Peers;
 use super::first_start::{FirstStart, How};
 use super::listen::{self, Listening};
-use super::{Opened, SMALL_FILES_BYTES, cannot_create, check_name, home, hosts, join, join_timeout, open_error, options};
+use super::{
+    Opened, SMALL_FILES_BYTES, cannot_create, check_name, home, hosts, join, join_timeout,
+    open_error, options,
+};
 use crate::config::{Endpoint, ServeConfig};
 use crate::failure::Failure;
+use crate::peer::Peers;
 
 /// The timeout for asking whether this node already runs at its previous address.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -117,7 +120,11 @@ async fn check_and_listen(
 
 /// Fails if this node already runs at its previous address, which means that this directory is a
 /// copy. This catches a clone of a whole machine, which `home` cannot detect.
-async fn reject_running_copy(peers: &Peers,  dir: &Path, identity: &NodeIdentity) -> Result<(), Failure> {
+async fn reject_running_copy(
+    peers: &Peers,
+    dir: &Path,
+    identity: &NodeIdentity,
+) -> Result<(), Failure> {
     let old = &identity.advertise;
     let Ok(answer) = peers.status(old, false, PROBE_TIMEOUT).await else {
         return Ok(());

@@ -11,8 +11,8 @@ use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
 use serde::{Deserialize, Serialize};
 
-use crate::small_file;
 use crate::config::JoinAs;
+use crate::small_file;
 
 /// The name of the file.
 pub const FILE: &str = "first-start";

@@ -46,15 +46,15 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::peer::Peers;
 use super::first_start::{self, FirstStartFile};
 use super::join::RESPONSE_TIMEOUT;
 use super::new_raft_id;
-use crate::small_file;
 use crate::config::ServeConfig;
 use crate::config::as_etcd::AsEtcd;
 use crate::failure::Failure;
+use crate::peer::Peers;
 use crate::process::{log, restart};
+use crate::small_file;
 
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a proposer with a majority waits for the rest.
@@ -286,7 +286,7 @@ fn is_founded(node: &Node) -> bool {
 /// Proposes or supports. Returns only with the reason to start over.
 async fn take_part(node: &Node, start: &AsEtcd, patience: Duration) -> &'static str {
     let caller = Peers::of(node);
-let mut previous = Step::Wait;
+    let mut previous = Step::Wait;
     let mut since = Instant::now();
     let mut next_report = since + REPORT_FIRST;
     loop {

@@ -30,8 +30,8 @@ use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
 use serde::{Deserialize, Serialize};
 
-use crate::small_file;
 use crate::failure::Failure;
+use crate::small_file;
 
 /// The name of the file.
 pub const FILE: &str = "home";

@@ -18,13 +18,13 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tracing::info;
 
-use crate::peer::Peers;
 use super::claim;
 use super::first_start::How;
 use super::founding::{self, Ids};
 use super::join::{self, HostResponse, PAUSE, WARN_EVERY};
 use crate::config::as_etcd::AsEtcd;
 use crate::failure::{Exit, Failure};
+use crate::peer::Peers;
 
 /// How long the members that answer may take to learn that this node was added.
 const LAG_LIMIT: Duration = Duration::from_secs(3);
@@ -52,14 +52,20 @@ impl Entry {
 }
 
 /// Applies the table above. `patience` is how long it waits for a running cluster to answer.
-pub(super) async fn choose(caller: &Peers, start: &AsEtcd, patience: Duration) -> Result<Entry, Failure> {
+pub(super) async fn choose(
+    caller: &Peers,
+    start: &AsEtcd,
+    patience: Duration,
+) -> Result<Entry, Failure> {
     check_own_entry(start).await?;
     let others: Vec<String> = start
         .others()
         .map(|member| member.address.clone())
         .collect();
     if !start.is_new {
-        return find_place(caller, start, &others, patience).await.map(Entry::Join);
+        return find_place(caller, start, &others, patience)
+            .await
+            .map(Entry::Join);
     }
     if others.is_empty() {
         return Ok(Entry::Bootstrap);
@@ -75,7 +81,9 @@ pub(super) async fn choose(caller: &Peers, start: &AsEtcd, patience: Duration) -
             .map(|peer| peer.address.clone())
             .collect();
         if !hosts.is_empty() {
-            return find_place(caller, start, &hosts, patience).await.map(Entry::Join);
+            return find_place(caller, start, &hosts, patience)
+                .await
+                .map(Entry::Join);
         }
         if let Some(stranger) = founded.clone().next() {
             return Err(Failure::new(
@@ -125,7 +133,8 @@ async fn check_own_entry(start: &AsEtcd) -> Result<(), Failure> {
 }
 
 /// Asks `hosts` until one of them lists a place for this node.
-async fn find_place(caller: &Peers,  
+async fn find_place(
+    caller: &Peers,
     start: &AsEtcd,
     hosts: &[String],
     patience: Duration,
@@ -137,13 +146,14 @@ async fn find_place(caller: &Peers,
     loop {
         let mut silent = Vec::new();
         for host in hosts {
-            let response = match join::ask_all(caller, std::slice::from_ref(host), Duration::ZERO).await {
-                Ok(response) => response,
-                Err(failure) => {
-                    silent.push(failure.why);
-                    continue;
-                }
-            };
+            let response =
+                match join::ask_all(caller, std::slice::from_ref(host), Duration::ZERO).await {
+                    Ok(response) => response,
+                    Err(failure) => {
+                        silent.push(failure.why);
+                        continue;
+                    }
+                };
             let has_name = response
                 .cluster
                 .members

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use tonic::Code;
 use tracing::{info, warn};
 
-use crate::peer::{Peers, self};
 use crate::failure::Failure;
+use crate::peer::{self, Peers};
 
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
 /// The timeout for a member's status. The member queries its own peers first.
@@ -53,7 +53,11 @@ pub(super) struct HostResponse {
 /// # Errors
 /// If no host responds, or if the hosts belong to different clusters, which would make the choice
 /// random.
-pub(super) async fn ask_all(peers: &Peers, hosts: &[String], timeout: Duration) -> Result<HostResponse, Failure> {
+pub(super) async fn ask_all(
+    peers: &Peers,
+    hosts: &[String],
+    timeout: Duration,
+) -> Result<HostResponse, Failure> {
     let (mut found, _) = query_hosts(peers, hosts, timeout, &|found| !found.is_empty()).await?;
     let first_id = found[0].cluster.cluster_id;
     if let Some(other) = found
@@ -89,7 +93,8 @@ pub async fn ask(peers: &Peers, host: &str, timeout: Duration) -> Result<Joined,
 ///
 /// # Errors
 /// If no host responds.
-pub(super) async fn ask_for(peers: &Peers, 
+pub(super) async fn ask_for(
+    peers: &Peers,
     hosts: &[String],
     timeout: Duration,
     wanted: Option<ClusterId>,
@@ -106,7 +111,9 @@ pub(super) async fn ask_for(peers: &Peers,
 
 /// Returns at least one response, and the silent hosts. Retries until the responses are `enough`,
 /// no more can arrive, or `timeout` expires.
-async fn query_hosts(peers: &Peers, hosts: &[String],
+async fn query_hosts(
+    peers: &Peers,
+    hosts: &[String],
     timeout: Duration,
     enough: &(dyn Fn(&[HostResponse]) -> bool + Sync),
 ) -> Result<(Vec<HostResponse>, Vec<String>), Failure> {
@@ -155,7 +162,11 @@ async fn query_hosts(peers: &Peers, hosts: &[String],
     }
 }
 
-fn parse_response(peers: &Peers,  host: &str, status: StatusResponse) -> Result<HostResponse, Failure> {
+fn parse_response(
+    peers: &Peers,
+    host: &str,
+    status: StatusResponse,
+) -> Result<HostResponse, Failure> {
     let node = status.node.unwrap_or_default();
     let has_access_control = node
         .security
@@ -249,7 +260,10 @@ pub async fn become_member(peers: &Peers, host: &str, request: AddRequest) -> Re
 /// Whether a retry would fail in the same way. A concurrent membership change gives ABORTED and is
 /// retried; see `services::status`.
 pub(super) fn is_permanent(code: Code) -> bool {
-    use Code::{AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated, Unimplemented};
+    use Code::{
+        AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated,
+        Unimplemented,
+    };
     matches!(
         code,
         InvalidArgument

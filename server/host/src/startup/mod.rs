@@ -33,7 +33,6 @@ pub mod listen;
 mod open_error;
 pub mod refill;
 
-
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +41,6 @@ use calamus_disk::Disk;
 use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
 use calamus_engine::EngineOptions;
 use calamus_engine::replica::{Engine, NodeIdentity};
-use tracing::info;
 use directory::DirectoryState;
 use existing::{Existing, open_existing};
 use first_start::{FirstStart, FirstStartFile, How};
@@ -50,10 +48,11 @@ use founding::Ids;
 use initial::Entry;
 use join::HostResponse;
 use listen::Listening;
+use tracing::info;
 
-use crate::small_file;
 use crate::config::{Endpoint, NodeConfig, ServeConfig, faults};
 use crate::failure::{Exit, Failure};
+use crate::small_file;
 
 /// The file in the node's directory that holds the process id while the node runs.
 pub const PID_FILE: &str = "pid";
@@ -74,13 +73,8 @@ pub struct Opened {
     pub first_start: Option<FirstStart>,
 }
 
-
 /// Opens or creates the directory that `config` names.
-pub async fn open(
-    config: &ServeConfig,
-    disk: Arc<dyn Disk>,
-) -> Result<Opened, Failure> {
-    
+pub async fn open(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
     directory::must_be_writable(&config.dir)?;
     exposure::warn_if_open(&config.dir);
 
@@ -288,7 +282,14 @@ async fn create(
     if let Some(place) = &place
         && let How::Join(host) = &file.flags.how
     {
-        let is_claimed = claim::claim(&config.peers, host, ClusterId(cluster_id), place, &file.flags).await?;
+        let is_claimed = claim::claim(
+            &config.peers,
+            host,
+            ClusterId(cluster_id),
+            place,
+            &file.flags,
+        )
+        .await?;
         if is_claimed {
             raft_id = place.raft_id;
         }

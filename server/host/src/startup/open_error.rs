@@ -7,8 +7,8 @@ use calamus_disk::error::StorageError;
 use calamus_engine::OpenError;
 use calamus_engine::replica::ApplyError;
 
-use crate::failure::Failure;
 use super::PID_FILE;
+use crate::failure::Failure;
 
 /// The advice for a directory that can no longer be trusted.
 const REFILL: &str = "if the node is part of a cluster: keep a copy of the directory, remove it, \

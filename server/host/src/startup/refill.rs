@@ -55,16 +55,16 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::peer::Peers;
 use super::cluster_file::{self, ClusterFile};
 use super::directory::is_generation;
 use super::first_start::{self, FirstStart, FirstStartFile, How};
 use super::join::{self, HostResponse, Joined};
-use crate::small_file;
 use super::{join_timeout, open_error};
 use crate::config::ServeConfig;
 use crate::failure::Failure;
+use crate::peer::Peers;
 use crate::process::restart::StopCause;
+use crate::small_file;
 
 /// The marker file that exists while files are being set aside.
 const MARK: &str = "setting-aside";
@@ -365,7 +365,8 @@ fn lock(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Send + Sync>, Failure> {
 
 /// Waits until the peers have a leader and a quorum without this node. The error explains why they
 /// do not.
-async fn wait_for_quorum(peers: &Peers,  
+async fn wait_for_quorum(
+    peers: &Peers,
     known: &ClusterFile,
     hosts: &[String],
     timeout: Duration,

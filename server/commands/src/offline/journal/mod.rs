@@ -13,9 +13,9 @@ use std::sync::Arc;
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, RealDisk};
 use calamus_engine::journal::survey;
-use clap::Args;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::startup::directory::is_generation;
+use clap::Args;
 
 use crate::common::{stdout_failed, unless_gone};
 

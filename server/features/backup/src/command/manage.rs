@@ -7,22 +7,24 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::backup::{BackupId, ChainError, ExpireReport, Keep, RestoreError, RestoreOptions, VerifyReport};
-use calamus_engine::{Disk, RealDisk};
-use calamus_proto::v1::{ListBackupsRequest, ListBackupsResponse};
-use clap::Args;
-use serde_json::json;
 use calamus_commands::bar::Bar;
-use calamus_commands::{words, interrupt, table};
-use calamus_host::places::describe;
-use calamus_host::places::keys::{Key, KeySource};
-use calamus_host::places::targets::PlaceUrl;
-use calamus_commands::common::{print, block_on};
+use calamus_commands::common::{block_on, print};
 use calamus_commands::credentials::{CredentialFlags, warn};
+use calamus_commands::{interrupt, table, words};
+use calamus_engine::backup::{
+    BackupId, ChainError, ExpireReport, Keep, RestoreError, RestoreOptions, VerifyReport,
+};
+use calamus_engine::{Disk, RealDisk};
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::clock;
+use calamus_host::places::describe;
+use calamus_host::places::keys::{Key, KeySource};
+use calamus_host::places::targets::PlaceUrl;
 use calamus_host::scratch::ScratchDir;
+use calamus_proto::v1::{ListBackupsRequest, ListBackupsResponse};
+use clap::Args;
+use serde_json::json;
 
 use super::run::{CHECK_STATUS, connect};
 use super::{CHECK_PLACE, KeyFlags, advice, open};

@@ -8,20 +8,18 @@
 //!
 //! As with `calamus check`, exit code 4 means that damage was found, or no backup at all.
 
-
 mod manage;
 mod run;
 
-
 use std::path::PathBuf;
 
-use calamus_engine::backup::{BackupOptions, Backups, ChainError, StoreError};
-use calamus_proto::v1::RunKind;
-use clap::{Args, Subcommand};
 use calamus_commands::credentials::warn;
+use calamus_engine::backup::{BackupOptions, Backups, ChainError, StoreError};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::places::keys::KeySource;
 use calamus_host::places::targets::PlaceUrl;
+use calamus_proto::v1::RunKind;
+use clap::{Args, Subcommand};
 
 /// Takes and manages backups. `calamus restore` creates a new cluster from a backup.
 #[derive(Debug, Args)]

@@ -6,21 +6,23 @@
 
 use std::time::Duration;
 
-use calamus_commands::credentials::{user_peers, CredentialFlags};
+use calamus_commands::bar::Bar;
+use calamus_commands::common::{block_on, print, stdout_failed, write};
+use calamus_commands::credentials::{CredentialFlags, user_peers};
+use calamus_commands::table;
+use calamus_commands::words::{self, non_empty};
+use calamus_host::config::Endpoint;
+use calamus_host::failure::{Exit, Failure};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::backup_client::BackupClient;
 use calamus_proto::v1::backup_event::Event;
-use calamus_proto::v1::{BackupDone, BackupRun, BackupStatusRequest, BackupStatusResponse, RunBackupRequest, RunKind};
+use calamus_proto::v1::{
+    BackupDone, BackupRun, BackupStatusRequest, BackupStatusResponse, RunBackupRequest, RunKind,
+};
 use clap::Args;
 use serde_json::{Value, json};
 use tonic::Status;
 use tonic::transport::Channel;
-use calamus_commands::bar::Bar;
-use calamus_commands::words::{self, non_empty};
-use calamus_commands::common::{print, stdout_failed, write, block_on};
-use calamus_host::config::Endpoint;
-use calamus_host::failure::{Exit, Failure};
-use calamus_commands::table;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Generous, because the node reads every manifest of every target.
@@ -76,8 +78,13 @@ pub async fn connect<T>(
     address: &Endpoint,
     message: T,
 ) -> Result<(BackupClient<Channel>, tonic::Request<T>), Status> {
-    let channel = user_peers().channel(address.as_str(), CONNECT_TIMEOUT).await?;
-    let request = user_peers().credentials().request(&channel, message).await?;
+    let channel = user_peers()
+        .channel(address.as_str(), CONNECT_TIMEOUT)
+        .await?;
+    let request = user_peers()
+        .credentials()
+        .request(&channel, message)
+        .await?;
     Ok((
         BackupClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES),
         request,

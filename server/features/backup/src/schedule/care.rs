@@ -18,20 +18,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_replication::leader::merger::WallClock;
 use calamus_engine::backup::{BackupProgress, Backups, Keep, NewNode, RestoreOptions};
 use calamus_engine::care::check_directory;
 use calamus_engine::replica::{Engine, SpaceLevel};
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_engine::{Disk, RealDisk};
+use calamus_host::peer::clock;
+use calamus_host::places::settings::CareSettings;
+use calamus_host::places::targets::{CurrentTargets, Plan, Targets};
+use calamus_host::scratch::{self, ScratchDir};
 use calamus_proto::v1::BackupCare;
 use calamus_replication::Node;
+use calamus_replication::leader::merger::WallClock;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
-use calamus_host::places::targets::{CurrentTargets, Plan, Targets};
-use calamus_host::places::settings::CareSettings;
-use calamus_host::peer::clock;
-use calamus_host::scratch::{self, ScratchDir};
 
 use super::notes;
 use super::record::{Record, VersionedRecord};
@@ -163,7 +163,8 @@ pub(super) async fn look_after(
     let as_begun = targets.clone();
     let is_over = move || is_lost() || !current.borrow().agrees_with(&as_begun, &name);
     let job = Job {
-        engine: node.engine().clone(), clock: node.wall_clock().clone(),
+        engine: node.engine().clone(),
+        clock: node.wall_clock().clone(),
         target: target.to_owned(),
         test_in: is_test_due.then(|| plan.care.test_dir.as_deref().unwrap_or(home).to_owned()),
         period: plan.schedule.full_every.unwrap_or_default(),
@@ -174,7 +175,11 @@ pub(super) async fn look_after(
 
     let results = before.clone();
     let work = move || {
-        let backups = targets.open_with_clock(&job.target, plan.schedule.bytes_per_second, job.clock.clone());
+        let backups = targets.open_with_clock(
+            &job.target,
+            plan.schedule.bytes_per_second,
+            job.clock.clone(),
+        );
         let after = job.run(backups.map_err(text), results);
         if (job.is_over)() {
             return None;
@@ -261,8 +266,8 @@ fn text(error: impl ToString) -> String {
 
 /// The blocking part.
 struct Job {
-engine: Engine,
-clock: WallClock,
+    engine: Engine,
+    clock: WallClock,
     target: String,
     care: CareSettings,
     /// The directory for a test restore, if one is due.

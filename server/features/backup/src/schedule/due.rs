@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use calamus_proto::v1::RunKind;
-use tokio::time::Instant;
+use calamus_host::peer::clock;
 use calamus_host::places::error::RunError;
 use calamus_host::places::settings::ScheduleSettings;
-use calamus_host::peer::clock;
+use calamus_proto::v1::RunKind;
+use tokio::time::Instant;
 
 use super::record::Record;
 use super::{LEADER_DELAY, LEASE, RETRY};

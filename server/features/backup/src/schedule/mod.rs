@@ -55,14 +55,14 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
+use calamus_host::places::settings::BackupSettings;
+use calamus_host::places::targets::{CurrentTargets, PlaceUrl, Plan, Targets};
 use calamus_proto::v1::{Consistency, RunKind};
 use calamus_replication::{Leadership, Node};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
 use tracing::{info, warn};
-use calamus_host::places::targets::{CurrentTargets, PlaceUrl, Plan, Targets};
-use calamus_host::places::settings::BackupSettings;
 
 use self::due::{Claimant, OwnTurns, kind_due, may_claim};
 use self::record::{Record, VersionedRecord};
@@ -322,7 +322,12 @@ impl TargetTimers {
         known: &VersionedRecord,
         unchanged_for: Duration,
     ) -> Option<Chore> {
-        let due = match kind_due(plan.schedule, &known.record, node.wall_clock().micros(), self.own) {
+        let due = match kind_due(
+            plan.schedule,
+            &known.record,
+            node.wall_clock().micros(),
+            self.own,
+        ) {
             Some(kind) => Chore::Backup(kind),
             None if self.is_care_due(node, target, plan, &known.record) => Chore::Care,
             None => return None,

@@ -6,14 +6,16 @@
 //! share a record.
 
 use calamus_engine::replica::Engine;
+use calamus_host::peer::clock;
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::version_compare::Operator;
-use calamus_proto::v1::{Consistency, Guard, Operation, Put, ScheduledBackup, TxnRequest, VersionCompare};
+use calamus_proto::v1::{
+    Consistency, Guard, Operation, Put, ScheduledBackup, TxnRequest, VersionCompare,
+};
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 use serde::{Deserialize, Serialize};
-use calamus_host::peer::clock;
 
 #[doc(hidden)]
 #[deprecated(note = "use `Claim` and `VersionedRecord`")]

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use calamus_proto::v1::{BackupKind, RunKind};
+use calamus_host::places::error::RunError;
+use calamus_host::places::targets::Targets;
 use calamus_proto::v1::backup_event::Event;
+use calamus_proto::v1::{BackupKind, RunKind};
 use calamus_replication::Node;
 use tokio::time::Instant;
 use tracing::warn;
-use calamus_host::places::error::RunError;
-use calamus_host::places::targets::Targets;
 
 use super::record::{Claim, Record, VersionedRecord};
 use super::{GIVE_UP, RENEW};
@@ -122,7 +122,7 @@ impl<'t> Turn<'t> {
         let targets = targets.clone();
         let target = self.target.to_owned();
         let clock = self.node.wall_clock().clone();
-let back_up = move || {
+        let back_up = move || {
             let mut full = false;
             let mut notify = |event: Event| {
                 if let Event::Done(done) = event {

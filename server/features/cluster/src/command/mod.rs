@@ -15,15 +15,17 @@ mod wait;
 
 use std::time::{Duration, Instant};
 
-use calamus_commands::credentials::{user_peers, CredentialFlags};
 use calamus_client::{Client, Options, Outcome, TxnError};
-use calamus_proto::v1::{AddRequest, Aim, ChangeResponse, Member, NodeStatus, ReplaceRequest, SeedFromRequest};
-use clap::{Args, Subcommand};
-use serde_json::json;
-use calamus_commands::common::{print, ClientArgs};
+use calamus_commands::common::{ClientArgs, print};
+use calamus_commands::credentials::{CredentialFlags, user_peers};
 use calamus_commands::table;
 use calamus_host::config::{Endpoint, JoinAs, PreferredSource};
 use calamus_host::failure::{Exit, Failure};
+use calamus_proto::v1::{
+    AddRequest, Aim, ChangeResponse, Member, NodeStatus, ReplaceRequest, SeedFromRequest,
+};
+use clap::{Args, Subcommand};
+use serde_json::json;
 
 use self::status::aim_word;
 
@@ -265,7 +267,10 @@ async fn add(
         let request = SeedFromRequest {
             from: wish.to_string(),
         };
-        if let Err(error) = user_peers().seed_from(address.as_str(), request, STATUS_TIMEOUT).await {
+        if let Err(error) = user_peers()
+            .seed_from(address.as_str(), request, STATUS_TIMEOUT)
+            .await
+        {
             client.tell(&json!({
                 "outcome": "not_committed",
                 "error": "refused",
@@ -303,7 +308,10 @@ async fn new_node_status(
     address: &Endpoint,
     what: &str,
 ) -> Result<NodeStatus, Failure> {
-    match user_peers().status(address.as_str(), false, STATUS_TIMEOUT).await {
+    match user_peers()
+        .status(address.as_str(), false, STATUS_TIMEOUT)
+        .await
+    {
         Ok(answer) => Ok(answer.node.unwrap_or_default()),
         Err(error) => {
             client.tell(&json!({

@@ -9,19 +9,21 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use calamus_disk::{Disk, RealDisk};
-use calamus_engine::EngineOptions;
-use calamus_engine::backup::{RecoverReport, RestoreError, SurvivorReport, SystemClock, examine, recover};
-use calamus_replication::cluster::membership;
-use clap::Args;
-use serde_json::{Value, json};
 use calamus_commands::bar::Bar;
-use calamus_commands::words::moment;
 use calamus_commands::common::print;
 use calamus_commands::interrupt;
 use calamus_commands::table::{self, log_id_json, or_dash};
+use calamus_commands::words::moment;
+use calamus_disk::{Disk, RealDisk};
+use calamus_engine::EngineOptions;
+use calamus_engine::backup::{
+    RecoverReport, RestoreError, SurvivorReport, SystemClock, examine, recover,
+};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::startup::refill;
+use calamus_replication::cluster::membership;
+use clap::Args;
+use serde_json::{Value, json};
 
 /// Creates a new single-node cluster from a stopped node's directory after the majority is
 /// permanently lost.

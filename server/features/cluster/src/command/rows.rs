@@ -2,8 +2,8 @@
 
 use std::iter;
 
-use calamus_proto::v1::{Aim, NodeStatus, Role};
 use calamus_commands::table::{self, position, role_word};
+use calamus_proto::v1::{Aim, NodeStatus, Role};
 
 use super::status::{lag, version};
 

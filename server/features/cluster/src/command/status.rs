@@ -3,15 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use calamus_commands::credentials::{user_peers, CHECK_CREDENTIALS};
-use calamus_proto::v1::{Aim, BackupCare, NodeStatus, Position, Quorum, Role, ScheduledBackup, Security, StatusResponse, security};
-use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
-use serde_json::{Value, json};
-use tonic::Status;
-use calamus_commands::common::{print, waits_for, ClientArgs};
+use calamus_commands::common::{ClientArgs, print, waits_for};
+use calamus_commands::credentials::{CHECK_CREDENTIALS, user_peers};
 use calamus_commands::table::role_word;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::{self, clock};
+use calamus_proto::v1::{
+    Aim, BackupCare, NodeStatus, Position, Quorum, Role, ScheduledBackup, Security, StatusResponse,
+    security,
+};
+use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
+use serde_json::{Value, json};
+use tonic::Status;
 
 use super::{STATUS_TIMEOUT, rows, unreachable_advice};
 
@@ -39,7 +42,8 @@ pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Fail
 
 /// Asks a member itself, because a node of version 0.1.0 drops the versions of the others.
 async fn ask_version(member: &mut NodeStatus) {
-    let own = user_peers().status(&member.address, false, NOTICE_DELAY)
+    let own = user_peers()
+        .status(&member.address, false, NOTICE_DELAY)
         .await
         .ok()
         .and_then(|answer| answer.node);

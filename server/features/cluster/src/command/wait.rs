@@ -2,11 +2,11 @@
 
 use std::time::Instant;
 
+use calamus_commands::common::{ClientArgs, print, waits_for};
+use calamus_host::failure::{Exit, Failure};
 use calamus_proto::v1::{Role, StatusResponse};
 use clap::Args;
 use serde_json::json;
-use calamus_commands::common::{print, waits_for, ClientArgs};
-use calamus_host::failure::{Exit, Failure};
 
 use super::status::{NOTICE_DELAY, ask, last_index, leader, refused};
 use super::{POLL_INTERVAL, WaitTime};
@@ -129,7 +129,9 @@ pub(super) async fn wait(
     loop {
         let missing = match ask(client).await {
             Ok(found) => until.missing(&found, &mut target),
-            Err(error) if calamus_host::peer::is_refusal(&error) => return Err(refused(client, &error)),
+            Err(error) if calamus_host::peer::is_refusal(&error) => {
+                return Err(refused(client, &error));
+            }
             Err(error) => vec![format!("no node answers: {}", error.message())],
         };
         if missing.is_empty() {

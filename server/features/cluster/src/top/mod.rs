@@ -6,14 +6,14 @@ mod view;
 use std::io::{IsTerminal, stdout};
 use std::time::Duration;
 
-use calamus_commands::credentials::{user_peers, CredentialFlags};
+use calamus_commands::common::{ClientArgs, block_on, print, stdout_failed};
+use calamus_commands::credentials::{CredentialFlags, user_peers};
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::process::signals::take;
 use calamus_proto::v1::{NodeActivity, StatusResponse};
 use clap::Args;
 use tokio::signal::unix::SignalKind;
 use tonic::Status;
-use calamus_commands::common::{print, stdout_failed, ClientArgs, block_on};
-use calamus_host::failure::{Exit, Failure};
-use calamus_host::process::signals::take;
 
 use self::screen::Screen;
 use crate::command::status;

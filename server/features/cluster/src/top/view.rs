@@ -1,10 +1,10 @@
 //! The lines of `calamus top`, most important first, and its JSON.
 
+use calamus_commands::table::{self, bytes};
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::v1::{FrameWay, Latency, NodeActivity, NodeStatus};
 use serde_json::{Value, json};
 use tonic::Status;
-use calamus_commands::table::{self, bytes};
 
 use super::Snapshot;
 use crate::command::{rows, status};

@@ -4,16 +4,16 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use calamus_commands::credentials::warn;
 use calamus_etcd::key_fits;
 use calamus_etcd::snapshot::{Contents, SnapshotError, SnapshotFile};
+use calamus_host::failure::Failure;
 use calamus_proto::etcd::mvccpb::KeyValue;
 use serde_json::json;
-use calamus_host::failure::Failure;
-use calamus_commands::credentials::warn;
 
 use super::Report;
-use crate::flags::MAX_REQUEST_KIB;
 use crate::directory::check_is_complete;
+use crate::flags::MAX_REQUEST_KIB;
 
 /// The largest request that a node can be set to take.
 const MAX_VALUE_BYTES: usize = (MAX_REQUEST_KIB as usize) << 10;

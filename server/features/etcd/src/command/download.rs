@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, Seek, Write};
 use std::path::Path;
 
+use calamus_host::failure::Failure;
 use calamus_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -11,7 +12,6 @@ use calamus_proto::etcd::etcdserverpb::{AuthStatusRequest, RangeRequest, Snapsho
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
-use calamus_host::failure::Failure;
 
 use super::bar::bar;
 use super::checked::has_hash;

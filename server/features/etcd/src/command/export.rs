@@ -4,13 +4,13 @@ use std::fs::File;
 use std::io::{self, Seek};
 use std::path::{Path, PathBuf};
 
+use calamus_commands::credentials::warn;
+use calamus_commands::table;
+use calamus_host::failure::Failure;
 use calamus_proto::etcd::etcdserverpb::AuthStatusRequest;
 use calamus_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use clap::Args;
 use serde_json::json;
-use calamus_commands::credentials::warn;
-use calamus_host::failure::Failure;
-use calamus_commands::table;
 
 use super::Report;
 use super::checked::Checked;

@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use calamus_commands::credentials::{act_as, CredentialFlags, given_password, prompt};
 use calamus_client::{Credentials, Options};
+use calamus_commands::common::ClientArgs;
+use calamus_commands::credentials::{CredentialFlags, act_as, given_password, prompt};
+use calamus_host::config::Endpoint;
+use calamus_host::failure::{Exit, Failure};
 use calamus_proto::etcd::etcdserverpb::AuthenticateRequest;
 use calamus_tls::{Dialer, Files, Role, Tls};
 use clap::Args;
-use calamus_commands::common::ClientArgs;
-use calamus_host::config::Endpoint;
-use calamus_host::failure::{Exit, Failure};
 
 use super::link::{Link, Server};
 

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 
 use calamus_etcd::snapshot::Contents;
+use calamus_host::failure::{Exit, Failure};
 use calamus_proto::etcd::importpb::import_client::ImportClient;
 use calamus_proto::etcd::importpb::import_step::Step;
 use calamus_proto::etcd::importpb::{Begin, Finish, ImportStep, Leases, Versions};
 use clap::Args;
 use prost::Message;
 use tonic::Status;
-use calamus_host::failure::{Exit, Failure};
 
 use super::Report;
 use super::bar::bar;

@@ -4,15 +4,15 @@ use std::error::Error;
 use std::time::{Duration, Instant};
 
 use calamus_client::Credentials;
+use calamus_commands::common::waits_for;
+use calamus_host::failure::Failure;
+use calamus_host::peer;
 use calamus_proto::etcd::etcdserverpb::AuthenticateRequest;
 use calamus_proto::etcd::etcdserverpb::auth_client::AuthClient;
 use calamus_tls::Rejected;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
-use calamus_host::failure::Failure;
-use calamus_commands::common::waits_for;
-use calamus_host::peer;
 
 use super::status::{is_auth_off, is_from_etcd, is_refusal, is_transient, wants_token};
 

@@ -24,11 +24,11 @@ mod link;
 mod status;
 mod unnamed_file;
 
+use calamus_commands::common::{block_on, print};
+use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Features;
 use clap::Subcommand;
 use serde_json::{Value, json};
-use calamus_commands::common::{print, block_on};
-use calamus_host::failure::{Exit, Failure};
 
 use self::export::{ExportArgs, export};
 use self::import::{ImportArgs, import};

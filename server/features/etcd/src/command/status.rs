@@ -4,8 +4,8 @@
 
 use std::error::Error;
 
-use tonic::Status;
 use calamus_host::peer;
+use tonic::Status;
 
 /// A status has a source only if this process made it, because the connection broke.
 pub(super) fn is_transient(status: &Status) -> bool {

@@ -12,9 +12,9 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 use calamus_disk::private;
+use calamus_host::scratch::{is_of_this_user, lock_unused};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
 use tempfile::{Builder, NamedTempFile};
-use calamus_host::scratch::{is_of_this_user, lock_unused};
 
 const SUFFIX: &str = ".part";
 /// The letters and digits in the random part of a name. They are so many that no file of the user's

@@ -7,9 +7,9 @@ use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
-use serde_json::{Map, Value};
-use calamus_host::text::decode_text;
 use calamus_host::failure::{Exit, Failure};
+use calamus_host::text::decode_text;
+use serde_json::{Map, Value};
 
 use super::given::Given;
 use super::table::{self, Kind};

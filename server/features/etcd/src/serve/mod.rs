@@ -24,16 +24,16 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 
-use calamus_host::feature::Features;
-use calamus_disk::RealDisk;
-use tracing::warn;
 use calamus_commands::common::print;
-use calamus_host::failure::{Exit, Failure};
 use calamus_commands::serve;
+use calamus_disk::RealDisk;
 use calamus_host::config::faults::FaultGate;
 use calamus_host::config::flags::{self, Variables};
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::feature::Features;
 use calamus_host::process::restart;
 use calamus_host::startup::cluster_file::ClusterFile;
+use tracing::warn;
 
 use self::given::Asked;
 use self::table::{ALSO_EXPERIMENTAL, Fate, GROUPS};

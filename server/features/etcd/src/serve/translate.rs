@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use calamus_host::config::as_etcd::{AsEtcd, Listed};
-use calamus_host::names::node_name;
 use calamus_host::failure::{Exit, Failure};
+use calamus_host::names::node_name;
 use calamus_host::startup::cluster_file::ClusterFile;
 
 use super::given::{Given, invalid};

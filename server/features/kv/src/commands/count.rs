@@ -1,10 +1,10 @@
 //! `calamus count TREE`
 
-use clap::Args;
-use serde_json::json;
 use calamus_commands::args::{RangeArgs, ReadArgs};
 use calamus_commands::common::print;
 use calamus_host::failure::{Exit, Failure};
+use clap::Args;
+use serde_json::json;
 
 use super::DataArgs;
 

@@ -8,12 +8,12 @@ use std::io::{IsTerminal, Write, stderr};
 use std::time::Duration;
 
 use calamus_client::{Committed, Op, OpResult, Outcome, RangeDelete, Txn, TxnError};
-use clap::Args;
-use serde_json::json;
-use tokio::time::Instant;
 use calamus_commands::args::RangeArgs;
 use calamus_commands::bytes;
 use calamus_host::failure::{Exit, Failure};
+use clap::Args;
+use serde_json::json;
+use tokio::time::Instant;
 
 use super::session::{self, SessionArgs};
 use super::{DataArgs, WITHHELD, committed_json, next_step, print_done};

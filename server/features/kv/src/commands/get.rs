@@ -2,12 +2,12 @@
 
 use std::io::IsTerminal;
 
-use clap::Args;
-use serde_json::json;
 use calamus_commands::args::ReadArgs;
 use calamus_commands::bytes;
 use calamus_commands::common::print;
 use calamus_host::failure::{Exit, Failure};
+use clap::Args;
+use serde_json::json;
 
 use super::DataArgs;
 

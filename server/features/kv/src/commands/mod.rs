@@ -5,8 +5,6 @@
 //! two fields: `"key_hex"`, and (without `--hex`) `"key"`, which is null unless the bytes are
 //! UTF-8. JSON input accepts either field.
 
-
-
 pub(super) mod count;
 mod del;
 pub(super) mod dump;
@@ -37,14 +35,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use calamus_client::{Client, Options, Outcome, ReadError, ReadFrom, TxnError};
 use calamus_commands::args::seconds;
 use calamus_commands::bytes;
-use calamus_client::{Client, Options, Outcome, ReadError, ReadFrom, TxnError};
-use clap::{Args, Subcommand};
-use serde_json::{Value, json};
-use calamus_commands::common::{replace_private_file, write, ClientArgs, block_on};
+use calamus_commands::common::{ClientArgs, block_on, replace_private_file, write};
 use calamus_commands::credentials::CredentialFlags;
 use calamus_host::failure::{Exit, Failure};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
 
 /// Stands for the count in the answer to a write, if the node withholds it.
 const WITHHELD: &str = "the count is withheld, because this user may not read there";
@@ -83,7 +81,6 @@ pub struct DataArgs {
     #[command(flatten)]
     credentials: CredentialFlags,
 }
-
 
 impl DataArgs {
     fn json(&self) -> bool {

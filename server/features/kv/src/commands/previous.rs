@@ -1,8 +1,8 @@
 //! `calamus keep-previous TREE`
 
 use calamus_client::{Op, Txn};
-use clap::Args;
 use calamus_host::failure::{Exit, Failure};
+use clap::Args;
 
 use super::session::{self, SessionArgs};
 use super::{DataArgs, committed_json};

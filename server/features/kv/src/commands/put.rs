@@ -5,10 +5,10 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use calamus_client::{Op, Txn};
-use calamus_proto::MAX_MESSAGE_BYTES;
-use clap::Args;
 use calamus_commands::bytes;
 use calamus_host::failure::{Exit, Failure};
+use calamus_proto::MAX_MESSAGE_BYTES;
+use clap::Args;
 
 use super::session::{self, SessionArgs};
 use super::{DataArgs, committed_json};

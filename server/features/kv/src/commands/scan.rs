@@ -3,14 +3,14 @@
 use std::io::{self, BufWriter, Write};
 
 use calamus_client::KeyValue;
-use clap::Args;
 use calamus_commands::args::{RangeArgs, ReadArgs};
 use calamus_commands::bytes;
 use calamus_commands::common::{stdout_failed, unless_gone};
 use calamus_host::failure::{Exit, Failure};
+use clap::Args;
 
-use super::input::json;
 use super::DataArgs;
+use super::input::json;
 
 /// Options of `scan`.
 #[derive(Clone, Debug, Args)]

@@ -22,11 +22,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use calamus_client::{Client, Committed, Pending, Session, SessionState, Txn, TxnError};
+use calamus_commands::common::write;
+use calamus_host::failure::{Exit, Failure};
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use calamus_commands::common::write;
-use calamus_host::failure::{Exit, Failure};
 
 use super::{DataArgs, print_done, replace_file};
 

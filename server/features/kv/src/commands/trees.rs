@@ -1,18 +1,18 @@
 //! `calamus trees`
 
-use calamus_commands::credentials::user_peers;
 use calamus_client::{Client, ReadError};
+use calamus_commands::args::ReadArgs;
+use calamus_commands::common::print;
+use calamus_commands::credentials::user_peers;
+use calamus_commands::table;
 use calamus_engine::tree::page::PAGE_BYTES;
+use calamus_host::access::rights::{Action, Area, Rights};
+use calamus_host::failure::{Exit, Failure};
 use calamus_proto::v1::{TreeDescription, TreeInfo};
 use clap::Args;
 use comfy_table::CellAlignment;
 use serde_json::json;
 use tonic::Code;
-use calamus_commands::args::ReadArgs;
-use calamus_host::access::rights::{Action, Area, Rights};
-use calamus_commands::common::print;
-use calamus_host::failure::{Exit, Failure};
-use calamus_commands::table;
 
 use super::DataArgs;
 

@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use calamus_client::Txn;
-use clap::Args;
 use calamus_host::failure::{Exit, Failure};
+use clap::Args;
 
+use super::DataArgs;
 use super::input::{Buffer, Documents, Input, InputError, InputSource};
 use super::put::read_all;
 use super::session::{self, SessionArgs};
-use super::txn_json::{Description, self};
-use super::DataArgs;
+use super::txn_json::{self, Description};
 
 const FORM: &str = "`calamus txn --help` shows the format";
 

@@ -9,12 +9,12 @@ use std::marker::PhantomData;
 use std::num::NonZeroU32;
 
 use calamus_client::{Committed, Compare, Guard, Op, OpResult, Range, Txn};
+use calamus_commands::bytes::{entry_json, from_json, with_bytes};
+use calamus_commands::credentials::warn;
 use serde::de::{SeqAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
-use calamus_commands::bytes::{entry_json, from_json, with_bytes};
-use calamus_commands::credentials::warn;
 
 use super::committed_json;
 

@@ -3,12 +3,12 @@
 use std::fmt::Write;
 
 use calamus_client::{KeyRange, KeyValues, Op, OpResult, Txn};
-use clap::{Args, Subcommand};
-use serde_json::json;
 use calamus_commands::args::{RangeArgs, ReadArgs};
 use calamus_commands::bytes;
 use calamus_commands::common::stdout_failed;
 use calamus_host::failure::{Exit, Failure};
+use clap::{Args, Subcommand};
+use serde_json::json;
 
 use super::session::{self, SessionArgs};
 use super::{DataArgs, WITHHELD, committed_json};

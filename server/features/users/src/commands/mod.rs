@@ -3,20 +3,22 @@
 mod role;
 mod user;
 
-use calamus_commands::credentials::{user_peers, act_as};
 use calamus_client::{Client, Options, Outcome, ReadError};
+use calamus_commands::credentials::{act_as, user_peers};
 use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::change_access_request::Change;
-use calamus_proto::v1::{DisableAccess, ListAccessResponse, NewPassword, SignInRequest, UserChange};
+use calamus_proto::v1::{
+    DisableAccess, ListAccessResponse, NewPassword, SignInRequest, UserChange,
+};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
 pub use self::role::{RoleArgs, run as run_role};
 pub use self::user::{UserArgs, run as run_user};
-use calamus_commands::common::{print, ClientArgs, block_on};
+use calamus_commands::common::{ClientArgs, block_on, print};
 use calamus_commands::credentials::{CHECK_CREDENTIALS, CredentialFlags, NewPasswordFlags, warn};
-use calamus_host::failure::{Exit, Failure};
 use calamus_host::access::change::{describe, describe_rights};
+use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer;
 
 /// Turns access control on and off, shows who you are, and gets tokens.
@@ -205,7 +207,8 @@ async fn token(client: &ClientArgs, flags: &CredentialFlags) -> Result<Exit, Fai
             }
             Err(error) if peer::may_pass(&error) => why.push(error.message().to_owned()),
             Err(error) => {
-                let next = calamus_commands::unreachable::advice(error.message(), CHECK_CREDENTIALS);
+                let next =
+                    calamus_commands::unreachable::advice(error.message(), CHECK_CREDENTIALS);
                 return Err(Failure::new("cannot sign in", error.message(), next));
             }
         }

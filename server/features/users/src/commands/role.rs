@@ -1,14 +1,14 @@
 //! `calamus role`.
 
+use calamus_commands::bytes::{parse, to_hex};
+use calamus_commands::common::{ClientArgs, block_on, print};
+use calamus_commands::credentials::CredentialFlags;
+use calamus_host::access::change::{describe_rights, privilege_word};
+use calamus_host::failure::{Exit, Failure};
 use calamus_proto::v1::change_access_request::Change;
 use calamus_proto::v1::{AccessRole, Grant, Privilege, Range};
 use clap::{ArgGroup, Args, Subcommand};
 use serde_json::{Value, json};
-use calamus_host::access::change::{describe_rights, privilege_word};
-use calamus_commands::common::{print, ClientArgs, block_on};
-use calamus_commands::credentials::CredentialFlags;
-use calamus_commands::bytes::{parse, to_hex};
-use calamus_host::failure::{Exit, Failure};
 
 use super::{commit, list, note_if_off};
 

@@ -1,13 +1,13 @@
 //! `calamus user`.
 
+use calamus_commands::common::{ClientArgs, block_on, print};
+use calamus_commands::credentials::{CredentialFlags, NewPasswordFlags};
+use calamus_commands::table;
+use calamus_host::failure::{Exit, Failure};
 use calamus_proto::v1::change_access_request::Change;
 use calamus_proto::v1::{ListAccessResponse, User, UserChange};
 use clap::{Args, Subcommand};
 use serde_json::json;
-use calamus_commands::common::{print, ClientArgs, block_on};
-use calamus_commands::credentials::{CredentialFlags, NewPasswordFlags};
-use calamus_host::failure::{Exit, Failure};
-use calamus_commands::table;
 
 use super::{commit, list, new_password, note_if_off};
 

@@ -5,8 +5,8 @@ use std::fmt::Write;
 use calamus_client::proto::watch_change::Kind;
 use calamus_client::proto::{KeyBounds, WatchChange};
 use calamus_client::{Previous, WatchedTxn};
-use serde_json::{Map, Value};
 use calamus_commands::bytes::{escape, set_json, to_hex};
+use serde_json::{Map, Value};
 
 /// The changes, each with what its key held before. That is `None` where it was not asked for, or
 /// does not apply.

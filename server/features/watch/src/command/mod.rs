@@ -7,12 +7,15 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use calamus_client::{Change, Client, Options, Position, Previous, ReadFrom, WatchError, WatchEvent, WatchFrom, WatchOptions, WatchedTxn};
-use clap::Args;
-use calamus_commands::common::{say_if_not_there_yet, stdout_failed, ClientArgs, block_on};
-use calamus_commands::credentials::CredentialFlags;
+use calamus_client::{
+    Change, Client, Options, Position, Previous, ReadFrom, WatchError, WatchEvent, WatchFrom,
+    WatchOptions, WatchedTxn,
+};
 use calamus_commands::bytes;
+use calamus_commands::common::{ClientArgs, block_on, say_if_not_there_yet, stdout_failed};
+use calamus_commands::credentials::CredentialFlags;
 use calamus_host::failure::{Exit, Failure};
+use clap::Args;
 
 /// Prints the changes of a tree as they are committed.
 #[derive(Debug, Args)]

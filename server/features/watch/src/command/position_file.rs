@@ -1,11 +1,11 @@
 //! The `--position` file of a watch.
 
-use std::{fs, io};
 use std::path::Path;
+use std::{fs, io};
 
 use calamus_client::Position;
-use calamus_host::failure::Failure;
 use calamus_commands::common::replace_private_file;
+use calamus_host::failure::Failure;
 
 /// Reads the saved position; `None` if the file does not exist.
 pub(super) fn load(path: &Path) -> Result<Option<Position>, Failure> {

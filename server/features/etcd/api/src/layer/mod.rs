@@ -39,21 +39,21 @@ mod order_test;
 
 use std::time::Duration;
 
-use calamus_replication::layer::{PublicTree, Layer, LayerError, LayerTxn};
 use calamus_disk::ids::Term;
 use calamus_engine::ReadTxn;
 use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
+use calamus_replication::layer::{Layer, LayerError, LayerTxn, PublicTree};
 
-use crate::KEYS;
-use crate::store::layout::TRAILER_BYTES;
 use self::compaction::Compactor;
 pub use self::compaction::Retention;
 use self::leases::Clocks;
 pub(crate) use self::request::{Command, Revoke};
 pub use self::request::{Reply, Request};
 use self::writer::Writer;
+use crate::KEYS;
 use crate::error::Refusal;
+use crate::store::layout::TRAILER_BYTES;
 use crate::store::{Budget, State, View};
 
 /// What a client's write may read, while all other writes wait. That takes about a tenth of a

@@ -14,10 +14,10 @@
 //! would remain.
 
 use calamus_client::Position;
+use calamus_commands::bytes::{push_hex, push_json_string};
 use calamus_engine::tree::btree::TreeKind;
 use memchr::{memchr, memchr_iter, memchr3};
 use serde_json::json;
-use calamus_commands::bytes::{push_hex, push_json_string};
 
 use crate::commands::{scan, spreadsheet};
 

@@ -22,14 +22,14 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use calamus_client::{Client, Range, ReadAs};
-use calamus_replication::leader::execute::range::KeyRange;
-use clap::{Args, ValueEnum};
-use indicatif::{ProgressBar, ProgressStyle};
-use serde_json::json;
 use calamus_commands::args::RangeArgs;
 use calamus_commands::bytes::{escape, shorten};
 use calamus_commands::common::print;
 use calamus_host::failure::{Exit, Failure};
+use calamus_replication::leader::execute::range::KeyRange;
+use clap::{Args, ValueEnum};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde_json::json;
 
 use self::copy::{Dump, DumpError, Dumped, MAX_RESCANS};
 use self::format::Format;

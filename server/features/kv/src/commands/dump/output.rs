@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use calamus_commands::interrupt;
 use calamus_disk::private;
 use xxhash_rust::xxh3::Xxh3;
-use calamus_commands::interrupt;
 
 use super::position::Mark;
 

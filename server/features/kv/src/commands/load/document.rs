@@ -1,7 +1,7 @@
 //! Extracts the key and value of a document, and suggests a fix if it has no usable key.
 
-use serde_json::{Map, Value};
 use calamus_commands::bytes::shorten;
+use serde_json::{Map, Value};
 
 use crate::commands::input::{Diagnosis, RawDocument, json};
 
@@ -123,7 +123,8 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
     let has = |name: &str| fields.contains_key(name) || fields.contains_key(&format!("{name}_hex"));
     if has("key") && has("value") {
         return "these are entries of a tree: load them with --entries; to keep each whole line, \
-                use --key key" .to_owned();
+                use --key key"
+            .to_owned();
     }
     let in_list =
         |path: String| format!("if the documents are in the list `{path}`: jq -c '{path}[]' FILE");

@@ -1,8 +1,8 @@
 //! Reads entries as `dump` and `scan --json` write them, and checks that a dump is whole.
 
+use calamus_commands::bytes::from_json;
 use calamus_engine::tree::btree::TreeKind;
 use serde::Deserialize;
-use calamus_commands::bytes::from_json;
 
 use crate::commands::dump::format::{MULTI_VALUE_FORMAT, PLAIN_FORMAT};
 use crate::commands::input::Diagnosis;

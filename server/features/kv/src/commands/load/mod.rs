@@ -29,11 +29,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use calamus_client::{Client, Outcome, TxnError};
+use calamus_commands::common::print;
 use calamus_engine::tree::btree::TreeKind;
+use calamus_host::failure::{Exit, Failure};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
-use calamus_commands::common::print;
-use calamus_host::failure::{Exit, Failure};
 
 use self::batches::{Batches, Limits};
 use self::keys::Keys;

@@ -1,7 +1,7 @@
 //! Turns the input into keys and values, whatever its format.
 
-use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, TreeKind};
 use calamus_commands::bytes::push_json_string;
+use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, TreeKind};
 
 use super::batches::Document;
 use super::beginning::Beginning;

@@ -18,10 +18,10 @@ use std::time::{Duration, Instant};
 
 use calamus_client::FailureKind::{Timeout, Unavailable};
 use calamus_client::{Client, Committed, Op, OpResult, Session, Txn, TxnError};
+use calamus_commands::bytes::escape;
 use calamus_engine::tree::btree::TreeKind;
 use indicatif::ProgressBar;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
-use calamus_commands::bytes::escape;
 
 use super::batches::{Batch, Batches, Document};
 use super::keys::Keys;

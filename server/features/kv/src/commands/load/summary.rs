@@ -1,9 +1,9 @@
 //! The summary of a load, as text and as JSON.
 
 use bytes::Bytes;
+use calamus_commands::bytes::{escape, shorten, with_bytes};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
-use calamus_commands::bytes::{escape, shorten, with_bytes};
 
 /// How many duplicate keys the JSON summary lists.
 const NAMED: usize = 10_000;

@@ -3,12 +3,12 @@
 //! An election is a lock whose holder publishes a value, so the command has all the promises of
 //! `calamus lock`.
 
-use clap::Args;
-use serde_json::json;
-use calamus_commands::common::print;
 use calamus_commands::bytes;
+use calamus_commands::common::print;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::process::output;
+use clap::Args;
+use serde_json::json;
 
 use super::{LockArgs, hold};
 

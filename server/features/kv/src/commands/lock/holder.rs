@@ -5,11 +5,11 @@ use std::pin::pin;
 use std::time::Duration;
 
 use calamus_client::Lock;
+use calamus_host::failure::Failure;
+use calamus_host::process::output;
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
 use tokio::process::Child;
 use tokio::time::{Instant, sleep};
-use calamus_host::failure::Failure;
-use calamus_host::process::output;
 
 use super::keeper::{self, KILL_SHARE};
 use super::link::{Link, Listener, Order, Report};

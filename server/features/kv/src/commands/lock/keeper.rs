@@ -5,13 +5,13 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
+use calamus_host::failure::Failure;
+use calamus_host::process::{parent, signals};
 use clap::Args;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, kill_process_group, setpgid, wait};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep, sleep_until};
-use calamus_host::failure::Failure;
-use calamus_host::process::{parent, signals};
 
 use super::link::{Link, Order, Report};
 use super::{Forwarded, cannot_run, code_of_signal, family, has_own_group, lock_child};

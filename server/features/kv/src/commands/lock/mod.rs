@@ -45,13 +45,13 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::task::Poll;
 
+use calamus_commands::args::seconds;
+use calamus_commands::common::block_on;
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::process::{output, parent, signals};
 use clap::Args;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
-use calamus_commands::args::seconds;
-use calamus_host::failure::{Exit, Failure};
-use calamus_commands::common::block_on;
-use calamus_host::process::{output, parent, signals};
 
 use self::holder::Ending;
 use self::keeper::KeeperArgs;

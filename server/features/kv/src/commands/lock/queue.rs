@@ -8,10 +8,10 @@ use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use calamus_client::{Client, Contender, Leadership, Lock, Tree};
-use rustix::process::Signal;
-use tokio::time::{Instant, sleep, timeout};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::process::output;
+use rustix::process::Signal;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Forwarded, LockArgs, code_of_signal, exit_with};
 use crate::commands::next_step;

@@ -8,8 +8,8 @@ mod row;
 
 use std::borrow::Cow;
 
-use calamus_engine::tree::btree::MAX_VALUE_BYTES;
 use calamus_commands::bytes::{escape, shorten};
+use calamus_engine::tree::btree::MAX_VALUE_BYTES;
 
 use self::header::{Header, Search};
 use self::row::Cell;
