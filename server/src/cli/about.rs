@@ -1,13 +1,14 @@
 //! The commands that describe the program itself: `version`, `completions` and `manual`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use calamus_commands::common::print;
 use clap::{CommandFactory, Subcommand};
 use clap_complete::Shell;
 use serde_json::json;
 
-use super::{Cli, Exit, Failure};
+use super::{Cli, Exit, Failure, reference};
 
 /// The version of everything that is stored: directories, backups, session and topology files.
 const FORMAT: u32 = 1;
@@ -29,6 +30,9 @@ pub enum AboutCommand {
     Manual {
         /// The directory for the pages. It is created if necessary.
         dir: PathBuf,
+        /// Write two pages of Markdown instead: commands.md and settings.md.
+        #[arg(long)]
+        markdown: bool,
     },
 }
 
@@ -54,17 +58,25 @@ pub fn run(command: AboutCommand) -> Result<Exit, Failure> {
             clap_complete::generate(shell, &mut Cli::command(), "calamus", &mut script);
             print(script, Exit::Done)
         }
-        AboutCommand::Manual { dir } => {
-            let written = std::fs::create_dir_all(&dir)
-                .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir));
-            let failed = |error| {
+        AboutCommand::Manual { dir, markdown } => {
+            write_manual(&dir, markdown).map_err(|error| {
                 Failure::new(
                     format!("cannot write to {}", dir.display()),
                     error,
                     "name another directory",
                 )
-            };
-            written.map(|()| Exit::Done).map_err(failed)
+            })?;
+            Ok(Exit::Done)
         }
     }
+}
+
+fn write_manual(dir: &Path, markdown: bool) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    let program = Cli::command();
+    if !markdown {
+        return clap_mangen::generate_to(program, dir);
+    }
+    fs::write(dir.join("commands.md"), reference::commands(&program))?;
+    fs::write(dir.join("settings.md"), reference::settings(&program))
 }

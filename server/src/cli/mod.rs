@@ -1,6 +1,7 @@
 //! The command line of `calamus`: the commands of no feature, and those that the features add.
 
 mod about;
+mod reference;
 
 use std::process::ExitCode;
 

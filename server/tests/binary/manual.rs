@@ -138,6 +138,46 @@ fn every_command_and_flag_in_the_manual_exists() {
     assert!(looked_up > 50, "only {looked_up} were found");
 }
 
+/// How the tutorial runs its program.
+const RUN_TUTORIAL: &str = "cargo run -p calamus-client --example tutorial -- ";
+
+/// The tutorial's program. The tests of the workspace build it, as they do every example.
+fn tutorial() -> PathBuf {
+    Path::new(BINARY).with_file_name("examples/tutorial")
+}
+
+#[test]
+fn the_tutorial_shows_its_whole_program() {
+    let page = std::fs::read_to_string(project().join("docs/guide/tutorial.md")).unwrap();
+    let mut shown = Vec::new();
+    for (tag, lines) in blocks(&page) {
+        if tag == "rust" {
+            shown.extend(lines);
+        }
+    }
+    let file = std::fs::read_to_string(project().join("client/examples/tutorial.rs")).unwrap();
+    let mut program: Vec<_> = file.lines().collect();
+    for lines in [&mut shown, &mut program] {
+        lines.retain(|line| !line.is_empty() && !line.starts_with("//!"));
+    }
+    assert_eq!(shown, program);
+}
+
+#[test]
+fn the_reference_is_what_the_program_writes() {
+    let temp = tempfile::tempdir().unwrap();
+    let written = run(&["manual", "--markdown", temp.path().to_str().unwrap()]);
+    assert!(written.status.success(), "{written:?}");
+    for page in ["commands.md", "settings.md"] {
+        let current = std::fs::read_to_string(temp.path().join(page)).unwrap();
+        let kept = std::fs::read_to_string(project().join("docs/reference").join(page)).unwrap();
+        assert!(
+            kept == current,
+            "{page} is outdated: run `calamus manual --markdown docs/reference`"
+        );
+    }
+}
+
 /// A three-node cluster in a temporary directory, where a shell runs the examples.
 struct Sandbox {
     dev: Process,
@@ -187,6 +227,7 @@ impl Sandbox {
     fn type_in(&self, typed: &str) -> Output {
         // Use the same clean environment as the other tests.
         let mut bash = calamus_harness::process::clean_command("bash");
+        let typed = typed.replace(RUN_TUTORIAL, &format!("{} ", tutorial().display()));
         bash.args(["-o", "pipefail", "-c", &format!("exec 2>&1\n{typed}")])
             .current_dir(&self.folder)
             .env("PATH", &self.path)

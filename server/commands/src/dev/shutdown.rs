@@ -37,9 +37,10 @@ pub async fn shut_down(
 ) -> Result<(), Failure> {
     printer.print(&Event::Ending);
     let ours = live(children, monitor).await;
-    let freezes = ours.iter().map(|node| {
-        user_peers().freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT)
-    });
+    let peers = user_peers();
+    let freezes = ours
+        .iter()
+        .map(|node| peers.freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT));
     join_all(freezes).await;
     let converged = converge(children, monitor).await;
     printer.print(&converged);

@@ -127,7 +127,14 @@ mod tests {
         };
         database.write(put_both).unwrap();
         let lookup = |key: &'static str, limit| {
-            find(database.read(), "t", &Bytes::from(key), limit).unwrap()
+            find(
+                database.read(),
+                &PublicTrees::default(),
+                "t",
+                &Bytes::from(key),
+                limit,
+            )
+            .unwrap()
         };
         assert!(
             matches!(lookup("small", INLINE_BYTES), Lookup::Copied(Some(entry)) if entry.value.len() == INLINE_BYTES)

@@ -2,6 +2,7 @@
 
 use calamus_host::access::Caller;
 use calamus_host::access::rights::{Action, Rights};
+use calamus_host::service::owners::{Owned, check_owner, owner_id};
 use calamus_host::service::{Reply, reply};
 use calamus_proto::v1::leases_server::Leases;
 use calamus_proto::v1::{GrantLeaseRequest, LeaseRequest, LeaseState, RevokeLeaseResponse};
@@ -9,7 +10,7 @@ use calamus_replication::error::{TxnError, reason};
 use tonic::Request;
 
 use crate::kv::KvService;
-use crate::permitted::{Owned, WriteRecord, check_owner, owner_id};
+use crate::permitted::WriteRecord;
 
 #[tonic::async_trait]
 impl Leases for KvService {

@@ -10,6 +10,7 @@ use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 use calamus_replication::leader::execute::range::KeyRange;
 use calamus_replication::leader::execute::validate::MAX_SCAN_ENTRIES;
+use prost::Message;
 
 /// The memory of the largest answer of a transaction.
 const LARGEST_TXN_BYTES: usize = 48 << 20;

@@ -80,8 +80,8 @@ pub(super) fn refused(client: &ClientArgs, error: &Status) -> Failure {
 
 /// Fetches the status from any endpoint, and says so if that takes long.
 pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
-    let first = first_answer(client, |address| {
-        user_peers().status(address, true, STATUS_TIMEOUT)
+    let first = first_answer(client, |address| async move {
+        user_peers().status(address, true, STATUS_TIMEOUT).await
     });
     let mut first = std::pin::pin!(first);
     match tokio::time::timeout(NOTICE_DELAY, &mut first).await {

@@ -87,9 +87,10 @@ async fn redraw(client: &ClientArgs, screen: &Screen, first: Snapshot) -> Failur
 
 async fn look(client: &ClientArgs) -> Result<Snapshot, Status> {
     let ask = |address| async move {
+        let peers = user_peers();
         let (status, activity) = tokio::join!(
-            user_peers().status(address, true, TIMEOUT),
-            user_peers().activity(address, true, TIMEOUT)
+            peers.status(address, true, TIMEOUT),
+            peers.activity(address, true, TIMEOUT)
         );
         Ok(Snapshot {
             status: status?,

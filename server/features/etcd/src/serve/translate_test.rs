@@ -41,7 +41,8 @@ fn assert_has(translation: &Translation, expected: &str) {
         );
     }
     let arguments: Vec<OsString> = translation.arguments.iter().map(OsString::from).collect();
-    flags::resolve(&arguments, Variables::Ignore).unwrap();
+    let declared = calamus_host::feature::Features(&[crate::feature]).serve_flags();
+    flags::resolve(&declared, &arguments, Variables::Ignore).unwrap();
 }
 
 fn from_file(bytes: &[u8], line: &str) -> Result<Translation, Failure> {

@@ -37,7 +37,6 @@ use std::time::Duration;
 
 use calamus_client::{Client, Options, Outcome, ReadError, ReadFrom, TxnError};
 use calamus_commands::args::seconds;
-use calamus_commands::bytes;
 use calamus_commands::common::{ClientArgs, block_on, replace_private_file, write};
 use calamus_commands::credentials::CredentialFlags;
 use calamus_host::failure::{Exit, Failure};
