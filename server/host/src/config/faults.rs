@@ -81,7 +81,7 @@ pub fn from_environment(gate: FaultGate) -> Result<Arc<dyn Disk>, Failure> {
         Failure::new(
             "invalid fault injection setting",
             why,
-            "see server/src/config/faults.rs",
+            "see server/host/src/config/faults.rs",
         )
     };
     let enabled = gate == FaultGate::Open || cfg!(feature = "fault-door");

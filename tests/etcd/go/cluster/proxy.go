@@ -13,7 +13,7 @@ import (
 // reservations keeps the sockets of freePort open.
 var reservations sync.Map
 
-// freePort reserves a port until the process ends, as harness/src/ports.rs does: below the ports of outgoing
+// freePort reserves a port until the process ends, as drill/harness/src/ports.rs does: below the ports of outgoing
 // connections, and against other tests by holding the UDP port of that number.
 func freePort() int {
 	for attempt := 0; attempt < 1000; attempt++ {
