@@ -21,21 +21,14 @@ const LENGTH: usize = 32;
 const GAP_MICROS: u64 = 1_000;
 
 impl BackupId {
-    /// The id of a backup that starts at `wall_micros`. It always sorts after `newest`, which may
-    /// come from a node with a different clock.
+    /// The id of a backup that starts at `wall_micros`. It sorts after `newest`, which may come
+    /// from a node with a different clock. At the end of the year 9999 no later time is left, and
+    /// only the suffix differs.
     #[must_use]
     pub(super) fn new(wall_micros: u64, suffix: u128, newest: Option<&Self>) -> Self {
-        let mut micros = wall_micros.min(LAST_MICROS);
-        let suffix = suffix as u32;
-        loop {
-            let id = Self::at(micros, suffix);
-            match newest {
-                Some(newest) if id.timestamp() <= newest.timestamp() => {
-                    micros = newest.micros() + 1
-                }
-                _ => return id,
-            }
-        }
+        let earliest = newest.map_or(0, |newest| newest.micros() + 1);
+        let micros = wall_micros.max(earliest).min(LAST_MICROS);
+        Self::at(micros, suffix as u32)
     }
 
     /// Like [`Self::new`], for a full backup: leaves a gap for [`Self::before`].
@@ -57,10 +50,6 @@ impl BackupId {
     fn at(micros: u64, suffix: u32) -> Self {
         let timestamp = rfc3339(micros).replace(['-', ':'], "").to_ascii_lowercase();
         Self(format!("{timestamp}-{suffix:08x}"))
-    }
-
-    fn timestamp(&self) -> &str {
-        &self.0[..LENGTH - 8]
     }
 
     /// Microseconds since 1970.
@@ -195,6 +184,17 @@ mod tests {
             BackupId::new(6_000_000, 1, Some(&first)).micros(),
             6_000_000
         );
+    }
+
+    #[test]
+    fn an_id_can_follow_one_of_the_last_microsecond() {
+        let last = BackupId::new(LAST_MICROS, 1, None);
+        for next in [
+            BackupId::new(0, 2, Some(&last)),
+            BackupId::of_full(0, 2, Some(&last)),
+        ] {
+            assert_eq!(next.as_str(), "99991231t235959.999999z-00000002");
+        }
     }
 
     #[test]
