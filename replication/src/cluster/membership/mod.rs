@@ -36,6 +36,7 @@ mod joining;
 mod leaving;
 mod promotion;
 pub(crate) mod removal;
+mod size;
 mod unstarted;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -214,6 +215,7 @@ async fn change_locked(core: &Core, change: Change, former: FormerVoters) -> Res
         .effective_membership()
         .await
         .map_err(NodeError::Stopped)?;
+    size::check(before.membership(), &change)?;
     let changing = core
         .raft
         .change_membership(change, former == FormerVoters::Stay);
