@@ -135,6 +135,10 @@ pub mod reason {
         NOT_A_NODE = "not_a_node";
         /// The caller's address or user has reached a limit.
         CLIENT_LIMIT = "client_limit";
+        /// A malformed request about the cluster or its backups.
+        INVALID = "invalid";
+        /// The node has no backup target of that name.
+        NO_SUCH_TARGET = "no_such_target";
         /// Another node reported a reason that this version does not know.
         OTHER = "other";
     }

@@ -36,7 +36,7 @@ pub fn of_node_error(error: &NodeError) -> Status {
         NodeError::NotLeader { leader: None } => {
             (Code::Unavailable, reason::NO_LEADER, NOT_COMMITTED, true)
         }
-        NodeError::Invalid(_) => (Code::InvalidArgument, "invalid", NOT_COMMITTED, false),
+        NodeError::Invalid(_) => (Code::InvalidArgument, reason::INVALID, NOT_COMMITTED, false),
         NodeError::Refused(_) => (
             Code::FailedPrecondition,
             reason::REFUSED,
@@ -83,8 +83,8 @@ pub fn of_node_error(error: &NodeError) -> Status {
 #[must_use]
 pub fn of_run_error(error: &RunError) -> Status {
     let (code, reason, retryable) = match error {
-        RunError::Invalid(_) => (Code::InvalidArgument, "invalid", false),
-        RunError::NoTarget { .. } => (Code::NotFound, "no_such_target", false),
+        RunError::Invalid(_) => (Code::InvalidArgument, reason::INVALID, false),
+        RunError::NoTarget { .. } => (Code::NotFound, reason::NO_SUCH_TARGET, false),
         RunError::Busy { .. } => (Code::Aborted, reason::REFUSED, true),
         RunError::Place(_) => (Code::FailedPrecondition, reason::REFUSED, false),
         RunError::Ending => (Code::Unavailable, reason::STOPPING, true),
