@@ -192,7 +192,7 @@ pub const GROUPS: &[Group] = &[
     },
     Group {
         fate: Fate::Meaningless(
-            "Calamus has none of these switches, and a new leader restarts the time of leases",
+            "Calamus has none of these switches, and an idle lease ends even if leaders change",
         ),
         flags: &[
             ("feature-gates", Text),
