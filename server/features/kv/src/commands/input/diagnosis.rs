@@ -7,6 +7,17 @@
 pub struct Diagnosis {
     pub what: String,
     pub next: String,
+    pub finding: Finding,
+}
+
+/// What the input was recognised as, as far as that decides anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Finding {
+    /// A table, where JSON was expected.
+    Table,
+    /// Another format, which the advice converts to JSON lines.
+    Convertible,
+    Other,
 }
 
 impl Diagnosis {
@@ -14,7 +25,14 @@ impl Diagnosis {
         Diagnosis {
             what: what.into(),
             next: next.into(),
+            finding: Finding::Other,
         }
+    }
+
+    /// The same diagnosis, for an input that was recognised as `finding`.
+    #[must_use]
+    pub fn found(self, finding: Finding) -> Diagnosis {
+        Diagnosis { finding, ..self }
     }
 }
 
@@ -231,23 +249,17 @@ pub(super) fn encoding(text: &[u8], at: usize) -> Diagnosis {
         let what = format!(
             "the byte {byte:02x} in `{word}` is not UTF-8, though other letters of the file are"
         );
-        return Diagnosis {
-            what,
-            next: "write that word again as UTF-8".to_owned(),
-        };
+        return Diagnosis::new(what, "write that word again as UTF-8");
     }
     let what = format!("the byte {byte:02x} is not UTF-8: the file is in another encoding");
     if word.is_empty() {
         let next = "save it as UTF-8, or convert it from its encoding (`iconv -l` lists all): \
                     iconv -f NAME -t UTF-8 FILE";
-        return Diagnosis {
-            what,
-            next: next.to_owned(),
-        };
+        return Diagnosis::new(what, next);
     }
     let what = format!("{what}, for example Windows-1252 or Latin-1 (then it is in `{word}`)");
-    Diagnosis {
+    Diagnosis::new(
         what,
-        next: "save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 FILE".to_owned(),
-    }
+        "save it as UTF-8, or convert it: iconv -f WINDOWS-1252 -t UTF-8 FILE",
+    )
 }

@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use super::diagnosis::{self, Diagnosis, Expected};
+use super::diagnosis::{self, Diagnosis, Expected, Finding};
 use super::json::{self, ScanError};
 use super::{Buffer, InputError, InputSource, TextOffset, formats};
 
@@ -84,17 +84,16 @@ impl Documents {
     }
 
     /// The error for a well-formed document that cannot be loaded.
-    pub fn invalid(&self, line: u64, Diagnosis { what, next }: Diagnosis) -> InputError {
+    pub fn invalid(&self, line: u64, mut cause: Diagnosis) -> InputError {
         // The suggested filter applies to one document, so map it over the array.
-        let next = if self.place().in_array {
-            next.replace("jq -c '", "jq -c '.[] | ")
-        } else {
-            next
-        };
+        if self.place().in_array {
+            cause.next = cause.next.replace("jq -c '", "jq -c '.[] | ");
+        }
+        let next = self.source.advice(&cause);
         InputError::Line {
             line,
-            what,
-            next: self.source.advice(&next),
+            what: cause.what,
+            next,
         }
     }
 
@@ -254,24 +253,21 @@ impl Documents {
             let format = formats::binary(&beginning).or_else(|| formats::text(&beginning));
             let format = format.or_else(|| formats::unknown_binary(&beginning));
             if let Some(format) = format {
-                let make = if format.next.contains("FILE") {
-                    "make JSON lines of it: "
+                let (make, finding) = if format.next.contains("FILE") {
+                    ("make JSON lines of it: ", Finding::Convertible)
                 } else {
-                    ""
+                    ("", format.finding)
                 };
                 let what = format!("this is not JSON but {}", format.what);
                 let next = format!("{make}{}", format.next);
-                return Ok(self.bad_at(0, Diagnosis { what, next }));
+                return Ok(self.bad_at(0, Diagnosis::new(what, next).found(finding)));
             }
         }
         if beginning.starts_with(b"\x1f\x8b") {
             let next = "decompress the parts while joining them: zcat -f PART1 PART2".to_owned();
             return Ok(self.bad_at(
                 0,
-                Diagnosis {
-                    what: "data compressed by gzip after other text".to_owned(),
-                    next,
-                },
+                Diagnosis::new("data compressed by gzip after other text", next),
             ));
         }
         if let Some(at @ 0..4) = invalid_utf8(&beginning) {

@@ -1,12 +1,11 @@
 //! Recognises file formats other than JSON. The advice is usually a command whose output can be
 //! loaded.
 
-use super::diagnosis::Diagnosis;
+use super::diagnosis::{Diagnosis, Finding};
 
 const SAVE_AS_CSV: &str = "save the sheet as CSV (UTF-8), and load that file";
 /// The advice for a table where JSON was expected.
-pub(super) const LOAD_TABLE: &str =
-    "load it with --key COLUMN, and name its separator with --separator";
+const LOAD_TABLE: &str = "load it with --key COLUMN, and name its separator with --separator";
 const NO_DATA: &str = "export the data itself, as JSON or CSV";
 
 /// Binary formats as (offset, magic bytes, description, advice).
@@ -216,12 +215,12 @@ pub(super) fn text(beginning: &[u8]) -> Option<Diagnosis> {
     };
     let is_column =
         lines.len() > 1 && first.starts_with(char::is_alphabetic) && lines.iter().all(is_cell);
-    is_column.then(|| Diagnosis::new("CSV with one column", LOAD_TABLE))
+    is_column.then(|| Diagnosis::new("CSV with one column", LOAD_TABLE).found(Finding::Table))
 }
 
 /// Whether [`text`] has recognised a table.
 pub(super) fn is_table(format: &Diagnosis) -> bool {
-    format.next == LOAD_TABLE
+    format.finding == Finding::Table
 }
 
 fn is_yaml(line: &str) -> bool {
@@ -345,7 +344,7 @@ fn table(beginning: &[u8]) -> Option<Diagnosis> {
         ',' | '\t' => kind.to_owned(),
         separator => format!("{kind} with `{separator}` between its fields"),
     };
-    Some(Diagnosis::new(what, LOAD_TABLE))
+    Some(Diagnosis::new(what, LOAD_TABLE).found(Finding::Table))
 }
 
 #[cfg(test)]

@@ -36,6 +36,7 @@ pub(super) use pipe::Text;
 
 use calamus_host::failure::{Exit, Failure};
 
+use self::diagnosis::Finding;
 use self::utf16::Utf16;
 
 /// The encoding that needs no conversion.
@@ -155,7 +156,7 @@ fn unsupported(name: &str, command: &'static str, format: &Diagnosis) -> Failure
         ("JSON or CSV", Exit::Failed)
     };
     let why = format!("`calamus {command}` takes {takes} as text; nothing was written");
-    let next = InputSource::new(name.to_owned(), command).advice(&format.next);
+    let next = InputSource::new(name.to_owned(), command).advice(format);
     Failure::new(format!("{name} is {}", format.what), why, next).with_exit(exit)
 }
 
@@ -191,28 +192,25 @@ impl InputSource {
     }
 
     /// The error for the line of byte `at` in the rest of `text`.
-    fn bad_line(
-        &self,
-        text: &Buffer,
-        at: usize,
-        Diagnosis { what, next }: Diagnosis,
-    ) -> InputError {
+    fn bad_line(&self, text: &Buffer, at: usize, cause: Diagnosis) -> InputError {
+        let next = self.advice(&cause);
         InputError::Line {
             line: text.line_at(at),
-            what,
-            next: self.advice(&next),
+            what: cause.what,
+            next,
         }
     }
 
     /// Completes advice. If it is a command on `FILE`, fills in the file, and pipes the output into
     /// `calamus`.
-    pub fn advice(&self, advice: &str) -> String {
-        let is_for_tables = advice.starts_with("make JSON lines") || advice == formats::LOAD_TABLE;
+    pub fn advice(&self, cause: &Diagnosis) -> String {
+        let is_for_tables = matches!(cause.finding, Finding::Table | Finding::Convertible);
         if self.command == "txn" && is_for_tables {
             return "`calamus load` is for tables; `calamus txn --help` shows the format of a \
                  transaction"
                 .to_owned();
         }
+        let advice = cause.next.as_str();
         if !advice.contains("FILE") {
             return advice.to_owned();
         }

@@ -75,7 +75,7 @@ fn key(field: &str, raw: &[u8]) -> Result<Vec<u8>, Diagnosis> {
         }
         _ => ANOTHER_KEY.to_owned(),
     };
-    Err(Diagnosis { what, next })
+    Err(Diagnosis::new(what, next))
 }
 
 /// Formats a field as a `jq` path, escaped for a shell's single quotes.

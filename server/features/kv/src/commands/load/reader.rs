@@ -339,7 +339,7 @@ fn checked(
             earlier_line: None,
         });
     };
-    Err(Diagnosis { what, next })
+    Err(Diagnosis::new(what, next))
 }
 
 #[cfg(test)]

@@ -76,7 +76,7 @@ impl Columns<'_> {
                 "load a table with --key COLUMN, or add the header row key,value".to_owned(),
             ),
         };
-        Some(Diagnosis { what, next })
+        Some(Diagnosis::new(what, next))
     }
 }
 
@@ -347,7 +347,7 @@ impl Table {
             ),
             None => return Ok(()),
         };
-        Err(Diagnosis { what, next })
+        Err(Diagnosis::new(what, next))
     }
 }
 
