@@ -30,6 +30,20 @@ pub struct LeaderInfo {
     pub term: Term,
 }
 
+/// What has stopped the consensus on a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StopCause {
+    /// The node was asked to shut down.
+    ShutDown,
+    /// Damage that was not repaired.
+    Damage,
+    /// The node's files are outdated, and a seed does not fit beside them.
+    Outdated,
+    /// A cause that a restart may cure.
+    Other,
+}
+
 /// A node's leadership state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Leadership {

@@ -58,7 +58,7 @@ mod test_requests;
 mod tests;
 
 pub use compat::*;
-pub use consensus::{LeaderInfo, Leadership};
+pub use consensus::{LeaderInfo, Leadership, StopCause};
 pub use error::NodeError;
 pub use node::Node;
 pub use options::NodeConfig;

@@ -209,6 +209,12 @@ impl Core {
 }
 
 impl Engine {
+    /// The first error that stopped the engine's checkpoints and maintenance, if any.
+    #[must_use]
+    pub fn failure(&self) -> Option<StorageError> {
+        self.core.failed.lock().clone()
+    }
+
     /// The identity of this node.
     #[must_use]
     pub fn identity(&self) -> NodeIdentity {

@@ -24,6 +24,7 @@ use calamus_proto::raft::v1 as wire;
 use tokio::time::Instant;
 use tonic::Status;
 
+use crate::consensus::StopCause;
 use crate::raft::core::Core;
 use crate::raft::log_store::REPAIR_POLL;
 use crate::raft::peers::{Lane, Peers};
@@ -70,7 +71,7 @@ pub(crate) async fn run(engine: Engine, core: Core) {
                         "page {number} is damaged, and no other node has that version of it any \
                          more"
                     );
-                    return core.shutdown(&why).await;
+                    return core.shutdown_with_cause(StopCause::Damage, &why).await;
                 }
             }
             (Some(_), _) => {

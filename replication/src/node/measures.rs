@@ -8,7 +8,8 @@ use calamus_disk::histogram::Distribution;
 use calamus_disk::ids::{LogId, LogIndex, RaftId};
 use calamus_engine::tree::btree::ReadError;
 
-use super::{Node, SHUT_DOWN};
+use super::Node;
+use crate::consensus::StopCause;
 use crate::leader::merger::BatchTimes;
 use crate::leader::sessions::layout::{FIRST_SESSION_KEY, TREE};
 use crate::raft::core::RaftRole;
@@ -200,7 +201,14 @@ impl Node {
     /// Whether the consensus has stopped for another reason than [`Self::shutdown`].
     #[must_use]
     pub fn has_failed(&self) -> bool {
-        matches!(self.core().role(), RaftRole::Stopped { why } if why != SHUT_DOWN)
+        self.stop_cause()
+            .is_some_and(|cause| cause != StopCause::ShutDown)
+    }
+
+    /// What has stopped the consensus. `None` while it runs.
+    #[must_use]
+    pub fn stop_cause(&self) -> Option<StopCause> {
+        self.core().stop_cause()
     }
 
     /// Counts the open sessions in this node's applied state. May wait for the disk.

@@ -52,7 +52,7 @@ use crate::cluster::seeding::SeedFrom;
 use crate::cluster::seeding::pace::Pace;
 use crate::cluster::seeding::state::Seeding;
 use crate::cluster::{discovery, failover, leadership, membership, repair, trimming, watchdog};
-use crate::consensus::{Consensus, Leadership};
+use crate::consensus::{Consensus, Leadership, StopCause};
 use crate::error::{NodeError, TxnError, reason};
 use crate::layer::feed::Feeding;
 use crate::layer::{Layers, PublicTrees};
@@ -619,7 +619,9 @@ impl Node {
     pub async fn shutdown(&self, hand_over: bool) -> Result<(), NodeError> {
         self.resign(hand_over).await;
         self.inner.merger.stop().await;
-        self.core().shutdown(SHUT_DOWN).await;
+        self.core()
+            .shutdown_with_cause(StopCause::ShutDown, SHUT_DOWN)
+            .await;
         // A stopped node must not appear to lead. The leadership task publishes `Stopped` without
         // delay.
         let mut leadership = self.leadership();

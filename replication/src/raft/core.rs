@@ -31,10 +31,12 @@ use super::freshness::Freshness;
 use super::log_store::{LogStore, SwitchGate};
 use super::peers::Peers;
 use super::snapshot::SeedHolds;
-use super::state_machine::{StateMachine, StopReason};
+use super::state_machine::{StateMachine, StopReason, cause_of_storage};
 use super::vote_saves::VoteSaves;
 use crate::cluster::elections::FailedTerms;
-use crate::consensus::{Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError};
+use crate::consensus::{
+    Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError, StopCause,
+};
 use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::openraft_gaps::read_index::{Deposed, Rounds, Witness};
 use crate::options::{NodeConfig, openraft_config};
@@ -67,6 +69,8 @@ pub struct CoreState {
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
     pub(crate) applied: watch::Sender<Option<LogId>>,
     pub(crate) stop: StopReason,
+    /// Set if a read of the log has failed on damage that was not repaired.
+    log_met_damage: Arc<AtomicBool>,
     /// Set while proposals are refused, because the disk hangs or leadership is being transferred.
     pub(crate) refusing: AtomicBool,
     /// Wakes the task that confirms leadership by a quorum round.
@@ -166,6 +170,7 @@ impl Core {
         let gate = SwitchGate::default();
         let mut log_store = LogStore::new(engine.clone(), gate.clone(), config.fail_points());
         let vote_saves = log_store.vote_saves.clone();
+        let log_met_damage = Arc::clone(&log_store.met_damage);
         let mut machine = StateMachine::new(engine.clone(), applied.clone(), gate, stop.clone());
         log_store.timings = peers.timings.clone();
         machine.timings = peers.timings.clone();
@@ -186,6 +191,7 @@ impl Core {
             raft,
             applied,
             stop,
+            log_met_damage,
             refusing: AtomicBool::new(false),
             recheck_leadership: Arc::default(),
             leadership,
@@ -219,6 +225,20 @@ impl Core {
         let metrics = self.raft.metrics();
         let fatal = metrics.borrow_watched().running_state.clone().err()?;
         Some(fatal.to_string())
+    }
+
+    /// What has stopped the core, if it has stopped or was asked to.
+    pub(crate) fn stop_cause(&self) -> Option<StopCause> {
+        self.ended()?;
+        let recorded = self.stop.cause().unwrap_or(StopCause::Other);
+        if recorded != StopCause::Other {
+            return Some(recorded);
+        }
+        if self.log_met_damage.load(Ordering::SeqCst) {
+            return Some(StopCause::Damage);
+        }
+        let failure = self.engine.failure();
+        Some(failure.as_ref().map_or(StopCause::Other, cause_of_storage))
     }
 
     pub(crate) fn role(&self) -> RaftRole {
@@ -681,7 +701,12 @@ impl Core {
     /// Stops the consensus. It counts as stopped immediately. If a hung disk blocks openraft, the
     /// wait times out.
     pub(crate) async fn shutdown(&self, why: &str) {
-        self.stop.set(why);
+        self.shutdown_with_cause(StopCause::Other, why).await;
+    }
+
+    /// Like [`Self::shutdown`], for a known cause.
+    pub(crate) async fn shutdown_with_cause(&self, cause: StopCause, why: &str) {
+        self.stop.set_with_cause(cause, why);
         match tokio::time::timeout(SHUTDOWN_LIMIT, self.raft.shutdown()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "the consensus failed during shutdown"),

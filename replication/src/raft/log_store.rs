@@ -38,6 +38,7 @@
 use std::io;
 use std::ops::{Bound, RangeBounds, RangeInclusive};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use calamus_disk::error::StorageError;
@@ -102,6 +103,8 @@ pub struct LogStore {
     committed: Arc<Mutex<Option<LogId>>>,
     gate: SwitchGate,
     pub(crate) vote_saves: VoteSaves,
+    /// Shared with the readers: see [`LogReader`].
+    pub(crate) met_damage: Arc<AtomicBool>,
     pub(crate) timings: Arc<Timings>,
     fail_points: FailPoints,
 }
@@ -115,6 +118,7 @@ impl LogStore {
             committed,
             gate,
             vote_saves: VoteSaves::default(),
+            met_damage: Arc::default(),
             timings: Arc::default(),
             fail_points,
         }
@@ -164,7 +168,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn get_log_reader(&mut self) -> LogReader {
-        LogReader::new(self.engine.clone())
+        LogReader {
+            met_damage: Arc::clone(&self.met_damage),
+            ..LogReader::new(self.engine.clone())
+        }
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
@@ -265,11 +272,17 @@ pub const READ_BYTES: usize = 1 << 20;
 #[derive(Clone)]
 pub struct LogReader {
     engine: Engine,
+    /// Set when a read fails on damage that was not repaired. openraft then stops, but keeps only
+    /// the text of the error.
+    met_damage: Arc<AtomicBool>,
 }
 
 impl LogReader {
     pub(crate) fn new(engine: Engine) -> Self {
-        Self { engine }
+        Self {
+            engine,
+            met_damage: Arc::default(),
+        }
     }
 
     /// Intersects `range` with the log and returns it as [start, end).
@@ -322,7 +335,12 @@ impl LogReader {
     /// Like [`Self::read_some`], but waits for a damaged frame to be repaired.
     async fn read_repaired(&self, start: LogIndex, end: LogIndex) -> Result<Vec<Entry>, io::Error> {
         let damage = |error: &io::Error| error.get_ref()?.downcast_ref::<StorageError>().cloned();
-        when_repaired(REPAIR_TIMEOUT, || self.read_some(start, end), damage).await
+        let read = when_repaired(REPAIR_TIMEOUT, || self.read_some(start, end), damage).await;
+        let failure = read.as_ref().err().and_then(damage);
+        if failure.is_some_and(|error| error.damage().is_some()) {
+            self.met_damage.store(true, Ordering::SeqCst);
+        }
+        read
     }
 
     fn last_of_term(&self, first: LogId, last: LogId) -> Result<LogId, io::Error> {

@@ -43,8 +43,8 @@ use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::sync::watch;
 
-use super::log_store::{READ_BYTES, REPAIR_TIMEOUT, SwitchGate, storage_error, when_repaired};
-use crate::consensus::MANY_PAGES;
+use super::log_store::{READ_BYTES, REPAIR_TIMEOUT, SwitchGate, when_repaired};
+use crate::consensus::{MANY_PAGES, StopCause};
 use crate::timings::Timings;
 use crate::types::{
     ApplyOutcome, Membership, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig, codec,
@@ -56,15 +56,20 @@ type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Ticket>;
 /// The first reason why this node stopped. Tasks wait on this rather than on the core, which may be
 /// blocked.
 #[derive(Clone, Default)]
-pub struct StopReason(watch::Sender<Option<String>>);
+pub struct StopReason(watch::Sender<Option<(StopCause, String)>>);
 
 impl StopReason {
     /// Records `why`, unless a reason is already set.
     pub fn set(&self, why: impl Into<String>) {
+        self.set_with_cause(StopCause::Other, why);
+    }
+
+    /// Like [`Self::set`], for a known cause.
+    pub(crate) fn set_with_cause(&self, cause: StopCause, why: impl Into<String>) {
         self.0.send_if_modified(|reason| {
             let first = reason.is_none();
             if first {
-                *reason = Some(why.into());
+                *reason = Some((cause, why.into()));
             }
             first
         });
@@ -72,7 +77,11 @@ impl StopReason {
 
     #[must_use]
     pub fn get(&self) -> Option<String> {
-        self.0.borrow().clone()
+        self.0.borrow().as_ref().map(|(_, why)| why.clone())
+    }
+
+    pub(crate) fn cause(&self) -> Option<StopCause> {
+        self.0.borrow().as_ref().map(|(cause, _)| *cause)
     }
 
     /// Waits until a reason is set.
@@ -99,6 +108,22 @@ pub struct StateMachine {
     /// The last installed snapshot.
     installed: Option<SnapshotMeta>,
     pub(crate) timings: Arc<Timings>,
+}
+
+fn cause_of(error: &ApplyError) -> StopCause {
+    match error {
+        ApplyError::Storage(error) => cause_of_storage(error),
+        ApplyError::PageDiffers { .. } | ApplyError::DigestDiffers { .. } => StopCause::Damage,
+        _ => StopCause::Other,
+    }
+}
+
+pub(super) fn cause_of_storage(error: &StorageError) -> StopCause {
+    if error.damage().is_some() {
+        StopCause::Damage
+    } else {
+        StopCause::Other
+    }
 }
 
 /// Converts an engine state to openraft's snapshot metadata.
@@ -137,8 +162,12 @@ impl StateMachine {
     }
 
     fn fail(&self, error: impl std::fmt::Display) -> io::Error {
+        self.fail_with_cause(StopCause::Other, error)
+    }
+
+    fn fail_with_cause(&self, cause: StopCause, error: impl std::fmt::Display) -> io::Error {
         tracing::error!(%error, "the node stops");
-        self.stop.set(error.to_string());
+        self.stop.set_with_cause(cause, error.to_string());
         io::Error::other(error.to_string())
     }
 
@@ -158,10 +187,10 @@ impl StateMachine {
             Ok(Applied::Blank | Applied::Membership) => Ok(ApplyOutcome::NoPages),
             Ok(Applied::Record { .. }) => Ok(ApplyOutcome::Applied),
             Ok(Applied::Void) => Ok(ApplyOutcome::Void),
-            Err(error) => Err(self.fail(format!(
-                "entry {} could not be applied: {error}",
-                frame.log_id()
-            ))),
+            Err(error) => {
+                let why = format!("entry {} could not be applied: {error}", frame.log_id());
+                Err(self.fail_with_cause(cause_of(&error), why))
+            }
         }
     }
 
@@ -182,7 +211,7 @@ impl StateMachine {
             };
             let frames = when_repaired(REPAIR_TIMEOUT, read, |error| Some(error.clone()))
                 .await
-                .map_err(storage_error)?;
+                .map_err(|error| self.fail_with_cause(cause_of_storage(&error), error))?;
             if frames.is_empty() {
                 return Err(self.fail(format!(
                     "the journal has no entry {next}, which is committed"
@@ -335,4 +364,35 @@ async fn apply_frame(engine: &Engine, frame: &Frame) -> Result<Applied, ApplyErr
 
 fn is_long(frame: &Frame) -> bool {
     frame.kind() == FrameKind::Record && Record::pages_touched(frame.payload().bytes()) > MANY_PAGES
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_disk::ids::PageNumber;
+
+    use super::*;
+
+    #[test]
+    fn the_kind_of_an_error_decides_the_cause_and_not_its_text() {
+        let differs = ApplyError::PageDiffers {
+            log_id: LogId::new(1, 2),
+            page: PageNumber(3),
+            expected: 1,
+            found: 2,
+        };
+        assert_eq!(cause_of(&differs), StopCause::Damage);
+        let corrupted = StorageError::corrupted("data", 0, "no leaf");
+        assert_eq!(cause_of(&corrupted.into()), StopCause::Damage);
+        let failed = StorageError::io("/it is damaged/data", 0, "sync", &io::Error::other("no"));
+        assert_eq!(cause_of(&failed.into()), StopCause::Other);
+    }
+
+    #[test]
+    fn the_first_cause_is_kept() {
+        let stop = StopReason::default();
+        stop.set_with_cause(StopCause::Outdated, "first");
+        stop.set("second");
+        assert_eq!(stop.cause(), Some(StopCause::Outdated));
+        assert_eq!(stop.get().as_deref(), Some("first"));
+    }
 }

@@ -39,6 +39,7 @@ use super::filling::{Filling, SeedMonitor};
 use super::order::{Origin, SeedFrom, origins};
 use super::state::{Running, Seeding};
 use super::{NO_SPACE_FOR_TWO_COPIES, SeedingError};
+use crate::consensus::StopCause;
 use crate::raft::core::Core;
 use crate::raft::state_machine::{Seeded, Ticket};
 use crate::types::{self, RaftVote, TypeConfig};
@@ -181,7 +182,9 @@ impl Job {
                  have a quorum",
                 filling.total() >> 20
             );
-            self.core.shutdown(&why).await;
+            self.core
+                .shutdown_with_cause(StopCause::Outdated, &why)
+                .await;
             return Err(Status::unavailable(why));
         }
 

@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, OpenMode};
 use calamus_engine::replica::Engine;
-use calamus_replication::cluster::seeding::NO_SPACE_FOR_TWO_COPIES;
+use calamus_replication::{Node, StopCause};
 use rustix::io::Errno;
 use tracing::{info, warn};
 
@@ -34,6 +34,8 @@ use crate::process::output;
 const VARIABLE: &str = "CALAMUS_STARTED_AGAIN";
 /// Passes the damage that stopped the consensus to the new process.
 const DAMAGE_VARIABLE: &str = "CALAMUS_STOPPED_BY_DAMAGE";
+/// Passes the word for its [`RefillCause`].
+const CAUSE_VARIABLE: &str = "CALAMUS_STOP_CAUSE";
 /// Set in a process that replaces one without data: see [`start_over`].
 const OVER_VARIABLE: &str = "CALAMUS_STARTED_OVER";
 const PROBE_FILE: &str = "try.new";
@@ -93,57 +95,82 @@ pub fn is_called_etcd() -> bool {
         .is_some_and(|called| Path::new(&called).file_name() == Some("etcd".as_ref()))
 }
 
-/// What has stopped the consensus, as far as it decides how the node starts again.
+/// Why a directory must be refilled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StopCause {
+pub enum RefillCause {
     /// Damage that was not repaired.
     Damage,
     /// The node's files are outdated, and a seed does not fit beside them.
     Outdated,
-    /// A cause that a restart may cure.
-    Other,
 }
 
-impl StopCause {
-    /// Classifies the reason for a stop. Only its text is available: openraft turns every storage
-    /// error into text, and a restart passes the reason on in an environment variable.
-    pub fn of(why: &str) -> StopCause {
-        if why.starts_with(NO_SPACE_FOR_TWO_COPIES) {
-            StopCause::Outdated
-        } else if why.contains(" is damaged") {
-            StopCause::Damage
-        } else {
-            StopCause::Other
+impl RefillCause {
+    fn word(self) -> &'static str {
+        match self {
+            RefillCause::Damage => "damage",
+            RefillCause::Outdated => "outdated",
+        }
+    }
+
+    fn parse(word: &str) -> Option<RefillCause> {
+        [RefillCause::Damage, RefillCause::Outdated]
+            .into_iter()
+            .find(|cause| cause.word() == word)
+    }
+}
+
+/// A fault of the directory that a restart does not cure.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LastingDamage {
+    pub cause: RefillCause,
+    /// The description for the operator.
+    pub why: String,
+}
+
+impl LastingDamage {
+    /// Damaged files, described by `why`.
+    pub fn damaged(why: impl Into<String>) -> LastingDamage {
+        LastingDamage {
+            cause: RefillCause::Damage,
+            why: why.into(),
         }
     }
 }
 
-/// Returns the damage that a restart would hit again, if any. `why` is the reason the consensus
+/// Returns the damage that a restart would hit again, if any. `why` describes why the consensus
 /// stopped.
 #[must_use]
-pub fn lasting_damage(engine: &Engine, why: &str, began: Instant) -> Option<String> {
-    if StopCause::of(why) != StopCause::Other {
-        return Some(why.to_owned());
+pub fn lasting_damage(node: &Node, why: &str, began: Instant) -> Option<LastingDamage> {
+    match node.stop_cause() {
+        Some(StopCause::Damage) => return Some(LastingDamage::damaged(why)),
+        Some(StopCause::Outdated) => {
+            return Some(LastingDamage {
+                cause: RefillCause::Outdated,
+                why: why.to_owned(),
+            });
+        }
+        _ => {}
     }
     // A second consecutive stop with unrepaired damage: the disk may be rejecting the write that
     // would repair it.
-    let damage = engine.damaged().into_iter().next()?;
+    let damage = node.engine().damaged().into_iter().next()?;
     let is_consecutive = is_restart() && began.elapsed() <= STABLE_UPTIME;
     if !is_consecutive {
         return None;
     }
-    Some(format!("{} is damaged: {}", damage.part, damage.what))
+    let why = format!("{} is damaged: {}", damage.part, damage.what);
+    Some(LastingDamage::damaged(why))
 }
 
 /// The result of [`lasting_damage`] before the restart.
 #[must_use]
-pub fn damage_before() -> Option<String> {
+pub fn damage_before() -> Option<LastingDamage> {
     if !is_restart() {
         return None;
     }
-    std::env::var(DAMAGE_VARIABLE)
-        .ok()
-        .filter(|damage| !damage.is_empty())
+    let cause = RefillCause::parse(&std::env::var(CAUSE_VARIABLE).ok()?)?;
+    let why = std::env::var(DAMAGE_VARIABLE).unwrap_or_default();
+    Some(LastingDamage { cause, why })
 }
 
 /// Restores the process name, which an `exec` through `/proc` loses. Call this on the main thread.
@@ -165,7 +192,7 @@ pub async fn when_possible(
     disk: &Arc<dyn Disk>,
     directory: &Path,
     began: Instant,
-    damage: Option<&str>,
+    damage: Option<&LastingDamage>,
 ) -> Failure {
     let times = if began.elapsed() > STABLE_UPTIME {
         0
@@ -263,11 +290,16 @@ fn write_probe(disk: &dyn Disk, directory: &Path, file: &Path) -> Result<(), Sto
 
 /// Executes the same program with the same arguments in place of this process. Returns only on
 /// failure.
-fn start(before: Restarts, damage: Option<&str>) -> Failure {
+fn start(before: Restarts, damage: Option<&LastingDamage>) -> Failure {
     info!(times = before.times, "this node restarts automatically");
     let history = format!("{} {}", before.times, before.failed);
+    let (cause, why) = match damage {
+        Some(damage) => (damage.cause.word(), damage.why.as_str()),
+        None => ("", ""),
+    };
     replace_process(&[
-        (DAMAGE_VARIABLE, damage.unwrap_or_default()),
+        (CAUSE_VARIABLE, cause),
+        (DAMAGE_VARIABLE, why),
         (VARIABLE, &history),
     ])
 }
@@ -345,39 +377,12 @@ mod tests {
     }
 
     #[test]
-    fn damage_errors_are_recognized_by_their_text() {
-        use calamus_engine::{ApplyError, LogId, PageNumber};
-        let page = PageNumber(3);
-        let log_id = LogId::new(1, 2);
-        let errors: [ApplyError; 4] = [
-            StorageError::corrupted("data", 0, "").into(),
-            StorageError::DamagedPage {
-                file: "data".into(),
-                offset: 0,
-                page,
-                what: String::new(),
-            }
-            .into(),
-            StorageError::DamagedFrame {
-                file: "1.seg".into(),
-                offset: 0,
-                log_id,
-                what: String::new(),
-            }
-            .into(),
-            ApplyError::PageDiffers {
-                log_id,
-                page,
-                expected: 1,
-                found: 2,
-            },
-        ];
-        for error in errors {
-            assert_eq!(StopCause::of(&error.to_string()), StopCause::Damage);
+    fn a_cause_is_passed_as_a_fixed_word() {
+        for cause in [RefillCause::Damage, RefillCause::Outdated] {
+            assert_eq!(RefillCause::parse(cause.word()), Some(cause));
         }
-        let failed_sync = StorageError::io("data", 0, "sync", &Errno::IO.into());
-        assert_eq!(StopCause::of(&failed_sync.to_string()), StopCause::Other);
-        assert_eq!(StopCause::of(NO_SPACE_FOR_TWO_COPIES), StopCause::Outdated);
+        assert_eq!(RefillCause::parse(""), None);
+        assert_eq!(RefillCause::parse("page 3 is damaged"), None);
     }
 
     #[test]

@@ -118,10 +118,9 @@ impl LocalMember<'_> {
             ))
             .await;
 
-        let damage = restart::lasting_damage(self.node.engine(), &why, self.began);
+        let damage = restart::lasting_damage(self.node, &why, self.began);
         let failure =
-            restart::when_possible(self.disk, &self.config.dir, self.began, damage.as_deref())
-                .await;
+            restart::when_possible(self.disk, &self.config.dir, self.began, damage.as_ref()).await;
         Err(failure)
     }
 }

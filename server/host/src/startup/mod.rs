@@ -52,6 +52,7 @@ use tracing::info;
 
 use crate::config::{Endpoint, NodeConfig, ServeConfig, faults};
 use crate::failure::{Exit, Failure};
+use crate::process::restart::LastingDamage;
 use crate::small_file;
 
 /// The file in the node's directory that holds the process id while the node runs.
@@ -86,10 +87,14 @@ pub async fn open(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<Opened, F
     let earlier = match directory::inspect(&*disk, &config.dir)? {
         DirectoryState::Database => match open_existing(config, Arc::clone(&disk)).await? {
             Existing::Opened(opened) => return Ok(*opened),
-            Existing::Damaged(why) => Some(refill::begin(config, &*disk, &why).await?),
+            Existing::Damaged(why) => {
+                let damage = LastingDamage::damaged(why);
+                Some(refill::begin(config, &*disk, &damage).await?)
+            }
         },
         DirectoryState::MetaLost => {
-            Some(refill::begin(config, &*disk, "its node.meta is gone").await?)
+            let damage = LastingDamage::damaged("its node.meta is gone");
+            Some(refill::begin(config, &*disk, &damage).await?)
         }
         DirectoryState::New => None,
         DirectoryState::Unfinished(found) => {
@@ -103,7 +108,7 @@ pub async fn open(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<Opened, F
 }
 
 /// Damage that calls for a refill although the database may still open.
-fn known_damage(config: &ServeConfig, disk: &dyn Disk) -> Option<String> {
+fn known_damage(config: &ServeConfig, disk: &dyn Disk) -> Option<LastingDamage> {
     if let Some(damage) = crate::process::restart::damage_before() {
         return Some(damage);
     }
@@ -113,7 +118,7 @@ fn known_damage(config: &ServeConfig, disk: &dyn Disk) -> Option<String> {
     if config.directory_was_moved {
         return None;
     }
-    Some(damage)
+    Some(LastingDamage::damaged(damage))
 }
 
 fn join_timeout(config: &NodeConfig) -> Duration {

@@ -63,7 +63,7 @@ use super::{join_timeout, open_error};
 use crate::config::ServeConfig;
 use crate::failure::Failure;
 use crate::peer::Peers;
-use crate::process::restart::StopCause;
+use crate::process::restart::{LastingDamage, RefillCause};
 use crate::small_file;
 
 /// The marker file that exists while files are being set aside.
@@ -107,10 +107,11 @@ struct RefillMarker {
 pub async fn begin(
     config: &ServeConfig,
     disk: &dyn Disk,
-    why: &str,
+    damage: &LastingDamage,
 ) -> Result<FirstStartFile, Failure> {
     let dir = &config.dir;
-    let is_outdated = StopCause::of(why) == StopCause::Outdated;
+    let why = damage.why.as_str();
+    let is_outdated = damage.cause == RefillCause::Outdated;
     let state = if is_outdated {
         "outdated"
     } else {
@@ -210,10 +211,10 @@ fn first_start_again(config: &ServeConfig, known: ClusterFile, host: String) -> 
 
 /// Like [`begin`], for a directory that still opens. The start continues from whatever state this
 /// leaves, as after a crash.
-pub async fn try_to_begin(config: &ServeConfig, disk: &dyn Disk, why: &str) {
+pub async fn try_to_begin(config: &ServeConfig, disk: &dyn Disk, damage: &LastingDamage) {
     let mut config = config.clone();
     config.node.join_wait_s = ELECTION_WAIT_S.into();
-    if let Err(failure) = begin(&config, disk, why).await {
+    if let Err(failure) = begin(&config, disk, damage).await {
         warn!(%failure, "this node cannot be refilled now; it starts on its existing files");
     }
 }
