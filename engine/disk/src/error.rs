@@ -74,6 +74,22 @@ pub enum StorageError {
     /// An earlier write or sync failed. All writes are rejected until the node restarts.
     #[error("storage is stopped after an earlier failure: {0}")]
     Poisoned(String),
+    /// A file has a format version that this program does not know. That is not damage: the program
+    /// that wrote the file can open it.
+    #[error(
+        "{} cannot be read at byte {offset}: {what}. Run the version of Calamus that wrote it, or \
+         a newer one, and keep the directory",
+        file.display()
+    )]
+    #[non_exhaustive]
+    UnknownFormat {
+        /// The file.
+        file: PathBuf,
+        /// The byte offset in the file.
+        offset: u64,
+        /// What was found.
+        what: String,
+    },
 }
 
 impl StorageError {
@@ -130,6 +146,21 @@ impl StorageError {
         }
     }
 
+    /// Reports a format version that this program does not know.
+    pub fn unknown_format(file: impl Into<PathBuf>, offset: u64, what: impl Into<String>) -> Self {
+        Self::UnknownFormat {
+            file: file.into(),
+            offset,
+            what: what.into(),
+        }
+    }
+
+    /// Whether a file has a format version that this program does not know.
+    #[must_use]
+    pub fn is_unknown_format(&self) -> bool {
+        matches!(self, Self::UnknownFormat { .. })
+    }
+
     /// The file, byte offset and description of the damage, if this error reports damage.
     #[must_use]
     pub fn damage(&self) -> Option<(&Path, u64, &str)> {
@@ -141,7 +172,7 @@ impl StorageError {
             | Self::DamagedFrame {
                 file, offset, what, ..
             } => Some((file, *offset, what)),
-            Self::Io { .. } | Self::Poisoned(_) => None,
+            Self::Io { .. } | Self::Poisoned(_) | Self::UnknownFormat { .. } => None,
         }
     }
 

@@ -413,7 +413,9 @@ fn scan_frames(disk: &SimDisk) -> Option<(Vec<Frame>, bool)> {
     for frame in frames(shared(disk), &journal_path()).ok()? {
         match frame {
             Ok((frame, _)) => found.push(frame),
-            Err(StorageError::Corrupted { .. }) => return Some((found, true)),
+            Err(StorageError::Corrupted { .. } | StorageError::UnknownFormat { .. }) => {
+                return Some((found, true));
+            }
             Err(error) => panic!("not reported as damage: {error}"),
         }
     }

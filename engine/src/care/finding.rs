@@ -143,6 +143,9 @@ impl Finding {
             };
         }
         match error {
+            StorageError::UnknownFormat {
+                file, offset, what, ..
+            } => Self::new(kind, file.as_path(), *offset, what.as_str()),
             StorageError::Io {
                 file,
                 offset,

@@ -92,14 +92,11 @@ impl OpenError {
     /// the program that wrote the file can open it.
     #[must_use]
     pub fn is_unknown_format(&self) -> bool {
-        // The variants hold a decoder's finding only as text. All decoders use these words.
-        let names_version = |what: &str| what.contains("format version");
         match self {
-            Self::Storage(error) | Self::Replay(ApplyError::Storage(error)) => error
-                .damage()
-                .is_some_and(|(_, _, what)| names_version(what)),
-            Self::Replay(ApplyError::Record { source, .. }) => names_version(&source.to_string()),
-            Self::Meta { what, .. } | Self::JournalDamaged { what, .. } => names_version(what),
+            Self::Storage(error) | Self::Replay(ApplyError::Storage(error)) => {
+                error.is_unknown_format()
+            }
+            Self::Replay(ApplyError::NewerFormat { .. }) => true,
             _ => false,
         }
     }
@@ -294,17 +291,12 @@ impl Engine {
         lock: Arc<dyn Send + Sync>,
         started: Instant,
     ) -> Result<(Self, RecoveryReport), OpenError> {
-        let (meta, value) = open_slots(
-            &*disk,
-            &Paths::meta(directory),
-            SLOT_BYTES,
-            NodeMeta::decode,
-        )?;
+        let (meta, value) = open_slots(&*disk, &Paths::meta(directory), SLOT_BYTES, decode_meta)?;
         let (vote_file, vote) = open_slots(
             &*disk,
             &Paths::vote(directory),
             VOTE_SLOT_BYTES,
-            Vote::decode,
+            |file, payload| Vote::decode(payload).map_err(|what| bad_payload(file, what)),
         )?;
         let mended_slots: Vec<SlotDamage> = [&meta, &vote_file]
             .into_iter()
@@ -429,6 +421,7 @@ pub(crate) fn take_read_lock(
 fn unreadable(file: &Path, error: StorageError) -> OpenError {
     match error {
         StorageError::Io { kind, .. } if kind != std::io::ErrorKind::NotFound => error.into(),
+        StorageError::UnknownFormat { .. } => error.into(),
         error => bad_payload(file, &error.to_string()),
     }
 }
@@ -440,15 +433,25 @@ fn bad_payload(file: &Path, what: &str) -> OpenError {
     }
 }
 
+fn decode_meta(file: &Path, payload: &[u8]) -> Result<NodeMeta, OpenError> {
+    NodeMeta::decode(payload).map_err(|what| {
+        if NodeMeta::has_unknown_format(payload) {
+            StorageError::unknown_format(file, 0, what).into()
+        } else {
+            bad_payload(file, what)
+        }
+    })
+}
+
 fn open_slots<T>(
     disk: &dyn Disk,
     file: &Path,
     slot_bytes: u64,
-    decode: fn(&[u8]) -> Result<T, &'static str>,
+    decode: fn(&Path, &[u8]) -> Result<T, OpenError>,
 ) -> Result<(SlotFile, T), OpenError> {
     let (slots, payload) =
         SlotFile::open(disk, file, slot_bytes).map_err(|error| unreadable(file, error))?;
-    let value = decode(&payload).map_err(|what| bad_payload(file, what))?;
+    let value = decode(file, &payload)?;
     Ok((slots, value))
 }
 
@@ -462,7 +465,7 @@ pub(crate) fn read_meta(disk: &dyn Disk, directory: &Path) -> Result<NodeMeta, O
     let meta = read(&meta_file, SLOT_BYTES)?;
     let vote = read(&vote_file, VOTE_SLOT_BYTES)?;
     Vote::decode(&vote.payload).map_err(|what| bad_payload(&vote_file, what))?;
-    NodeMeta::decode(&meta.payload).map_err(|what| bad_payload(&meta_file, what))
+    decode_meta(&meta_file, &meta.payload)
 }
 
 /// Removes the unfinished or replaced generations that a crash left.
@@ -505,6 +508,7 @@ pub(crate) fn open_store(
     };
     let (journal, scan) = Journal::open(disk.clone(), &Paths::journal(&home), journal_options)?;
     if let Some(damage) = &scan.damage {
+        damage.check_format(&**disk)?;
         return Err(OpenError::JournalDamaged {
             directory: directory.to_path_buf(),
             what: format!("{damage:?}"),
@@ -593,8 +597,7 @@ pub(crate) fn open_store(
 /// The view of a data file that holds the finished checkpoint.
 fn view_of_checkpoint(data: &DataFile, checkpoint: &AppliedState) -> Result<View, OpenError> {
     let page = data.read(PageNumber(0))?;
-    let superblock =
-        Superblock::decode(&page).map_err(|what| StorageError::corrupted(data.path(), 0, what))?;
+    let superblock = Superblock::decode_from(&data.path(), &page)?;
     if superblock.txn_id != checkpoint.txn_id {
         let what = format!(
             "page 0 is of txn {}, and the checkpoint of {}",

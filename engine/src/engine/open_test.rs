@@ -171,3 +171,21 @@ fn a_checkpoint_that_does_not_match_the_log_is_rejected() {
     });
     rejected(false, |checkpoint| checkpoint.chain ^= 1);
 }
+
+#[test]
+fn a_newer_node_meta_is_an_unknown_format() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let directory = Path::new("/node");
+    drop(create(&disk, directory, 1));
+    let (mut slots, mut payload) =
+        SlotFile::open(&*disk, &Paths::meta(directory), SLOT_BYTES).unwrap();
+    payload[0] += 1;
+    slots.write(&payload).unwrap();
+    drop(slots);
+
+    let error = Engine::open(disk, directory, options())
+        .map(drop)
+        .unwrap_err();
+    assert!(error.is_unknown_format(), "{error}");
+    assert!(error.to_string().contains("keep the directory"), "{error}");
+}

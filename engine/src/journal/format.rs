@@ -352,6 +352,15 @@ pub const fn frame_bytes(payload_bytes: usize) -> usize {
 }
 
 impl FrameHeader {
+    /// Whether `bytes` begin with an intact header of a format version that this program does not
+    /// know.
+    pub(super) fn has_unknown_format(bytes: &[u8]) -> bool {
+        bytes.len() >= FRAME_HEADER_BYTES
+            && u32_at(bytes, 0) == FRAME_MAGIC
+            && crc32fast::hash(&bytes[..HEADER_CRC_OFFSET]) == u32_at(bytes, HEADER_CRC_OFFSET)
+            && u16_at(bytes, 4) != FRAME_FORMAT_VERSION
+    }
+
     /// Parses and verifies a header.
     pub fn parse(bytes: &[u8]) -> Result<Self, FrameError> {
         let Some(bytes) = bytes.first_chunk::<FRAME_HEADER_BYTES>() else {
@@ -741,6 +750,15 @@ impl SegmentHeader {
         let crc = crc32fast::hash(&bytes[..SEGMENT_CRC_OFFSET]);
         bytes[SEGMENT_CRC_OFFSET..SEGMENT_USED_BYTES].copy_from_slice(&crc.to_le_bytes());
         bytes
+    }
+
+    /// Whether `bytes` begin with an intact header of a format version that this program does not
+    /// know.
+    pub(super) fn has_unknown_format(bytes: &[u8]) -> bool {
+        bytes.len() >= SEGMENT_USED_BYTES
+            && bytes[0..4] == SEGMENT_MAGIC
+            && crc32fast::hash(&bytes[..SEGMENT_CRC_OFFSET]) == u32_at(bytes, SEGMENT_CRC_OFFSET)
+            && u16_at(bytes, 4) != SEGMENT_FORMAT_VERSION
     }
 
     /// Parses and verifies a header. The error describes the defect.

@@ -97,7 +97,10 @@ pub fn survey(
         Ok(walker) => walk(walker, &mut found, each)?,
         Err(error) => {
             let (file, offset, what) = match error {
-                StorageError::Corrupted { file, offset, what } => (file, offset, what),
+                StorageError::Corrupted { file, offset, what }
+                | StorageError::UnknownFormat {
+                    file, offset, what, ..
+                } => (file, offset, what),
                 error => (lowest.file.clone(), 0, unreadable(error)?),
             };
             found.damage.push(JournalDamage {

@@ -37,6 +37,23 @@ pub struct JournalDamage {
 }
 
 impl JournalDamage {
+    /// Fails with `UnknownFormat` if what looks like damage is an intact header of a segment or a
+    /// frame, in a format version that this program does not know.
+    pub(crate) fn check_format(&self, disk: &dyn Disk) -> Result<(), StorageError> {
+        let file = disk.open(&self.file, OpenMode::Read)?;
+        let mut bytes = vec![0; FRAME_HEADER_BYTES.max(SEGMENT_HEADER_BYTES as usize)];
+        let got = file.read_at(&mut bytes, self.offset)?;
+        let header = &bytes[..got];
+        if SegmentHeader::has_unknown_format(header) || FrameHeader::has_unknown_format(header) {
+            return Err(StorageError::unknown_format(
+                &self.file,
+                self.offset,
+                &self.what,
+            ));
+        }
+        Ok(())
+    }
+
     /// Converts the damage to an error.
     #[must_use]
     pub fn error(&self) -> StorageError {
@@ -105,6 +122,8 @@ pub(super) struct NoHeader {
     /// defect is damage, because a file is zeroed before it becomes a segment, and headers are
     /// written atomically.
     pub is_fresh: bool,
+    /// The header is intact, but has a format version that this program does not know.
+    pub is_unknown_format: bool,
 }
 
 /// An open segment and its header, or what is wrong with it.
@@ -122,10 +141,12 @@ pub(super) fn open_segment(
     let length = file.len()?;
     let header = SegmentHeader::decode(&bytes[..got]);
     let wanted = expected.or(header.as_ref().ok().map(|header| header.segment_bytes));
+    let is_unknown_format = SegmentHeader::has_unknown_format(&bytes[..got]);
     let damaged = |what| {
         Err(NoHeader {
             what,
             is_fresh: false,
+            is_unknown_format,
         })
     };
     let header = match (header, wanted) {
@@ -139,6 +160,7 @@ pub(super) fn open_segment(
         (Err(what), _) => Err(NoHeader {
             what: what.into(),
             is_fresh: bytes[..got].iter().all(|byte| *byte == 0),
+            is_unknown_format,
         }),
     };
     Ok((file, header))
@@ -166,7 +188,13 @@ impl Walker {
         };
         let path = segment_path(directory, first);
         let (file, header) = open_segment(&*disk, &path, None)?;
-        let header = header.map_err(|bad| StorageError::corrupted(&path, 0, bad.what))?;
+        let header = header.map_err(|bad| {
+            if bad.is_unknown_format {
+                StorageError::unknown_format(&path, 0, bad.what)
+            } else {
+                StorageError::corrupted(&path, 0, bad.what)
+            }
+        })?;
         let geometry = Geometry {
             segment_bytes: header.segment_bytes,
         };

@@ -182,6 +182,12 @@ impl NodeMeta {
         out
     }
 
+    /// Whether the payload of a slot has a format version that this program does not know.
+    pub(crate) fn has_unknown_format(bytes: &[u8]) -> bool {
+        let version = FieldReader { bytes, at: 0 }.u32();
+        version.is_ok_and(|version| version != FORMAT_VERSION)
+    }
+
     /// Decodes the payload of a slot.
     pub fn decode(bytes: &[u8]) -> Result<Self, &'static str> {
         read_all(bytes, |reader| {

@@ -320,7 +320,7 @@ impl Record {
     }
 
     /// The format version of a record, if it is newer than the one that this program knows.
-    pub(super) fn newer_format_version(bytes: &[u8]) -> Option<u16> {
+    pub(crate) fn newer_format_version(bytes: &[u8]) -> Option<u16> {
         let mut reader = FieldReader { bytes, at: 0 };
         if reader.take(4).ok()? != MAGIC {
             return None;

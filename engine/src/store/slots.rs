@@ -193,7 +193,7 @@ impl SlotFile {
     /// This repairs a damaged slot. It does not sync the directory.
     ///
     /// # Errors
-    /// I/O errors; `Corrupted` if the newest payload may be lost.
+    /// I/O errors; `Corrupted` if the newest payload may be lost; `UnknownFormat`.
     ///
     /// # Panics
     /// When the slot size is not a multiple of 4096.
@@ -232,7 +232,7 @@ impl SlotFile {
     /// Reads the newest payload without writing anything. For offline tools.
     ///
     /// # Errors
-    /// I/O errors; `Corrupted` if the newest payload may be lost.
+    /// I/O errors; `Corrupted` if the newest payload may be lost; `UnknownFormat`.
     ///
     /// # Panics
     /// When the slot size is not a multiple of 4096.
@@ -321,7 +321,7 @@ impl SlotFile {
                     self.sequence
                 ),
                 Slot::Torn => "its parts come from different writes".into(),
-                Slot::Damaged(what) => what,
+                Slot::Damaged(what) | Slot::UnknownFormat(what) => what,
             };
             found.push(damaged(&*self.file, slot, self.slot_bytes, &what));
             if let Err(error) = self.repair(slot) {
@@ -433,6 +433,8 @@ enum Slot {
     Torn,
     /// Describes the defect.
     Damaged(String),
+    /// Its first part names another format version. Beside a whole slot, this counts as damage.
+    UnknownFormat(String),
 }
 
 impl Slot {
@@ -465,6 +467,9 @@ impl Slot {
     fn of(bytes: &[u8], first_number: u16) -> Self {
         let first = match PartHeader::decode(bytes, first_number) {
             Ok(first) => first,
+            Err(what) if PartHeader::has_unknown_format(bytes) => {
+                return Self::UnknownFormat(format!("part 0: {what}"));
+            }
             Err(what) => return Self::Damaged(format!("part 0: {what}")),
         };
         let length = first.payload_bytes as usize;
@@ -539,22 +544,28 @@ fn read_newest(file: &dyn DiskFile, slot_bytes: u64) -> Result<Look, StorageErro
         }
         (Slot::Whole(sequence, payload), Slot::Torn) => (0, sequence, payload, None),
         (Slot::Torn, Slot::Whole(sequence, payload)) => (1, sequence, payload, None),
-        (Slot::Whole(sequence, payload), Slot::Damaged(what)) => {
+        (Slot::Whole(sequence, payload), Slot::Damaged(what) | Slot::UnknownFormat(what)) => {
             (0, sequence, payload, damaged(1, &what))
         }
-        (Slot::Damaged(what), Slot::Whole(sequence, payload)) => {
+        (Slot::Damaged(what) | Slot::UnknownFormat(what), Slot::Whole(sequence, payload)) => {
             (1, sequence, payload, damaged(0, &what))
         }
         (zero, one) => {
+            let is_unknown_format =
+                matches!(zero, Slot::UnknownFormat(_)) || matches!(one, Slot::UnknownFormat(_));
             let words = |slot| match slot {
-                Slot::Damaged(what) => what,
+                Slot::Damaged(what) | Slot::UnknownFormat(what) => what,
                 _ => "its parts come from different writes".into(),
             };
-            return corrupted(&format!(
+            let what = format!(
                 "both slots are bad: slot 0: {}; slot 1: {}",
                 words(zero),
                 words(one)
-            ));
+            );
+            if is_unknown_format {
+                return Err(StorageError::unknown_format(file.path(), 0, what));
+            }
+            return corrupted(&what);
         }
     };
     if sequence == 0 {
@@ -604,6 +615,12 @@ impl PartHeader {
         let crc = part_crc(&bytes);
         bytes[CRC_OFFSET..PART_HEADER_BYTES].copy_from_slice(&crc.to_le_bytes());
         bytes
+    }
+
+    /// Whether a part has a format version that this program does not know. The checksum is not
+    /// verified, because another version may compute it differently.
+    fn has_unknown_format(bytes: &[u8]) -> bool {
+        bytes.len() >= PART_BYTES && bytes[0..4] == MAGIC && u16_at(bytes, 4) != FORMAT_VERSION
     }
 
     fn decode(bytes: &[u8], number: u16) -> Result<Self, &'static str> {

@@ -79,7 +79,7 @@ pub(crate) fn timeline_of(data: &DataFile) -> Result<Timeline, StorageError> {
     let page = data
         .read_unverified(PageNumber(0))?
         .ok_or_else(|| bad("it has no page 0"))?;
-    Ok(Superblock::decode(&page).map_err(bad)?.timeline)
+    Ok(Superblock::decode_from(&data.path(), &page)?.timeline)
 }
 
 /// Pages that blind replay buffers before it flushes them, 32 MiB.
@@ -150,7 +150,12 @@ pub(crate) fn replay_blindly(
     let timeline = timeline_of(data)?;
     for_each_frame::<StorageError>(journal, position(checkpoint), position(target), |frame| {
         let bad = |error: RecordError| {
-            StorageError::corrupted(data.path(), 0, format!("frame {}: {error}", frame.log_id()))
+            let what = format!("frame {}: {error}", frame.log_id());
+            if Record::newer_format_version(frame.payload().bytes()).is_some() {
+                StorageError::unknown_format(data.path(), 0, what)
+            } else {
+                StorageError::corrupted(data.path(), 0, what)
+            }
         };
         let Some(record) = advance(&mut state, timeline, frame).map_err(bad)? else {
             return Ok(());
@@ -188,10 +193,9 @@ pub(crate) fn replay_blindly(
     }
 
     let superblock = match images.get(&PageNumber(0)) {
-        Some(Image::Page(page)) => Superblock::decode(page),
-        _ => Superblock::decode(&*data.read(PageNumber(0))?),
+        Some(Image::Page(page)) => Superblock::decode_from(&data.path(), page)?,
+        _ => Superblock::decode_from(&data.path(), &*data.read(PageNumber(0))?)?,
     };
-    let superblock = superblock.map_err(|what| StorageError::corrupted(data.path(), 0, what))?;
     let applied = AppliedState {
         membership: state.membership,
         ..target.clone()

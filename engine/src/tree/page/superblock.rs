@@ -14,6 +14,9 @@
 //!    104        zeros up to the end of the page
 //! ```
 
+use std::path::Path;
+
+use calamus_disk::error::StorageError;
 use calamus_disk::ids::{DatabaseId, Timeline, TxnId};
 use calamus_disk::le::{u32_at, u64_at, u128_at};
 
@@ -82,6 +85,18 @@ impl Superblock {
             database_id: DatabaseId(u128_at(bytes, 56)),
             timeline: Timeline(u64_at(bytes, 40)),
             wall_time_micros: u64_at(bytes, 48),
+        })
+    }
+
+    /// Like [`Self::decode`], for page 0 of the data file `file`.
+    pub(crate) fn decode_from(file: &Path, page: &Page) -> Result<Self, StorageError> {
+        Self::decode(page).map_err(|what| {
+            let bytes = page.bytes();
+            if bytes[16..24] == MAGIC && u32_at(bytes, 24) != FORMAT_VERSION {
+                StorageError::unknown_format(file, 0, what)
+            } else {
+                StorageError::corrupted(file, 0, what)
+            }
         })
     }
 

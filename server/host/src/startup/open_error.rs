@@ -15,6 +15,9 @@ const REFILL: &str = "if the node is part of a cluster: keep a copy of the direc
                       and start the node with its old --name and --join; its peers then seed it. \
                       `calamus check DIR` says what is damaged";
 
+/// The advice for a directory in a format that this program does not know.
+const UPGRADE: &str = "keep the directory, and run the newer version of Calamus that wrote it";
+
 /// Whether the error is permanent damage, so that only peers can restore the data. An unknown
 /// format version is not damage: the version that wrote the files can open them.
 pub fn is_damage(error: &OpenError) -> bool {
@@ -68,6 +71,7 @@ pub fn explain(dir: &Path, error: &OpenError) -> Failure {
         OpenError::Storage(StorageError::Io { .. }) => {
             "check the permissions and the disk, and start again"
         }
+        _ if error.is_unknown_format() => UPGRADE,
         _ => REFILL,
     };
     Failure::new(what, error, next)
@@ -93,9 +97,10 @@ mod tests {
             what: what.to_owned(),
         };
         assert!(is_damage(&meta("both slots are torn")));
-        assert!(!is_damage(&meta(
-            "a format version that this program does not know; use the program that wrote it"
-        )));
+        assert!(is_damage(&meta("/format version/node.meta is torn")));
+        let newer = OpenError::from(StorageError::unknown_format("node.meta", 0, "version 9"));
+        assert!(!is_damage(&newer));
+        assert_eq!(explain(Path::new("dir"), &newer).next, UPGRADE);
         assert!(is_damage(
             &StorageError::corrupted("data", 0, "no superblock".to_owned()).into()
         ));
