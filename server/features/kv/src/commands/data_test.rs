@@ -144,7 +144,13 @@ async fn a_scan_has_a_line_for_each_entry() {
     for (key, value) in [("a1", "00"), ("a2", "6869"), ("b", "ff")] {
         run(
             &fake,
-            &["put", "t", &bytes::to_hex(key.as_bytes()), value, "--hex"],
+            &[
+                "put",
+                "t",
+                &calamus_commands::bytes::to_hex(key.as_bytes()),
+                value,
+                "--hex",
+            ],
         )
         .await
         .unwrap();
