@@ -209,10 +209,11 @@ impl Core {
 }
 
 impl Engine {
-    /// The first error that stopped the engine's checkpoints and maintenance, if any.
+    /// The first error that stopped the engine's journal, checkpoints or maintenance, if any.
     #[must_use]
     pub fn failure(&self) -> Option<StorageError> {
-        self.core.failed.lock().clone()
+        let failed = self.core.failed.lock().clone();
+        failed.or_else(|| self.core.store().journal.poisoned())
     }
 
     /// The identity of this node.

@@ -508,7 +508,11 @@ pub(crate) fn open_store(
     };
     let (journal, scan) = Journal::open(disk.clone(), &Paths::journal(&home), journal_options)?;
     if let Some(damage) = &scan.damage {
-        damage.check_format(&**disk)?;
+        if let Err(error) = damage.check_format(&**disk)
+            && error.is_unknown_format()
+        {
+            return Err(error.into());
+        }
         return Err(OpenError::JournalDamaged {
             directory: directory.to_path_buf(),
             what: format!("{damage:?}"),

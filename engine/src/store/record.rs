@@ -320,13 +320,18 @@ impl Record {
     }
 
     /// The format version of a record, if it is newer than the one that this program knows.
-    pub(crate) fn newer_format_version(bytes: &[u8]) -> Option<u16> {
+    pub(super) fn newer_format_version(bytes: &[u8]) -> Option<u16> {
+        Self::unknown_format_version(bytes).filter(|version| *version > FORMAT_VERSION)
+    }
+
+    /// The format version of a record, if it is not the one that this program knows.
+    pub(crate) fn unknown_format_version(bytes: &[u8]) -> Option<u16> {
         let mut reader = FieldReader { bytes, at: 0 };
         if reader.take(4).ok()? != MAGIC {
             return None;
         }
         let version = reader.u16().ok()?;
-        (version > FORMAT_VERSION).then_some(version)
+        (version != FORMAT_VERSION).then_some(version)
     }
 
     /// Parses only the header.

@@ -617,10 +617,17 @@ impl PartHeader {
         bytes
     }
 
-    /// Whether a part has a format version that this program does not know. The checksum is not
-    /// verified, because another version may compute it differently.
+    /// Whether a part has a format version that this program does not know. Another version may
+    /// compute its checksum differently. But if that fits the known version, the field is damaged.
     fn has_unknown_format(bytes: &[u8]) -> bool {
-        bytes.len() >= PART_BYTES && bytes[0..4] == MAGIC && u16_at(bytes, 4) != FORMAT_VERSION
+        let Some(mut part) = bytes.first_chunk::<PART_BYTES>().copied() else {
+            return false;
+        };
+        if part[0..4] != MAGIC || u16_at(&part, 4) == FORMAT_VERSION {
+            return false;
+        }
+        part[4..6].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        part_crc(&part) != u32_at(&part, CRC_OFFSET)
     }
 
     fn decode(bytes: &[u8], number: u16) -> Result<Self, &'static str> {

@@ -154,10 +154,7 @@ fn a_flipped_bit_in_both_slots_is_damage() {
         let _flipped = Flipped::new(&disk, vec![offset, SLOT_BYTES + 1023 - offset]);
         let operations = disk.operation_count();
         match SlotFile::open(&disk, path, SLOT_BYTES).err() {
-            Some(
-                StorageError::Corrupted { file, what, .. }
-                | StorageError::UnknownFormat { file, what, .. },
-            ) if file == path => {
+            Some(StorageError::Corrupted { file, what, .. }) if file == path => {
                 assert!(
                     what.contains("slot 0: part") && what.contains("slot 1: part"),
                     "{what}"

@@ -35,7 +35,7 @@ use std::time::Instant;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_engine::journal::{Frame, FrameKind};
-use calamus_engine::replica::seed::VerifiedSeed;
+use calamus_engine::replica::seed::{SeedError, VerifiedSeed};
 use calamus_engine::replica::{Applied, AppliedState, ApplyError, Engine};
 use calamus_engine::txn::record::Record;
 use futures::{Stream, TryStreamExt};
@@ -228,7 +228,12 @@ impl StateMachine {
         match tokio::task::spawn_blocking(move || seeded.verified.switch()).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(error)) => {
-                Err(self.fail(format!("the seeded generation is not usable: {error}")))
+                let cause = match &error {
+                    SeedError::Storage(error) => cause_of_storage(error),
+                    _ => StopCause::Other,
+                };
+                let why = format!("the seeded generation is not usable: {error}");
+                Err(self.fail_with_cause(cause, why))
             }
             Err(panic) => Err(self.fail(format!("switching generations panicked: {panic}"))),
         }

@@ -79,7 +79,13 @@ pub(crate) fn timeline_of(data: &DataFile) -> Result<Timeline, StorageError> {
     let page = data
         .read_unverified(PageNumber(0))?
         .ok_or_else(|| bad("it has no page 0"))?;
-    Ok(Superblock::decode_from(&data.path(), &page)?.timeline)
+    // Only an intact page proves another format. In any other, the version may be damaged.
+    let superblock = if checksum::verify(PageNumber(0), &page) {
+        Superblock::decode_from(&data.path(), &page)?
+    } else {
+        Superblock::decode(&page).map_err(bad)?
+    };
+    Ok(superblock.timeline)
 }
 
 /// Pages that blind replay buffers before it flushes them, 32 MiB.
@@ -151,7 +157,7 @@ pub(crate) fn replay_blindly(
     for_each_frame::<StorageError>(journal, position(checkpoint), position(target), |frame| {
         let bad = |error: RecordError| {
             let what = format!("frame {}: {error}", frame.log_id());
-            if Record::newer_format_version(frame.payload().bytes()).is_some() {
+            if Record::unknown_format_version(frame.payload().bytes()).is_some() {
                 StorageError::unknown_format(data.path(), 0, what)
             } else {
                 StorageError::corrupted(data.path(), 0, what)

@@ -21,8 +21,19 @@ type Nodes<'a> = BTreeMap<u64, &'a NodeInfo>;
 pub(super) fn check(membership: &Membership, change: &Change) -> Result<(), NodeError> {
     let mut nodes: Nodes<'_> = membership.nodes().map(|(id, node)| (*id, node)).collect();
     let before = most_bytes(&nodes);
-    add_nodes_of(change, &mut nodes);
-    let after = most_bytes(&nodes);
+    apply_to(change, &mut nodes);
+    check_fits(&nodes, before)
+}
+
+/// Refuses a first membership that is too large.
+pub(super) fn check_first(nodes: &BTreeMap<u64, NodeInfo>) -> Result<(), NodeError> {
+    let nodes = nodes.iter().map(|(id, node)| (*id, node)).collect();
+    check_fits(&nodes, 0)
+}
+
+/// A membership that took `before` bytes may stay that large.
+fn check_fits(nodes: &Nodes<'_>, before: usize) -> Result<(), NodeError> {
+    let after = most_bytes(nodes);
     if after <= before.max(MAX_MEMBERSHIP_BYTES) {
         return Ok(());
     }
@@ -32,7 +43,7 @@ pub(super) fn check(membership: &Membership, change: &Change) -> Result<(), Node
     )))
 }
 
-fn add_nodes_of<'a>(change: &'a Change, nodes: &mut Nodes<'a>) {
+fn apply_to<'a>(change: &'a Change, nodes: &mut Nodes<'a>) {
     match change {
         Change::AddNodes(added) | Change::AddVoters(added) => {
             for (id, node) in added {
@@ -42,9 +53,10 @@ fn add_nodes_of<'a>(change: &'a Change, nodes: &mut Nodes<'a>) {
         Change::SetNodes(set) | Change::ReplaceAllNodes(set) => {
             nodes.extend(set.iter().map(|(id, node)| (*id, node)));
         }
+        Change::RemoveNodes(removed) => nodes.retain(|id, _| !removed.contains(id)),
         Change::Batch(changes) => {
             for change in changes {
-                add_nodes_of(change, nodes);
+                apply_to(change, nodes);
             }
         }
         _ => {}

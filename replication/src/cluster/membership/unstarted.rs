@@ -130,6 +130,7 @@ pub(crate) fn of_voters(voters: &[Member]) -> Result<Membership, NodeError> {
             "two members have the same raft id".to_owned(),
         ));
     }
+    super::size::check_first(&nodes)?;
     let ids: BTreeSet<u64> = nodes.keys().copied().collect();
     Membership::new(vec![ids], nodes).map_err(|error| NodeError::Invalid(error.to_string()))
 }
