@@ -453,7 +453,7 @@ fn flags_that_would_protect_nothing_are_refused() {
             "--peer-client-cert-auth".to_owned(),
             "needs --peer-cert-file",
         ),
-        (format!("{own} --etcd"), "there is none"),
+        (format!("{own} --etcd"), "which is not set"),
         (
             format!("{own} --client-cert-auth"),
             "needs --trusted-ca-file",
