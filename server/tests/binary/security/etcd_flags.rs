@@ -294,7 +294,7 @@ fn flags_that_would_protect_nothing_are_refused() {
         ("--cert-file=server.crt".to_owned(), "come together"),
         ("--trusted-ca-file=ca.crt".to_owned(), "needs --cert-file"),
         ("--peer-client-cert-auth".to_owned(), "needs --peer-cert-file"),
-        (format!("{own} --etcd"), "there is none"),
+        (format!("{own} --etcd"), "which is not set"),
         (format!("{own} --client-cert-auth"), "needs --trusted-ca-file"),
         (format!("{own} --client-crl-file=empty.crl"), "needs --trusted-ca-file"),
         (format!("{CLIENT_FLAGS} --client-crl-file=ca.crt"), "no complete revocation list"),
