@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 use super::{node_disk, open_advice, print_report, progress_bar};
 use crate::bytes::to_hex;
-use crate::{interrupt, table};
+use crate::interrupt;
+use crate::table;
 
 /// Copies the readable data of a stopped node into a new standalone database, and lists the data
 /// that is lost.

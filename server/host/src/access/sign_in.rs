@@ -186,7 +186,7 @@ impl Access {
     }
 
     /// Returns a verifier for the password of an imported user, if it matches etcd's hash.
-    /// [`Self::sign_in`] must follow, because it counts the failure.
+    /// `sign_in` must follow, because it counts the failure.
     pub async fn adopt(
         &self,
         request: &SignInRequest,

@@ -7,7 +7,7 @@
 //! | phase | listener | a client's connection | a peer's connection |
 //! | --- | --- | --- | --- |
 //! | serving | open | | |
-//! | draining | closed | gets GOAWAY; its calls finish, and [`super::resume`] ends those that would last | continues |
+//! | draining | closed | gets GOAWAY; its calls finish, and `resume.rs` ends those that would last | continues |
 //! | stopped | closed | | gets GOAWAY |
 
 use std::convert::Infallible;

@@ -282,7 +282,7 @@ fn cut_if_distrusted(connection: &Connection) {
     }
 }
 
-/// Ends a connection after [`GRACE`], if `still` holds then.
+/// Ends a connection after a short delay, if `still` holds then.
 pub fn cut_soon(connection: &Arc<Connection>, still: fn(&Connection) -> bool) {
     let connection = Arc::downgrade(connection);
     tokio::spawn(async move {

@@ -6,7 +6,7 @@
 //! clients could move elsewhere, so NOT_SERVING is reported only after several election timeouts
 //! without a leader.
 //!
-//! Supervisors that kill unhealthy processes should check [`LIVENESS`] instead: a restart does not
+//! Supervisors that kill unhealthy processes should check `liveness` instead: a restart does not
 //! restore a quorum.
 
 use std::convert::Infallible;

@@ -12,7 +12,6 @@
 //!   and create the database.
 //! - **A database that is too damaged to open** (`refill.rs`): if the peers can seed the node, set
 //!   the files aside and continue with no database.
-//! - **Data of etcd** (`etcd_directory.rs`): refuse, and say how to import it.
 //!
 //! With etcd's `--initial-cluster`, `initial.rs` chooses the way into the cluster, and
 //! `founding.rs` founds one together with other new nodes. A node that joins takes the place of an
