@@ -235,9 +235,11 @@ pub mod startup {
     use std::sync::Arc;
 
     use calamus_disk::Disk;
-    use calamus_host::config::{NodeConfig, ServeConfig, flags};
+    use calamus_host::config::{NodeConfig, ServeConfig};
     use calamus_host::failure::Failure;
     pub use calamus_host::startup::Opened;
+
+    use crate::FEATURES;
 
     #[doc(hidden)]
     #[allow(deprecated)]
@@ -286,7 +288,10 @@ pub mod startup {
 
     /// Opens or creates the directory that `config` names.
     pub async fn open(config: &NodeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
-        let config = ServeConfig::new(config, &flags::of_host());
+        let config = ServeConfig::new(config, &FEATURES.serve_flags());
+        for feature in FEATURES.create() {
+            feature.check(&config)?;
+        }
         calamus_host::startup::open(&config, disk).await
     }
 }

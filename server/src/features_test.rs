@@ -2,6 +2,7 @@
 
 use calamus_host::config::flags::{self, Variables};
 use calamus_host::feature::calls_of;
+use calamus_proto::v1::Setting;
 use clap::CommandFactory;
 use prost::Message;
 use prost_types::FileDescriptorSet;
@@ -45,16 +46,39 @@ fn no_two_features_have_the_same_command_or_flag() {
 }
 
 #[test]
-fn the_flag_of_a_feature_can_stand_in_the_file() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(&file, "etcd_txn_ops = 7").unwrap();
-    let arguments = ["--config".into(), file.path().into()];
+fn every_flag_can_stand_in_the_file() {
     let declared = crate::FEATURES.serve_flags();
-    let config = flags::resolve(&declared, &arguments, Variables::Ignore).unwrap();
-    let setting = config
-        .settings
-        .iter()
-        .find(|one| one.name == "etcd_txn_ops");
-    assert_eq!(setting.unwrap().value, "7");
-    assert!(flags::resolve(&flags::of_host(), &arguments, Variables::Ignore).is_err());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let arguments = ["--config".into(), file.path().into()];
+    for arg in declared
+        .get_arguments()
+        .filter(|arg| arg.get_id() != "config")
+    {
+        let name = arg.get_long().unwrap().replace('-', "_");
+        let kind = arg.get_value_names().map(|names| names[0].as_str());
+        let value = match (arg.get_default_values(), kind) {
+            _ if !arg.get_action().takes_values() => "true",
+            ([default], _) => default.to_str().unwrap(),
+            (_, Some("HOST:PORT")) => "a:1",
+            (_, Some("NAME=HOST:PORT")) => "n=a:1",
+            (_, Some("NAME" | "WHAT")) => "leader",
+            (_, Some("ROLE")) => "voter",
+            (_, Some("PROTECTIONS")) => "tls",
+            (_, Some("LIMIT")) => "1h",
+            _ => "/path",
+        };
+        let written = if value == "true" {
+            value.to_owned()
+        } else {
+            format!("'{value}'")
+        };
+        let expected = Setting {
+            name: name.clone(),
+            value: value.to_owned(),
+            source: "file, line 1".to_owned(),
+        };
+        std::fs::write(&file, format!("{name} = {written}")).unwrap();
+        let config = flags::resolve(&declared, &arguments, Variables::Ignore).unwrap();
+        assert!(config.settings.contains(&expected), "{name}");
+    }
 }

@@ -99,7 +99,9 @@ pub fn settings(program: &Command) -> String {
         .find_subcommand("serve")
         .expect("the program serves");
     let mut groups: Vec<(&str, String)> = Vec::new();
-    for flag in arguments(serve) {
+    let mut flags: Vec<_> = arguments(serve).collect();
+    flags.sort_by_key(|flag| flag.get_display_order());
+    for flag in flags {
         let heading = flag.get_help_heading().unwrap_or("The node");
         match groups.iter_mut().find(|(known, _)| *known == heading) {
             Some((_, list)) => *list += &describe(flag),

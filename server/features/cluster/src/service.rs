@@ -108,29 +108,27 @@ impl Cluster for ClusterService {
         } else {
             self.all(&node).await
         };
-        let quorum = quorum_of(&members);
+        let mut status = StatusResponse {
+            node: Some(node),
+            quorum: quorum_of(&members),
+            members,
+            backups: Vec::new(),
+        };
+        for report in database.reports() {
+            report.add_to_cluster_status(database, &mut status).await;
+        }
 
+        // The check follows the reads, so that nothing from after a revocation leaves the node.
         let sees_all = Caller::of(&request)
             .with_user(|user| user.is_none_or(|(_, rights)| rights.has(Privilege::Status).is_ok()))
             .map_err(|error| of_txn_error(&error))?;
         if !sees_all {
-            let node = Some(for_routing(node));
-            let members = members.into_iter().map(for_routing).collect();
-            return Ok(Response::new(StatusResponse {
-                node,
-                members,
+            status = StatusResponse {
+                node: status.node.map(for_routing),
+                members: status.members.into_iter().map(for_routing).collect(),
                 backups: Vec::new(),
-                quorum,
-            }));
-        }
-        let mut status = StatusResponse {
-            node: Some(node),
-            members,
-            backups: Vec::new(),
-            quorum,
-        };
-        for report in database.reports() {
-            report.add_to_cluster_status(database, &mut status).await;
+                quorum: status.quorum,
+            };
         }
         Ok(Response::new(status))
     }

@@ -298,42 +298,4 @@ mod tests {
                 .is_empty()
         );
     }
-
-    #[test]
-    fn every_flag_can_stand_in_the_file() {
-        for arg in of_host()
-            .get_arguments()
-            .filter(|arg| arg.get_id() != "config")
-        {
-            let name = arg.get_long().unwrap().replace('-', "_");
-            let kind = arg.get_value_names().map(|names| names[0].as_str());
-            let value = match (arg.get_default_values(), kind) {
-                _ if !arg.get_action().takes_values() => "true",
-                ([default], _) => default.to_str().unwrap(),
-                (_, Some("HOST:PORT")) => "a:1",
-                (_, Some("NAME=HOST:PORT")) => "n=a:1",
-                (_, Some("NAME" | "WHAT")) => "leader",
-                (_, Some("ROLE")) => "voter",
-                (_, Some("PROTECTIONS")) => "tls",
-                (_, Some("LIMIT")) => "1h",
-                _ => "/path",
-            };
-            let written = if value == "true" {
-                value.to_owned()
-            } else {
-                format!("'{value}'")
-            };
-            let expected = Setting {
-                name: name.clone(),
-                value: value.to_owned(),
-                source: "file, line 1".to_owned(),
-            };
-            assert!(
-                resolved(&format!("{name} = {written}"), &[])
-                    .settings
-                    .contains(&expected),
-                "{name}"
-            );
-        }
-    }
 }

@@ -258,7 +258,7 @@ pub async fn become_member(peers: &Peers, host: &str, request: AddRequest) -> Re
 }
 
 /// Whether a retry would fail in the same way. A concurrent membership change gives ABORTED and is
-/// retried; see `services::status`.
+/// retried; see `status.rs`.
 pub(super) fn is_permanent(code: Code) -> bool {
     use Code::{
         AlreadyExists, FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated,

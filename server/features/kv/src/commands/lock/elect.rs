@@ -24,7 +24,7 @@ pub struct ElectArgs {
     value: Option<String>,
     /// Print the value of the current leader, and run nothing. The exit code is 4 if there is no
     /// leader.
-    #[arg(long, conflicts_with_all = ["value", "command"])]
+    #[arg(long, conflicts_with_all = ["value", "command", "ttl", "wait", "kill_after"])]
     show: bool,
     #[command(flatten)]
     lock: LockArgs,
