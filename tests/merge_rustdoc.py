@@ -17,7 +17,7 @@ ID_KEYS = {"id", "items", "impls", "fields", "variants", "implementations", "tup
 IDS_PER_CRATE = 10_000_000
 
 
-def renumbered(value: Any, new_ids: dict[int, int], offset: int, is_id: bool = False) -> Any:
+def renumbered(value: object, new_ids: dict[int, int], offset: int, is_id: bool = False) -> object:
     """Returns a part of a description with its new ids."""
     if isinstance(value, bool):
         return value
@@ -27,7 +27,7 @@ def renumbered(value: Any, new_ids: dict[int, int], offset: int, is_id: bool = F
         return [renumbered(one, new_ids, offset, is_id) for one in value]
     if not isinstance(value, dict):
         return value
-    result = {}
+    result: dict[str, object] = {}
     for key, inner in value.items():
         if key == "links":
             result[key] = {}
@@ -63,6 +63,8 @@ def main() -> None:
                 paths[new_id] = entry | {"crate_id": 0 if is_own else entry["crate_id"] + offset}
         for old_id, item in crate["index"].items():
             new_item = renumbered(item, new_ids, offset)
+            assert isinstance(new_item, dict)
+
             if item["crate_id"] == 0:
                 index[new_item["id"]] = new_item
             elif new_item["id"] == int(old_id) + offset:

@@ -90,7 +90,7 @@ fn a_checkpoint_around_any_read_causes_no_false_alarm() {
         round = round.wrapping_add(1);
         // Like a background checkpoint, this one does not wait for the scrub.
         worker.core.checkpoint_at(Speed::Full).unwrap();
-        if round % 3 == 0 {
+        if round.is_multiple_of(3) {
             let from = u16::from(round) * 7;
             let to = u16::from(round) * 7 + 300;
             commit(&worker, |batch| {

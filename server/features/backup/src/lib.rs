@@ -76,7 +76,7 @@ static CALLS: &[Call] = &[
 
 #[derive(Subcommand)]
 enum Commands {
-    Backup(command::BackupArgs),
+    Backup(Box<command::BackupArgs>),
     Restore(Box<restore::RestoreArgs>),
 }
 
@@ -97,7 +97,7 @@ impl Feature for Backups {
 
     fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
         let outcome = match chosen(given)? {
-            Commands::Backup(args) => command::run(args),
+            Commands::Backup(args) => command::run(*args),
             Commands::Restore(args) => restore::run(&args),
         };
         Some(outcome)

@@ -44,7 +44,7 @@ static CALLS: &[Call] = &[
 
 #[derive(Subcommand)]
 enum Commands {
-    Cluster(command::ClusterArgs),
+    Cluster(Box<command::ClusterArgs>),
     Top(Box<top::TopArgs>),
 }
 
@@ -61,7 +61,7 @@ impl Feature for Cluster {
 
     fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
         let outcome = match chosen(given)? {
-            Commands::Cluster(args) => command::run(args),
+            Commands::Cluster(args) => command::run(*args),
             Commands::Top(args) => top::run(&args),
         };
         Some(outcome)

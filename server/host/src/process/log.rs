@@ -28,13 +28,31 @@ pub enum LogFormat {
 /// Parses a filter. The audit log stays on: that is for `--audit off`. openraft, which logs every
 /// retry, stays quiet unless the filter names it.
 pub fn parse_filter(text: &str) -> Result<EnvFilter, String> {
-    let mut filter = EnvFilter::try_new(text).map_err(|error| error.to_string())?;
+    let mut filter =
+        EnvFilter::try_new(with_parts_of_server(text)).map_err(|error| error.to_string())?;
     let is_verbose = filter.max_level_hint() > Some(LevelFilter::ERROR);
     filter = filter.add_directive(directive("audit=info"));
     if is_verbose && !text.contains("openraft") {
         filter = filter.add_directive(directive("openraft=error"));
     }
     Ok(filter)
+}
+
+/// Makes a level for `calamus_server` apply to the crates that the server consists of. A level that
+/// names one of them comes later, and so wins.
+fn with_parts_of_server(filter: &str) -> String {
+    const PARTS: [&str; 3] = ["calamus_host", "calamus_commands", "calamus_feature"];
+    let mut directives = Vec::new();
+    for directive in filter.split(',') {
+        let Some(level) = directive.strip_prefix("calamus_server") else {
+            continue;
+        };
+        if level.is_empty() || level.starts_with('=') {
+            directives.extend(PARTS.map(|part| format!("{part}{level}")));
+        }
+    }
+    directives.push(filter.to_owned());
+    directives.join(",")
 }
 
 fn directive(text: &'static str) -> Directive {
@@ -160,6 +178,26 @@ mod tests {
     use tracing::enabled;
 
     use super::*;
+
+    #[test]
+    fn a_level_for_the_server_reaches_its_host_and_its_features() {
+        let passes = |text: &str| {
+            let subscriber = tracing_subscriber::registry().with(check_filter(text).unwrap());
+            let ask = || {
+                [
+                    enabled!(target: "calamus_host::serve", Level::INFO),
+                    enabled!(target: "calamus_feature_kv", Level::INFO),
+                    enabled!(target: "calamus_engine", Level::INFO),
+                ]
+            };
+            tracing::subscriber::with_default(subscriber, ask)
+        };
+        assert_eq!(passes("warn,calamus_server=info"), [true, true, false]);
+        assert_eq!(
+            passes("calamus_host=off,calamus_server=info"),
+            [false, true, false]
+        );
+    }
 
     #[test]
     fn no_filter_silences_the_audit_log_or_lets_openraft_in_unasked() {

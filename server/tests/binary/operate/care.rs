@@ -1,5 +1,7 @@
 //! Scheduled backups expire, and are restored as a test.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rustix::process::Signal;
@@ -28,13 +30,15 @@ fn state(node: &Node) -> Value {
     run_json(&["cluster", "status", "--endpoints", &node.address]).unwrap()["backups"][0].clone()
 }
 
-/// Flips a byte in a backup, or flips it back.
+/// Flips one bit in place. While a file is written again it has another length, and a node that
+/// looks then sees no such chain at all.
 fn flip(folder: &Path) {
-    let part = folder.join("part-000001");
-    let mut bytes = std::fs::read(&part).unwrap();
-    let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    std::fs::write(&part, bytes).unwrap();
+    let path = folder.join("part-000001");
+    let part = File::options().read(true).write(true).open(path).unwrap();
+    let middle = part.metadata().unwrap().len() / 2;
+    let mut byte = [0];
+    part.read_exact_at(&mut byte, middle).unwrap();
+    part.write_all_at(&[byte[0] ^ 1], middle).unwrap();
 }
 
 #[test]

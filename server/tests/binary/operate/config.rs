@@ -112,7 +112,7 @@ fn sighup_takes_up_targets_and_the_level_and_a_bad_file_changes_nothing() {
     configure(
         home.path(),
         &format!(
-            "log = 'info,calamus_server::services::backup=off'\nno_metrics = true\nworkers = \
+            "log = 'info,calamus_feature_backup=off'\nno_metrics = true\nworkers = \
              7\n{target}"
         ),
     );
