@@ -7,17 +7,22 @@
 //! it.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use calamus_engine::backup::{ObjectWriter, StoreError};
 use object_store::multipart::{MultipartStore, PartId};
 use object_store::path::Path;
 use object_store::{Error, MultipartId, ObjectStoreExt, PutPayload};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 
 use super::{BucketStore, PIECE_BYTES, PIECES_UNDER_WAY, failed};
 
 /// The folder of all notes.
 pub(super) const FOLDER: &str = "calamus-uploads/";
+
+/// How long a dropped upload waits for its pieces that are under way.
+const LAST_PIECES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An object being written. Dropping it aborts its upload.
 pub(super) struct Upload {
@@ -45,6 +50,20 @@ impl Multipart {
             self.sent.push(oldest.await??);
         }
         Ok(())
+    }
+
+    /// Waits for the pieces under way, whatever their results. Returns false if it had to cancel
+    /// one, which the service may then still be storing.
+    async fn end_pieces(&mut self) -> bool {
+        let deadline = Instant::now() + LAST_PIECES_TIMEOUT;
+        let mut all_ended = true;
+        for sending in &mut self.under_way {
+            if timeout_at(deadline, &mut *sending).await.is_err() {
+                sending.abort();
+                all_ended = false;
+            }
+        }
+        all_ended
     }
 }
 
@@ -117,6 +136,21 @@ impl Upload {
         self.multipart = None;
         Ok(())
     }
+
+    /// Aborts the multipart upload, if there is one.
+    async fn give_up(&mut self) -> Result<(), Error> {
+        let Some(mut multipart) = self.multipart.take() else {
+            return Ok(());
+        };
+        // S3 may store a piece that is under way when its upload is aborted. Only another abort
+        // frees that piece, so in that case the note stays for `discard`.
+        let pieces_have_ended = multipart.end_pieces().await;
+        abort(&self.store, &self.name, &multipart.id).await?;
+        if pieces_have_ended {
+            remove_note(&self.store, &multipart.note).await?;
+        }
+        Ok(())
+    }
 }
 
 impl ObjectWriter for Upload {
@@ -146,15 +180,11 @@ impl ObjectWriter for Upload {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        let Some(multipart) = self.multipart.take() else {
+        if self.multipart.is_none() {
             return;
-        };
-        for sending in &multipart.under_way {
-            sending.abort();
         }
-        let aborting = abort(&self.store, &self.name, &multipart.id, &multipart.note);
-        let aborted = self.store.runtime.block_on(aborting);
-        if let Err(error) = aborted {
+        let runtime = self.store.runtime.clone();
+        if let Err(error) = runtime.block_on(self.give_up()) {
             tracing::warn!(
                 %error,
                 object = self.name,
@@ -164,19 +194,17 @@ impl Drop for Upload {
     }
 }
 
-/// Aborts the upload of the object `name`, and removes its note.
-async fn abort(
-    store: &BucketStore,
-    name: &str,
-    id: &MultipartId,
-    note: &Path,
-) -> Result<(), Error> {
+/// Aborts the upload of the object `name`.
+async fn abort(store: &BucketStore, name: &str, id: &MultipartId) -> Result<(), Error> {
     match store.bucket.abort_multipart(&store.path(name), id).await {
         // The upload has ended already. Some services say so with a refusal; a real one would only
         // be repeated.
-        Ok(()) | Err(Error::NotFound { .. } | Error::PermissionDenied { .. }) => {}
-        Err(error) => return Err(error),
+        Err(Error::NotFound { .. } | Error::PermissionDenied { .. }) => Ok(()),
+        aborted => aborted,
     }
+}
+
+async fn remove_note(store: &BucketStore, note: &Path) -> Result<(), Error> {
     match store.bucket.delete(note).await {
         Err(Error::NotFound { .. }) => Ok(()),
         deleted => deleted,
@@ -195,7 +223,8 @@ pub(super) async fn discard(
         if is_abandoned(name) {
             let id = store.bucket.get(&note.location).await?.bytes().await?;
             let id = String::from_utf8_lossy(&id).into_owned();
-            abort(store, name, &id, &note.location).await?;
+            abort(store, name, &id).await?;
+            remove_note(store, &note.location).await?;
         }
     }
     Ok(())
