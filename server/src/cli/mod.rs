@@ -3,6 +3,7 @@
 mod about;
 mod reference;
 
+use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
 
 pub use calamus_commands::common::{ClientArgs, DEFAULT_ENDPOINTS, block_on};
@@ -60,9 +61,9 @@ enum OwnCommand {
     Salvage(salvage::SalvageArgs),
 }
 
-/// Any command of the program, with its arguments.
+/// Any command of the program, with its arguments. They are plain values, so [`Cli`] is unwind-safe.
 #[derive(Debug)]
-struct Given(ArgMatches);
+struct Given(AssertUnwindSafe<ArgMatches>);
 
 impl Subcommand for Given {
     fn augment_subcommands(program: Command) -> Command {
@@ -86,11 +87,11 @@ impl Subcommand for Given {
 
 impl FromArgMatches for Given {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Given, clap::Error> {
-        Ok(Given(matches.clone()))
+        Ok(Given(AssertUnwindSafe(matches.clone())))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        self.0 = matches.clone();
+        *self.0 = matches.clone();
         Ok(())
     }
 }

@@ -48,10 +48,6 @@ pub const PIECE_BYTES: usize = 5 << 20;
 /// The number of pieces uploaded concurrently.
 pub const PIECES_UNDER_WAY: usize = 3;
 
-#[doc(hidden)]
-#[deprecated(note = "use `RetryPolicy`")]
-pub use RetryPolicy as Patience;
-
 /// How failed requests are retried.
 #[derive(Clone, Copy, Debug)]
 pub struct RetryPolicy {
