@@ -110,17 +110,17 @@ async fn work() -> Result<(), Box<dyn Error>> {
     let client = connect().await?;
     let session = client.session().await?;
     let mut made = 0;
-    let mut lost = 0;
+    let mut missed = 0;
     while let Some(payment) = next_payment(&client).await? {
         // A real worker would check the payment here.
         sleep(Duration::from_millis(10)).await;
         if pay(&session, &payment).await? {
             made += 1;
         } else {
-            lost += 1;
+            missed += 1;
         }
     }
     session.close().await?;
-    println!("made {made} payments, and lost {lost} to other workers");
+    println!("made {made} payments, and was too late for {missed}");
     Ok(())
 }

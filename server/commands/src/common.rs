@@ -175,6 +175,7 @@ fn report_waiting(waiting: &Waiting) {
         WaitingReason::NoLeader => {
             "`calamus cluster status` shows the nodes; this command continues after an election"
         }
+        WaitingReason::Refused => "wait; this command sends the call again by itself",
         _ => "",
     };
     waits_for(waiting, next);

@@ -312,6 +312,30 @@ fn the_manual_examples_run_and_print_the_documented_output() {
     assert!(ran > 2, "only {ran} examples were found");
 }
 
+#[test]
+fn the_tutorial_makes_each_payment_once_although_the_leader_is_killed() {
+    let page = std::fs::read_to_string(project().join("docs/guide/tutorial.md")).unwrap();
+    let step = page
+        .split_once("## 8. Kill the leader")
+        .expect("the step")
+        .1;
+    let shown = blocks(step);
+    let [submit, kill, report, balances, ..] = &shown[..] else {
+        panic!("the step has other blocks: {shown:?}");
+    };
+    let temp = tempfile::tempdir().unwrap();
+    let place = Sandbox::new(temp.path());
+
+    place.works(&examples(&submit.1)[0].0);
+    place.works(&format!("set -e\n{}", kill.1.join("\n")));
+    let reported = place.works(&report.1.join("\n"));
+
+    // The other payees are those of earlier steps.
+    let mut expected = balances.1.clone();
+    expected.retain(|line| !line.starts_with("anna") && !line.starts_with("ben"));
+    assert_eq!(reported.lines().collect::<Vec<_>>(), expected);
+}
+
 /// Runs the "Start" section, except for the build and the drill. The drill takes minutes and has
 /// its own test.
 #[test]

@@ -112,6 +112,12 @@ fn hints(layout: &Layout) -> String {
     ] {
         text += &format!("  {} {command}{admin}{endpoints}\n", program());
     }
+    if !on_default_ports {
+        text += &format!(
+            "To leave out --endpoints:\n  export CALAMUS_ENDPOINTS={}\n",
+            layout.endpoints()
+        );
+    }
     if let Some(dir) = layout.certs() {
         let certs = shell_path(&dir);
         let password = shell_path(&dir.join(super::secure::PASSWORD_FILE));
