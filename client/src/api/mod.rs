@@ -8,6 +8,7 @@ pub(crate) mod delete;
 pub(crate) mod lease;
 mod raw;
 pub(crate) mod scan;
+mod services;
 pub(crate) mod session;
 pub(crate) mod tree;
 pub(crate) mod txn;
@@ -18,5 +19,7 @@ pub(crate) mod watch;
 mod client_test;
 #[cfg(test)]
 mod conditions_test;
+#[cfg(test)]
+mod services_test;
 #[cfg(test)]
 mod session_test;

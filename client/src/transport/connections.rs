@@ -109,6 +109,10 @@ impl Connection {
         &self.0.pulse
     }
 
+    pub fn channel(&self) -> Channel {
+        self.0.channel.clone()
+    }
+
     pub fn kv(&self) -> KvClient<Channel> {
         kv(self.0.channel.clone())
     }

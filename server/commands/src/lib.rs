@@ -13,6 +13,7 @@
 //! | [`drill`] | `calamus drill` |
 //! | [`pki`] | `calamus pki` |
 //! | [`offline`] | the commands that read a directory: `check`, `journal`, `page`, `salvage` |
+//! | [`data`] | the flags, the client and the failures of a command that reads or writes data |
 //! | [`args`] | the flags for ranges, reads and time limits |
 //! | [`bytes`] | keys and values as text, hex and JSON |
 //! | [`bar`] | the progress of backups and restores |
@@ -28,6 +29,7 @@ pub mod bar;
 pub mod bytes;
 pub mod common;
 pub mod credentials;
+pub mod data;
 pub mod dev;
 pub mod drill;
 pub mod interrupt;

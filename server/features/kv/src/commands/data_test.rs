@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
 
+use calamus_client::{Client, Options};
 use clap::Parser;
 use serde_json::Value;
 

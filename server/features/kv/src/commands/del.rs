@@ -147,7 +147,7 @@ fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Fa
     if let Some(key) = delete.next_key() {
         document = bytes::with_bytes(document, "next", key, args.hex);
     }
-    args.data.client.tell(&document);
+    args.data.tell(&document);
     let why = match error.map(TxnError::outcome) {
         Some(Outcome::NotCommitted) => message,
         _ => format!("{message}; up to 100000 more keys may be deleted"),

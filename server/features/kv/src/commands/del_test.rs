@@ -1,5 +1,7 @@
 //! Range deletes against a fake node.
 
+use calamus_client::{Client, Options};
+
 use super::data_test::parse;
 use super::fake_test::{Fake, InjectedFault};
 use super::*;

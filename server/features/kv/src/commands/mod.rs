@@ -32,15 +32,13 @@ mod fake_test;
 mod session_test;
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::Path;
 
-use calamus_client::{Client, Options, Outcome, ReadError, ReadFrom, TxnError};
-use calamus_commands::args::seconds;
-use calamus_commands::common::{ClientArgs, block_on, replace_private_file, write};
-use calamus_commands::credentials::CredentialFlags;
+use calamus_commands::common::{block_on, replace_private_file, write};
+pub use calamus_commands::data::DataArgs;
+use calamus_commands::data::next_step;
 use calamus_host::failure::{Exit, Failure};
-use clap::{Args, Subcommand};
+use clap::Subcommand;
 use serde_json::{Value, json};
 
 /// Stands for the count in the answer to a write, if the node withholds it.
@@ -64,91 +62,6 @@ pub enum DataCommand {
     Load(load::LoadArgs),
     /// Close a session that --session opened.
     Session(session::SessionCommandArgs),
-}
-
-/// The options of every data command.
-#[derive(Clone, Debug, Args)]
-pub struct DataArgs {
-    #[command(flatten)]
-    client: ClientArgs,
-    /// Time limit of the command, including retries.
-    #[arg(long, default_value_t = 15.0, value_parser = seconds, value_name = "SECONDS")]
-    timeout: f64,
-    /// Save the cluster's addresses in this file, and use them to find the cluster later.
-    #[arg(long, env = "CALAMUS_TOPOLOGY", value_name = "FILE")]
-    topology: Option<PathBuf>,
-    #[command(flatten)]
-    credentials: CredentialFlags,
-}
-
-impl DataArgs {
-    fn json(&self) -> bool {
-        self.client.json
-    }
-
-    /// Connects. Reads go to the given endpoints in order, so that naming one node reads from that
-    /// node.
-    async fn connect(&self) -> Result<Client, Failure> {
-        self.credentials.apply()?;
-        let deadline = Duration::from_secs_f64(self.timeout);
-        let topology_file = self.topology.clone();
-        let options = Options {
-            deadline,
-            topology_file,
-            read_from: ReadFrom::Endpoints,
-            ..Options::default()
-        };
-        self.client.connect(options).await
-    }
-
-    /// Converts a read error. With `--json`, also prints it.
-    fn read_failed(&self, what: &str, error: &ReadError) -> Failure {
-        self.client
-            .tell(&json!({ "error": error.0.reason, "message": error.0.message }));
-        let failure = Failure::new(format!("{what} failed"), error, next_step(&error.0.reason));
-        if error.0.reason == "no_such_tree" {
-            failure.with_exit(Exit::No)
-        } else {
-            failure
-        }
-    }
-
-    /// Converts a transaction error. With `--json`, also prints it.
-    fn txn_failed(&self, what: &str, error: &TxnError) -> Failure {
-        let unknown = error.outcome() == Outcome::Unknown;
-        let word = if unknown { "unknown" } else { "not_committed" };
-        let failure = error.failure();
-        let attempts = failure.attempts;
-        let error = &failure.reason;
-        let message = &failure.message;
-        self.client.tell(
-            &json!({ "outcome": word, "error": error, "message": message, "attempts": attempts }),
-        );
-        if unknown {
-            let next = "it may have been committed: read before you try again";
-            return Failure::new(format!("{what}: the outcome is unknown"), failure, next)
-                .with_exit(Exit::Unknown);
-        }
-        Failure::new(
-            format!("{what}: not committed, nothing was changed"),
-            failure,
-            next_step(&failure.reason),
-        )
-    }
-}
-
-fn next_step(reason: &str) -> &'static str {
-    match reason {
-        "no_such_tree" => "`calamus trees` lists the trees; `calamus put` creates one",
-        "tree_kind" => {
-            "`calamus values` reads and changes a multi-value tree; get, put and scan are for \
-             plain trees"
-        }
-        "unreachable" | "connection_lost" | "timeout" | "no_leader" => {
-            "check `calamus cluster status`, or name more nodes with --endpoints A,B,C"
-        }
-        _ => "",
-    }
 }
 
 /// The JSON fields that all committed writes share.

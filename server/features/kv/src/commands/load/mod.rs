@@ -362,6 +362,6 @@ fn failure(args: &LoadArgs, file: &str, summary: &Summary, stopped: LoadError) -
     };
     document["error"] = word.into();
     document["message"] = failure.to_string().into();
-    args.data.client.tell(&document);
+    args.data.tell(&document);
     failure
 }
