@@ -47,7 +47,7 @@ impl ConnectError {
 ///
 /// This reads the text that `AttemptError` begins with [`REFUSED`], because the released
 /// [`ConnectError::Unreachable`] holds only text and cannot gain a field.
-pub(super) fn refusal(tried: &[String]) -> Option<(&str, &str)> {
+fn refusal(tried: &[String]) -> Option<(&str, &str)> {
     tried.iter().find_map(|failure| {
         let (address, cause) = failure.split_once(": ")?;
         let why = cause.strip_prefix(REFUSED)?;

@@ -68,6 +68,7 @@ impl Discovery {
             .collect();
         let mut silent = Vec::new();
         while let Some((address, answer)) = probes.next().await {
+            let answer = answer.map_err(|error| error.cause);
             if let Err(why) = answer.and_then(|status| self.learn(&address, status)) {
                 silent.push(format!("{address}: {why}"));
                 continue;

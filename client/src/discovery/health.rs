@@ -54,8 +54,7 @@ impl Discovery {
             None => true,
             Some(Avoided::ByAll) => {
                 let (_, answer) = self.probe(address.to_owned()).await;
-                let learnt = answer.and_then(|status| self.learn(address, status));
-                learnt.is_ok()
+                answer.is_ok_and(|status| self.learn(address, status).is_ok())
             }
             Some(Avoided::ByReads) => {
                 timeout(HEALTHY_READ, self.serves_reads(address)).await == Ok(true)

@@ -8,6 +8,7 @@ pub(crate) mod connect_error;
 mod diagnosis;
 mod dns;
 pub(crate) mod elections;
+mod failed_probes;
 pub(crate) mod frozen;
 pub(crate) mod health;
 pub(crate) mod routing;
@@ -25,6 +26,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::discovery::elections::Elections;
+use crate::discovery::failed_probes::FailedProbes;
 use crate::discovery::routing::{Avoided, Purpose, Routing};
 use crate::discovery::topology::{KnownNode, Topology};
 use crate::discovery::waiting::Diagnostics;
@@ -120,13 +122,13 @@ impl Discovery {
 
     /// Probes all known nodes until one names the leader, and returns the errors of the failed
     /// probes. A caller that arrives during a round waits for it instead of starting another.
-    pub async fn refresh(self: &Arc<Self>) -> Vec<String> {
+    pub async fn refresh(self: &Arc<Self>) -> FailedProbes {
         let before = self.routing().rounds;
         let _one_at_a_time = self.refreshing.lock().await;
         let addresses = {
             let mut routing = self.routing();
             if routing.rounds != before {
-                return Vec::new();
+                return FailedProbes::default();
             }
             routing.refreshed_at = Instant::now();
             routing.addresses(false)
@@ -136,19 +138,23 @@ impl Discovery {
             .into_iter()
             .map(|address| self.probe(address))
             .collect();
-        let mut tried = Vec::new();
+        let mut failed = FailedProbes::default();
         let mut answered = None;
         let mut leader_found = false;
         while let Some((address, result)) = probes.next().await {
-            match result.and_then(|status| self.learn(&address, status)) {
+            let status = match result {
+                Ok(status) => status,
+                Err(error) => {
+                    failed.add_error(&address, &error);
+                    continue;
+                }
+            };
+            match self.learn(&address, status) {
                 Ok(names_leader) => {
                     answered.get_or_insert(address);
                     leader_found = names_leader;
                 }
-                Err(why) => {
-                    tracing::debug!(address, why, "a probe failed");
-                    tried.push(format!("{address}: {why}"));
-                }
+                Err(why) => failed.add(&address, &why),
             }
             if leader_found {
                 break;
@@ -165,7 +171,7 @@ impl Discovery {
             Some(address) => self.refresh_members(address, members_known).await,
             None => self.look_up_names().await,
         }
-        tried
+        failed
     }
 
     /// Fetches the member list in the background. Waits for it only if the client has none.
@@ -185,14 +191,14 @@ impl Discovery {
         let _ = timeout(limit, learning).await;
     }
 
-    /// Returns a node's status, or a short explanation of the failure.
-    pub async fn probe(&self, address: String) -> (String, Result<NodeStatus, String>) {
+    /// Returns a node's status, with its address.
+    pub async fn probe(&self, address: String) -> (String, Result<NodeStatus, AttemptError>) {
         let result = match self.status(&address, false, PROBE_TIMEOUT).await {
             Ok(StatusResponse {
                 node: Some(status), ..
             }) => Ok(status),
-            Ok(_) => Err("its status is empty".to_owned()),
-            Err(error) => Err(error.cause),
+            Ok(_) => Err(AttemptError::lost(&address, "its status is empty")),
+            Err(error) => Err(error),
         };
         (address, result)
     }

@@ -8,8 +8,9 @@ use futures::stream::FuturesUnordered;
 use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::discovery::connect_error::{ConnectError, refusal};
+use crate::discovery::connect_error::ConnectError;
 use crate::discovery::elections::Elections;
+use crate::discovery::failed_probes::FailedProbes;
 use crate::discovery::routing::{Avoided, Routing};
 use crate::discovery::topology::{Topology, TopologyError};
 use crate::discovery::waiting::Diagnostics;
@@ -64,7 +65,7 @@ impl Discovery {
         let begun = Instant::now();
         let mut rng = rand::rngs::SmallRng::from_os_rng();
         for failures in 1.. {
-            let tried = match self.survey().await {
+            let failed = match self.survey().await {
                 Some(silent) => silent,
                 None => self.refresh().await,
             };
@@ -77,10 +78,10 @@ impl Discovery {
 
             let wait = options.backoff.wait(failures, &mut rng);
             let is_out_of_time = begun.elapsed() + wait >= options.deadline;
-            if is_out_of_time || refusal(&tried).is_some() {
+            if is_out_of_time || failed.has_refusal {
                 return Err(ConnectError::Unreachable {
                     waited: begun.elapsed(),
-                    tried,
+                    tried: failed.reasons,
                 });
             }
             sleep(wait).await;
@@ -94,7 +95,7 @@ impl Discovery {
     /// Without a topology file this also chooses the cluster: the one that most addresses belong
     /// to, with the earliest address breaking a tie. The choice must not depend on which node
     /// responds first.
-    async fn survey(self: &Arc<Self>) -> Option<Vec<String>> {
+    async fn survey(self: &Arc<Self>) -> Option<FailedProbes> {
         let addresses = self.routing().addresses(true);
         if self.routing().seeds.len() < 2 {
             return None;
@@ -105,7 +106,7 @@ impl Discovery {
             .map(|address| self.probe(address.clone()))
             .collect();
         let mut answers = Vec::new();
-        let mut silent = Vec::new();
+        let mut silent = FailedProbes::default();
         let mut end = Instant::now() + 2 * PROBE_TIMEOUT;
         while let Ok(Some((address, answer))) = timeout_at(end, probes.next()).await {
             match answer {
@@ -113,7 +114,7 @@ impl Discovery {
                     end = end.min(Instant::now() + SEEDS_GRACE);
                     answers.push((address, status));
                 }
-                Err(why) => silent.push(format!("{address}: {why}")),
+                Err(error) => silent.add_error(&address, &error),
             }
         }
         if answers.is_empty() {

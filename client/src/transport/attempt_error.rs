@@ -10,7 +10,7 @@ use prost::Message;
 use tonic::{Code, Status};
 
 use crate::model::outcome::Failure;
-use crate::transport::cause::{REFUSED, cause, is_other_protocol, never_sent};
+use crate::transport::cause::{REFUSED, cause, is_other_protocol, is_rejection, never_sent};
 
 /// Failure reason: the attempt timed out, on the node or in the client.
 pub(crate) const TIMEOUT: &str = "timeout";
@@ -45,6 +45,8 @@ pub(crate) struct AttemptError {
     pub leader: Option<String>,
     /// The client should drop the connection and avoid the node for a while.
     pub broken: bool,
+    /// Only other credentials can mend it.
+    pub is_refusal: bool,
 }
 
 impl AttemptError {
@@ -60,6 +62,7 @@ impl AttemptError {
             retryable: true,
             leader: None,
             broken: true,
+            is_refusal: is_rejection(why),
         }
     }
 
@@ -83,6 +86,7 @@ impl AttemptError {
             retryable: true,
             leader: None,
             broken: false,
+            is_refusal: false,
         }
     }
 
@@ -101,6 +105,7 @@ impl AttemptError {
             retryable: true,
             leader: None,
             broken: true,
+            is_refusal: false,
         }
     }
 
@@ -116,6 +121,7 @@ impl AttemptError {
             retryable: true,
             leader: None,
             broken: true,
+            is_refusal: false,
         }
     }
 
@@ -173,6 +179,7 @@ impl AttemptError {
             retryable,
             leader,
             broken: detail.reason == BAD_CERTIFICATE,
+            is_refusal,
         }
     }
 
@@ -217,6 +224,7 @@ impl AttemptError {
             retryable: !unimplemented,
             leader: None,
             broken: true,
+            is_refusal: false,
         }
     }
 
@@ -232,6 +240,7 @@ impl AttemptError {
             retryable: true,
             leader: None,
             broken: true,
+            is_refusal: false,
         }
     }
 }

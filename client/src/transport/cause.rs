@@ -5,7 +5,8 @@ use std::{io, iter};
 
 use tonic::Status;
 
-/// Begins the cause of a failure that only other credentials can mend.
+/// Begins the cause of a failure that only other credentials can mend. Only the released
+/// `ConnectError`, which holds nothing but text, reads it back.
 pub(crate) const REFUSED: &str = "refused: ";
 
 /// Whether the peer does not speak HTTP/2. It may be a web server, another database or a TLS port.
@@ -21,6 +22,11 @@ pub(super) fn is_other_protocol(status: &Status) -> bool {
     ];
     let text = status.source().map(chain).unwrap_or_default();
     SIGNS.iter().any(|sign| text.contains(sign))
+}
+
+/// Whether one side of a TLS handshake rejected the other.
+pub(super) fn is_rejection(error: &(dyn Error + 'static)) -> bool {
+    sources(Some(error)).any(|error| error.is::<calamus_tls::Rejected>())
 }
 
 /// Explains briefly why connecting failed.
