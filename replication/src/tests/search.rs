@@ -38,6 +38,11 @@ fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
         };
         peers.iter().all(has).then_some(())
     });
+    // The peers are a quorum without the leader, whose kill would lose what it has not synced yet.
+    retry("the leader has synced all", || {
+        let log = node.engine().log_state();
+        (log.durable == log.last).then_some(())
+    });
     let before = [arrived(&peers[0]), arrived(&peers[1])];
     let term = node.leading().expect("no other node is elected");
     for peer in &peers {
