@@ -18,6 +18,7 @@ pub mod backup {
     /// The backup store for S3-compatible buckets.
     pub mod object {
         #[doc(hidden)]
+        #[deprecated(note = "use `RetryPolicy`")]
         pub use calamus_host::places::object::RetryPolicy as Patience;
         pub use calamus_host::places::object::{
             BucketStore, PIECE_BYTES, PIECES_UNDER_WAY, RetryPolicy,
