@@ -7,7 +7,7 @@ use std::time::Duration;
 use calamus_harness::process::anonymous_bytes;
 use calamus_tests::acknowledged::{Load, values};
 use calamus_tests::cluster::{Cluster, Setup};
-use calamus_tests::wait::{share, until};
+use calamus_tests::wait::share;
 
 /// The most anonymous memory that any node may have at any time, in bytes.
 const MEMORY_LIMIT_BYTES: u64 = 256 << 20;
@@ -94,12 +94,7 @@ async fn seeding_under_load_stays_within_the_memory_limit() {
     }
     cluster.rejoin(node, host);
     watch.track(&cluster, node);
-    // On a busy machine this takes longer than `Cluster::ready` waits.
-    until("the seeded node serves", LIMIT, async || {
-        cluster.assert_running();
-        cluster.nodes()[node].is_serving().await.then_some(())
-    })
-    .await;
+    cluster.ready(node).await;
     cluster.voters().await;
     let mut finished = Vec::new();
     for (source, before) in sources.iter().zip(&before) {
