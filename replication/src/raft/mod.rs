@@ -11,6 +11,7 @@
 //! | `questions` | probes and read indexes, on streams that stay open |
 //! | `promises`, `space` | the votes, acknowledgements and free space that peers have reported |
 //! | `lost_writes` | stops a follower whose leader lacks entries that it has applied |
+//! | `leader_contact` | when the leader was last heard, and when its stream closes |
 //! | `freshness`, `vote_saves` | timing: the staleness of this node, and the latency of saving a vote |
 //!
 //! # Network rules
@@ -32,6 +33,7 @@ pub(crate) mod budget;
 pub mod client;
 pub(crate) mod core;
 pub(crate) mod freshness;
+pub(crate) mod leader_contact;
 pub(crate) mod links;
 pub(crate) mod log_store;
 pub(crate) mod lost_writes;
