@@ -97,6 +97,7 @@ impl Core {
 
     /// Measures the disk, and fits the sizes to it.
     pub(super) fn fit_sizes(&self, store: &Store) {
+        let _fitting = self.fitting.lock();
         let sizes = self.sizes_for(self.usage(store));
         *self.sizes.lock() = sizes;
         self.reserve.set_wanted(sizes.space.reserve_bytes);

@@ -183,6 +183,8 @@ pub(crate) struct Core {
     space_budget: Mutex<write::SpaceBudget>,
     /// The sizes of the options, as last fitted to the disk. No other lock is taken under it.
     sizes: Mutex<Sizes>,
+    /// Held while the sizes are fitted, so that an older measurement never replaces a newer one.
+    fitting: Mutex<()>,
     /// The last time that writers waited for space.
     space_wait: Mutex<Option<fitting::SpaceWait>>,
     /// Disk space set aside for writes that are already accepted.

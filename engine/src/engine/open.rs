@@ -350,6 +350,7 @@ impl Engine {
             bell: Bell::default(),
             space_budget: Mutex::default(),
             sizes: Mutex::new(options.sizes()),
+            fitting: Mutex::default(),
             space_wait: Mutex::default(),
             reserve,
             failed: Mutex::default(),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, LosingDisk};
 
+use crate::journal::JournalMode;
 use crate::space::SpaceLevel;
 use crate::{BatchError, Database, EngineOptions, WriteError};
 
@@ -86,6 +87,42 @@ fn a_full_small_disk_takes_deletes_and_then_puts() {
     database.engine().checkpoint().unwrap();
     assert_eq!(database.engine().space().level, SpaceLevel::Normal);
     put(&database, stored, 2).unwrap();
+}
+
+/// A database on a large disk, of which another program has just left only `free_bytes`. It has no
+/// background thread that could notice the change first.
+fn filled_by_another_program(free_bytes: u64) -> (tempfile::TempDir, Database) {
+    let mut options = with_marks();
+    options.background = false;
+    options.journal.mode = JournalMode::Inline;
+    let (folder, disk, database) = open(4_096 * MIB, options);
+    put(&database, 0, 1).unwrap();
+    database.engine().tend_space().unwrap();
+    disk.set_space_limit(Some(free_bytes));
+    (folder, database)
+}
+
+#[test]
+fn a_delete_is_accepted_as_soon_as_another_program_has_filled_the_disk() {
+    let (_folder, database) = filled_by_another_program(0);
+    assert_eq!(database.engine().space().level, SpaceLevel::DeletesOnly);
+    database
+        .write(|txn| txn.delete("t", &0_u32.to_be_bytes()))
+        .unwrap();
+}
+
+#[test]
+fn the_marks_shrink_as_soon_as_the_disk_does() {
+    let (_folder, database) = filled_by_another_program(100 * MIB);
+    assert_eq!(database.engine().short_of_space(0), None);
+}
+
+#[test]
+fn a_follower_counts_on_small_segments_as_soon_as_the_disk_is_full() {
+    let (_folder, database) = filled_by_another_program(0);
+    let engine = database.engine();
+    assert!(engine.has_room_for(3 * MIB));
+    assert!(!engine.has_room_for(16 * MIB));
 }
 
 #[test]

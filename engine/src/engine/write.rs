@@ -176,7 +176,7 @@ impl Engine {
     pub fn has_room_for(&self, bytes: u64) -> bool {
         let store = self.core.store();
         let waits = store.journal.waits_for() == Some(Shortage::Space);
-        let has_room = !waits && self.core.free_and_reserve() >= self.core.needed(&store, bytes);
+        let has_room = !waits && self.core.can_store(&store, bytes);
         if !has_room {
             self.core.bell.ring();
         }
@@ -185,7 +185,7 @@ impl Engine {
 
     /// The size of the largest frame that may be made now, in bytes, unless the level rejects it.
     /// It is less than the largest frame of the format only on a small disk. `in_flight` is as for
-    /// [`Self::short_of_space`].
+    /// [`Self::short_of_space`]. Call that first: it notices a disk that has just become small.
     #[must_use]
     pub fn frame_limit(&self, in_flight: u64) -> u64 {
         let store = self.core.store();
@@ -223,14 +223,14 @@ impl Engine {
                 SpaceBudget::new(&space, &self.core.sizes().space, segments);
         }
 
-        space.needed_bytes = self.core.needed(&store, bytes);
-        if self.core.free_and_reserve() < space.needed_bytes {
+        if !self.core.can_store(&store, bytes) {
             space.level = SpaceLevel::Full;
         }
         if space.level.admits(footprint) {
             return Ok(());
         }
         self.core.bell.ring();
+        space.needed_bytes = self.core.needed(&store, bytes);
         Err(self.core.disk_full(&space))
     }
 }
@@ -247,6 +247,17 @@ impl Core {
         let checkpointed = self.meta.checkpoint_id();
         let bytes = bytes + CONSENSUS_BYTES.min(store.journal.next_room_bytes() / 16);
         store.journal.space_needed(bytes) + store.journal.bytes_after(checkpointed) + bytes
+    }
+
+    /// Whether `bytes` of new frames fit, if need be in the smaller segments of a disk that has just
+    /// filled up.
+    fn can_store(&self, store: &Store, bytes: u64) -> bool {
+        let fits = || self.free_and_reserve() >= self.needed(store, bytes);
+        if fits() {
+            return true;
+        }
+        self.fit_sizes(store);
+        fits()
     }
 
     /// The size of the frames that every level but the last has space for.
@@ -278,7 +289,20 @@ impl Core {
     }
 
     /// Measures the disk space, counting `in_flight` bytes of frames as accepted.
+    ///
+    /// Another program may have filled the disk since the sizes were last fitted. The marks and the
+    /// ordinary frame of the larger disk would then reject writes that fit, even deletes. So a
+    /// shortage counts only if it remains with sizes that fit the disk as it is now.
     pub(super) fn space_with(&self, store: &Store, in_flight: u64) -> Space {
+        let space = self.space_by_sizes_in_force(store, in_flight);
+        if space.level == SpaceLevel::Normal {
+            return space;
+        }
+        self.fit_sizes(store);
+        self.space_by_sizes_in_force(store, in_flight)
+    }
+
+    fn space_by_sizes_in_force(&self, store: &Store, in_flight: u64) -> Space {
         let needed_bytes = self.needed(store, in_flight);
         let with_ordinary = self.needed(store, in_flight + self.ordinary_frame_bytes(store));
         let for_ordinary = with_ordinary.saturating_sub(needed_bytes);

@@ -201,16 +201,8 @@ async fn all_three() {
         fill(&cluster, node);
     }
     for node in 0..cluster.len() {
-        // A node that is just starting a segment reports "full" until it has taken the space from
-        // its reserve.
-        until("the node accepts only deletes", LIMIT, async || {
-            cluster.assert_running();
-            cluster
-                .status(node)
-                .await
-                .filter(|status| status.space_level == "deletes only")
-        })
-        .await;
+        let status = short(&mut cluster, node).await;
+        assert_eq!(status.space_level, "deletes only", "{status:?}");
     }
     refused(&client, &mut ledger, &mut next).await;
     for node in 0..cluster.len() {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_disk::LosingDisk;
 use calamus_engine::replica::SpaceLevel;
 use calamus_proto::v1::TxnRequest;
 
@@ -19,7 +20,10 @@ struct ShortageRig {
 
 impl ShortageRig {
     fn new() -> Self {
-        let consensus = TestConsensus::new();
+        Self::over(TestConsensus::new())
+    }
+
+    fn over(consensus: Arc<TestConsensus>) -> Self {
         let options = MergerOptions {
             default_timeout: Duration::from_secs(60),
             ..MergerOptions::default()
@@ -97,6 +101,21 @@ async fn each_level_admits_its_transactions_and_reads_continue() {
         ["a", "b", "c", "d", "e", "x"].map(there),
         [true, false, false, true, true, true]
     );
+}
+
+#[tokio::test]
+async fn the_first_batch_after_the_disk_has_shrunk_takes_only_what_fits() {
+    let disk = LosingDisk::new();
+    let rig = ShortageRig::over(TestConsensus::on_disk(Arc::new(disk.clone()), 64 << 20));
+    let small = || txn(vec![put("t", "small", "v")]);
+    rig.submit(small()).await.unwrap();
+    disk.set_space_limit(Some(10 << 20));
+
+    // This value fits into the journal, but not into the data file as well.
+    let large = txn(vec![put("t", "large", &"v".repeat(7 << 20))]);
+    let error = rig.submit(large).await.unwrap_err();
+    assert_eq!(error.reason, reason::DISK_FULL);
+    rig.submit(small()).await.unwrap();
 }
 
 /// Only the rejected transaction is rolled back.

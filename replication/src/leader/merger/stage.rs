@@ -190,13 +190,14 @@ impl Worker {
             Err(error) => return self.refuse_queue(&batch_fault(error)),
         };
 
+        // The measurement comes first, because it may find a smaller disk and so lower the limit.
+        self.shortage = Shortage::measure(self);
         self.limit_record(&mut batch);
         self.layers.begin_batch(&batch);
         let now = Duration::from_micros(self.uptime_micros());
         let wall_micros = self.options.clock.micros();
         self.layers
             .describe_batch(now, wall_micros, runs_on == RunsOn::Runtime);
-        self.shortage = Shortage::measure(self);
         let mut answers = BatchAnswers {
             began: Some(Instant::now()),
             wall_micros,

@@ -8,8 +8,8 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_disk::RealDisk;
 use calamus_disk::ids::{ClusterId, DatabaseId, LogId, RaftId, Term};
+use calamus_disk::{Disk, RealDisk};
 use calamus_engine::Batch;
 use calamus_engine::engine::{Engine, EngineOptions};
 use calamus_engine::journal::{Frame, FrameKind, JournalMode, Payload};
@@ -68,7 +68,7 @@ pub(crate) struct TestConsensus {
 
 const PLENTY: usize = 1 << 40;
 
-fn open(directory: &Path, raft_id: u64, segment_bytes: u64) -> Engine {
+fn open(disk: Arc<dyn Disk>, directory: &Path, raft_id: u64, segment_bytes: u64) -> Engine {
     let identity = NodeIdentity {
         cluster_id: ClusterId(1),
         raft_id: RaftId(raft_id),
@@ -81,7 +81,7 @@ fn open(directory: &Path, raft_id: u64, segment_bytes: u64) -> Engine {
     options.journal.mode = JournalMode::Inline;
     options.background = false;
     Engine::create(
-        Arc::new(RealDisk::new()),
+        disk,
         &directory.join(format!("n{raft_id}")),
         &identity,
         DatabaseId(5),
@@ -98,9 +98,19 @@ impl TestConsensus {
 
     /// Like [`Self::new`], with the given journal segment size.
     pub(crate) fn with_segments(segment_bytes: u64) -> Arc<Self> {
+        Self::on_disk(Arc::new(RealDisk::new()), segment_bytes)
+    }
+
+    /// Like [`Self::with_segments`], with the node under test on `disk`.
+    pub(crate) fn on_disk(disk: Arc<dyn Disk>, segment_bytes: u64) -> Arc<Self> {
         let directory = tempfile::tempdir().unwrap();
-        let engine = open(directory.path(), 1, segment_bytes);
-        let follower = open(directory.path(), 2, segment_bytes);
+        let engine = open(disk, directory.path(), 1, segment_bytes);
+        let follower = open(
+            Arc::new(RealDisk::new()),
+            directory.path(),
+            2,
+            segment_bytes,
+        );
         Arc::new(Self {
             engine,
             follower,
