@@ -131,12 +131,16 @@ impl Engine {
         }
     }
 
-    /// The bytes of journal from the frame at `index` to the last frame. Returns 0 if either is not
-    /// on disk.
+    /// The bytes of journal from the frame at `index` to the last frame on disk. Returns 0 if the
+    /// frame at `index` is purged, or not yet written.
     #[must_use]
     pub fn journal_bytes_from(&self, index: LogIndex) -> u64 {
         let store = self.core.store();
-        journal_distance(&store, index, store.journal.last()).unwrap_or(0)
+        let bytes_to = |end| journal_distance(&store, index, end);
+        // Under load, the last frame usually still waits for the writer.
+        bytes_to(store.journal.last())
+            .or_else(|| bytes_to(store.journal.durable()))
+            .unwrap_or(0)
     }
 
     /// The log id of the frame at `index`, if the journal still has it.

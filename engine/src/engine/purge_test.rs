@@ -4,12 +4,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use calamus_disk::ids::{DatabaseId, LogIndex};
-use calamus_disk::{Disk, SimDisk};
+use calamus_disk::ids::{DatabaseId, LogIndex, Term};
+use calamus_disk::{Disk, LosingDisk, SimDisk};
 
-use super::rig_test::{commit, identity, options};
+use super::log::Vote;
+use super::rig_test::{commit, commit_later, identity, options};
 use super::{Engine, EngineOptions, PinError};
-use crate::journal::JournalOptions;
+use crate::journal::{JournalMode, JournalOptions};
 
 /// An engine without journal retention.
 fn engine(name: &str) -> Engine {
@@ -226,4 +227,35 @@ fn a_pin_survives_seeding_unless_its_frames_are_missing() {
     drop(high);
     write(&target, 64 << 10);
     assert!(purge(&target) > end);
+}
+
+/// The limits of seedings and backups rest on this size.
+#[test]
+fn the_kept_journal_has_its_size_while_the_last_frame_waits_for_the_writer() {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = LosingDisk::new();
+    let mut options = options();
+    options.journal.mode = JournalMode::Threaded;
+    let shared = Arc::new(disk.clone());
+    let engine =
+        Engine::create(shared, folder.path(), &identity(1), DatabaseId(9), options).unwrap();
+    write(&engine, 64 << 10);
+    let when_idle = engine.journal_bytes_from(LogIndex(0));
+    assert!(when_idle > 0);
+
+    // The writer hangs in the sync of the vote, so the frame after it stays queued.
+    let frame = commit_later(&engine, |batch| {
+        batch.put("t", b"k", b"last").expect("fits");
+    });
+    let vote = Vote {
+        term: Term(1),
+        node: None,
+        committed: false,
+    };
+    disk.hang_syncs(true);
+    engine.save_vote(vote, Box::new(drop)).unwrap();
+    engine.append(vec![frame.unwrap()], Box::new(drop)).unwrap();
+    let when_busy = engine.journal_bytes_from(LogIndex(0));
+    disk.hang_syncs(false);
+    assert_eq!(when_busy, when_idle);
 }

@@ -70,14 +70,14 @@ async fn trim(engine: &Engine, core: &Core) -> Result<(), String> {
     } else {
         0
     };
-    let held = core.seed_holds.lowest(most, |held| {
+    let purged = engine.log_state().last_purged.map(|last| last.index);
+    let held = core.seed_holds.lowest(purged, most, |held| {
         engine.journal_bytes_from(LogIndex(held.0.saturating_add(1)))
     });
     let limit = held
         .map_or(limit.index, |held| held.min(limit.index))
         .min(checkpointed.index);
-    let purged = engine.log_state().last_purged;
-    if purged.is_none_or(|purged| purged.index < limit) {
+    if purged.is_none_or(|purged| purged < limit) {
         core.purge(limit).await?;
     }
     Ok(())

@@ -186,8 +186,12 @@ impl SeedHolds {
 
     /// The lowest held index, ignoring holds that retain more than `most` bytes. `bytes_from`
     /// returns the size of the journal after an index.
+    ///
+    /// A hold before `purged` is ignored too. Its log is gone, so it could only prevent every later
+    /// purge.
     pub(crate) fn lowest(
         &self,
+        purged: Option<LogIndex>,
         most: u64,
         bytes_from: impl Fn(LogIndex) -> u64,
     ) -> Option<LogIndex> {
@@ -197,6 +201,7 @@ impl SeedHolds {
             .values()
             .flatten()
             .copied()
+            .filter(|held| Some(*held) >= purged)
             .filter(|held| bytes_from(*held) <= most)
             .min()
     }
@@ -248,17 +253,28 @@ mod tests {
         let hold = holds.hold(LogId::new(1, 10));
         // A journal that ends at `end`, with one byte per entry.
         let from = |end: u64| move |held: LogIndex| end - held.0;
-        assert_eq!(holds.lowest(100, from(110)), Some(LogIndex(10)));
-        assert_eq!(holds.lowest(100, from(111)), None);
+        assert_eq!(holds.lowest(None, 100, from(110)), Some(LogIndex(10)));
+        assert_eq!(holds.lowest(None, 100, from(111)), None);
         hold.reached(LogId::new(1, 90));
         assert_eq!(
-            holds.lowest(100, from(110)),
+            holds.lowest(None, 100, from(110)),
             Some(LogIndex(10)),
             "replication resumes there"
         );
-        assert_eq!(holds.lowest(100, from(111)), Some(LogIndex(90)));
+        assert_eq!(holds.lowest(None, 100, from(111)), Some(LogIndex(90)));
         drop(hold);
-        assert_eq!(holds.lowest(100, from(90)), None);
+        assert_eq!(holds.lowest(None, 100, from(90)), None);
+    }
+
+    #[test]
+    fn a_hold_counts_until_the_entry_after_it_is_purged() {
+        let holds = SeedHolds::default();
+        let hold = holds.hold(LogId::new(1, 10));
+        hold.reached(LogId::new(1, 90));
+        let lowest = |purged| holds.lowest(Some(LogIndex(purged)), 100, |_| 0);
+        assert_eq!(lowest(10), Some(LogIndex(10)));
+        assert_eq!(lowest(11), Some(LogIndex(90)));
+        assert_eq!(lowest(91), None);
     }
 
     fn node(name: &str) -> NodeInfo {

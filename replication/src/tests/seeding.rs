@@ -311,3 +311,15 @@ fn a_voter_that_verifies_its_seeding_votes() {
     write_range(&cluster, 3000..3005);
     cluster.close();
 }
+
+/// A crowded disk, or the limit, has overridden the hold once. It must not come back into force.
+#[test]
+fn a_seeding_whose_log_is_gone_prevents_no_further_purge() {
+    let cluster = TestCluster::start(1);
+    purge_past(&cluster, 1);
+    let leader = cluster.leader();
+    let _hold = leader.node().core().seed_holds.hold(LogId::new(1, 1));
+    let last = leader.engine().log_state().last.expect("a log");
+    purge_past(&cluster, last.index.0);
+    cluster.close();
+}
