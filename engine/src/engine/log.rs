@@ -132,15 +132,11 @@ impl Engine {
     }
 
     /// The bytes of journal from the frame at `index` to the last frame on disk. Returns 0 if the
-    /// frame at `index` is purged, or not yet written.
+    /// frame at `index` is not on disk.
     #[must_use]
     pub fn journal_bytes_from(&self, index: LogIndex) -> u64 {
         let store = self.core.store();
-        let bytes_to = |end| journal_distance(&store, index, end);
-        // Under load, the last frame usually still waits for the writer.
-        bytes_to(store.journal.last())
-            .or_else(|| bytes_to(store.journal.durable()))
-            .unwrap_or(0)
+        journal_distance(&store, index, store.journal.last()).unwrap_or(0)
     }
 
     /// The log id of the frame at `index`, if the journal still has it.
@@ -174,9 +170,14 @@ impl Engine {
     }
 }
 
-/// The bytes of journal between the starts of two frames; `None` unless both are on disk.
+/// The bytes of journal between the starts of two frames; `None` unless the first is on disk.
+///
+/// The distance ends at the last durable frame. Under load, the last frame usually still waits for
+/// the writer. So may the applied one, because a quorum can commit it without this node.
 pub(super) fn journal_distance(store: &Store, from: LogIndex, to: Option<LogId>) -> Option<u64> {
-    store.journal.distance(from, to?.index)
+    let durable = store.journal.durable()?;
+    let end = to?.index.min(durable.index);
+    store.journal.distance(from, end)
 }
 
 #[cfg(test)]

@@ -229,13 +229,14 @@ fn a_pin_survives_seeding_unless_its_frames_are_missing() {
     assert!(purge(&target) > end);
 }
 
-/// The limits of seedings and backups rest on this size.
+/// Checkpoints, and the limits of seedings and backups, rest on this size.
 #[test]
 fn the_kept_journal_has_its_size_while_the_last_frame_waits_for_the_writer() {
     let folder = tempfile::tempdir().unwrap();
     let disk = LosingDisk::new();
     let mut options = options();
     options.journal.mode = JournalMode::Threaded;
+    options.checkpoint_journal_bytes = 4 << 10;
     let shared = Arc::new(disk.clone());
     let engine =
         Engine::create(shared, folder.path(), &identity(1), DatabaseId(9), options).unwrap();
@@ -246,7 +247,8 @@ fn the_kept_journal_has_its_size_while_the_last_frame_waits_for_the_writer() {
     // The writer hangs in the sync of the vote, so the frame after it stays queued.
     let frame = commit_later(&engine, |batch| {
         batch.put("t", b"k", b"last").expect("fits");
-    });
+    })
+    .expect("a change");
     let vote = Vote {
         term: Term(1),
         node: None,
@@ -254,8 +256,14 @@ fn the_kept_journal_has_its_size_while_the_last_frame_waits_for_the_writer() {
     };
     disk.hang_syncs(true);
     engine.save_vote(vote, Box::new(drop)).unwrap();
-    engine.append(vec![frame.unwrap()], Box::new(drop)).unwrap();
+    engine.append(vec![frame.clone()], Box::new(drop)).unwrap();
+    engine.apply(&frame).unwrap();
+    let checkpoint_lag = engine.status().checkpoint_lag_bytes;
+    let is_checkpoint_due = engine.core.checkpoint_due(&engine.core.store());
     let when_busy = engine.journal_bytes_from(LogIndex(0));
     disk.hang_syncs(false);
+
     assert_eq!(when_busy, when_idle);
+    assert_eq!(checkpoint_lag, when_idle);
+    assert!(is_checkpoint_due);
 }

@@ -8,9 +8,9 @@
 //! reading, which would stop the leader. openraft waits for its streams and then calls
 //! [`crate::raft::log_store`].
 //!
-//! A slow or dead follower retains no log; it is seeded when it returns. A running seeding retains
-//! up to [`NodeConfig::seed_hold_bytes`](crate::options::NodeConfig), independently of the
-//! retention:
+//! A follower whose stream has failed retains no log; it is seeded when it returns. A running
+//! seeding retains up to [`NodeConfig::seed_hold_bytes`](crate::options::NodeConfig), independently
+//! of the retention:
 //! - The leader keeps the log after the declared snapshot, where replication resumes. If that
 //!   exceeds the limit, it still keeps the log after the end of the seeding.
 //! - The source keeps the log that it has yet to stream, and drops a receiver that lags by more
