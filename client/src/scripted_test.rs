@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use calamus_harness::ports::free_address;
 use calamus_proto::v1::cluster_server::{Cluster, ClusterServer};
 use calamus_proto::v1::error_detail::OutcomeClass;
 use calamus_proto::v1::kv_server::{Kv, KvServer};
@@ -87,8 +88,9 @@ pub struct Fake {
 }
 
 impl Fake {
+    /// The port stays reserved after the node has ended, so that no other test answers there.
     pub fn start() -> Fake {
-        Fake::start_at("127.0.0.1:0")
+        Fake::start_at(&free_address().unwrap())
     }
 
     pub fn start_at(address: &str) -> Fake {

@@ -323,9 +323,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_refused_connection_is_not_committed() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
-        drop(listener);
+        let address = calamus_harness::ports::free_address().unwrap();
         let error = forwarding()
             .forward(&leader(address.clone()), TxnRequest::default())
             .await

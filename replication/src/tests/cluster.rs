@@ -13,6 +13,7 @@ use calamus_disk::ids::Term;
 use calamus_disk::{Disk, LosingDisk, RealDisk};
 use calamus_engine::care::check_directory;
 use calamus_engine::replica::{Engine, NodeIdentity};
+use calamus_harness::ports::free_address;
 use calamus_proto::v1 as proto;
 use calamus_proto::v1::{AddRequest, TxnResponse};
 use parking_lot::Mutex;
@@ -46,8 +47,8 @@ pub(super) struct TestNode {
 impl TestNode {
     /// Starts a node on a new directory and a free port.
     pub(super) fn create(root: &Path, name: &str, raft_id: u64, config: &NodeConfig) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let address = listener.local_addr().expect("bound").to_string();
+        let address = free_address().expect("a free port");
+        let listener = TcpListener::bind(&address).expect("a reserved port");
         let identity = support::identity(raft_id, name, &address);
         let directory = root.join(format!("{name}-{raft_id}"));
         let disk = LosingDisk::new();
@@ -69,11 +70,9 @@ impl TestNode {
 
     /// Starts a node on the directory that `make` creates for its address.
     pub(super) fn in_directory(directory: &Path, make: impl FnOnce(&Path, &str)) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        make(
-            directory,
-            &listener.local_addr().expect("bound").to_string(),
-        );
+        let address = free_address().expect("a free port");
+        let listener = TcpListener::bind(&address).expect("a reserved port");
+        make(directory, &address);
         let disk = LosingDisk::new();
         let opened = Engine::open(Arc::new(disk.clone()), directory, support::options());
         let (engine, _) = opened.expect("the directory opens");

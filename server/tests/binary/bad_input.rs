@@ -263,10 +263,7 @@ fn a_directory_belongs_to_one_process_one_name_and_one_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let other = temp.path().join("other");
-    let mut node = Node::start(
-        &dir,
-        &["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"],
-    );
+    let mut node = Node::bootstrap(&dir, "n1");
     let mut second = Node::bootstrap(&other, "n1");
 
     let pid = node.process.id().to_string();

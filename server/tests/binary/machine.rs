@@ -9,7 +9,9 @@ use std::process::{Command, Stdio};
 
 use rustix::process::Signal;
 
-use crate::common::{BINARY, Node, Process, calamus, run, serve_command, stderr, wait_for};
+use crate::common::{
+    BINARY, Node, Process, calamus, free_address, run, serve_command, stderr, wait_for,
+};
 
 const NEW: [&str; 5] = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"];
 
@@ -247,7 +249,7 @@ fn node_on_a_controlled_disk(dir: &Path, control: &Path) -> Node {
     std::fs::write(control, "").unwrap();
     let mut command = calamus_harness::serve::command(calamus(&[]), &["drill-node"], dir);
     command
-        .args(NEW)
+        .args(["--name", "n1", "--listen", &free_address(), "--bootstrap"])
         .env("CALAMUS_RESERVE_MIB", "8")
         .env("CALAMUS_DISK", "losing")
         .env("CALAMUS_DISK_CONTROL", control);

@@ -24,7 +24,8 @@ pub(super) struct Target {
 
 impl Target {
     pub(super) async fn start() -> Target {
-        let listener = TcpListener::bind("127.0.0.1:0")
+        let address = crate::ports::free_address().expect("a free port");
+        let listener = TcpListener::bind(address)
             .await
             .expect("there is a free port");
         let address = listener.local_addr().expect("it is bound");
