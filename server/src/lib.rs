@@ -27,3 +27,11 @@ pub use self::embed::*;
 
 /// The features that `Cargo.toml` lists, in the order of their names.
 const FEATURES: Features = Features(include!(concat!(env!("OUT_DIR"), "/features.rs")));
+
+/// The program's features, for the simulation, which adds one of its own.
+#[cfg(feature = "fault-door")]
+#[doc(hidden)]
+#[must_use]
+pub fn features() -> Features {
+    FEATURES
+}

@@ -4,12 +4,14 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Instant;
 
+use calamus_client::Entry;
+
 use crate::checker::{self, Bounds};
 use crate::history::{
     ClientId, Element, Key, KeyHistory, Outcome, Step, TransactionCall, TransactionHistory,
     TransactionResult, file,
 };
-use crate::load::{CallOutcome, Histories, Lists};
+use crate::load::{CallOutcome, Histories, Lists, decode_lists};
 use crate::timeline::{CallKind, Ending, Gap, MarkKind, Recorded, gaps};
 use crate::verdict::{Judgement, Verdict};
 
@@ -74,6 +76,34 @@ pub(super) async fn all(histories: Histories, lists: Option<Lists>) -> Checked {
     checked
         .await
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+}
+
+/// Checks a load's records against the final `entries` of its [lists](crate::load::LISTS). Returns
+/// a description of each violation. A history that a checker cannot decide counts as one.
+pub async fn violations(histories: Histories, entries: &[Entry]) -> Vec<String> {
+    let lists = match decode_lists(entries) {
+        Ok(lists) => lists,
+        Err(error) => return vec![error.to_string()],
+    };
+    let checked = all(histories, Some(lists)).await;
+    let mut found = Vec::new();
+    let Appends {
+        lost,
+        doubled,
+        risen,
+    } = checked.appends;
+    if lost + doubled + risen > 0 {
+        found.push(format!(
+            "of the appends, {lost} were acknowledged and are lost, {doubled} ran twice, and \
+             {risen} ran although they were refused"
+        ));
+    }
+    for judgement in [checked.of_keys, checked.of_transactions] {
+        if let Judgement::Bad(why) | Judgement::Undecided(why) = judgement {
+            found.push(why);
+        }
+    }
+    found
 }
 
 impl Checked {

@@ -32,6 +32,7 @@ mod watch;
 
 use std::time::Duration;
 
+pub use check::violations;
 pub use list::{Scenario, all, find, standard};
 pub use monitoring::Monitoring;
 pub use run::{Settings, run, run_monitored, run_prepared};

@@ -12,7 +12,7 @@
 //! | `CALAMUS_DISK_CONTROL` | a file that sets the faults at run time, one per line: `sync_delay_ms N`, `space_limit N`, `hang_syncs`, `fail_syncs`; unlisted faults are off |
 //!
 //! Node faults always need the feature. `CALAMUS_MUTANTS` selects further faults in
-//! `calamus_replication`.
+//! `calamus_replication` and in the engine.
 //!
 //! | variable | node fault |
 //! | --- | --- |

@@ -13,6 +13,7 @@ pub mod faults;
 pub mod file;
 pub mod flags;
 pub mod memory;
+pub mod overrides;
 pub mod security;
 mod seed_source;
 mod sizes;
@@ -317,6 +318,9 @@ pub struct ServeConfig {
     /// Set by `calamus etcd serve`.
     #[arg(skip)]
     pub as_etcd: Option<as_etcd::AsEtcd>,
+    /// Set by the simulation.
+    #[arg(skip)]
+    pub overrides: overrides::Overrides,
 }
 
 /// The flags for metrics and the log.

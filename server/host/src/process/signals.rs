@@ -53,6 +53,7 @@ pub struct ShutdownSignals {
     terminate: Signal,
     interrupt: Signal,
     no_hand_over: Signal,
+    stop: Arc<Notify>,
     harmless: Harmless,
     /// Notified for each SIGHUP.
     pub reload: Arc<Notify>,
@@ -61,8 +62,9 @@ pub struct ShutdownSignals {
 }
 
 impl ShutdownSignals {
-    /// Installs the handlers, including those for the ignored signals.
-    pub fn new() -> Result<ShutdownSignals, Failure> {
+    /// Installs the handlers, including those for the ignored signals. A notification of `stop`
+    /// counts as SIGUSR1.
+    pub fn new(stop: Arc<Notify>) -> Result<ShutdownSignals, Failure> {
         let terminate = take(SignalKind::terminate())?;
         let interrupt = take(SignalKind::interrupt())?;
         let no_hand_over = take(SignalKind::user_defined1())?;
@@ -70,6 +72,7 @@ impl ShutdownSignals {
             terminate,
             interrupt,
             no_hand_over,
+            stop,
             harmless: Harmless::new()?,
             reload: Arc::default(),
             received: false,
@@ -83,6 +86,7 @@ impl ShutdownSignals {
                 _ = self.terminate.recv() => break true,
                 _ = self.interrupt.recv() => break true,
                 _ = self.no_hand_over.recv() => break false,
+                () = self.stop.notified() => break false,
                 signal = self.harmless.next() => match signal {
                     "SIGHUP" => self.reload.notify_one(),
                     _ => tracing::info!(

@@ -90,7 +90,7 @@ pub fn run(mut config: ServeConfig, features: Features, gate: FaultGate) -> Resu
 async fn serve(config: &ServeConfig, features: Features, gate: FaultGate) -> Result<(), Failure> {
     // Install the handlers first, so that a signal during a long recovery does not kill the
     // process.
-    let mut signals = ShutdownSignals::new()?;
+    let mut signals = ShutdownSignals::new(config.overrides.stop.clone())?;
     let ended = run_node(config, features, gate, &mut signals).await;
     let Err(failure) = &ended else {
         return ended;

@@ -86,7 +86,10 @@ pub(super) async fn prepare(
     let ports = certificates::load(&config)?;
     config.peers = Peers::new(ports.dialer().into());
     let audit = Audit::open(&config.security, ports.has_tls())?;
-    let disk = faults::from_environment(gate)?;
+    let disk = match &config.overrides.disk {
+        Some(disk) => Arc::clone(disk),
+        None => faults::from_environment(gate)?,
+    };
     let protections = Protections::check(&*disk, &config, &ports, &targets)?;
 
     let features = features.create();

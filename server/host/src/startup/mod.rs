@@ -36,8 +36,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_disk::Disk;
 use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
+use calamus_disk::{Disk, FailPoints};
 use calamus_engine::EngineOptions;
 use calamus_engine::replica::{Engine, NodeIdentity};
 use directory::DirectoryState;
@@ -135,6 +135,10 @@ fn options(config: &ServeConfig) -> Result<EngineOptions, Failure> {
     options.scrub_bytes_per_second = u64::from(config.scrub_mib_s) << 20;
     options.scrub_pass = Duration::from_secs(config.scrub_pass_s.into());
     options.split_percent = faults::split_percent().unwrap_or(options.split_percent);
+    options.fail_points = FailPoints::from_environment();
+    if let Some(adjust) = &config.overrides.adjust_engine {
+        adjust(&mut options);
+    }
     Ok(options)
 }
 

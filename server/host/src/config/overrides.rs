@@ -1,0 +1,34 @@
+//! What the simulation replaces in a node. No flag reaches these.
+
+use std::fmt;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::Arc;
+
+use calamus_disk::Disk;
+use calamus_engine::EngineOptions;
+use tokio::sync::Notify;
+
+/// Changes the options that the flags have given the engine.
+pub type AdjustEngine = Arc<dyn Fn(&mut EngineOptions) + Send + Sync>;
+
+/// The default replaces nothing.
+#[derive(Clone, Default)]
+pub struct Overrides {
+    /// The disk of the node's directory.
+    pub disk: Option<Arc<dyn Disk>>,
+    /// Can set sizes far below those that the flags allow.
+    pub adjust_engine: Option<AdjustEngine>,
+    /// Stops this node as SIGUSR1 would. A signal would reach all nodes of the process.
+    pub stop: Arc<Notify>,
+}
+
+// The released command line contains the configuration, and is unwind-safe. A node does not
+// continue after a panic of its host.
+impl UnwindSafe for Overrides {}
+impl RefUnwindSafe for Overrides {}
+
+impl fmt::Debug for Overrides {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Overrides").finish_non_exhaustive()
+    }
+}

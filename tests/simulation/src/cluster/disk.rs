@@ -1,0 +1,232 @@
+//! The disk as a node's process sees it: a [`SimDisk`] whose syncs take time.
+//!
+//! A power cut at a random time seldom meets a rare write. A [`Trap`] therefore counts the calls on
+//! one kind of file, and cuts the power at one of them, or shortly after it.
+
+use std::collections::VecDeque;
+use std::io::IoSlice;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
+
+use super::{Member, cluster, directory};
+use crate::kernel;
+
+/// How often a sync on a hanging disk looks whether the disk works again.
+const HANG_POLL: Duration = Duration::from_millis(50);
+/// Until later writes attest it, damage to a write looks like a torn frame, which is dropped.
+const ATTESTING_WRITES: usize = 4;
+const REMEMBERED_WRITES: usize = 64;
+
+#[derive(Clone, Debug, Default)]
+pub struct DiskFaults {
+    /// What each sync takes in addition.
+    pub sync_delay: Duration,
+    pub hangs: bool,
+    /// The most bytes that all files may have.
+    pub space_limit: Option<u64>,
+    pub trap: Option<Trap>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Trap {
+    /// A component of the paths whose writes and syncs count. `None` means all paths.
+    pub file: Option<&'static str>,
+    /// How many calls pass.
+    pub calls: u32,
+    /// The time from the next call to the power cut. With zero, the call does not happen.
+    pub delay: Duration,
+}
+
+/// The latest writes of a process to its journal, oldest first.
+#[derive(Default)]
+pub(super) struct JournalWrites(VecDeque<(PathBuf, Range<u64>)>);
+
+fn has_component(path: &Path, name: &str) -> bool {
+    path.iter().any(|component| component == name)
+}
+
+impl Member {
+    /// Springs the trap if this call is the one that it waits for.
+    fn before_change(&self, path: &Path) {
+        let mut state = self.state();
+        let Some(trap) = &mut state.disk_faults.trap else {
+            return;
+        };
+        if trap.file.is_some_and(|file| !has_component(path, file)) {
+            return;
+        }
+        if trap.calls > 0 {
+            trap.calls -= 1;
+            return;
+        }
+        let delay = trap.delay;
+        state.disk_faults.trap = None;
+        state.power_ends_at = Some(kernel::now() + delay);
+        drop(state);
+        if delay.is_zero() {
+            self.spring_trap();
+            kernel::exit();
+        }
+    }
+
+    /// Takes the time of a sync. Nothing becomes durable before its end.
+    fn before_sync(&self, path: &Path) {
+        let usual = cluster()
+            .plan
+            .sync_time
+            .mul_f32(rand::random_range(0.3..1.0));
+        let delay = self.state().disk_faults.sync_delay;
+        std::thread::sleep(usual + delay);
+        while self.state().disk_faults.hangs {
+            std::thread::sleep(HANG_POLL);
+        }
+        self.before_change(path);
+    }
+
+    /// The data file of the newest generation.
+    pub fn data_file(&self) -> Option<Arc<dyn DiskFile>> {
+        let disk = self.state().disk.clone();
+        let names = disk.list_dir(directory()).ok()?;
+        let number_of = |name: &String| name.strip_prefix('g')?.parse::<u64>().ok();
+        let newest = names.iter().filter_map(number_of).max()?;
+        let path = directory().join(format!("g{newest}/data"));
+        disk.open(&path, OpenMode::Read).ok()
+    }
+
+    /// Flips one bit of the data file, or of a recent frame. Returns where, if there was a place.
+    pub fn rot(&self) -> Option<String> {
+        let (path, range) = if rand::random() {
+            let file = self.data_file()?;
+            (file.path().to_owned(), 0..file.len().ok()?)
+        } else {
+            let state = self.state();
+            let writes = &state.journal_writes.0;
+            let attested = writes.len().checked_sub(ATTESTING_WRITES + 1)?;
+            writes[rand::random_range(0..=attested)].clone()
+        };
+        let mut state = self.state();
+        let length = state.disk.open(&path, OpenMode::Read).ok()?.len().ok()?;
+        if range.is_empty() || range.end > length {
+            return None;
+        }
+        let offset = rand::random_range(range);
+        state.disk.flip_bit(&path, offset, rand::random_range(0..8));
+        state.had_rot = true;
+        Some(format!("byte {offset} of {}", path.display()))
+    }
+
+    /// Lets the files grow by at most `bytes`.
+    pub fn fill_disk(&self, bytes: u64) {
+        const HUGE: u64 = 1 << 40;
+        let mut state = self.state();
+        state.disk.set_space_limit(Some(HUGE));
+        let free = state.disk.free_bytes(directory()).expect("it has power");
+        let limit = Some(HUGE - free + bytes);
+        state.disk.set_space_limit(limit);
+        state.disk_faults.space_limit = limit;
+        state.had_full_disk = true;
+    }
+}
+
+pub(super) struct NodeDisk {
+    member: &'static Member,
+    disk: SimDisk,
+}
+
+impl NodeDisk {
+    pub fn of(member: &'static Member) -> NodeDisk {
+        let disk = member.state().disk.clone();
+        NodeDisk { member, disk }
+    }
+}
+
+impl DiskInFront for NodeDisk {
+    fn behind(&self) -> &dyn Disk {
+        &self.disk
+    }
+
+    fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
+        Ok(Arc::new(NodeFile {
+            member: self.member,
+            file: self.disk.open(path, mode)?,
+        }))
+    }
+
+    fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError> {
+        self.member.before_change(to);
+        if self.disk.list_dir(from).is_err() {
+            return self.disk.rename(from, to);
+        }
+        // `SimDisk` renames only files. No power cut can come between these steps.
+        move_directory(&self.disk, from, to)?;
+        for parent in [from.parent(), to.parent()].into_iter().flatten() {
+            self.disk.sync_dir(parent)?;
+        }
+        Ok(())
+    }
+
+    fn sync_dir(&self, path: &Path) -> Result<(), StorageError> {
+        self.member.before_sync(path);
+        self.disk.sync_dir(path)
+    }
+}
+
+fn move_directory(disk: &SimDisk, from: &Path, to: &Path) -> Result<(), StorageError> {
+    disk.create_dir_all(to)?;
+    for name in disk.list_dir(from)? {
+        let entry = from.join(&name);
+        if disk.list_dir(&entry).is_ok() {
+            move_directory(disk, &entry, &to.join(name))?;
+        } else {
+            disk.rename(&entry, &to.join(name))?;
+        }
+    }
+    disk.sync_dir(to)?;
+    disk.remove_dir_all(from)
+}
+
+struct NodeFile {
+    member: &'static Member,
+    file: Arc<dyn DiskFile>,
+}
+
+impl FileInFront for NodeFile {
+    fn behind(&self) -> &dyn DiskFile {
+        &*self.file
+    }
+
+    fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
+        let path = self.file.path();
+        self.member.before_change(path);
+        self.file.write_at(parts, offset)?;
+        if has_component(path, "journal") {
+            let length: usize = parts.iter().map(|part| part.len()).sum();
+            let writes = &mut self.member.state().journal_writes.0;
+            if writes.len() == REMEMBERED_WRITES {
+                writes.pop_front();
+            }
+            writes.push_back((path.to_owned(), offset..offset + length as u64));
+        }
+        Ok(())
+    }
+
+    fn sync_data(&self) -> Result<(), StorageError> {
+        self.member.before_sync(self.file.path());
+        self.file.sync_data()
+    }
+
+    /// Has the effect of writing zeros, without the copying.
+    fn write_zeros(&self, offset: u64, length: u64) -> Result<(), StorageError> {
+        self.member.before_change(self.file.path());
+        self.file.punch(offset, length)?;
+        if self.file.len()? < offset + length {
+            self.file.set_len(offset + length)?;
+        }
+        Ok(())
+    }
+}

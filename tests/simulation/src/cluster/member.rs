@@ -1,0 +1,310 @@
+//! A machine that can run a node: how its process starts, ends and starts again.
+//!
+//! The process runs the same function as `calamus serve`, with all of the program's features.
+
+use std::ffi::{CString, OsString};
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use calamus_disk::ids::Term;
+use calamus_disk::{CrashChoice, SimDisk};
+use calamus_host::config::faults::FaultGate;
+use calamus_host::config::flags;
+use calamus_host::failure::Failure;
+use calamus_host::feature::Features;
+use parking_lot::{Mutex, MutexGuard};
+
+use super::cluster;
+use super::disk::{DiskFaults, JournalWrites, NodeDisk};
+use super::probe::{self, View};
+use crate::faults::Kind;
+use crate::kernel::{self, MachineId, ProcessId, ProcessState, Variables};
+use crate::plan::{Plan, one_of, time_between};
+use crate::trace::{self, require};
+
+const PORT: u16 = 7001;
+/// The supervisor's pause after a process has failed.
+const RESTART_PAUSE: Duration = Duration::from_millis(500);
+
+/// The directory of a node, on its own disk.
+pub fn directory() -> &'static Path {
+    Path::new(kernel::DIRECTORY.to_str().expect("it is ASCII"))
+}
+
+pub struct Member {
+    pub machine: MachineId,
+    pub name: String,
+    state: Mutex<State>,
+}
+
+/// Simulated processes share this, so no thread may wait while it holds the lock.
+#[expect(clippy::struct_excessive_bools, reason = "they are independent")]
+pub struct State {
+    /// Whether the supervisor keeps a node running here.
+    pub serves: bool,
+    pub process: Option<ProcessId>,
+    /// The supervisor starts no process before this time.
+    pub down_until: Duration,
+    /// When the supervisor is to cut the power.
+    pub power_ends_at: Option<Duration>,
+    pub disk: SimDisk,
+    pub disk_faults: DiskFaults,
+    pub(super) journal_writes: JournalWrites,
+
+    pub is_founder: bool,
+    /// Whether its next process has the layer of `tickets`.
+    pub is_upgraded: bool,
+    /// Requests to the probe.
+    pub is_asked_to_stop: bool,
+    pub is_asked_for_backup: bool,
+
+    /// The last report of a probe, perhaps of an earlier process.
+    pub view: Option<View>,
+    /// The term that the running process believes to lead.
+    pub leads: Option<Term>,
+    /// Whether a node with this directory has ever been a member. Until then its start may fail.
+    pub has_joined: bool,
+    /// Faults that excuse failed starts and refills.
+    pub had_rot: bool,
+    pub had_disk_errors: bool,
+    pub had_full_disk: bool,
+}
+
+fn new_disk(plan: &Plan) -> SimDisk {
+    SimDisk::with_unit(rand::random(), plan.sector_bytes)
+}
+
+impl Member {
+    pub(super) fn new(machine: MachineId, name: String, plan: &Plan) -> Member {
+        let state = State {
+            serves: false,
+            process: None,
+            down_until: Duration::ZERO,
+            power_ends_at: None,
+            disk: new_disk(plan),
+            disk_faults: DiskFaults::default(),
+            journal_writes: JournalWrites::default(),
+            is_founder: false,
+            is_upgraded: !plan.upgrades_layers,
+            is_asked_to_stop: false,
+            is_asked_for_backup: false,
+            view: None,
+            leads: None,
+            has_joined: false,
+            had_rot: false,
+            had_disk_errors: false,
+            had_full_disk: false,
+        };
+        Member {
+            machine,
+            name,
+            state: Mutex::new(state),
+        }
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    pub fn address(&self) -> String {
+        format!("{}:{PORT}", self.machine.address())
+    }
+
+    /// Kills the process. Its unsynced writes stay readable.
+    pub fn kill(&self) {
+        let mut state = self.state();
+        if let Some(process) = state.process {
+            kernel::call(|kernel| kernel.kill(process));
+        }
+        let disk = state.disk.kill();
+        state.forget_process(disk);
+    }
+
+    /// Cuts the power for `time`. Unsynced writes are kept, torn or lost.
+    pub fn cut_power(&self, time: Duration) {
+        let seeded = CrashChoice::Seeded(rand::random());
+        let choice = one_of(&[CrashChoice::LoseAll, seeded, seeded]);
+        let mut state = self.state();
+        if let Some(process) = state.process {
+            kernel::call(|kernel| kernel.cut_power(process));
+        }
+        let disk = state.disk.crash(choice);
+        state.forget_process(disk);
+        state.down_until = state.down_until.max(kernel::now() + time);
+    }
+
+    /// Cuts the power for a short time, because a trap on the disk has sprung.
+    pub(super) fn spring_trap(&self) {
+        trace::note(format_args!(
+            "FAULT the trap cuts the power of {}",
+            self.name
+        ));
+        trace::count("power cuts by a trap", 1);
+        self.cut_power(time_between(1.0, 500.0));
+    }
+
+    /// Replaces the machine's disk with an empty one.
+    pub fn wipe(&self) {
+        self.cut_power(Duration::ZERO);
+        let mut state = self.state();
+        state.disk_faults.space_limit = None;
+        state.forget_process(new_disk(&cluster().plan));
+        state.view = None;
+        state.has_joined = false;
+    }
+
+    pub fn set_frozen(&self, is_frozen: bool) {
+        if let Some(process) = self.state().process {
+            kernel::call(|kernel| kernel.set_frozen(process, is_frozen));
+        }
+    }
+
+    /// Notices the end of the process, and starts the next one when it is due.
+    pub(super) fn supervise(&'static self) {
+        let power_ends_at = self.state().power_ends_at;
+        if power_ends_at.is_some_and(|at| at <= kernel::now()) {
+            self.spring_trap();
+        }
+
+        let process = self.state().process;
+        match process.map(|process| kernel::call(|kernel| kernel.state_of(process))) {
+            Some(ProcessState::Running | ProcessState::Frozen) => {}
+            Some(ProcessState::Ended) => self.kill(),
+            Some(ProcessState::Replaced(variables)) => {
+                let state = self.state();
+                require!(
+                    state.has_excuse(),
+                    "{} has restarted itself, although its disk is sound",
+                    self.name
+                );
+                drop(state);
+                trace::count("restarts of a node by itself", 1);
+                self.kill();
+                self.start(variables);
+            }
+            None => {
+                let state = self.state();
+                let is_due = state.serves && state.down_until <= kernel::now();
+                drop(state);
+                if is_due {
+                    let planted = CString::new(&*cluster().planted).expect("it is an argument");
+                    self.start(Variables::from([(c"CALAMUS_MUTANTS".into(), planted)]));
+                }
+            }
+        }
+    }
+
+    fn start(&'static self, variables: Variables) {
+        let main = || {
+            trace::note("the process starts");
+            if let Err(failure) = self.serve() {
+                self.note_failure(&failure);
+            }
+        };
+        let process = kernel::call(|kernel| kernel.start_process(self.machine, variables, main));
+        self.state().process = Some(process);
+    }
+
+    fn serve(&'static self) -> Result<(), Failure> {
+        static FEATURES: LazyLock<Features> = LazyLock::new(|| {
+            let mut all = calamus_server::features().0.to_vec();
+            all.push(probe::feature);
+            Features(all.leak())
+        });
+        let declared = FEATURES.serve_flags();
+        let mut config = flags::resolve(&declared, &self.flags(), flags::Variables::Ignore)?;
+        let sizes = cluster().plan.sizes;
+        config.overrides.adjust_engine = Some(Arc::new(move |options| sizes.apply(options)));
+        config.overrides.disk = Some(Arc::new(NodeDisk::of(self)));
+        calamus_host::serve::run(config, *FEATURES, FaultGate::Shut)
+    }
+
+    fn flags(&self) -> Vec<OsString> {
+        let plan = &cluster().plan;
+        let is_founder = self.state().is_founder;
+        let entry = if is_founder {
+            "--bootstrap".to_owned()
+        } else {
+            format!("--join={}", Self::ways_in().join(","))
+        };
+        let scrub_pass_s = if plan.faults.contains(&Kind::Rot) {
+            2
+        } else {
+            30
+        };
+        let flags = format!(
+            "--dir={} --name={} --listen={} {entry} --etcd --workers={} --election-timeout-ms={} \
+             --scrub-pass-s={scrub_pass_s} --memory-mib=512 --reserve-mib=2 --space-low-mib=1 \
+             --space-high-mib=2",
+            directory().display(),
+            self.name,
+            self.address(),
+            plan.workers,
+            plan.election_timeout_ms,
+        );
+        flags.split(' ').map(OsString::from).collect()
+    }
+
+    /// The addresses of the members. A node that is still joining would only make this one wait.
+    fn ways_in() -> Vec<String> {
+        let mut members = cluster().members();
+        members.retain(|member| {
+            let state = member.state();
+            state.has_joined || state.is_founder
+        });
+        members.into_iter().map(Member::address).collect()
+    }
+
+    fn note_failure(&self, failure: &Failure) {
+        trace::note(format_args!("the process exits: {failure}"));
+        let mut state = self.state();
+        require!(
+            state.has_excuse() || !state.has_joined,
+            "{} has failed, although its disk is sound: {failure}",
+            self.name
+        );
+        state.down_until = state.down_until.max(kernel::now() + RESTART_PAUSE);
+    }
+
+    pub(super) fn describe(&self) -> String {
+        let state = self.state();
+        let Some(View { status, members }) = &state.view else {
+            return format!("{} has never reported", self.name);
+        };
+        let running = if state.process.is_some() {
+            "runs"
+        } else {
+            "is down"
+        };
+        let members = members.iter().map(|member| (&member.name, member.voter));
+        format!(
+            "{} {running}; it last reported {:?} in term {}, {:?}, log {:?}, applied {:?}, voters {:?}",
+            self.name,
+            status.role(),
+            status.term,
+            status.state,
+            status.last_log.map(|last| last.index),
+            status.applied.map(|applied| applied.index),
+            members.collect::<Vec<_>>(),
+        )
+    }
+}
+
+impl State {
+    fn has_excuse(&self) -> bool {
+        self.had_rot || self.had_disk_errors || self.had_full_disk
+    }
+
+    /// Records that the process is gone, and has left `disk`.
+    fn forget_process(&mut self, disk: SimDisk) {
+        disk.set_space_limit(self.disk_faults.space_limit);
+        self.disk = disk;
+        self.journal_writes = JournalWrites::default();
+        self.process = None;
+        self.power_ends_at = None;
+        self.leads = None;
+        self.is_asked_to_stop = false;
+        self.is_asked_for_backup = false;
+    }
+}

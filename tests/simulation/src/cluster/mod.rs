@@ -1,0 +1,166 @@
+//! The nodes of a run, and the supervisor that restarts them.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `member` | one machine: its process, and how that starts and ends |
+//! | `disk` | its disk, which takes time, and can cut the power at a chosen call |
+//! | `probe` | a feature in each node that reports its state, and takes backups |
+//! | `ledger` | the rules that hold between all nodes at all times |
+//! | `tickets` | a layer that nodes gain in a rolling upgrade |
+
+mod disk;
+mod ledger;
+mod member;
+mod probe;
+pub mod tickets;
+
+use std::collections::BTreeSet;
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use calamus_disk::SimDisk;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+pub use self::disk::{DiskFaults, Trap};
+use self::ledger::Ledger;
+pub use self::member::{Member, directory};
+pub use self::probe::backups;
+use crate::kernel::{self, Link, MachineId};
+use crate::plan::Plan;
+use crate::trace::require;
+
+/// The machine of the clients, and of everything that directs a run.
+pub const CLIENTS: MachineId = MachineId(0);
+/// A run adds nodes until it has used this many machines.
+const MOST_NODES: usize = 7;
+const POLL: Duration = Duration::from_millis(20);
+
+pub struct Cluster {
+    pub plan: Plan,
+    /// The fail points of all nodes, separated by commas.
+    planted: String,
+    /// One for each machine, whether it serves or not.
+    pub machines: Vec<Member>,
+    pub ledger: Mutex<Ledger>,
+    /// Where the backups go. It has no faults.
+    backup_disk: SimDisk,
+    /// Set when the loads are to end.
+    pub is_ending: AtomicBool,
+}
+
+static CLUSTER: OnceLock<Cluster> = OnceLock::new();
+
+/// The cluster of this run, which all simulated processes share.
+pub fn cluster() -> &'static Cluster {
+    CLUSTER.get().expect("the run has created its cluster")
+}
+
+/// The names of all machines, in the order of their ids.
+pub fn machine_names() -> Vec<String> {
+    let nodes = (1..=MOST_NODES).map(|number| format!("n{number}"));
+    std::iter::once("clients".to_owned()).chain(nodes).collect()
+}
+
+/// Waits until `condition` holds. If that takes longer than `limit`, the run fails.
+pub async fn wait_until(what: &str, limit: Duration, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + limit;
+    while !condition() {
+        require!(
+            Instant::now() < deadline,
+            "waited {limit:?} in vain until {what}{}",
+            cluster().describe()
+        );
+        sleep(POLL).await;
+    }
+}
+
+impl Cluster {
+    /// Starts the nodes, and waits until they all vote.
+    pub async fn found(plan: Plan, planted: String) -> &'static Cluster {
+        let names = machine_names();
+        let link = Link {
+            cuts: 0,
+            latency: plan.latency,
+            jitter: plan.latency / 2,
+            loss: plan.loss,
+        };
+        for from in 0..names.len() {
+            for to in 0..names.len() {
+                kernel::call(|kernel| *kernel.link(MachineId(from), MachineId(to)) = link);
+            }
+        }
+
+        let machines = names.into_iter().enumerate().skip(1);
+        let machines = machines.map(|(number, name)| Member::new(MachineId(number), name, &plan));
+        let cluster = CLUSTER.get_or_init(|| Cluster {
+            machines: machines.collect(),
+            plan: plan.clone(),
+            planted,
+            ledger: Mutex::default(),
+            backup_disk: SimDisk::new(0),
+            is_ending: AtomicBool::new(false),
+        });
+        cluster.machines[0].state().is_founder = true;
+        for member in &cluster.machines[..plan.voters] {
+            member.state().serves = true;
+        }
+        tokio::spawn(cluster.supervise());
+        let limit = Duration::from_secs(30);
+        wait_until("the cluster has formed", limit, || cluster.is_settled()).await;
+        cluster.machines[0].state().is_founder = false;
+        cluster
+    }
+
+    async fn supervise(&'static self) {
+        loop {
+            for member in &self.machines {
+                member.supervise();
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    /// The machines that are meant to run a node.
+    pub fn members(&'static self) -> Vec<&'static Member> {
+        let serving = self.machines.iter().filter(|member| member.state().serves);
+        serving.collect()
+    }
+
+    pub fn addresses(&'static self) -> Vec<String> {
+        self.members().into_iter().map(Member::address).collect()
+    }
+
+    /// The node that believes to lead the latest term.
+    pub fn leader(&'static self) -> Option<&'static Member> {
+        let mut leaders = self.members();
+        leaders.retain(|member| member.state().leads.is_some());
+        leaders
+            .into_iter()
+            .max_by_key(|member| member.state().leads)
+    }
+
+    /// Whether each node last reported that the members are exactly these nodes, and all vote.
+    pub fn is_settled(&'static self) -> bool {
+        let members = self.members();
+        let mut views = Vec::new();
+        for member in &members {
+            match member.state().view.clone() {
+                Some(view) => views.push(view),
+                None => return false,
+            }
+        }
+        let ids: BTreeSet<u64> = views.iter().map(|view| view.status.raft_id).collect();
+        views.iter().all(|view| {
+            let listed: BTreeSet<u64> = view.members.iter().map(|entry| entry.raft_id).collect();
+            listed == ids && view.members.iter().all(|entry| entry.voter)
+        })
+    }
+
+    /// One line for each node, for the message of a violation.
+    pub fn describe(&'static self) -> String {
+        let lines = self.members().into_iter().map(Member::describe);
+        lines.map(|line| format!("\n    {line}")).collect()
+    }
+}

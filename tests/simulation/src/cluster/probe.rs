@@ -1,0 +1,209 @@
+//! A feature that only simulated nodes have. It reports its node's state to the ledger, and does
+//! what the run asks of that node.
+
+use std::convert::Infallible;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_disk::ids::LogIndex;
+use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
+use calamus_engine::replica::Engine;
+use calamus_host::config::ServeConfig;
+use calamus_host::database::Database;
+use calamus_host::failure::Failure;
+use calamus_host::feature::{Feature, Running};
+use calamus_proto::v1::{self, NodeStatus};
+use calamus_replication::layer::Layers;
+use calamus_replication::{Leadership, Node};
+use tokio::time::sleep;
+
+use super::ledger::check_positions;
+use super::{Member, cluster, tickets};
+use crate::kernel;
+use crate::trace::{self, require};
+
+const POLL: Duration = Duration::from_millis(100);
+
+/// What a node has last reported.
+#[derive(Clone, Debug)]
+pub struct View {
+    pub status: NodeStatus,
+    /// The committed membership.
+    pub members: Vec<v1::Member>,
+}
+
+struct Probe {
+    member: &'static Member,
+    has_tickets: bool,
+}
+
+pub(super) fn feature() -> Box<dyn Feature> {
+    let name = kernel::machine_name();
+    let member = cluster().machines.iter().find(|member| member.name == name);
+    let member = member.expect("only a node creates features");
+    Box::new(Probe {
+        member,
+        has_tickets: member.state().is_upgraded,
+    })
+}
+
+impl Feature for Probe {
+    fn layers(&self, layers: Layers, _: &ServeConfig) -> Layers {
+        if self.has_tickets {
+            layers.with(tickets::Tickets::default())
+        } else {
+            layers
+        }
+    }
+
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        tasks: &mut Running,
+    ) -> Result<(), Failure> {
+        tasks.run(report_leadership(self.member, database.node.clone()));
+        tasks.run(report_state(self.member, Arc::clone(database)));
+        if self.has_tickets {
+            tasks.run(tickets::draw_for_ever(database.node.clone()));
+        }
+        if cluster().plan.takes_backups {
+            tasks.run(take_backups(self.member, database.node.engine().clone()));
+        }
+        Ok(())
+    }
+}
+
+async fn report_leadership(member: &'static Member, node: Node) -> Infallible {
+    let mut leadership = node.leadership();
+    loop {
+        let leads = match *leadership.borrow_and_update() {
+            Leadership::Leading { term } => Some(term),
+            _ => None,
+        };
+        member.state().leads = leads;
+        if let Some(term) = leads {
+            cluster().ledger.lock().leads(&member.name, term);
+        }
+        if leadership.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
+async fn report_state(member: &'static Member, database: Arc<Database>) -> Infallible {
+    let node = &database.node;
+    let mut unreported = LogIndex(0);
+    let mut earlier: Option<NodeStatus> = None;
+    loop {
+        unreported = report_entries(member, node.engine(), unreported);
+        let view = View {
+            status: node.status(),
+            members: node.members(),
+        };
+        if let Some(earlier) = &earlier {
+            check_positions(earlier, &view.status);
+            count_events(earlier, &view.status);
+        }
+        earlier = Some(view.status.clone());
+        record(member, view);
+
+        let is_asked_to_stop = std::mem::take(&mut member.state().is_asked_to_stop);
+        if is_asked_to_stop {
+            database.config.overrides.stop.notify_one();
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// Reports the applied entries from `first` on. Returns the first one for the next time.
+fn report_entries(member: &Member, engine: &Engine, first: LogIndex) -> LogIndex {
+    let applied = engine.applied();
+    let Some(last) = applied.log_id else {
+        return first;
+    };
+    for index in (first.0..last.index.0).map(LogIndex) {
+        if let Some(chain) = engine.chain_at(index) {
+            let mut ledger = cluster().ledger.lock();
+            ledger.has_committed(&member.name, index, chain);
+        }
+    }
+    let mut ledger = cluster().ledger.lock();
+    ledger.has_committed(&member.name, last.index, applied.chain);
+    ledger.has_applied(&member.name, last.index, applied.digest.0);
+    last.index
+}
+
+fn count_events(earlier: &NodeStatus, later: &NodeStatus) {
+    let count = |event, of: fn(&NodeStatus) -> u64| {
+        trace::count(event, of(later).saturating_sub(of(earlier)));
+    };
+    count("checkpoints", |status| status.checkpoints);
+    count("seedings", |status| status.seedings_begun);
+    count("repairs", |status| status.damage_repaired);
+}
+
+/// Stores a report. A node heals itself of damage, which would hide the bug that caused it. So on a
+/// sound disk, any sign of damage is a violation.
+fn record(member: &Member, view: View) {
+    let mut state = member.state();
+    let status = &view.status;
+    require!(
+        status.damage_found == 0 || state.had_rot,
+        "{} has found damage on a sound disk: {:?}",
+        member.name,
+        status.damage
+    );
+    if let Some(earlier) = &state.view
+        && earlier.status.raft_id != status.raft_id
+    {
+        require!(
+            state.had_rot || state.had_full_disk,
+            "{} has given up its directory, although its disk is sound",
+            member.name
+        );
+        trace::count("refills", 1);
+        state.has_joined = false;
+    }
+    state.has_joined |= status.voter;
+    state.view = Some(view);
+}
+
+/// The backups of this run.
+pub fn backups() -> Backups {
+    let disk = Arc::new(cluster().backup_disk.clone());
+    let store = DirectoryStore::new(disk, std::path::Path::new("/backups"));
+    let mut options = BackupOptions::default();
+    options.chunk_bytes = 16 << 10;
+    options.part_bytes = 64 << 10;
+    // A backup lasts long enough for checkpoints and faults to meet it.
+    options.bytes_per_second = Some(1 << 20);
+    Backups::new(Arc::new(store), options)
+}
+
+async fn take_backups(member: &'static Member, engine: Engine) -> Infallible {
+    loop {
+        sleep(POLL).await;
+        let is_asked = member.state().is_asked_for_backup;
+        if !is_asked {
+            continue;
+        }
+        let engine = engine.clone();
+        let _ = tokio::task::spawn_blocking(move || take_backup(&engine)).await;
+        member.state().is_asked_for_backup = false;
+    }
+}
+
+fn take_backup(engine: &Engine) {
+    let mut go_on = |_| ControlFlow::Continue(());
+    let taken = if rand::random_bool(0.3) {
+        backups().full(engine, &mut go_on)
+    } else {
+        backups().incremental(engine, &mut go_on)
+    };
+    match taken {
+        Ok(_) => trace::note("a backup is complete"),
+        // The node may be damaged, or in a seeding, or behind the last backup.
+        Err(error) => trace::note(format_args!("a backup has failed: {error}")),
+    }
+}

@@ -1,0 +1,384 @@
+//! Draws faults, begins them, and ends them.
+//!
+//! Faults overlap freely, and may take the whole cluster down. Only rot is limited, to one node.
+
+use std::time::Duration;
+
+use calamus_disk::{Fault, Trouble};
+use tokio::time::sleep;
+
+use crate::cluster::{CLIENTS, DiskFaults, Member, Trap, cluster};
+use crate::kernel::{self, MachineId};
+use crate::plan::{one_of, time_between};
+use crate::trace;
+
+const POLL: Duration = Duration::from_millis(20);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Kill,
+    PowerCut,
+    /// Of several nodes at once.
+    Blackout,
+    /// A power cut at a call of the disk.
+    Trap,
+    Freeze,
+    /// The nodes fall into two groups.
+    Partition,
+    /// A node hears nothing, or is not heard, or loses one direction to one peer.
+    OneWayCut,
+    /// The connections between two machines are reset.
+    Reset,
+    SlowLink,
+    BusyMachine,
+    ClockJump,
+    SlowDisk,
+    HangingDisk,
+    FullDisk,
+    DiskError,
+    Rot,
+}
+
+impl Kind {
+    pub const ALL: [Kind; 16] = [
+        Kind::Kill,
+        Kind::PowerCut,
+        Kind::Blackout,
+        Kind::Trap,
+        Kind::Freeze,
+        Kind::Partition,
+        Kind::OneWayCut,
+        Kind::Reset,
+        Kind::SlowLink,
+        Kind::BusyMachine,
+        Kind::ClockJump,
+        Kind::SlowDisk,
+        Kind::HangingDisk,
+        Kind::FullDisk,
+        Kind::DiskError,
+        Kind::Rot,
+    ];
+}
+
+/// A fault that lasts.
+struct Active {
+    kind: Kind,
+    until: Duration,
+    /// The node that it was aimed at.
+    target: &'static Member,
+    /// One machine, or the two ends of a link.
+    machines: Vec<MachineId>,
+    end: Box<dyn FnOnce()>,
+}
+
+#[derive(Default)]
+pub struct Faults {
+    active: Vec<Active>,
+    rotting: Option<&'static Member>,
+}
+
+/// Any node, but the leader in about half of the cases.
+fn draw_target() -> &'static Member {
+    match cluster().leader() {
+        Some(leader) if rand::random_bool(0.35) => leader,
+        _ => one_of(&cluster().members()),
+    }
+}
+
+/// Another node, or the clients.
+fn draw_other(target: &Member) -> MachineId {
+    one_of(&other_machines(target))
+}
+
+fn other_machines(target: &Member) -> Vec<MachineId> {
+    let nodes = cluster().members().into_iter().map(|member| member.machine);
+    let mut machines: Vec<MachineId> = nodes.collect();
+    machines.retain(|machine| *machine != target.machine);
+    machines.push(CLIENTS);
+    machines
+}
+
+fn name_of(machine: MachineId) -> String {
+    crate::cluster::machine_names().swap_remove(machine.0)
+}
+
+impl Faults {
+    /// Injects the plan's faults for its time. Those that are active at the end stay so.
+    pub async fn inject(&mut self) {
+        let plan = &cluster().plan;
+        let end = kernel::now() + plan.time_with_faults;
+        let mut next = kernel::now();
+        while kernel::now() < end {
+            // Recovery is the code that runs least, so it gets faults of its own.
+            if let Some(recovering) = self.end_those(|fault| fault.until <= kernel::now())
+                && rand::random_bool(0.4)
+            {
+                let follows = if plan.faults.contains(&Kind::Trap) {
+                    Kind::Trap
+                } else {
+                    one_of(&plan.faults)
+                };
+                self.begin(follows, recovering);
+            }
+            if next <= kernel::now() {
+                self.begin(one_of(&plan.faults), draw_target());
+                next = kernel::now() + plan.longest_pause_between_faults.mul_f32(rand::random());
+            }
+            sleep(POLL).await;
+        }
+    }
+
+    /// Ends all faults of these nodes, and of the links among them and the clients.
+    pub fn heal(&mut self, members: &[&'static Member]) {
+        let is_healed = |machine: &MachineId| {
+            *machine == CLIENTS || members.iter().any(|member| member.machine == *machine)
+        };
+        self.end_those(|fault| fault.machines.iter().all(is_healed));
+        for member in members {
+            let mut state = member.state();
+            state.disk_faults = DiskFaults::default();
+            state.disk.set_space_limit(None);
+            state.disk.forget_troubles();
+            state.down_until = Duration::ZERO;
+            state.power_ends_at = None;
+            // After a disk error, a node waits for up to a minute before it restarts itself.
+            let may_wait = state.had_disk_errors;
+            drop(state);
+            if may_wait {
+                member.kill();
+            }
+        }
+    }
+
+    /// Returns the target of one of the faults that have ended.
+    fn end_those(&mut self, is_over: impl Fn(&Active) -> bool) -> Option<&'static Member> {
+        let mut last_ended = None;
+        for fault in self.active.extract_if(.., |fault| is_over(fault)) {
+            let names: Vec<String> = fault.machines.iter().copied().map(name_of).collect();
+            trace::note(format_args!(
+                "END {:?} of {}",
+                fault.kind,
+                names.join(" to ")
+            ));
+            (fault.end)();
+            last_ended = Some(fault.target);
+        }
+        last_ended
+    }
+
+    fn begin(&mut self, kind: Kind, target: &'static Member) {
+        let target = match kind {
+            Kind::Rot => *self.rotting.get_or_insert(target),
+            _ => target,
+        };
+        let is_same = |fault: &Active| fault.kind == kind && fault.target.name == target.name;
+        if self.active.iter().any(is_same) {
+            return;
+        }
+        let time = time_between(30.0, 6000.0);
+        let mut beginning = Beginning {
+            faults: self,
+            kind,
+            target,
+            time,
+        };
+        let details = beginning.apply();
+        trace::count(&format!("fault {kind:?}"), 1);
+        let name = &target.name;
+        trace::note(format_args!(
+            "FAULT {kind:?} of {name} for {time:.0?} {details}"
+        ));
+    }
+}
+
+/// One fault, while it is being applied.
+struct Beginning<'f> {
+    faults: &'f mut Faults,
+    kind: Kind,
+    target: &'static Member,
+    time: Duration,
+}
+
+impl Beginning<'_> {
+    /// Returns the details for the trace.
+    fn apply(&mut self) -> String {
+        let target = self.target;
+        match self.kind {
+            Kind::Kill => {
+                target.kill();
+                target.state().down_until = kernel::now() + self.time;
+                self.at_end(|| {});
+            }
+            Kind::PowerCut => {
+                target.cut_power(self.time);
+                self.at_end(|| {});
+            }
+            Kind::Blackout => return self.blackout(),
+            Kind::Trap => return self.set_trap(),
+            Kind::Freeze => {
+                target.set_frozen(true);
+                self.at_end(|| target.set_frozen(false));
+            }
+            Kind::Partition => return self.partition(),
+            Kind::OneWayCut => return self.cut_one_way(),
+            Kind::Reset => {
+                let other = draw_other(target);
+                kernel::call(|kernel| kernel.reset_connections(target.machine, other));
+                return format!("with {}", name_of(other));
+            }
+            Kind::SlowLink => return self.slow_down_link(),
+            Kind::BusyMachine => {
+                let set_busy =
+                    |delay| kernel::call(|kernel| kernel.set_busy(target.machine, delay));
+                let delay = time_between(2.0, 300.0);
+                set_busy(delay);
+                self.at_end(move || set_busy(Duration::ZERO));
+                return format!("with delays of up to {delay:.0?}");
+            }
+            Kind::ClockJump => {
+                let set_error = |millis| {
+                    kernel::call(|kernel| kernel.set_clock_error(target.machine, millis));
+                };
+                let millis = one_of(&[-1, 1]) * one_of(&[300, 5_000, 3_600_000, 40_000_000_000]);
+                set_error(millis);
+                self.at_end(move || set_error(0));
+                return format!("by {millis} ms");
+            }
+            Kind::SlowDisk => {
+                let delay = time_between(20.0, 500.0);
+                target.state().disk_faults.sync_delay = delay;
+                self.at_end(|| target.state().disk_faults.sync_delay = Duration::ZERO);
+                return format!("by {delay:.0?} for each sync");
+            }
+            Kind::HangingDisk => {
+                target.state().disk_faults.hangs = true;
+                self.at_end(|| target.state().disk_faults.hangs = false);
+            }
+            Kind::FullDisk => {
+                let free_bytes = one_of(&[0, 100_000, 1_500_000, 2_500_000]);
+                target.fill_disk(free_bytes);
+                self.at_end(|| {
+                    let mut state = target.state();
+                    state.disk_faults.space_limit = None;
+                    state.disk.set_space_limit(None);
+                });
+                return format!("with {free_bytes} bytes free");
+            }
+            Kind::DiskError => {
+                let error = one_of(&[Fault::FailSync, Fault::FailWrite, Fault::FailSyncDirectory]);
+                let mut state = target.state();
+                state
+                    .disk
+                    .plan(Trouble::new(error).after(rand::random_range(0..5)));
+                state.had_disk_errors = true;
+                return format!("{error:?}");
+            }
+            Kind::Rot => return target.rot().unwrap_or_else(|| "found no place".to_owned()),
+        }
+        String::new()
+    }
+
+    fn at_end(&mut self, end: impl FnOnce() + 'static) {
+        self.at_end_for(vec![self.target.machine], end);
+    }
+
+    fn at_end_for(&mut self, machines: Vec<MachineId>, end: impl FnOnce() + 'static) {
+        self.faults.active.push(Active {
+            kind: self.kind,
+            until: kernel::now() + self.time,
+            target: self.target,
+            machines,
+            end: Box::new(end),
+        });
+    }
+
+    fn blackout(&mut self) -> String {
+        let mut details = "and of".to_owned();
+        for member in cluster().members() {
+            let is_target = member.name == self.target.name;
+            if is_target || rand::random_bool(0.7) {
+                member.cut_power(self.time.mul_f32(rand::random()));
+                details = format!("{details} {}", member.name);
+            }
+        }
+        details
+    }
+
+    /// A trap stays until it springs, or its node is healed.
+    fn set_trap(&mut self) -> String {
+        let files = [
+            Some("vote"),
+            Some("node.meta"),
+            Some("data"),
+            Some("journal"),
+            None,
+        ];
+        let most_calls = one_of(&[2, 8, 32]);
+        let trap = Trap {
+            file: one_of(&files),
+            calls: rand::random_range(0..most_calls),
+            delay: one_of(&[Duration::ZERO, Duration::ZERO, time_between(1.0, 200.0)]),
+        };
+        self.target.state().disk_faults.trap = Some(trap);
+        format!("{trap:?}")
+    }
+
+    fn cut(&mut self, from: MachineId, to: MachineId) {
+        kernel::call(|kernel| kernel.link(from, to).cuts += 1);
+        self.at_end_for(vec![from, to], move || {
+            kernel::call(|kernel| kernel.link(from, to).cuts -= 1);
+        });
+    }
+
+    /// The clients usually reach both groups, so that they can see the groups disagree.
+    fn partition(&mut self) -> String {
+        let mut near = vec![self.target.machine];
+        let mut far = Vec::new();
+        for machine in other_machines(self.target) {
+            if machine == CLIENTS && rand::random_bool(0.7) {
+                continue;
+            }
+            if rand::random_bool(0.25) {
+                near.push(machine);
+            } else {
+                far.push(machine);
+            }
+        }
+        for one in &near {
+            for other in &far {
+                self.cut(*one, *other);
+                self.cut(*other, *one);
+            }
+        }
+        let names = |group: Vec<MachineId>| group.into_iter().map(name_of).collect::<Vec<_>>();
+        format!("between {:?} and {:?}", names(near), names(far))
+    }
+
+    fn cut_one_way(&mut self) -> String {
+        let own = self.target.machine;
+        let mut others = other_machines(self.target);
+        others.retain(|_| rand::random_bool(0.7));
+        let is_inbound = rand::random();
+        for other in &others {
+            if is_inbound {
+                self.cut(*other, own);
+            } else {
+                self.cut(own, *other);
+            }
+        }
+        let names: Vec<String> = others.into_iter().map(name_of).collect();
+        format!("{} {names:?}", if is_inbound { "from" } else { "to" })
+    }
+
+    fn slow_down_link(&mut self) -> String {
+        let own = self.target.machine;
+        let other = draw_other(self.target);
+        let (from, to) = one_of(&[(own, other), (other, own)]);
+        let delay = time_between(20.0, 1500.0);
+        kernel::call(|kernel| kernel.link(from, to).latency += delay);
+        self.at_end_for(vec![from, to], move || {
+            kernel::call(|kernel| kernel.link(from, to).latency -= delay);
+        });
+        format!("by {delay:.0?} from {} to {}", name_of(from), name_of(to))
+    }
+}

@@ -1,0 +1,129 @@
+//! What a process learns of itself and its machine: its environment, its id, and random bytes.
+
+use std::ffi::{CStr, CString, c_char, c_int, c_uint};
+
+use rand::RngCore;
+
+use super::{replace, returned};
+use crate::kernel::fiber::is_fiber;
+use crate::kernel::{DIRECTORY, ProcessState, Variables, call, exit};
+
+/// The number of processors of every machine.
+const PROCESSORS: usize = 2;
+
+unsafe extern "C" {
+    static mut environ: *const *const c_char;
+}
+
+/// Outside a fiber it gives zeros. The keys of the carrier's hash maps decide when those grow, and
+/// so which addresses later allocations get.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: c_uint) -> isize {
+    // SAFETY: the caller passes a buffer and its length.
+    unsafe { fill_at_random(buffer, length) }
+}
+
+replace! {
+    fn getpid() -> libc::pid_t {
+        let process = call(|kernel| kernel.current_process());
+        1000 + process.0 as libc::pid_t
+    }
+
+    fn getenv(name: *const c_char) -> *const c_char {
+        // SAFETY: the caller passes a C string.
+        let name = unsafe { CStr::from_ptr(name) };
+        call(|kernel| {
+            let variables = &kernel.process(kernel.current_process()).variables;
+            variables.get(name).map_or(std::ptr::null(), |value| value.as_ptr())
+        })
+    }
+
+    fn sched_getaffinity(process: libc::pid_t, size: usize, set: *mut libc::cpu_set_t) -> c_int {
+        // SAFETY: the caller passes a whole set.
+        unsafe {
+            libc::CPU_ZERO(&mut *set);
+            for processor in 0..PROCESSORS {
+                libc::CPU_SET(processor, &mut *set);
+            }
+        }
+        0
+    }
+
+    /// A node's files are on its simulated disk. It asks the real file system only for the identity
+    /// of its directory, so that is the only path which exists here.
+    fn statx(
+        directory: c_int,
+        path: *const c_char,
+        flags: c_int,
+        mask: c_uint,
+        found: *mut libc::statx,
+    ) -> c_int where (directory == libc::AT_FDCWD) {
+        // SAFETY: the caller passes a C string, and a place for the result. All of the result's
+        // fields are numbers.
+        unsafe {
+            if CStr::from_ptr(path) == DIRECTORY {
+                found.write(std::mem::zeroed());
+                (*found).stx_mask = libc::STATX_BASIC_STATS;
+                (*found).stx_mode = (libc::S_IFDIR | 0o700) as u16;
+                0
+            } else {
+                returned(Err(libc::ENOENT))
+            }
+        }
+    }
+
+    /// A node restarts itself in this way. The standard library has put the new environment into
+    /// `environ`, and would take it back only if the call returned.
+    fn execvp(program: *const c_char, arguments: *const *const c_char) -> c_int {
+        // SAFETY: no other thread runs.
+        let added = unsafe { take_environment() };
+        call(|kernel| {
+            let id = kernel.current_process();
+            kernel.kill(id);
+            let process = kernel.process(id);
+            let mut variables = process.variables.clone();
+            variables.extend(added);
+            process.state = ProcessState::Replaced(variables);
+        });
+        exit()
+    }
+}
+
+/// Fills a buffer from the seed, and returns its length.
+///
+/// # Safety
+/// `length` bytes at `buffer` must be writable.
+pub(super) unsafe fn fill_at_random(buffer: *mut u8, length: usize) -> isize {
+    let mut bytes = vec![0; length];
+    if is_fiber() {
+        call(|kernel| kernel.entropy.fill_bytes(&mut bytes));
+    }
+    if length > 0 {
+        // SAFETY: the caller vouches for the buffer.
+        unsafe { buffer.copy_from(bytes.as_ptr(), length) };
+    }
+    length.cast_signed()
+}
+
+/// Empties the real environment, which all simulated processes share, and returns what it held. A
+/// simulation starts with an empty one.
+///
+/// # Safety
+/// No other thread may use `environ`.
+unsafe fn take_environment() -> Variables {
+    let mut variables = Variables::new();
+    // SAFETY: `environ` is null, or a list of C strings that ends with null.
+    unsafe {
+        let mut entry = environ;
+        while !entry.is_null() && !(*entry).is_null() {
+            let text = CStr::from_ptr(*entry).to_string_lossy();
+            if let Some((name, value)) = text.split_once('=') {
+                let c_string = |text: &str| CString::new(text).expect("it came from a C string");
+                variables.insert(c_string(name), c_string(value));
+            }
+            entry = entry.add(1);
+        }
+        environ = std::ptr::null();
+    }
+    variables
+}

@@ -1,0 +1,123 @@
+//! A simulated operating system, on which the unchanged product runs.
+//!
+//! This program defines the functions of the C library through which Rust reaches threads, clocks,
+//! random numbers and sockets, so the linker takes them instead of the real ones. For a simulated
+//! thread they ask the [`Kernel`]. For any other caller they pass the call on.
+//!
+//! All simulated threads run on one real thread. A thread runs until it waits, or wakes another.
+//! The seed then decides which thread is next. If none can run, time jumps to the next event.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `fiber` | the stack and the thread-local variables of a thread |
+//! | `scheduler` | which thread runs next; timers and futexes |
+//! | `processes` | machines and their clocks; starting, freezing and killing a process |
+//! | `network` | packets on their way: delays, losses and cuts |
+//! | `sockets` | descriptors and `epoll`, over turmoil's TCP stack |
+//! | `calls/` | the functions of the C library |
+//!
+//! A thread must not hold a lock that other processes share while it waits, because it may be
+//! killed at any wait.
+
+#![expect(unsafe_code, reason = "it stands in for the C library")]
+
+mod calls;
+mod fiber;
+mod network;
+mod processes;
+mod scheduler;
+mod sockets;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ffi::CStr;
+use std::mem::ManuallyDrop;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+
+pub use self::fiber::as_carrier;
+use self::network::Network;
+pub use self::network::{Link, MachineId};
+use self::processes::{Machine, Process};
+pub use self::processes::{ProcessId, ProcessState, Variables, exit};
+use self::scheduler::Scheduler;
+use self::sockets::Descriptors;
+
+/// The directory of a node, on every machine.
+pub const DIRECTORY: &CStr = c"/simulated-node";
+
+/// The simulated time since the start, in nanoseconds.
+static NOW: AtomicU64 = AtomicU64::new(0);
+
+thread_local! {
+    /// Only the carrier has one.
+    static KERNEL: RefCell<Option<ManuallyDrop<Kernel>>> = const { RefCell::new(None) };
+    /// Of a fiber: the name of its machine.
+    static MACHINE_NAME: RefCell<String> = const { RefCell::new(String::new()) };
+}
+
+/// All machines, with their processes, and the network between them.
+pub struct Kernel {
+    /// Decides the order of threads and the delays of packets.
+    random: SmallRng,
+    /// What processes get when they ask for random bytes.
+    entropy: SmallRng,
+    machines: Vec<Machine>,
+    processes: Vec<Process>,
+    scheduler: Scheduler,
+    network: Network,
+    descriptors: Descriptors,
+    /// The thread behind each `pthread_t`.
+    handles: BTreeMap<libc::pthread_t, scheduler::ThreadId>,
+}
+
+/// The simulated time since the start.
+pub fn now() -> Duration {
+    Duration::from_nanos(NOW.load(Ordering::Relaxed))
+}
+
+/// The name of the calling thread's machine; empty outside a simulated thread.
+pub fn machine_name() -> String {
+    MACHINE_NAME.with_borrow(String::clone)
+}
+
+/// Gives each child of this process the same addresses in every run. Which waiter gets a contended
+/// lock of `parking_lot` can depend on the lock's address. Returns whether the system allows it.
+pub fn fix_addresses_of_children() -> bool {
+    // SAFETY: the call changes only how later programs are loaded.
+    unsafe { libc::personality(libc::ADDR_NO_RANDOMIZE as libc::c_ulong) != -1 }
+}
+
+/// Runs `work` on the kernel. No other thread runs meanwhile, and no time passes.
+///
+/// # Panics
+/// Outside a simulation, or inside another call.
+pub fn call<R>(work: impl FnOnce(&mut Kernel) -> R) -> R {
+    as_carrier(|| KERNEL.with_borrow_mut(|kernel| work(kernel.as_mut().expect("a kernel runs"))))
+}
+
+/// Simulates machines with these names, and starts `main` as a process on the first of them.
+/// Returns only when nothing can ever happen again, so `main` usually ends the program.
+pub fn run(seed: u64, names: &[String], main: impl FnOnce() + 'static) {
+    let mut random = SmallRng::seed_from_u64(seed);
+    let mut kernel = Kernel {
+        entropy: SmallRng::from_rng(&mut random),
+        random,
+        machines: names.iter().map(|name| Machine::new(name)).collect(),
+        processes: Vec::new(),
+        scheduler: Scheduler::default(),
+        network: Network::new(names.len()),
+        descriptors: Descriptors::default(),
+        handles: BTreeMap::new(),
+    };
+    kernel.start_process(MachineId(0), Variables::new(), main);
+    KERNEL.set(Some(ManuallyDrop::new(kernel)));
+
+    while let Some(mut fiber) = call(Kernel::next_turn) {
+        let has_ended = fiber.resume();
+        call(|kernel| kernel.end_turn(fiber, has_ended));
+    }
+}

@@ -1,0 +1,382 @@
+//! The descriptors that tokio needs: non-blocking TCP sockets, `eventfd`, and edge-triggered
+//! `epoll`.
+//!
+//! turmoil's stack has no `SO_REUSEADDR`, so the closing connections of a killed process would
+//! block the port of its successor. Each listener therefore gets a fresh port in the stack, and
+//! `connect` looks it up.
+
+use std::collections::BTreeMap;
+use std::ffi::c_int;
+use std::io::{self, ErrorKind};
+use std::net::{SocketAddr, SocketAddrV4};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+
+use futures::FutureExt;
+use futures::future::LocalBoxFuture;
+use parking_lot::Mutex;
+use tokio::io::{AsyncWrite, ReadBuf};
+use turmoil_net::shim::tokio::net::{TcpListener, TcpStream};
+
+use super::scheduler::Signal;
+use super::{Kernel, MachineId, ProcessId};
+
+/// Simulated descriptors begin here. Lower ones are real.
+pub const FIRST_DESCRIPTOR: c_int = 512;
+const READABLE: u32 = libc::EPOLLIN as u32;
+const WRITABLE: u32 = libc::EPOLLOUT as u32;
+/// A port in the stack on which nothing ever listens.
+const CLOSED_PORT: u16 = 1;
+
+/// The result of a system call; an error is a value of `errno`.
+pub type Outcome<T> = Result<T, c_int>;
+
+enum Kind {
+    /// A socket that neither listens nor connects yet.
+    Unused,
+    Listener(TcpListener),
+    Connecting(LocalBoxFuture<'static, io::Result<TcpStream>>),
+    Failed(c_int),
+    Stream(TcpStream),
+    EventFd,
+    /// The number of its queue of events, which its duplicates share.
+    Epoll(usize),
+}
+
+struct Descriptor {
+    owner: ProcessId,
+    kind: Kind,
+    /// The addresses as the process sees them.
+    local: Option<SocketAddrV4>,
+    peer: Option<SocketAddrV4>,
+    /// The `epoll` queue that watches it, and the token for its events.
+    watched_by: Option<(usize, u64)>,
+    on_readable: Waker,
+    on_writable: Waker,
+}
+
+/// The descriptors that the stack has reported as ready, each with a flag.
+type Reported = Arc<Mutex<Vec<(c_int, u32)>>>;
+
+struct Reporter {
+    reported: Reported,
+    number: c_int,
+    flag: u32,
+}
+
+impl Wake for Reporter {
+    fn wake(self: Arc<Self>) {
+        self.reported.lock().push((self.number, self.flag));
+    }
+}
+
+#[derive(Default)]
+pub struct Descriptors {
+    open: BTreeMap<c_int, Descriptor>,
+    /// For each `epoll` instance, the ready descriptors with their flags.
+    epoll_queues: Vec<Vec<(c_int, u32)>>,
+    /// The port in the stack for each address that a process listens on.
+    listening: BTreeMap<SocketAddrV4, u16>,
+    listeners_so_far: u16,
+    reported: Reported,
+}
+
+fn errno_of(error: &io::Error) -> c_int {
+    match error.kind() {
+        ErrorKind::ConnectionRefused => libc::ECONNREFUSED,
+        ErrorKind::ConnectionReset => libc::ECONNRESET,
+        ErrorKind::BrokenPipe => libc::EPIPE,
+        ErrorKind::NotConnected => libc::ENOTCONN,
+        ErrorKind::WouldBlock => libc::EAGAIN,
+        _ => panic!("the TCP stack has failed: {error}"),
+    }
+}
+
+fn outcome_of<T>(polled: Poll<io::Result<T>>) -> Outcome<T> {
+    match polled {
+        Poll::Ready(result) => result.map_err(|error| errno_of(&error)),
+        Poll::Pending => Err(libc::EAGAIN),
+    }
+}
+
+/// An address of the stack, as processes see it.
+fn visible(address: SocketAddr) -> SocketAddrV4 {
+    let machine = MachineId::of(address.ip()).expect("it is a machine's");
+    SocketAddrV4::new(machine.address(), address.port())
+}
+
+impl Kernel {
+    fn open(&mut self, kind: Kind) -> c_int {
+        let open = &self.descriptors.open;
+        let free = (FIRST_DESCRIPTOR..c_int::MAX).find(|number| !open.contains_key(number));
+        let number = free.expect("few descriptors are open");
+        let waker = |flag| {
+            Waker::from(Arc::new(Reporter {
+                reported: Arc::clone(&self.descriptors.reported),
+                number,
+                flag,
+            }))
+        };
+        let descriptor = Descriptor {
+            owner: self.current_process(),
+            kind,
+            local: None,
+            peer: None,
+            watched_by: None,
+            on_readable: waker(READABLE),
+            on_writable: waker(WRITABLE),
+        };
+        self.descriptors.open.insert(number, descriptor);
+        number
+    }
+
+    /// Looks a descriptor up, and directs the stack to its machine.
+    fn descriptor(&mut self, number: c_int) -> Outcome<&mut Descriptor> {
+        let descriptor = self.descriptors.open.get_mut(&number).ok_or(libc::EBADF)?;
+        if !matches!(descriptor.kind, Kind::EventFd | Kind::Epoll(_)) {
+            let machine = self.processes[descriptor.owner.0].machine;
+            self.network.enter(machine);
+        }
+        Ok(descriptor)
+    }
+
+    pub(super) fn close(&mut self, number: c_int) -> Outcome<()> {
+        let descriptor = self.descriptor(number)?;
+        if let (Kind::Listener(_), Some(address)) = (&descriptor.kind, descriptor.local) {
+            self.descriptors.listening.remove(&address);
+        }
+        self.unwatch(number)?;
+        self.descriptors.open.remove(&number);
+        // The next socket with this number must not inherit them.
+        let mut reported = self.descriptors.reported.lock();
+        reported.retain(|(ready, _)| *ready != number);
+        Ok(())
+    }
+
+    pub(super) fn close_all_of(&mut self, process: ProcessId) {
+        let open = self.descriptors.open.iter();
+        let own = open.filter(|(_, descriptor)| descriptor.owner == process);
+        let numbers: Vec<c_int> = own.map(|(number, _)| *number).collect();
+        for number in numbers {
+            self.close(number).expect("it is open");
+        }
+    }
+
+    pub(super) fn open_socket(&mut self) -> c_int {
+        self.open(Kind::Unused)
+    }
+
+    pub(super) fn open_event_fd(&mut self) -> c_int {
+        self.open(Kind::EventFd)
+    }
+
+    pub(super) fn open_epoll(&mut self) -> c_int {
+        self.descriptors.epoll_queues.push(Vec::new());
+        self.open(Kind::Epoll(self.descriptors.epoll_queues.len() - 1))
+    }
+
+    /// Only an `epoll` descriptor can be duplicated.
+    pub(super) fn duplicate(&mut self, number: c_int) -> Outcome<c_int> {
+        let queue = self.epoll_queue(number)?;
+        Ok(self.open(Kind::Epoll(queue)))
+    }
+
+    /// Binds a socket and makes it listen.
+    pub(super) fn listen(&mut self, number: c_int, address: SocketAddrV4) -> Outcome<()> {
+        let machine = self.process(self.current_process()).machine;
+        if *address.ip() != machine.address() {
+            return Err(libc::EADDRNOTAVAIL);
+        }
+        if self.descriptors.listening.contains_key(&address) {
+            return Err(libc::EADDRINUSE);
+        }
+        self.descriptors.listeners_so_far += 1;
+        let port = CLOSED_PORT + self.descriptors.listeners_so_far;
+        let descriptor = self.descriptor(number)?;
+        let bound = TcpListener::bind(SocketAddr::new(machine.address_in_stack(), port));
+        let listener = bound.now_or_never().expect("binding never waits");
+        descriptor.kind = Kind::Listener(listener.expect("the port is fresh"));
+        descriptor.local = Some(address);
+        self.descriptors.listening.insert(address, port);
+        Ok(())
+    }
+
+    pub(super) fn accept(&mut self, number: c_int) -> Outcome<(c_int, SocketAddrV4)> {
+        let descriptor = self.descriptor(number)?;
+        let Kind::Listener(listener) = &descriptor.kind else {
+            return Err(libc::EINVAL);
+        };
+        let mut context = Context::from_waker(&descriptor.on_readable);
+        let (stream, peer) = outcome_of(listener.poll_accept(&mut context))?;
+        let local = descriptor.local;
+        let peer = visible(peer);
+        let number = self.open(Kind::Stream(stream));
+        let accepted = self.descriptor(number)?;
+        accepted.local = local;
+        accepted.peer = Some(peer);
+        Ok((number, peer))
+    }
+
+    /// Begins to connect. The socket becomes writable when that has succeeded or failed.
+    pub(super) fn connect(&mut self, number: c_int, peer: SocketAddrV4) -> Outcome<()> {
+        let machine = MachineId::of((*peer.ip()).into()).ok_or(libc::ENETUNREACH)?;
+        if !self.network.exists(machine) {
+            return Err(libc::ENETUNREACH);
+        }
+        let port = self.descriptors.listening.get(&peer).copied();
+        let target = SocketAddr::new(machine.address_in_stack(), port.unwrap_or(CLOSED_PORT));
+        let descriptor = self.descriptor(number)?;
+        descriptor.kind = Kind::Connecting(TcpStream::connect(target).boxed_local());
+        descriptor.peer = Some(peer);
+        self.announce(number, WRITABLE);
+        Err(libc::EINPROGRESS)
+    }
+
+    /// The socket's `SO_ERROR`.
+    pub(super) fn socket_error(&mut self, number: c_int) -> Outcome<c_int> {
+        match self.descriptor(number)?.kind {
+            Kind::Failed(errno) => Ok(errno),
+            _ => Ok(0),
+        }
+    }
+
+    pub(super) fn local_address(&mut self, number: c_int) -> Outcome<SocketAddrV4> {
+        self.descriptor(number)?.local.ok_or(libc::ENOTCONN)
+    }
+
+    pub(super) fn peer_address(&mut self, number: c_int) -> Outcome<SocketAddrV4> {
+        self.descriptor(number)?.peer.ok_or(libc::ENOTCONN)
+    }
+
+    /// Reads from a socket. With `peek`, the bytes stay there.
+    pub(super) fn receive(&mut self, number: c_int, into: &mut [u8], peek: bool) -> Outcome<usize> {
+        let descriptor = self.descriptor(number)?;
+        let Kind::Stream(stream) = &descriptor.kind else {
+            return Err(libc::ENOTCONN);
+        };
+        let mut context = Context::from_waker(&descriptor.on_readable);
+        let available = outcome_of(stream.poll_peek(&mut context, &mut ReadBuf::new(&mut [0])))?;
+        if available == 0 {
+            return Ok(0);
+        }
+        if peek {
+            return outcome_of(stream.poll_peek(&mut context, &mut ReadBuf::new(into)));
+        }
+        let read = stream.try_read(into).map_err(|error| errno_of(&error))?;
+        // After a short read, tokio waits for the next event without reading again.
+        let next = stream.poll_peek(&mut context, &mut ReadBuf::new(&mut [0]));
+        if next.is_ready() {
+            self.announce(number, READABLE);
+        }
+        Ok(read)
+    }
+
+    /// Writes to a socket or an `eventfd`.
+    pub(super) fn send(&mut self, number: c_int, bytes: &[u8]) -> Outcome<usize> {
+        let descriptor = self.descriptor(number)?;
+        let stream = match &mut descriptor.kind {
+            Kind::Stream(stream) => stream,
+            Kind::EventFd => {
+                self.announce(number, READABLE);
+                return Ok(bytes.len());
+            }
+            _ => return Err(libc::ENOTCONN),
+        };
+        let mut context = Context::from_waker(&descriptor.on_writable);
+        let written = outcome_of(Pin::new(&mut *stream).poll_write(&mut context, bytes))?;
+        if written < bytes.len() {
+            // The buffer is full, so this only asks for an event when there is room.
+            let _ = Pin::new(stream).poll_write(&mut context, &[]);
+        }
+        Ok(written)
+    }
+
+    pub(super) fn shut_down_writing(&mut self, number: c_int) -> Outcome<()> {
+        let descriptor = self.descriptor(number)?;
+        let Kind::Stream(stream) = &mut descriptor.kind else {
+            return Err(libc::ENOTCONN);
+        };
+        let mut context = Context::from_waker(&descriptor.on_writable);
+        outcome_of(Pin::new(stream).poll_shutdown(&mut context))
+    }
+
+    pub(super) fn epoll_queue(&mut self, number: c_int) -> Outcome<usize> {
+        match self.descriptor(number)?.kind {
+            Kind::Epoll(queue) => Ok(queue),
+            _ => Err(libc::EINVAL),
+        }
+    }
+
+    pub(super) fn watch(&mut self, epoll: c_int, number: c_int, token: u64) -> Outcome<()> {
+        let queue = self.epoll_queue(epoll)?;
+        let descriptor = self.descriptor(number)?;
+        descriptor.watched_by = Some((queue, token));
+        if !matches!(descriptor.kind, Kind::EventFd | Kind::Unused) {
+            // An event too many is harmless, and the first call that would block asks for the next.
+            self.announce(number, READABLE | WRITABLE);
+        }
+        Ok(())
+    }
+
+    pub(super) fn unwatch(&mut self, number: c_int) -> Outcome<()> {
+        if let Some((queue, _)) = self.descriptor(number)?.watched_by.take() {
+            self.descriptors.epoll_queues[queue].retain(|(ready, _)| *ready != number);
+        }
+        Ok(())
+    }
+
+    /// Takes up to `most` events from a queue.
+    pub(super) fn take_events(&mut self, queue: usize, most: usize) -> Vec<libc::epoll_event> {
+        let ready = &mut self.descriptors.epoll_queues[queue];
+        let mut events = Vec::new();
+        for (number, flags) in ready.drain(..most.min(ready.len())) {
+            let watched_by = self.descriptors.open[&number].watched_by;
+            let (_, token) = watched_by.expect("only a watched descriptor is queued");
+            events.push(libc::epoll_event {
+                events: flags,
+                u64: token,
+            });
+        }
+        events
+    }
+
+    /// Turns what the stack has reported into events.
+    pub(super) fn report_readiness(&mut self) {
+        let reported = std::mem::take(&mut *self.descriptors.reported.lock());
+        for (number, flag) in reported {
+            self.announce(number, flag);
+        }
+    }
+
+    /// Queues an event for a descriptor, unless it is still connecting.
+    fn announce(&mut self, number: c_int, mut flags: u32) {
+        let Some(descriptor) = self.descriptors.open.get_mut(&number) else {
+            return;
+        };
+        if let Kind::Connecting(connecting) = &mut descriptor.kind {
+            let machine = self.processes[descriptor.owner.0].machine;
+            self.network.enter(machine);
+            let mut context = Context::from_waker(&descriptor.on_writable);
+            descriptor.kind = match connecting.poll_unpin(&mut context) {
+                Poll::Pending => return,
+                Poll::Ready(Ok(stream)) => {
+                    descriptor.local = stream.local_addr().ok().map(visible);
+                    Kind::Stream(stream)
+                }
+                Poll::Ready(Err(error)) => Kind::Failed(errno_of(&error)),
+            };
+            flags = READABLE | WRITABLE;
+        }
+
+        let Some((queue, _)) = descriptor.watched_by else {
+            return;
+        };
+        let ready = &mut self.descriptors.epoll_queues[queue];
+        match ready.iter_mut().find(|(queued, _)| *queued == number) {
+            Some((_, queued_flags)) => *queued_flags |= flags,
+            None => ready.push((number, flags)),
+        }
+        self.signal(Signal::Epoll(queue), 1);
+    }
+}

@@ -1,0 +1,114 @@
+//! The clients of a run. Each checks the answers that it gets.
+//!
+//! | file | promise |
+//! | --- | --- |
+//! | here, with the drills' load | histories are linearizable, and a session's write runs once |
+//! | `watch` | a watch delivers every change, once and in order |
+//! | `leases` | a lease ends, but never early |
+//! | `etcd` | revisions count the writes in their real order, for reads and watches alike |
+//!
+//! Together they make about 50 calls a second.
+
+mod etcd;
+mod leases;
+mod watch;
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use calamus_client::{Client, Entry, Options, ScanOptions};
+use calamus_drill::load::{LISTS, Load, LoadOptions};
+use calamus_drill::timeline::Timeline;
+use futures::TryStreamExt;
+use futures::future::join_all;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::cluster::cluster;
+use crate::plan::time_between;
+use crate::trace::{self, require};
+
+/// How long a check may wait for a healthy cluster.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+fn is_ending() -> bool {
+    cluster().is_ending.load(Ordering::Relaxed)
+}
+
+/// A client with the default options.
+pub async fn connect() -> Client {
+    let connected = Client::connect(cluster().addresses(), Options::default()).await;
+    connected.unwrap_or_else(|error| trace::fail(format!("a client cannot connect: {error}")))
+}
+
+pub struct Loads {
+    histories: Load,
+    others: JoinSet<()>,
+}
+
+impl Loads {
+    pub async fn begin() -> Loads {
+        let options = LoadOptions {
+            clients: 2,
+            rate: 30,
+            seed: rand::random(),
+        };
+        let timeline = Arc::new(Timeline::default());
+        let histories = Load::begin(&cluster().addresses(), &options, timeline).await;
+        let client = connect().await;
+        let mut others = JoinSet::new();
+        others.spawn(churn(client.clone()));
+        others.spawn(leases::run(client.clone()));
+        others.spawn(watch::run(client));
+        others.spawn(etcd::run());
+        Loads {
+            histories: histories.unwrap_or_else(|error| trace::fail(error)),
+            others,
+        }
+    }
+
+    /// Ends the loads, and checks what they have recorded. The cluster must be healthy.
+    pub async fn end(self, client: &Client) {
+        cluster().is_ending.store(true, Ordering::Relaxed);
+        let (histories, errors) = self.histories.stop().await;
+        require!(errors.is_empty(), "malformed responses: {errors:?}");
+        self.others.join_all().await;
+
+        let calls = histories.registers.history().operations().len()
+            + histories.transactions.history().operations().len();
+        trace::count("calls in checked histories", calls as u64);
+        let lists = read_lists(client).await;
+        let violations = calamus_drill::scenario::violations(histories, &lists).await;
+        require!(violations.is_empty(), "{}", violations.join("\n"));
+    }
+}
+
+async fn read_lists(client: &Client) -> Vec<Entry> {
+    let scan = client.scan(LISTS, ScanOptions::default());
+    let entries = async { scan.await?.try_collect().await }.await;
+    entries.unwrap_or_else(|error| trace::fail(format!("the lists cannot be read: {error}")))
+}
+
+/// Writes and deletes large values in bursts. That fills the journal, makes the data file grow and
+/// shrink, and keeps several batches in flight.
+async fn churn(client: Client) {
+    let tree = client.tree("churn");
+    let change = async |delay: Duration| {
+        sleep(delay).await;
+        let key: [u8; 1] = [rand::random_range(0..24)];
+        // The comparison of the data files checks the effects, whatever the outcome is.
+        if rand::random_bool(0.25) {
+            let _ = tree.delete(key).await;
+        } else {
+            let mut value = vec![0_u8; rand::random_range(0..cluster().plan.value_bytes)];
+            rand::fill(value.as_mut_slice());
+            let _ = tree.put(key, value).await;
+        }
+    };
+    while !is_ending() {
+        let burst = (0..rand::random_range(1..6)).map(|_| change(time_between(0.1, 30.0)));
+        join_all(burst).await;
+        sleep(time_between(200.0, 1000.0)).await;
+    }
+}

@@ -1,0 +1,129 @@
+//! Runs a whole cluster, with its clients and its faults, on one thread and from one seed.
+//! `docs/internals/simulation.md` explains how to use it and how to extend it.
+//!
+//! A module uses only those listed after it, except that all write to the trace.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `search` | runs many seeds, each in a process |
+//! | `run` | the phases of one run |
+//! | `load` | the clients, and the promises that they check |
+//! | `operator` | changes of membership, upgrades, backups and restores |
+//! | `faults` | what goes wrong, and when |
+//! | `cluster` | the nodes, their disks, and the rules between them |
+//! | `plan` | the sizes and timeouts that a seed draws |
+//! | `kernel` | threads, clocks and sockets in place of the real ones |
+//! | `trace` | the record of a run |
+
+mod cluster;
+mod faults;
+mod kernel;
+mod load;
+mod operator;
+mod plan;
+mod run;
+mod search;
+mod trace;
+
+use std::num::NonZeroUsize;
+use std::process::ExitCode;
+
+use clap::Parser;
+use clap::builder::PossibleValuesParser;
+use tracing_subscriber::filter::Targets;
+
+const DEFAULT_LOG: &str = "info,openraft=error";
+
+/// The fail points that the simulation is known to find.
+const PLANTED_BUGS: [&str; 9] = [
+    "acknowledge_before_sync",
+    "vote_not_synced",
+    "enable_leader_restore",
+    "read_index_without_quorum",
+    "staged_kept_after_refusal",
+    "session_result_not_in_batch",
+    "checkpoint.pages_before_target",
+    "journal.truncation_not_synced",
+    "seed.no_sync_before_switch",
+];
+
+/// Simulates a cluster with faults, once for each seed, and checks its promises.
+///
+/// Exits with 1 if a promise is broken. The same build and the same seed give the same run.
+#[derive(Parser)]
+#[expect(clippy::struct_excessive_bools, reason = "they are flags")]
+struct Arguments {
+    /// The first seed.
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// The number of seeds.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
+    count: u64,
+    /// The number of seeds that run at once. The default is the number of processors.
+    #[arg(long, default_value_t = processors(), hide_default_value = true)]
+    jobs: NonZeroUsize,
+    /// Print the whole trace of each run.
+    #[arg(long)]
+    trace: bool,
+    /// Which log lines of the nodes and clients the trace shows.
+    #[arg(long, default_value = DEFAULT_LOG, value_parser = filter, value_name = "FILTER")]
+    log: String,
+    /// Run each seed in two processes, and fail if their traces differ.
+    #[arg(long)]
+    twice: bool,
+    /// Continue after a seed has failed.
+    #[arg(long)]
+    keep_going: bool,
+    /// Give all nodes a deliberate bug, which some seed should then find.
+    #[arg(long, value_parser = PossibleValuesParser::new(PLANTED_BUGS), value_name = "BUG")]
+    plant: Option<String>,
+    /// Run the first seed without a child process, as a debugger or a profiler needs it. The
+    /// environment must be empty.
+    #[arg(long)]
+    in_this_process: bool,
+}
+
+fn processors() -> NonZeroUsize {
+    std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN)
+}
+
+fn filter(text: &str) -> Result<String, String> {
+    match text.parse::<Targets>() {
+        Ok(_) => Ok(text.to_owned()),
+        Err(error) => Err(format!("{error}; a filter looks like `{DEFAULT_LOG}`")),
+    }
+}
+
+impl Arguments {
+    /// The flags that decide the run of `seed`.
+    fn flags_for(&self, seed: u64) -> Vec<String> {
+        let mut flags = vec![format!("--seed={seed}")];
+        if let Some(bug) = &self.plant {
+            flags.push(format!("--plant={bug}"));
+        }
+        if self.log != DEFAULT_LOG {
+            flags.push(format!("--log={}", self.log));
+        }
+        flags
+    }
+
+    /// The command that repeats the run of `seed`. Another build may run it differently, so the
+    /// command names this very program.
+    fn command_for(&self, seed: u64) -> String {
+        let program = std::env::args().next().unwrap_or_default();
+        let twice = if self.twice { " --twice" } else { "" };
+        format!(
+            "{program} {}{twice} --trace",
+            self.flags_for(seed).join(" ")
+        )
+    }
+}
+
+fn main() -> ExitCode {
+    let arguments = Arguments::parse();
+    if arguments.in_this_process {
+        let log = arguments.log.parse().expect("clap has checked it");
+        run::simulate(arguments.seed, arguments.plant.unwrap_or_default(), log);
+    }
+    search::search(&arguments)
+}

@@ -1,0 +1,176 @@
+//! What an operator does while the faults go on: changes of membership, upgrades, backups and
+//! restores.
+//!
+//! The operator is careful in one respect only: a change of membership begins after the previous
+//! one is complete.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use calamus_client::{Client, TxnError};
+use calamus_disk::ids::LogIndex;
+use calamus_disk::{Disk, SimDisk};
+use calamus_engine::backup::{NewNode, RestoreError, RestoreOptions};
+use calamus_engine::care::check_directory;
+use tokio::time::sleep;
+
+use crate::cluster::{Member, backups, cluster, directory};
+use crate::plan::{one_of, time_between};
+use crate::trace::{self, require};
+
+const POLL: Duration = Duration::from_millis(50);
+
+/// Set when the operator is to begin nothing new.
+pub static IS_DONE: AtomicBool = AtomicBool::new(false);
+/// Set while a change of membership is incomplete.
+pub static IS_CHANGING: AtomicBool = AtomicBool::new(false);
+
+/// Waits for a while. Returns whether there is time for more work.
+async fn goes_on() -> bool {
+    sleep(time_between(200.0, 3000.0)).await;
+    !IS_DONE.load(Ordering::Relaxed)
+}
+
+async fn wait_for(mut condition: impl FnMut() -> bool) {
+    while !condition() {
+        sleep(POLL).await;
+    }
+}
+
+fn announce(action: &str, member: &Member) {
+    trace::note(format_args!("OPERATOR {action}: {}", member.name));
+    trace::count(&format!("operator {action}"), 1);
+}
+
+/// Repeats a command until it returns `true`.
+async fn insist(mut command: impl AsyncFnMut() -> Result<bool, TxnError>) {
+    loop {
+        match command().await {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(error) => trace::note(format_args!("OPERATOR tries again: {error}")),
+        }
+        sleep(time_between(100.0, 500.0)).await;
+    }
+}
+
+pub async fn change_membership(client: &Client) {
+    let admin = client.cluster();
+    let mut unused = cluster().machines[cluster().plan.voters..].iter();
+    while cluster().plan.changes_membership && goes_on().await {
+        if !cluster().is_settled() {
+            continue;
+        }
+        IS_CHANGING.store(true, Ordering::Relaxed);
+        let members = cluster().members();
+        let member = one_of(&members);
+        let name = &member.name;
+        match rand::random_range(0..5) {
+            0 => {
+                if let Some(new) = unused.next() {
+                    announce("adds a node", new);
+                    new.state().serves = true;
+                }
+            }
+            1 if members.len() > 3 => {
+                announce("removes a node", member);
+                insist(async || match admin.remove(name, "").await {
+                    Ok(_) => Ok(true),
+                    Err(_) if is_unlisted(member) => Ok(true),
+                    Err(error) => Err(error),
+                })
+                .await;
+                member.state().serves = false;
+                member.cut_power(Duration::ZERO);
+            }
+            2 => {
+                announce("wipes a node", member);
+                member.wipe();
+            }
+            3 => {
+                announce("demotes and promotes a node", member);
+                insist(async || Ok(admin.observe(name, "").await?.done)).await;
+                sleep(time_between(50.0, 1500.0)).await;
+                insist(async || Ok(admin.promote(name).await?.done)).await;
+            }
+            _ => {
+                announce("transfers leadership", member);
+                // It may well fail during a fault.
+                let _ = admin.transfer(name).await;
+            }
+        }
+        wait_for(|| cluster().is_settled()).await;
+        IS_CHANGING.store(false, Ordering::Relaxed);
+    }
+}
+
+/// Whether a node has reported a committed membership without `member`.
+fn is_unlisted(member: &Member) -> bool {
+    cluster().members().into_iter().any(|other| {
+        let view = other.state().view.clone();
+        let listed = view.map(|view| view.members).unwrap_or_default();
+        !listed.is_empty() && listed.iter().all(|entry| entry.name != member.name)
+    })
+}
+
+/// Stops one node after the other in order, so that it restarts with a further layer.
+pub async fn upgrade_layers() {
+    while cluster().plan.upgrades_layers && goes_on().await {
+        let mut members = cluster().members().into_iter();
+        let Some(member) = members.find(|member| !member.state().is_upgraded) else {
+            return;
+        };
+        announce("upgrades a node", member);
+        member.state().is_upgraded = true;
+        member.state().is_asked_to_stop = true;
+    }
+}
+
+/// Asks one node at a time for a backup, and restores what the store holds then.
+pub async fn back_up_and_restore() {
+    while cluster().plan.takes_backups && goes_on().await {
+        let member = one_of(&cluster().members());
+        announce("takes a backup", member);
+        member.state().is_asked_for_backup = true;
+        wait_for(|| {
+            let state = member.state();
+            !state.is_asked_for_backup || !state.serves
+        })
+        .await;
+        let restored = tokio::task::spawn_blocking(restore).await;
+        restored.expect("a panic ends the run");
+    }
+}
+
+/// A restored directory must be sound, and hold a state that the cluster has had.
+fn restore() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(0));
+    let node = NewNode {
+        name: "restored",
+        listen: "127.0.0.1:1",
+        advertise: "127.0.0.1:1",
+        membership: Some(&calamus_replication::cluster::membership::of_node_alone),
+    };
+    let mut options = RestoreOptions::default();
+    cluster().plan.sizes.apply(&mut options.engine);
+    let mut go_on = |_| ControlFlow::Continue(());
+    let report = match backups().restore(&disk, directory(), node, &options, &mut go_on) {
+        Ok(report) => report,
+        Err(RestoreError::NoBackup) => return,
+        Err(error) => trace::fail(format!("the backups cannot be restored: {error}")),
+    };
+    trace::count("restores", 1);
+
+    let checked = check_directory(&disk, directory(), &mut |_| {});
+    require!(
+        checked.as_ref().is_ok_and(|report| report.is_clean()),
+        "a restored directory fails its check: {checked:?}"
+    );
+    if let Some(index) = report.restored.index.map(LogIndex) {
+        let mut ledger = cluster().ledger.lock();
+        ledger.has_committed("a backup", index, report.restored.chain);
+        ledger.has_applied("a backup", index, report.restored.digest);
+    }
+}

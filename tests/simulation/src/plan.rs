@@ -1,0 +1,110 @@
+//! The sizes, timeouts and kinds of fault that a seed draws.
+//!
+//! Each run has only some kinds of fault, so that each of those is frequent, and none always hides
+//! another (Groce and others, "Swarm Testing", ISSTA 2012).
+
+use std::time::Duration;
+
+use calamus_engine::EngineOptions;
+use rand::seq::IndexedRandom;
+
+use crate::faults::Kind;
+
+const KIB: u64 = 1 << 10;
+
+#[derive(Clone, Debug)]
+pub struct Plan {
+    pub voters: usize,
+    pub workers: u8,
+    pub election_timeout_ms: u32,
+    /// One way, between any two machines.
+    pub latency: Duration,
+    /// The share of packets that are lost.
+    pub loss: f64,
+    /// The longest sync of a healthy disk.
+    pub sync_time: Duration,
+    pub sector_bytes: usize,
+    pub sizes: Sizes,
+    /// The largest value of the load.
+    pub value_bytes: usize,
+    pub faults: Vec<Kind>,
+    pub longest_pause_between_faults: Duration,
+    pub time_with_faults: Duration,
+    pub changes_membership: bool,
+    pub takes_backups: bool,
+    pub upgrades_layers: bool,
+}
+
+/// The engine's sizes, in bytes. They are tiny, so that checkpoints, purges and seedings are
+/// frequent.
+#[derive(Clone, Copy, Debug)]
+pub struct Sizes {
+    segment: u64,
+    checkpoint: u64,
+    retention: u64,
+    frame_cache: usize,
+    page_versions: usize,
+}
+
+/// One of the values, each with the same chance.
+pub fn one_of<T: Clone>(values: &[T]) -> T {
+    let chosen = values.choose(&mut rand::rng());
+    chosen.expect("there are values").clone()
+}
+
+/// A time between the bounds, in which each order of magnitude has the same chance.
+pub fn time_between(least_ms: f64, most_ms: f64) -> Duration {
+    let millis = rand::random_range(least_ms.ln()..most_ms.ln()).exp();
+    Duration::from_micros((millis * 1000.0) as u64)
+}
+
+impl Plan {
+    pub fn draw() -> Plan {
+        let mut faults = Kind::ALL.to_vec();
+        faults.retain(|_| rand::random_bool(0.4));
+        if faults.is_empty() {
+            faults.push(Kind::PowerCut);
+        }
+        // A wiped node and a rotten one would be two lost copies, which three nodes cannot bear.
+        let changes_membership = !faults.contains(&Kind::Rot) && rand::random_bool(0.4);
+        let is_wide_area = rand::random_bool(0.1);
+        Plan {
+            voters: one_of(&[3, 3, 3, 3, 3, 5]),
+            workers: one_of(&[1, 1, 2]),
+            election_timeout_ms: one_of(&[200, 300, 500, 500, 700]),
+            latency: if is_wide_area {
+                time_between(10.0, 30.0)
+            } else {
+                time_between(0.05, 3.0)
+            },
+            loss: one_of(&[0.0, 0.0, 0.0, 0.002]),
+            sync_time: time_between(0.2, 30.0),
+            sector_bytes: one_of(&[512, 4096]),
+            sizes: Sizes {
+                segment: one_of(&[64, 128, 512]) * KIB,
+                checkpoint: one_of(&[16, 64, 256, 1024]) * KIB,
+                retention: one_of(&[0, 0, 128, 4096]) * KIB,
+                frame_cache: one_of(&[16 << 10, 1 << 20]),
+                page_versions: one_of(&[2 << 20, 16 << 20]),
+            },
+            value_bytes: one_of(&[1_000, 10_000, 30_000]),
+            faults,
+            longest_pause_between_faults: time_between(700.0, 4000.0),
+            time_with_faults: time_between(6000.0, 16000.0),
+            changes_membership,
+            takes_backups: rand::random_bool(0.3),
+            upgrades_layers: rand::random_bool(0.3),
+        }
+    }
+}
+
+impl Sizes {
+    pub fn apply(self, options: &mut EngineOptions) {
+        options.journal.segment_bytes = self.segment;
+        options.journal.first_segment_bytes = 64 * KIB;
+        options.journal.cache_bytes = self.frame_cache;
+        options.checkpoint_journal_bytes = self.checkpoint;
+        options.retention_bytes = self.retention;
+        options.version_bytes_limit = self.page_versions;
+    }
+}

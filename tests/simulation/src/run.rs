@@ -1,0 +1,209 @@
+//! One run, from its seed to its report. It has five phases:
+//!
+//! 1. The cluster forms, and the loads begin.
+//! 2. Faults come and go, while the operator works.
+//! 3. Only a quorum is healed, and must commit a write. The other faults stay.
+//! 4. Everything is healed, and all nodes must catch up. The loads end, and are checked.
+//! 5. The nodes stop. Their directories must be sound, and their data files equal.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use calamus_client::{Client, Op, Txn};
+use calamus_disk::Disk;
+use calamus_engine::care::check_directory;
+use rand::seq::SliceRandom;
+use tokio::time::{Instant, sleep, timeout};
+use tracing_subscriber::filter::Targets;
+
+use crate::cluster::{Cluster, Member, cluster, directory, machine_names, wait_until};
+use crate::faults::Faults;
+use crate::load::{self, Loads};
+use crate::plan::Plan;
+use crate::trace::{self, require};
+use crate::{kernel, operator};
+
+/// How soon a healthy quorum must commit a write.
+const PROGRESS_LIMIT: Duration = Duration::from_secs(10);
+/// How long a healthy cluster may take for each of the later steps.
+const STEP_LIMIT: Duration = Duration::from_secs(100);
+/// No run takes this long unless a step hangs.
+const RUN_LIMIT: Duration = Duration::from_secs(300);
+
+/// Simulates one seed, prints its trace and its report, and ends the program.
+pub fn simulate(seed: u64, planted: String, log: Targets) -> ! {
+    trace::capture(log);
+    kernel::run(seed, &machine_names(), || {
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        let runtime = runtime.enable_all().build().expect("a runtime can start");
+        let ended = runtime.block_on(async { timeout(RUN_LIMIT, direct(planted)).await });
+        require!(
+            ended.is_ok(),
+            "the run does not end{}",
+            cluster().describe()
+        );
+        trace::finish(None)
+    });
+    trace::fail("all threads wait for ever")
+}
+
+async fn direct(planted: String) {
+    let plan = Plan::draw();
+    trace::note(format_args!("{plan:?}"));
+    Cluster::found(plan, planted).await;
+    let client = load::connect().await;
+    let loads = Loads::begin().await;
+
+    let faults_and_healing = async {
+        let mut faults = Faults::default();
+        faults.inject().await;
+        operator::IS_DONE.store(true, Ordering::Relaxed);
+        heal_a_quorum(&mut faults, &client).await;
+        trace::note("PHASE everything is healed");
+        faults.heal(&cluster().machines.iter().collect::<Vec<_>>());
+    };
+    tokio::join!(
+        faults_and_healing,
+        operator::change_membership(&client),
+        operator::upgrade_layers(),
+        operator::back_up_and_restore(),
+    );
+
+    commit_a_write(&client).await;
+    catch_up().await;
+    trace::note("PHASE the loads end");
+    loads.end(&client).await;
+    finish_repairs().await;
+    catch_up().await;
+    trace::note("PHASE the nodes stop");
+    stop_and_compare().await;
+}
+
+async fn heal_a_quorum(faults: &mut Faults, client: &Client) {
+    let mut members = cluster().members();
+    let quorum = members.len() / 2 + 1;
+    // Such a node may be about to give up its vote for a refill.
+    members.retain(|member| {
+        let state = member.state();
+        !state.had_rot && !state.had_full_disk
+    });
+    let voters_are_known = cluster().is_settled() && !operator::IS_CHANGING.load(Ordering::Relaxed);
+    if !voters_are_known || members.len() < quorum {
+        return;
+    }
+
+    members.shuffle(&mut rand::rng());
+    members.truncate(quorum);
+    let names: Vec<&String> = members.iter().map(|member| &member.name).collect();
+    trace::note(format_args!("PHASE only {names:?} are healed"));
+    trace::count("runs that healed only a quorum first", 1);
+    faults.heal(&members);
+    commit_a_write(client).await;
+}
+
+async fn commit_a_write(client: &Client) {
+    let began = Instant::now();
+    let write = async {
+        let put = || {
+            Txn::new()
+                .then(Op::put("progress", "key", "value"))
+                .idempotent()
+        };
+        while let Err(error) = client.txn(put()).await {
+            trace::note(format_args!("the write has failed: {error}"));
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    require!(
+        timeout(PROGRESS_LIMIT, write).await.is_ok(),
+        "a healthy quorum has committed no write in {PROGRESS_LIMIT:?}{}",
+        cluster().describe()
+    );
+    trace::note(format_args!(
+        "a write has committed after {:.0?}",
+        began.elapsed()
+    ));
+}
+
+fn applied_index(member: &Member) -> Option<u64> {
+    let state = member.state();
+    state.process?;
+    Some(state.view.as_ref()?.status.applied?.index)
+}
+
+/// Waits until all nodes vote, and have applied what is committed now.
+async fn catch_up() {
+    let committed = cluster().ledger.lock().last_committed();
+    let has_caught_up = |member| applied_index(member) >= committed.map(|index| index.0);
+    wait_until("all nodes have caught up", STEP_LIMIT, || {
+        cluster().is_settled() && cluster().members().into_iter().all(has_caught_up)
+    })
+    .await;
+}
+
+/// Waits until the scrub of a node with rot has made a whole pass, and the damage is repaired.
+async fn finish_repairs() {
+    for member in cluster().members() {
+        if !member.state().had_rot {
+            continue;
+        }
+        let status = || member.state().view.clone().expect("it has reported").status;
+        let mut began_at = status().scrub_passes;
+        wait_until("the rot is repaired", STEP_LIMIT, || {
+            let status = status();
+            // A restart begins to count again.
+            began_at = began_at.min(status.scrub_passes);
+            status.scrub_passes >= began_at + 2 && status.damaged == 0
+        })
+        .await;
+    }
+}
+
+async fn stop_and_compare() {
+    let members = cluster().members();
+    for member in &members {
+        let mut state = member.state();
+        state.is_asked_to_stop = true;
+        state.down_until = Duration::MAX;
+    }
+    let has_stopped = |member: &&Member| member.state().process.is_none();
+    wait_until("all nodes have stopped", STEP_LIMIT, || {
+        members.iter().all(has_stopped)
+    })
+    .await;
+
+    // A leader may write on its own until it stops, so the checkpoints need not be the same.
+    let mut files = BTreeMap::new();
+    for member in members {
+        let name = &member.name;
+        let disk: Arc<dyn Disk> = Arc::new(member.state().disk.clone());
+        let report = check_directory(&disk, directory(), &mut |_| {});
+        let report = report.unwrap_or_else(|error| trace::fail(format!("{name}: {error}")));
+        require!(
+            report.is_clean(),
+            "{name} fails its check: {:?}",
+            report.findings
+        );
+
+        let file = member.data_file().expect("the check has found it");
+        let mut bytes = vec![0; file.len().expect("the disk works") as usize];
+        file.read_exact_at(&mut bytes, 0).expect("the disk works");
+        let checkpoint = report
+            .meta
+            .expect("the check has read it")
+            .checkpoint
+            .log_id;
+        match files.get(&checkpoint) {
+            Some((other, same)) => {
+                require!(
+                    *same == bytes,
+                    "the data files of {other} and {name} differ"
+                );
+                trace::count("pairs of equal data files", 1);
+            }
+            None => drop(files.insert(checkpoint, (name, bytes))),
+        }
+    }
+}

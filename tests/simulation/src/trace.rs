@@ -1,0 +1,118 @@
+//! The record of one run: lines for a person, and a hash that tells two runs apart.
+//!
+//! The hash covers the lines, and also each turn of a thread and each byte on the network.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::io::{self, Write as _};
+use std::os::fd::AsFd;
+use std::sync::LazyLock;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tracing::field::Field;
+use tracing::{Event, Subscriber};
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use xxhash_rust::xxh3::Xxh3Default;
+
+use crate::kernel;
+
+/// How a run has ended. It is the last line of the run's output, as JSON.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Report {
+    /// What is wrong, if anything.
+    pub violation: Option<String>,
+    pub hash: u64,
+    pub simulated_seconds: f64,
+    /// How often each fault and each notable event happened.
+    pub counts: BTreeMap<String, u64>,
+}
+
+static HASHER: Mutex<Xxh3Default> = Mutex::new(Xxh3Default::new());
+static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
+/// Standard output without its lock, which a simulated thread may hold.
+static OUTPUT: LazyLock<std::fs::File> = LazyLock::new(|| {
+    let copy = io::stdout().as_fd().try_clone_to_owned();
+    copy.expect("standard output is open").into()
+});
+
+pub fn mix(numbers: &[u64]) {
+    for number in numbers {
+        mix_bytes(&number.to_le_bytes());
+    }
+}
+
+pub fn mix_bytes(bytes: &[u8]) {
+    HASHER.lock().update(bytes);
+}
+
+fn print(line: &str) {
+    // If the reader is gone, so is the interest in this run.
+    let _ = kernel::as_carrier(|| (&*OUTPUT).write_all(line.as_bytes()));
+}
+
+/// Adds a line, with the time and the calling machine.
+pub fn note(text: impl fmt::Display) {
+    let seconds = kernel::now().as_secs_f64();
+    let line = format!("{seconds:10.6} {:7} {text}\n", kernel::machine_name());
+    mix_bytes(line.as_bytes());
+    print(&line);
+}
+
+/// Counts an event for the summary, which shows what the runs have covered.
+pub fn count(event: &str, times: u64) {
+    *COUNTS.lock().entry(event.to_owned()).or_default() += times;
+}
+
+/// Ends the run, and the program, with a violation.
+pub fn fail(violation: impl fmt::Display) -> ! {
+    note(format_args!("VIOLATION: {violation}"));
+    finish(Some(violation.to_string()))
+}
+
+/// Fails the run with a message unless the condition holds.
+macro_rules! require {
+    ($condition:expr, $($message:tt)+) => {
+        let holds: bool = $condition;
+        if !holds {
+            $crate::trace::fail(format!($($message)+));
+        }
+    };
+}
+pub(crate) use require;
+
+/// Ends the run, and the program.
+pub fn finish(violation: Option<String>) -> ! {
+    let report = Report {
+        violation,
+        hash: HASHER.lock().digest(),
+        simulated_seconds: kernel::now().as_secs_f64(),
+        counts: COUNTS.lock().clone(),
+    };
+    let json = serde_json::to_string(&report).expect("a report is JSON");
+    print(&format!("{json}\n"));
+    kernel::as_carrier(|| std::process::exit(0))
+}
+
+/// Sends the log lines that pass `filter` to the trace, and makes every panic a violation.
+pub fn capture(filter: Targets) {
+    let subscriber = tracing_subscriber::registry().with(filter).with(LogLines);
+    tracing::subscriber::set_global_default(subscriber).expect("there is one run in a process");
+    std::panic::set_hook(Box::new(|panic| fail(panic)));
+}
+
+struct LogLines;
+
+impl<S: Subscriber> Layer<S> for LogLines {
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let mut line = event.metadata().level().to_string();
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let _ = match field.name() {
+                "message" => write!(line, " {value:?}"),
+                name => write!(line, " {name}={value:?}"),
+            };
+        });
+        note(line);
+    }
+}
