@@ -77,7 +77,7 @@ pub struct Faults {
     rotting: Option<&'static Member>,
 }
 
-/// Any node, but the leader in about half of the cases.
+/// Any node; the leader in more than half of the cases.
 fn draw_target() -> &'static Member {
     match cluster().leader() {
         Some(leader) if rand::random_bool(0.35) => leader,
@@ -175,7 +175,8 @@ impl Faults {
         if self.active.iter().any(is_same) {
             return;
         }
-        let time = time_between(30.0, 6000.0);
+        // A short fault ends before anything times out, and a long one after an election.
+        let time = one_of(&[time_between(30.0, 1500.0), time_between(1500.0, 5000.0)]);
         let mut beginning = Beginning {
             faults: self,
             kind,

@@ -62,11 +62,14 @@ impl Plan {
     pub fn draw() -> Plan {
         let mut faults = Kind::ALL.to_vec();
         faults.retain(|_| rand::random_bool(0.4));
-        if faults.is_empty() {
-            faults.push(Kind::PowerCut);
+        // Most traps wait for a rare call, so there are more of them.
+        if faults.is_empty() || rand::random() {
+            faults.extend([Kind::Trap; 3]);
         }
         // A wiped node and a rotten one would be two lost copies, which three nodes cannot bear.
         let changes_membership = !faults.contains(&Kind::Rot) && rand::random_bool(0.4);
+        // A full backup can copy rot unnoticed: see `docs/operations/backup.md`.
+        let takes_backups = !faults.contains(&Kind::Rot) && rand::random_bool(0.4);
         let is_wide_area = rand::random_bool(0.1);
         Plan {
             voters: one_of(&[3, 3, 3, 3, 3, 5]),
@@ -92,7 +95,7 @@ impl Plan {
             longest_pause_between_faults: time_between(700.0, 4000.0),
             time_with_faults: time_between(6000.0, 16000.0),
             changes_membership,
-            takes_backups: rand::random_bool(0.3),
+            takes_backups,
             upgrades_layers: rand::random_bool(0.3),
         }
     }

@@ -1,0 +1,49 @@
+//! The simulation itself: it repeats, and it can fail. CI runs the search for real bugs as a step of
+//! its own.
+
+use std::process::{Command, Output};
+
+fn simulate(arguments: &[&str]) -> (bool, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_calamus-simulation"));
+    let run = command.arg("--jobs=1").args(arguments).output();
+    let Output { status, stdout, .. } = run.expect("the program starts");
+    (status.success(), String::from_utf8(stdout).expect("text"))
+}
+
+/// The lines of the runs, without the summary, which has a real time in it.
+fn trace_of(output: &str) -> Vec<&str> {
+    let is_of_a_run = |line: &&str| {
+        let first = line.split_whitespace().next().unwrap_or_default();
+        first.contains('.') && first.parse::<f64>().is_ok()
+    };
+    output.lines().filter(is_of_a_run).collect()
+}
+
+#[test]
+fn a_seed_gives_one_trace_and_another_seed_another() {
+    let (has_passed, first) = simulate(&["--seed=1", "--twice", "--trace"]);
+    assert!(has_passed, "{first}");
+    assert!(first.contains("PHASE the nodes stop"), "{first}");
+
+    let (_, second) = simulate(&["--seed=2", "--trace"]);
+    assert_ne!(trace_of(&first), trace_of(&second));
+}
+
+#[test]
+fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
+    let (has_passed, search) = simulate(&["--plant=acknowledge_before_sync", "--count=1000"]);
+    assert!(!has_passed, "{search}");
+    let failure = search.lines().find(|line| line.contains(" FAILED: "));
+    let failure = failure.expect("a line names the seed and the violation");
+    let command = search.lines().find(|line| line.starts_with("to repeat it"));
+    let command = command.expect("a line gives the command");
+    let flags: Vec<&str> = command
+        .split(' ')
+        .filter(|word| word.starts_with("--"))
+        .collect();
+
+    let (has_passed, repeated) = simulate(&flags);
+    assert!(!has_passed);
+    assert!(repeated.lines().any(|line| line == failure), "{repeated}");
+    assert!(repeated.contains(" FAULT "), "{repeated}");
+}
