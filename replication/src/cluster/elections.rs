@@ -5,9 +5,8 @@
 //! quorum, or no pre-vote would pass, but no leader lasts until its first commit.
 //!
 //! The usual cause is a disk whose syncs take a large part of the election timeout. A candidate
-//! waits for a vote for three quarters of the minimum timeout, and each voter must sync that vote
-//! first. This node knows only its own disk, so it either names that disk or points to the other
-//! nodes.
+//! waits for a vote for the minimum timeout, and each voter must sync that vote first. This node
+//! knows only its own disk, so it either names that disk or points to the other nodes.
 
 use std::time::Duration;
 

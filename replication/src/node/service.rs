@@ -41,6 +41,7 @@ use crate::cluster::membership::removal;
 use crate::cluster::seeding::{self, install};
 use crate::cluster::{discovery, failover, repair};
 use crate::consensus::ReadIndexError;
+use crate::openraft_gaps::early_heartbeat;
 use crate::openraft_gaps::read_index::Witness;
 use crate::raft::budget::{AbortOnDrop, Budget};
 use crate::raft::core::Core;
@@ -332,12 +333,14 @@ impl RaftService {
             .last()
             .map_or(previous, |entry| Some(entry.log_id));
         let now = tokio::time::Instant::now();
-        let response = self
-            .core
-            .raft
-            .append_entries(request)
-            .await
-            .map_err(fatal)?;
+        let is_empty = request.entries.is_empty();
+        let early =
+            early_heartbeat::is_acceptable(&self.engine, &self.core, request.vote, previous);
+        let response = tokio::select! {
+            biased;
+            response = self.core.raft.append_entries(request) => response.map_err(fatal)?,
+            () = early, if is_empty => AppendEntriesResponse::Success,
+        };
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             let applied = *self.core.applied.borrow();
             self.core

@@ -5,8 +5,8 @@
 //! a hint: it determines where the new leader probes first.
 //!
 //! openraft treats a response as proof that the peer was alive when the request was sent. The
-//! shortcut answers requests locally from an earlier probe, which makes that time too recent.
-//! [`AckSkew`] tracks the error.
+//! shortcut answers requests locally from an earlier probe, which makes that time too recent. So do
+//! the late responses of `raft::heartbeats`. [`AckSkew`] tracks the error.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -77,29 +77,23 @@ impl VoterLogEnds {
     }
 }
 
-/// The time of the last local answer, and the maximum age of the probes on which such answers were
+/// For each peer, the time of the last local answer, and the age of the request on which it was
 /// based.
 #[derive(Default)]
-pub(crate) struct AckSkew(Mutex<Option<(Instant, Duration)>>);
+pub(crate) struct AckSkew(Mutex<HashMap<RaftId, (Instant, Duration)>>);
 
 impl AckSkew {
-    /// Records a local answer at `now`, based on a probe sent at `asked`.
-    pub(crate) fn give(&self, asked: Instant, now: Instant) {
-        let mut last = self.0.lock();
-        let age = now - asked;
-        let others = match *last {
-            Some((given, others)) if now - given <= age => others,
-            _ => Duration::ZERO,
-        };
-        *last = Some((now, age.max(others)));
+    /// Records a local answer for `peer` at `now`, based on a request sent at `asked`.
+    pub(crate) fn give(&self, peer: RaftId, asked: Instant, now: Instant) {
+        self.0.lock().insert(peer, (now, now - asked));
     }
 
-    /// How much to subtract from `seen`, openraft's time of the last quorum acknowledgement.
+    /// How much to subtract from `seen`, openraft's time of the last quorum acknowledgement. An
+    /// answer that was given before `seen` is no part of that quorum.
     pub(crate) fn before(&self, seen: Instant) -> Duration {
-        match *self.0.lock() {
-            Some((given, age)) if seen <= given => age,
-            _ => Duration::ZERO,
-        }
+        let answers = self.0.lock();
+        let in_quorum = answers.values().filter(|(given, _)| seen <= *given);
+        in_quorum.map(|(_, age)| *age).max().unwrap_or_default()
     }
 }
 
@@ -176,14 +170,14 @@ mod tests {
         let at = |millis| start + Duration::from_millis(millis);
         let before = |millis| credit.before(at(millis)).as_millis();
         assert_eq!(before(50), 0);
-        credit.give(at(0), at(40));
-        credit.give(at(30), at(45));
+        credit.give(PEER, at(0), at(40));
+        credit.give(RaftId(3), at(30), at(45));
         assert_eq!(
-            (before(41), before(45), before(46)),
-            (40, 40, 0),
-            "the oldest probe counts until a real response arrives"
+            (before(40), before(45), before(46)),
+            (40, 15, 0),
+            "the oldest probe counts while its answer may be a part of the quorum"
         );
-        credit.give(at(5_000), at(5_003));
+        credit.give(PEER, at(5_000), at(5_003));
         assert_eq!((before(5_003), before(5_004)), (3, 0), "a later term");
     }
 }

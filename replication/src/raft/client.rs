@@ -41,6 +41,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::budget::{AbortOnDrop, Budget};
+use super::heartbeats::Heartbeats;
 use super::peers::{Lane, Peers};
 use super::search::Search;
 use super::snapshot::SeedHolds;
@@ -88,6 +89,7 @@ impl Network {
             shared: Arc::clone(&self.shared),
             failed_opens: 0,
             search: Search::Begins,
+            heartbeats: Heartbeats::default(),
         }
     }
 }
@@ -118,6 +120,7 @@ pub struct Peer {
     failed_opens: u32,
     /// The state of the log matching shortcut.
     pub(super) search: Search,
+    pub(super) heartbeats: Heartbeats,
 }
 
 /// The delay before reopening a stream, doubled after each failure. openraft's backoff only delays
@@ -244,12 +247,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
         self.check_silence()?;
-        let mut client = self.client(Lane::Control)?;
         let request = self.append_request(&rpc);
-        let call = client.heartbeat(request);
-        let response = self
-            .limited(RPCTypes::AppendEntries, option.hard_ttl(), call)
-            .await?;
+        let response = self.heartbeat(request, option.soft_ttl()).await?;
         self.shared.note_response(self.target, &response);
         self.shared.check_denial(self.target, &response)?;
         Ok(match append_from_wire(response)? {
@@ -312,7 +311,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.ask_for_vote(rpc, false, option.soft_ttl()).await
+        self.ask_for_vote(rpc, false, option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -320,7 +319,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
-        self.ask_for_vote(rpc, true, option.soft_ttl()).await
+        self.ask_for_vote(rpc, true, option.hard_ttl()).await
     }
 
     async fn full_snapshot(

@@ -7,6 +7,7 @@
 //! | `log_store` | the journal as openraft's log |
 //! | `state_machine` | the engine's pages as openraft's state machine |
 //! | [`client`], `search`, `snapshot` | requests to peers: appends and votes, log matching, seeding instructions |
+//! | `heartbeats` | a leader's heartbeats, whose late responses count |
 //! | [`peers`], [`addresses`], `budget` | connections, addresses, flow control |
 //! | `questions` | probes and read indexes, on streams that stay open |
 //! | `promises`, `space` | the votes, acknowledgements and free space that peers have reported |
@@ -33,6 +34,7 @@ pub(crate) mod budget;
 pub mod client;
 pub(crate) mod core;
 pub(crate) mod freshness;
+pub(crate) mod heartbeats;
 pub(crate) mod leader_contact;
 pub(crate) mod links;
 pub(crate) mod log_store;

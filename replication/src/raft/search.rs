@@ -90,7 +90,10 @@ impl Peer {
         if last == upto {
             self.search = Search::Over;
         }
-        self.shared.peers.ack_skew.give(asked, Instant::now());
+        self.shared
+            .peers
+            .ack_skew
+            .give(self.target, asked, Instant::now());
         Some(end)
     }
 

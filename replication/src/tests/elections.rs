@@ -39,6 +39,16 @@ fn two_candidates_on_slow_disks_do_not_depose_each_other_for_ever() {
     cluster.close();
 }
 
+/// Each sync takes four fifths of the minimum election timeout.
+#[test]
+fn a_vote_counts_for_the_whole_election_timeout() {
+    let mut cluster = TestCluster::start(3);
+    restart_on_slow_disks(&mut cluster, Duration::from_millis(400));
+    cluster.leader_index();
+    speed_up(&cluster);
+    cluster.close();
+}
+
 #[test]
 fn a_node_whose_votes_take_too_long_says_so_until_they_do_not() {
     let millis = Duration::from_millis;
@@ -48,7 +58,7 @@ fn a_node_whose_votes_take_too_long_says_so_until_they_do_not() {
         ..NodeConfig::default()
     };
     let mut cluster = TestCluster::start_with(3, &config);
-    restart_on_slow_disks(&mut cluster, millis(160));
+    restart_on_slow_disks(&mut cluster, millis(210));
     let states = || cluster.nodes.iter().map(|node| node.node().status().state);
     let state = retry("a node explains the loop", || {
         states().find(|state| state.starts_with("elections keep failing"))

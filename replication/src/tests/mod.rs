@@ -4,6 +4,7 @@ mod cluster;
 mod disk;
 mod elections;
 mod full_disk;
+mod heartbeats;
 mod layers;
 mod lost_writes;
 mod membership;

@@ -3,6 +3,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use calamus_disk::ids::LogId;
 use calamus_proto::raft::v1 as wire;
@@ -39,6 +40,7 @@ pub(super) struct ScriptedPeer {
     entries: Arc<Mutex<u64>>,
     /// Each heartbeat response consumes one permit.
     heartbeats: Arc<Semaphore>,
+    heartbeat_delay: Arc<Mutex<Duration>>,
 }
 
 impl ScriptedPeer {
@@ -54,6 +56,7 @@ impl ScriptedPeer {
             voted_end: Arc::default(),
             entries: Arc::new(Mutex::new(u64::MAX)),
             heartbeats: Arc::new(Semaphore::new(PLENTY)),
+            heartbeat_delay: Arc::default(),
         };
         let server = tonic::transport::Server::builder().add_service(RaftServer::new(peer.clone()));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -81,6 +84,11 @@ impl ScriptedPeer {
     /// Lets all heartbeats be answered again.
     pub(super) fn let_heartbeats(&self) {
         self.heartbeats.add_permits(PLENTY);
+    }
+
+    /// Answers each further heartbeat only after `delay`.
+    pub(super) fn delay_heartbeats(&self, delay: Duration) {
+        *self.heartbeat_delay.lock() = delay;
     }
 
     /// Sets the log end reported with votes, and the real entry count. Initially the peer has every
@@ -192,6 +200,10 @@ impl Raft for ScriptedPeer {
         &self,
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::AppendResponse>, Status> {
+        let delay = *self.heartbeat_delay.lock();
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
         self.heartbeats
             .acquire()
             .await
