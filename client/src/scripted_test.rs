@@ -75,6 +75,12 @@ pub struct Script {
     /// The messages that each of the next watches sends before it breaks.
     pub watches: VecDeque<Vec<WatchResponse>>,
     pub watch_requests: Vec<WatchRequest>,
+    /// A watch stays open and silent after its messages, instead of breaking.
+    pub watches_hang: bool,
+    /// The number of status calls that have arrived.
+    pub statuses: usize,
+    /// How long a status call takes.
+    pub status_delay: Duration,
     pub status: NodeStatus,
     pub members: Vec<NodeStatus>,
     pub quorum: Option<Quorum>,
@@ -456,6 +462,15 @@ impl Cluster for Service {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
+        let delay = {
+            let mut script = self.script.lock().unwrap();
+            script.statuses += 1;
+            script.status_delay
+        };
+        if !delay.is_zero() {
+            tokio::time::sleep(delay).await;
+        }
+
         let script = self.script.lock().unwrap();
         let members = if request.into_inner().all_nodes {
             script.members.clone()
@@ -545,11 +560,14 @@ impl Watch for Service {
     ) -> Result<Response<Self::WatchStream>, Status> {
         let mut script = self.script.lock().unwrap();
         script.watch_requests.push(request.into_inner());
-        match script.watches.pop_front() {
-            Some(messages) => Ok(Response::new(
-                futures::stream::iter(messages.into_iter().map(Ok)).boxed(),
-            )),
-            None => Err(Status::unavailable("scripted: nothing more")),
+        let Some(messages) = script.watches.pop_front() else {
+            return Err(Status::unavailable("scripted: nothing more"));
+        };
+        let messages = futures::stream::iter(messages.into_iter().map(Ok));
+        if script.watches_hang {
+            let endless = messages.chain(futures::stream::pending());
+            return Ok(Response::new(endless.boxed()));
         }
+        Ok(Response::new(messages.boxed()))
     }
 }

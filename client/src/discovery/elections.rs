@@ -1,19 +1,37 @@
-//! What a client knows about elections.
+//! The newest election that a client knows of.
 
-use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use tokio::sync::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// What a client knows about elections. Its slow calls share each look at the cluster.
-#[derive(Debug, Default)]
+/// A term that has a leader.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Elected {
+    pub term: u64,
+    /// When the client first heard of it.
+    pub heard_at: Instant,
+}
+
+/// The newest term that is known to have a leader. Calls can wait for a later one.
+#[derive(Debug)]
 pub(crate) struct Elections {
-    /// The newest term that is known to have a leader.
+    /// Every attempt reads the term, so it has a copy that needs no lock.
     term: AtomicU64,
-    /// For each address: when the last look ended, and the term of the leader that has replaced the
-    /// node.
-    pub(super) looks: Mutex<HashMap<String, (Instant, Option<u64>)>>,
+    newest: watch::Sender<Elected>,
+}
+
+impl Default for Elections {
+    fn default() -> Elections {
+        let none = Elected {
+            term: 0,
+            heard_at: Instant::now(),
+        };
+        Elections {
+            term: AtomicU64::new(none.term),
+            newest: watch::Sender::new(none),
+        }
+    }
 }
 
 impl Elections {
@@ -21,7 +39,23 @@ impl Elections {
         self.term.load(Ordering::Relaxed)
     }
 
-    pub fn note_term(&self, term: u64) {
-        self.term.fetch_max(term, Ordering::Relaxed);
+    /// Records that `term` has a leader. Returns whether that is news.
+    pub fn note_term(&self, term: u64) -> bool {
+        self.newest.send_if_modified(|newest| {
+            if term <= newest.term {
+                return false;
+            }
+            let heard_at = Instant::now();
+            *newest = Elected { term, heard_at };
+            self.term.store(term, Ordering::Relaxed);
+            true
+        })
+    }
+
+    /// Waits until the client hears of a leader in a later term than `term`. It asks no node.
+    pub async fn later_than(&self, term: u64) -> Elected {
+        let mut changes = self.newest.subscribe();
+        let later = changes.wait_for(|newest| newest.term > term).await;
+        *later.expect("the sender outlives this call")
     }
 }

@@ -1,79 +1,112 @@
-//! Keeps calls from waiting for a node that is frozen or cut off.
+//! Keeps calls from waiting for a node that is frozen, cut off or deaf.
 //!
 //! The kernel of a frozen node still accepts connections and bytes, so sending proves nothing.
-//! During a slow call, the client asks the other nodes. It stops waiting if they have elected a
-//! leader since the call began, and the called node is silent or does not know of that election.
-//! The outcome is then *unknown*, as after a timeout: the node may have passed the write on before
-//! it froze.
+//! During a slow call, the client asks all nodes for their term (`questions.rs`). Time alone never
+//! ends the wait. It ends only if another node leads in a later term than the call began in:
+//!
+//! | the called node then | the call |
+//! | --- | --- |
+//! | leaves a question unanswered for much longer than a round trip | stops waiting |
+//! | reports an earlier term, although it has had time to hear of the election | stops waiting |
+//! | reports that term or a later one | waits, because the node will answer it |
+//! | refuses the question | waits, because a stopping node still finishes its calls |
+//!
+//! The outcome of a call that stops waiting is *unknown*, as after a timeout: the node may have
+//! passed the write on before it fell silent.
 //!
 //! `transport/pulse.rs` has the check that comes before a write.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::discovery::Discovery;
+use crate::discovery::elections::Elected;
+use crate::discovery::{Discovery, PROBE_TIMEOUT};
 
-/// How long a call runs before the client looks for a new leader.
-pub(crate) const LOOK_AFTER: Duration = Duration::from_secs(1);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A node that works reports its status within this time.
-const STATUS_LIMIT: Duration = Duration::from_millis(500);
-/// A node that works learns of an election within this time.
-const NEWS_DELAY: Duration = Duration::from_millis(100);
+/// How long a call runs before the client looks for a new leader. The nodes need longer than this
+/// to replace a silent one.
+pub(crate) const LOOK_AFTER: Duration = Duration::from_millis(150);
+/// A node that works knows of a term this soon after the client knows its leader. The node has had
+/// the whole election to hear of it.
+const NEWS_DELAY: Duration = Duration::from_millis(20);
+/// A node that works reports its status within this time and two round trips.
+const STATUS_LIMIT: Duration = Duration::from_millis(150);
 
 impl Discovery {
     /// Resolves when the cluster has gone on without the node at `address`, in a later term than
-    /// `term`.
-    pub async fn gone_on_without(&self, address: &str, term: u64) {
+    /// `term`. Asks the nodes from `ask_from` on.
+    pub async fn gone_on_without(
+        self: &Arc<Self>,
+        address: &str,
+        mut term: u64,
+        ask_from: Instant,
+    ) {
+        self.gone_on_without_noting(address, &mut term, ask_from)
+            .await;
+    }
+
+    /// As [`Self::gone_on_without`], and raises `term` past each election that the node survives.
+    /// Cancel safe.
+    pub async fn gone_on_without_noting(
+        self: &Arc<Self>,
+        address: &str,
+        term: &mut u64,
+        ask_from: Instant,
+    ) {
         loop {
-            let replaced_in = self.shared_look(address).await;
-            if replaced_in.is_some_and(|later| later > term) {
+            let elected = self.later_leader(*term, ask_from).await;
+            if self.is_left_behind(address, elected).await {
                 return;
             }
-            sleep(LOOK_EVERY).await;
+            *term = elected.term;
         }
     }
 
-    async fn shared_look(&self, address: &str) -> Option<u64> {
-        let mut looks = self.elections.looks.lock().await;
-        looks.retain(|_, (ended_at, _)| ended_at.elapsed() < LOOK_EVERY);
-        if let Some((_, found)) = looks.get(address) {
-            return *found;
+    /// Waits for a leader in a later term than `term`. Asks the nodes from `ask_from` on. Until
+    /// then, it relies on what the client hears through its other calls.
+    pub async fn later_leader(self: &Arc<Self>, term: u64, ask_from: Instant) -> Elected {
+        let asking = async {
+            sleep_until(ask_from).await;
+            self.keep_asking().await
+        };
+        tokio::select! {
+            biased;
+            elected = self.elections.later_than(term) => elected,
+            never = asking => match never {},
         }
-        let found = self.look(address).await;
-        looks.insert(address.to_owned(), (Instant::now(), found));
-        found
     }
 
-    /// Returns the term of the leader, if that is another node, and the one at `address` does not
-    /// follow it.
-    async fn look(&self, address: &str) -> Option<u64> {
-        let mut others = self.routing().addresses(false);
-        others.retain(|other| other != address);
-        let mut probes: FuturesUnordered<_> =
-            others.into_iter().map(|other| self.probe(other)).collect();
-        let end = Instant::now() + STATUS_LIMIT;
-        while let Ok(Some((other, answer))) = timeout_at(end, probes.next()).await {
-            if let Ok(status) = answer {
-                let _ = self.learn(&other, status);
+    /// Decides by the table in this module's comment.
+    async fn is_left_behind(self: &Arc<Self>, address: &str, elected: Elected) -> bool {
+        let knows_by = elected.heard_at + NEWS_DELAY;
+        sleep_until(knows_by).await;
+        loop {
+            if self.routing().topology.leader.as_deref() == Some(address) {
+                return false;
             }
-        }
-        drop(probes);
 
-        let term = self.elections.term();
-        let leader = self.routing().topology.leader.clone()?;
-        if leader == address {
-            return None;
-        }
-        sleep(NEWS_DELAY).await;
-        match timeout(STATUS_LIMIT, self.probe(address.to_owned())).await {
-            Ok((_, Ok(status))) if status.term < term => Some(term),
-            // A node that refuses new connections may still be finishing its calls.
-            Ok(_) => None,
-            Err(_) => Some(term),
+            // Created before the check, so that it cannot miss a reply.
+            let ended = self.questions.ended.notified();
+            let (last_reply, round_trip) = self
+                .questions
+                .with_node(address, |node| (node.last_reply, node.round_trip));
+            if let Some(reply) = last_reply {
+                if reply.term.is_some_and(|term| term >= elected.term) {
+                    return false;
+                }
+                let is_recent = reply.asked_at.elapsed() < PROBE_TIMEOUT;
+                if is_recent && reply.asked_at >= knows_by {
+                    return reply.term.is_some();
+                }
+            }
+
+            let asked_at = self.ask(address);
+            let limit = STATUS_LIMIT + 2 * round_trip.unwrap_or_default();
+            let silent_at = asked_at + limit.min(PROBE_TIMEOUT);
+            if timeout_at(silent_at, ended).await.is_err() {
+                return true;
+            }
         }
     }
 }

@@ -3,15 +3,27 @@
 use std::net::TcpListener;
 use std::time::Duration;
 
-use crate::scripted_test::{Answer, Fake, cluster, lead};
-use crate::{Client, Options, Txn, TxnError};
+use calamus_harness::Wait;
+use futures::future::join_all;
+use tokio::time::Instant;
+
+use crate::scripted_test::{Answer, Fake, cluster, lead, refuse};
+use crate::{Backoff, Client, Options, Txn, TxnError};
+
+const MINUTE: Duration = Duration::from_secs(60);
+/// Long enough for the client to ask the nodes many times.
+const SLOW: Duration = Duration::from_secs(2);
 
 /// No call in these tests ends by a timeout.
 async fn connect(fakes: &[Fake]) -> Client {
-    let minute = Duration::from_secs(60);
+    connect_with(fakes, Backoff::default()).await
+}
+
+async fn connect_with(fakes: &[Fake], backoff: Backoff) -> Client {
     let options = Options {
-        deadline: minute,
-        attempt_timeout: minute,
+        deadline: 10 * MINUTE,
+        attempt_timeout: 10 * MINUTE,
+        backoff,
         ..Options::default()
     };
     Client::connect(fakes.iter().map(|fake| fake.address.clone()), options)
@@ -26,6 +38,21 @@ fn put() -> Txn {
 /// The second node is elected, and the first does not learn of it.
 fn elect_without_the_first(fakes: &[Fake]) {
     lead(&fakes[1..], 0, 2, "cluster-1");
+}
+
+fn statuses(fake: &Fake) -> usize {
+    fake.script.lock().unwrap().statuses
+}
+
+fn delay_statuses(fake: &Fake, delay: Duration) {
+    fake.script.lock().unwrap().status_delay = delay;
+}
+
+async fn until(what: &str, holds: impl Fn() -> bool) {
+    let wait = Wait::until(what);
+    while !holds() {
+        wait.pause().await.unwrap();
+    }
 }
 
 #[tokio::test]
@@ -79,7 +106,89 @@ async fn an_idempotent_write_moves_to_the_new_leader() {
 async fn a_slow_node_that_follows_the_new_leader_is_waited_for() {
     let fakes = cluster(3);
     let client = connect(&fakes).await;
-    fakes[0].answer([Answer::Late(2 * super::LOOK_AFTER)]);
+    fakes[0].answer([Answer::Late(SLOW)]);
     lead(&fakes, 1, 2, "cluster-1");
     assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
+}
+
+#[tokio::test]
+async fn a_far_node_that_follows_the_new_leader_is_waited_for() {
+    let fakes = cluster(3);
+    // Its status takes longer than a near node may take.
+    delay_statuses(&fakes[0], 3 * super::STATUS_LIMIT);
+    let client = connect(&fakes[..1]).await;
+    let knows_all = || client.topology().nodes.len() == 3;
+    until("the client knows all nodes", knows_all).await;
+    fakes[0].answer([Answer::Late(SLOW)]);
+    lead(&fakes, 1, 2, "cluster-1");
+    assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
+}
+
+#[tokio::test]
+async fn without_an_election_even_a_silent_leader_is_waited_for() {
+    let fakes = cluster(3);
+    let client = connect(&fakes).await;
+    fakes[0].answer([Answer::Late(SLOW)]);
+    let fall_silent = async {
+        until("the write arrives", || fakes[0].txns() == 1).await;
+        delay_statuses(&fakes[0], MINUTE);
+    };
+    let (done, ()) = tokio::join!(client.txn(put()), fall_silent);
+    assert_eq!(done.unwrap().attempts, 1);
+}
+
+#[tokio::test]
+async fn streamed_writes_leave_a_frozen_leader_although_a_third_node_hangs_too() {
+    let fakes = cluster(3);
+    fakes[0].script.lock().unwrap().streamed = Some(Vec::new());
+    let client = connect(&fakes).await.streaming();
+    fakes[0].answer([Answer::Hang]);
+    let writes = join_all((0..5).map(|_| client.txn(put().idempotent())));
+    let fail_over = async {
+        until("a write arrives", || fakes[0].txns() == 1).await;
+        delay_statuses(&fakes[0], MINUTE);
+        delay_statuses(&fakes[2], MINUTE);
+        elect_without_the_first(&fakes);
+    };
+    let (writes, ()) = tokio::join!(writes, fail_over);
+    for done in writes {
+        assert_eq!(done.unwrap().unknown_attempts, 1);
+    }
+    assert_eq!(fakes[1].txns(), 5);
+}
+
+#[tokio::test]
+async fn an_election_ends_the_pause_between_attempts() {
+    let fakes = cluster(3);
+    let backoff = Backoff {
+        first: 4 * MINUTE,
+        most: 4 * MINUTE,
+    };
+    let client = connect_with(&fakes, backoff).await;
+    fakes[0].answer([refuse(false, "no_leader", "", true)]);
+    let elect = async {
+        until("the write arrives", || fakes[0].txns() == 1).await;
+        elect_without_the_first(&fakes);
+    };
+    let write = tokio::time::timeout(MINUTE, client.txn(put()));
+    let (done, ()) = tokio::join!(write, elect);
+    assert_eq!(done.expect("the pause ends").unwrap().attempts, 2);
+    assert_eq!(fakes[1].txns(), 1);
+}
+
+#[tokio::test]
+async fn slow_calls_share_their_questions_and_ask_less_and_less() {
+    let fakes = cluster(3);
+    let client = connect(&fakes).await.without_streams();
+    fakes[0].answer(vec![Answer::Late(2 * SLOW); 50]);
+    let before = statuses(&fakes[1]);
+    let begun = Instant::now();
+    for done in join_all((0..50).map(|_| client.txn(put()))).await {
+        assert_eq!(done.unwrap().attempts, 1);
+    }
+
+    // The quick rounds, four slow ones a second, and the probes of diagnoses and refreshes.
+    let allowed = 50 + 6 * begun.elapsed().as_secs() as usize;
+    let asked = statuses(&fakes[1]) - before;
+    assert!((1..=allowed).contains(&asked), "{asked} of {allowed}");
 }

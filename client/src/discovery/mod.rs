@@ -11,6 +11,8 @@ pub(crate) mod elections;
 mod failed_probes;
 pub(crate) mod frozen;
 pub(crate) mod health;
+mod pace;
+mod questions;
 pub(crate) mod routing;
 mod start;
 pub(crate) mod topology;
@@ -27,6 +29,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::discovery::elections::Elections;
 use crate::discovery::failed_probes::FailedProbes;
+use crate::discovery::questions::Questions;
 use crate::discovery::routing::{Avoided, Purpose, Routing};
 use crate::discovery::topology::{KnownNode, Topology};
 use crate::discovery::waiting::Diagnostics;
@@ -52,6 +55,7 @@ pub(crate) struct Discovery {
     pub pool: Pool,
     pub diagnostics: Diagnostics,
     pub elections: Elections,
+    questions: Questions,
     file: Option<PathBuf>,
     routing: Mutex<Routing>,
     refreshing: tokio::sync::Mutex<()>,
@@ -218,9 +222,11 @@ impl Discovery {
         };
 
         let request = node.routing_request(all_nodes);
+        let sent_at = Instant::now();
         let error = match timeout_at(end, node.cluster().status(request)).await {
             Ok(Ok(answer)) => {
                 node.pulse().note_answer();
+                self.questions.note_round_trip(address, sent_at.elapsed());
                 return Ok(answer.into_inner());
             }
             Ok(Err(status)) => AttemptError::of(&status, address),
@@ -236,8 +242,8 @@ impl Discovery {
         let mut routing = self.routing();
         let term = status.term;
         let learnt = routing.learn(address, status);
-        if learnt == Ok(true) {
-            self.elections.note_term(term);
+        if learnt == Ok(true) && self.elections.note_term(term) {
+            self.questions.note_election();
         }
         if routing.confirmed {
             self.pool.bind_to(&routing.topology.cluster_id);

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::discovery::connect_error::ConnectError;
 use crate::discovery::elections::Elections;
 use crate::discovery::failed_probes::FailedProbes;
+use crate::discovery::questions::Questions;
 use crate::discovery::routing::{Avoided, Routing};
 use crate::discovery::topology::{Topology, TopologyError};
 use crate::discovery::waiting::Diagnostics;
@@ -51,6 +52,7 @@ impl Discovery {
             ),
             diagnostics,
             elections: Elections::default(),
+            questions: Questions::default(),
             file: options.topology_file.clone(),
             routing: Mutex::new(Routing::new(seeds, topology)),
             refreshing: tokio::sync::Mutex::new(()),

@@ -60,7 +60,8 @@ impl Retrier {
         let discovery = &self.discovery;
         // A last attempt with no time for a response would turn a known outcome into an unknown
         // one.
-        let least = MIN_ATTEMPT.min(end.saturating_duration_since(Instant::now()) / 4);
+        let begun = Instant::now();
+        let least = MIN_ATTEMPT.min(end.saturating_duration_since(begun) / 4);
         let mut tries = Tries::default();
         let mut redirects = 0;
         let mut failures = 0;
@@ -68,6 +69,7 @@ impl Retrier {
 
         discovery.keep_fresh();
         loop {
+            let term = discovery.elections.term();
             let left = end.saturating_duration_since(Instant::now());
             let budget = match if_unknown {
                 IfUnknown::Repeat => left.min(attempt_timeout),
@@ -81,7 +83,7 @@ impl Retrier {
                         let mut asked = asked.lock().unwrap_or_else(PoisonError::into_inner);
                         address.clone_into(&mut asked);
                     }
-                    let result = self.attempt(&address, budget, if_unknown, call).await;
+                    let result = self.attempt(&address, term, budget, if_unknown, call).await;
                     (address, result)
                 }
                 Err(error) => (String::new(), Err(error)),
@@ -132,7 +134,7 @@ impl Retrier {
             if Instant::now() + wait + least >= end {
                 return Err((error, tries));
             }
-            self.back_off(wait).await;
+            Box::pin(self.back_off(wait, term, begun)).await;
             if Instant::now() + least >= end {
                 return Err((error, tries));
             }
@@ -167,31 +169,37 @@ impl Retrier {
         true
     }
 
-    /// Waits, and looks for the leader meanwhile.
-    async fn back_off(&self, wait: Duration) {
+    /// Waits, and looks for the leader meanwhile. A leader of a later term than `term` ends the
+    /// wait at once. The call began at `begun`.
+    async fn back_off(&self, wait: Duration, term: u64, begun: Instant) {
         // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals more.
         let limit = wait.max(Duration::from_millis(100));
-        let refresh = timeout(limit, Box::pin(self.discovery.refresh()));
-        let _ = tokio::join!(sleep(wait), refresh);
+        let refresh = timeout(limit, self.discovery.refresh());
+        tokio::select! {
+            biased;
+            _ = self.discovery.later_leader(term, begun + LOOK_AFTER) => {}
+            _ = futures::future::join(sleep(wait), refresh) => {}
+        }
     }
 
+    /// Makes one attempt. `term` is the newest that the client knew when it picked `address`.
     async fn attempt<T, F: Attempt<T>>(
         &self,
         address: &str,
+        term: u64,
         budget: Duration,
         if_unknown: IfUnknown,
         call: &impl Fn(Connection, Duration) -> F,
     ) -> Result<T, AttemptError> {
         let begun = Instant::now();
         let pool = &self.discovery.pool;
-        let term = self.discovery.elections.term();
         let mut first = true;
         loop {
             let node = match pool.connected(address) {
                 Some(node) if if_unknown == IfUnknown::Repeat || node.pulse().is_recent() => node,
                 _ => {
                     let left = budget.saturating_sub(begun.elapsed());
-                    Box::pin(self.connect_within(address, left, if_unknown)).await?
+                    Box::pin(self.connect_within(address, term, left, if_unknown)).await?
                 }
             };
 
@@ -199,10 +207,11 @@ impl Retrier {
             let mut answer = pin!(call(node.clone(), left));
             let mut answered = timeout(left.min(LOOK_AFTER), &mut answer).await;
             if answered.is_err() && left > LOOK_AFTER {
+                let gone_on = Box::pin(self.discovery.gone_on_without(address, term, begun));
                 answered = tokio::select! {
                     biased;
                     answered = timeout(budget.saturating_sub(begun.elapsed()), answer) => answered,
-                    () = Box::pin(self.discovery.gone_on_without(address, term)) => {
+                    () = gone_on => {
                         let error = AttemptError::left_behind(address);
                         return Err(pool.evict_if_broken(&node, error));
                     }
@@ -231,11 +240,11 @@ impl Retrier {
     async fn connect_within(
         &self,
         address: &str,
+        term: u64,
         budget: Duration,
         if_unknown: IfUnknown,
     ) -> Result<Connection, AttemptError> {
         let pool = &self.discovery.pool;
-        let term = self.discovery.elections.term();
         let must_answer =
             if_unknown == IfUnknown::Stop && self.discovery.routing().has_other_than(address);
         let mut connecting = pin!(async {
@@ -248,21 +257,23 @@ impl Retrier {
             Ok(node)
         });
 
-        let early = budget.min(SHORT_CONNECT_TIMEOUT);
-        let elapsed = match timeout(early, &mut connecting).await {
-            Ok(node) => return node,
-            Err(elapsed) => elapsed,
+        let connected = async {
+            let early = budget.min(SHORT_CONNECT_TIMEOUT);
+            let connected = timeout(early, &mut connecting).await;
+            if connected.is_ok() || pool.has_other_than(address) {
+                return connected;
+            }
+            timeout(budget - early, connecting).await
         };
-        if !pool.has_other_than(address) {
-            tokio::select! {
-                connected = timeout(budget - early, connecting) => {
-                    if let Ok(node) = connected {
-                        return node;
-                    }
-                }
-                () = self.discovery.gone_on_without(address, term) => {}
+        let ask_from = Instant::now() + LOOK_AFTER;
+        tokio::select! {
+            biased;
+            connected = connected => {
+                connected.unwrap_or_else(|elapsed| Err(AttemptError::unreachable(address, &elapsed)))
+            }
+            () = self.discovery.gone_on_without(address, term, ask_from) => {
+                Err(AttemptError::left_behind_unsent(address))
             }
         }
-        Err(AttemptError::unreachable(address, &elapsed))
     }
 }

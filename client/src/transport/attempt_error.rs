@@ -125,6 +125,12 @@ impl AttemptError {
         }
     }
 
+    /// As [`Self::left_behind`], but the request was not sent yet.
+    pub fn left_behind_unsent(node: &str) -> AttemptError {
+        let why = io::Error::other(AttemptError::left_behind(node).cause);
+        AttemptError::unreachable(node, &why)
+    }
+
     /// Whether the client could not reach the node, or the node could not reach the leader.
     pub fn is_unreachable(&self) -> bool {
         self.failure.reason == UNREACHABLE

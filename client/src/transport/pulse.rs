@@ -10,7 +10,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long an answer counts as a sign of life. No election for a frozen leader ends sooner.
+/// How long an answer counts as a sign of life. With a shorter time, a program that writes a few
+/// times a second would pay a second round trip for each write.
 const ALIVE_FOR: Duration = Duration::from_secs(1);
 
 /// When a connection last answered.

@@ -41,6 +41,7 @@ use order::{Cursor, OrderViolation};
 use start::{StartError, StartTask};
 
 use crate::api::client::Client;
+use crate::discovery::frozen::LOOK_AFTER;
 use crate::discovery::routing::Purpose;
 use crate::model::options::MAX_TIMEOUT;
 use crate::model::position::Position;
@@ -93,13 +94,15 @@ pub enum WatchEvent {
 /// The client diagnoses the cluster if the node is silent, or out of contact with a quorum, for
 /// this long.
 const STALE: Duration = Duration::from_secs(1);
+/// The client looks for a new leader if the node is out of contact with a quorum for this long.
+const OUT_OF_CONTACT: Duration = Duration::from_millis(300);
 
 /// A stream from one node.
 struct Connected {
     address: String,
     messages: WatchMessages,
     unpacker: Unpacker,
-    /// The newest term that the client knew when the stream last sent a message.
+    /// The newest term whose election is known not to have left the node behind.
     term: u64,
     /// The node's last progress was old: it is cut off, or the cluster has no quorum.
     lags: bool,
@@ -202,6 +205,9 @@ impl Watch {
 
     /// Sets the interval of [`WatchEvent::Progress`] on an idle watch: at least 50 ms, and 2 s by
     /// default.
+    ///
+    /// A missing heartbeat is how a watch notices a silent leader, unless another call of the
+    /// client notices first. So a program that only watches moves sooner with a shorter interval.
     #[must_use]
     pub fn heartbeat(self, heartbeat: Duration) -> Watch {
         Watch {
@@ -406,21 +412,28 @@ impl Watch {
         let gap = heartbeat * 2 + self.client.options().attempt_timeout;
         let late = (heartbeat * 3 / 2).max(STALE).min(gap);
 
-        let mut message = timeout(late, connected.messages.message()).await;
-        if message.is_err() {
+        let Connected {
+            address,
+            messages,
+            term,
+            ..
+        } = connected;
+        let message = async {
+            if let Ok(message) = timeout(late, messages.message()).await {
+                return Ok(message);
+            }
             start_diagnosis(&self.client);
-            message = tokio::select! {
-                biased;
-                message = timeout(gap - late, connected.messages.message()) => message,
-                () = discovery.gone_on_without(&connected.address, connected.term) => {
-                    let error = AttemptError::left_behind(&connected.address);
-                    return Err(StreamEnd::AttemptError(error));
-                }
-            };
-        }
-        connected.term = discovery.elections.term();
+            timeout(gap - late, messages.message()).await
+        };
+        let ask_from = Instant::now() + heartbeat + LOOK_AFTER;
+        let message = tokio::select! {
+            biased;
+            message = message => message,
+            () = discovery.gone_on_without_noting(address, term, ask_from) => {
+                return Err(StreamEnd::AttemptError(AttemptError::left_behind(address)));
+            }
+        };
 
-        let address = &connected.address;
         let error = match message {
             Ok(Ok(Some(message))) => return Ok(message),
             Ok(Ok(None)) => AttemptError::lost(address, "the stream ended unexpectedly"),
@@ -451,8 +464,11 @@ impl Watch {
             Some(Event::Transaction(part)) => self.cursor.transaction(part),
             Some(Event::Progress(progress)) => {
                 let point = progress.read_point.as_ref();
-                let age_micros = point.map_or(0, |point| point.age_micros);
-                if Duration::from_micros(age_micros) > STALE {
+                let age = Duration::from_micros(point.map_or(0, |point| point.age_micros));
+                if age > OUT_OF_CONTACT {
+                    self.client.discovery().ask_all_if_due();
+                }
+                if age > STALE {
                     start_diagnosis(&self.client);
                 }
                 let retrier = &self.client.retrier;
@@ -489,6 +505,7 @@ impl Watch {
         let options = self.client.options();
         let discovery = self.client.discovery();
         discovery.keep_fresh();
+        let term = discovery.elections.term();
         let unasked = discovery.routing().pick_except(&self.not_held.asked);
         let address = match unasked {
             Some(address) => address,
@@ -499,14 +516,19 @@ impl Watch {
 
         let call = WatchMessages::open(&discovery.pool, &address, self.request(), self.previous);
         let limit = options.attempt_timeout;
-        let answered = discovery
-            .with_diagnosis(timeout(limit, call))
-            .await
-            .unwrap_or_else(|_| Err(AttemptError::silent(&address, limit)));
+        let ask_from = Instant::now() + LOOK_AFTER;
+        let answered = tokio::select! {
+            biased;
+            answered = discovery.with_diagnosis(timeout(limit, call)) => {
+                answered.unwrap_or_else(|_| Err(AttemptError::silent(&address, limit)))
+            }
+            () = discovery.gone_on_without(&address, term, ask_from) => {
+                Err(AttemptError::left_behind(&address))
+            }
+        };
         let messages = answered.map_err(StreamEnd::AttemptError)?;
 
         tracing::debug!(address, "watching");
-        let term = discovery.elections.term();
         self.connected = Some(Connected {
             address,
             messages,

@@ -7,7 +7,7 @@ use calamus_proto::v1::{
 };
 
 use super::*;
-use crate::scripted_test::{Answer, Fake, cluster};
+use crate::scripted_test::{Answer, Fake, cluster, lead};
 use crate::{Options, PositionError};
 
 #[test]
@@ -407,4 +407,49 @@ fn a_malformed_or_misplaced_batch_is_an_error() {
         fault(&mut bad);
         assert!(unpacked(5, &bad).is_err(), "{bad:?}");
     }
+}
+
+/// A watch that has begun on the first node, which then sends nothing. No timeout ends it.
+async fn watch_of_a_silent_leader(fakes: &[Fake], heartbeat: Duration) -> Watch {
+    for fake in fakes {
+        fake.script.lock().unwrap().watches_hang = true;
+    }
+    will_send(&fakes[0], [vec![begin(5)]]);
+    will_send(&fakes[1], [vec![begin(5), txn(5, 7)]]);
+    let options = Options {
+        attempt_timeout: Duration::from_secs(3600),
+        ..Options::default()
+    };
+    let addresses = fakes.iter().map(|fake| fake.address.clone());
+    let client = Client::connect(addresses, options).await.unwrap();
+    let mut watch = client.watch_all(WatchFrom::Oldest).heartbeat(heartbeat);
+    let began = watch.next_event().await.unwrap();
+    assert_eq!(began, WatchEvent::Began(at(5).into()));
+    watch
+}
+
+async fn assert_moves_to_the_second(watch: &mut Watch, fakes: &[Fake]) {
+    let next = timeout(Duration::from_secs(60), watch.next()).await;
+    next.expect("the watch moves").unwrap();
+    assert_eq!(watch.node(), Some(fakes[1].address.as_str()));
+    assert_eq!(starts(&fakes[1]), [Some(Start::After(at(5)))]);
+}
+
+#[tokio::test]
+async fn a_watch_whose_heartbeat_is_late_leaves_a_replaced_leader() {
+    let fakes = cluster(3);
+    let mut watch = watch_of_a_silent_leader(&fakes, Duration::from_millis(50)).await;
+    lead(&fakes[1..], 0, 2, "cluster-1");
+    assert_moves_to_the_second(&mut watch, &fakes).await;
+}
+
+#[tokio::test]
+async fn a_watch_moves_before_its_heartbeat_if_a_write_has_found_the_new_leader() {
+    let fakes = cluster(3);
+    let mut watch = watch_of_a_silent_leader(&fakes, Duration::from_secs(600)).await;
+    fakes[0].answer([Answer::Hang]);
+    lead(&fakes[1..], 0, 2, "cluster-1");
+    let write = crate::Txn::new().put("t", "k", "v").idempotent();
+    watch.client.txn(write).await.unwrap();
+    assert_moves_to_the_second(&mut watch, &fakes).await;
 }
