@@ -82,6 +82,18 @@ def test_a_write_at_a_frozen_leader_is_unknown_after_the_election(
         assert db.txn(op.add(tree, "n", 1)).results[0].add.value == 1
 
 
+def test_a_watch_leaves_a_frozen_leader_before_its_heartbeat_once_a_write_has_moved(
+    cluster: Cluster, tree: str
+) -> None:
+    leader = cluster.leader()
+    with Client(cluster.addresses[leader], timeout=60) as db, db.watch(tree, heartbeat=600) as watch:
+        assert watch.node == cluster.addresses[leader]
+        with db.session() as session, cluster.without(leader, signal.SIGSTOP):
+            session.txn(op.put(tree, "k", "v"))
+            txn = watch.poll(60)
+            assert txn and txn.changes[-1].key == b"k"
+
+
 def test_a_scan_that_breaks_off_does_not_look_complete(cluster: Cluster, db: Client, tree: str) -> None:
     for key in range(8):
         db.put(tree, str(key), bytes(4 << 20))

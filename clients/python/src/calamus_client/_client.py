@@ -3,6 +3,7 @@
 import os
 import queue
 import re
+import time
 from collections.abc import Generator, Iterable
 from pathlib import Path
 from typing import Literal, Self
@@ -110,7 +111,12 @@ class Client:
 
         def attempt(node: str, deadline: float) -> Scan:
             stream = self._nodes.stream(node, "Kv/Scan", request, kv.ScanResponse, deadline)
-            first = _chunk(stream, left(deadline))
+            seconds = left(deadline)
+            try:
+                first = self._nodes.read(stream, seconds, due=time.monotonic())
+            except queue.Empty:
+                stream.close()
+                raise stream.silent(seconds) from None
             if first is None:
                 raise Failure("connection_lost", f"{node} ended the scan before its first chunk", node)
             return Scan(stream, first, self._timeout)
@@ -161,7 +167,8 @@ class Client:
     ) -> Watch:
         """Watches a tree, or all trees if `tree` is empty. The watch has begun when this returns.
 
-        An idle node reports every `heartbeat` seconds. The watch leaves one that is silent for two of these and 3 s.
+        An idle node reports every `heartbeat` seconds. The watch leaves one that is silent for two of these and 3 s,
+        and a replaced leader as soon as a heartbeat is late or another call of the client has found the new one.
         """
         request = watch_pb2.WatchRequest(
             tree=tree,

@@ -6,12 +6,14 @@ import time
 import weakref
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from typing import Any, Generic, TypeVar
 
 import grpc
 from google.protobuf.message import Message
 
 from ._errors import Failure, classify
+from ._lookout import LOOK_AFTER_SECONDS, QUESTION_SECONDS, QUICK_ROUND_SECONDS, Lookout
 from .v1.auth_pb2 import SignInRequest, SignInResponse
 from .v1.cluster_pb2 import ROLE_LEADER, NodeStatus, StatusRequest, StatusResponse
 
@@ -24,14 +26,12 @@ PROBE_SECONDS = 3.0
 GRACE_SECONDS = 0.2
 # How long a choice of node lasts. A follower only costs latency, because it forwards calls.
 FRESH_SECONDS = 5.0
-# How long an answer counts as a sign of life. No election for a frozen leader ends sooner.
+# How long an answer counts as a sign of life. With less, a few writes a second would each need a status.
 ALIVE_SECONDS = 1.0
-# How long a call runs before the client looks for a new leader, and how long between two looks.
-LOOK_AFTER_SECONDS, LOOK_EVERY_SECONDS = 1.0, 0.25
-# A node that works reports its status within this time.
+# How long a write waits for a sign of life.
 STATUS_SECONDS = 0.5
-# A node that works learns of an election within this time.
-NEWS_SECONDS = 0.1
+# How often a stream that waits for a message that is not due yet checks for news of an election.
+IDLE_CHECK_SECONDS = 0.1
 
 OPTIONS = [
     ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
@@ -52,10 +52,24 @@ def left(end: float) -> float:
     return max(end - time.monotonic(), 0.0)
 
 
+@dataclass
+class Callee:
+    """A node that a call or a stream waits for."""
+
+    node: str
+    # The newest term whose election is known not to have left the node behind.
+    term: int
+
+    def left_behind(self) -> Failure:
+        message = f"{self.node} has not answered, and another node leads now"
+        return Failure("leader_lost", message, self.node, sent=True, unknown=True)
+
+
 class Stream(Generic[M]):
     """A response stream that can be read with a time limit, which grpcio lacks."""
 
-    def __init__(self, node: str, call: "grpc._CallIterator[M]") -> None:
+    def __init__(self, callee: Callee, call: "grpc._CallIterator[M]") -> None:
+        node = callee.node
         messages: queue.SimpleQueue[M | Failure | None] = queue.SimpleQueue()
         # The thread reads one message ahead, so a slow reader holds the node back.
         room = threading.Semaphore(0)
@@ -73,7 +87,7 @@ class Stream(Generic[M]):
             call.cancel()
             room.release()
 
-        self.node, self._messages, self._room = node, messages, room
+        self.node, self.callee, self._messages, self._room = node, callee, messages, room
         # `pump` and `stop` do not refer to the stream, so dropping it ends the call.
         self.close = weakref.finalize(self, stop)
         threading.Thread(target=pump, name="calamus-stream", daemon=True).start()
@@ -97,8 +111,7 @@ class Nodes:
         self._seeds, self._tls, self._account = seeds, tls, account
         self._members: list[str] = []
         self._cluster_id = ""
-        # The newest term that is known to have a leader.
-        self._term = 0
+        self._lookout = Lookout()
         # For each node, the time until which its last answer counts as a sign of life.
         self._alive: dict[str, float] = {}
         self._channels: dict[str, grpc.Channel] = {}
@@ -119,16 +132,12 @@ class Nodes:
 
     def call(self, node: str, method: str, request: Message, response: type[M], end: float) -> M:
         """Stops waiting, with an unknown outcome, once the cluster has gone on without the node."""
-        metadata, term = self._metadata(end), self._term
+        callee, metadata = Callee(node, self._lookout.term), self._metadata(end)
         with self._attempt(node) as channel:
             call = _unary(channel, method, response).future(request, timeout=left(end), metadata=metadata)
             try:
-                patience = LOOK_AFTER_SECONDS
-                while not _ends_within(call, patience):
-                    patience = LOOK_EVERY_SECONDS
-                    if self._has_gone_on_without(node, term, end) and not call.done():
-                        message = f"{node} has not answered, and another node leads now"
-                        raise Failure("leader_lost", message, node, sent=True, unknown=True)
+                if not self._ends(call, callee):
+                    raise callee.left_behind()
                 answer = call.result()
             finally:
                 call.cancel()
@@ -137,10 +146,37 @@ class Nodes:
 
     def stream(self, node: str, method: str, request: Message, response: type[M], end: float) -> Stream[M]:
         """`end` limits only the sign-in."""
-        metadata = self._metadata(end)
+        callee, metadata = Callee(node, self._lookout.term), self._metadata(end)
         with self._attempt(node) as channel:
             call = channel.unary_stream(f"/calamus.v1.{method}", _encode, response.FromString)
-            return Stream(node, call(request, metadata=metadata))
+            return Stream(callee, call(request, metadata=metadata))
+
+    def read(self, stream: Stream[M], seconds: float, due: float) -> M | None:
+        """As `Stream.read`, but fails once the cluster has gone on without the node.
+
+        `due` is the time by which the node should send something. Until then, the client asks no other node.
+        """
+        end, ask_from = time.monotonic() + seconds, due + LOOK_AFTER_SECONDS
+        while True:
+            patience = min(max(left(ask_from), QUICK_ROUND_SECONDS), IDLE_CHECK_SECONDS)
+            try:
+                return stream.read(min(patience, left(end)))
+            except queue.Empty:
+                if not left(ask_from):
+                    self.ask_all_if_due()
+                if self._has_gone_on_without(stream.callee):
+                    stream.close()
+                    raise stream.callee.left_behind() from None
+                if not left(end):
+                    raise
+
+    def ask_all_if_due(self) -> None:
+        """Asks all nodes for their term, unless the last round of questions is too recent."""
+        nodes = self.addresses()
+        # A single node has no successor.
+        if len(nodes) > 1 and self._lookout.take_round():
+            for node in nodes:
+                self._ask(node)
 
     def failed(self, failure: Failure) -> None:
         """Makes the next attempt search again, and sign in again if the token was rejected."""
@@ -161,7 +197,7 @@ class Nodes:
     def pick_alive(self, avoid: Collection[str], end: float) -> str:
         """As `pick`, but the node has just answered. A write that is sent to a frozen node has an unknown outcome."""
         node = self.pick(avoid, end)
-        if left(self._alive.get(node, 0.0)) or self._statuses([node], end):
+        if left(self._alive.get(node, 0.0)) or self._answers(node, end):
             return node
         self._choice = (node, 0.0)
         return self.pick(avoid, end)
@@ -171,42 +207,71 @@ class Nodes:
 
     def _note_status(self, node: str, status: NodeStatus) -> None:
         self._note_answer(node)
-        if status.leader_address and self._cluster_id in ("", status.cluster_id):
-            self._term = max(self._term, status.term)
+        is_ours = self._cluster_id in ("", status.cluster_id)
+        if is_ours and self._lookout.note_leader(status) and status.leader_address != self._choice[0]:
+            self._choice = (self._choice[0], 0.0)
 
-    def _has_gone_on_without(self, node: str, term: int, end: float) -> bool:
-        """Whether another node was elected after `term`, and `node` is silent or does not know of that."""
-        others = self._statuses([other for other in self.addresses() if other != node], end)
-        later = [status.term for status in others if status.term > term and status.leader_address not in ("", node)]
-        if not later:
+    def _ends(self, call: "grpc.Future[M]", callee: Callee) -> bool:
+        """Waits for a call. Returns False if the cluster goes on without its node first."""
+        patience = LOOK_AFTER_SECONDS
+        while not _ends_within(call, patience):
+            patience = QUICK_ROUND_SECONDS
+            self.ask_all_if_due()
+            if self._has_gone_on_without(callee):
+                return call.done()
+        return True
+
+    def _has_gone_on_without(self, callee: Callee) -> bool:
+        term = self._lookout.term
+        if term <= callee.term:
             return False
-        time.sleep(NEWS_SECONDS)
-        began = time.monotonic()
-        if own := self._statuses([node], end):
-            return own[0].term < max(later)
-        # A node that refuses the call at once may still be finishing its earlier ones.
-        return time.monotonic() - began > STATUS_SECONDS / 2
+        is_left_behind = self._lookout.is_left_behind(callee.node, self._ask)
+        if is_left_behind is False:
+            callee.term = term
+        return is_left_behind is True
 
-    def _statuses(self, nodes: list[str], end: float) -> list[NodeStatus]:
-        """The statuses of those nodes that answer quickly. It raises nothing, so it cannot hide a call's outcome."""
-        end = min(end, time.monotonic() + STATUS_SECONDS)
-        calls: dict[str, grpc.Future[StatusResponse]] = {}
-        statuses: list[NodeStatus] = []
-        with suppress(Failure):
-            for node in nodes:
-                calls[node] = self._status(node, end)
-        for node, call in calls.items():
-            with suppress(Failure), self._attempt(node):
-                statuses.append(call.result().node)
-                self._note_status(node, statuses[-1])
-        return statuses
+    def _ask(self, node: str) -> None:
+        """Asks a node for its term in the background. It raises no `Failure`, so it cannot hide a call's outcome."""
+
+        def note(call: "grpc.Future[StatusResponse]") -> None:
+            term = None
+            if not call.cancelled() and call.exception() is None:
+                status = call.result().node
+                self._note_status(node, status)
+                term = status.term if status.cluster_id == self._cluster_id else None
+            self._lookout.note_reply(node, term)
+
+        if not self._lookout.open_question(node):
+            return
+        call = None
+        try:
+            with suppress(Failure):
+                call = self._status(node, time.monotonic() + QUESTION_SECONDS)
+        finally:
+            if call is None:
+                self._lookout.note_reply(node, None)
+            else:
+                call.add_done_callback(note)
+
+    def _answers(self, node: str, end: float) -> bool:
+        """Whether the node reports its status quickly, and before another node replaces it."""
+        callee = Callee(node, self._lookout.term)
+        with suppress(Failure), self._attempt(node):
+            call = self._status(node, min(end, time.monotonic() + STATUS_SECONDS))
+            if self._ends(call, callee):
+                status = call.result().node
+                self._note_status(node, status)
+                return True
+        return False
 
     def _search(self, avoid: Collection[str], end: float) -> str:
         is_first = not self._cluster_id
         found: dict[str, NodeStatus] = {}
         for node, status in self._probe(avoid, end):
             found[node] = status
-            if status.role == ROLE_LEADER and node not in avoid and not is_first:
+            # A leader that is cut off does not know that it was replaced.
+            leads = status.role == ROLE_LEADER and status.term >= self._lookout.term
+            if leads and node not in avoid and not is_first:
                 break
         best = max(found, key=lambda node: (node not in avoid, found[node].role == ROLE_LEADER, found[node].term))
         if len({status.cluster_id for status in found.values()}) > 1:
@@ -264,9 +329,17 @@ class Nodes:
 
     def _status(self, node: str, end: float, all_nodes: bool = False) -> "grpc.Future[StatusResponse]":
         metadata = (*self._metadata(end), ("calamus-routing", "1"))
+        lookout, began = self._lookout, time.monotonic()
+
+        def note_round_trip(call: "grpc.Future[StatusResponse]") -> None:
+            if not call.cancelled() and call.exception() is None:
+                lookout.note_round_trip(node, time.monotonic() - began)
+
         with self._attempt(node) as channel:
-            call = _unary(channel, "Cluster/Status", StatusResponse)
-            return call.future(StatusRequest(all_nodes=all_nodes), min(PROBE_SECONDS, left(end)), metadata)
+            status = _unary(channel, "Cluster/Status", StatusResponse)
+            call = status.future(StatusRequest(all_nodes=all_nodes), min(PROBE_SECONDS, left(end)), metadata)
+        call.add_done_callback(note_round_trip)
+        return call
 
     def _metadata(self, end: float) -> tuple[tuple[str, str], ...]:
         metadata = (("calamus-cluster", self._cluster_id),) if self._cluster_id else ()

@@ -13,6 +13,9 @@ from ._retry import ATTEMPT_SECONDS, Tries
 from ._types import Position
 from .v1 import watch_pb2 as pb
 
+# The client looks for a new leader if the node is out of contact with a quorum for this long.
+OUT_OF_CONTACT_SECONDS = 0.3
+
 
 @dataclass(frozen=True)
 class Change:
@@ -139,7 +142,7 @@ class Watch:
         self._stream = stream = self._nodes.stream(node, "Watch/Watch", self._request, pb.WatchResponse, tries.end)
         seconds = min(self._silence, left(tries.end))
         try:
-            message = self._read(stream, seconds)
+            message = self._read(stream, seconds, due=time.monotonic())
         except queue.Empty:
             raise stream.silent(seconds) from None
         begun = message.begin.position
@@ -150,8 +153,8 @@ class Watch:
         if self._closed:
             stream.close()
 
-    def _read(self, stream: Stream[pb.WatchResponse], seconds: float) -> pb.WatchResponse:
-        message = stream.read(seconds)
+    def _read(self, stream: Stream[pb.WatchResponse], seconds: float, due: float) -> pb.WatchResponse:
+        message = self._nodes.read(stream, seconds, due)
         self._heard = time.monotonic()
         if message is None:
             raise Failure("connection_lost", f"{stream.node} ended the watch without a reason", stream.node)
@@ -160,8 +163,9 @@ class Watch:
         return message
 
     def _receive(self, stream: Stream[pb.WatchResponse], until: float) -> WatchedTxn | None:
+        due = self._heard + self._request.heartbeat_ms / 1000
         try:
-            message = self._read(stream, left(min(until, self._heard + self._silence)))
+            message = self._read(stream, left(min(until, self._heard + self._silence)), due)
         except queue.Empty:
             if left(self._heard + self._silence):
                 return None
@@ -174,7 +178,10 @@ class Watch:
         if self._parts or message.progress.txn_id < self.position.txn_id:
             raise self._disorder(stream.node, f"it reported progress to txn {message.progress.txn_id}")
         self._position = replace(self.position, txn_id=message.progress.txn_id)
-        if (age := message.progress.read_point.age_micros / 1e6) > self._silence:
+        age = message.progress.read_point.age_micros / 1e6
+        if age > OUT_OF_CONTACT_SECONDS:
+            self._nodes.ask_all_if_due()
+        if age > self._silence:
             why = f"{stream.node} has had no contact with a quorum for {age:.0f} s; check `calamus cluster status`"
             raise Failure("behind", why, stream.node)
         self._tries = None
