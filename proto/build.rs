@@ -32,6 +32,11 @@ const ADDED_CALLS: &[(&str, &str, &str)] = &[
         "Ask",
         "tonic::Streaming<super::AskRequest>",
     ),
+    (
+        "calamus.raft.v1.rs",
+        "Pulse",
+        "tonic::Streaming<super::PulseRequest>",
+    ),
     ("calamus.raft.v1.rs", "Meet", "super::MeetRequest"),
     (
         "calamus.v1.rs",

@@ -39,7 +39,8 @@ pub struct NodeConfig {
     pub seed_bytes_per_second: u64,
     /// A learner is promoted once it lags by at most this many entries.
     pub promotion_lag_entries: u64,
-    /// Whether voters start an election as soon as a quorum has lost its connection to the leader.
+    /// Whether voters start an election as soon as a quorum has lost its connection to the leader,
+    /// or misses its pulses. Without it, this node also sends no pulses.
     pub fast_failover: bool,
     /// How long a read waits for its quorum round and for its read index to be applied.
     pub read_patience: Duration,

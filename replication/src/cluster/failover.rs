@@ -1,10 +1,13 @@
-//! Fast failover: starts an election as soon as the leader's process is gone, without waiting for
+//! Fast failover: starts an election as soon as a quorum has lost the leader, without waiting for
 //! its lease.
 //!
-//! When a leader is killed, its append stream breaks and new connections are refused. A voter that
-//! observes both asks the other voters whether they have lost the leader too. If a quorum has, each
-//! voter drops its lease and campaigns with a pre-vote, staggered by rank. A leader that refuses
-//! connections but keeps sending is not lost.
+//! A voter loses its leader in one of two ways. When a leader is killed, its append stream breaks
+//! and new connections are refused. When it is frozen, cut off or deaf, `cluster::pulse` suspects
+//! it. The voter then asks the other voters whether they have lost the leader too. If a quorum has,
+//! each voter drops its lease and campaigns with a pre-vote, staggered by rank. A leader that
+//! refuses connections but keeps sending is not lost, and one that returns ends the campaign.
+//!
+//! The time for an answer and the stagger grow with the round trip that the pulses report.
 //!
 //! A leader that lives but was deposed also falls silent. Its followers' leases would block the
 //! next election, so a follower asks a silent leader whether it has moved to a later term, and
@@ -32,8 +35,7 @@
 //! # Safety
 //!
 //! A lease only stops voters from deposing a live leader. No read relies on it, and Raft's voting
-//! rules are unchanged. An unnecessary election therefore costs only a leader change. In a
-//! partition, connections time out instead of being refused, and the normal election timers apply.
+//! rules are unchanged. An unnecessary election therefore costs only a leader change.
 
 use std::io::ErrorKind;
 use std::ops::Range;
@@ -41,14 +43,15 @@ use std::time::Duration;
 
 use calamus_disk::ids::RaftId;
 use calamus_proto::raft::v1 as wire;
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use openraft::raft::TransferLeaderRequest;
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::elections::SAVES_PER_ELECTION;
 use crate::raft::core::Core;
-use crate::raft::peers::{Lane, Peers};
+use crate::raft::peers::Lane;
 use crate::raft::vote_saves::VoteSaves;
 use crate::types::{self, RaftVote};
 
@@ -62,7 +65,11 @@ const GONE_PAUSE: Duration = Duration::from_millis(10);
 /// How long the other voters may take to notice the loss.
 const ASK_ROUNDS: usize = 20;
 const ASK_PAUSE: Duration = Duration::from_millis(10);
-/// The delay between two ranks, long enough for a pre-vote round.
+/// The timeout of that question on a short link.
+const ASK_LIMIT: Duration = Duration::from_millis(100);
+/// The question may need a new connection, whose handshakes take two round trips more.
+const ASK_ROUND_TRIPS: u32 = 3;
+/// The delay between two ranks on a short link, long enough for a pre-vote round.
 const STAGGER: Duration = Duration::from_millis(15);
 /// The timeout of an attempt on fast disks.
 const CANDIDACY_LIMIT: Duration = Duration::from_millis(500);
@@ -71,8 +78,9 @@ const ELECTION_PAUSE: Duration = Duration::from_millis(40);
 /// A transfer target that matches no node, because raft ids are never 0.
 const NO_NODE: u64 = 0;
 
-/// Whether this node follows the leader of `vote`, cannot connect to it, and receives nothing from
-/// it while trying. The leader of `vote` itself says whether it was deposed.
+/// Whether this node follows the leader of `vote` and has lost it. Either it suspects that leader,
+/// or it cannot connect to it and receives nothing from it while trying. The leader of `vote`
+/// itself says whether it was deposed.
 pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
     let metrics = core.metrics();
     if vote.leader_id.voted_for == metrics.id {
@@ -85,7 +93,23 @@ pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
     let Some(address) = leader_address(core, vote) else {
         return false;
     };
-    refused(&address).await && !core.leader_contact.seen_since(began)
+    is_suspected_or_refuses(core, &address, vote).await && !is_back(core, vote, began)
+}
+
+/// Whether this node suspects the leader of `vote`, or its `address` refuses connections.
+async fn is_suspected_or_refuses(core: &Core, address: &str, vote: &RaftVote) -> bool {
+    let mut suspicions = core.pulses.suspicions();
+    // Connecting to a lost machine takes until the timeout.
+    tokio::select! {
+        biased;
+        _ = suspicions.wait_for(|suspected| *suspected == Some(*vote)) => true,
+        is_refused = refused(address) => is_refused,
+    }
+}
+
+/// Whether the leader of `vote` has sent a message after `since`, and is not suspected.
+fn is_back(core: &Core, vote: &RaftVote, since: Instant) -> bool {
+    core.leader_contact.seen_since(since) && !core.pulses.suspects(vote)
 }
 
 fn leader_address(core: &Core, vote: &RaftVote) -> Option<String> {
@@ -113,14 +137,16 @@ async fn refused(address: &str) -> bool {
 /// before the leader died, or the first candidate may have lost.
 pub(crate) async fn run(core: Core) {
     let silence = core.config.heartbeat_interval * 3;
+    let mut suspicions = core.pulses.suspicions();
     loop {
         let ended = tokio::select! {
             () = core.leader_contact.disconnected() => true,
+            _ = suspicions.changed() => false,
             () = tokio::time::sleep(silence) => false,
             () = core.stopped() => return,
         };
-        let is_suspect = ended || core.leader_contact.silent_for() > silence;
-        if core.config.fast_failover && is_suspect {
+        let is_suspected = suspicions.borrow_and_update().is_some();
+        if ended || is_suspected || core.leader_contact.silent_for() > silence {
             replace_leader(&core).await;
         }
     }
@@ -144,7 +170,7 @@ async fn replace_leader(core: &Core) {
         if !is_gone(core, &address, &vote).await {
             let silent = !core.leader_contact.seen_since(began)
                 && matches!(now(core, &vote), VoteState::Same);
-            if silent && ask(&core.peers, RaftId(leader), &vote).await {
+            if silent && ask(core, RaftId(leader), &vote).await {
                 // The nodes of the later term campaign already.
                 drop_lease(core, vote).await;
             }
@@ -153,11 +179,17 @@ async fn replace_leader(core: &Core) {
         if !quorum_lost(core, &vote, &voters).await {
             return;
         }
-        // The leader is still sending, so only the path to its listener is broken.
-        if core.leader_contact.seen_since(began) && matches!(now(core, &vote), VoteState::Same) {
+        // The leader was only slow, or only the path to its listener is broken.
+        if is_back(core, &vote, began) && matches!(now(core, &vote), VoteState::Same) {
             return;
         }
-        tracing::info!(leader, "a quorum has lost the leader: electing at once");
+        let limit_ms = core.pulses.limit().as_millis();
+        tracing::info!(
+            leader,
+            limit_ms,
+            "a quorum has lost the leader: electing at once"
+        );
+        core.pulses.give_up(&vote);
         let is_running = drop_lease(core, vote).await;
         if !is_running {
             return;
@@ -172,8 +204,9 @@ async fn replace_leader(core: &Core) {
     ranks.sort_unstable();
     let rank = ranks.iter().position(|id| *id == metrics.id).unwrap_or(0);
     let steps = u32::try_from(rank).unwrap_or(u32::MAX).min(8);
-    tokio::time::sleep(STAGGER * steps).await;
-    campaign(core, &vote).await;
+    let stagger = STAGGER + core.pulses.round_trip();
+    tokio::time::sleep(stagger * steps).await;
+    campaign(core, &vote, began).await;
 }
 
 /// Drops this node's lease for the leader of `vote`. Returns false if the core has stopped.
@@ -186,13 +219,16 @@ async fn drop_lease(core: &Core, vote: RaftVote) -> bool {
         .is_ok()
 }
 
-/// Campaigns until there is a leader or the attempts are used up.
-async fn campaign(core: &Core, vote: &RaftVote) {
+/// Campaigns until there is a leader or the attempts are used up. The leader of `vote` was lost at
+/// `lost_at`.
+async fn campaign(core: &Core, vote: &RaftVote, lost_at: Instant) {
     let mut candidacy = Candidacy::default();
     let mut attempts = 0;
     while attempts < ELECTION_ROUNDS {
-        if matches!(now(core, vote), VoteState::Led) {
-            return;
+        match now(core, vote) {
+            VoteState::Led => return,
+            VoteState::Same if vote.committed && is_back(core, vote, lost_at) => return,
+            VoteState::Same | VoteState::Electing => {}
         }
         // Read the limit before the vote. If a save finishes in between, the metrics already show
         // its vote.
@@ -209,7 +245,9 @@ async fn campaign(core: &Core, vote: &RaftVote) {
             }
         }
         // Jitter keeps two candidates from colliding again.
-        tokio::time::sleep(ELECTION_PAUSE + rand::random_range(Duration::ZERO..STAGGER)).await;
+        let round_trip = core.pulses.round_trip();
+        let jitter = rand::random_range(Duration::ZERO..STAGGER + round_trip);
+        tokio::time::sleep(ELECTION_PAUSE + round_trip + jitter).await;
     }
 }
 
@@ -302,7 +340,7 @@ async fn is_gone(core: &Core, address: &str, vote: &RaftVote) -> bool {
             VoteState::Electing => return true,
             VoteState::Led => return false,
         }
-        if refused(address).await {
+        if is_suspected_or_refuses(core, address, vote).await {
             return true;
         }
         tokio::time::sleep(GONE_PAUSE).await;
@@ -326,11 +364,18 @@ async fn quorum_lost(core: &Core, vote: &RaftVote, voters: &[u64]) -> bool {
             VoteState::Electing => return true,
             VoteState::Led => return false,
         }
-        let asked = others
+        let mut answers: FuturesUnordered<_> = others
             .iter()
-            .map(|other| ask(&core.peers, RaftId(*other), vote));
-        let answers = join_all(asked).await;
-        let lost = 1 + answers.into_iter().filter(|lost| *lost).count();
+            .map(|other| ask(core, RaftId(*other), vote))
+            .collect();
+        let mut lost = 1;
+        // A voter that is down must not delay the quorum of the others.
+        while let Some(has_lost) = answers.next().await {
+            lost += usize::from(has_lost);
+            if lost > voters.len() / 2 {
+                break;
+            }
+        }
         if lost > voters.len() / 2 {
             return true;
         }
@@ -339,7 +384,8 @@ async fn quorum_lost(core: &Core, vote: &RaftVote, voters: &[u64]) -> bool {
     false
 }
 
-async fn ask(peers: &Peers, other: RaftId, vote: &RaftVote) -> bool {
+async fn ask(core: &Core, other: RaftId, vote: &RaftVote) -> bool {
+    let peers = &core.peers;
     let Ok(mut client) = peers.client(other, Lane::Control) else {
         return false;
     };
@@ -347,7 +393,7 @@ async fn ask(peers: &Peers, other: RaftId, vote: &RaftVote) -> bool {
         envelope: peers.envelope(other),
         vote: Some(types::vote_to_wire(vote)),
     };
-    let limit = PROBE_LIMIT * 2;
+    let limit = ASK_LIMIT + core.pulses.round_trip() * ASK_ROUND_TRIPS;
     let answer = tokio::time::timeout(limit, client.leader_lost(request)).await;
     matches!(answer, Ok(Ok(answer)) if answer.get_ref().lost)
 }

@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | `leadership` | confirms, publishes and transfers leadership |
 //! | [`membership`] | adds, promotes, replaces and removes members |
-//! | `failover` | starts an election as soon as the leader's process is gone |
+//! | `failover` | starts an election as soon as a quorum has lost the leader |
+//! | `pulse` | notices a leader that is frozen, cut off or deaf |
 //! | `elections` | says why elections keep failing |
 //! | `watchdog` | reacts to a hung, failed or full disk |
 //! | `trimming` | purges the log after checkpoints |
@@ -19,6 +20,7 @@ pub(crate) mod failover;
 pub(crate) mod introduce;
 pub(crate) mod leadership;
 pub mod membership;
+pub(crate) mod pulse;
 pub(crate) mod repair;
 pub mod seeding;
 pub(crate) mod trimming;

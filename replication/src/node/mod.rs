@@ -14,6 +14,7 @@ mod chain_check;
 pub mod forward;
 mod layers;
 pub mod measures;
+mod pulse;
 pub mod reads;
 pub mod service;
 mod sessions;
@@ -48,6 +49,7 @@ use self::forward::{Forwarding, unless_superseded};
 use self::reads::Reads;
 use self::service::{Forwarder, RaftService};
 use crate::cluster::introduce::introduce;
+use crate::cluster::pulse::{send_while_leading, watch_leader};
 use crate::cluster::seeding::SeedFrom;
 use crate::cluster::seeding::pace::Pace;
 use crate::cluster::seeding::state::Seeding;
@@ -690,7 +692,11 @@ fn start_background_tasks(
     tasks.spawn(membership::removal::watch(core.clone()));
     tasks.spawn(watchdog::run(engine.clone(), core.clone()));
     tasks.spawn(leadership::silence_without_quorum(core.clone()));
-    tasks.spawn(failover::run(core.clone()));
+    if core.config.fast_failover {
+        tasks.spawn(failover::run(core.clone()));
+        tasks.spawn(send_while_leading(core.clone()));
+        tasks.spawn(watch_leader(core.clone()));
+    }
     tasks.spawn(crate::cluster::elections::run(core.clone()));
     tasks.spawn(discovery::run(core.clone()));
     tasks.spawn(repair::run(engine.clone(), core.clone()));

@@ -6,6 +6,7 @@
 //!   the sender must not be a member of another name.
 //! - A leader's message must carry that leader's own vote.
 //! - The term must be plausible, because an adopted vote is permanent.
+//! - A deaf leader that a quorum has given up is refused; see `cluster::pulse`.
 //! - Every frame must pass the [`ChainCheck`].
 //! - No entry may contradict one that this node has applied; see `raft::lost_writes`.
 //! - Records must fit on the disk, because a journal error would stop the node. The service accepts
@@ -35,8 +36,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::ask;
 pub use super::chain_check::ChainCheck;
+use super::{ask, pulse};
 use crate::cluster::membership::removal;
 use crate::cluster::seeding::{self, install};
 use crate::cluster::{discovery, failover, repair};
@@ -183,6 +184,11 @@ impl RaftService {
     ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.vote)?;
+        if self.core.pulses.refuses(&vote) {
+            return Err(Status::unavailable(
+                "the sender hears no quorum, so the voters elect another leader",
+            ));
+        }
         self.core.leader_contact.touch();
         self.core.peers.links.received_append(from, &message);
         let previous = message.previous.map(types::plain_log_id_from_wire);
@@ -545,6 +551,13 @@ impl wire::raft_server::Raft for RaftService {
         let vote = types::vote_from_wire(message.vote)?;
         let lost = failover::also_lost(&self.core, &vote).await;
         Ok(Response::new(wire::LeaderLostResponse { lost }))
+    }
+
+    async fn pulse(
+        &self,
+        request: Request<Streaming<wire::PulseRequest>>,
+    ) -> RpcResult<ResponseStream<wire::PulseResponse>> {
+        Ok(Response::new(pulse::answers(self.clone(), request)))
     }
 
     async fn introduce(

@@ -1,9 +1,9 @@
 //! What a node does while one leader gives way to the next.
 //!
 //! A transaction that was sent to a frozen leader has an unknown outcome. So a follower that has
-//! missed its leader's heartbeats first asks that leader for a read index, which changes nothing.
-//! It forwards the transaction only after the answer, or to the next leader. Until then nothing is
-//! sent, so every error here means *not committed*.
+//! missed its leader's heartbeats, or suspects it, first asks that leader for a read index, which
+//! changes nothing. It forwards the transaction only after the answer, or to the next leader. Until
+//! then nothing is sent, so every error here means *not committed*.
 
 use calamus_disk::ids::Term;
 
@@ -11,6 +11,7 @@ use super::forward::superseded;
 use super::{DRAIN, Node};
 use crate::consensus::Leadership;
 use crate::error::TxnError;
+use crate::types::RaftVote;
 
 /// After this many heartbeat intervals without a message, a leader must answer before it gets a
 /// transaction.
@@ -30,8 +31,10 @@ impl Node {
             else {
                 return Ok(known);
             };
-            if core.leader_contact.silent_for() < core.config.heartbeat_interval * SILENT_HEARTBEATS
-            {
+            let silence = core.config.heartbeat_interval * SILENT_HEARTBEATS;
+            let is_heard = core.leader_contact.silent_for() < silence;
+            let vote = RaftVote::new_committed(leader.term.0, leader.raft_id.0);
+            if is_heard && !core.pulses.suspects(&vote) {
                 return Ok(known);
             }
             let answer = tokio::select! {

@@ -34,6 +34,7 @@ use super::snapshot::SeedHolds;
 use super::state_machine::{StateMachine, StopReason, cause_of_storage};
 use super::vote_saves::VoteSaves;
 use crate::cluster::elections::FailedTerms;
+use crate::cluster::pulse::Pulses;
 use crate::consensus::{
     Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError, StopCause,
 };
@@ -83,6 +84,7 @@ pub struct CoreState {
     /// When this node was last known to be up to date.
     pub(crate) freshness: Freshness,
     pub(crate) leader_contact: LeaderContact,
+    pub(crate) pulses: Pulses,
     pub(crate) seed_holds: SeedHolds,
     pub(crate) commit_notes: CommitNotes,
     pub(crate) vote_saves: VoteSaves,
@@ -197,6 +199,7 @@ impl Core {
             leadership,
             freshness: Freshness::default(),
             leader_contact: LeaderContact::default(),
+            pulses: Pulses::new(&config),
             seed_holds: holds,
             commit_notes: notes,
             vote_saves,

@@ -19,7 +19,8 @@
 //!
 //! - There are two connections per peer, so that a vote never queues after megabytes of frames. The
 //!   *control* lane carries heartbeats, votes, read indexes and leadership transfers. The *data*
-//!   lane carries appends and seeding.
+//!   lane carries appends and seeding. A leader has a third connection to each voter, for
+//!   `cluster::pulse`.
 //! - Every message names its cluster, sender and recipient, and the receiver rejects a mismatch. A
 //!   message for a wiped node, or for an address that another cluster has reused, therefore never
 //!   reaches openraft.

@@ -48,8 +48,19 @@ impl TestNode {
     /// Starts a node on a new directory and a free port.
     pub(super) fn create(root: &Path, name: &str, raft_id: u64, config: &NodeConfig) -> Self {
         let address = free_address().expect("a free port");
-        let listener = TcpListener::bind(&address).expect("a reserved port");
-        let identity = support::identity(raft_id, name, &address);
+        Self::create_at(root, name, raft_id, config, &address)
+    }
+
+    /// Like [`Self::create`], on a port that the caller has reserved.
+    pub(super) fn create_at(
+        root: &Path,
+        name: &str,
+        raft_id: u64,
+        config: &NodeConfig,
+        address: &str,
+    ) -> Self {
+        let listener = TcpListener::bind(address).expect("a reserved port");
+        let identity = support::identity(raft_id, name, address);
         let directory = root.join(format!("{name}-{raft_id}"));
         let disk = LosingDisk::new();
         let engine = support::create(Arc::new(disk.clone()), &directory, &identity);
@@ -316,7 +327,7 @@ impl TestCluster {
 
     /// Waits until every node has committed the full set of voters and applied the leader's last
     /// entry. A node that does not know of its promotion yet would not campaign if the leader died.
-    fn wait_until_all_know(&self) {
+    pub(super) fn wait_until_all_know(&self) {
         let all: BTreeSet<u64> = self
             .nodes
             .iter()

@@ -8,6 +8,7 @@ mod heartbeats;
 mod layers;
 mod lost_writes;
 mod membership;
+mod pulses;
 mod questions;
 mod refusals;
 mod replication;

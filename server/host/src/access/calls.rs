@@ -267,6 +267,7 @@ static HOST_CALLS: &[Call] = &[
     call("/calamus.raft.v1.Raft/FetchFrame", Need::Node),
     call("/calamus.raft.v1.Raft/Append", Need::Node).open_stream(),
     call("/calamus.raft.v1.Raft/Ask", Need::Node).open_stream(),
+    call("/calamus.raft.v1.Raft/Pulse", Need::Node).open_stream(),
     call("/calamus.raft.v1.Raft/InstallSnapshot", Need::Node).stream(),
     call("/calamus.raft.v1.Raft/Seed", Need::Node).stream(),
     call("/grpc.health.v1.Health/Check", Need::Nothing),

@@ -1,0 +1,174 @@
+//! The detector with the default times, on a clock that the test moves.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::detector::{Detector, Pulse};
+use crate::types::RaftVote;
+
+const INTERVAL_MS: u64 = 50;
+const STEP_MS: u64 = 25;
+
+fn millis(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+fn vote(term: u64) -> RaftVote {
+    RaftVote::new_committed(term, 100 + term)
+}
+
+struct Follower {
+    detector: Detector,
+    now: Instant,
+    round_trip: Duration,
+}
+
+impl Follower {
+    /// A follower that has had steady pulses in term 1, the last one just now.
+    fn new() -> Self {
+        let mut follower = Self {
+            detector: Detector::new(millis(INTERVAL_MS), millis(1000)),
+            now: Instant::now(),
+            round_trip: Duration::ZERO,
+        };
+        follower.follow(1, 1000);
+        follower
+    }
+
+    fn pulse(&mut self, term: u64, unanswered_ms: Option<u64>) {
+        let pulse = Pulse {
+            vote: vote(term),
+            unanswered_for: unanswered_ms.map(millis),
+            round_trip: self.round_trip,
+        };
+        self.detector.receive(pulse, self.now);
+    }
+
+    /// Runs without a message from the leader.
+    fn run(&mut self, ms: u64) {
+        for _ in 0..ms / STEP_MS {
+            self.pause(STEP_MS);
+        }
+    }
+
+    /// Looks again only after `ms`.
+    fn pause(&mut self, ms: u64) {
+        self.now += millis(ms);
+        self.detector.look(Duration::MAX, self.now);
+    }
+
+    fn follow(&mut self, term: u64, ms: u64) {
+        for _ in 0..ms / INTERVAL_MS {
+            self.run(INTERVAL_MS);
+            self.pulse(term, Some(INTERVAL_MS));
+            assert!(!self.suspects());
+        }
+    }
+
+    fn suspects(&self) -> bool {
+        self.detector.suspected(self.now).is_some()
+    }
+
+    fn limit_ms(&self) -> u128 {
+        self.detector.limit(self.now).as_millis()
+    }
+}
+
+#[test]
+fn a_silent_leader_is_suspected_until_its_next_pulse() {
+    let mut follower = Follower::new();
+    follower.run(200);
+    assert!(!follower.suspects());
+    follower.run(25);
+    assert_eq!(follower.detector.suspected(follower.now), Some(vote(1)));
+    follower.pulse(1, Some(50));
+    assert!(!follower.suspects());
+}
+
+#[test]
+fn a_leader_that_sends_no_pulses_is_never_suspected() {
+    let mut follower = Follower::new();
+    follower.detector = Detector::new(millis(INTERVAL_MS), millis(1000));
+    follower.run(1000);
+    assert!(!follower.suspects());
+}
+
+#[test]
+fn heartbeats_replace_pulses_until_the_leader_is_no_longer_watched() {
+    let mut follower = Follower::new();
+    for step in 1..=100 {
+        follower.now += millis(STEP_MS);
+        let is_watched = follower.detector.look(millis(100), follower.now);
+        assert_eq!(is_watched, step * STEP_MS <= 2000);
+        assert!(!follower.suspects());
+    }
+}
+
+#[test]
+fn a_pause_of_the_follower_is_not_the_leaders_silence() {
+    let mut follower = Follower::new();
+    follower.pause(900);
+    follower.run(150);
+    assert!(!follower.suspects());
+    follower.run(25);
+    assert!(follower.suspects());
+}
+
+#[test]
+fn a_deaf_leader_is_refused_only_while_it_is_given_up_and_deaf() {
+    let mut follower = Follower::new();
+    for unanswered_ms in [100, 150, 200, 250] {
+        assert!(!follower.suspects());
+        follower.run(INTERVAL_MS);
+        follower.pulse(1, Some(unanswered_ms));
+    }
+    let refuses = |follower: &Follower| follower.detector.refuses(&vote(1), follower.now);
+    assert!(follower.suspects() && !refuses(&follower));
+    follower.detector.give_up(&vote(1));
+    follower.run(INTERVAL_MS);
+    follower.pulse(1, Some(300));
+    assert!(refuses(&follower));
+    assert!(!follower.detector.refuses(&vote(2), follower.now));
+    follower.follow(1, INTERVAL_MS);
+    assert!(!refuses(&follower));
+}
+
+#[test]
+fn reports_that_waited_for_a_paused_follower_raise_no_suspicion() {
+    let mut follower = Follower::new();
+    follower.pause(1500);
+    for pulse in 1..=30 {
+        follower.pulse(1, Some(pulse * INTERVAL_MS));
+        assert!(!follower.suspects());
+    }
+    follower.follow(1, INTERVAL_MS);
+    assert_eq!(follower.limit_ms(), 225, "an outage is not jitter");
+}
+
+#[test]
+fn the_limit_follows_gaps_and_the_round_trip() {
+    let mut follower = Follower::new();
+    follower.run(300);
+    follower.pulse(1, Some(50));
+    assert_eq!(follower.limit_ms(), 600);
+    follower.follow(1, 30_000);
+    assert_eq!(follower.limit_ms(), 300);
+    follower.follow(1, 30_000);
+    assert_eq!(follower.limit_ms(), 225);
+    follower.round_trip = millis(160);
+    follower.follow(1, INTERVAL_MS);
+    assert_eq!(follower.limit_ms(), 385);
+}
+
+#[test]
+fn a_replaced_leader_raises_the_limit_for_long_only_if_it_returns_soon() {
+    for (away_ms, limit_ms) in [(400, 400), (1500, 225)] {
+        let mut follower = Follower::new();
+        follower.run(300);
+        follower.follow(2, away_ms - 300);
+        follower.pulse(1, Some(50));
+        follower.follow(2, 600_000);
+        assert_eq!(follower.limit_ms(), limit_ms);
+    }
+}

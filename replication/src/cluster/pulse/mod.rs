@@ -1,0 +1,162 @@
+//! Notices a leader that is frozen, cut off or deaf, long before its lease ends.
+//!
+//! A leader sends each other voter a *pulse* every 50 ms, and the voter answers it. A pulse says
+//! how long no quorum has answered. It has a thread and a connection of its own, and touches
+//! neither a disk nor openraft, so a busy leader and slow syncs do not delay it.
+//!
+//! A follower *suspects* its leader if nothing arrives from it for the *limit*, or if its pulses
+//! say that it has heard no quorum for that long. `cluster::failover` then asks the other voters,
+//! and starts an election if a quorum suspects the same leader.
+//!
+//! | file | role |
+//! | --- | --- |
+//! | `send` | the leader's thread |
+//! | `detector` | the follower's judgement and its limit, without clocks or tasks |
+//!
+//! # Safety
+//!
+//! A pulse changes no vote and no log, and confirms no read. A suspicion has two effects. It can
+//! drop a lease, on which nothing but liveness relies. It can make a follower refuse a deaf
+//! leader's messages, which is the same as losing them. No state survives a crash, and none has to.
+//! A wrong suspicion, by any clock, therefore costs at most one election.
+//!
+//! # No needless elections
+//!
+//! | event | why the leader stays |
+//! | --- | --- |
+//! | one follower is cut off, or its link fails | the others do not agree |
+//! | followers pause, or all nodes do | a follower counts only the time in which it ran |
+//! | followers resume, and read old reports of their own silence | a report counts only for the time since the pulses became steady |
+//! | the pulses' connections break | appends and heartbeats count as signs of life |
+//! | pulses jitter, or the link is long | the limit grows with recent gaps and with the round trip |
+//! | the leader sends no pulses, as an older release | it is never suspected |
+//! | a follower knows no pulses | it counts as answering, and agrees only if connections are refused |
+//!
+//! A leader that stalls as a whole for longer than the limit is replaced. If it turns out to have
+//! been away only briefly, the limit rises for many minutes.
+//!
+//! openraft's timers remain for all other cases, such as a leader whose consensus hangs while its
+//! pulses continue.
+
+mod detector;
+mod send;
+
+#[cfg(test)]
+mod detector_test;
+
+use std::time::Duration;
+
+use calamus_proto::raft::v1 as wire;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use self::detector::{Detector, Pulse};
+pub(crate) use self::send::send_while_leading;
+use crate::options::NodeConfig;
+use crate::raft::core::Core;
+use crate::types::RaftVote;
+
+/// The pulses in one minimum election timeout.
+const PULSES_PER_TIMEOUT: u32 = 10;
+/// Shorter intervals would take ordinary delays of the scheduler for failures.
+const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time between two pulses.
+fn interval(config: &NodeConfig) -> Duration {
+    (config.election_timeout.start / PULSES_PER_TIMEOUT).max(SHORTEST_INTERVAL)
+}
+
+/// What a follower knows from its leader's pulses.
+pub(crate) struct Pulses {
+    detector: Mutex<Detector>,
+    /// Wakes [`watch_leader`] when it has no leader to watch.
+    arrived: Notify,
+    /// The vote of the suspected leader.
+    suspected: watch::Sender<Option<RaftVote>>,
+}
+
+impl Pulses {
+    pub(crate) fn new(config: &NodeConfig) -> Self {
+        let detector = Detector::new(interval(config), config.election_timeout.end);
+        Self {
+            detector: Mutex::new(detector),
+            arrived: Notify::new(),
+            suspected: watch::Sender::new(None),
+        }
+    }
+
+    /// Records a pulse from the leader of `vote`.
+    pub(crate) fn receive(&self, vote: RaftVote, request: &wire::PulseRequest) {
+        let micros = |micros: u32| Duration::from_micros(micros.into());
+        let pulse = Pulse {
+            vote,
+            unanswered_for: request.unanswered_micros.map(micros),
+            round_trip: micros(request.round_trip_micros),
+        };
+        self.update(|detector, now| detector.receive(pulse, now));
+        self.arrived.notify_one();
+    }
+
+    /// Changes the detector, and publishes its judgement.
+    fn update<T>(&self, change: impl FnOnce(&mut Detector, Instant) -> T) -> T {
+        let mut detector = self.detector.lock();
+        let now = Instant::now();
+        let result = change(&mut detector, now);
+        let suspected = detector.suspected(now);
+        self.suspected.send_if_modified(|published| {
+            let before = std::mem::replace(published, suspected);
+            before != suspected
+        });
+        result
+    }
+
+    /// Whether this node suspects the leader of `vote`.
+    pub(crate) fn suspects(&self, vote: &RaftVote) -> bool {
+        *self.suspected.borrow() == Some(*vote)
+    }
+
+    /// The vote of the suspected leader, as it changes.
+    pub(crate) fn suspicions(&self) -> watch::Receiver<Option<RaftVote>> {
+        self.suspected.subscribe()
+    }
+
+    /// Records that a quorum has lost the leader of `vote`.
+    pub(crate) fn give_up(&self, vote: &RaftVote) {
+        self.detector.lock().give_up(vote);
+    }
+
+    /// Whether to refuse the messages of the leader of `vote`, because a quorum has given it up and
+    /// it is still deaf. Each of them would abort this node's pre-vote.
+    pub(crate) fn refuses(&self, vote: &RaftVote) -> bool {
+        self.suspects(vote) && self.detector.lock().refuses(vote, Instant::now())
+    }
+
+    /// The leader's longest round trip to a voter, as last reported. It is zero without a report.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.detector.lock().round_trip()
+    }
+
+    /// The silence after which this node suspects its leader.
+    pub(crate) fn limit(&self) -> Duration {
+        self.detector.lock().limit(Instant::now())
+    }
+}
+
+/// Measures the leader's silence. Runs until the core stops.
+pub(crate) async fn watch_leader(core: Core) {
+    let pulses = &core.pulses;
+    let step = pulses.detector.lock().step();
+    let watching = async {
+        loop {
+            let silent_for = core.leader_contact.silent_for();
+            let has_leader = pulses.update(|detector, now| detector.look(silent_for, now));
+            if has_leader {
+                tokio::time::sleep(step).await;
+            } else {
+                pulses.arrived.notified().await;
+            }
+        }
+    };
+    core.runs_after(watching).await;
+}

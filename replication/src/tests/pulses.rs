@@ -1,0 +1,156 @@
+//! Pulses replace a silent leader. openraft's election timers are off, so nothing else can.
+
+use std::time::Duration;
+
+use calamus_disk::ids::RaftId;
+use calamus_harness::ports::free_address;
+use calamus_harness::proxy::{AtHeal, Fault, ProxyMesh};
+use calamus_proto::raft::v1 as wire;
+use calamus_proto::raft::v1::raft_client::RaftClient;
+use calamus_proto::v1::Consistency;
+use tokio::runtime::Runtime;
+use tonic::Code;
+
+use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
+use super::support::CLUSTER;
+use crate::options::{NodeConfig, Reach};
+use crate::types;
+
+const NAMES: [&str; 3] = ["n1", "n2", "n3"];
+
+/// Three nodes with proxies between them. The first one leads.
+struct Proxied {
+    cluster: TestCluster,
+    mesh: ProxyMesh,
+    runtime: Runtime,
+}
+
+impl Proxied {
+    fn start() -> Self {
+        let runtime = Runtime::new().expect("threads");
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let addresses = NAMES.map(|_| free_address().expect("a free port"));
+        let targets = [0, 1, 2].map(|index| (NAMES[index], addresses[index].as_str()));
+        let mesh = runtime.block_on(ProxyMesh::start(&targets, AtHeal::Deliver));
+        let mesh = mesh.expect("free ports");
+        let [first, second, third] = [0, 1, 2].map(|index| {
+            let name = NAMES[index];
+            let others = NAMES.into_iter().filter(|other| *other != name);
+            let routes = others.map(|to| (to.to_owned(), mesh.address(name, to).to_string()));
+            // No lease ends, and no leader gives up by itself, while the test waits.
+            let config = NodeConfig {
+                election_timeout: Duration::from_secs(1)..TIMEOUT * 2,
+                answer_limit: TIMEOUT * 2,
+                read_patience: TIMEOUT,
+                reach: Reach::new(routes.collect()),
+                ..NodeConfig::default()
+            };
+            let raft_id = 101 + index as u64;
+            TestNode::create_at(root.path(), name, raft_id, &config, &addresses[index])
+        });
+        first.on(first.node().bootstrap()).expect("an empty log");
+        let mut cluster = TestCluster::around(root, first);
+        for node in [second, third] {
+            cluster.nodes.push(node);
+            cluster.join(cluster.nodes.len() - 1, false);
+        }
+        cluster.wait_until_all_know();
+        for node in &cluster.nodes {
+            node.node().core().raft.runtime_config().elect(false);
+        }
+        Self {
+            cluster,
+            mesh,
+            runtime,
+        }
+    }
+
+    /// Waits until both followers have a pulse that reports a round trip above `least`. Returns the
+    /// leader.
+    fn wait_for_pulses(&self, least: Duration) -> usize {
+        retry("the followers have pulses", || {
+            let leader = self.cluster.leader_index();
+            let has_pulses = |index: usize| {
+                let pulses = &self.cluster.nodes[index % 3].node().core().pulses;
+                pulses.round_trip() > least
+            };
+            (has_pulses(leader + 1) && has_pulses(leader + 2)).then_some(leader)
+        })
+    }
+
+    /// Expects a follower to write without node `lost`, and then heals the network.
+    fn close_after_failover(self, lost: usize) {
+        let others = [1, 2].map(|step| &self.cluster.nodes[(lost + step) % 3]);
+        let leader = retry("another node leads", || {
+            others.into_iter().find(|node| node.leading().is_some())
+        });
+        retry("it commits", || leader.put("after", b"value").ok());
+        let healed = self.runtime.block_on(self.mesh.heal());
+        healed.expect("the proxies listen");
+        self.cluster.close();
+    }
+}
+
+#[test]
+fn a_leader_that_is_cut_off_is_replaced_and_a_waiting_read_moves_on() {
+    let proxied = Proxied::start();
+    let leader = proxied.wait_for_pulses(Duration::ZERO);
+    let cut = proxied.mesh.isolate(NAMES[leader]);
+    proxied.runtime.block_on(cut).expect("the proxies listen");
+    let follower = &proxied.cluster.nodes[(leader + 1) % 3];
+    let read = follower.on(follower.node().read(Consistency::Linearizable));
+    // A read that begins during the election is refused at once.
+    if let Some(error) = read.err() {
+        assert_ne!(error.reason, crate::error::reason::TIMEOUT, "{error}");
+    }
+    proxied.close_after_failover(leader);
+}
+
+/// A pre-vote takes longer than the time between two heartbeats, each of which would abort it.
+#[test]
+fn a_deaf_leader_is_replaced_over_long_links() {
+    let proxied = Proxied::start();
+    let one_way = Duration::from_millis(80);
+    for from in NAMES {
+        for to in NAMES.into_iter().filter(|to| *to != from) {
+            let delay = Fault::delay(one_way, Duration::ZERO);
+            let slowed = proxied.mesh.proxy(from, to).set(delay);
+            proxied.runtime.block_on(slowed).expect("it listens");
+        }
+    }
+    let leader = proxied.wait_for_pulses(one_way * 3 / 2);
+    for step in [1, 2] {
+        let from = NAMES[(leader + step) % 3];
+        let cut = proxied.mesh.cut_one_way(from, NAMES[leader]);
+        proxied.runtime.block_on(cut).expect("it listens");
+    }
+    proxied.close_after_failover(leader);
+}
+
+#[test]
+fn only_a_leader_of_this_cluster_may_send_pulses() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());
+    let send = |to, node_id, committed| {
+        let mut pulse = wire::PulseRequest::default();
+        pulse.envelope = Some(types::envelope(CLUSTER, RaftId(77), RaftId(to)));
+        pulse.vote = Some(wire::Vote {
+            term: 1,
+            node_id,
+            committed,
+        });
+        pulse.sent_micros = 5;
+        node.on(async {
+            let address = format!("http://{}", node.identity.listen);
+            let mut client = RaftClient::connect(address).await.expect("it listens");
+            let answers = client.pulse(tokio_stream::once(pulse)).await;
+            let mut answers = answers.expect("the stream opens").into_inner();
+            let answer = answers.message().await.map_err(|status| status.code())?;
+            Ok(answer.map(|answer| answer.sent_micros))
+        })
+    };
+    assert_eq!(send(101, 77, true), Ok(Some(5)));
+    for (to, node_id, committed) in [(102, 77, true), (101, 78, true), (101, 77, false)] {
+        assert_eq!(send(to, node_id, committed), Err(Code::FailedPrecondition));
+    }
+}
