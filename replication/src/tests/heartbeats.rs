@@ -79,5 +79,7 @@ fn a_heartbeat_waits_only_for_the_sync_of_the_entry_that_it_names() {
     let matching = append_response::Result::Matching(wire::Matching { log_id });
     assert_eq!(for_durable, Some(matching));
     assert_eq!(for_unsynced, None, "a crash would lose this entry");
+    // The held entry must not commit while the nodes stop.
+    cluster.write("after", b"y");
     cluster.close();
 }
