@@ -8,6 +8,7 @@
 //! refuses connections but keeps sending is not lost, and one that returns ends the campaign.
 //!
 //! The time for an answer and the stagger grow with the round trip that the pulses report.
+//! `cluster::precedence` decides between two voters that campaign at once.
 //!
 //! A leader that lives but was deposed also falls silent. Its followers' leases would block the
 //! next election, so a follower asks a silent leader whether it has moved to a later term, and
@@ -88,6 +89,9 @@ pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
     }
     if metrics.vote != *vote {
         return false;
+    }
+    if core.precedence.campaigns_against(vote) {
+        return true;
     }
     let began = Instant::now();
     let Some(address) = leader_address(core, vote) else {
@@ -190,14 +194,19 @@ async fn replace_leader(core: &Core) {
             "a quorum has lost the leader: electing at once"
         );
         core.pulses.give_up(&vote);
-        let is_running = drop_lease(core, vote).await;
-        if !is_running {
-            return;
-        }
     } else {
         // Another node is campaigning, but loses if its log is shorter than this node's. Give it
         // time, then campaign too.
         tokio::time::sleep(ELECTION_PAUSE).await;
+    }
+
+    // Without the lease, this node grants pre-votes. So its precedence must begin first.
+    let _campaigning = core.precedence.begin(vote);
+    if vote.committed {
+        let is_running = drop_lease(core, vote).await;
+        if !is_running {
+            return;
+        }
     }
 
     let mut ranks: Vec<u64> = voters.into_iter().filter(|id| *id != leader).collect();
@@ -247,7 +256,10 @@ async fn campaign(core: &Core, vote: &RaftVote, lost_at: Instant) {
         // Jitter keeps two candidates from colliding again.
         let round_trip = core.pulses.round_trip();
         let jitter = rand::random_range(Duration::ZERO..STAGGER + round_trip);
-        tokio::time::sleep(ELECTION_PAUSE + round_trip + jitter).await;
+        tokio::select! {
+            () = tokio::time::sleep(ELECTION_PAUSE + round_trip + jitter) => {}
+            () = core.precedence.rival_refused() => {}
+        }
     }
 }
 

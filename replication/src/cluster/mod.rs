@@ -5,6 +5,7 @@
 //! | `leadership` | confirms, publishes and transfers leadership |
 //! | [`membership`] | adds, promotes, replaces and removes members |
 //! | `failover` | starts an election as soon as a quorum has lost the leader |
+//! | `precedence` | keeps two such candidates from splitting the vote |
 //! | `pulse` | notices a leader that is frozen, cut off or deaf |
 //! | `elections` | says why elections keep failing |
 //! | `watchdog` | reacts to a hung, failed or full disk |
@@ -20,6 +21,7 @@ pub(crate) mod failover;
 pub(crate) mod introduce;
 pub(crate) mod leadership;
 pub mod membership;
+pub(crate) mod precedence;
 pub(crate) mod pulse;
 pub(crate) mod repair;
 pub mod seeding;

@@ -501,12 +501,14 @@ impl wire::raft_server::Raft for RaftService {
     async fn pre_vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
         self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let request = self.vote_request(request.get_ref())?;
-        self.core
-            .raft
-            .pre_vote(request)
-            .await
-            .map(vote_response)
-            .map_err(fatal)
+        let rival = request.vote.leader_id.voted_for;
+        let rivals_log = request.last_log_id;
+        let mut response = self.core.raft.pre_vote(request).await.map_err(fatal)?;
+        if response.vote_granted && rivals_log == response.last_log_id {
+            let this = self.core.peers.this().0;
+            response.vote_granted = !self.core.precedence.refuses(this, rival);
+        }
+        Ok(vote_response(response))
     }
 
     async fn transfer_leader(

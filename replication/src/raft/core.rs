@@ -34,6 +34,7 @@ use super::snapshot::SeedHolds;
 use super::state_machine::{StateMachine, StopReason, cause_of_storage};
 use super::vote_saves::VoteSaves;
 use crate::cluster::elections::FailedTerms;
+use crate::cluster::precedence::Precedence;
 use crate::cluster::pulse::Pulses;
 use crate::consensus::{
     Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError, StopCause,
@@ -85,6 +86,7 @@ pub struct CoreState {
     pub(crate) freshness: Freshness,
     pub(crate) leader_contact: LeaderContact,
     pub(crate) pulses: Pulses,
+    pub(crate) precedence: Precedence,
     pub(crate) seed_holds: SeedHolds,
     pub(crate) commit_notes: CommitNotes,
     pub(crate) vote_saves: VoteSaves,
@@ -200,6 +202,7 @@ impl Core {
             freshness: Freshness::default(),
             leader_contact: LeaderContact::default(),
             pulses: Pulses::new(&config),
+            precedence: Precedence::default(),
             seed_holds: holds,
             commit_notes: notes,
             vote_saves,

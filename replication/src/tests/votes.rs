@@ -83,6 +83,33 @@ fn an_injected_vote_that_is_not_synced_is_found() {
     );
 }
 
+#[test]
+fn a_campaigning_node_refuses_the_pre_vote_only_of_an_equal_rival_with_a_higher_id() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let node = TestNode::create(root.path(), "n1", VOTER, &NodeConfig::default());
+    let grants = |rival, last_log| {
+        let request = wire::VoteRequest {
+            envelope: Some(types::envelope(CLUSTER, RaftId(rival), RaftId(VOTER))),
+            vote: Some(types::vote_to_wire(&types::RaftVote::new(TERM, rival))),
+            last_log,
+            leader_transfer: false,
+        };
+        node.on(async {
+            let address = format!("http://{}", node.identity.advertise);
+            let mut client = RaftClient::connect(address).await.expect("it listens");
+            let response = client.pre_vote(request).await.expect("it answers");
+            response.into_inner().granted
+        })
+    };
+    let lost = types::RaftVote::new_committed(1, 77);
+    let campaigning = node.node().core().precedence.begin(lost);
+    assert!(!grants(VOTER + 1, None));
+    assert!(grants(VOTER - 1, None));
+    assert!(grants(VOTER + 1, Some(wire::LogId { term: 1, index: 1 })));
+    drop(campaigning);
+    assert!(grants(VOTER + 1, None));
+}
+
 /// Two candidates can collide so that one wins and is deposed at once, while a third voter already
 /// follows it.
 #[test]
