@@ -13,7 +13,7 @@
 //! | [`verdict`] | the result of a scenario |
 //! | [`scenario`] | the fault scripts, and the code that runs them |
 //! | [`report`] | an HTML page with a plot of each scenario |
-//! | [`rival`] | kills etcd leaders in the same way, for comparison |
+//! | [`rival`] | gives etcd the same faults, for comparison |
 
 pub mod checker;
 mod compat;

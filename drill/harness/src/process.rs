@@ -23,6 +23,8 @@ const PARENT_VARIABLE: &str = "CALAMUS_PARENT";
 const TAIL_BYTES: u64 = 6 << 10;
 /// The longest wait for SIGSTOP to take effect.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The unit of the times in `/proc`, in milliseconds.
+const TICK_MS: u64 = 10;
 
 type ForkRequest = (Command, PathBuf, mpsc::Sender<io::Result<Process>>);
 
@@ -195,6 +197,35 @@ pub fn state(process: u32) -> Option<char> {
     stat.rsplit_once(") ")?.1.chars().next()
 }
 
+/// The processor time that all threads of a process have used, in steps of 10 ms.
+///
+/// # Errors
+/// If the process is gone.
+pub fn processor_time(process: u32) -> io::Result<Duration> {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
+    let ticks = used_ticks(&stat);
+    let ticks = ticks.ok_or_else(|| io::Error::other(format!("cannot understand {stat:?}")))?;
+    Ok(Duration::from_millis(ticks * TICK_MS))
+}
+
+/// The sum of the user and system times, which are the 12th and 13th fields after the name.
+fn used_ticks(stat: &str) -> Option<u64> {
+    let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
+    let user: u64 = fields.next()?.parse().ok()?;
+    let system: u64 = fields.next()?.parse().ok()?;
+    Some(user + system)
+}
+
+/// The machine's load average over one minute.
+///
+/// # Errors
+/// If `/proc` does not report it.
+pub fn load_average() -> io::Result<f64> {
+    let text = std::fs::read_to_string("/proc/loadavg")?;
+    let first = text.split(' ').next().unwrap_or_default();
+    first.parse().map_err(io::Error::other)
+}
+
 /// The resident anonymous memory of a process in bytes, or 0 if the process is gone.
 #[must_use]
 pub fn anonymous_bytes(process: u32) -> u64 {
@@ -221,5 +252,17 @@ pub fn tail(log: &Path) -> String {
 impl Drop for Process {
     fn drop(&mut self) {
         self.kill();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_processor_time_is_that_of_the_process_without_its_children() {
+        let stat = "7 (a) b) S 1 7 7 0 -1 4194304 500 0 3 0 120 45 900 800 20 0 9 0";
+        assert_eq!(used_ticks(stat), Some(165));
+        assert_eq!(used_ticks("7 (a) S 1"), None);
     }
 }

@@ -21,6 +21,7 @@ use calamus_harness::{Context, Error, Result};
 use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::history::{ClientId, Clock, KeyCall, Recorder, TransactionCall};
@@ -58,6 +59,22 @@ pub enum CallOutcome {
     Unknown,
 }
 
+/// Makes the clients of a load wait before their next call. Clones share the switch.
+#[derive(Clone, Default)]
+pub(crate) struct Pause(watch::Sender<bool>);
+
+impl Pause {
+    pub(crate) fn set(&self, paused: bool) {
+        self.0.send_replace(paused);
+    }
+
+    async fn wait_until_over(&self) {
+        let mut changes = self.0.subscribe();
+        let over = changes.wait_for(|paused| !paused).await;
+        over.expect("the sender outlives this call");
+    }
+}
+
 /// The state that all clients share.
 pub(crate) struct LoadState {
     pub(crate) timeline: Arc<Timeline>,
@@ -68,6 +85,7 @@ pub(crate) struct LoadState {
     /// The next unused value.
     next: AtomicU64,
     stop: AtomicBool,
+    pause: Pause,
     /// The minimum time between the starts of two calls of one client.
     pace: Duration,
 }
@@ -105,6 +123,7 @@ impl LoadState {
     /// Waits for a client's next turn.
     pub(crate) async fn pace(&self, began: tokio::time::Instant) {
         tokio::time::sleep_until(began + self.pace).await;
+        self.pause.wait_until_over().await;
     }
 }
 
@@ -134,15 +153,23 @@ pub struct Histories {
     pub appends: BTreeMap<u64, CallOutcome>,
 }
 
-/// Drills freeze and partition nodes all the time, so a client abandons an attempt after half the
-/// shortest election timeout.
-pub(crate) fn client_options() -> Options {
+/// The client's default timeouts, for the scenarios that measure what a program sees. The deadline
+/// outlasts every fault, and reads go to all nodes so that the checks cover them.
+pub(crate) fn default_client_options() -> Options {
     Options {
         deadline: DEADLINE,
-        attempt_timeout: Duration::from_millis(500),
-        connect_timeout: Duration::from_millis(300),
         read_from: ReadFrom::Spread,
         ..Options::default()
+    }
+}
+
+/// Short timeouts, for the other scenarios. Their clients abandon and repeat many more attempts,
+/// which the checks then cover.
+pub(crate) fn client_options() -> Options {
+    Options {
+        attempt_timeout: Duration::from_millis(500),
+        connect_timeout: Duration::from_millis(300),
+        ..default_client_options()
     }
 }
 
@@ -169,6 +196,17 @@ impl Load {
         options: &LoadOptions,
         timeline: Arc<Timeline>,
     ) -> Result<Load> {
+        Load::begin_with(addresses, credentials, options, client_options(), timeline).await
+    }
+
+    /// As [`Load::begin_as`], with other options for the clients.
+    pub(crate) async fn begin_with(
+        addresses: &[String],
+        credentials: &Credentials,
+        options: &LoadOptions,
+        client_options: Options,
+        timeline: Arc<Timeline>,
+    ) -> Result<Load> {
         let clients = u32::try_from(2 * options.clients).expect("there are few clients");
         let clock = Clock::new();
         let shared = Arc::new(LoadState {
@@ -178,14 +216,18 @@ impl Load {
             appends: Mutex::default(),
             next: AtomicU64::new(1),
             stop: AtomicBool::new(false),
+            pause: Pause::default(),
             pace: Duration::from_secs(1) * clients / options.rate.max(1),
         });
         let mut running = JoinSet::new();
         for number in 0..options.clients {
             for kind in 0..2 {
-                let client =
-                    Client::connect_as(addresses.to_vec(), client_options(), credentials.clone())
-                        .await;
+                let client = Client::connect_as(
+                    addresses.to_vec(),
+                    client_options.clone(),
+                    credentials.clone(),
+                )
+                .await;
                 let client = client.context("a client cannot connect")?;
                 let session = client
                     .session()
@@ -209,6 +251,11 @@ impl Load {
         })
     }
 
+    /// The switch that pauses the clients.
+    pub(crate) fn pause(&self) -> Pause {
+        self.shared.pause.clone()
+    }
+
     /// Stops the clients and waits for calls in flight. Also returns the errors of clients that
     /// stopped early because of a malformed response.
     ///
@@ -216,6 +263,7 @@ impl Load {
     /// If a client panicked, which is a bug in the load.
     pub async fn stop(self) -> (Histories, Vec<Error>) {
         self.shared.stop.store(true, Ordering::Relaxed);
+        self.shared.pause.set(false);
         let results = self.clients.join_all().await;
         let errors = results.into_iter().filter_map(Result::err).collect();
         let shared = Arc::into_inner(self.shared).expect("all clients have ended");

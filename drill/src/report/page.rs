@@ -97,6 +97,10 @@ fn table(out: &mut String, runs: &[Run]) {
             verdict.linearizable().word()
         );
         for gap in [verdict.write_gap, verdict.read_gap, verdict.redundancy] {
+            if gap.faults == 0 {
+                out.push_str("<td>-</td><td>-</td>");
+                continue;
+            }
             let _ = write!(
                 out,
                 "<td>{}</td><td>{}</td>",

@@ -21,7 +21,7 @@ pub(super) async fn leader(stage: &mut Stage) -> Result<()> {
     let since = stage.fault(format!("{name}, the leader, is cut off"));
     stage.cluster.links().isolate(&name).await?;
     stage.wait_for_new_write().await?;
-    stage.for_a_while(OUTAGE / 2).await;
+    stage.prolong_outage(OUTAGE / 2).await;
     heal(stage, since).await
 }
 

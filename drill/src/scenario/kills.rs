@@ -45,9 +45,9 @@ pub(super) async fn freeze_leader(stage: &mut Stage) -> Result<()> {
         stage.cluster.name(leader)
     ));
     stage.cluster.nodes()[leader].freeze().await?;
-    let resumed = stage.wait_for_write(since).await;
+    let resumed = stage.wait_for_new_write().await;
     if resumed.is_ok() {
-        stage.for_a_while(OUTAGE).await;
+        stage.prolong_outage(OUTAGE).await;
         stage.hold().await;
     }
     stage.repair(format!("{} resumes", stage.cluster.name(leader)));

@@ -3,7 +3,7 @@
 use calamus_harness::Result;
 use futures::future::LocalBoxFuture;
 
-use super::{Stage, changes, cuts, disks, kills, secure, sizes};
+use super::{Condition, Stage, calm, changes, cuts, disks, kills, secure, sizes};
 
 /// One round of a scenario.
 type Script = for<'s> fn(&'s mut Stage) -> LocalBoxFuture<'s, Result<()>>;
@@ -21,6 +21,38 @@ pub struct Scenario {
     pub rounds: u32,
     pub(crate) topology: Topology,
     pub(crate) script: Script,
+    /// Present if the scenario can be compared with etcd.
+    pub(crate) measure: Option<Measure>,
+}
+
+/// What a scenario measures. Its clients then have their default timeouts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Measure {
+    /// The gap in writes after this fault.
+    Failover(LeaderFault),
+    /// The elections and the processor time under this condition.
+    Calm(Condition),
+}
+
+/// How a leader fails.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum LeaderFault {
+    Killed,
+    Frozen,
+    CutOff,
+    Deaf,
+}
+
+impl Scenario {
+    /// Whether [`crate::rival`] knows the scenario.
+    pub fn is_comparable(&self) -> bool {
+        self.measure.is_some()
+    }
+
+    /// Whether the scenario runs once for a given time, instead of in rounds.
+    pub fn is_calm(&self) -> bool {
+        matches!(self.measure, Some(Measure::Calm(_)))
+    }
 }
 
 /// The initial cluster of a scenario.
@@ -56,42 +88,61 @@ const SHORT_JOURNAL: Topology = Topology {
     ..DIRECT
 };
 
-/// Keeps the table at two lines per scenario.
+/// Keeps the table at two lines per scenario. A scenario of failover also names its fault, and a
+/// calm one has a condition instead of a script.
 macro_rules! scenarios {
-    ($(
-        $name:literal, $standard:literal, $rounds:literal, $topology:ident, $script:path,
-        $about:literal;
-    )*) => {
-        &[$(Scenario {
-            name: $name,
-            about: $about,
-            standard: $standard,
-            rounds: $rounds,
-            topology: $topology,
-            script: |stage| Box::pin($script(stage)),
-        }),*]
+    (
+        $(
+            $name:literal, $standard:literal, $rounds:literal, $topology:ident, $script:path,
+            $about:literal $(, $fault:ident)?;
+        )*
+        calm:
+        $($calm_name:literal, $calm_topology:ident, $condition:ident, $calm_about:literal;)*
+    ) => {
+        &[
+            $(Scenario {
+                name: $name,
+                about: $about,
+                standard: $standard,
+                rounds: $rounds,
+                topology: $topology,
+                script: |stage| Box::pin($script(stage)),
+                measure: scenarios!(@measure $($fault)?),
+            },)*
+            $(Scenario {
+                name: $calm_name,
+                about: $calm_about,
+                standard: false,
+                rounds: 1,
+                topology: $calm_topology,
+                script: |stage| Box::pin(calm::endure(stage, Condition::$condition)),
+                measure: Some(Measure::Calm(Condition::$condition)),
+            },)*
+        ]
     };
+    (@measure) => { None };
+    (@measure $fault:ident) => { Some(Measure::Failover(LeaderFault::$fault)) };
 }
 
 /// All scenarios, in the order in which they run.
 pub fn all() -> &'static [Scenario] {
     scenarios! {
         "kill-leader", true, 3, DIRECT, kills::leader,
-            "the leader is killed and restarted";
+            "the leader is killed and restarted", Killed;
         "kill-follower", true, 2, DIRECT, kills::follower,
             "a follower is killed and restarted";
         "kill-all", true, 1, DIRECT, kills::all,
             "all nodes lose power at once";
         "freeze-leader", true, 1, DIRECT, kills::freeze_leader,
-            "the leader is frozen for longer than an election takes";
+            "the leader is frozen for longer than an election takes", Frozen;
         "cut-leader", true, 1, PROXIED, cuts::leader,
-            "the leader is cut off from the other nodes; clients still reach it";
+            "the leader is cut off from the other nodes; clients still reach it", CutOff;
         "cut-follower", true, 1, PROXIED, cuts::follower,
             "a follower is cut off for longer than an election takes, and comes back";
         "cut-one-way", true, 1, PROXIED, cuts::one_way,
             "the leader can receive but not send";
         "deaf-leader", true, 1, PROXIED, cuts::deaf,
-            "the leader can send but not receive";
+            "the leader can send but not receive", Deaf;
         "flap", true, 1, PROXIED, cuts::flap,
             "the connection between the leader and one follower breaks repeatedly";
         "cuts", false, 10, PROXIED, cuts::random,
@@ -118,6 +169,15 @@ pub fn all() -> &'static [Scenario] {
         "grow-and-shrink", false, 1, ALONE, sizes::script,
             "one node becomes three and five, two are replaced, three are left; with kills \
              in between";
+        calm:
+        "busy-machine", DIRECT, BusyMachine,
+            "other threads keep all processors busy, for a load average above 20";
+        "slow-syncs", DIRECT, SlowSyncs,
+            "every sync of every node takes 400 ms longer";
+        "far-nodes", PROXIED, FarNodes,
+            "each message between nodes takes 80 ms, with 20 ms of jitter";
+        "idle", DIRECT, Idle,
+            "the clients pause, which shows the processor time of an idle node";
     }
 }
 
@@ -127,6 +187,17 @@ pub fn standard() -> Vec<Scenario> {
         .iter()
         .copied()
         .filter(|scenario| scenario.standard)
+        .collect()
+}
+
+/// The scenarios that run by default in a comparison with etcd. The one that loads the whole machine
+/// is not among them.
+pub fn compared() -> Vec<Scenario> {
+    let busy = Some(Measure::Calm(Condition::BusyMachine));
+    all()
+        .iter()
+        .copied()
+        .filter(|scenario| scenario.is_comparable() && scenario.measure != busy)
         .collect()
 }
 
@@ -174,5 +245,16 @@ mod tests {
         }
         assert!(find("kill").unwrap_err().contains("kill-leader"));
         assert!(standard().len() < all().len());
+    }
+
+    #[test]
+    fn the_machine_is_loaded_only_on_request() {
+        let names = |list: Vec<Scenario>| list.iter().map(|one| one.name).collect::<Vec<_>>();
+        assert!(find("busy-machine").unwrap().is_comparable());
+        assert!(!names(standard()).contains(&"busy-machine"));
+        assert_eq!(
+            names(compared()).join(" "),
+            "kill-leader freeze-leader cut-leader deaf-leader slow-syncs far-nodes idle"
+        );
     }
 }

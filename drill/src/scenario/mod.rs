@@ -8,6 +8,7 @@
 //! list      the scenarios by name
 //! stage     the interface for scripts
 //! kills, cuts, disks, changes   the scripts, by kind of fault
+//! calm      the script that counts elections while no node fails; `spinners` loads the machine
 //! sizes     the script that grows and shrinks a cluster
 //! secure    the script that moves a cluster to TLS, and replaces its certificates
 //! run       runs a scenario on a scratch cluster
@@ -16,6 +17,7 @@
 //! watch     polls the roles of the nodes
 //! ```
 
+mod calm;
 mod changes;
 mod check;
 mod cuts;
@@ -27,15 +29,19 @@ mod run;
 mod running;
 mod secure;
 mod sizes;
+mod spinners;
 mod stage;
 mod watch;
 
 use std::time::Duration;
 
+pub use calm::Calm;
+pub(crate) use calm::{Condition, far_link};
 pub use check::violations;
-pub use list::{Scenario, all, find, standard};
+pub(crate) use list::{LeaderFault, Measure};
+pub use list::{Scenario, all, compared, find, standard};
 pub use monitoring::Monitoring;
-pub use run::{Settings, run, run_monitored, run_prepared};
+pub use run::{Extras, Measured, Settings, run, run_measured, run_monitored, run_prepared};
 pub use running::{RunningCluster, run_running, run_running_as};
 pub use stage::Stage;
 
@@ -45,3 +51,8 @@ pub(crate) const QUIET: Duration = Duration::from_secs(1);
 pub(crate) const STEADY: Duration = Duration::from_millis(400);
 /// How long a freeze or partition lasts: longer than the longest default election timeout.
 const OUTAGE: Duration = Duration::from_millis(2_500);
+/// How long the fault of a leader outlasts the failover from the second round on, so that a hundred
+/// rounds take only a few minutes.
+pub(crate) const SHORT_OUTAGE: Duration = Duration::from_millis(200);
+/// How long the condition of a calm scenario lasts by default.
+pub const CALM_TIME: Duration = Duration::from_secs(10);

@@ -10,7 +10,7 @@
 //!    as a final read.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use calamus_harness::secure::ADMIN;
 use calamus_harness::{Cluster, Error, Plan, Result};
@@ -18,7 +18,7 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::watch::RolePoller;
-use super::{Monitoring, QUIET, Scenario, Stage, check};
+use super::{CALM_TIME, Calm, Monitoring, QUIET, Scenario, Stage, check};
 use crate::load::{self, Histories, LISTS, Lists, Load, LoadOptions, decode_lists};
 use crate::timeline::{Gap, Timeline};
 use crate::verdict::{Judgement, Run, Verdict};
@@ -31,7 +31,7 @@ const CLIENTS: usize = 6;
 pub struct Settings {
     /// How to start the cluster.
     pub plan: Plan,
-    /// How many times the script runs.
+    /// How many times the script runs. That of a calm scenario runs once.
     pub rounds: u32,
     /// The seed of all random choices.
     pub seed: u64,
@@ -39,6 +39,38 @@ pub struct Settings {
     pub rate: u32,
     /// Whether to keep the nodes' directories after a bad verdict.
     pub keep: bool,
+}
+
+/// The parameters of a run that most callers leave as they are.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Extras {
+    /// Adjusts the stopped nodes, as in [`run_prepared`].
+    pub prepare: fn(&mut Cluster) -> Result<()>,
+    /// What the drill does for a monitoring system.
+    pub monitoring: Monitoring,
+    /// How long the condition of a calm scenario lasts.
+    pub calm_time: Duration,
+}
+
+impl Default for Extras {
+    fn default() -> Extras {
+        Extras {
+            prepare: |_| Ok(()),
+            monitoring: Monitoring::default(),
+            calm_time: CALM_TIME,
+        }
+    }
+}
+
+/// A completed scenario, with the figures that its verdict does not hold.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Measured {
+    /// The verdict and the timeline.
+    pub run: Run,
+    /// Present after a calm scenario that ran to its end.
+    pub calm: Option<Calm>,
 }
 
 /// Runs a scenario. `begun` is called with its timeline when the load begins.
@@ -79,7 +111,27 @@ pub async fn run_monitored(
     monitoring: &Monitoring,
     begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync),
 ) -> Result<Run> {
+    let extras = Extras {
+        prepare,
+        monitoring: monitoring.clone(),
+        ..Extras::default()
+    };
+    let measured = run_measured(scenario, settings, &extras, begun).await?;
+    Ok(measured.run)
+}
+
+/// As [`run`], with all parameters and all results.
+///
+/// # Errors
+/// As [`run`].
+pub async fn run_measured(
+    scenario: &Scenario,
+    settings: Settings,
+    extras: &Extras,
+    begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync),
+) -> Result<Measured> {
     let started = Instant::now();
+    let monitoring = &extras.monitoring;
     let topology = scenario.topology;
     let mut plan = Plan {
         proxied: topology.proxied,
@@ -90,7 +142,7 @@ pub async fn run_monitored(
         .extend(topology.flags.iter().map(|&flag| flag.to_owned()));
     let mut cluster = Cluster::new(plan)?;
     cluster.control_disks()?;
-    prepare(&mut cluster)?;
+    (extras.prepare)(&mut cluster)?;
     if topology.moves_to_tls && !cluster.credentials().dialer().is_secure() {
         let admin = cluster.certify_user(ADMIN)?;
         cluster.call_with(admin.dialer().clone().or_plain())?;
@@ -104,10 +156,16 @@ pub async fn run_monitored(
         rate: settings.rate,
         seed: settings.seed,
     };
-    let load = Load::begin_as(
+    let client_options = if scenario.is_comparable() {
+        load::default_client_options()
+    } else {
+        load::client_options()
+    };
+    let load = Load::begin_with(
         &cluster.addresses(),
         &credentials,
         &options,
+        client_options,
         Arc::clone(&timeline),
     )
     .await?;
@@ -122,6 +180,10 @@ pub async fn run_monitored(
         findings: Vec::new(),
         notes: Vec::new(),
         monitoring: monitoring.clone(),
+        round: 0,
+        pause: load.pause(),
+        calm_time: extras.calm_time,
+        calm: None,
     };
     monitoring.publish(&stage.cluster.members())?;
     stage.watch_nodes();
@@ -135,13 +197,17 @@ pub async fn run_monitored(
         .findings
         .extend(errors.iter().map(ToString::to_string));
     watching.abort();
-    Ok(verdict(stage, scenario, &settings, histories, started).await)
+    let calm = stage.calm;
+    let run = verdict(stage, scenario, &settings, histories, started).await;
+    Ok(Measured { run, calm })
 }
 
 async fn rounds(stage: &mut Stage, scenario: &Scenario, rounds: u32) {
     stage.for_a_while(QUIET).await;
     stage.hold().await;
+    let rounds = if scenario.is_calm() { 1 } else { rounds };
     for round in 1..=rounds {
+        stage.round = round;
         if let Err(error) = (scenario.script)(stage).await {
             stage.finding(format!("round {round}: {error}"));
             // Heal the network, so that the remaining checks can run.

@@ -8,7 +8,8 @@ use calamus_harness::{Cluster, Result, Wait};
 use rand::rngs::SmallRng;
 
 use super::watch::RolePoller;
-use super::{Monitoring, STEADY};
+use super::{Calm, Monitoring, SHORT_OUTAGE, STEADY};
+use crate::load::Pause;
 use crate::timeline::{MarkKind, Timeline};
 
 /// If a quorum survives a fault, writes must resume within this time.
@@ -29,6 +30,12 @@ pub struct Stage {
     pub(super) findings: Vec<String>,
     pub(super) notes: Vec<String>,
     pub(super) monitoring: Monitoring,
+    /// The current round, from 1.
+    pub(super) round: u32,
+    pub(super) pause: Pause,
+    /// How long the condition of a calm scenario lasts, and what it has measured.
+    pub(super) calm_time: Duration,
+    pub(super) calm: Option<Calm>,
 }
 
 impl Stage {
@@ -98,6 +105,13 @@ impl Stage {
     /// Lets the load run for `time`.
     pub async fn for_a_while(&self, time: Duration) {
         tokio::time::sleep(time).await;
+    }
+
+    /// Keeps a fault in place after the failover: for `time` in the first round, and briefly in the
+    /// later ones.
+    pub(super) async fn prolong_outage(&self, time: Duration) {
+        let time = if self.round == 1 { time } else { SHORT_OUTAGE };
+        self.for_a_while(time).await;
     }
 
     /// Leaves all as it is, for as long as the monitoring needs to see it.

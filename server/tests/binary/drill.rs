@@ -1,4 +1,5 @@
-//! An interrupted drill cleans up: it leaves no frozen process, running process or directory.
+//! `calamus drill`: what it measures, and that an interrupted one leaves no frozen process, running
+//! process or directory.
 
 use std::path::Path;
 
@@ -76,6 +77,26 @@ fn an_interrupted_drill_removes_its_scratch_cluster() {
         0,
         "no directory is left"
     );
+}
+
+#[test]
+fn the_clients_pause_while_an_idle_node_is_measured() {
+    let done = run(&["drill", "--scenario", "idle", "--seconds", "2", "--json"]);
+    let verdict: serde_json::Value = serde_json::from_slice(&done.stdout)
+        .unwrap_or_else(|error| panic!("{error}: {}", stderr(&done)));
+    let calm = &verdict["calm"];
+    assert!(calm["lasted_ms"].as_u64() >= Some(2_000), "{verdict}");
+    // Each of the twelve clients may still finish one call.
+    assert!(calm["acknowledged"].as_u64().unwrap() <= 12, "{verdict}");
+    assert_eq!(verdict["write_gap"]["faults"], 0, "a pause is no gap");
+}
+
+#[test]
+fn a_scenario_that_etcd_cannot_run_is_not_compared() {
+    let refused = run(&["drill", "--scenario", "seed", "--vs", "etcd"]);
+    let text = stderr(&refused);
+    assert_eq!(refused.status.code(), Some(2), "{text}");
+    assert!(text.contains("freeze-leader"), "{text}");
 }
 
 /// Reads the pid files of the nodes under this directory.

@@ -3,6 +3,8 @@
 //! The members run with etcd's defaults (heartbeats every 100 ms, elections after 1 to 2 s) and log
 //! only errors.
 
+mod network;
+mod switch;
 pub mod wire;
 
 use std::path::Path;
@@ -14,10 +16,13 @@ use tempfile::TempDir;
 use crate::cluster::temporary_home;
 use crate::node::STATUS_TIMEOUT;
 use crate::ports::free_address;
+use crate::proxy::ProxyMesh;
 use crate::{Context, Error, Node, Result, Wait, caught_up};
+use network::Network;
 
 /// The release of etcd that differential tests and published figures compare with.
 const PEER_RELEASE: &str = "3.6";
+const MUST_BE_INSTALLED: &str = "etcd must be installed (Debian: apt install etcd-server)";
 
 /// A running cluster. Dropping it kills the members and removes their files.
 ///
@@ -29,17 +34,51 @@ pub struct Etcd {
     pub members: Vec<Node>,
     /// The peer URL of each member.
     peers: Vec<String>,
+    /// Present if the members reach each other through proxies.
+    network: Option<Network>,
     flags: Vec<String>,
     /// Declared after `members`, so that the processes are gone before their files.
     home: TempDir,
 }
 
+/// The version of the `etcd` in the `PATH`, such as `3.6.17`.
+///
+/// # Errors
+/// If there is none, or it does not tell its version.
+pub fn installed_version() -> Result<String> {
+    let output = Command::new("etcd").arg("--version").output();
+    let output = output.context(MUST_BE_INSTALLED)?;
+    let said = String::from_utf8_lossy(&output.stdout);
+    let version = said
+        .lines()
+        .find_map(|line| line.strip_prefix("etcd Version: "));
+    version
+        .map(str::to_owned)
+        .ok_or_else(|| Error::new("`etcd --version` does not tell a version"))
+}
+
 impl Etcd {
     /// Starts `count` members with extra `flags`, and waits until all have caught up.
     pub async fn start(within: Option<&Path>, count: usize, flags: Vec<String>) -> Result<Etcd> {
+        Etcd::new(within, count, flags)?.form().await
+    }
+
+    /// As [`Etcd::start`], but all Raft messages pass through the proxies of [`Etcd::links`].
+    pub async fn start_proxied(
+        within: Option<&Path>,
+        count: usize,
+        flags: Vec<String>,
+    ) -> Result<Etcd> {
+        let mut etcd = Etcd::new(within, count, flags)?;
+        etcd.network = Some(Network::start(&etcd.members, &etcd.peers).await?);
+        etcd.form().await
+    }
+
+    fn new(within: Option<&Path>, count: usize, flags: Vec<String>) -> Result<Etcd> {
         let mut etcd = Etcd {
             members: Vec::new(),
             peers: Vec::new(),
+            network: None,
             flags,
             home: temporary_home(within)?,
         };
@@ -47,11 +86,33 @@ impl Etcd {
             etcd.members.push(etcd.next_member()?);
             etcd.peers.push(format!("http://{}", free_address()?));
         }
-        for member in 0..count {
-            etcd.restart(member)?;
-        }
-        etcd.redundant().await?;
         Ok(etcd)
+    }
+
+    async fn form(mut self) -> Result<Etcd> {
+        for member in 0..self.members.len() {
+            self.restart(member)?;
+        }
+        self.redundant().await?;
+        Ok(self)
+    }
+
+    /// The proxies between the initial members.
+    ///
+    /// # Panics
+    /// Unless the cluster was started by [`Etcd::start_proxied`].
+    pub fn links(&self) -> &ProxyMesh {
+        let network = self.network.as_ref();
+        &network.expect("the cluster has proxies").links
+    }
+
+    /// The URL on which the member that advertises `peer` listens.
+    fn listener(&self, peer: &str) -> String {
+        let member = self.peers.iter().position(|known| known == peer);
+        match (&self.network, member) {
+            (Some(network), Some(member)) => format!("http://{}", network.listeners[member]),
+            _ => peer.to_owned(),
+        }
     }
 
     /// Returns the members' version, and fails unless it is one of etcd 3.6.
@@ -85,7 +146,7 @@ impl Etcd {
             .arg(member.directory());
         command.args([
             "--listen-peer-urls",
-            peer,
+            &self.listener(peer),
             "--initial-advertise-peer-urls",
             peer,
         ]);
@@ -117,7 +178,7 @@ impl Etcd {
         );
         self.members[member]
             .start(command)
-            .context("etcd must be installed (Debian: apt install etcd-server)")
+            .context(MUST_BE_INSTALLED)
     }
 
     /// Starts one extra member, after the caller has added its peer URL to the cluster.
@@ -134,8 +195,23 @@ impl Etcd {
     pub async fn leader(&mut self) -> Result<usize> {
         let wait = Wait::until("an etcd member leads");
         loop {
-            if let Some(leader) = self.statuses().await?.iter().position(wire::is_leader) {
+            // A member that was cut off may still consider itself the leader of an older term.
+            let statuses = self.statuses().await?.into_iter().enumerate();
+            let leaders = statuses.filter(|(_, status)| wire::is_leader(status));
+            if let Some((leader, _)) = leaders.max_by_key(|(_, status)| status.raft_term) {
                 return Ok(leader);
+            }
+            wait.pause().await?;
+        }
+    }
+
+    /// Waits for a leader and returns its term.
+    pub async fn term(&mut self) -> Result<u64> {
+        let wait = Wait::until("an etcd member leads");
+        loop {
+            let leaders = self.statuses().await?.into_iter().filter(wire::is_leader);
+            if let Some(term) = leaders.map(|leader| leader.raft_term).max() {
+                return Ok(term);
             }
             wait.pause().await?;
         }

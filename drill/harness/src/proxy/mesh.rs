@@ -123,10 +123,15 @@ impl ProxyMesh {
 
     /// Removes all cuts and all faults set on individual proxies.
     pub async fn heal(&self) -> io::Result<()> {
+        self.set_all(Fault::pass()).await
+    }
+
+    /// Replaces all cuts and faults by `fault` on every proxy.
+    pub async fn set_all(&self, fault: Fault) -> io::Result<()> {
         let mut cut = self.cut.lock().await;
         cut.clear();
         for proxy in self.proxies.values() {
-            proxy.set(Fault::pass()).await?;
+            proxy.set(fault).await?;
         }
         Ok(())
     }

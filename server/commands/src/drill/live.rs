@@ -58,7 +58,7 @@ impl Live {
     }
 
     pub(super) fn begin(&self, scenario: &Scenario, rounds: u32) {
-        let times = if rounds == 1 {
+        let times = if rounds == 1 || scenario.is_calm() {
             String::new()
         } else {
             format!(", {rounds} times")
@@ -66,6 +66,13 @@ impl Live {
         self.head
             .set_message(format!("{}: {}{times}", scenario.name, scenario.about));
         self.now.set_message("starting a scratch cluster");
+    }
+
+    /// Shows that the scenario now runs on etcd.
+    pub(super) fn begin_etcd(&self, scenario: &Scenario) {
+        self.head.set_message(format!("{} on etcd", scenario.name));
+        self.now.set_message("first with its defaults, then tuned");
+        self.nodes.set_message("");
     }
 
     /// Shows a heading instead of a scenario's name.

@@ -1,6 +1,7 @@
 //! `calamus drill`: injects faults into a cluster under load and prints a verdict.
 
 mod live;
+mod rival;
 mod show;
 
 use std::path::PathBuf;
@@ -11,15 +12,15 @@ use std::time::Duration;
 use calamus_drill::checker::{self, Bounds};
 use calamus_drill::history::file::{self, AnyHistory};
 use calamus_drill::report::{About, page};
-use calamus_drill::rival::kill_leaders;
-use calamus_drill::scenario::{self, Monitoring, RunningCluster, Scenario, Settings};
-use calamus_drill::timeline::{Gap, Timeline};
+use calamus_drill::scenario::{self, Calm, Extras, RunningCluster, Scenario, Settings};
+use calamus_drill::timeline::Timeline;
 use calamus_drill::verdict::Run;
 use calamus_harness::{Cluster, Plan};
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
 use clap::{Args, ValueEnum};
 use live::Live;
+use rival::EtcdRun;
 use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -37,6 +38,16 @@ pub struct DrillArgs {
     /// The number of rounds per scenario. Default: as shown by --list, or 3 with --endpoints.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     count: Option<u32>,
+    /// How long a calm scenario lasts: busy-machine, slow-syncs, far-nodes or idle. These have no
+    /// rounds.
+    #[arg(
+        long,
+        default_value_t = scenario::CALM_TIME.as_secs(),
+        value_name = "N",
+        value_parser = clap::value_parser!(u64).range(1..=3_600),
+        conflicts_with = "endpoints"
+    )]
+    seconds: u64,
     /// The seed of all random choices. Timing still varies between runs. Default: a random seed.
     #[arg(long, value_name = "N")]
     seed: Option<u64>,
@@ -71,8 +82,9 @@ pub struct DrillArgs {
     /// Write an HTML page with a timeline of each scenario.
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
-    /// Repeat the drill on three etcd nodes and compare the write gaps. Requires
-    /// `--scenario kill-leader` and an installed `etcd`.
+    /// Repeat each scenario on an installed `etcd`, and compare the write gaps and elections.
+    /// Without --scenario, this runs those that fail a leader, and the calm ones except
+    /// busy-machine.
     #[arg(long, value_name = "RIVAL")]
     vs: Option<Rival>,
     /// Drill a cluster that is in use. Each round transfers its leadership and briefly freezes the
@@ -110,12 +122,17 @@ pub struct DrillArgs {
 /// The system to compare with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Rival {
-    /// Three members with etcd's defaults.
+    /// Three members with etcd's defaults, and three with an election timeout of 250 ms.
     Etcd,
 }
 
-/// The same as the number of clients in a drill's load.
-const WRITERS: usize = 12;
+/// All that one scenario has shown.
+struct Outcome {
+    run: Run,
+    calm: Option<Calm>,
+    /// Empty without `--vs`.
+    etcd: Vec<EtcdRun>,
+}
 
 /// Runs `calamus drill`.
 pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
@@ -134,25 +151,17 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
     let seed = args.seed.unwrap_or_else(rand::random);
     check_flags(args)?;
 
-    let scenarios = if args.scenarios.is_empty() {
-        scenario::standard()
-    } else {
-        args.scenarios.clone()
-    };
     let began = chrono::DateTime::<chrono::Utc>::from(std::time::SystemTime::now());
-    let runs = if args.endpoints.is_empty() {
-        crate::common::block_on(until_signal(run_all(args, &scenarios, program, seed)))?
+    let outcomes = if args.endpoints.is_empty() {
+        crate::common::block_on(until_signal(run_all(args, program, seed)))?
             .ok_or_else(interrupted)?
     } else {
         args.credentials.apply()?;
-        vec![crate::common::block_on(run_running(args, seed))?]
-    };
-    let rival = match (args.vs, runs.first()) {
-        (Some(Rival::Etcd), Some(run)) => {
-            let gap = crate::common::block_on(until_signal(against_etcd(args, run)))?;
-            Some(gap.ok_or_else(interrupted)?)
-        }
-        _ => None,
+        vec![Outcome {
+            run: crate::common::block_on(run_running(args, seed))?,
+            calm: None,
+            etcd: Vec::new(),
+        }]
     };
 
     if let Some(file) = &args.report {
@@ -161,26 +170,32 @@ pub fn run(args: &DrillArgs) -> Result<Exit, Failure> {
             began: began.format("%Y-%m-%d %H:%M:%S UTC").to_string(),
             command: command(args, seed),
         };
+        let runs: Vec<Run> = outcomes.iter().map(|one| one.run.clone()).collect();
         std::fs::write(file, page(&about, &runs)).map_err(|error| cannot_write(file, &error))?;
     }
-    let good = runs.iter().all(|run| run.verdict.is_good());
+    let good = outcomes.iter().all(|one| one.run.verdict.is_good());
     let exit = if good { Exit::Done } else { Exit::No };
     let text = if args.json {
-        show::json(&runs, rival)
+        show::json(&outcomes)
     } else {
-        show::table(&runs, rival, args.report.as_deref())
+        show::table(&outcomes, args.report.as_deref())
     };
-    print(text, exit)
+    print(text, exit)?;
+    if good {
+        rival::check_complete(&outcomes)?;
+    }
+    Ok(exit)
 }
 
 /// Checks the combinations of flags that clap does not.
 fn check_flags(args: &DrillArgs) -> Result<(), Failure> {
-    let only_kills_leaders =
-        !args.scenarios.is_empty() && args.scenarios.iter().all(|one| one.name == "kill-leader");
-    if args.vs.is_some() && !only_kills_leaders {
-        let why = "only killed leaders are compared";
-        let failure = Failure::new("cannot compare", why, "add `--scenario kill-leader`");
-        return Err(failure.with_exit(Exit::Usage));
+    let incomparable = args.scenarios.iter().find(|one| !one.is_comparable());
+    if let (Some(Rival::Etcd), Some(scenario)) = (args.vs, incomparable) {
+        let comparable = scenario::all().iter().filter(|one| one.is_comparable());
+        let names: Vec<&str> = comparable.map(|one| one.name).collect();
+        let why = format!("{} does not run on etcd", scenario.name);
+        let next = format!("choose among {}", names.join(", "));
+        return Err(Failure::new("cannot compare", why, next).with_exit(Exit::Usage));
     }
     if !args.endpoints.is_empty() && !args.i_mean_it {
         let why =
@@ -300,19 +315,6 @@ async fn run_running(args: &DrillArgs, seed: u64) -> Result<Run, Failure> {
     Ok(run)
 }
 
-/// Kills as many etcd leaders as the drill killed Calamus leaders.
-async fn against_etcd(args: &DrillArgs, run: &Run) -> Result<Gap, Failure> {
-    let rounds = u32::try_from(run.verdict.faults).unwrap_or(u32::MAX);
-    let gap = kill_leaders(rounds, WRITERS, args.rate / 2, args.within.as_deref()).await;
-    gap.map_err(|error| {
-        Failure::new(
-            "cannot run the comparison with etcd",
-            error,
-            "leave out --vs",
-        )
-    })
-}
-
 fn cannot_write(file: &std::path::Path, error: &std::io::Error) -> Failure {
     Failure::new(
         format!("cannot write the report {}", file.display()),
@@ -321,52 +323,71 @@ fn cannot_write(file: &std::path::Path, error: &std::io::Error) -> Failure {
     )
 }
 
-async fn run_all(
-    args: &DrillArgs,
-    scenarios: &[Scenario],
-    program: PathBuf,
-    seed: u64,
-) -> Result<Vec<Run>, Failure> {
+/// The scenarios that the flags select.
+fn selected(args: &DrillArgs) -> Vec<Scenario> {
+    if !args.scenarios.is_empty() {
+        return args.scenarios.clone();
+    }
+    match args.vs {
+        Some(Rival::Etcd) => scenario::compared(),
+        None => scenario::standard(),
+    }
+}
+
+async fn run_all(args: &DrillArgs, program: PathBuf, seed: u64) -> Result<Vec<Outcome>, Failure> {
+    // Detect a missing etcd before the drill runs for minutes.
+    let etcd_version = args.vs.map(|_| rival::version()).transpose()?;
+    let scenarios = selected(args);
     let mut plan = Plan::new(program, &["drill-node"]);
     plan.within.clone_from(&args.within);
+    let mut extras = Extras::default();
+    extras.monitoring.targets = args.targets.clone();
+    extras.monitoring.hold = Duration::from_secs(args.hold.into());
+    extras.calm_time = Duration::from_secs(args.seconds);
+    if args.tls {
+        extras.prepare = Cluster::secure;
+    }
+
     let live = Live::new(!args.json, scenarios.len());
-    let mut runs = Vec::new();
-    let mut monitoring = Monitoring::default();
-    monitoring.targets = args.targets.clone();
-    monitoring.hold = Duration::from_secs(args.hold.into());
-    for scenario in scenarios {
+    let mut outcomes = Vec::new();
+    for scenario in &scenarios {
+        let rounds = args.count.unwrap_or(scenario.rounds);
         let settings = Settings {
             plan: plan.clone(),
-            rounds: args.count.unwrap_or(scenario.rounds),
+            rounds,
             seed,
             rate: args.rate,
             keep: args.keep,
         };
-        live.begin(scenario, settings.rounds);
-        let prepare: fn(&mut Cluster) -> _ = if args.tls {
-            Cluster::secure
-        } else {
-            |_| Ok(())
-        };
-        let run = scenario::run_monitored(scenario, settings, prepare, &monitoring, &|timeline| {
-            live.watch(timeline)
-        })
-        .await
-        .map_err(|error| {
-            let next = "this is not a verdict on the cluster; check the free disk space and this \
-                     user's limits";
-            Failure::new(
-                format!("cannot run the scenario {}", scenario.name),
-                error,
-                next,
-            )
-        })?;
-        live.end(&run);
-        runs.push(run);
+        live.begin(scenario, rounds);
+        let begun = |timeline: &Arc<Timeline>| live.watch(timeline);
+        let measured = scenario::run_measured(scenario, settings, &extras, &begun)
+            .await
+            .map_err(|error| cannot_run(scenario, &error))?;
+        live.end(&measured.run);
         // Give the previous cluster's sockets and files time to close.
         tokio::time::sleep(Duration::from_millis(50)).await;
+
+        let mut etcd = Vec::new();
+        if let Some(version) = &etcd_version {
+            live.begin_etcd(scenario);
+            etcd = rival::run_both(args, scenario, rounds, version).await;
+        }
+        outcomes.push(Outcome {
+            run: measured.run,
+            calm: measured.calm,
+            etcd,
+        });
     }
-    Ok(runs)
+    Ok(outcomes)
+}
+
+fn cannot_run(scenario: &Scenario, error: &calamus_harness::Error) -> Failure {
+    Failure::new(
+        format!("cannot run the scenario {}", scenario.name),
+        error,
+        "this is not a verdict on the cluster; check the free disk space and this user's limits",
+    )
 }
 
 /// The command line that repeats this drill.
@@ -377,6 +398,9 @@ fn command(args: &DrillArgs, seed: u64) -> String {
     }
     if let Some(count) = args.count {
         text += &format!(" --count {count}");
+    }
+    if args.seconds != scenario::CALM_TIME.as_secs() {
+        text += &format!(" --seconds {}", args.seconds);
     }
     if args.tls {
         text += " --tls";

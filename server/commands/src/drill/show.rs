@@ -4,9 +4,9 @@ use std::path::Path;
 
 use calamus_drill::scenario;
 use calamus_drill::timeline::Gap;
-use calamus_drill::verdict::Run;
 use serde_json::{Value, json};
 
+use super::{Outcome, rival};
 use crate::table;
 
 /// Lists all scenarios.
@@ -39,20 +39,22 @@ pub(super) fn list(as_json: bool) -> String {
 }
 
 /// One JSON line per scenario, with the verdict but without the timeline.
-pub(super) fn json(runs: &[Run], rival: Option<Gap>) -> String {
-    let document = |run: &Run| {
-        let mut value = serde_json::to_value(&run.verdict).expect("a verdict is JSON");
-        value["good"] = run.verdict.is_good().into();
-        if let Some(gap) = rival {
-            value["etcd_write_gap"] = serde_json::to_value(gap).expect("a gap is JSON");
+pub(super) fn json(outcomes: &[Outcome]) -> String {
+    let document = |outcome: &Outcome| {
+        let verdict = &outcome.run.verdict;
+        let mut value = serde_json::to_value(verdict).expect("a verdict is JSON");
+        value["good"] = verdict.is_good().into();
+        if let Some(calm) = outcome.calm {
+            value["calm"] = json!(calm);
         }
+        rival::add_json(&mut value, &outcome.etcd);
         format!("{value}\n")
     };
-    runs.iter().map(document).collect()
+    outcomes.iter().map(document).collect()
 }
 
 /// A table of the verdicts, followed by notes and failures.
-pub(super) fn table(runs: &[Run], rival: Option<Gap>, report: Option<&Path>) -> String {
+pub(super) fn table(outcomes: &[Outcome], report: Option<&Path>) -> String {
     let mut table = table::new(&[
         "scenario",
         "verdict",
@@ -71,7 +73,7 @@ pub(super) fn table(runs: &[Run], rival: Option<Gap>, report: Option<&Path>) -> 
         "max",
         "equal",
     ]);
-    for run in runs {
+    for Outcome { run, .. } in outcomes {
         let v = &run.verdict;
         let mut row = vec![
             v.scenario.clone(),
@@ -87,19 +89,16 @@ pub(super) fn table(runs: &[Run], rival: Option<Gap>, report: Option<&Path>) -> 
             v.doubled.to_string(),
             v.linearizable().word().to_owned(),
         ];
-        let Gap {
-            p50_us,
-            p99_us,
-            max_us,
-            ..
-        } = v.write_gap;
-        row.extend([p50_us, p99_us, max_us, v.read_gap.p50_us, v.read_gap.max_us].map(millis));
-        row.extend([v.redundancy.p50_us, v.redundancy.max_us].map(millis));
+        row.extend(times(v.write_gap));
+        for gap in [v.read_gap, v.redundancy] {
+            let [p50, _, max] = times(gap);
+            row.extend([p50, max]);
+        }
         row.push(v.identical.word().to_owned());
         table.add_row(row);
     }
     let mut text = format!("{table}\n");
-    for run in runs {
+    for Outcome { run, .. } in outcomes {
         for note in &run.verdict.notes {
             text += &format!("{}: {note}\n", run.verdict.scenario);
         }
@@ -107,36 +106,20 @@ pub(super) fn table(runs: &[Run], rival: Option<Gap>, report: Option<&Path>) -> 
             text += &format!("{} is BAD: {complaint}\n", run.verdict.scenario);
         }
     }
-    if let (Some(etcd), Some(run)) = (rival, runs.first()) {
-        text += &against(run.verdict.write_gap, etcd);
-    }
+    text += &rival::tables(outcomes);
     if let Some(file) = report {
         text += &format!("the report is in {}\n", file.display());
     }
     text
 }
 
-fn millis(us: u64) -> String {
-    format!("{:.1} ms", us as f64 / 1e3)
-}
-
-/// Compares the write gaps of Calamus and etcd.
-fn against(ours: Gap, etcd: Gap) -> String {
-    let mut table = table::new(&["write gap", "kills", "p50", "p99", "max"]);
-    let times = |gap: Gap| [gap.p50_us, gap.p99_us, gap.max_us];
-    for (name, gap) in [("calamus", ours), ("etcd", etcd)] {
-        table.add_row(
-            [name.to_owned(), gap.faults.to_string()]
-                .into_iter()
-                .chain(times(gap).map(millis)),
-        );
-    }
-    let ratio = |(ours, theirs): (u64, u64)| format!("{:.3}", ours as f64 / theirs.max(1) as f64);
-    let ratios = std::iter::zip(times(ours), times(etcd)).map(ratio);
-    table.add_row(
-        ["ratio".to_owned(), String::new()]
-            .into_iter()
-            .chain(ratios),
-    );
-    format!("\n{table}\n")
+/// The median, the 99th percentile and the maximum. Without a fault there are none.
+pub(super) fn times(gap: Gap) -> [String; 3] {
+    let millis = |us: u64| {
+        if gap.faults == 0 {
+            return "-".to_owned();
+        }
+        format!("{:.1} ms", us as f64 / 1e3)
+    };
+    [gap.p50_us, gap.p99_us, gap.max_us].map(millis)
 }
