@@ -1,11 +1,12 @@
 //! Reads frames and raw pages for peers and backups, and registers the damage that it meets.
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{LogIndex, PageNumber};
+use calamus_disk::ids::{LogId, LogIndex, PageNumber};
 
 use crate::journal::Frame;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamagedPart, FoundBy};
+use crate::store::versions::Image;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
 impl Store {
@@ -32,62 +33,83 @@ impl Store {
     }
 
     /// Copies pages of the data file for a seeding or a backup. A damaged page is registered, and
-    /// is an error. A page that a checkpoint may be writing is copied as it is: replay makes it
-    /// whole.
+    /// is an error.
+    ///
+    /// A page that has changed in memory is different: a checkpoint may be writing it, and a torn
+    /// copy looks like a rotten one. Replay would mend only the first. So such a page is taken from
+    /// memory. The result is then the entry that replay must reach, which is durable here.
     pub(crate) fn copy_pages(
         &self,
         first: PageNumber,
         buffer: &mut [u8],
-    ) -> Result<(), StorageError> {
+    ) -> Result<Option<LogId>, StorageError> {
         let was_read = match self.data.copy_raw(first, buffer) {
             Err(error) if !error.is_unreadable() => return Err(error),
             read => read.is_ok(),
         };
 
+        let mut replay_to = None;
         let numbers = (first.0..).map(PageNumber);
         let (pages, _) = buffer.as_chunks_mut::<PAGE_BYTES>();
         for (number, bytes) in numbers.zip(pages) {
             let page = Page::from_ref(bytes);
-            // A zeroed page and a stale page both pass their own checksum.
-            let is_expected = match self.data.checksums().get(number) {
-                Some(known) => known == page.checksum(),
-                None => page.checksum() != 0,
-            };
             let is_sound = was_read
-                && is_expected
+                && self.is_expected(number, page.checksum())
                 && !self.data.register().has_page(number)
                 && checksum::verify(number, page);
             if !is_sound {
-                self.copy_suspect(number, bytes)?;
+                replay_to = replay_to.max(self.copy_suspect(number, bytes)?);
             }
         }
-        Ok(())
+        if self.journal.durable() < replay_to {
+            self.journal.sync()?;
+        }
+        Ok(replay_to)
+    }
+
+    /// Whether the file may hold a page with this checksum. A zeroed page and a stale page both
+    /// pass their own.
+    fn is_expected(&self, number: PageNumber, found: u64) -> bool {
+        let is_of_last_checkpoint = match self.data.checksums().get(number) {
+            Some(known) => known == found,
+            // A page is read before it changes, unless it was free.
+            None => found != 0 || self.versions.has_any(number),
+        };
+        // A running checkpoint may have written one of the versions.
+        let is_written = |image: &Image| image.checksum() == found;
+        is_of_last_checkpoint || self.versions.all_of(number).iter().any(is_written)
     }
 
     /// Reads one page again, with the scrub's steps against false alarms: see
-    /// `engine/scrub/mod.rs`.
+    /// `engine/scrub/mod.rs`. If the page comes from memory, returns the entry that it reflects.
     fn copy_suspect(
         &self,
         number: PageNumber,
         bytes: &mut [u8; PAGE_BYTES],
-    ) -> Result<(), StorageError> {
+    ) -> Result<Option<LogId>, StorageError> {
         let reader = self.readers.open();
-        if number.0 >= reader.state().superblock.page_count {
-            return self.data.copy_raw(number, bytes);
+        if let Some(image) = self.versions.newest_at(number, reader.txn_id()) {
+            match image {
+                Image::Page(page) => bytes.copy_from_slice(page.bytes()),
+                Image::Free => bytes.fill(0),
+            }
+            return Ok(reader.state().applied.log_id);
         }
-        let is_stable = self.versions.newest_at(number, reader.txn_id()).is_none();
+        if number.0 >= reader.state().superblock.page_count {
+            self.data.copy_raw(number, bytes)?;
+            return Ok(None);
+        }
+
         let page = self
             .data
             .read_or_note(number, FoundBy::Read)?
             .unwrap_or_else(Page::zeroed);
-        if is_stable {
-            self.data.retry_unreadable(number);
-            self.data.compare(number, &page, FoundBy::Read);
-        }
+        self.data.retry_unreadable(number);
+        self.data.compare(number, &page, FoundBy::Read);
         bytes.copy_from_slice(page.bytes());
         match self.data.damage_of(number) {
             Some(damage) => Err(damage),
-            None => Ok(()),
+            None => Ok(None),
         }
     }
 }

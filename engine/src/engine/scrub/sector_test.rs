@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use super::scrub_test::{KEYS, byte_of, data, directory, filled, leaf_of, location_of, parts, put};
 use crate::care::OfflineState;
 use crate::engine::Engine;
-use crate::engine::rig_test::{catch_up, check, options};
+use crate::engine::rig_test::{catch_up, check, create, options};
 use crate::journal::Frame;
 use crate::store::damage::DamagedPart;
 use crate::tree::btree::{PageSource, ReadError};
@@ -335,4 +335,41 @@ fn a_seeding_or_backup_does_not_mistake_an_erased_page_for_a_free_one() {
     file.write_zeros(byte_of(leaf.0), PAGE_BYTES as u64)
         .unwrap();
     assert!(!seeds(&disk.engine()));
+}
+
+/// The frames set only the bytes that have changed, so their replay would not mend the page.
+#[test]
+fn a_damaged_page_that_has_changed_since_the_checkpoint_is_copied_from_memory() {
+    let damages: [fn(&BadSectorDisk, u64); 3] = [
+        |disk, at| disk.0.flip_bit(&data(), at + 5_000, 1),
+        |disk, at| disk.break_block(&data(), at),
+        |disk, at| {
+            let file = disk.0.open(&data(), OpenMode::Write).unwrap();
+            file.punch(at, PAGE_BYTES as u64).unwrap();
+        },
+    ];
+    for (kind, damage) in damages.iter().enumerate() {
+        let (disk, _) = BadSectorDisk::filled();
+        let engine = disk.engine();
+        put(&engine, 3, 1);
+        let store = engine.core.store();
+        let pages = 1..u32::try_from(engine.status().page_count).unwrap();
+        for changed in pages.filter(|number| store.versions.has_any(PageNumber(*number))) {
+            damage(&disk, byte_of(changed));
+        }
+
+        let copy = create(
+            &(Arc::new(SimDisk::new(2)) as Arc<dyn Disk>),
+            directory(),
+            2,
+        );
+        let mut source = engine.seed_source(1 << 30).expect("begins");
+        let mut receiver = copy.seed_receiver().expect("begins");
+        while let Some(chunk) = source.next(1 << 20).expect("every page is available") {
+            receiver.feed(chunk).expect("a good stream");
+        }
+        let finished = receiver.finish().map(drop);
+        assert!(finished.is_ok(), "damage {kind}: {finished:?}");
+        assert_eq!(copy.applied(), engine.applied(), "damage {kind}");
+    }
 }

@@ -12,9 +12,10 @@
 //! # Copying a file that changes
 //!
 //! - The source pins its journal *before* it reads the last finished checkpoint `c`. Then it copies
-//!   the pages up to the file's length at that moment. Each page has some version from `c` on, and
-//!   may be torn by a running checkpoint. Pages beyond that length were allocated after `c`, so the
-//!   frames hold their full images.
+//!   the pages up to the file's length at that moment. Each page has some version from `c` on.
+//!   Pages beyond that length were allocated after `c`, so the frames hold their full images.
+//! - A page that a running checkpoint has torn cannot be told from a rotten one. The source sends
+//!   its version from memory instead, and raises the target below to that version's entry.
 //! - After the last page, the source reads the newest checkpoint target. No copied page is newer
 //!   than that target. It then sends the frames from `c` to the target.
 //! - The receiver now has a mixture of page versions between `c` and the target, and every frame in

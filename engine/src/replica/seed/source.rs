@@ -27,7 +27,7 @@ pub struct SeedSource {
     /// The next frame to send.
     next_frame: LogIndex,
     /// The frames must reach at least this entry, because an earlier source may have sent data up
-    /// to it.
+    /// to it, or a page was taken from memory.
     at_least: Option<LogId>,
     until_applied: bool,
     interleave: bool,
@@ -389,7 +389,8 @@ impl SeedSource {
         let wanted = u32::try_from((max_bytes / PAGE_BYTES).max(1)).unwrap_or(u32::MAX);
         let count = wanted.min(self.page_count - next);
         let mut buffer = vec![0; count as usize * PAGE_BYTES];
-        self.store.copy_pages(PageNumber(next), &mut buffer)?;
+        let replay_to = self.store.copy_pages(PageNumber(next), &mut buffer)?;
+        self.at_least = self.at_least.max(replay_to);
         let target = self.target()?;
         let buffer = Bytes::from(buffer);
 
@@ -433,8 +434,8 @@ impl SeedSource {
     }
 
     fn end_pages(&mut self) -> Result<(), SeedError> {
-        // No copied page is newer than the target, because a checkpoint makes its target durable
-        // before writing pages.
+        // No page of the file is newer than the target, because a checkpoint makes its target
+        // durable before writing pages.
         let target = self.newest_target()?;
         let mut end = target.log_end();
         if self.until_applied || self.at_least > end.previous {
