@@ -1,4 +1,4 @@
-//! Reacts to a disk that hangs, fails or runs out of space.
+//! Reacts to a disk that hangs, fails, runs out of space or holds damage.
 //!
 //! # A hung disk
 //!
@@ -31,9 +31,16 @@
 //!
 //! A full disk is not a failure. The engine retries, and the leader transfers leadership to a voter
 //! with space.
+//!
+//! # Damage
+//!
+//! A node that waits for the repair of a page can still win an election, because its log is whole.
+//! It can answer no write, though. So a leader with damage transfers leadership once it has applied
+//! nothing for E, although entries wait. As a follower, it is then repaired or refilled.
 
 use std::time::Duration;
 
+use calamus_disk::ids::LogId;
 use calamus_engine::replica::{Engine, SpaceLevel};
 use tokio::time::Instant;
 
@@ -136,11 +143,43 @@ impl SpaceHandover {
     }
 }
 
+/// Moves leadership from a node that damage keeps from applying entries.
+#[derive(Debug, Default)]
+struct DamageHandover {
+    /// The applied entry, and the time since which later ones have waited.
+    blocked: Option<(Option<LogId>, Instant)>,
+}
+
+impl DamageHandover {
+    fn check(&mut self, engine: &Engine, core: &Core, election: Duration) {
+        if engine.damage_counts().open == 0 || !core.leads_a_quorum() {
+            self.blocked = None;
+            return;
+        }
+        let applied = engine.applied().log_id;
+        if applied >= engine.log_state().last {
+            self.blocked = None;
+            return;
+        }
+        self.blocked.take_if(|(at, _)| *at != applied);
+        let (_, since) = self.blocked.get_or_insert((applied, Instant::now()));
+        if since.elapsed() <= election {
+            return;
+        }
+        self.blocked = None;
+        if let Some(to) = core.successor() {
+            tracing::warn!("this node waits for a repair: it hands leadership over");
+            tokio::spawn(core.clone().try_transfer(to));
+        }
+    }
+}
+
 /// Runs until the core stops.
 pub(crate) async fn run(engine: Engine, core: Core) {
     let election = core.config.election_timeout.end;
     let mut watchdog = Watchdog::default();
     let mut space_handover = SpaceHandover::default();
+    let mut damage_handover = DamageHandover::default();
     let mut tick = tokio::time::interval((election / 10).max(Duration::from_millis(5)));
     while core.runs_after(tick.tick()).await {
         let status = engine.status();
@@ -154,6 +193,7 @@ pub(crate) async fn run(engine: Engine, core: Core) {
         if leads && is_short {
             space_handover.move_leadership(&core, election);
         }
+        damage_handover.check(&engine, &core, election);
         let pending = watchdog.sync_age(Instant::now(), status.pending_sync_age, status.starved);
         match watchdog.step(Instant::now(), pending, leads, election) {
             Step::Nothing => {}

@@ -1,6 +1,7 @@
 //! Integration tests of this crate, on real files and loopback connections.
 
 mod cluster;
+mod damage;
 mod disk;
 mod elections;
 mod full_disk;
