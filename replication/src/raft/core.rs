@@ -754,9 +754,14 @@ impl Consensus for Core {
             return receiver;
         }
         let recheck_leadership = Arc::clone(&self.recheck_leadership);
+        // A recheck makes the merger drop its staged batches too, which would hide this fault.
+        let keeps_staged = self
+            .config
+            .fail_points()
+            .is_set("staged_kept_after_refusal");
         let responder = Responder::new(move |result: WriteResult| {
             let proposed = proposed(result);
-            if !matches!(proposed, Proposed::Applied { .. }) {
+            if !matches!(proposed, Proposed::Applied { .. }) && !keeps_staged {
                 recheck_leadership.notify_one();
             }
             drop(sender.send(proposed));

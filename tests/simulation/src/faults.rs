@@ -9,56 +9,10 @@ use tokio::time::sleep;
 
 use crate::cluster::{CLIENTS, DiskFaults, Member, Trap, cluster};
 use crate::kernel::{self, MachineId};
-use crate::plan::{one_of, time_between};
+use crate::plan::{Kind, one_of, time_between};
 use crate::trace;
 
 const POLL: Duration = Duration::from_millis(20);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
-    Kill,
-    PowerCut,
-    /// Of several nodes at once.
-    Blackout,
-    /// A power cut at a call of the disk.
-    Trap,
-    Freeze,
-    /// The nodes fall into two groups.
-    Partition,
-    /// A node hears nothing, or is not heard, or loses one direction to one peer.
-    OneWayCut,
-    /// The connections between two machines are reset.
-    Reset,
-    SlowLink,
-    BusyMachine,
-    ClockJump,
-    SlowDisk,
-    HangingDisk,
-    FullDisk,
-    DiskError,
-    Rot,
-}
-
-impl Kind {
-    pub const ALL: [Kind; 16] = [
-        Kind::Kill,
-        Kind::PowerCut,
-        Kind::Blackout,
-        Kind::Trap,
-        Kind::Freeze,
-        Kind::Partition,
-        Kind::OneWayCut,
-        Kind::Reset,
-        Kind::SlowLink,
-        Kind::BusyMachine,
-        Kind::ClockJump,
-        Kind::SlowDisk,
-        Kind::HangingDisk,
-        Kind::FullDisk,
-        Kind::DiskError,
-        Kind::Rot,
-    ];
-}
 
 /// A fault that lasts.
 struct Active {
@@ -77,7 +31,7 @@ pub struct Faults {
     rotting: Option<&'static Member>,
 }
 
-/// Any node; the leader in more than half of the cases.
+/// Any node, but the leader more often than the others.
 fn draw_target() -> &'static Member {
     match cluster().leader() {
         Some(leader) if rand::random_bool(0.35) => leader,
@@ -314,9 +268,16 @@ impl Beginning<'_> {
             Some("journal"),
             None,
         ];
-        let most_calls = one_of(&[2, 8, 32]);
+        let file = one_of(&files);
+        let waits_for_overwrite = matches!(file, Some("data" | "journal")) && rand::random();
+        let most_calls = if waits_for_overwrite {
+            6
+        } else {
+            one_of(&[2, 8, 32])
+        };
         let trap = Trap {
-            file: one_of(&files),
+            file,
+            waits_for_overwrite,
             calls: rand::random_range(0..most_calls),
             delay: one_of(&[Duration::ZERO, Duration::ZERO, time_between(1.0, 200.0)]),
         };

@@ -85,7 +85,8 @@ pub async fn change_membership(client: &Client) {
                 member.state().serves = false;
                 member.cut_power(Duration::ZERO);
             }
-            2 => {
+            // A node that had a full disk may be about to give up its copy too.
+            2 if members.iter().all(|other| !other.state().had_full_disk) => {
                 announce("wipes a node", member);
                 member.wipe();
             }
@@ -158,7 +159,7 @@ fn restore() {
     let mut go_on = |_| ControlFlow::Continue(());
     let report = match backups().restore(&disk, directory(), node, &options, &mut go_on) {
         Ok(report) => report,
-        Err(RestoreError::NoBackup) => return,
+        Err(RestoreError::NoBackup) if !cluster().has_backup.load(Ordering::Relaxed) => return,
         Err(error) => trace::fail(format!("the backups cannot be restored: {error}")),
     };
     trace::count("restores", 1);

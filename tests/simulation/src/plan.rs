@@ -8,8 +8,6 @@ use std::time::Duration;
 use calamus_engine::EngineOptions;
 use rand::seq::IndexedRandom;
 
-use crate::faults::Kind;
-
 const KIB: u64 = 1 << 10;
 
 #[derive(Clone, Debug)]
@@ -33,6 +31,53 @@ pub struct Plan {
     pub changes_membership: bool,
     pub takes_backups: bool,
     pub upgrades_layers: bool,
+}
+
+/// A kind of fault. `faults` gives each its effect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Kill,
+    PowerCut,
+    /// Of several nodes at once.
+    Blackout,
+    /// A power cut at a call of the disk.
+    Trap,
+    Freeze,
+    /// The nodes fall into two groups.
+    Partition,
+    /// A node hears nothing, or is not heard, or loses one direction to one peer.
+    OneWayCut,
+    /// The connections between two machines are reset.
+    Reset,
+    SlowLink,
+    BusyMachine,
+    ClockJump,
+    SlowDisk,
+    HangingDisk,
+    FullDisk,
+    DiskError,
+    Rot,
+}
+
+impl Kind {
+    pub const ALL: [Kind; 16] = [
+        Kind::Kill,
+        Kind::PowerCut,
+        Kind::Blackout,
+        Kind::Trap,
+        Kind::Freeze,
+        Kind::Partition,
+        Kind::OneWayCut,
+        Kind::Reset,
+        Kind::SlowLink,
+        Kind::BusyMachine,
+        Kind::ClockJump,
+        Kind::SlowDisk,
+        Kind::HangingDisk,
+        Kind::FullDisk,
+        Kind::DiskError,
+        Kind::Rot,
+    ];
 }
 
 /// The engine's sizes, in bytes. They are tiny, so that checkpoints, purges and seedings are
@@ -68,8 +113,6 @@ impl Plan {
         }
         // A wiped node and a rotten one would be two lost copies, which three nodes cannot bear.
         let changes_membership = !faults.contains(&Kind::Rot) && rand::random_bool(0.4);
-        // A full backup can copy rot unnoticed: see `docs/operations/backup.md`.
-        let takes_backups = !faults.contains(&Kind::Rot) && rand::random_bool(0.4);
         let is_wide_area = rand::random_bool(0.1);
         Plan {
             voters: one_of(&[3, 3, 3, 3, 3, 5]),
@@ -95,7 +138,7 @@ impl Plan {
             longest_pause_between_faults: time_between(700.0, 4000.0),
             time_with_faults: time_between(6000.0, 16000.0),
             changes_membership,
-            takes_backups,
+            takes_backups: rand::random_bool(0.4),
             upgrades_layers: rand::random_bool(0.3),
         }
     }

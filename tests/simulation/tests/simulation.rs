@@ -23,7 +23,7 @@ fn trace_of(output: &str) -> Vec<&str> {
 fn a_seed_gives_one_trace_and_another_seed_another() {
     let (has_passed, first) = simulate(&["--seed=1", "--twice", "--trace"]);
     assert!(has_passed, "{first}");
-    assert!(first.contains("PHASE the nodes stop"), "{first}");
+    assert!(first.contains("pairs of equal data files"), "{first}");
 
     let (_, second) = simulate(&["--seed=2", "--trace"]);
     assert_ne!(trace_of(&first), trace_of(&second));

@@ -8,6 +8,7 @@ use std::io::IoSlice;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use calamus_disk::error::StorageError;
@@ -36,10 +37,19 @@ pub struct DiskFaults {
 pub struct Trap {
     /// A component of the paths whose writes and syncs count. `None` means all paths.
     pub file: Option<&'static str>,
+    /// Whether the count begins only at a write that goes back in its file. A torn write does most
+    /// harm where it replaces older data.
+    pub waits_for_overwrite: bool,
     /// How many calls pass.
     pub calls: u32,
     /// The time from the next call to the power cut. With zero, the call does not happen.
     pub delay: Duration,
+}
+
+impl Trap {
+    fn watches(&self, path: &Path) -> bool {
+        self.file.is_none_or(|file| has_component(path, file))
+    }
 }
 
 /// The latest writes of a process to its journal, oldest first.
@@ -57,7 +67,7 @@ impl Member {
         let Some(trap) = &mut state.disk_faults.trap else {
             return;
         };
-        if trap.file.is_some_and(|file| !has_component(path, file)) {
+        if !trap.watches(path) || trap.waits_for_overwrite {
             return;
         }
         if trap.calls > 0 {
@@ -71,6 +81,14 @@ impl Member {
         if delay.is_zero() {
             self.spring_trap();
             kernel::exit();
+        }
+    }
+
+    fn before_overwrite(&self, path: &Path) {
+        if let Some(trap) = &mut self.state().disk_faults.trap
+            && trap.watches(path)
+        {
+            trap.waits_for_overwrite = false;
         }
     }
 
@@ -154,6 +172,7 @@ impl DiskInFront for NodeDisk {
         Ok(Arc::new(NodeFile {
             member: self.member,
             file: self.disk.open(path, mode)?,
+            last_end: AtomicU64::new(0),
         }))
     }
 
@@ -193,6 +212,8 @@ fn move_directory(disk: &SimDisk, from: &Path, to: &Path) -> Result<(), StorageE
 struct NodeFile {
     member: &'static Member,
     file: Arc<dyn DiskFile>,
+    /// Where the last write has ended. Headers, at offset 0, do not count.
+    last_end: AtomicU64,
 }
 
 impl FileInFront for NodeFile {
@@ -202,15 +223,19 @@ impl FileInFront for NodeFile {
 
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
         let path = self.file.path();
+        let length: usize = parts.iter().map(|part| part.len()).sum();
+        let end = offset + length as u64;
+        if offset > 0 && end < self.last_end.swap(end, Ordering::Relaxed) {
+            self.member.before_overwrite(path);
+        }
         self.member.before_change(path);
         self.file.write_at(parts, offset)?;
         if has_component(path, "journal") {
-            let length: usize = parts.iter().map(|part| part.len()).sum();
             let writes = &mut self.member.state().journal_writes.0;
             if writes.len() == REMEMBERED_WRITES {
                 writes.pop_front();
             }
-            writes.push_back((path.to_owned(), offset..offset + length as u64));
+            writes.push_back((path.to_owned(), offset..end));
         }
         Ok(())
     }

@@ -18,9 +18,8 @@ use parking_lot::{Mutex, MutexGuard};
 use super::cluster;
 use super::disk::{DiskFaults, JournalWrites, NodeDisk};
 use super::probe::{self, View};
-use crate::faults::Kind;
 use crate::kernel::{self, MachineId, ProcessId, ProcessState, Variables};
-use crate::plan::{Plan, one_of, time_between};
+use crate::plan::{Kind, Plan, one_of, time_between};
 use crate::trace::{self, require};
 
 const PORT: u16 = 7001;
@@ -152,6 +151,9 @@ impl Member {
         state.forget_process(new_disk(&cluster().plan));
         state.view = None;
         state.has_joined = false;
+        state.had_rot = false;
+        state.had_disk_errors = false;
+        state.had_full_disk = false;
     }
 
     pub fn set_frozen(&self, is_frozen: bool) {

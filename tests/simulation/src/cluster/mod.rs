@@ -46,6 +46,8 @@ pub struct Cluster {
     pub ledger: Mutex<Ledger>,
     /// Where the backups go. It has no faults.
     backup_disk: SimDisk,
+    /// Set once a backup is complete.
+    pub has_backup: AtomicBool,
     /// Set when the loads are to end.
     pub is_ending: AtomicBool,
 }
@@ -100,6 +102,7 @@ impl Cluster {
             planted,
             ledger: Mutex::default(),
             backup_disk: SimDisk::new(0),
+            has_backup: AtomicBool::new(false),
             is_ending: AtomicBool::new(false),
         });
         cluster.machines[0].state().is_founder = true;

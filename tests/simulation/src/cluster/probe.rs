@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use calamus_disk::ids::LogIndex;
@@ -202,7 +203,10 @@ fn take_backup(engine: &Engine) {
         backups().incremental(engine, &mut go_on)
     };
     match taken {
-        Ok(_) => trace::note("a backup is complete"),
+        Ok(_) => {
+            trace::note("a backup is complete");
+            cluster().has_backup.store(true, Ordering::Relaxed);
+        }
         // The node may be damaged, or in a seeding, or behind the last backup.
         Err(error) => trace::note(format_args!("a backup has failed: {error}")),
     }

@@ -79,7 +79,10 @@ async fn watch(tree: Tree, seen: &AtomicU64) {
             }
         };
         match error {
-            WatchError::NotHeld { .. } => position = read(&tree, seen).await,
+            WatchError::NotHeld { .. } => {
+                trace::count("watches that began again from a read", 1);
+                position = read(&tree, seen).await;
+            }
             WatchError::Unavailable(_) => position = watch.position().cloned().unwrap_or(position),
             other => trace::fail(format!("a watch has ended: {other}")),
         }
