@@ -52,7 +52,8 @@ pub(crate) const STEADY: Duration = Duration::from_millis(400);
 /// How long a freeze or partition lasts: longer than the longest default election timeout.
 const OUTAGE: Duration = Duration::from_millis(2_500);
 /// How long the fault of a leader outlasts the failover from the second round on, so that a hundred
-/// rounds take only a few minutes.
-pub(crate) const SHORT_OUTAGE: Duration = Duration::from_millis(200);
+/// rounds take only a few minutes. A leader that returns sooner counts as slow and not as lost, and
+/// the followers would wait longer for the next one.
+pub(crate) const SHORT_OUTAGE: Duration = Duration::from_secs(1);
 /// How long the condition of a calm scenario lasts by default.
 pub const CALM_TIME: Duration = Duration::from_secs(10);

@@ -42,7 +42,8 @@ pub(crate) async fn run(engine: Engine, core: Core) {
     let mut round = 0_usize;
     // The applied entry, and the time since which a page has been unobtainable at that entry.
     let mut stalled: Option<(Option<LogId>, Instant)> = None;
-    while core.runs_after(tokio::time::sleep(wait)).await {
+    let mut tick = core.ticks(REPAIR_POLL);
+    while core.runs_after(tick.tick()).await {
         if engine.damage_counts().open == 0 {
             wait = REPAIR_POLL;
             stalled = None;
@@ -79,6 +80,7 @@ pub(crate) async fn run(engine: Engine, core: Core) {
                 stalled = Some((applied, Instant::now()));
             }
         }
+        tick.reset_after(wait);
     }
 }
 

@@ -180,7 +180,7 @@ pub(crate) async fn run(engine: Engine, core: Core) {
     let mut watchdog = Watchdog::default();
     let mut space_handover = SpaceHandover::default();
     let mut damage_handover = DamageHandover::default();
-    let mut tick = tokio::time::interval((election / 10).max(Duration::from_millis(5)));
+    let mut tick = core.ticks((election / 10).max(Duration::from_millis(5)));
     while core.runs_after(tick.tick()).await {
         let status = engine.status();
         core.peers.spaces.set_own(status.space);

@@ -22,7 +22,7 @@ use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, LinearizerOption, Raft, RaftState, ServerState};
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::time::Instant;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tonic::Code;
 
 use super::client::Network;
@@ -82,6 +82,8 @@ pub struct CoreState {
     pub(crate) config: NodeConfig,
     /// Held while this node changes the membership.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
+    /// The common origin of [`Core::ticks`].
+    started: Instant,
     /// When this node was last known to be up to date.
     pub(crate) freshness: Freshness,
     pub(crate) leader_contact: LeaderContact,
@@ -199,6 +201,7 @@ impl Core {
             refusing: AtomicBool::new(false),
             recheck_leadership: Arc::default(),
             leadership,
+            started: Instant::now(),
             freshness: Freshness::default(),
             leader_contact: LeaderContact::default(),
             pulses: Pulses::new(&config),
@@ -329,6 +332,14 @@ impl Core {
             _ = pause => true,
             () = self.stopped() => false,
         }
+    }
+
+    /// A timer for a background task. The first tick is due at once. All these timers count from one
+    /// origin, so that their ticks coincide, and an idle node wakes up once for all of them.
+    pub(crate) fn ticks(&self, period: Duration) -> Interval {
+        let mut ticks = tokio::time::interval_at(self.started, period);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        ticks
     }
 
     /// Whether this node is elected and either is the only voter or had a response from a quorum

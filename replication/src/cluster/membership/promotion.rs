@@ -237,8 +237,7 @@ async fn add_replacement(
 /// Promotes learners and finishes joint memberships, while this node leads. Runs until the core
 /// stops.
 pub(crate) async fn promote_learners(core: Core) {
-    let mut tick = tokio::time::interval(PROMOTION_TICK);
-    tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut tick = core.ticks(PROMOTION_TICK);
     while core.runs_after(tick.tick()).await {
         if !core.is_elected() {
             continue;

@@ -147,12 +147,13 @@ impl Pulses {
 pub(crate) async fn watch_leader(core: Core) {
     let pulses = &core.pulses;
     let step = pulses.detector.lock().step();
+    let mut steps = core.ticks(step);
     let watching = async {
         loop {
             let silent_for = core.leader_contact.silent_for();
             let has_leader = pulses.update(|detector, now| detector.look(silent_for, now));
             if has_leader {
-                tokio::time::sleep(step).await;
+                steps.tick().await;
             } else {
                 pulses.arrived.notified().await;
             }
