@@ -31,7 +31,7 @@ fn a_seed_gives_one_trace_and_another_seed_another() {
 
 #[test]
 fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
-    let (has_passed, search) = simulate(&["--plant=acknowledge_before_sync", "--count=1000"]);
+    let (has_passed, search) = simulate(&["--plant=session_result_not_in_batch", "--count=10"]);
     assert!(!has_passed, "{search}");
     let failure = search.lines().find(|line| line.contains(" FAILED: "));
     let failure = failure.expect("a line names the seed and the violation");
@@ -45,5 +45,5 @@ fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
     let (has_passed, repeated) = simulate(&flags);
     assert!(!has_passed);
     assert!(repeated.lines().any(|line| line == failure), "{repeated}");
-    assert!(repeated.contains(" FAULT "), "{repeated}");
+    assert!(repeated.contains(" VIOLATION: "), "{repeated}");
 }

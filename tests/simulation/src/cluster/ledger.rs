@@ -68,8 +68,10 @@ pub fn check_positions(earlier: &NodeStatus, later: &NodeStatus) {
     let purged = index(earlier.purged);
     let checkpointed = index(earlier.checkpointed);
     let applied = index(earlier.applied);
+    // A seeded node takes over the checkpoint of its source, which may be older than its own.
+    let was_seeded = earlier.generation != later.generation;
     let is_in_order = purged <= index(later.applied)
-        && checkpointed <= index(later.checkpointed)
+        && (was_seeded || checkpointed <= index(later.checkpointed))
         && checkpointed <= index(later.durable)
         && checkpointed <= index(later.applied)
         && applied <= index(later.applied);
