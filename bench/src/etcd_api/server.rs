@@ -22,14 +22,15 @@ pub const LEASE_TTL: i64 = 86_400;
 
 pub enum Server {
     Calamus(Box<Cluster>),
-    Etcd(Etcd),
+    Etcd(Box<Etcd>),
 }
 
 impl Server {
     /// Starts Calamus, or etcd if there is no binary.
     pub async fn start(binary: Option<&Path>, dir: &Path, nodes: usize) -> anyhow::Result<Server> {
         let Some(binary) = binary else {
-            return Ok(Server::Etcd(Etcd::start(dir, nodes, None).await?));
+            let etcd = Etcd::start(dir, nodes, None).await?;
+            return Ok(Server::Etcd(Box::new(etcd)));
         };
         let mut plan = calamus::plan(binary, dir);
         (plan.nodes, plan.flags) = (nodes, vec!["--etcd".to_owned()]);
