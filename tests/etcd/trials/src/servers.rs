@@ -12,7 +12,7 @@ use crate::api::{self, Answer, HashKvRequest, Request};
 
 pub enum Servers {
     Calamus(Box<Cluster>),
-    Etcd(Etcd),
+    Etcd(Box<Etcd>),
 }
 
 impl Servers {
@@ -20,7 +20,8 @@ impl Servers {
     /// `etcd` of the PATH.
     pub async fn start(binary: Option<&Path>, nodes: usize) -> anyhow::Result<Servers> {
         let Some(binary) = binary else {
-            return Ok(Servers::Etcd(Etcd::start(None, nodes, Vec::new()).await?));
+            let etcd = Etcd::start(None, nodes, Vec::new()).await?;
+            return Ok(Servers::Etcd(Box::new(etcd)));
         };
         let plan = Plan {
             nodes,
