@@ -21,11 +21,11 @@ fn trace_of(output: &str) -> Vec<&str> {
 
 #[test]
 fn a_seed_gives_one_trace_and_another_seed_another() {
-    let (has_passed, first) = simulate(&["--seed=1", "--twice", "--trace"]);
+    let (has_passed, first) = simulate(&["--seed=3", "--twice", "--trace"]);
     assert!(has_passed, "{first}");
     assert!(first.contains("pairs of equal data files"), "{first}");
 
-    let (_, second) = simulate(&["--seed=2", "--trace"]);
+    let (_, second) = simulate(&["--seed=4", "--trace"]);
     assert_ne!(trace_of(&first), trace_of(&second));
 }
 
