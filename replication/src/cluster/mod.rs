@@ -8,7 +8,7 @@
 //! | `precedence` | keeps two such candidates from splitting the vote |
 //! | `pulse` | notices a leader that is frozen, cut off or deaf |
 //! | `elections` | says why elections keep failing |
-//! | `watchdog` | reacts to a hung, failed or full disk |
+//! | `watchdog` | reacts to a hung, failed, full or damaged disk |
 //! | `trimming` | purges the log after checkpoints |
 //! | `repair` | fetches damaged pages and frames from peers |
 //! | [`seeding`] | copies the database to a new or lagging node |

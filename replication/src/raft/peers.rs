@@ -33,7 +33,7 @@ use crate::options::Reach;
 use crate::timings::Timings;
 use crate::types::{self, Membership, NodeInfo, RaftVote};
 
-/// One of the two connections to a peer.
+/// One of the two connections to a peer. A leader's pulses have a third.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Heartbeats, votes, read indexes, hand-overs: small and urgent.
