@@ -1,7 +1,7 @@
 //! Calm scenarios: no node fails, so the cluster should keep its leader.
 //!
 //! Each puts the cluster under one [`Condition`] for a given time, and counts the elections by the
-//! rise of the term. So an election that nobody wins counts too.
+//! rise of the term. So a failed election counts too.
 
 use std::fmt;
 use std::time::{Duration, Instant};

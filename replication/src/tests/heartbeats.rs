@@ -57,7 +57,8 @@ fn a_heartbeat_waits_only_for_the_sync_of_the_entry_that_it_names() {
     });
 
     let heartbeat = |previous: Option<LogId>, limit| {
-        let (from, to) = (leader.identity.raft_id, follower.identity.raft_id);
+        let from = leader.identity.raft_id;
+        let to = follower.identity.raft_id;
         let request = wire::AppendRequest {
             envelope: Some(types::envelope(CLUSTER, from, to)),
             vote: Some(types::vote_to_wire(&leader.node().core().metrics().vote)),

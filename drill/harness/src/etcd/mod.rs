@@ -44,7 +44,7 @@ pub struct Etcd {
 /// The version of the `etcd` in the `PATH`, such as `3.6.17`.
 ///
 /// # Errors
-/// If there is none, or it does not tell its version.
+/// If etcd is not installed, or does not print its version.
 pub fn installed_version() -> Result<String> {
     let output = Command::new("etcd").arg("--version").output();
     let output = output.context(MUST_BE_INSTALLED)?;
