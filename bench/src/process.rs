@@ -8,9 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, ensure};
-
-/// The unit of CPU times in /proc on Linux.
-const TICKS_A_SECOND: f64 = 100.0;
+use calamus_harness::process::{processor_time, processor_time_in};
 
 /// The cumulative resource usage of a process.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -32,11 +30,9 @@ impl Usage {
 
 /// Returns the usage of a process since it started.
 pub fn usage(pid: u32) -> anyhow::Result<Usage> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
     Ok(Usage {
-        cpu_seconds: parse_cpu_seconds(&stat)
-            .with_context(|| format!("/proc/{pid}/stat cannot be parsed"))?,
+        cpu_seconds: processor_time(pid)?.as_secs_f64(),
         written_bytes: parse_field(&io, "write_bytes:")
             .with_context(|| format!("/proc/{pid}/io cannot be parsed"))?,
     })
@@ -96,7 +92,7 @@ impl ThreadTimes {
             let (id, name) = stat.rsplit_once(')')?.0.split_once(" (")?;
             Some((
                 (id.parse().ok()?, name.to_owned()),
-                parse_cpu_seconds(&stat)?,
+                processor_time_in(&stat)?.as_secs_f64(),
             ))
         };
         Ok(ThreadTimes(
@@ -146,14 +142,6 @@ fn memory(pid: u32, field: &str) -> anyhow::Result<u64> {
     Ok(kib << 10)
 }
 
-/// Fields 14 and 15 of /proc/PID/stat; field 2 is the name, in parentheses, and may hold anything.
-fn parse_cpu_seconds(stat: &str) -> Option<f64> {
-    let after_name = &stat[stat.rfind(')')? + 1..];
-    let mut fields = after_name.split_whitespace().skip(11);
-    let (user, system): (u64, u64) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
-    Some((user + system) as f64 / TICKS_A_SECOND)
-}
-
 fn parse_field(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find(|line| line.starts_with(name))?;
     line[name.len()..].split_whitespace().next()?.parse().ok()
@@ -188,9 +176,6 @@ mod tests {
 
     #[test]
     fn parses_proc_files() {
-        let stat = "12 (a) b) S 1 2 3 4 5 6 7 8 9 10 250 50 0 0 20 0";
-        assert_eq!(parse_cpu_seconds(stat), Some(3.0));
-        assert_eq!(parse_cpu_seconds("12 (a"), None);
         assert_eq!(
             parse_field(
                 "rchar: 1\nwrite_bytes: 4096\ncancelled_write_bytes: 7\n",

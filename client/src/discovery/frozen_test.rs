@@ -83,6 +83,19 @@ async fn a_write_at_a_replaced_leader_is_unknown_at_once_and_is_not_repeated() {
 }
 
 #[tokio::test]
+async fn a_call_that_nobody_polls_holds_up_no_other() {
+    let fakes = cluster(3);
+    let client = connect(&fakes).await;
+    let mut neglected = Box::pin(client.discovery().keep_asking());
+    assert!(futures::poll!(&mut neglected).is_pending());
+    let asked_before = statuses(&fakes[1]);
+    until("the nodes are asked again and again", || {
+        statuses(&fakes[1]) > asked_before + 3
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn an_idempotent_write_moves_to_the_new_leader() {
     let fakes = cluster(3);
     let client = connect(&fakes).await;

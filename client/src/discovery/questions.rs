@@ -1,14 +1,14 @@
 //! Asks the nodes for their term while calls wait.
 //!
-//! All calls of a client share the questions. One of them keeps time, and the others only wait for
-//! news. A node has at most one open question, so a slow node delays no question to another.
+//! All calls of a client share the questions. A task keeps time for as long as any of them
+//! waits, so a call that nobody polls holds up no other. A node has at most one open question, so a slow node delays no question to another.
 //!
 //! Each question is a task, and outlives the call that began it. A stalled node closes a connection
 //! on which many calls were cancelled, and that would end the client's real calls too.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
@@ -21,12 +21,22 @@ use crate::discovery::{Discovery, PROBE_TIMEOUT};
 /// The questions of a client, and their answers.
 #[derive(Debug, Default)]
 pub(crate) struct Questions {
-    /// Held by the call that keeps time.
-    keeping_time: tokio::sync::Mutex<()>,
+    /// The waiting calls hold it.
+    timekeeper: Mutex<Weak<Timekeeper>>,
     pace: Mutex<Pace>,
     nodes: Mutex<BTreeMap<String, AskedNode>>,
     /// Notified whenever a question ends.
     pub(super) ended: Notify,
+}
+
+/// The task that begins the rounds of questions. Dropping this ends it.
+#[derive(Debug)]
+struct Timekeeper(JoinHandle<Infallible>);
+
+impl Drop for Timekeeper {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
 }
 
 /// The questions to one node.
@@ -84,7 +94,25 @@ impl Questions {
 impl Discovery {
     /// Asks all nodes for their term, round after round, until it is dropped.
     pub async fn keep_asking(self: &Arc<Self>) -> Infallible {
-        let _keeping_time = self.questions.keeping_time.lock().await;
+        let _timekeeper = self.timekeeper();
+        std::future::pending().await
+    }
+
+    /// The running timekeeper, or else a new one.
+    fn timekeeper(self: &Arc<Self>) -> Arc<Timekeeper> {
+        let shared = self.questions.timekeeper.lock();
+        let mut shared = shared.expect("no panic while held");
+        if let Some(timekeeper) = shared.upgrade()
+            && !timekeeper.0.is_finished()
+        {
+            return timekeeper;
+        }
+        let timekeeper = Arc::new(Timekeeper(tokio::spawn(self.clone().keep_time())));
+        *shared = Arc::downgrade(&timekeeper);
+        timekeeper
+    }
+
+    async fn keep_time(self: Arc<Self>) -> Infallible {
         loop {
             self.ask_all_if_due();
             let wait = self.questions.pace().wait(Instant::now());

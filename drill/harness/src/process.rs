@@ -203,17 +203,18 @@ pub fn state(process: u32) -> Option<char> {
 /// If the process is gone.
 pub fn processor_time(process: u32) -> io::Result<Duration> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat"))?;
-    let ticks = used_ticks(&stat);
-    let ticks = ticks.ok_or_else(|| io::Error::other(format!("cannot understand {stat:?}")))?;
-    Ok(Duration::from_millis(ticks * TICK_MS))
+    let time = processor_time_in(&stat);
+    time.ok_or_else(|| io::Error::other(format!("cannot understand {stat:?}")))
 }
 
-/// The sum of the user and system times, which are the 12th and 13th fields after the name.
-fn used_ticks(stat: &str) -> Option<u64> {
+/// The processor time in the text of a process's or a thread's `stat` file in `/proc`. It is the
+/// sum of the user and system times, which are the 12th and 13th fields after the name.
+#[must_use]
+pub fn processor_time_in(stat: &str) -> Option<Duration> {
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
-    Some(user + system)
+    Some(Duration::from_millis((user + system) * TICK_MS))
 }
 
 /// The machine's load average over one minute.
@@ -262,7 +263,7 @@ mod tests {
     #[test]
     fn the_processor_time_is_that_of_the_process_without_its_children() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194304 500 0 3 0 120 45 900 800 20 0 9 0";
-        assert_eq!(used_ticks(stat), Some(165));
-        assert_eq!(used_ticks("7 (a) S 1"), None);
+        assert_eq!(processor_time_in(stat), Some(Duration::from_millis(1650)));
+        assert_eq!(processor_time_in("7 (a) S 1"), None);
     }
 }

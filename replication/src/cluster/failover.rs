@@ -10,6 +10,9 @@
 //! The time for an answer and the stagger grow with the round trip that the pulses report.
 //! `cluster::precedence` decides between two voters that campaign at once.
 //!
+//! openraft cannot take up a dropped lease again. If the leader returns before it is replaced, its
+//! followers therefore refuse pre-votes themselves while they hear it: see [`protects_leader`].
+//!
 //! A leader that lives but was deposed also falls silent. Its followers' leases would block the
 //! next election, so a follower asks a silent leader whether it has moved to a later term, and
 //! drops its lease if so.
@@ -98,6 +101,16 @@ pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
         return false;
     };
     is_suspected_or_refuses(core, &address, vote).await && !is_back(core, vote, began)
+}
+
+/// Whether this node has dropped its lease for the leader of `vote`, and follows it again. Without
+/// this protection, one voter with a bad link could depose that leader for the rest of its term.
+pub(crate) fn protects_leader(core: &Core, vote: &RaftVote) -> bool {
+    let is_heard = core.leader_contact.silent_for() < core.pulses.limit();
+    vote.committed
+        && core.precedence.has_withdrawn_from(vote)
+        && is_heard
+        && !core.pulses.suspects(vote)
 }
 
 /// Whether this node suspects the leader of `vote`, or its `address` refuses connections.
@@ -219,7 +232,7 @@ async fn replace_leader(core: &Core) {
 }
 
 /// Drops this node's lease for the leader of `vote`. Returns false if the core has stopped.
-async fn drop_lease(core: &Core, vote: RaftVote) -> bool {
+pub(crate) async fn drop_lease(core: &Core, vote: RaftVote) -> bool {
     // A transfer to no node has no other effect. openraft rejects it if the vote has changed, but
     // such a vote carries no lease.
     core.raft
@@ -412,7 +425,6 @@ async fn ask(core: &Core, other: RaftId, vote: &RaftVote) -> bool {
 
 #[cfg(test)]
 mod tests {
-
     use openraft::vote::RaftVote as _;
 
     use super::*;

@@ -20,6 +20,8 @@ use crate::types::RaftVote;
 pub(crate) struct Precedence {
     /// The vote that this node had when its campaign began.
     against: Mutex<Option<RaftVote>>,
+    /// The same for the last campaign that has ended.
+    ended_against: Mutex<Option<RaftVote>>,
     rival_refused: Notify,
 }
 
@@ -28,7 +30,8 @@ pub(crate) struct Campaigning<'a>(&'a Precedence);
 
 impl Drop for Campaigning<'_> {
     fn drop(&mut self) {
-        *self.0.against.lock() = None;
+        let mut against = self.0.against.lock();
+        *self.0.ended_against.lock() = against.take();
     }
 }
 
@@ -41,6 +44,11 @@ impl Precedence {
 
     pub(crate) fn campaigns_against(&self, vote: &RaftVote) -> bool {
         *self.against.lock() == Some(*vote)
+    }
+
+    /// Whether this node has campaigned against `vote`, and has stopped.
+    pub(crate) fn has_withdrawn_from(&self, vote: &RaftVote) -> bool {
+        !self.campaigns_against(vote) && *self.ended_against.lock() == Some(*vote)
     }
 
     /// Whether node `this` refuses the pre-vote of `rival`, whose log is as long as its own.

@@ -38,6 +38,7 @@
 //! It can answer no write, though. So a leader with damage transfers leadership once it has applied
 //! nothing for E, although entries wait. As a follower, it is then repaired or refilled.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use calamus_disk::ids::LogId;
@@ -148,11 +149,17 @@ impl SpaceHandover {
 struct DamageHandover {
     /// The applied entry, and the time since which later ones have waited.
     blocked: Option<(Option<LogId>, Instant)>,
+    /// The voters that were offered leadership. If it has come back, they may be damaged too.
+    tried: BTreeSet<u64>,
 }
 
 impl DamageHandover {
     fn check(&mut self, engine: &Engine, core: &Core, election: Duration) {
-        if engine.damage_counts().open == 0 || !core.leads_a_quorum() {
+        if engine.damage_counts().open == 0 {
+            *self = Self::default();
+            return;
+        }
+        if !core.leads_a_quorum() {
             self.blocked = None;
             return;
         }
@@ -167,10 +174,20 @@ impl DamageHandover {
             return;
         }
         self.blocked = None;
-        if let Some(to) = core.successor() {
+        if let Some(to) = self.next_in_turn(|tried| core.successor_except(tried)) {
             tracing::warn!("this node waits for a repair: it hands leadership over");
             tokio::spawn(core.clone().try_transfer(to));
         }
+    }
+
+    /// Offers leadership to each voter once, before it begins again with the best one.
+    fn next_in_turn(&mut self, best_except: impl Fn(&BTreeSet<u64>) -> Option<u64>) -> Option<u64> {
+        if best_except(&self.tried).is_none() {
+            self.tried.clear();
+        }
+        let next = best_except(&self.tried)?;
+        self.tried.insert(next);
+        Some(next)
     }
 }
 
@@ -239,6 +256,15 @@ async fn give_up(core: &Core, why: &str) {
 mod tests {
 
     use super::*;
+
+    #[test]
+    fn a_damaged_leader_tries_each_other_voter_in_turn() {
+        let mut handover = DamageHandover::default();
+        let best_except = |tried: &BTreeSet<u64>| [7, 5].into_iter().find(|id| !tried.contains(id));
+        let offers = [(); 4].map(|()| handover.next_in_turn(best_except));
+        assert_eq!(offers, [7, 5, 7, 5].map(Some));
+        assert_eq!(handover.next_in_turn(|_| None), None);
+    }
 
     const ELECTION: Duration = Duration::from_millis(500);
 

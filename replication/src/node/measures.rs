@@ -96,6 +96,20 @@ impl Node {
         }
     }
 
+    /// How often this node has suspected its leader of being frozen, cut off or deaf, since it
+    /// started. A suspicion leads to an election only if a quorum shares it.
+    #[must_use]
+    pub fn leader_suspicions(&self) -> u64 {
+        self.core().pulses.suspicions_begun()
+    }
+
+    /// The silence after which this node would suspect its leader. It rises with the round trip and
+    /// with recent gaps between the leader's pulses.
+    #[must_use]
+    pub fn leader_silence_limit(&self) -> Duration {
+        self.core().pulses.limit()
+    }
+
     /// How long frames took from their arrival in the journal's queue until they were durable here,
     /// in microseconds.
     #[must_use]

@@ -504,6 +504,9 @@ impl wire::raft_server::Raft for RaftService {
         let rival = request.vote.leader_id.voted_for;
         let rivals_log = request.last_log_id;
         let mut response = self.core.raft.pre_vote(request).await.map_err(fatal)?;
+        if failover::protects_leader(&self.core, &self.core.metrics().vote) {
+            response.vote_granted = false;
+        }
         if response.vote_granted && rivals_log == response.last_log_id {
             let this = self.core.peers.this().0;
             response.vote_granted = !self.core.precedence.refuses(this, rival);

@@ -9,7 +9,6 @@
 //! the late responses of `raft::heartbeats`. [`AckSkew`] tracks the error.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use calamus_disk::ids::{LogId, LogIndex, RaftId, Term};
 use parking_lot::Mutex;
@@ -77,28 +76,36 @@ impl VoterLogEnds {
     }
 }
 
-/// For each peer, the time of the last local answer, and the age of the request on which it was
-/// based.
+/// For each peer, the last local answer.
 #[derive(Default)]
-pub(crate) struct AckSkew(Mutex<HashMap<RaftId, (Instant, Duration)>>);
+pub(crate) struct AckSkew(Mutex<HashMap<RaftId, LocalAnswer>>);
+
+struct LocalAnswer {
+    /// When the request on which it was based was sent.
+    asked: Instant,
+    given: Instant,
+}
 
 impl AckSkew {
     /// Records a local answer for `peer` at `now`, based on a request sent at `asked`.
     pub(crate) fn give(&self, peer: RaftId, asked: Instant, now: Instant) {
-        self.0.lock().insert(peer, (now, now - asked));
+        let answer = LocalAnswer { asked, given: now };
+        self.0.lock().insert(peer, answer);
     }
 
-    /// How much to subtract from `seen`, openraft's time of the last quorum acknowledgement. An
-    /// answer that was given before `seen` is no part of that quorum.
-    pub(crate) fn before(&self, seen: Instant) -> Duration {
-        let answers = self.0.lock();
-        let in_quorum = answers.values().filter(|(given, _)| seen <= *given);
-        in_quorum.map(|(_, age)| *age).max().unwrap_or_default()
+    /// A time at which `peer` surely followed this leader. `seen` is openraft's time of its last
+    /// acknowledgement. A local answer that was given before `seen` cannot be that one.
+    pub(crate) fn correct(&self, peer: RaftId, seen: Instant) -> Instant {
+        match self.0.lock().get(&peer) {
+            Some(answer) if seen <= answer.given => seen.min(answer.asked),
+            _ => seen,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
 
     use super::*;
 
@@ -165,19 +172,14 @@ mod tests {
 
     #[test]
     fn local_answers_count_from_the_time_of_the_probe() {
-        let credit = AckSkew::default();
+        let skew = AckSkew::default();
         let start = Instant::now();
         let at = |millis| start + Duration::from_millis(millis);
-        let before = |millis| credit.before(at(millis)).as_millis();
-        assert_eq!(before(50), 0);
-        credit.give(PEER, at(0), at(40));
-        credit.give(RaftId(3), at(30), at(45));
-        assert_eq!(
-            (before(40), before(45), before(46)),
-            (40, 15, 0),
-            "the oldest probe counts while its answer may be a part of the quorum"
-        );
-        credit.give(PEER, at(5_000), at(5_003));
-        assert_eq!((before(5_003), before(5_004)), (3, 0), "a later term");
+        let correct = |seen| (skew.correct(PEER, at(seen)) - start).as_millis();
+        assert_eq!(correct(50), 50);
+        skew.give(RaftId(3), at(0), at(900));
+        assert_eq!(correct(50), 50, "another peer is slow");
+        skew.give(PEER, at(10), at(60));
+        assert_eq!([5, 50, 60, 61].map(correct), [5, 10, 10, 61]);
     }
 }

@@ -30,6 +30,7 @@ use super::freshness::Freshness;
 use super::leader_contact::LeaderContact;
 use super::log_store::{LogStore, SwitchGate};
 use super::peers::Peers;
+use super::quorum::of_quorum;
 use super::snapshot::SeedHolds;
 use super::state_machine::{StateMachine, StopReason, cause_of_storage};
 use super::vote_saves::VoteSaves;
@@ -532,21 +533,29 @@ impl Core {
     /// The time since this node was last known to be up to date; `None` if it never was.
     pub(crate) fn age(&self) -> Option<Duration> {
         let answered = match self.role() {
-            RaftRole::Elected { .. } => self
-                .metrics()
-                .last_quorum_acked
-                .map(|acked| acked.elapsed()),
+            RaftRole::Elected { .. } => self.age_of_quorum(),
             RaftRole::Following { .. } | RaftRole::Stopped { .. } => None,
         };
-        let before = |age| {
-            Instant::now()
-                .checked_sub(age)
-                .map(|acked| self.peers.ack_skew.before(acked))
-        };
-        let answered = answered.map(|age| age + before(age).unwrap_or_default());
         // A new leader without a quorum response falls back on its age as a follower.
         let as_follower = self.freshness.newest().map(|fresh| fresh.elapsed());
         answered.into_iter().chain(as_follower).min()
+    }
+
+    /// The time since a quorum surely followed this leader.
+    fn age_of_quorum(&self) -> Option<Duration> {
+        let metrics = self.metrics();
+        let by_openraft = metrics.last_quorum_acked?.elapsed();
+        let age_of = |id| {
+            if id == self.id {
+                return Some(by_openraft);
+            }
+            let seen = metrics.heartbeat.as_ref()?.get(&id).copied()??;
+            let seen = Instant::now().checked_sub(seen.elapsed())?;
+            let surely = self.peers.ack_skew.correct(RaftId(id), seen);
+            Some(surely.elapsed())
+        };
+        let voter_sets = metrics.membership_config.membership().get_joint_config();
+        of_quorum(voter_sets, age_of)
     }
 
     /// The log id of the newest declared snapshot.
@@ -637,6 +646,11 @@ impl Core {
     /// The best voter to transfer leadership to.
     pub(crate) fn successor(&self) -> Option<u64> {
         self.best_voter(|_, _| true)
+    }
+
+    /// The best voter to transfer leadership to, apart from `excluded`.
+    pub(crate) fn successor_except(&self, excluded: &BTreeSet<u64>) -> Option<u64> {
+        self.best_voter(|id, _| !excluded.contains(&id))
     }
 
     /// Among the other voters that responded recently and are `eligible`, the one with the longest

@@ -11,6 +11,7 @@
 //! | [`peers`], [`addresses`], `budget` | connections, addresses, flow control |
 //! | `questions` | probes and read indexes, on streams that stay open |
 //! | `promises`, `space` | the votes, acknowledgements and free space that peers have reported |
+//! | `quorum` | what holds for a majority of the voters |
 //! | `lost_writes` | stops a follower whose leader lacks entries that it has applied |
 //! | `leader_contact` | when the leader was last heard, and when its stream closes |
 //! | `freshness`, `vote_saves` | timing: the staleness of this node, and the latency of saving a vote |
@@ -43,6 +44,7 @@ pub(crate) mod lost_writes;
 pub mod peers;
 pub(crate) mod promises;
 pub(crate) mod questions;
+pub(crate) mod quorum;
 pub(crate) mod search;
 pub(crate) mod snapshot;
 pub(crate) mod space;

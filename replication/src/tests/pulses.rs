@@ -13,6 +13,7 @@ use tonic::Code;
 
 use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
 use super::support::CLUSTER;
+use crate::cluster::failover::drop_lease;
 use crate::options::{NodeConfig, Reach};
 use crate::types;
 
@@ -103,6 +104,11 @@ fn a_leader_that_is_cut_off_is_replaced_and_a_waiting_read_moves_on() {
     if let Some(error) = read.err() {
         assert_ne!(error.reason, crate::error::reason::TIMEOUT, "{error}");
     }
+    let followers = [1, 2].map(|step| &proxied.cluster.nodes[(leader + step) % 3]);
+    retry("a follower counts its suspicion", || {
+        let mut counts = followers.iter().map(|node| node.node().leader_suspicions());
+        counts.find(|count| *count > 0)
+    });
     proxied.close_after_failover(leader);
 }
 
@@ -125,6 +131,44 @@ fn a_deaf_leader_is_replaced_over_long_links() {
         proxied.runtime.block_on(cut).expect("it listens");
     }
     proxied.close_after_failover(leader);
+}
+
+#[test]
+fn a_leader_that_returns_in_time_is_protected_again() {
+    let proxied = Proxied::start();
+    let leader = proxied.wait_for_pulses(Duration::ZERO);
+    let [voter, rival] = [1, 2].map(|step| &proxied.cluster.nodes[(leader + step) % 3]);
+    let core = voter.node().core();
+    let vote = core.metrics().vote;
+    let grants_pre_vote = || {
+        let mut request = wire::VoteRequest::default();
+        let (from, to) = (rival.identity.raft_id, voter.identity.raft_id);
+        request.envelope = Some(types::envelope(CLUSTER, from, to));
+        request.vote = Some(wire::Vote {
+            term: vote.leader_id.term + 1,
+            node_id: from.0,
+            committed: false,
+        });
+        let metrics = core.metrics();
+        let mut longer_log = metrics.last_applied.as_ref().map(types::log_id_to_wire);
+        longer_log.as_mut().expect("it has joined").index += 100;
+        request.last_log = longer_log;
+        voter.on(async {
+            let address = format!("http://{}", voter.identity.listen);
+            let mut client = RaftClient::connect(address).await.expect("it listens");
+            let response = client.pre_vote(request).await.expect("it is a member");
+            response.into_inner().granted
+        })
+    };
+
+    let campaigning = core.precedence.begin(vote);
+    assert!(voter.on(drop_lease(core, vote)));
+    assert!(grants_pre_vote());
+    drop(campaigning);
+    retry("the voter protects its leader", || {
+        (!grants_pre_vote()).then_some(())
+    });
+    proxied.cluster.close();
 }
 
 #[test]

@@ -44,6 +44,7 @@ mod send;
 #[cfg(test)]
 mod detector_test;
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use calamus_proto::raft::v1 as wire;
@@ -74,6 +75,7 @@ pub(crate) struct Pulses {
     arrived: Notify,
     /// The vote of the suspected leader.
     suspected: watch::Sender<Option<RaftVote>>,
+    suspicions_begun: AtomicU64,
 }
 
 impl Pulses {
@@ -83,6 +85,7 @@ impl Pulses {
             detector: Mutex::new(detector),
             arrived: Notify::new(),
             suspected: watch::Sender::new(None),
+            suspicions_begun: AtomicU64::new(0),
         }
     }
 
@@ -104,10 +107,13 @@ impl Pulses {
         let now = Instant::now();
         let result = change(&mut detector, now);
         let suspected = detector.suspected(now);
-        self.suspected.send_if_modified(|published| {
+        let has_changed = self.suspected.send_if_modified(|published| {
             let before = std::mem::replace(published, suspected);
             before != suspected
         });
+        if has_changed && suspected.is_some() {
+            self.suspicions_begun.fetch_add(1, Ordering::Relaxed);
+        }
         result
     }
 
@@ -119,6 +125,11 @@ impl Pulses {
     /// The vote of the suspected leader, as it changes.
     pub(crate) fn suspicions(&self) -> watch::Receiver<Option<RaftVote>> {
         self.suspected.subscribe()
+    }
+
+    /// How often this node has begun to suspect a leader.
+    pub(crate) fn suspicions_begun(&self) -> u64 {
+        self.suspicions_begun.load(Ordering::Relaxed)
     }
 
     /// Records that a quorum has lost the leader of `vote`.

@@ -86,6 +86,10 @@ impl Database {
                 "The leaders that this node has seen after its first.";
             "calamus_elections_won_total" = self.elections_won.load(Relaxed),
                 "The terms that this node has led.";
+            "calamus_leader_suspicions_total" = self.node.leader_suspicions(),
+                "The times that this node has suspected its leader of being frozen, cut off or deaf.";
+            "calamus_leader_silence_limit_seconds" = self.node.leader_silence_limit().as_secs_f64(),
+                "The silence after which this node would suspect its leader.";
             "calamus_clock_timestamp_seconds" = unix(status.clock_micros()),
                 "The node's wall clock.";
             "calamus_tls_required" = security.tls() == security::Tls::Required,
