@@ -61,6 +61,9 @@ impl Faults {
     pub async fn inject(&mut self) {
         let plan = &cluster().plan;
         let end = kernel::now() + plan.time_with_faults;
+        for member in &cluster().machines {
+            member.state().disk_faults.tears_overwrites_in = plan.tears_overwrites_in;
+        }
         let mut next = kernel::now();
         while kernel::now() < end {
             // Recovery is the code that runs least, so it gets faults of its own.
@@ -268,16 +271,9 @@ impl Beginning<'_> {
             Some("journal"),
             None,
         ];
-        let file = one_of(&files);
-        let waits_for_overwrite = matches!(file, Some("data" | "journal")) && rand::random();
-        let most_calls = if waits_for_overwrite {
-            6
-        } else {
-            one_of(&[2, 8, 32])
-        };
+        let most_calls = one_of(&[2, 8, 32]);
         let trap = Trap {
-            file,
-            waits_for_overwrite,
+            file: one_of(&files),
             calls: rand::random_range(0..most_calls),
             delay: one_of(&[Duration::ZERO, Duration::ZERO, time_between(1.0, 200.0)]),
         };

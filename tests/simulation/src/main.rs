@@ -77,8 +77,8 @@ struct Arguments {
     /// Give all nodes a deliberate bug, which some seed should then find.
     #[arg(long, value_parser = PossibleValuesParser::new(PLANTED_BUGS), value_name = "BUG")]
     plant: Option<String>,
-    /// Run the first seed without a child process, as a debugger or a profiler needs it. The
-    /// environment must be empty.
+    /// Run the first seed without a child process. The environment must be empty. The run differs
+    /// from that of a child, because its memory has other addresses.
     #[arg(long)]
     in_this_process: bool,
 }

@@ -26,6 +26,8 @@ pub struct Plan {
     /// The largest value of the load.
     pub value_bytes: usize,
     pub faults: Vec<Kind>,
+    /// The kind of file in which the power tends to fail after a write that goes back.
+    pub tears_overwrites_in: Option<&'static str>,
     pub longest_pause_between_faults: Duration,
     pub time_with_faults: Duration,
     pub changes_membership: bool,
@@ -135,6 +137,13 @@ impl Plan {
             },
             value_bytes: one_of(&[1_000, 10_000, 30_000]),
             faults,
+            tears_overwrites_in: one_of(&[
+                None,
+                None,
+                Some("journal"),
+                Some("journal"),
+                Some("data"),
+            ]),
             longest_pause_between_faults: time_between(700.0, 4000.0),
             time_with_faults: time_between(6000.0, 16000.0),
             changes_membership,

@@ -14,6 +14,7 @@ use std::time::Duration;
 use calamus_client::{Client, Op, Txn};
 use calamus_disk::Disk;
 use calamus_engine::care::check_directory;
+use calamus_engine::store::damage::DamagedPart;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout};
 use tracing_subscriber::filter::Targets;
@@ -155,10 +156,33 @@ async fn finish_repairs() {
             let status = status();
             // A restart begins to count again.
             began_at = began_at.min(status.scrub_passes);
-            status.scrub_passes >= began_at + 2 && status.damaged == 0
+            let damaged = member
+                .state()
+                .view
+                .clone()
+                .expect("it has reported")
+                .damaged;
+            let is_lost = |part| is_lost_for_good(member, part);
+            status.scrub_passes >= began_at + 2 && damaged.into_iter().all(is_lost)
         })
         .await;
     }
+}
+
+/// Whether `part` is a frame that all peers have purged, and that the node's checkpoint covers.
+fn is_lost_for_good(member: &Member, part: DamagedPart) -> bool {
+    let DamagedPart::Frame(frame) = part else {
+        return false;
+    };
+    cluster().members().into_iter().all(|node| {
+        let status = node.state().view.clone().expect("it has reported").status;
+        let needless_up_to = if node.name == member.name {
+            status.checkpointed
+        } else {
+            status.purged
+        };
+        needless_up_to.is_some_and(|last| frame.index.0 <= last.index)
+    })
 }
 
 async fn stop_and_compare() {
@@ -181,8 +205,10 @@ async fn stop_and_compare() {
         let disk: Arc<dyn Disk> = Arc::new(member.state().disk.clone());
         let report = check_directory(&disk, directory(), &mut |_| {});
         let report = report.unwrap_or_else(|error| trace::fail(format!("{name}: {error}")));
+        let view = member.state().view.clone().expect("it has reported");
+        let keeps_a_lost_frame = !view.damaged.is_empty();
         require!(
-            report.is_clean(),
+            report.is_clean() || keeps_a_lost_frame,
             "{name} fails its check: {:?}",
             report.findings
         );

@@ -18,6 +18,11 @@ use crate::{Arguments, kernel};
 const REAL_TIME_LIMIT: Duration = Duration::from_secs(300);
 /// How many lines of its trace a failure shows.
 const LAST_LINES: usize = 40;
+/// All simulated threads share one heap, which keeps what they free. That saves a sixth of the time.
+/// The program's own allocator would not do: it reads the real clock.
+const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1:glibc.malloc.tcache_count=4096:\
+    glibc.malloc.mxfast=0:glibc.malloc.trim_threshold=1073741824:\
+    glibc.malloc.mmap_threshold=33554432";
 
 struct Run {
     trace: String,
@@ -94,6 +99,7 @@ fn run_child(arguments: &Arguments, seed: u64) -> io::Result<Run> {
         .arg("--in-this-process")
         .args(arguments.flags_for(seed))
         .env_clear()
+        .env("GLIBC_TUNABLES", ALLOCATOR_SETTINGS)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()?;

@@ -1,21 +1,22 @@
 //! The disk as a node's process sees it: a [`SimDisk`] whose syncs take time.
 //!
 //! A power cut at a random time seldom meets a rare write. A [`Trap`] therefore counts the calls on
-//! one kind of file, and cuts the power at one of them, or shortly after it.
+//! one kind of file, and cuts the power at one of them, or shortly after it. A torn write does most
+//! harm where it replaces older data, so some runs also cut the power before such a write is synced.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
 
 use super::{Member, cluster, directory};
-use crate::kernel;
+use crate::{kernel, trace};
 
 /// How often a sync on a hanging disk looks whether the disk works again.
 const HANG_POLL: Duration = Duration::from_millis(50);
@@ -31,15 +32,14 @@ pub struct DiskFaults {
     /// The most bytes that all files may have.
     pub space_limit: Option<u64>,
     pub trap: Option<Trap>,
+    /// A component of the paths in which the power tends to fail after a write that goes back.
+    pub tears_overwrites_in: Option<&'static str>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct Trap {
     /// A component of the paths whose writes and syncs count. `None` means all paths.
     pub file: Option<&'static str>,
-    /// Whether the count begins only at a write that goes back in its file. A torn write does most
-    /// harm where it replaces older data.
-    pub waits_for_overwrite: bool,
     /// How many calls pass.
     pub calls: u32,
     /// The time from the next call to the power cut. With zero, the call does not happen.
@@ -67,7 +67,7 @@ impl Member {
         let Some(trap) = &mut state.disk_faults.trap else {
             return;
         };
-        if !trap.watches(path) || trap.waits_for_overwrite {
+        if !trap.watches(path) {
             return;
         }
         if trap.calls > 0 {
@@ -84,11 +84,13 @@ impl Member {
         }
     }
 
-    fn before_overwrite(&self, path: &Path) {
-        if let Some(trap) = &mut self.state().disk_faults.trap
-            && trap.watches(path)
-        {
-            trap.waits_for_overwrite = false;
+    /// Perhaps cuts the power at the last moment at which an overwrite can be torn.
+    fn before_overwrite_is_durable(&self, path: &Path) {
+        let tears_in = self.state().disk_faults.tears_overwrites_in;
+        if tears_in.is_some_and(|file| has_component(path, file)) && rand::random_bool(0.7) {
+            trace::count("torn overwrites", 1);
+            self.spring_trap();
+            kernel::exit();
         }
     }
 
@@ -118,6 +120,11 @@ impl Member {
 
     /// Flips one bit of the data file, or of a recent frame. Returns where, if there was a place.
     pub fn rot(&self) -> Option<String> {
+        // A node whose new directory rots before it is a member again needs an operator.
+        let set_aside = directory().join("damaged-1");
+        if self.state().disk.list_dir(&set_aside).is_ok() {
+            return None;
+        }
         let (path, range) = if rand::random() {
             let file = self.data_file()?;
             (file.path().to_owned(), 0..file.len().ok()?)
@@ -173,6 +180,7 @@ impl DiskInFront for NodeDisk {
             member: self.member,
             file: self.disk.open(path, mode)?,
             last_end: AtomicU64::new(0),
+            has_unsynced_overwrite: AtomicBool::new(false),
         }))
     }
 
@@ -214,6 +222,7 @@ struct NodeFile {
     file: Arc<dyn DiskFile>,
     /// Where the last write has ended. Headers, at offset 0, do not count.
     last_end: AtomicU64,
+    has_unsynced_overwrite: AtomicBool,
 }
 
 impl FileInFront for NodeFile {
@@ -226,7 +235,7 @@ impl FileInFront for NodeFile {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         let end = offset + length as u64;
         if offset > 0 && end < self.last_end.swap(end, Ordering::Relaxed) {
-            self.member.before_overwrite(path);
+            self.has_unsynced_overwrite.store(true, Ordering::Relaxed);
         }
         self.member.before_change(path);
         self.file.write_at(parts, offset)?;
@@ -241,7 +250,11 @@ impl FileInFront for NodeFile {
     }
 
     fn sync_data(&self) -> Result<(), StorageError> {
-        self.member.before_sync(self.file.path());
+        let path = self.file.path();
+        self.member.before_sync(path);
+        if self.has_unsynced_overwrite.swap(false, Ordering::Relaxed) {
+            self.member.before_overwrite_is_durable(path);
+        }
         self.file.sync_data()
     }
 

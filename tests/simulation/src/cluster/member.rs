@@ -271,7 +271,10 @@ impl Member {
 
     pub(super) fn describe(&self) -> String {
         let state = self.state();
-        let Some(View { status, members }) = &state.view else {
+        let Some(View {
+            status, members, ..
+        }) = &state.view
+        else {
             return format!("{} has never reported", self.name);
         };
         let running = if state.process.is_some() {

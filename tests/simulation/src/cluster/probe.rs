@@ -10,6 +10,7 @@ use std::time::Duration;
 use calamus_disk::ids::LogIndex;
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
 use calamus_engine::replica::Engine;
+use calamus_engine::store::damage::DamagedPart;
 use calamus_host::config::ServeConfig;
 use calamus_host::database::Database;
 use calamus_host::failure::Failure;
@@ -32,6 +33,7 @@ pub struct View {
     pub status: NodeStatus,
     /// The committed membership.
     pub members: Vec<v1::Member>,
+    pub damaged: Vec<DamagedPart>,
 }
 
 struct Probe {
@@ -101,6 +103,12 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> Infal
         let view = View {
             status: node.status(),
             members: node.members(),
+            damaged: node
+                .engine()
+                .damaged()
+                .iter()
+                .map(|damage| damage.part)
+                .collect(),
         };
         if let Some(earlier) = &earlier {
             check_positions(earlier, &view.status);

@@ -12,7 +12,7 @@
 //! The destructors of a fiber's thread-local variables never run.
 
 use std::arch::asm;
-use std::cell::Cell;
+use std::cell::{Cell, UnsafeCell};
 use std::ffi::c_void;
 use std::mem::ManuallyDrop;
 use std::ptr;
@@ -119,16 +119,25 @@ fn run_apart(work: &mut dyn FnMut()) {
 
 /// Starts a thread that sleeps for ever. Returns its handle and its thread pointer.
 fn start_donor() -> (libc::pthread_t, usize) {
-    static REPORTED: AtomicUsize = AtomicUsize::new(0);
+    /// Where a donor reports its thread pointer.
+    struct Report {
+        thread_pointer: AtomicUsize,
+        is_made: UnsafeCell<libc::sem_t>,
+    }
 
-    extern "C" fn donor(_: *mut c_void) -> *mut c_void {
+    extern "C" fn donor(report: *mut c_void) -> *mut c_void {
         // SAFETY: the set is initialised before its use. With all signals blocked, `pause` never
-        // returns, so this thread never touches the variables that it lends.
+        // returns, so this thread never touches the variables that it lends. The report lives until
+        // its semaphore is posted.
         unsafe {
             let mut all = std::mem::zeroed();
             libc::sigfillset(&raw mut all);
             libc::pthread_sigmask(libc::SIG_BLOCK, &raw const all, ptr::null_mut());
-            REPORTED.store(thread_pointer(), Ordering::Release);
+            let report = report.cast::<Report>();
+            (*report)
+                .thread_pointer
+                .store(thread_pointer(), Ordering::Release);
+            libc::sem_post((*report).is_made.get());
             loop {
                 libc::pause();
             }
@@ -136,24 +145,23 @@ fn start_donor() -> (libc::pthread_t, usize) {
     }
 
     let mut handle = 0;
-    // SAFETY: the attributes are initialised before their use, and `donor` ignores its argument.
-    let error = unsafe {
+    // SAFETY: the semaphore and the attributes are initialised before their use, and this function
+    // waits until the donor has made its report.
+    unsafe {
+        let report = Report {
+            thread_pointer: AtomicUsize::new(0),
+            is_made: std::mem::zeroed(),
+        };
+        libc::sem_init(report.is_made.get(), 0, 0);
         let mut attributes = std::mem::zeroed();
         libc::pthread_attr_init(&raw mut attributes);
         libc::pthread_attr_setstacksize(&raw mut attributes, DONOR_STACK_BYTES);
-        libc::pthread_create(
-            &raw mut handle,
-            &raw const attributes,
-            donor,
-            ptr::null_mut(),
-        )
-    };
-    assert_eq!(error, 0, "the system refuses to start a thread");
-    loop {
-        match REPORTED.swap(0, Ordering::Acquire) {
-            0 => std::thread::yield_now(),
-            thread_pointer => return (handle, thread_pointer),
-        }
+        let argument = ptr::from_ref(&report).cast_mut().cast();
+        let error = libc::pthread_create(&raw mut handle, &raw const attributes, donor, argument);
+        assert_eq!(error, 0, "the system refuses to start a thread");
+        // A signal may interrupt the wait.
+        while libc::sem_wait(report.is_made.get()) != 0 {}
+        (handle, report.thread_pointer.load(Ordering::Acquire))
     }
 }
 

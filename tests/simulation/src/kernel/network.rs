@@ -20,6 +20,9 @@ use crate::trace;
 /// Linux's shortest retransmission timeout. It doubles with each attempt.
 const FIRST_RETRY: Duration = Duration::from_millis(200);
 const LONGEST_RETRY: Duration = Duration::from_millis(1600);
+/// To collect its packets, the stack looks at every socket. So while threads can run, packets wait
+/// for up to this long.
+const LONGEST_WAIT_TO_SEND: Duration = Duration::from_micros(200);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MachineId(pub usize);
@@ -85,6 +88,8 @@ pub struct Network {
     queues: BTreeMap<Flow, Queue>,
     /// Whether the stack may have something to send.
     may_send: bool,
+    /// When its packets were last collected.
+    collected_at: Duration,
 }
 
 impl Network {
@@ -106,6 +111,7 @@ impl Network {
             links: BTreeMap::new(),
             queues: BTreeMap::new(),
             may_send: false,
+            collected_at: Duration::ZERO,
         }
     }
 
@@ -113,6 +119,11 @@ impl Network {
     pub fn enter(&mut self, machine: MachineId) {
         self.stack.set_current(self.hosts[machine.0]);
         self.may_send = true;
+    }
+
+    /// Whether packets have waited long enough.
+    pub fn is_overdue(&self) -> bool {
+        now() >= self.collected_at + LONGEST_WAIT_TO_SEND
     }
 
     pub fn exists(&self, machine: MachineId) -> bool {
@@ -193,6 +204,7 @@ impl Kernel {
         if !std::mem::take(&mut self.network.may_send) {
             return;
         }
+        self.network.collected_at = now();
         let mut packets = Vec::new();
         self.network.stack.egress_all(&mut packets);
         for packet in packets {
@@ -256,5 +268,6 @@ impl Kernel {
             }
             None => drop(network.queues.remove(&flow)),
         }
+        self.report_readiness();
     }
 }

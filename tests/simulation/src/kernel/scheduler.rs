@@ -174,7 +174,9 @@ impl Kernel {
     pub(super) fn next_turn(&mut self) -> Option<Fiber> {
         loop {
             self.handle_due_events();
-            self.send_packets();
+            if self.scheduler.runnable.is_empty() || self.network.is_overdue() {
+                self.send_packets();
+            }
             if let Some(id) = self.choose_thread() {
                 self.scheduler.current = id;
                 trace::mix(&[NOW.load(Ordering::Relaxed), id.0 as u64]);

@@ -21,12 +21,20 @@ pub async fn run(client: Client) {
     }
 
     let deadline = Instant::now() + PATIENCE;
-    while client.tree(TREE).count(..).await.ok() != Some(0) {
+    while !all_keys_are_gone(&client).await {
         require!(
             Instant::now() < deadline,
             "a lease outlives its last renewal by {PATIENCE:?}"
         );
         sleep(PAUSE).await;
+    }
+}
+
+async fn all_keys_are_gone(client: &Client) -> bool {
+    match client.tree(TREE).count(..).await {
+        Ok(count) => count == 0,
+        // Each lease has ended before its key was put.
+        Err(error) => error.0.reason == "no_such_tree",
     }
 }
 
