@@ -4,6 +4,7 @@
 //! have the same meaning too: the longest time without an acknowledged write after each fault, and
 //! the elections of a calm scenario. `writers.rs` describes the load. No history is checked.
 
+mod slow_syncs;
 mod writers;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use crate::scenario::{
     far_link,
 };
 use crate::timeline::{CallKind, Gap, MarkKind, Timeline, gaps};
+use slow_syncs::SlowSyncs;
 use writers::Writers;
 
 const MEMBERS: usize = 3;
@@ -97,13 +99,11 @@ pub enum Measurement {
 /// # Errors
 /// If etcd is not installed or does not recover.
 pub async fn run(scenario: &Scenario, trial: &Trial) -> Result<Measurement> {
-    let not_measured = |why: &str| Ok(Measurement::NotMeasured(why.to_owned()));
     match scenario.measure {
-        None => not_measured("this scenario is not compared"),
-        Some(Measure::Calm(Condition::SlowSyncs)) => {
-            not_measured("etcd has no switch that delays its syncs")
-        }
-        Some(Measure::Calm(condition)) => endure(condition, trial).await.map(Measurement::Calm),
+        None => Ok(Measurement::NotMeasured(
+            "this scenario is not compared".to_owned(),
+        )),
+        Some(Measure::Calm(condition)) => endure(condition, trial).await,
         Some(Measure::Failover(fault)) => {
             fail_leaders(fault, trial).await.map(Measurement::WriteGap)
         }
@@ -195,12 +195,21 @@ async fn wait_for_recovery(etcd: &mut Etcd, timeline: &Timeline) -> Result<()> {
     Ok(())
 }
 
-async fn endure(condition: Condition, trial: &Trial) -> Result<Calm> {
+async fn endure(condition: Condition, trial: &Trial) -> Result<Measurement> {
     let is_far = condition == Condition::FarNodes;
     let (mut etcd, timeline, writers) = start(trial, is_far).await?;
     let term_before = etcd.term().await?;
     if is_far {
         etcd.links().set_all(far_link()).await?;
+    }
+    let mut slow_syncs = Vec::new();
+    if condition == Condition::SlowSyncs {
+        for member in &etcd.members {
+            match SlowSyncs::of(member.running()?.id()) {
+                Ok(of_member) => slow_syncs.push(of_member),
+                Err(why) => return Ok(Measurement::NotMeasured(why)),
+            }
+        }
     }
     let mut writers = Some(writers);
     if condition == Condition::Idle {
@@ -208,9 +217,10 @@ async fn endure(condition: Condition, trial: &Trial) -> Result<Calm> {
     }
 
     let mut calm = Calm::measure(condition, trial.calm_time, &etcd.members, &timeline).await?;
+    drop(slow_syncs);
     if is_far {
         etcd.links().heal().await?;
     }
     calm.elections = etcd.term().await? - term_before;
-    Ok(calm)
+    Ok(Measurement::Calm(calm))
 }

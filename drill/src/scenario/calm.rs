@@ -16,7 +16,7 @@ use super::{QUIET, Stage};
 use crate::timeline::Timeline;
 
 /// How much longer a slow sync takes, in milliseconds.
-const SLOW_SYNC_MS: u64 = 400;
+pub(crate) const SLOW_SYNC_MS: u64 = 400;
 /// The delay between two far nodes in each direction, and its largest deviation.
 const FAR: (Duration, Duration) = (Duration::from_millis(80), Duration::from_millis(20));
 /// The verdict allows one election in this time.

@@ -36,7 +36,7 @@ mod watch;
 use std::time::Duration;
 
 pub use calm::Calm;
-pub(crate) use calm::{Condition, far_link};
+pub(crate) use calm::{Condition, SLOW_SYNC_MS, far_link};
 pub use check::violations;
 pub(crate) use list::{LeaderFault, Measure};
 pub use list::{Scenario, all, compared, find, standard};
