@@ -83,9 +83,17 @@ async fn a_write_at_a_replaced_leader_is_unknown_at_once_and_is_not_repeated() {
 }
 
 #[tokio::test]
-async fn a_call_that_nobody_polls_holds_up_no_other() {
+async fn a_call_that_nobody_polls_and_a_paused_runtime_hold_up_no_other() {
     let fakes = cluster(3);
     let client = connect(&fakes).await;
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    let paused = builder.enable_all().build().unwrap();
+    let mut on_paused = Box::pin(client.discovery().keep_asking());
+    {
+        let _inside = paused.enter();
+        assert!(futures::FutureExt::now_or_never(&mut on_paused).is_none());
+    }
+
     let mut neglected = Box::pin(client.discovery().keep_asking());
     assert!(futures::poll!(&mut neglected).is_pending());
     let asked_before = statuses(&fakes[1]);
@@ -93,6 +101,7 @@ async fn a_call_that_nobody_polls_holds_up_no_other() {
         statuses(&fakes[1]) > asked_before + 3
     })
     .await;
+    paused.shutdown_background();
 }
 
 #[tokio::test]

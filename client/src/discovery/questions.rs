@@ -1,16 +1,19 @@
 //! Asks the nodes for their term while calls wait.
 //!
-//! All calls of a client share the questions. A task keeps time for as long as any of them
-//! waits, so a call that nobody polls holds up no other. A node has at most one open question, so a slow node delays no question to another.
+//! All calls of a client share the questions. A task keeps time for as long as any of them waits,
+//! so a call that nobody polls holds up no other. Each runtime has its own such task, because a
+//! runtime may pause or end. A node has at most one open question, so a slow node delays no
+//! question to another.
 //!
 //! Each question is a task, and outlives the call that began it. A stalled node closes a connection
 //! on which many calls were cancelled, and that would end the client's real calls too.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
+use tokio::runtime;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
@@ -21,8 +24,8 @@ use crate::discovery::{Discovery, PROBE_TIMEOUT};
 /// The questions of a client, and their answers.
 #[derive(Debug, Default)]
 pub(crate) struct Questions {
-    /// The waiting calls hold it.
-    timekeeper: Mutex<Weak<Timekeeper>>,
+    /// The waiting calls of each runtime hold its timekeeper.
+    timekeepers: Mutex<HashMap<runtime::Id, Weak<Timekeeper>>>,
     pace: Mutex<Pace>,
     nodes: Mutex<BTreeMap<String, AskedNode>>,
     /// Notified whenever a question ends.
@@ -98,17 +101,18 @@ impl Discovery {
         std::future::pending().await
     }
 
-    /// The running timekeeper, or else a new one.
+    /// The timekeeper of the calling runtime. Starts one if there is none.
     fn timekeeper(self: &Arc<Self>) -> Arc<Timekeeper> {
-        let shared = self.questions.timekeeper.lock();
-        let mut shared = shared.expect("no panic while held");
-        if let Some(timekeeper) = shared.upgrade()
-            && !timekeeper.0.is_finished()
-        {
+        let runtime = runtime::Handle::current().id();
+        let timekeepers = self.questions.timekeepers.lock();
+        let mut timekeepers = timekeepers.expect("no panic while held");
+        if let Some(timekeeper) = timekeepers.get(&runtime).and_then(Weak::upgrade) {
             return timekeeper;
         }
+
         let timekeeper = Arc::new(Timekeeper(tokio::spawn(self.clone().keep_time())));
-        *shared = Arc::downgrade(&timekeeper);
+        timekeepers.retain(|_, earlier| earlier.strong_count() > 0);
+        timekeepers.insert(runtime, Arc::downgrade(&timekeeper));
         timekeeper
     }
 

@@ -178,7 +178,7 @@ async fn inject(etcd: &mut Etcd, leader: usize, fault: LeaderFault) -> Result<()
 
 /// Ends a fault as late after the failover as a repeated round of the drill does.
 async fn repair(etcd: &mut Etcd, failed: usize, fault: LeaderFault) -> Result<()> {
-    if matches!(fault, LeaderFault::Frozen | LeaderFault::CutOff) {
+    if !matches!(fault, LeaderFault::Killed) {
         sleep(SHORT_OUTAGE).await;
     }
     match fault {
@@ -217,7 +217,11 @@ async fn endure(condition: Condition, trial: &Trial) -> Result<Measurement> {
     }
 
     let mut calm = Calm::measure(condition, trial.calm_time, &etcd.members, &timeline).await?;
-    drop(slow_syncs);
+    if !slow_syncs.into_iter().all(SlowSyncs::has_lasted) {
+        return Ok(Measurement::NotMeasured(
+            "strace has ended early".to_owned(),
+        ));
+    }
     if is_far {
         etcd.links().heal().await?;
     }

@@ -40,6 +40,11 @@ impl SlowSyncs {
         }
         Ok(slow_syncs)
     }
+
+    /// Ends the delays. Returns whether they were in force until now.
+    pub(super) fn has_lasted(mut self) -> bool {
+        matches!(self.strace.try_wait(), Ok(None))
+    }
 }
 
 impl Drop for SlowSyncs {

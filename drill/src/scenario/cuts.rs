@@ -71,6 +71,7 @@ pub(super) async fn deaf(stage: &mut Stage) -> Result<()> {
     let since = stage.fault(format!("{name}, the leader, cannot receive"));
     Cut::Deaf(name).apply(stage, &names).await?;
     stage.wait_for_new_write().await?;
+    stage.prolong_outage(OUTAGE / 2).await;
     heal(stage, since).await
 }
 

@@ -106,11 +106,10 @@ pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
 /// Whether this node has dropped its lease for the leader of `vote`, and follows it again. Without
 /// this protection, one voter with a bad link could depose that leader for the rest of its term.
 pub(crate) fn protects_leader(core: &Core, vote: &RaftVote) -> bool {
-    let is_heard = core.leader_contact.silent_for() < core.pulses.limit();
-    vote.committed
-        && core.precedence.has_withdrawn_from(vote)
-        && is_heard
-        && !core.pulses.suspects(vote)
+    // A leader whose consensus hangs may still send pulses.
+    let lease = core.config.election_timeout.end;
+    let has_contact = core.leader_contact.silent_for() < lease;
+    core.precedence.has_withdrawn_from(vote) && core.pulses.trusts(vote) && has_contact
 }
 
 /// Whether this node suspects the leader of `vote`, or its `address` refuses connections.

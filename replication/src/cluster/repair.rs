@@ -10,9 +10,6 @@
 //! reseeds the node. It stops earlier, after [`STALLED`], if apply is blocked and no other member
 //! has the page, because the others only move further ahead.
 //!
-//! If no member has a damaged frame, a checkpoint saves its effects from memory. The next start then
-//! does not have to replay it. It counts as damaged until it is purged.
-//!
 //! A wrong digest and damaged journal blocks other than frames cannot be repaired. The log explains
 //! what to do.
 
@@ -133,31 +130,11 @@ async fn repair_all(engine: &Engine, core: &Core, round: usize) -> Attempt {
                 Fetched::Gone if donors.members.len() >= 2 => attempt.gone = Some(number),
                 Fetched::Gone => {}
             },
-            DamagedPart::Frame(log_id) => {
-                if donors.frame(log_id).await {
-                    attempt.repaired = true;
-                } else {
-                    checkpoint_past(engine, log_id).await;
-                }
-            }
+            DamagedPart::Frame(log_id) => attempt.repaired |= donors.frame(log_id).await,
             _ => {}
         }
     }
     attempt
-}
-
-/// Runs a checkpoint if `frame` is applied, and a start would have to replay it.
-async fn checkpoint_past(engine: &Engine, frame: LogId) {
-    let is_applied = Some(frame) <= engine.applied().log_id;
-    let is_checkpointed = Some(frame) <= engine.checkpointed().log_id;
-    if !is_applied || is_checkpointed {
-        return;
-    }
-    tracing::warn!(%frame, "no peer has supplied a damaged frame: a checkpoint saves its effects");
-    let engine = engine.clone();
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(move || engine.checkpoint()).await {
-        tracing::warn!(%error, "a checkpoint failed");
-    }
 }
 
 /// The result of asking all members for a page.

@@ -149,7 +149,7 @@ impl SpaceHandover {
 struct DamageHandover {
     /// The applied entry, and the time since which later ones have waited.
     blocked: Option<(Option<LogId>, Instant)>,
-    /// The voters that were offered leadership. If it has come back, they may be damaged too.
+    /// The voters that were offered leadership. One that has handed it back may be damaged too.
     tried: BTreeSet<u64>,
 }
 

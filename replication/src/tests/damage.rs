@@ -1,6 +1,5 @@
 //! A damaged node does not hold up the others.
 
-use std::os::unix::fs::FileExt;
 use std::time::Instant;
 
 use super::cluster::{TIMEOUT, TestCluster, retry};
@@ -57,43 +56,4 @@ fn a_leader_that_waits_for_a_repair_hands_over() {
     cluster.nodes[damaged].restart();
     cluster.nodes[down].restart();
     cluster.close();
-}
-
-#[test]
-fn a_damaged_frame_that_no_peer_has_does_not_spoil_the_next_start() {
-    const VALUE: &[u8] = b"a value that is easy to find";
-    let mut cluster = TestCluster::start(1);
-    cluster.write("key", VALUE);
-    let engine = cluster.nodes[0].engine().clone();
-    let written = engine.applied().log_id;
-    // Without later frames, the damage would look like a torn write.
-    for _ in 0..4 {
-        cluster.write("later", b"x");
-    }
-    assert!(engine.checkpointed().log_id < written);
-
-    let generation = engine.status().generation.0;
-    let directory = &cluster.nodes[0].directory;
-    let segments = std::fs::read_dir(directory.join(format!("g{generation}/journal")));
-    for segment in segments.expect("a journal") {
-        let path = segment.expect("an entry").path();
-        let bytes = std::fs::read(&path).unwrap_or_default();
-        let Some(place) = bytes.windows(VALUE.len()).position(|part| part == VALUE) else {
-            continue;
-        };
-        let file = std::fs::File::options().write(true).open(&path);
-        let rotten = file.and_then(|file| file.write_all_at(b"?", place as u64));
-        rotten.expect("written");
-    }
-    engine.scrub_now().expect("the disk works");
-    assert_eq!(engine.damage_counts().open, 1);
-    retry("a checkpoint passes the frame", || {
-        (engine.checkpointed().log_id >= written).then_some(())
-    });
-
-    drop(engine);
-    cluster.nodes[0].kill();
-    cluster.nodes[0].restart();
-    cluster.write("after", b"x");
-    assert_eq!(cluster.nodes[0].get("key").as_deref(), Some(VALUE));
 }

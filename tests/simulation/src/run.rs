@@ -144,24 +144,20 @@ async fn catch_up() {
     .await;
 }
 
-/// Waits until the scrub of a node with rot has made a whole pass, and the damage is repaired.
+/// Waits until the scrub of a node with rot has made a whole pass, and its peers have repaired
+/// all that they can.
 async fn finish_repairs() {
     for member in cluster().members() {
         if !member.state().had_rot {
             continue;
         }
-        let status = || member.state().view.clone().expect("it has reported").status;
+        let status = || member.view().status;
         let mut began_at = status().scrub_passes;
         wait_until("the rot is repaired", STEP_LIMIT, || {
             let status = status();
             // A restart begins to count again.
             began_at = began_at.min(status.scrub_passes);
-            let damaged = member
-                .state()
-                .view
-                .clone()
-                .expect("it has reported")
-                .damaged;
+            let damaged = member.view().damaged;
             let is_lost = |part| is_lost_for_good(member, part);
             status.scrub_passes >= began_at + 2 && damaged.into_iter().all(is_lost)
         })
@@ -169,19 +165,16 @@ async fn finish_repairs() {
     }
 }
 
-/// Whether `part` is a frame that all peers have purged, and that the node's checkpoint covers.
+/// Whether `part` is a frame that all peers have purged.
 fn is_lost_for_good(member: &Member, part: DamagedPart) -> bool {
     let DamagedPart::Frame(frame) = part else {
         return false;
     };
-    cluster().members().into_iter().all(|node| {
-        let status = node.state().view.clone().expect("it has reported").status;
-        let needless_up_to = if node.name == member.name {
-            status.checkpointed
-        } else {
-            status.purged
-        };
-        needless_up_to.is_some_and(|last| frame.index.0 <= last.index)
+    let mut peers = cluster().members();
+    peers.retain(|peer| peer.name != member.name);
+    peers.into_iter().all(|peer| {
+        let purged = peer.view().status.purged;
+        purged.is_some_and(|last| frame.index.0 <= last.index)
     })
 }
 
@@ -201,14 +194,19 @@ async fn stop_and_compare() {
     // A leader may write on its own until it stops, so the checkpoints need not be the same.
     let mut files = BTreeMap::new();
     for member in members {
+        let mut damaged = member.view().damaged.into_iter();
+        let had_rot = member.state().had_rot;
+        if had_rot && damaged.any(|part| is_lost_for_good(member, part)) {
+            trace::count("nodes left with a frame that no peer has", 1);
+            continue;
+        }
+
         let name = &member.name;
         let disk: Arc<dyn Disk> = Arc::new(member.state().disk.clone());
         let report = check_directory(&disk, directory(), &mut |_| {});
         let report = report.unwrap_or_else(|error| trace::fail(format!("{name}: {error}")));
-        let view = member.state().view.clone().expect("it has reported");
-        let keeps_a_lost_frame = !view.damaged.is_empty();
         require!(
-            report.is_clean() || keeps_a_lost_frame,
+            report.is_clean(),
             "{name} fails its check: {:?}",
             report.findings
         );

@@ -183,6 +183,13 @@ impl Detector {
         true
     }
 
+    /// Whether the newest leader that has sent pulses is that of `vote`.
+    pub(super) fn watches(&self, vote: &RaftVote) -> bool {
+        self.leader
+            .as_ref()
+            .is_some_and(|leader| leader.vote == *vote)
+    }
+
     /// The vote of the leader, if it is suspected.
     pub(super) fn suspected(&self, now: Instant) -> Option<RaftVote> {
         let leader = self.leader.as_ref()?;

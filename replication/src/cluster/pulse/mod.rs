@@ -122,6 +122,12 @@ impl Pulses {
         *self.suspected.borrow() == Some(*vote)
     }
 
+    /// Whether pulses arrive from the leader of `vote`, and this node does not suspect it.
+    pub(crate) fn trusts(&self, vote: &RaftVote) -> bool {
+        let is_watched = self.detector.lock().watches(vote);
+        is_watched && !self.suspects(vote)
+    }
+
     /// The vote of the suspected leader, as it changes.
     pub(crate) fn suspicions(&self) -> watch::Receiver<Option<RaftVote>> {
         self.suspected.subscribe()

@@ -120,7 +120,8 @@ impl Member {
 
     /// Flips one bit of the data file, or of a recent frame. Returns where, if there was a place.
     pub fn rot(&self) -> Option<String> {
-        // A node whose new directory rots before it is a member again needs an operator.
+        // A node whose new directory rots before it is a member again needs an operator. So rot ends
+        // with the first refill.
         let set_aside = directory().join("damaged-1");
         if self.state().disk.list_dir(&set_aside).is_ok() {
             return None;

@@ -106,6 +106,11 @@ impl Member {
         self.state.lock()
     }
 
+    /// The last report of its probe. Panics if there is none.
+    pub fn view(&self) -> View {
+        self.state().view.clone().expect("it has reported")
+    }
+
     pub fn address(&self) -> String {
         format!("{}:{PORT}", self.machine.address())
     }

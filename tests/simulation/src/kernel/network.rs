@@ -121,6 +121,10 @@ impl Network {
         self.may_send = true;
     }
 
+    pub fn may_send(&self) -> bool {
+        self.may_send
+    }
+
     /// Whether packets have waited long enough.
     pub fn is_overdue(&self) -> bool {
         now() >= self.collected_at + LONGEST_WAIT_TO_SEND

@@ -182,6 +182,9 @@ impl Kernel {
                 trace::mix(&[NOW.load(Ordering::Relaxed), id.0 as u64]);
                 return self.thread(id).fiber.take();
             }
+            if self.network.may_send() {
+                continue;
+            }
             let ((next, _), _) = self.scheduler.events.first_key_value()?;
             advance_to(*next);
         }

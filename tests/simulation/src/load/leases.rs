@@ -15,13 +15,14 @@ const TTL: Duration = Duration::from_secs(1);
 const PAUSE: Duration = Duration::from_millis(200);
 
 pub async fn run(client: Client) {
+    let mut has_tree = false;
     while !is_ending() {
-        hold_one(&client).await;
+        hold_one(&client, &mut has_tree).await;
         sleep(PAUSE).await;
     }
 
     let deadline = Instant::now() + PATIENCE;
-    while !all_keys_are_gone(&client).await {
+    while !all_keys_are_gone(&client, has_tree).await {
         require!(
             Instant::now() < deadline,
             "a lease outlives its last renewal by {PATIENCE:?}"
@@ -30,11 +31,11 @@ pub async fn run(client: Client) {
     }
 }
 
-async fn all_keys_are_gone(client: &Client) -> bool {
+async fn all_keys_are_gone(client: &Client, has_tree: bool) -> bool {
     match client.tree(TREE).count(..).await {
         Ok(count) => count == 0,
         // Each lease has ended before its key was put.
-        Err(error) => error.0.reason == "no_such_tree",
+        Err(error) => !has_tree && error.0.reason == "no_such_tree",
     }
 }
 
@@ -43,8 +44,8 @@ fn has_ended<T>(result: &Result<T, TxnError>) -> bool {
     error.is_some_and(|error| error.failure().reason == "no_such_lease")
 }
 
-/// Returns when the lease has ended, or the load ends.
-async fn hold_one(client: &Client) {
+/// Returns when the lease has ended, or the load ends. Sets `has_tree` once a key was put.
+async fn hold_one(client: &Client, has_tree: &mut bool) {
     let mut promised_until = Instant::now() + TTL;
     let request = GrantLeaseRequest {
         ttl_ms: TTL.as_millis() as u64,
@@ -57,6 +58,7 @@ async fn hold_one(client: &Client) {
     let key = lease_id.to_be_bytes();
     let put = Txn::new().then(Op::put_leased(TREE, key, "", lease_id));
     let has_key = client.txn(put.idempotent()).await.is_ok();
+    *has_tree |= has_key;
 
     while !is_ending() {
         sleep(TTL.mul_f32(rand::random_range(0.1..1.2))).await;

@@ -106,7 +106,7 @@ pub(super) unsafe fn fill_at_random(buffer: *mut u8, length: usize) -> isize {
 }
 
 /// Empties the real environment, which all simulated processes share, and returns what it held. A
-/// simulation starts with an empty one.
+/// simulation starts with nothing in it that a node reads.
 ///
 /// # Safety
 /// No other thread may use `environ`.
