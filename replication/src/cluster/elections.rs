@@ -102,10 +102,8 @@ fn explain(failed: u32, save: Duration, timeout: Duration) -> String {
 pub(crate) async fn run(core: Core) {
     let quiet = core.config.election_timeout.end * QUIET_TIMEOUTS;
     let mut logged_at: Option<Instant> = None;
-    while core
-        .runs_after(tokio::time::sleep(core.config.heartbeat_interval))
-        .await
-    {
+    let mut tick = core.ticks(core.config.heartbeat_interval);
+    while core.runs_after(tick.tick()).await {
         let applied = core.applied.borrow().map(|log_id| log_id.term);
         core.failed_terms
             .observe(core.term(), applied, Instant::now(), quiet);
