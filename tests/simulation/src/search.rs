@@ -18,7 +18,7 @@ use crate::{Arguments, kernel};
 const REAL_TIME_LIMIT: Duration = Duration::from_secs(300);
 /// How many lines of its trace a failure shows.
 const LAST_LINES: usize = 40;
-/// All simulated threads share one heap, which keeps what they free. That saves a sixth of the time.
+/// All simulated threads share one heap, which keeps what they free. That saves time in `malloc`.
 /// The program's own allocator would not do: it reads the real clock.
 const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1:glibc.malloc.tcache_count=4096:\
     glibc.malloc.mxfast=0:glibc.malloc.trim_threshold=1073741824:\
