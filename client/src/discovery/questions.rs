@@ -1,7 +1,7 @@
 //! Asks the nodes for their term while calls wait.
 //!
 //! All calls of a client share the questions. A task keeps time for as long as any of them waits,
-//! so a call that nobody polls holds up no other. Each runtime has its own such task, because a
+//! so an unpolled call does not delay the others. Each runtime has its own such task, because a
 //! runtime may pause or end. A node has at most one open question, so a slow node delays no
 //! question to another.
 //!
@@ -101,7 +101,7 @@ impl Discovery {
         std::future::pending().await
     }
 
-    /// The timekeeper of the calling runtime. Starts one if there is none.
+    /// The timekeeper of the calling runtime. It starts with the first waiting call.
     fn timekeeper(self: &Arc<Self>) -> Arc<Timekeeper> {
         let runtime = runtime::Handle::current().id();
         let timekeepers = self.questions.timekeepers.lock();

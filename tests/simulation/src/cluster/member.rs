@@ -106,7 +106,7 @@ impl Member {
         self.state.lock()
     }
 
-    /// The last report of its probe. Panics if there is none.
+    /// The last report of its probe. Panics before the first report.
     pub fn view(&self) -> View {
         self.state().view.clone().expect("it has reported")
     }
