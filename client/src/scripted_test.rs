@@ -81,6 +81,8 @@ pub struct Script {
     pub statuses: usize,
     /// How long a status call takes.
     pub status_delay: Duration,
+    /// Whether a status call can wait for an election. That of an older release cannot.
+    pub holds_statuses: bool,
     pub status: NodeStatus,
     pub members: Vec<NodeStatus>,
     pub quorum: Option<Quorum>,
@@ -462,6 +464,17 @@ impl Cluster for Service {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
+        if let Some(term) = request.metadata().get(calamus_proto::AFTER_TERM_METADATA) {
+            let term: u64 = term.to_str().unwrap().parse().unwrap();
+            let began = std::time::Instant::now();
+            let is_held = || {
+                let script = self.script.lock().unwrap();
+                script.holds_statuses && script.status.term <= term
+            };
+            while is_held() && began.elapsed() < calamus_proto::AFTER_TERM_WAIT {
+                tokio::time::sleep(Duration::from_millis(2)).await;
+            }
+        }
         let delay = {
             let mut script = self.script.lock().unwrap();
             script.statuses += 1;

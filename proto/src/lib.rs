@@ -142,6 +142,14 @@ pub const SCAN_VALUES_METADATA: &str = "calamus-scan-values";
 /// may make.
 pub const ROUTING_METADATA: &str = "calamus-routing";
 
+/// The metadata key that makes a `Cluster.Status` call wait for an election. Its value is a term in
+/// decimal digits. The node answers as soon as it knows the leader of a later term, and otherwise
+/// after [`AFTER_TERM_WAIT`]. An older node answers at once.
+pub const AFTER_TERM_METADATA: &str = "calamus-after-term";
+
+/// The longest wait of a call with [`AFTER_TERM_METADATA`].
+pub const AFTER_TERM_WAIT: std::time::Duration = std::time::Duration::from_millis(900);
+
 /// The largest message that nodes and clients send and accept: a transaction of 16 MiB plus its
 /// envelope.
 pub const MAX_MESSAGE_BYTES: usize = (16 << 20) + (1 << 20);

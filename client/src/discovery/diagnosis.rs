@@ -9,8 +9,8 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::discovery::Discovery;
 use crate::discovery::waiting::{Waiting, WaitingReason};
+use crate::discovery::{Discovery, Wanted};
 
 /// How long a call runs before the first diagnosis.
 const DIAGNOSE_AFTER: Duration = Duration::from_secs(1);
@@ -75,7 +75,10 @@ impl Discovery {
             }
             // Ask the first responding node about the others. It may reach nodes that this client
             // cannot.
-            if let Ok(view) = self.status(&address, true, VIEW_TIMEOUT).await {
+            if let Ok(view) = self
+                .request_status(&address, Wanted::AllNodes, VIEW_TIMEOUT)
+                .await
+            {
                 let refused = self.diagnostics.refused_within(2 * DIAGNOSE_AFTER);
                 return reason_from(&view, refused);
             }

@@ -16,6 +16,7 @@
 //!
 //! `transport/pulse.rs` has the check that comes before a write.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,7 +56,17 @@ impl Discovery {
         ask_from: Instant,
     ) {
         loop {
-            let elected = self.later_leader(*term, ask_from).await;
+            // A node that is silent already then needs no further question after the election.
+            let ask_once = async {
+                sleep_until(ask_from).await;
+                self.ask_unless_asked_within(address, LOOK_AFTER);
+                std::future::pending::<Infallible>().await
+            };
+            let elected = tokio::select! {
+                biased;
+                elected = self.later_leader(*term, ask_from) => elected,
+                never = ask_once => match never {},
+            };
             if self.is_left_behind(address, elected).await {
                 return;
             }

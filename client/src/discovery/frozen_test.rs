@@ -214,3 +214,42 @@ async fn slow_calls_share_their_questions_and_ask_less_and_less() {
     let asked = statuses(&fakes[1]) - before;
     assert!((1..=allowed).contains(&asked), "{asked} of {allowed}");
 }
+
+fn cluster_that_holds_questions() -> Vec<Fake> {
+    let fakes = cluster(3);
+    for fake in &fakes {
+        fake.script.lock().unwrap().holds_statuses = true;
+    }
+    fakes
+}
+
+#[tokio::test]
+async fn a_node_that_holds_questions_is_not_polled() {
+    let fakes = cluster_that_holds_questions();
+    let client = connect(&fakes).await;
+    fakes[0].answer([Answer::Late(SLOW)]);
+    let before = statuses(&fakes[1]);
+    let begun = Instant::now();
+    assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
+
+    // About one question a second, and the probes of diagnoses and refreshes.
+    let allowed = 4 + 2 * begun.elapsed().as_secs() as usize;
+    let asked = statuses(&fakes[1]) - before;
+    assert!((1..=allowed).contains(&asked), "{asked} of {allowed}");
+}
+
+#[tokio::test]
+async fn a_held_question_moves_a_write_from_a_leader_that_freezes_later() {
+    let fakes = cluster_that_holds_questions();
+    let client = connect(&fakes).await;
+    fakes[0].answer([Answer::Hang]);
+    let before = statuses(&fakes[0]);
+    let fail_over = async {
+        until("the leader is asked", || statuses(&fakes[0]) > before + 1).await;
+        delay_statuses(&fakes[0], MINUTE);
+        elect_without_the_first(&fakes);
+    };
+    let (done, ()) = tokio::join!(client.txn(put().idempotent()), fail_over);
+    assert_eq!(done.unwrap().unknown_attempts, 1);
+    assert_eq!(fakes[1].txns(), 1);
+}

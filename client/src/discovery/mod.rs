@@ -22,6 +22,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use calamus_proto::AFTER_TERM_METADATA;
 use calamus_proto::v1::{NodeStatus, StatusResponse};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -48,6 +49,15 @@ const MEMBERS_GRACE: Duration = Duration::from_millis(300);
 /// How often a busy client checks who leads. A stale leader only costs latency, because it forwards
 /// calls.
 const FRESH_FOR: Duration = Duration::from_secs(5);
+
+/// Which status a node is asked for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Wanted {
+    Own,
+    AllNodes,
+    /// Its own, as soon as it knows the leader of a later term.
+    AfterTerm(u64),
+}
 
 /// What a client and its clones know about their cluster, and their connections to it.
 #[derive(Debug)]
@@ -127,6 +137,21 @@ impl Discovery {
     /// Probes all known nodes until one names the leader, and returns the errors of the failed
     /// probes. A caller that arrives during a round waits for it instead of starting another.
     pub async fn refresh(self: &Arc<Self>) -> FailedProbes {
+        self.refresh_with(Duration::ZERO).await
+    }
+
+    /// As [`Self::refresh`], between two attempts of a call. It keeps a recent member list, because
+    /// a node connects to all members to make one. It seldom probes nodes that would report an
+    /// election by themselves.
+    pub async fn look_for_leader(self: &Arc<Self>) {
+        let is_recent = self.routing().refreshed_at.elapsed() < PROBE_TIMEOUT;
+        if is_recent && self.questions.is_any_held() {
+            return;
+        }
+        self.refresh_with(FRESH_FOR).await;
+    }
+
+    async fn refresh_with(self: &Arc<Self>, members_fresh_for: Duration) -> FailedProbes {
         let before = self.routing().rounds;
         let _one_at_a_time = self.refreshing.lock().await;
         let addresses = {
@@ -166,20 +191,25 @@ impl Discovery {
         }
         drop(probes);
 
-        let members_known = {
-            let mut routing = self.routing();
-            routing.rounds += 1;
-            routing.members_known
-        };
+        self.routing().rounds += 1;
         match answered {
-            Some(address) => self.refresh_members(address, members_known).await,
+            Some(address) => self.refresh_members(address, members_fresh_for).await,
             None => self.look_up_names().await,
         }
         failed
     }
 
-    /// Fetches the member list in the background. Waits for it only if the client has none.
-    async fn refresh_members(self: &Arc<Self>, address: String, members_known: bool) {
+    /// Fetches the member list in the background, unless it is fresh. Waits for it only if the client
+    /// has none.
+    async fn refresh_members(self: &Arc<Self>, address: String, fresh_for: Duration) {
+        let members_known = {
+            let mut routing = self.routing();
+            if routing.has_fresh_members(fresh_for) {
+                return;
+            }
+            routing.members_asked_at = Some(Instant::now());
+            routing.members_known
+        };
         let discovery = self.clone();
         let learning = tokio::spawn(async move { discovery.learn_members(&address).await });
         if members_known {
@@ -197,7 +227,10 @@ impl Discovery {
 
     /// Returns a node's status, with its address.
     pub async fn probe(&self, address: String) -> (String, Result<NodeStatus, AttemptError>) {
-        let result = match self.status(&address, false, PROBE_TIMEOUT).await {
+        let result = match self
+            .request_status(&address, Wanted::Own, PROBE_TIMEOUT)
+            .await
+        {
             Ok(StatusResponse {
                 node: Some(status), ..
             }) => Ok(status),
@@ -209,10 +242,10 @@ impl Discovery {
 
     /// Requests a node's status. The request names no cluster, because this is how the client
     /// learns the cluster id.
-    pub async fn status(
+    async fn request_status(
         &self,
         address: &str,
-        all_nodes: bool,
+        wanted: Wanted,
         limit: Duration,
     ) -> Result<StatusResponse, AttemptError> {
         let end = Instant::now() + limit;
@@ -221,12 +254,18 @@ impl Discovery {
             Err(elapsed) => return Err(AttemptError::unreachable(address, &elapsed)),
         };
 
-        let request = node.routing_request(all_nodes);
+        let mut request = node.routing_request(wanted == Wanted::AllNodes);
+        if let Wanted::AfterTerm(term) = wanted {
+            let metadata = request.metadata_mut();
+            metadata.insert(AFTER_TERM_METADATA, term.into());
+        }
         let sent_at = Instant::now();
         let error = match timeout_at(end, node.cluster().status(request)).await {
             Ok(Ok(answer)) => {
                 node.pulse().note_answer();
-                self.questions.note_round_trip(address, sent_at.elapsed());
+                if !matches!(wanted, Wanted::AfterTerm(_)) {
+                    self.questions.note_round_trip(address, sent_at.elapsed());
+                }
                 return Ok(answer.into_inner());
             }
             Ok(Err(status)) => AttemptError::of(&status, address),
@@ -254,7 +293,10 @@ impl Discovery {
     /// Fetches the member list from a node, and saves it.
     async fn learn_members(&self, address: &str) {
         let ours = self.routing().topology.cluster_id.clone();
-        let members = match self.status(address, true, MEMBERS_TIMEOUT).await {
+        let members = match self
+            .request_status(address, Wanted::AllNodes, MEMBERS_TIMEOUT)
+            .await
+        {
             Ok(StatusResponse {
                 node: Some(node),
                 members,

@@ -1,8 +1,9 @@
 //! How often a client asks the nodes for their term while its calls wait. This module does no I/O.
 //!
-//! A failover needs quick rounds of questions, but only for a moment. Calls that are merely slow
-//! would cause them for ever. So the client has a budget of quick rounds, and earns one back per
-//! [`SLOW_ROUND`]. An election restores the whole budget.
+//! It matters for older nodes, which hold no question. With those, a failover needs quick rounds,
+//! but only for a moment. Calls that are merely slow would cause them for ever. So the client has a
+//! budget of quick rounds, and earns one back per [`SLOW_ROUND`]. An election restores the whole
+//! budget.
 
 use std::time::Duration;
 

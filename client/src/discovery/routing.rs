@@ -49,6 +49,7 @@ pub(crate) struct Routing {
     pub confirmed: bool,
     /// Whether `topology` has the full member list, rather than just the first node that responded.
     pub members_known: bool,
+    pub members_asked_at: Option<Instant>,
     term: u64,
     suspects: HashMap<String, Instant>,
     /// The avoided nodes, each with the time of its last probe.
@@ -69,6 +70,7 @@ impl Routing {
             resolved: Vec::new(),
             confirmed: false,
             members_known: !topology.nodes.is_empty(),
+            members_asked_at: None,
             topology,
             term: 0,
             suspects: HashMap::new(),
@@ -307,6 +309,14 @@ impl Routing {
             self.confirmed = true;
         }
         Ok(self.learn_leader(address, status.leader_address, status.term))
+    }
+
+    /// Whether the member list was asked for within `time`, and nothing shows it to be wrong.
+    pub fn has_fresh_members(&self, time: Duration) -> bool {
+        let is_recent = self.members_asked_at.is_some_and(|at| at.elapsed() < time);
+        let leader = self.topology.leader.as_deref();
+        let has_leader = leader.is_none_or(|leader| self.is_member(leader));
+        self.members_known && is_recent && has_leader
     }
 
     fn is_member(&self, address: &str) -> bool {

@@ -174,7 +174,7 @@ impl Retrier {
     async fn back_off(&self, wait: Duration, term: u64, begun: Instant) {
         // If the refresh hangs, abandon it when the backoff ends. The next attempt reveals more.
         let limit = wait.max(Duration::from_millis(100));
-        let refresh = timeout(limit, self.discovery.refresh());
+        let refresh = timeout(limit, self.discovery.look_for_leader());
         tokio::select! {
             biased;
             _ = self.discovery.later_leader(term, begun + LOOK_AFTER) => {}

@@ -337,7 +337,10 @@ impl Watch {
             return Err(not_held.unwrap_or(WatchError::Unavailable(failure)));
         }
 
-        let refresh = timeout(wait.max(Duration::from_millis(100)), discovery.refresh());
+        let refresh = timeout(
+            wait.max(Duration::from_millis(100)),
+            discovery.look_for_leader(),
+        );
         let diagnose = async {
             if since.elapsed() >= Duration::from_secs(1) {
                 discovery.diagnose(true).await;

@@ -6,11 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_disk::ids::Term;
 use calamus_host::access::Caller;
 use calamus_host::access::caller::Who;
 use calamus_host::config::PreferredSource;
 use calamus_host::database::Database;
 use calamus_host::peer::{FORWARDED_METADATA, Peers, mark_forwarded, membership};
+use calamus_host::port::drain::Drain;
 use calamus_host::status::of_txn_error;
 use calamus_proto::v1::cluster_server::Cluster;
 use calamus_proto::v1::{
@@ -19,6 +21,7 @@ use calamus_proto::v1::{
     ReplaceRequest, Role, SeedFromRequest, SeedFromResponse, StatusRequest, StatusResponse,
     TransferRequest, TransferResponse,
 };
+use calamus_proto::{AFTER_TERM_METADATA, AFTER_TERM_WAIT};
 use calamus_replication::Node;
 use calamus_replication::cluster::membership::is_unstarted;
 use calamus_replication::error::{TxnError, reason};
@@ -89,6 +92,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
+        self.wait_for_election(&request).await?;
         let database = &*self.database;
         let _survey = if request.get_ref().all_nodes {
             Some(database.host.turn_to_survey().await)
@@ -216,6 +220,25 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
+    /// Waits as [`AFTER_TERM_METADATA`] says, if the request has it.
+    async fn wait_for_election(&self, request: &Request<StatusRequest>) -> Result<(), Status> {
+        let Some(value) = request.metadata().get(AFTER_TERM_METADATA) else {
+            return Ok(());
+        };
+        let Ok(term) = value.to_str().unwrap_or_default().parse() else {
+            return Err(Status::invalid_argument(format!(
+                "the metadata {AFTER_TERM_METADATA} is not a term; send decimal digits, such as 7"
+            )));
+        };
+        let drain: &Drain = request.extensions().get().expect("the port adds it");
+        tokio::select! {
+            () = self.node.superseded(Term(term)) => {}
+            () = drain.begun() => {}
+            () = tokio::time::sleep(AFTER_TERM_WAIT) => {}
+        }
+        Ok(())
+    }
+
     /// Fetches the members from the `--join` addresses. A new node knows no members until it is
     /// seeded, but its clients need them to find a working node.
     async fn members_from_join_hosts(&self, own: &NodeStatus) -> Vec<NodeStatus> {

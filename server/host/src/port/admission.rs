@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use calamus_memory::Account;
-use calamus_proto::CLUSTER_METADATA;
+use calamus_proto::{AFTER_TERM_METADATA, CLUSTER_METADATA};
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::node::service::CertifiedName;
 use pin_project_lite::pin_project;
@@ -26,7 +26,7 @@ use tower::Service;
 use super::bodies::{Admitted, RequestBody, ResponseBody};
 use super::connections::{Connection, InFlight};
 use super::handshake::{Origin, cut_soon};
-use super::limits::Limits;
+use super::limits::{CallKind, Limits};
 use crate::access::Caller;
 use crate::access::caller::{Who, client_address};
 use crate::access::calls::{Call, ForeignApi, Need};
@@ -139,7 +139,8 @@ impl Gate {
         let ticket = if is_peer {
             None
         } else {
-            let admitted = self.limits.admit(origin, &caller, call.is_stream);
+            let kind = kind_of(call, request.headers());
+            let admitted = self.limits.admit(origin, &caller, kind);
             Some(admitted.map_err(|error| of_txn_error(&caller.refuse(error)))?)
         };
         let timer = self
@@ -201,6 +202,16 @@ impl Gate {
             request.extensions_mut().insert(ticket.clone());
         }
         request.map(|body| Body::new(RequestBody::of_call(body, admitted)))
+    }
+}
+
+fn kind_of(call: &Call, headers: &HeaderMap) -> CallKind {
+    if call.is_stream {
+        CallKind::Stream
+    } else if call.serves_routing && headers.contains_key(AFTER_TERM_METADATA) {
+        CallKind::WaitForElection
+    } else {
+        CallKind::Single
     }
 }
 

@@ -10,7 +10,7 @@ use tonic::body::Body;
 
 use super::admission::origin_of;
 use super::bodies::{RequestBody, ResponseBody};
-use super::limits::Limits;
+use super::limits::{CallKind, Limits};
 use crate::access::Caller;
 use crate::access::caller::Proof;
 use crate::access::calls::ForeignApi;
@@ -52,7 +52,9 @@ impl Gateway {
                 "this node requires TLS: use https://",
             ))
         } else {
-            let admitted = self.limits.admit(origin, &Caller::default(), false);
+            let admitted = self
+                .limits
+                .admit(origin, &Caller::default(), CallKind::Single);
             admitted.map_err(self.api.status_of)
         };
         let client = self.limits.memory_client(origin, None);

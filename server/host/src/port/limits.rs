@@ -32,12 +32,23 @@ const ANSWER_FACTOR: usize = 4;
 /// The unread HTTP pages of one address. A browser asks for about twenty at once.
 const PAGES: usize = 64;
 
+/// Each kind of call is counted by itself.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum CallKind {
+    Single,
+    Stream,
+    /// Clients wait for an election while their other calls are refused. So these calls must not
+    /// take the places of those.
+    WaitForElection,
+}
+
 /// What one client holds.
 #[derive(Default)]
 pub struct Usage {
     connections: AtomicUsize,
     calls: AtomicUsize,
     streams: AtomicUsize,
+    waits_for_election: AtomicUsize,
     request_bytes: AtomicUsize,
     /// Set by the first call.
     memory: OnceLock<Arc<Client>>,
@@ -193,7 +204,7 @@ impl Limits {
         &self,
         origin: &Origin,
         caller: &Caller,
-        is_stream: bool,
+        kind: CallKind,
     ) -> Result<Arc<Ticket>, TxnError> {
         let ClientLimits {
             client_connections,
@@ -214,11 +225,12 @@ impl Limits {
         };
         let ticket = Ticket {
             usage,
-            is_stream,
+            kind,
             bytes: AtomicUsize::new(0),
             limit_mib: client_mib as usize,
         };
         let before = ticket.counter().fetch_add(1, Relaxed);
+        let is_stream = kind == CallKind::Stream;
         if is_stream && before >= client_streams as usize {
             return Err(reached(
                 format_args!("this client has {client_streams} open streams"),
@@ -239,7 +251,7 @@ impl Limits {
 /// One call's share of its client's usage, until it is dropped.
 pub struct Ticket {
     usage: Arc<Usage>,
-    is_stream: bool,
+    kind: CallKind,
     /// The bytes of the call's unanswered requests.
     bytes: AtomicUsize,
     limit_mib: usize,
@@ -247,10 +259,10 @@ pub struct Ticket {
 
 impl Ticket {
     fn counter(&self) -> &AtomicUsize {
-        if self.is_stream {
-            &self.usage.streams
-        } else {
-            &self.usage.calls
+        match self.kind {
+            CallKind::Single => &self.usage.calls,
+            CallKind::Stream => &self.usage.streams,
+            CallKind::WaitForElection => &self.usage.waits_for_election,
         }
     }
 
@@ -259,7 +271,7 @@ impl Ticket {
     pub fn receive(&self, bytes: usize) -> Result<(), TxnError> {
         self.bytes.fetch_add(bytes, Relaxed);
         self.usage.request_bytes.fetch_add(bytes, Relaxed);
-        self.check_requests(if self.is_stream { 2 } else { 1 })
+        self.check_requests(if self.kind == CallKind::Stream { 2 } else { 1 })
     }
 
     fn check_requests(&self, factor: usize) -> Result<(), TxnError> {

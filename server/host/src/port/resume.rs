@@ -6,6 +6,7 @@
 //!   [drains](super::drain).
 //! - A stream that carries calls of its own is not ended, because those in flight would get no
 //!   outcome. It refuses new calls instead.
+//! - A search for the leader may wait for an election. It gets the drain, and answers early.
 //! - The calls of a foreign API end by the [`Manners`] that its clients need.
 
 use std::convert::Infallible;
@@ -74,7 +75,7 @@ where
             Some(call) if call.need != Need::Node => call,
             _ => return Either::Left(self.inner.call(request)),
         };
-        if call.drains_itself {
+        if call.drains_itself || call.serves_routing {
             request.extensions_mut().insert(drain.clone());
             return Either::Left(self.inner.call(request));
         }

@@ -2,6 +2,7 @@
 
 mod connections;
 mod elections;
+mod held_status;
 mod restarts;
 mod sign_ins;
 
