@@ -30,7 +30,9 @@
 //! consensus. Local reads continue.
 //!
 //! A full disk is not a failure. The engine retries, and the leader transfers leadership to a voter
-//! with space.
+//! with space. It does so too if its quorum needs a full disk only because other voters are silent,
+//! since the successor may reach those. If they are down, that costs each voter with space a needless
+//! transfer in 10 E, at a time when the cluster refuses to grow anyway.
 //!
 //! # Damage
 //!
@@ -45,6 +47,7 @@ use calamus_disk::ids::LogId;
 use calamus_engine::replica::{Engine, SpaceLevel};
 use tokio::time::Instant;
 
+use crate::consensus::Consensus;
 use crate::raft::core::Core;
 
 /// A leader that cannot transfer leadership stops after this many election timeouts.
@@ -136,12 +139,22 @@ impl SpaceHandover {
             return;
         };
         tracing::warn!(
-            "this node is short of space, files or memory, and another voter is not: it hands \
-             leadership over"
+            "this node or its quorum is short of space, files or memory, and another voter is not: \
+             it hands leadership over"
         );
         self.tried = Some(Instant::now());
         tokio::spawn(core.clone().try_transfer(to));
     }
+}
+
+/// Whether this leader's best quorum is short of space, while a voter does not answer it.
+fn needs_full_disk_for_silent_voter(core: &Core) -> bool {
+    if core.quorum_space().level == SpaceLevel::Normal {
+        return false;
+    }
+    let fresh = core.config.election_timeout.end;
+    let is_silent = |id| id != core.peers.this().0 && core.peers.spaces.level(id, fresh).is_none();
+    core.membership().voter_ids().any(is_silent)
 }
 
 /// Moves leadership from a node that damage keeps from applying entries.
@@ -207,7 +220,7 @@ pub(crate) async fn run(engine: Engine, core: Core) {
         }
         let leads = core.leads_a_quorum();
         let is_short = status.starved || status.space.level != SpaceLevel::Normal;
-        if leads && is_short {
+        if leads && (is_short || needs_full_disk_for_silent_voter(&core)) {
             space_handover.move_leadership(&core, election);
         }
         damage_handover.check(&engine, &core, election);

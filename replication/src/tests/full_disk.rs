@@ -203,3 +203,27 @@ fn a_full_cluster_keeps_its_leader_and_recovers() {
     cluster.assert_equal();
     cluster.close();
 }
+
+/// The leader cannot tell voters that are down from voters that only it does not hear.
+#[test]
+fn a_leader_whose_quorum_needs_a_full_disk_for_silent_voters_hands_over() {
+    let mut cluster = TestCluster::start(5);
+    cluster.write("before", b"x");
+    let leader = cluster.leader_index();
+    let term = cluster.nodes[leader].node().core().term();
+    let full = (leader + 1) % 5;
+    let silent = [2, 3].map(|step| (leader + step) % 5);
+    for index in silent {
+        cluster.nodes[index].kill();
+    }
+    cluster.nodes[full].disk.set_space_limit(Some(0));
+    retry("the other voter with space has had its turn", || {
+        (cluster.nodes[leader].node().core().term() > term).then_some(())
+    });
+
+    cluster.nodes[full].disk.set_space_limit(None);
+    for index in silent {
+        cluster.nodes[index].restart();
+    }
+    cluster.close();
+}
