@@ -119,8 +119,8 @@ impl PageChecksums {
     }
 }
 
-const BITS_PER_CHUNK: usize = 1 << 16;
-const CHUNKS: usize = 1 << 16;
+const BITS_PER_CHUNK: usize = 1 << 19;
+const CHUNKS: usize = 1 << 13;
 const _: () = assert!(
     BITS_PER_CHUNK * CHUNKS == 1 << u32::BITS,
     "every page number has its bit"
@@ -128,7 +128,7 @@ const _: () = assert!(
 
 type Chunk = [AtomicU64; BITS_PER_CHUNK / 64];
 
-/// A lock-free set of page numbers. Chunks of 64 Ki pages (512 MiB of data) are allocated on first
+/// A lock-free set of page numbers. Chunks of 512 Ki pages (4 GiB of data) are allocated on first
 /// use.
 pub struct PageBits {
     chunks: Box<[OnceLock<Box<Chunk>>]>,

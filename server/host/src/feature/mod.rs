@@ -4,6 +4,7 @@
 //! service, rights, metrics, settings, commands and console page. It imports no other feature, and
 //! the host imports none. `docs/guide/layers.md` builds one, step by step.
 
+mod reflection;
 mod running;
 
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tonic::service::Routes;
 
-use super::Feature;
+use super::{Feature, reflection};
 use crate::database::{Database, Dialect, OfFeatures, Report};
 use crate::failure::Failure;
 use crate::port::health::Health;
@@ -91,13 +91,8 @@ impl Assembled {
         let health = Health::new(reporter, &services, database.not_ready.clone()).await;
         running.serve(database.node.raft_server());
         running.serve(health_server);
-        add_reflection(&mut running).map_err(|error| {
-            Failure::new(
-                "cannot describe the services",
-                error,
-                "report this as a bug",
-            )
-        })?;
+        running.serve(reflection::v1());
+        running.serve(reflection::v1alpha());
 
         database.complete(running.of_features);
         Ok(Assembled {
@@ -120,16 +115,4 @@ fn public_services(database: &Database) -> Vec<&'static str> {
         }
     }
     names
-}
-
-fn add_reflection(running: &mut Running) -> Result<(), tonic_reflection::server::Error> {
-    let described = || {
-        tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(calamus_proto::FILE_DESCRIPTOR_SET)
-            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-    };
-    running.serve(described().build_v1()?);
-    // Many tools still use only this version of the protocol.
-    running.serve(described().build_v1alpha()?);
-    Ok(())
 }
