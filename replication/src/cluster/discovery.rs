@@ -218,7 +218,7 @@ pub(crate) async fn run(core: Core) {
     let mut rounds = 0u32;
     // A member may start late at a configured address, without knowing any other address.
     let mut expects_more = core.peers.address_book.has_configured();
-    while core.runs_after(tokio::time::sleep(pause)).await {
+    while core.runs_after(core.next_tick(pause)).await {
         if core.leads_a_quorum() || core.leader_contact.silent_for() < timeout {
             core.peers.address_book.settled();
             if expects_more || core.peers.address_book.has_found() {

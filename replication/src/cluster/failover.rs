@@ -163,12 +163,12 @@ pub(crate) async fn run(core: Core) {
         };
         let is_suspected = suspicions.borrow_and_update().is_some();
         if ended || is_suspected || core.leader_contact.silent_for() > silence {
-            replace_leader(&core).await;
+            replace_leader(&core, ended).await;
         }
     }
 }
 
-async fn replace_leader(core: &Core) {
+async fn replace_leader(core: &Core, has_stream_ended: bool) {
     let began = Instant::now();
     let metrics = core.metrics();
     let vote = metrics.vote;
@@ -183,7 +183,8 @@ async fn replace_leader(core: &Core) {
         let Some(address) = leader_address(core, &vote) else {
             return;
         };
-        if !is_gone(core, &address, &vote).await {
+        let rounds = if has_stream_ended { GONE_ROUNDS } else { 1 };
+        if !is_gone(core, &address, &vote, rounds).await {
             let silent = !core.leader_contact.seen_since(began)
                 && matches!(now(core, &vote), VoteState::Same);
             if silent && ask(core, RaftId(leader), &vote).await {
@@ -357,8 +358,8 @@ fn now(core: &Core, vote: &RaftVote) -> VoteState {
 
 /// Whether the leader of `vote` is gone. A live leader may also close a stream, and a dying process
 /// may close its connections before its listener.
-async fn is_gone(core: &Core, address: &str, vote: &RaftVote) -> bool {
-    for _ in 0..GONE_ROUNDS {
+async fn is_gone(core: &Core, address: &str, vote: &RaftVote, rounds: usize) -> bool {
+    for _ in 0..rounds {
         match now(core, vote) {
             VoteState::Same => {}
             VoteState::Electing => return true,

@@ -231,7 +231,7 @@ pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError>
 pub(crate) async fn silence_without_quorum(core: Core) {
     let longest = core.config.election_timeout.end;
     let mut loss = QuorumLoss::default();
-    let mut tick = core.ticks((longest / 20).max(Duration::from_millis(5)));
+    let mut tick = core.ticks((longest / 10).max(Duration::from_millis(5)));
     while core.runs_after(tick.tick()).await {
         let now = Instant::now();
         let is_silent = loss.is_silent(now, core.is_elected(), core.leads_a_quorum(), longest);

@@ -42,7 +42,7 @@ pub(crate) async fn run(engine: Engine, core: Core) {
     loop {
         tokio::select! {
             () = finished.notified() => {}
-            () = tokio::time::sleep(RETRY) => {}
+            () = core.next_tick(RETRY) => {}
             () = core.stopped() => return,
         }
         if let Err(why) = trim(&engine, &core).await {

@@ -535,6 +535,15 @@ impl Node {
         self.inner.merger.leads()
     }
 
+    /// Sleeps until the next multiple of `period` since this node started. Background tasks that
+    /// poll in this way wake up together, which saves an idle node most of their cost.
+    ///
+    /// # Panics
+    /// If `period` is zero.
+    pub fn next_tick(&self, period: Duration) -> tokio::time::Sleep {
+        self.core().next_tick(period)
+    }
+
     /// Subscribes to this node's leadership state.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
@@ -692,6 +701,7 @@ fn start_background_tasks(
     tasks.spawn(membership::removal::watch(core.clone()));
     tasks.spawn(watchdog::run(engine.clone(), core.clone()));
     tasks.spawn(leadership::silence_without_quorum(core.clone()));
+    tasks.spawn(crate::openraft_gaps::tick::run(core.clone()));
     if core.config.fast_failover {
         tasks.spawn(failover::run(core.clone()));
         tasks.spawn(send_while_leading(core.clone()));

@@ -348,6 +348,7 @@ impl RaftService {
             () = early, if is_empty => AppendEntriesResponse::Success,
         };
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            self.core.leader_contact.accept_heartbeat(now);
             let applied = *self.core.applied.borrow();
             self.core
                 .freshness

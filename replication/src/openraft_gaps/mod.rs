@@ -10,6 +10,7 @@
 //! | a leader without a quorum keeps blocking elections | `silence.rs` | [2080], [1898] | quorum loss suppresses appends as well as heartbeats |
 //! | a heartbeat is abandoned after one interval | `raft/heartbeats.rs` | none known | openraft counts late responses |
 //! | the response to a heartbeat waits for all syncs | `early_heartbeat.rs` | none known | openraft answers heartbeats at once |
+//! | the tick wakes an idle node 50 times a second | `tick.rs` | none known | openraft sleeps until its next deadline |
 //! | each commit costs an extra request per follower | `commit_notes.rs` | none known | openraft can delay commit-only requests |
 //! | a new leader bisects each follower's log | `log_search.rs`, `raft/search.rs` | none known | openraft probes the end of the log first |
 //! | a leader without a quorum is still reported as leader | `cluster/leadership.rs` | [1898] (by design) | openraft reports confirmed leadership |
@@ -26,3 +27,4 @@ pub(crate) mod early_heartbeat;
 pub(crate) mod log_search;
 pub(crate) mod read_index;
 pub(crate) mod silence;
+pub(crate) mod tick;

@@ -22,7 +22,7 @@ use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, LinearizerOption, Raft, RaftState, ServerState};
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
 use tonic::Code;
 
 use super::client::Network;
@@ -343,6 +343,13 @@ impl Core {
         ticks
     }
 
+    /// Sleeps until the next tick of such a timer.
+    pub(crate) fn next_tick(&self, period: Duration) -> Sleep {
+        let now = Instant::now();
+        let past_last = (now - self.started).as_nanos() % period.as_nanos();
+        tokio::time::sleep_until(now + period - Duration::from_nanos_u128(past_last))
+    }
+
     /// Whether this node is elected and either is the only voter or had a response from a quorum
     /// within an election timeout. The role alone is not enough, because a blocked core keeps
     /// reporting itself as elected.
@@ -350,7 +357,8 @@ impl Core {
         if !self.is_elected() {
             return false;
         }
-        let metrics = self.metrics();
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
         let alone = metrics
             .membership_config
             .voter_ids()

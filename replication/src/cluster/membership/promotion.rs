@@ -19,7 +19,7 @@ use crate::raft::core::Core;
 use crate::types::{Aim, Membership, NodeInfo};
 
 /// How often the leader checks for learners to promote.
-pub(crate) const PROMOTION_TICK: Duration = Duration::from_millis(50);
+pub(crate) const PROMOTION_TICK: Duration = Duration::from_millis(100);
 
 /// Sets a member's aim to voter. The promotion follows once it has caught up.
 pub(crate) async fn promote(

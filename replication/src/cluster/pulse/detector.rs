@@ -75,6 +75,8 @@ pub(super) struct Detector {
     /// The previous leader, and the arrival of its last pulse.
     replaced: Option<(RaftVote, Instant)>,
     last_look: Option<Instant>,
+    /// Whether no message was overdue at the last look.
+    was_on_time: bool,
     round_trip: Duration,
     gaps: Peak,
     mistakes: Peak,
@@ -89,15 +91,21 @@ impl Detector {
             leader: None,
             replaced: None,
             last_look: None,
+            was_on_time: false,
             round_trip: Duration::ZERO,
             gaps: Peak::new(GAP_HALF_LIFE),
             mistakes: Peak::new(MISTAKE_HALF_LIFE),
         }
     }
 
-    /// The time between two calls of [`Self::look`].
+    /// The longest time until the next call of [`Self::look`]. While the pulses are on time, the
+    /// limit is far away, and fewer looks save an idle node wake-ups.
     pub(super) fn step(&self) -> Duration {
-        self.interval / 2
+        if self.was_on_time {
+            self.interval * 2
+        } else {
+            self.interval / 2
+        }
     }
 
     pub(super) fn round_trip(&self) -> Duration {
@@ -107,9 +115,12 @@ impl Detector {
     /// The silence after which the leader is suspected. TCP needs a round trip more to replace a
     /// lost packet on a long link.
     pub(super) fn limit(&self, now: Instant) -> Duration {
-        let least = self.interval * LEAST_LIMIT_HALF_INTERVALS / 2 + self.round_trip;
         let gap = self.gaps.at(now).max(self.mistakes.at(now));
-        least.max(gap * GAP_FACTOR)
+        self.least_limit().max(gap * GAP_FACTOR)
+    }
+
+    fn least_limit(&self) -> Duration {
+        self.interval * LEAST_LIMIT_HALF_INTERVALS / 2 + self.round_trip
     }
 
     pub(super) fn receive(&mut self, pulse: Pulse, now: Instant) {
@@ -160,7 +171,8 @@ impl Detector {
             return;
         };
         let gap = now - last_pulse;
-        if gap <= self.longest_gap {
+        // A shorter gap has not cost the election: a deaf leader keeps sending.
+        if (self.least_limit()..=self.longest_gap).contains(&gap) {
             self.mistakes.note(gap, now);
         }
     }
@@ -169,8 +181,11 @@ impl Detector {
     /// append or heartbeat. Returns whether there is a leader to watch.
     pub(super) fn look(&mut self, no_contact_for: Duration, now: Instant) -> bool {
         let last_look = self.last_look.replace(now).unwrap_or(now);
+        let mut ran_for = now - last_look;
         // A late look means that this node has paused, and could not have heard the leader.
-        let ran_for = (now - last_look).min(self.step() * 2);
+        if ran_for > self.step() + self.interval / 2 {
+            ran_for = self.interval;
+        }
         // By then, openraft's timers have taken over.
         let forget_after = self.longest_gap * 2;
         self.leader
@@ -180,6 +195,7 @@ impl Detector {
         };
         let no_message_for = no_contact_for.min(now - leader.last_pulse);
         leader.silent_for = no_message_for.min(leader.silent_for + ran_for);
+        self.was_on_time = no_message_for <= self.interval;
         true
     }
 

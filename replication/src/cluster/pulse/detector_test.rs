@@ -172,3 +172,23 @@ fn a_replaced_leader_raises_the_limit_for_long_only_if_it_returns_soon() {
         assert_eq!(follower.limit_ms(), limit_ms);
     }
 }
+
+#[test]
+fn a_late_pulse_of_a_replaced_deaf_leader_does_not_raise_the_limit() {
+    let mut follower = Follower::new();
+    follower.follow(2, 200);
+    follower.pulse(1, Some(450));
+    assert_eq!(follower.limit_ms(), 225);
+}
+
+#[test]
+fn looks_are_rare_until_a_pulse_is_late_and_still_meet_the_limit() {
+    let mut follower = Follower::new();
+    let mut steps = Vec::new();
+    while !follower.suspects() {
+        let step = follower.detector.step().as_millis() as u64;
+        follower.pause(step);
+        steps.push(step);
+    }
+    assert_eq!(steps, [100, 25, 25, 25, 25, 25]);
+}

@@ -163,14 +163,13 @@ impl Pulses {
 /// Measures the leader's silence. Runs until the core stops.
 pub(crate) async fn watch_leader(core: Core) {
     let pulses = &core.pulses;
-    let step = pulses.detector.lock().step();
-    let mut steps = core.ticks(step);
     let watching = async {
         loop {
             let silent_for = core.leader_contact.silent_for();
             let has_leader = pulses.update(|detector, now| detector.look(silent_for, now));
             if has_leader {
-                steps.tick().await;
+                let step = pulses.detector.lock().step();
+                core.next_tick(step).await;
             } else {
                 pulses.arrived.notified().await;
             }

@@ -105,7 +105,7 @@ async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
             }
             rounds = 0;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        node.next_tick(POLL_INTERVAL).await;
     }
 }
 

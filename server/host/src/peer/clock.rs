@@ -181,7 +181,7 @@ pub async fn follow_majority(node: &Node, clock: &AgreedClock) -> Infallible {
             && node.members().len() == members
         {
             mark_steps(node, &mut seen).await;
-            tokio::time::sleep(POLL_INTERVAL).await;
+            node.next_tick(POLL_INTERVAL).await;
         }
     }
 }

@@ -83,7 +83,7 @@ impl Health {
     pub(crate) async fn monitor(&self, node: &Node, election: Duration) -> Infallible {
         let mut outage = Outage::default();
         loop {
-            tokio::time::sleep(election / 2).await;
+            node.next_tick(election / 2).await;
             let reached = node.reaches_quorum().await;
             match outage.change(reached, Instant::now(), election * GRACE) {
                 Some(true) => {

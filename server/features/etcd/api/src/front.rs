@@ -33,6 +33,10 @@ const READ_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a write is tried again.
 const PATIENCE: Duration = Duration::from_secs(7);
 const PAUSE: Duration = Duration::from_millis(20);
+/// In a long outage, a request pauses for this fraction of the time that it has waited, or until
+/// the leader changes.
+const PAUSE_DIVISOR: u32 = 4;
+const LONGEST_PAUSE: Duration = Duration::from_millis(200);
 /// A token is judged when its stream opens, which is at most this long before its first watcher is
 /// created.
 const TOKEN_CHECK_AGE: Duration = Duration::from_secs(1);
@@ -221,7 +225,10 @@ impl Etcd {
         // As soon as etcd gives up, so that a client with a deadline still has time for another
         // node.
         let limit = Instant::now() + READ_PATIENCE + 2 * self.options().election_timeout;
-        let mut deadline = Some(limit);
+        let mut retries = Retries {
+            deadline: Some(limit),
+            leadership: None,
+        };
         loop {
             let seen = if is_serializable {
                 SeenTxn {
@@ -235,7 +242,7 @@ impl Etcd {
             let txn = match opened.map_err(|_| Refusal::TIMEOUT)? {
                 Ok((txn, _)) => txn,
                 Err(error) => {
-                    pause_or_fail(self.node(), error, &mut deadline).await?;
+                    pause_or_fail(self.node(), error, &mut retries).await?;
                     continue;
                 }
             };
@@ -335,7 +342,7 @@ impl Etcd {
 
     /// Sends a request to the layer, again while that is safe.
     pub(crate) async fn send(&self, request: &Request) -> Result<Reply, Status> {
-        let mut deadline = None;
+        let mut retries = Retries::default();
         let mut progress = None;
         loop {
             let error = match self.node().call::<EtcdLayer>(request).await {
@@ -352,10 +359,10 @@ impl Etcd {
                 let applied = Some(self.node().engine().applied().txn_id);
                 if progress != applied {
                     progress = applied;
-                    deadline = None;
+                    retries.deadline = None;
                 }
                 let timeout = TxnError::not_committed(reason::TIMEOUT, error.message);
-                pause_or_fail(self.node(), timeout, &mut deadline).await?;
+                pause_or_fail(self.node(), timeout, &mut retries).await?;
                 continue;
             }
             let may_repeat = error.outcome == Outcome::Unknown
@@ -364,7 +371,7 @@ impl Etcd {
                 retryable: error.retryable || may_repeat,
                 ..error
             };
-            pause_or_fail(self.node(), error, &mut deadline).await?;
+            pause_or_fail(self.node(), error, &mut retries).await?;
         }
     }
 
@@ -508,29 +515,43 @@ pub async fn through_failover<T, F>(node: &Node, attempt: impl Fn() -> F) -> Res
 where
     F: Future<Output = Result<T, TxnError>>,
 {
-    let mut deadline = None;
+    let mut retries = Retries::default();
     loop {
         match attempt().await {
             Ok(value) => return Ok(value),
-            Err(error) => pause_or_fail(node, error, &mut deadline).await?,
+            Err(error) => pause_or_fail(node, error, &mut retries).await?,
         }
     }
 }
 
+/// What a request keeps between its attempts.
+#[derive(Default)]
+struct Retries {
+    deadline: Option<Instant>,
+    /// Watched from the first failure on, so that a change during an attempt ends the next pause.
+    leadership: Option<tokio::sync::watch::Receiver<Leadership>>,
+}
+
 /// Waits a moment if the request may be tried again. The first failure sets the deadline.
-async fn pause_or_fail(
-    node: &Node,
-    error: TxnError,
-    deadline: &mut Option<Instant>,
-) -> Result<(), Status> {
+async fn pause_or_fail(node: &Node, error: TxnError, retries: &mut Retries) -> Result<(), Status> {
     let now = Instant::now();
-    let deadline = *deadline.get_or_insert(now + PATIENCE);
+    let deadline = *retries.deadline.get_or_insert(now + PATIENCE);
     let is_late = now >= deadline;
     // If it is the leader that stops, another one follows.
     let has_stopped = matches!(*node.leadership().borrow(), Leadership::Stopped { .. });
     if !error.retryable || is_late || has_stopped || error.reason == reason::STORAGE {
         return Err(status_of(error));
     }
-    sleep(PAUSE).await;
+    let Some(leadership) = &mut retries.leadership else {
+        retries.leadership = Some(node.leadership());
+        sleep(PAUSE).await;
+        return Ok(());
+    };
+    let waited = PATIENCE.saturating_sub(deadline - now);
+    let pause = (waited / PAUSE_DIVISOR).clamp(PAUSE, LONGEST_PAUSE);
+    tokio::select! {
+        () = sleep(pause) => {}
+        Ok(()) = leadership.changed() => {}
+    }
     Ok(())
 }

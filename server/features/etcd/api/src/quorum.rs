@@ -22,7 +22,7 @@ use std::time::Duration;
 use calamus_replication::Node;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// How long the search lasts until [`Contact::Adrift`], in election timeouts. It begins after one
@@ -131,7 +131,7 @@ impl Quorum {
                 searched = Duration::ZERO;
                 self.publish(Contact::Led);
             }
-            sleep(CHECK_INTERVAL).await;
+            self.node.next_tick(CHECK_INTERVAL).await;
             if !is_led {
                 searched += began.elapsed().min(longest_check);
             }
