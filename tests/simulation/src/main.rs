@@ -49,7 +49,7 @@ const PLANTED_BUGS: [&str; 9] = [
 
 /// Simulates a cluster with faults, once for each seed, and checks its promises.
 ///
-/// Exits with 1 if a promise is broken. The same build and the same seed give the same run.
+/// Exits with 1 if a promise is broken. The same sources and the same seed give the same run.
 #[derive(Parser)]
 #[expect(clippy::struct_excessive_bools, reason = "they are flags")]
 struct Arguments {
@@ -74,11 +74,13 @@ struct Arguments {
     /// Continue after a seed has failed.
     #[arg(long)]
     keep_going: bool,
+    /// Begin each run with this many voters. By default, the seed draws three or five.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(3..=5))]
+    voters: Option<u8>,
     /// Give all nodes a deliberate bug, which some seed should then find.
     #[arg(long, value_parser = PossibleValuesParser::new(PLANTED_BUGS), value_name = "BUG")]
     plant: Option<String>,
-    /// Run the first seed without a child process. The environment must be empty. The run differs
-    /// from that of a child, because its memory has other addresses.
+    /// Run the first seed without a child process. The environment must be empty.
     #[arg(long)]
     in_this_process: bool,
 }
@@ -101,14 +103,16 @@ impl Arguments {
         if let Some(bug) = &self.plant {
             flags.push(format!("--plant={bug}"));
         }
+        if let Some(voters) = self.voters {
+            flags.push(format!("--voters={voters}"));
+        }
         if self.log != DEFAULT_LOG {
             flags.push(format!("--log={}", self.log));
         }
         flags
     }
 
-    /// The command that repeats the run of `seed`. Another build may run it differently, so the
-    /// command names this very program.
+    /// The command that repeats the run of `seed`.
     fn command_for(&self, seed: u64) -> String {
         let program = std::env::args().next().unwrap_or_default();
         let twice = if self.twice { " --twice" } else { "" };
@@ -123,7 +127,8 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     if arguments.in_this_process {
         let log = arguments.log.parse().expect("clap has checked it");
-        run::simulate(arguments.seed, arguments.plant.unwrap_or_default(), log);
+        let planted = arguments.plant.unwrap_or_default();
+        run::simulate(arguments.seed, arguments.voters, planted, log);
     }
     search::search(&arguments)
 }

@@ -76,9 +76,10 @@ pub async fn change_membership(client: &Client) {
             }
             1 if members.len() > 3 => {
                 announce("removes a node", member);
+                let listed_at = cluster().ledger.lock().last_committed();
                 insist(async || match admin.remove(name, "").await {
                     Ok(_) => Ok(true),
-                    Err(_) if is_unlisted(member) => Ok(true),
+                    Err(_) if is_unlisted(member, listed_at) => Ok(true),
                     Err(error) => Err(error),
                 })
                 .await;
@@ -107,12 +108,16 @@ pub async fn change_membership(client: &Client) {
     }
 }
 
-/// Whether a node has reported a committed membership without `member`.
-fn is_unlisted(member: &Member) -> bool {
+/// Whether a node has reported a committed membership without `member`, from after `listed_at`. A
+/// node that has just restarted may report one from before `member` joined.
+fn is_unlisted(member: &Member, listed_at: Option<LogIndex>) -> bool {
     cluster().members().into_iter().any(|other| {
-        let view = other.state().view.clone();
-        let listed = view.map(|view| view.members).unwrap_or_default();
-        !listed.is_empty() && listed.iter().all(|entry| entry.name != member.name)
+        let Some(view) = other.state().view.clone() else {
+            return false;
+        };
+        let applied = view.status.applied.map(|applied| LogIndex(applied.index));
+        let is_listed = view.members.iter().any(|entry| entry.name == member.name);
+        applied > listed_at && !view.members.is_empty() && !is_listed
     })
 }
 

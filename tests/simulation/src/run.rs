@@ -34,12 +34,12 @@ const STEP_LIMIT: Duration = Duration::from_secs(100);
 const RUN_LIMIT: Duration = Duration::from_secs(300);
 
 /// Simulates one seed, prints its trace and its report, and ends the program.
-pub fn simulate(seed: u64, planted: String, log: Targets) -> ! {
+pub fn simulate(seed: u64, voters: Option<u8>, planted: String, log: Targets) -> ! {
     trace::capture(log);
-    kernel::run(seed, &machine_names(), || {
+    kernel::run(seed, &machine_names(), move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().expect("a runtime can start");
-        let ended = runtime.block_on(async { timeout(RUN_LIMIT, direct(planted)).await });
+        let ended = runtime.block_on(async { timeout(RUN_LIMIT, direct(voters, planted)).await });
         require!(
             ended.is_ok(),
             "the run does not end{}",
@@ -50,8 +50,11 @@ pub fn simulate(seed: u64, planted: String, log: Targets) -> ! {
     trace::fail("all threads wait for ever")
 }
 
-async fn direct(planted: String) {
-    let plan = Plan::draw();
+async fn direct(voters: Option<u8>, planted: String) {
+    let mut plan = Plan::draw();
+    if let Some(voters) = voters {
+        plan.voters = voters.into();
+    }
     trace::note(format_args!("{plan:?}"));
     Cluster::found(plan, planted).await;
     let client = load::connect().await;

@@ -11,18 +11,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use crate::Arguments;
 use crate::trace::Report;
-use crate::{Arguments, kernel};
 
 /// A run that takes this much real time has a thread that never waits.
 const REAL_TIME_LIMIT: Duration = Duration::from_secs(300);
 /// How many lines of its trace a failure shows.
 const LAST_LINES: usize = 40;
-/// All simulated threads share one heap, which keeps what they free. That saves time in `malloc`.
-/// The program's own allocator would not do: it reads the real clock.
-const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1:glibc.malloc.tcache_count=4096:\
-    glibc.malloc.mxfast=0:glibc.malloc.trim_threshold=1073741824:\
-    glibc.malloc.mmap_threshold=33554432";
+/// Otherwise the C library would map an arena for each simulated thread.
+const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1";
 
 struct Run {
     trace: String,
@@ -41,9 +38,6 @@ struct Totals {
 
 /// Runs the seeds that `arguments` name. Fails if one of them does.
 pub fn search(arguments: &Arguments) -> ExitCode {
-    if !kernel::fix_addresses_of_children() {
-        println!("this system insists on random addresses, so a seed may not repeat exactly");
-    }
     let end = arguments.seed.saturating_add(arguments.count);
     let next = AtomicU64::new(arguments.seed);
     let totals = Mutex::new(Totals::default());

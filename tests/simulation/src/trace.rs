@@ -62,6 +62,9 @@ pub fn note(text: impl fmt::Display) {
 
 /// Counts an event for the summary, which shows what the runs have covered.
 pub fn count(event: &str, times: u64) {
+    if times == 0 {
+        return;
+    }
     *COUNTS.lock().entry(event.to_owned()).or_default() += times;
 }
 

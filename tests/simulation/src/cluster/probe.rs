@@ -121,7 +121,7 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> Infal
         if is_asked_to_stop {
             database.config.overrides.stop.notify_one();
         }
-        sleep(POLL).await;
+        node.next_tick(POLL).await;
     }
 }
 

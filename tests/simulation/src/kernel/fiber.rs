@@ -16,6 +16,7 @@ use std::cell::{Cell, UnsafeCell};
 use std::ffi::c_void;
 use std::mem::ManuallyDrop;
 use std::ptr;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use corosensei::stack::DefaultStack;
@@ -187,10 +188,13 @@ unsafe fn set_thread_pointer(pointer: usize) {
     /// The bit of `AT_HWCAP2` by which Linux, since 5.9, allows `wrfsbase`.
     const FSGSBASE: libc::c_ulong = 1 << 1;
     const ARCH_SET_FS: usize = 0x1002;
+    // SAFETY: the call only reads what the kernel has told the program.
+    static CAPABILITIES: LazyLock<libc::c_ulong> =
+        LazyLock::new(|| unsafe { libc::getauxval(libc::AT_HWCAP2) });
 
     // SAFETY: the caller vouches for the pointer, and the instruction runs only where it is allowed.
     unsafe {
-        if libc::getauxval(libc::AT_HWCAP2) & FSGSBASE != 0 {
+        if *CAPABILITIES & FSGSBASE != 0 {
             asm!("wrfsbase {}", in(reg) pointer, options(nostack, preserves_flags));
         } else {
             asm!(

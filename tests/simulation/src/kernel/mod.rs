@@ -10,6 +10,8 @@
 //! | file | job |
 //! | --- | --- |
 //! | `fiber` | the stack and the thread-local variables of a thread |
+//! | `fairness` | keeps the locks of `parking_lot` from depending on their addresses |
+//! | `heap` | the allocator |
 //! | `scheduler` | which thread runs next; timers and futexes |
 //! | `processes` | machines and their clocks; starting, freezing and killing a process |
 //! | `network` | packets on their way: delays, losses and cuts |
@@ -22,7 +24,9 @@
 #![expect(unsafe_code, reason = "it stands in for the C library")]
 
 mod calls;
+mod fairness;
 mod fiber;
+mod heap;
 mod network;
 mod processes;
 mod scheduler;
@@ -84,13 +88,6 @@ pub fn machine_name() -> String {
     MACHINE_NAME.with_borrow(String::clone)
 }
 
-/// Gives each child of this process the same addresses in every run. Which waiter gets a contended
-/// lock of `parking_lot` can depend on the lock's address. Returns whether the system allows it.
-pub fn fix_addresses_of_children() -> bool {
-    // SAFETY: the call changes only how later programs are loaded.
-    unsafe { libc::personality(libc::ADDR_NO_RANDOMIZE as libc::c_ulong) != -1 }
-}
-
 /// Runs `work` on the kernel. No other thread runs meanwhile, and no time passes.
 ///
 /// # Panics
@@ -101,7 +98,14 @@ pub fn call<R>(work: impl FnOnce(&mut Kernel) -> R) -> R {
 
 /// Simulates machines with these names, and starts `main` as a process on the first of them.
 /// Returns only when nothing can ever happen again, so `main` usually ends the program.
+///
+/// # Panics
+/// If the program has another thread.
 pub fn run(seed: u64, names: &[String], main: impl FnOnce() + 'static) {
+    let threads = std::fs::read_dir("/proc/self/task").expect("/proc is mounted");
+    assert_eq!(threads.count(), 1, "a simulation needs a program to itself");
+    // SAFETY: there is no other thread, and so no earlier simulation. Donors allocate nothing.
+    unsafe { heap::take_over() };
     let mut random = SmallRng::seed_from_u64(seed);
     let mut kernel = Kernel {
         entropy: SmallRng::from_rng(&mut random),

@@ -23,6 +23,9 @@ const LONGEST_RETRY: Duration = Duration::from_millis(1600);
 /// To collect its packets, the stack looks at every socket. So while threads can run, packets wait
 /// for up to this long.
 const LONGEST_WAIT_TO_SEND: Duration = Duration::from_micros(200);
+/// For the same reason, what a packet causes waits for other packets: its acknowledgement, a reset,
+/// or the data that it has made room for. Only handshakes continue at once.
+const LONGEST_WAIT_TO_ACKNOWLEDGE: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct MachineId(pub usize);
@@ -88,6 +91,8 @@ pub struct Network {
     queues: BTreeMap<Flow, Queue>,
     /// Whether the stack may have something to send.
     may_send: bool,
+    /// Whether an [`Event::Acknowledge`] is scheduled.
+    will_acknowledge: bool,
     /// When its packets were last collected.
     collected_at: Duration,
 }
@@ -111,6 +116,7 @@ impl Network {
             links: BTreeMap::new(),
             queues: BTreeMap::new(),
             may_send: false,
+            will_acknowledge: false,
             collected_at: Duration::ZERO,
         }
     }
@@ -118,6 +124,15 @@ impl Network {
     /// Directs the next calls of the stack to `machine`.
     pub fn enter(&mut self, machine: MachineId) {
         self.stack.set_current(self.hosts[machine.0]);
+    }
+
+    /// Records that the stack may have packets to send.
+    pub fn expect_packets(&mut self) {
+        self.may_send = true;
+    }
+
+    pub fn acknowledge(&mut self) {
+        self.will_acknowledge = false;
         self.may_send = true;
     }
 
@@ -257,8 +272,8 @@ impl Kernel {
         if is_open {
             queue.next_retry = FIRST_RETRY;
             while let Some((_, packet)) = queue.packets.pop_front_if(|(due, _)| *due <= now()) {
+                network.may_send |= matches!(&packet.payload, Transport::Tcp(tcp) if tcp.flags.syn);
                 network.stack.deliver(packet);
-                network.may_send = true;
             }
         } else {
             not_before += queue.next_retry;
@@ -271,6 +286,10 @@ impl Kernel {
                 self.schedule(at, Event::Packet(flow));
             }
             None => drop(network.queues.remove(&flow)),
+        }
+        if is_open && !self.network.will_acknowledge {
+            self.network.will_acknowledge = true;
+            self.schedule(now() + LONGEST_WAIT_TO_ACKNOWLEDGE, Event::Acknowledge);
         }
         self.report_readiness();
     }

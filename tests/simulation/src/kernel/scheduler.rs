@@ -8,7 +8,7 @@ use rand::Rng;
 
 use super::fiber::{self, Fiber};
 use super::network::Flow;
-use super::{Kernel, MACHINE_NAME, NOW, ProcessId, ProcessState, call, now};
+use super::{Kernel, MACHINE_NAME, NOW, ProcessId, ProcessState, call, fairness, now};
 use crate::trace;
 
 /// The most time that one turn of a thread takes. Even a thread that never waits moves time on.
@@ -36,6 +36,8 @@ pub enum Event {
     Deadline(ThreadId),
     GetsProcessor(ThreadId),
     Packet(Flow),
+    /// The stack answers the packets that it has received.
+    Acknowledge,
 }
 
 /// The time of an event, and a number that keeps simultaneous events in order.
@@ -56,7 +58,7 @@ pub struct Scheduler {
     threads: Vec<Thread>,
     current: ThreadId,
     runnable: Vec<ThreadId>,
-    /// In the order of their arrival.
+    /// In the order of their arrival. Empty lists stay, because most signals come again.
     waiters: BTreeMap<Signal, Vec<ThreadId>>,
     events: BTreeMap<EventKey, Event>,
     events_so_far: u64,
@@ -98,6 +100,7 @@ impl Kernel {
     ) -> libc::pthread_t {
         let name = self.machine_of(process).name.clone();
         let fiber = Fiber::new(move || {
+            fairness::disarm_timers();
             MACHINE_NAME.set(name);
             work();
         });
@@ -138,8 +141,9 @@ impl Kernel {
         let mut woken = 0;
         while woken < most
             && let Some(waiters) = self.scheduler.waiters.get(&signal)
+            && let Some(first) = waiters.first()
         {
-            self.end_wait(waiters[0]);
+            self.end_wait(*first);
             woken += 1;
         }
         woken
@@ -153,9 +157,6 @@ impl Kernel {
         let waiters = self.scheduler.waiters.get_mut(&signal);
         let waiters = waiters.expect("the thread is among the waiters");
         waiters.retain(|waiter| *waiter != id);
-        if waiters.is_empty() {
-            self.scheduler.waiters.remove(&signal);
-        }
         self.make_runnable(id);
     }
 
@@ -213,6 +214,7 @@ impl Kernel {
                 }
                 Event::GetsProcessor(id) => self.scheduler.runnable.push(id),
                 Event::Packet(flow) => self.deliver_packets(flow),
+                Event::Acknowledge => self.network.acknowledge(),
             }
         }
     }

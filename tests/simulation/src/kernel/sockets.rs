@@ -16,6 +16,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
 use parking_lot::Mutex;
+use slab::Slab;
 use tokio::io::{AsyncWrite, ReadBuf};
 use turmoil_net::shim::tokio::net::{TcpListener, TcpStream};
 
@@ -73,13 +74,22 @@ impl Wake for Reporter {
 
 #[derive(Default)]
 pub struct Descriptors {
-    open: BTreeMap<c_int, Descriptor>,
+    open: Slab<Descriptor>,
     /// For each `epoll` instance, the ready descriptors with their flags.
     epoll_queues: Vec<Vec<(c_int, u32)>>,
     /// The port in the stack for each address that a process listens on.
     listening: BTreeMap<SocketAddrV4, u16>,
     listeners_so_far: u16,
     reported: Reported,
+}
+
+/// Where a descriptor is among the open ones. A real descriptor gets a place that never exists.
+fn place_of(number: c_int) -> usize {
+    usize::try_from(number - FIRST_DESCRIPTOR).unwrap_or(usize::MAX)
+}
+
+fn number_at(place: usize) -> c_int {
+    FIRST_DESCRIPTOR + c_int::try_from(place).expect("few descriptors are open")
 }
 
 fn errno_of(error: &io::Error) -> c_int {
@@ -108,9 +118,7 @@ fn visible(address: SocketAddr) -> SocketAddrV4 {
 
 impl Kernel {
     fn open(&mut self, kind: Kind) -> c_int {
-        let open = &self.descriptors.open;
-        let free = (FIRST_DESCRIPTOR..c_int::MAX).find(|number| !open.contains_key(number));
-        let number = free.expect("few descriptors are open");
+        let number = number_at(self.descriptors.open.vacant_key());
         let waker = |flag| {
             Waker::from(Arc::new(Reporter {
                 reported: Arc::clone(&self.descriptors.reported),
@@ -127,13 +135,17 @@ impl Kernel {
             on_readable: waker(READABLE),
             on_writable: waker(WRITABLE),
         };
-        self.descriptors.open.insert(number, descriptor);
+        self.descriptors.open.insert(descriptor);
         number
     }
 
     /// Looks a descriptor up, and directs the stack to its machine.
     fn descriptor(&mut self, number: c_int) -> Outcome<&mut Descriptor> {
-        let descriptor = self.descriptors.open.get_mut(&number).ok_or(libc::EBADF)?;
+        let descriptor = self
+            .descriptors
+            .open
+            .get_mut(place_of(number))
+            .ok_or(libc::EBADF)?;
         if !matches!(descriptor.kind, Kind::EventFd | Kind::Epoll(_)) {
             let machine = self.processes[descriptor.owner.0].machine;
             self.network.enter(machine);
@@ -147,7 +159,8 @@ impl Kernel {
             self.descriptors.listening.remove(&address);
         }
         self.unwatch(number)?;
-        self.descriptors.open.remove(&number);
+        self.descriptors.open.remove(place_of(number));
+        self.network.expect_packets();
         // The next socket with this number must not inherit them.
         let mut reported = self.descriptors.reported.lock();
         reported.retain(|(ready, _)| *ready != number);
@@ -157,7 +170,7 @@ impl Kernel {
     pub(super) fn close_all_of(&mut self, process: ProcessId) {
         let open = self.descriptors.open.iter();
         let own = open.filter(|(_, descriptor)| descriptor.owner == process);
-        let numbers: Vec<c_int> = own.map(|(number, _)| *number).collect();
+        let numbers: Vec<c_int> = own.map(|(place, _)| number_at(place)).collect();
         for number in numbers {
             self.close(number).expect("it is open");
         }
@@ -289,10 +302,12 @@ impl Kernel {
             // The buffer is full, so this only asks for an event when there is room.
             let _ = Pin::new(stream).poll_write(&mut context, &[]);
         }
+        self.network.expect_packets();
         Ok(written)
     }
 
     pub(super) fn shut_down_writing(&mut self, number: c_int) -> Outcome<()> {
+        self.network.expect_packets();
         let descriptor = self.descriptor(number)?;
         let Kind::Stream(stream) = &mut descriptor.kind else {
             return Err(libc::ENOTCONN);
@@ -331,7 +346,7 @@ impl Kernel {
         let ready = &mut self.descriptors.epoll_queues[queue];
         let mut events = Vec::new();
         for (number, flags) in ready.drain(..most.min(ready.len())) {
-            let watched_by = self.descriptors.open[&number].watched_by;
+            let watched_by = self.descriptors.open[place_of(number)].watched_by;
             let (_, token) = watched_by.expect("only a watched descriptor is queued");
             events.push(libc::epoll_event {
                 events: flags,
@@ -351,12 +366,13 @@ impl Kernel {
 
     /// Queues an event for a descriptor, unless it is still connecting.
     fn announce(&mut self, number: c_int, mut flags: u32) {
-        let Some(descriptor) = self.descriptors.open.get_mut(&number) else {
+        let Some(descriptor) = self.descriptors.open.get_mut(place_of(number)) else {
             return;
         };
         if let Kind::Connecting(connecting) = &mut descriptor.kind {
             let machine = self.processes[descriptor.owner.0].machine;
             self.network.enter(machine);
+            self.network.expect_packets();
             let mut context = Context::from_waker(&descriptor.on_writable);
             descriptor.kind = match connecting.poll_unpin(&mut context) {
                 Poll::Pending => return,

@@ -15,8 +15,7 @@ unsafe extern "C" {
     static mut environ: *const *const c_char;
 }
 
-/// Outside a fiber it gives zeros. The keys of the carrier's hash maps decide when those grow, and
-/// so which addresses later allocations get.
+/// Outside a fiber it gives zeros. The carrier's hash maps then have the same order in every run.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: c_uint) -> isize {
     // SAFETY: the caller passes a buffer and its length.
@@ -36,6 +35,12 @@ replace! {
             let variables = &kernel.process(kernel.current_process()).variables;
             variables.get(name).map_or(std::ptr::null(), |value| value.as_ptr())
         })
+    }
+
+    /// A node with little memory turns huge pages off, which would slow down the whole simulation.
+    fn prctl(option: c_int, second: usize, third: usize, fourth: usize, fifth: usize) -> c_int
+    where (option == libc::PR_SET_THP_DISABLE) {
+        0
     }
 
     fn sched_getaffinity(process: libc::pid_t, size: usize, set: *mut libc::cpu_set_t) -> c_int {

@@ -9,7 +9,7 @@ use super::process::fill_at_random;
 use super::{duration_of, replace, returned};
 use crate::kernel::scheduler::{self, Signal};
 use crate::kernel::sockets::Outcome;
-use crate::kernel::{call, now};
+use crate::kernel::{call, fairness, now};
 
 /// What the monotonic clock shows at the start. Programs subtract from it.
 const UPTIME_AT_START: Duration = Duration::from_secs(1_000_000);
@@ -48,7 +48,7 @@ replace! {
             libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => {
                 call(|kernel| kernel.machine_of(kernel.current_process()).wall_clock())
             }
-            _ => UPTIME_AT_START + now(),
+            _ => UPTIME_AT_START + now() + fairness::clock_error(),
         };
         let shown = timespec {
             tv_sec: shown.as_secs().cast_signed(),
