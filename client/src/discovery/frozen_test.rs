@@ -253,3 +253,24 @@ async fn a_held_question_moves_a_write_from_a_leader_that_freezes_later() {
     assert_eq!(done.unwrap().unknown_attempts, 1);
     assert_eq!(fakes[1].txns(), 1);
 }
+
+/// Otherwise the client would be lost if the only member that it knows failed next.
+#[tokio::test]
+async fn a_retry_learns_the_members_that_have_joined() {
+    let fakes = cluster(3);
+    lead(&fakes[..1], 0, 1, "cluster-1");
+    // The pause leaves a busy machine time for the probes.
+    let backoff = Backoff {
+        first: SLOW,
+        most: SLOW,
+    };
+    let client = connect_with(&fakes[..1], backoff).await;
+    tokio::time::sleep(SLOW).await;
+    lead(&fakes, 0, 1, "cluster-1");
+    fakes[0].answer([refuse(false, "no_leader", "", true)]);
+    client.txn(put()).await.unwrap();
+
+    // An idle client would ask after a minute.
+    let knows_all = until("it knows all", || client.topology().nodes.len() == 3);
+    tokio::time::timeout(MINUTE / 2, knows_all).await.unwrap();
+}

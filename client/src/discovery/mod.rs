@@ -49,6 +49,9 @@ const MEMBERS_GRACE: Duration = Duration::from_millis(300);
 /// How often a busy client checks who leads. A stale leader only costs latency, because it forwards
 /// calls.
 const FRESH_FOR: Duration = Duration::from_secs(5);
+/// How long retries rely on the last probes and member list. A retry postpones the regular check,
+/// so the list can become this much older than [`FRESH_FOR`].
+const FRESH_IN_RETRIES_FOR: Duration = Duration::from_secs(1);
 
 /// Which status a node is asked for.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -144,11 +147,11 @@ impl Discovery {
     /// a node connects to all members to make one. It seldom probes nodes that would report an
     /// election by themselves.
     pub async fn look_for_leader(self: &Arc<Self>) {
-        let is_recent = self.routing().refreshed_at.elapsed() < PROBE_TIMEOUT;
+        let is_recent = self.routing().refreshed_at.elapsed() < FRESH_IN_RETRIES_FOR;
         if is_recent && self.questions.is_any_held() {
             return;
         }
-        self.refresh_with(FRESH_FOR).await;
+        self.refresh_with(FRESH_IN_RETRIES_FOR).await;
     }
 
     async fn refresh_with(self: &Arc<Self>, members_fresh_for: Duration) -> FailedProbes {
