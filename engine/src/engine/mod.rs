@@ -322,6 +322,7 @@ impl Engine {
             queued_bytes: journal.queued_bytes,
             queued_jobs: journal.queued_jobs,
             pending_sync_age: store.journal.oldest_pending(),
+            stalled_for: store.journal.stalled_for(),
             checkpoint_lag_txns: applied.txn_id.0.saturating_sub(checkpoint.txn_id.0),
             checkpoint_lag_bytes: log::journal_distance(
                 &store,
@@ -383,6 +384,9 @@ pub struct EngineStatus {
     pub queued_jobs: usize,
     /// How long the oldest queued job has waited.
     pub pending_sync_age: Option<Duration>,
+    /// How long jobs have waited since the journal last completed a sync or a job; `None` if no job
+    /// waits. On a slow disk this stays near the time of one sync, however many a job waits for.
+    pub stalled_for: Option<Duration>,
     /// Transactions applied after the finished checkpoint. A checkpoint ends at the oldest reader's
     /// snapshot, so an old reader increases this lag.
     pub checkpoint_lag_txns: u64,

@@ -394,6 +394,12 @@ impl Journal {
             .map(|since| since.elapsed())
     }
 
+    /// How long jobs have waited without any progress of the writer. `None` if no job waits.
+    pub(crate) fn stalled_for(&self) -> Option<Duration> {
+        let since = self.shared().state.lock().stalled_since()?;
+        Some(since.elapsed())
+    }
+
     /// Why the journal stopped, if it did.
     #[must_use]
     pub fn poisoned(&self) -> Option<StorageError> {

@@ -154,6 +154,8 @@ mod rig_test;
 #[cfg(test)]
 mod room_test;
 #[cfg(test)]
+mod stall_test;
+#[cfg(test)]
 mod stop_test;
 #[cfg(test)]
 mod survey_test;

@@ -35,6 +35,7 @@ use parking_lot::MutexGuard;
 use crate::journal::JournalMode;
 use crate::journal::format::{segment_path, spare_number, spare_path};
 use crate::journal::room::Rooms;
+use crate::journal::state::JournalState;
 use crate::journal::writer::Shared;
 use crate::space::retry::{Retrier, Shortage};
 
@@ -291,6 +292,7 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
     shared.spare_wake.notify_all();
     match outcome {
         Ok(spare) => {
+            note_progress(&mut state, runner);
             state.spares.note_done(&task, spare);
             Ok(true)
         }
@@ -298,6 +300,14 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
             state.spares.note_failed(&task, &error);
             Err(error)
         }
+    }
+}
+
+/// Counts a step of a task as the writer's progress, if the writer waits for it. Other steps must not
+/// hide that the writer's own sync hangs.
+fn note_progress(state: &mut JournalState, runner: Runner) {
+    if runner == Runner::Writer || state.spares.urgent {
+        state.note_progress();
     }
 }
 
@@ -310,9 +320,10 @@ fn create(
 ) -> Result<Option<Spare>, StorageError> {
     let disk = &*shared.disk;
     let room = rooms.next();
-    let next = |done| pace_zeroing(shared, done, runner == Runner::SpareThread);
+    let next = |done| pace_zeroing(shared, done, runner);
     let file = create_empty(disk, &path)?;
     let finished = make_spare(disk, &*file, rooms, room, &next)?;
+    note_progress(&mut shared.state.lock(), runner);
     shared.retrier.retry(|| disk.sync_dir(&shared.directory))?;
     Ok(finished.then_some(Spare { path, room }))
 }
@@ -325,8 +336,11 @@ fn fits(shared: &Shared, bytes: u64) -> bool {
 }
 
 /// Pauses zeroing while the journal is busy, unless the writer is waiting for this file.
-fn pace_zeroing(shared: &Shared, done: u64, may_stop: bool) -> Zeroing {
+fn pace_zeroing(shared: &Shared, done: u64, runner: Runner) -> Zeroing {
     let mut state = shared.state.lock();
+    if done > 0 {
+        note_progress(&mut state, runner);
+    }
     state.spares.made_bytes = done;
     let may_pause =
         shared.options.mode == JournalMode::Threaded && !state.spares.urgent && !state.closing;
@@ -334,7 +348,7 @@ fn pace_zeroing(shared: &Shared, done: u64, may_stop: bool) -> Zeroing {
         shared.spare_wake.wait_for(&mut state, PAUSE);
     }
 
-    if may_stop && state.closing {
+    if runner == Runner::SpareThread && state.closing {
         Zeroing::Stop
     } else if state.spares.urgent {
         Zeroing::AllocateTheRest
@@ -375,7 +389,9 @@ pub(super) fn retire_now(shared: &Shared, segments: &[Retired]) -> Result<(), St
             keep_as,
             &shared.retrier,
         )?;
-        shared.state.lock().spares.ready.extend(kept);
+        let mut state = shared.state.lock();
+        state.spares.ready.extend(kept);
+        state.note_progress();
     }
     Ok(())
 }
@@ -543,8 +559,8 @@ pub(super) fn create_empty(
 /// Makes a spare of an empty file: `room` bytes of zeros, written and synced so that later writes
 /// change no metadata, and then a hole up to the length of a segment.
 ///
-/// Calls `next` with the bytes done before each piece, and returns `false` after [`Zeroing::Stop`].
-/// On error, tries to remove the file so that a full disk does not get fuller.
+/// Calls `next` with the bytes done before each piece and before the hole, and returns `false` after
+/// [`Zeroing::Stop`]. On error, tries to remove the file so that a full disk does not get fuller.
 pub(super) fn make_spare(
     disk: &dyn Disk,
     file: &dyn DiskFile,
@@ -555,6 +571,9 @@ pub(super) fn make_spare(
     let make = || -> Result<bool, StorageError> {
         let finished = write_zeros(file, room, next)?;
         if finished && room < rooms.whole {
+            if next(room) == Zeroing::Stop {
+                return Ok(false);
+            }
             file.set_len(rooms.whole)?;
             file.sync_data().map_err(retryable)?;
         }

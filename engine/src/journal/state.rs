@@ -177,6 +177,8 @@ pub(super) struct JournalState {
     queue: VecDeque<Queued>,
     queued_bytes: usize,
     in_flight: Option<InFlight>,
+    /// When the writer last finished a job, or one of a job's syncs.
+    last_progress: Option<Instant>,
     /// Truncations queued or in progress.
     truncations: usize,
 }
@@ -431,13 +433,20 @@ impl JournalState {
         }
     }
 
+    /// Records that the disk has completed something that the writer waited for.
+    pub fn note_progress(&mut self) {
+        self.last_progress = Some(Instant::now());
+    }
+
     pub fn finish(&mut self) {
         self.in_flight = None;
+        self.note_progress();
     }
 
     /// Records that the group in flight is durable.
     pub fn finish_group(&mut self, frames: &[Frame], written: Written, took: Duration) {
         let in_flight = self.in_flight.take().expect("a group was taken");
+        self.note_progress();
         assert_eq!(frames.len(), written.positions.len());
         for (frame, position) in frames.iter().zip(written.positions) {
             let index = frame.log_id().index;
@@ -467,14 +476,14 @@ impl JournalState {
     }
 
     /// Records that the truncation in flight is durable. Returns the segments that it emptied,
-    /// ascending.
-    pub fn finish_truncation(
+    /// ascending. The job stays in flight while the writer retires them, because that may hang too.
+    pub fn note_truncated(
         &mut self,
         target: &TruncationPoint,
         written_bytes: Option<u64>,
         end_offset: u64,
     ) -> Vec<Retired> {
-        self.in_flight = None;
+        self.note_progress();
         self.truncations -= 1;
         let mut gone = Vec::new();
         let Some(bytes) = written_bytes else {
@@ -554,6 +563,12 @@ impl JournalState {
             Some(in_flight) => Some(in_flight.since),
             None => self.queue.front().map(|queued| queued.since),
         }
+    }
+
+    /// Since when jobs have waited without any progress of the writer.
+    pub fn stalled_since(&self) -> Option<Instant> {
+        let queued = self.oldest_pending()?;
+        self.last_progress.max(Some(queued))
     }
 
     pub fn stats(&self) -> JournalStats {

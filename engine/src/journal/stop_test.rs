@@ -73,6 +73,7 @@ fn queued_appends_share_one_write_and_one_sync() {
     until("it grows older", || {
         journal.oldest_pending().is_some_and(|now| now > age)
     });
+    assert!(journal.stalled_for() > Some(age));
     assert_eq!(
         journal
             .read(LogIndex(0), LogIndex(999), 1 << 20)

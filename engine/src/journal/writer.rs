@@ -181,8 +181,9 @@ fn perform(shared: &Shared, writer: &mut SegmentWriter, work: Work) -> Result<()
             let gone = shared
                 .state
                 .lock()
-                .finish_truncation(&target, written, writer.offset);
+                .note_truncated(&target, written, writer.offset);
             spare::retire_now(shared, &gone)?;
+            shared.state.lock().finish();
         }
         Work::Attest => {
             let result = attest(shared, writer);
@@ -428,6 +429,7 @@ impl SegmentWriter {
             .retry(|| shared.disk.rename(&spare.path, &path))?;
         self.retrier
             .retry(|| shared.disk.sync_dir(&shared.directory))?;
+        shared.state.lock().note_progress();
         self.file = self
             .retrier
             .retry(|| shared.disk.open(&path, OpenMode::WriteBlocks))?;
