@@ -402,6 +402,15 @@ impl DataFile {
         }
     }
 
+    /// Forgets the damage in pages that a checkpoint has durably cut off. A page that was free before
+    /// has no version, so [`Self::written`] does not cover it.
+    pub(crate) fn truncated_to(&self, page_count: u32) {
+        self.register.retain(|damage| match damage.part {
+            DamagedPart::Page(number) => number.0 < page_count,
+            _ => true,
+        });
+    }
+
     /// Durably overwrites a damaged page with its correct content, and reads it back. See
     /// [`crate::engine::scrub`].
     pub(crate) fn repair(&self, number: PageNumber, page: &Page) -> Result<(), StorageError> {

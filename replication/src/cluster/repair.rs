@@ -3,7 +3,8 @@
 //! The engine tracks the damage and verifies every copy by its checksum, so a peer need not be
 //! trusted or be at the same entry. This task asks each member in turn for the frame, or for all
 //! versions of the page in its memory and data file. A member that is ahead may no longer have the
-//! required version. The task retries later, because this node advances too.
+//! required version. The task retries later, because this node advances too. Once it has replaced the
+//! page in memory, the task runs a checkpoint, since an idle cluster would never reach the next one.
 //!
 //! Until the repair, reads of a damaged page fail. Applying an entry that changes the page, or
 //! sending a damaged frame, waits up to `REPAIR_TIMEOUT`. Then the consensus stops, and the server
@@ -134,7 +135,18 @@ async fn repair_all(engine: &Engine, core: &Core, round: usize) -> Attempt {
             _ => {}
         }
     }
+    if engine.has_outdated_damage() {
+        overwrite_damage(engine.clone()).await;
+    }
     attempt
+}
+
+async fn overwrite_damage(engine: Engine) {
+    match tokio::task::spawn_blocking(move || engine.checkpoint()).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => tracing::warn!(%error, "cannot overwrite a damaged page"),
+        Err(panic) => tracing::error!(%panic, "a repair panicked"),
+    }
 }
 
 /// The result of asking all members for a page.

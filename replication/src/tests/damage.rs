@@ -57,3 +57,37 @@ fn a_leader_that_waits_for_a_repair_hands_over() {
     cluster.nodes[down].restart();
     cluster.close();
 }
+
+/// The node is alone, so no copy can come, and it writes too little for a checkpoint.
+#[test]
+fn an_idle_node_overwrites_a_damaged_page_that_it_has_reused() {
+    const PAGE_BYTES: usize = 8192;
+    let large = [7; 5 * PAGE_BYTES];
+    let mut cluster = TestCluster::start(1);
+    cluster.write("first", &large);
+    cluster.write("last", &large);
+    cluster.write("first", b"small");
+    cluster.assert_equal();
+    let node = &mut cluster.nodes[0];
+    node.engine().checkpoint().expect("the disk works");
+    let generation = node.engine().status().generation.0;
+    node.kill();
+
+    let path = node.directory.join(format!("g{generation}/data"));
+    let mut bytes = std::fs::read(&path).expect("a data file");
+    let mut pages = bytes.chunks_mut(PAGE_BYTES);
+    let free = pages.find(|page| **page == [0; PAGE_BYTES]);
+    free.expect("the first value has left free pages")[5000] ^= 1;
+    std::fs::write(&path, bytes).expect("written");
+    node.restart();
+    let engine = node.engine().clone();
+    engine.scrub_now().expect("the disk works");
+    assert_eq!(engine.damage_counts().open, 1);
+
+    cluster.write("first", &large);
+    retry("the damage is gone", || {
+        (engine.damage_counts().open == 0).then_some(())
+    });
+    drop(engine);
+    cluster.close();
+}

@@ -229,6 +229,7 @@ impl Core {
         // Step 6: evict. Publish the new checksums first: a reader that finds no version verifies
         // the file against them.
         store.data.written(&pages);
+        store.data.truncated_to(view.superblock.page_count);
         for (number, _) in &pages {
             store.versions.drop_up_to(*number, target.txn_id);
         }

@@ -168,6 +168,21 @@ impl Engine {
         Ok(())
     }
 
+    /// Whether the applied state has replaced a damaged page, or ends before it. Other nodes may have
+    /// no copy of such a page, but a [checkpoint](Self::checkpoint) of that state removes the damage.
+    #[must_use]
+    pub fn has_outdated_damage(&self) -> bool {
+        let store = self.core.store();
+        let state = store.readers.newest();
+        store.data.register().list().iter().any(|damage| {
+            let DamagedPart::Page(number) = damage.part else {
+                return false;
+            };
+            let replacement = store.versions.newest_at(number, state.applied.txn_id);
+            replacement.is_some() || number.0 >= state.superblock.page_count
+        })
+    }
+
     /// Returns this node's copies of a page from memory and from the data file, newest first. A
     /// node that repairs the page selects one by its checksum.
     ///

@@ -394,3 +394,59 @@ fn a_frame_that_changes_a_damaged_page_applies_after_the_repair() {
     assert_eq!(follower.applied(), leader.applied());
     check(&follower);
 }
+
+/// An engine that has started with a damaged free page, so that it does not know its checksum. The
+/// key `last` holds the pages after it.
+fn with_damaged_free_page() -> (Engine, u32) {
+    let (sim, engine) = filled();
+    let number = u32::try_from(engine.status().page_count).unwrap() + 10;
+    put_large(&engine, b"first");
+    put_large(&engine, b"last");
+    delete(&engine, b"first");
+    engine.checkpoint().unwrap();
+    drop(engine);
+    assert!(page_in(&sim, number) == [0; PAGE_BYTES]);
+    sim.flip_bit(&data(), byte_of(number) + 5000, 1);
+
+    let engine = reopened(&sim);
+    engine.scrub_now().unwrap();
+    put(&engine, 7, 1);
+    assert!(!engine.has_outdated_damage());
+    assert_eq!(parts(&engine), [DamagedPart::Page(PageNumber(number))]);
+    (engine, number)
+}
+
+fn put_large(engine: &Engine, key: &[u8]) {
+    commit(engine, |batch| {
+        batch
+            .put("t", key, &vec![1; 20 * PAGE_BYTES])
+            .expect("fits");
+    });
+}
+
+fn delete(engine: &Engine, key: &[u8]) {
+    commit(engine, |batch| {
+        batch.delete("t", key).expect("deleted");
+    });
+}
+
+#[test]
+fn a_damaged_page_that_was_replaced_needs_no_copy() {
+    let (engine, _) = with_damaged_free_page();
+    put_large(&engine, b"first");
+    assert!(engine.has_outdated_damage());
+    engine.checkpoint().unwrap();
+    assert!(engine.damaged().is_empty() && engine.scrub_now().unwrap().proven);
+    check(&engine);
+}
+
+#[test]
+fn a_damaged_page_past_the_new_end_needs_no_copy() {
+    let (engine, number) = with_damaged_free_page();
+    delete(&engine, b"last");
+    assert!(engine.status().page_count <= number.into());
+    assert!(engine.has_outdated_damage());
+    engine.checkpoint().unwrap();
+    assert!(engine.damaged().is_empty() && engine.scrub_now().unwrap().proven);
+    check(&engine);
+}
