@@ -678,7 +678,7 @@ impl Node {
         &self.inner.merger
     }
 
-    pub(crate) fn seeding(&self) -> &Seeding {
+    pub(crate) fn seeding(&self) -> &Arc<Seeding> {
         &self.inner.seeding
     }
 

@@ -11,11 +11,13 @@ use calamus_disk::ids::{LogId, LogIndex};
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
 use calamus_proto::raft::v1 as wire;
 
-use super::cluster::{TestCluster, TestNode, retry};
+use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
 use super::replication::purge_past;
 use super::support;
 use crate::cluster::seeding::SeedFrom;
 use crate::cluster::seeding::archive::SeedArchive;
+use crate::cluster::seeding::filling::{Filling, SeedMonitor};
+use crate::cluster::seeding::state::Running;
 use crate::consensus::Leadership;
 use crate::options::NodeConfig;
 use crate::raft::peers;
@@ -333,6 +335,41 @@ fn entries_of_a_later_term_wait_for_its_leader() {
         new.engine().applied().digest,
         cluster.nodes[0].engine().applied().digest
     );
+    cluster.close();
+}
+
+#[test]
+fn a_seeding_that_holds_only_an_outdated_manifest_begins_again() {
+    let cluster = TestCluster::start(1);
+    cluster.write("before", b"x");
+    let leader = &cluster.nodes[0];
+    let at_least = leader.engine().applied().log_id.expect("some");
+    let mut source = leader.engine().seed_source(1 << 20).expect("a source");
+    let manifest = source.next(1 << 20).expect("the disk works");
+    drop(source);
+
+    let new = TestNode::create(cluster.root.path(), "n9", 109, &NodeConfig::default());
+    new.on(async {
+        let monitor = SeedMonitor {
+            at_least,
+            stall_limit: TIMEOUT,
+            progress: &|_, _| {},
+        };
+        let stream = futures::stream::iter(manifest.map(Ok));
+        let mut filling = Filling::begin(new.engine()).await.expect("it is free");
+        let fed = filling.feed(stream, &monitor, std::future::pending()).await;
+        assert!(matches!(fed, Ok(false)));
+        assert_eq!(filling.received(), 0);
+        let running = Running::begin(new.node().seeding()).expect("no seeding runs");
+        running.keep(filling, TIMEOUT * 10);
+    });
+    let no_node = cluster.nodes.len();
+    purge_all_past(&cluster, no_node, at_least.index.0 + 1);
+
+    let vote = leader.node().core().metrics().vote;
+    instruct(&cluster, &new, &vote, at_least);
+    retry("it is seeded", || new.get("before"));
+    assert_eq!(new.node().seeding().begun(), 1);
     cluster.close();
 }
 

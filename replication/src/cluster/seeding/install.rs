@@ -262,8 +262,11 @@ impl Job {
                 },
                 Err(error) => error,
             };
-            let useless = filling.is_gone() || matches!(error, SeedingError::CannotResume(_));
-            if !useless || filling.received() == 0 || restarted {
+            let was_dropped = filling.is_gone() && filling.received() > 0;
+            // A manifest counts as no data, but it fixes the frame from which a source must resume.
+            let is_outdated = matches!(error, SeedingError::CannotResume(_));
+            let is_useless = was_dropped || is_outdated;
+            if !is_useless || restarted {
                 return Err(error);
             }
             restarted = true;
