@@ -21,6 +21,7 @@ var Faults = []Fault{
 	{"restart", (*Cluster).restart},
 	{"freeze", (*Cluster).freeze},
 	{"cut", (*Cluster).cut},
+	{"deafen", (*Cluster).deafen},
 	{"transfer", (*Cluster).transfer},
 }
 
@@ -60,6 +61,14 @@ func (c *Cluster) freeze(victim *Member) {
 // cut separates the victim from its peers. Clients still reach it.
 func (c *Cluster) cut(victim *Member) {
 	mend := c.network.cutOff(victim)
+	defer mend()
+	c.awaitQuorumWithout(victim)
+	time.Sleep(outage)
+}
+
+// deafen keeps the victim from hearing its peers, which still hear it. Clients still reach it.
+func (c *Cluster) deafen(victim *Member) {
+	mend := c.network.deafen(victim)
 	defer mend()
 	c.awaitQuorumWithout(victim)
 	time.Sleep(outage)

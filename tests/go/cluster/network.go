@@ -12,7 +12,7 @@ import (
 )
 
 // A network carries the connections between members. It can cut one member off: it then holds all bytes from and to
-// that member back, and closes nothing.
+// that member back, and closes nothing. For a deaf member, it holds only the bytes to it.
 type network struct {
 	members []*Member
 	cut     atomic.Pointer[cut]
@@ -20,16 +20,26 @@ type network struct {
 
 type cut struct {
 	victim *Member
+	isDeaf bool
 	mended chan struct{}
 }
 
 // cutOff separates the victim from its peers until the returned function is called.
 func (n *network) cutOff(victim *Member) func() {
-	mended := make(chan struct{})
-	n.cut.Store(&cut{victim, mended})
+	return n.begin(&cut{victim: victim})
+}
+
+// deafen lets the victim send to its peers, but not receive, until the returned function is called.
+func (n *network) deafen(victim *Member) func() {
+	return n.begin(&cut{victim: victim, isDeaf: true})
+}
+
+func (n *network) begin(c *cut) func() {
+	c.mended = make(chan struct{})
+	n.cut.Store(c)
 	return func() {
 		n.cut.Store(nil)
-		close(mended)
+		close(c.mended)
 	}
 }
 
@@ -55,22 +65,32 @@ func (n *network) relay(incoming net.Conn, target *Member) {
 	defer incoming.Close()
 	// The search is slow, so it is left until there is a cut.
 	caller := sync.OnceValue(func() *Member { return n.caller(incoming) })
-	awaitLink := func() {
-		current := n.cut.Load()
-		if current != nil && (current.victim == target || current.victim == caller()) {
-			<-current.mended
-		}
-	}
-	awaitLink()
+	callee := func() *Member { return target }
+	awaitWayThere := func() { n.awaitLink(caller, callee) }
+	awaitWayBack := func() { n.awaitLink(callee, caller) }
+	// A handshake needs both directions.
+	awaitWayThere()
+	awaitWayBack()
 	outgoing, err := net.Dial("tcp", target.peerListenAddress)
 	if err != nil {
 		return
 	}
 	defer outgoing.Close()
 	ended := make(chan struct{}, 2)
-	go pass(incoming, outgoing, awaitLink, ended)
-	go pass(outgoing, incoming, awaitLink, ended)
+	go pass(incoming, outgoing, awaitWayThere, ended)
+	go pass(outgoing, incoming, awaitWayBack, ended)
 	<-ended
+}
+
+// awaitLink returns when bytes may pass from one member to the other.
+func (n *network) awaitLink(from, to func() *Member) {
+	current := n.cut.Load()
+	if current == nil {
+		return
+	}
+	if current.victim == to() || (!current.isDeaf && current.victim == from()) {
+		<-current.mended
+	}
 }
 
 func pass(from, to net.Conn, awaitLink func(), ended chan<- struct{}) {
