@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use calamus_client::{Client, Entry, Options, ScanOptions};
+use calamus_client::{Client, Entry, Options, ReadError, ScanOptions};
 use calamus_drill::load::{LISTS, Load, LoadOptions};
 use calamus_drill::timeline::Timeline;
 use futures::TryStreamExt;
@@ -87,7 +87,12 @@ impl Loads {
 async fn read_lists(client: &Client) -> Vec<Entry> {
     let scan = client.scan(LISTS, ScanOptions::default());
     let entries = async { scan.await?.try_collect().await }.await;
-    entries.unwrap_or_else(|error| trace::fail(format!("the lists cannot be read: {error}")))
+    match entries {
+        Ok(entries) => entries,
+        // The faults may have let no write through. The checker notices if one was acknowledged.
+        Err(ReadError(failure)) if failure.reason == "no_such_tree" => Vec::new(),
+        Err(error) => trace::fail(format!("the lists cannot be read: {error}")),
+    }
 }
 
 /// Writes and deletes large values in bursts. That fills the journal, makes the data file grow and
