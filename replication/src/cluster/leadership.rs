@@ -18,8 +18,9 @@ use calamus_disk::ids::{LogIndex, Term};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::consensus::Leadership;
+use crate::consensus::{Consensus, Leadership};
 use crate::error::NodeError;
+use crate::openraft_gaps::lost_transfer::TRANSFER_TIMEOUTS;
 use crate::openraft_gaps::silence::QuorumLoss;
 use crate::raft::core::{Core, PeerProgress, RaftRole};
 
@@ -217,7 +218,7 @@ pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError>
     if !core.config.fail_points().is_set("transfer_blindly") {
         able.map_err(|why| NodeError::Refused(format!("{name} {why}")))?;
     }
-    let limit = core.config.election_timeout.end * 3;
+    let limit = core.config.election_timeout.end * TRANSFER_TIMEOUTS;
     let moved = core.transfer(target, limit).await;
     moved.map_err(|_| NodeError::Timeout {
         waited: limit,
@@ -226,15 +227,30 @@ pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError>
     Ok(name)
 }
 
+/// An elected node may fail its quorum rounds for this many of the longest election timeouts.
+const UNCONFIRMED_TIMEOUTS: u32 = 3;
+
 /// Silences this node while it leads without a quorum; see `openraft_gaps::silence`. Runs until the
 /// core stops.
 pub(crate) async fn silence_without_quorum(core: Core) {
     let longest = core.config.election_timeout.end;
+    let patience = longest * UNCONFIRMED_TIMEOUTS;
+    let published = core.leadership();
+    let mut unconfirmed_since = Instant::now();
     let mut loss = QuorumLoss::default();
     let mut tick = core.ticks((longest / 10).max(Duration::from_millis(5)));
     while core.runs_after(tick.tick()).await {
         let now = Instant::now();
-        let is_silent = loss.is_silent(now, core.is_elected(), core.leads_a_quorum(), longest);
+        let is_elected = core.is_elected();
+        let is_confirmed = published.borrow().leading().is_some();
+        if !is_elected || is_confirmed || core.refusing.load(Ordering::Acquire) {
+            unconfirmed_since = now;
+        }
+        // Late responses count for heartbeats, but not for the round that must confirm this node.
+        let is_too_far =
+            now - unconfirmed_since > patience && !core.rounds.confirmed_within(patience);
+        let answers = core.leads_a_quorum() && !is_too_far;
+        let is_silent = loss.is_silent(now, is_elected, answers, longest);
         core.peers.silence.set(is_silent);
     }
 }

@@ -5,13 +5,17 @@
 //! A leader with a hung disk must step aside. It can persist nothing, yet its heartbeats prevent an
 //! election. With E as the maximum election timeout:
 //!
-//! | the oldest pending sync | action |
+//! | the journal's current sync | action |
 //! | --- | --- |
 //! | is younger than E | none |
 //! | is older than E | a leader refuses proposals and transfers leadership |
 //! | is pending 10 E later, and this node still leads | the consensus stops; local reads continue |
 //! | is older than 30 E, in any role | the same |
 //! | completes before that | proposals are accepted again |
+//!
+//! Each sync counts by itself. A write may wait for the previous group, for a new segment and then
+//! for its own sync, so its age would make a slow disk look hung. A disk that completes its syncs but
+//! falls ever further behind gets five times each limit, counted from its oldest write.
 //!
 //! Shorter limits do harm. Slow or shared disks often take several hundred milliseconds per sync,
 //! and a quorum can commit without this disk. Reacting after E/2 moves leadership from one slow
@@ -48,14 +52,19 @@ use calamus_engine::replica::{Engine, SpaceLevel};
 use tokio::time::Instant;
 
 use crate::consensus::Consensus;
+use crate::openraft_gaps::lost_transfer;
 use crate::raft::core::Core;
 
 /// A leader that cannot transfer leadership stops after this many election timeouts.
 const STOP_AFTER: u32 = 10;
 /// Any node stops when a sync has hung for this many election timeouts.
 const GIVE_UP_AFTER: u32 = 30;
+/// A leader with a full disk tries to hand over once in this many election timeouts.
+const RETRY_AFTER: u32 = 2;
+/// A write may wait this many times as long as one sync.
+const SYNCS_PER_WRITE: u32 = 5;
 
-/// The reaction to the age of the oldest sync.
+/// The reaction to the age of the current sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Nothing,
@@ -73,22 +82,22 @@ struct Watchdog {
 }
 
 impl Watchdog {
-    /// The age of the oldest pending write, excluding time that the journal spent waiting for
+    /// The age that the limits apply to. It excludes time that the journal spent waiting for
     /// resources.
     fn sync_age(
         &mut self,
         now: Instant,
+        stalled_for: Option<Duration>,
         queued_for: Option<Duration>,
         starved: bool,
     ) -> Option<Duration> {
         if starved {
             self.starved_at = Some(now);
         }
-        let age = queued_for?;
-        match self.starved_at {
-            Some(at) => Some(age.min(now - at)),
-            None => Some(age),
-        }
+        let since_shortage = self.starved_at.map_or(Duration::MAX, |at| now - at);
+        let of_sync = stalled_for?.min(since_shortage);
+        let of_write = queued_for?.min(since_shortage);
+        Some(of_sync.max(of_write / SYNCS_PER_WRITE))
     }
 
     fn step(
@@ -126,13 +135,10 @@ struct SpaceHandover {
 }
 
 impl SpaceHandover {
-    /// Transfers leadership to a voter with enough space, if there is one. Attempts are
-    /// rate-limited.
-    fn move_leadership(&mut self, core: &Core, election: Duration) {
-        if self
-            .tried
-            .is_some_and(|tried| tried.elapsed() < election * STOP_AFTER)
-        {
+    /// Transfers leadership to a voter with enough space, if there is one. Two attempts are at least
+    /// `pause` apart.
+    fn move_leadership(&mut self, core: &Core, pause: Duration) {
+        if self.tried.is_some_and(|tried| tried.elapsed() < pause) {
             return;
         }
         let Some(to) = core.successor_with_space() else {
@@ -210,6 +216,7 @@ pub(crate) async fn run(engine: Engine, core: Core) {
     let mut watchdog = Watchdog::default();
     let mut space_handover = SpaceHandover::default();
     let mut damage_handover = DamageHandover::default();
+    let mut seeks_successor = false;
     let mut tick = core.ticks((election / 10).max(Duration::from_millis(5)));
     while core.runs_after(tick.tick()).await {
         let status = engine.status();
@@ -220,31 +227,43 @@ pub(crate) async fn run(engine: Engine, core: Core) {
         }
         let leads = core.leads_a_quorum();
         let is_short = status.starved || status.space.level != SpaceLevel::Normal;
-        if leads && (is_short || needs_full_disk_for_silent_voter(&core)) {
-            space_handover.move_leadership(&core, election);
+        if leads && is_short {
+            space_handover.move_leadership(&core, election * RETRY_AFTER);
+        } else if leads && needs_full_disk_for_silent_voter(&core) {
+            space_handover.move_leadership(&core, election * STOP_AFTER);
         }
+        lost_transfer::step_down_if_overdue(&engine, &core);
         damage_handover.check(&engine, &core, election);
-        let pending = watchdog.sync_age(Instant::now(), status.pending_sync_age, status.starved);
+        let pending = watchdog.sync_age(
+            Instant::now(),
+            status.stalled_for,
+            status.pending_sync_age,
+            status.starved,
+        );
         match watchdog.step(Instant::now(), pending, leads, election) {
             Step::Nothing => {}
             Step::Recovered => {
                 tracing::warn!("the disk has recovered");
                 core.refuse_proposals(false);
+                seeks_successor = false;
             }
             Step::HandOver => {
                 tracing::error!(
                     "a sync hangs: this node takes no proposals and hands leadership over"
                 );
                 core.refuse_proposals(true);
-                if let Some(to) = core.successor() {
-                    tokio::spawn(core.clone().try_transfer(to));
-                }
+                seeks_successor = true;
             }
             Step::Stop => {
                 core.shutdown("a sync hangs, and the disk has not come back: local reads only")
                     .await;
                 return;
             }
+        }
+        // At first, no voter may have answered recently enough.
+        if seeks_successor && let Some(to) = core.successor() {
+            seeks_successor = false;
+            tokio::spawn(core.clone().try_transfer(to));
         }
     }
 }
@@ -320,13 +339,35 @@ mod tests {
     }
 
     #[test]
+    fn a_write_may_wait_for_a_few_slow_syncs_but_not_for_a_long_backlog() {
+        let mut dog = Watchdog::default();
+        let now = Instant::now();
+        let steps = [1200, 2500, 2600].map(|queued_ms| {
+            let age = dog.sync_age(now, pending(400), pending(queued_ms), false);
+            dog.step(now, age, true, ELECTION)
+        });
+        assert_eq!(steps, [Step::Nothing, Step::Nothing, Step::HandOver]);
+    }
+
+    #[test]
     fn a_long_shortage_that_has_just_ended_is_no_hung_sync() {
         let mut dog = Watchdog::default();
         let start = Instant::now();
-        assert_eq!(dog.sync_age(start, pending(900), false), pending(900));
-        assert_eq!(dog.sync_age(start, pending(60_000), true), pending(0));
         assert_eq!(
-            dog.sync_age(start + ELECTION / 10, pending(60_050), false),
+            dog.sync_age(start, pending(900), pending(900), false),
+            pending(900)
+        );
+        assert_eq!(
+            dog.sync_age(start, pending(60_000), pending(60_000), true),
+            pending(0)
+        );
+        assert_eq!(
+            dog.sync_age(
+                start + ELECTION / 10,
+                pending(60_050),
+                pending(60_050),
+                false
+            ),
             pending(50)
         );
     }

@@ -33,7 +33,7 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
     let membership = metrics.membership_config.membership();
     let id = identity.raft_id.0;
     let hangs = counters
-        .pending_sync_age
+        .stalled_for
         .is_some_and(|age| age > core.config.election_timeout.end * 2);
     let waits_for = match counters.waits_for {
         Some(shortage) => Some(Shortage::words(shortage)),

@@ -38,10 +38,10 @@ pub(crate) async fn is_acceptable(
         let previous = types::to_log_id(&previous);
         Some(previous) <= durable && engine.log_id(previous.index) == Some(previous)
     });
-    let pending = engine.status().pending_sync_age;
-    let hangs = pending.is_some_and(|age| age > core.config.election_timeout.end);
+    let stalled_for = engine.status().stalled_for;
+    let hangs = stalled_for.is_some_and(|age| age > core.config.election_timeout.end);
     if is_of_term && is_durable && !hangs {
-        let current = core.raft.with_raft_state(|state| *state.vote_ref()).await;
+        let current = core.read_state(|state| *state.vote_ref()).await;
         if current.is_ok_and(|current| current == vote) {
             return;
         }

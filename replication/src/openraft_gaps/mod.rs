@@ -11,6 +11,8 @@
 //! | a heartbeat is abandoned after one interval | `raft/heartbeats.rs` | none known | openraft counts late responses |
 //! | the response to a heartbeat waits for all syncs | `early_heartbeat.rs` | none known | openraft answers heartbeats at once |
 //! | the tick wakes an idle node 50 times a second | `tick.rs` | none known | openraft sleeps until its next deadline |
+//! | a failed transfer of leadership never ends | `lost_transfer.rs` | none known | openraft gives a transfer up |
+//! | calls panic after one was cancelled while the core ended | `cancellation.rs` | none known | joining the core is cancel-safe |
 //! | each commit costs an extra request per follower | `commit_notes.rs` | none known | openraft can delay commit-only requests |
 //! | a new leader bisects each follower's log | `log_search.rs`, `raft/search.rs` | none known | openraft probes the end of the log first |
 //! | a leader without a quorum is still reported as leader | `cluster/leadership.rs` | [1898] (by design) | openraft reports confirmed leadership |
@@ -22,9 +24,11 @@
 //! [1898]: https://github.com/databendlabs/openraft/issues/1898
 //! [2080]: https://github.com/databendlabs/openraft/issues/2080
 
+pub(crate) mod cancellation;
 pub(crate) mod commit_notes;
 pub(crate) mod early_heartbeat;
 pub(crate) mod log_search;
+pub(crate) mod lost_transfer;
 pub(crate) mod read_index;
 pub(crate) mod silence;
 pub(crate) mod tick;

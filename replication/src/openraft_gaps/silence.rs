@@ -13,6 +13,8 @@
 //! stay silent for 5/2 E  a follower waits for E, and then up to E more, before it campaigns
 //! ```
 //!
+//! A quorum also counts as lost if it answers so late that the leader has not been confirmed for 3 E.
+//!
 //! This is safe because an unsent message is the same as a lost one. A returning quorum either
 //! elects a new leader or is contacted within 5/2 E.
 

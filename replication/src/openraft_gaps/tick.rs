@@ -27,7 +27,12 @@ pub(crate) async fn run(core: Core) {
             let heartbeat_age = core.leader_contact.accepted_heartbeat_age();
             let is_needed = !leads && election_may_be_due(&core.config, heartbeat_age);
             core.raft.runtime_config().tick(is_needed);
-            if leads && core.raft.trigger().heartbeat().await.is_err() {
+            if !leads {
+                continue;
+            }
+            let raft = core.raft.clone();
+            let heartbeat = async move { raft.trigger().heartbeat().await };
+            if core.cancellable(heartbeat).await.is_err() {
                 return;
             }
         }

@@ -17,7 +17,7 @@ use calamus_engine::replica::{Engine, SpaceLevel};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::ClientWriteError;
+use openraft::errors::{ClientWriteError, Fatal};
 use openraft::metrics::{RaftMetrics, RaftServerMetrics};
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Instant as _, LinearizerOption, Raft, RaftState, ServerState};
@@ -40,7 +40,9 @@ use crate::cluster::pulse::Pulses;
 use crate::consensus::{
     Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError, StopCause,
 };
+use crate::openraft_gaps::cancellation::finish_if;
 use crate::openraft_gaps::commit_notes::CommitNotes;
+use crate::openraft_gaps::lost_transfer::PendingTransfer;
 use crate::openraft_gaps::read_index::{Deposed, Rounds, Witness};
 use crate::options::{NodeConfig, openraft_config};
 use crate::types::{
@@ -90,11 +92,12 @@ pub struct CoreState {
     pub(crate) leader_contact: LeaderContact,
     pub(crate) pulses: Pulses,
     pub(crate) precedence: Precedence,
+    pub(crate) pending_transfer: PendingTransfer,
     pub(crate) seed_holds: SeedHolds,
     pub(crate) commit_notes: CommitNotes,
     pub(crate) vote_saves: VoteSaves,
     pub(crate) failed_terms: FailedTerms,
-    rounds: Arc<Rounds<Peers>>,
+    pub(crate) rounds: Arc<Rounds<Peers>>,
     pub(crate) peers: Arc<Peers>,
     /// Set once this node has learned that it is no longer a member.
     removed: AtomicBool,
@@ -207,6 +210,7 @@ impl Core {
             leader_contact: LeaderContact::default(),
             pulses: Pulses::new(&config),
             precedence: Precedence::default(),
+            pending_transfer: PendingTransfer::default(),
             seed_holds: holds,
             commit_notes: notes,
             vote_saves,
@@ -225,6 +229,26 @@ impl Core {
 
     pub(crate) fn metrics(&self) -> RaftMetrics<TypeConfig> {
         self.raft.metrics().borrow_watched().clone()
+    }
+
+    /// Runs a call to openraft that the end of the core may cancel; see
+    /// [`crate::openraft_gaps::cancellation`].
+    pub(crate) async fn cancellable<T: Send + 'static>(
+        &self,
+        call: impl Future<Output = T> + Send + 'static,
+    ) -> T {
+        let has_ended = || self.raft.metrics().borrow_watched().running_state.is_err();
+        finish_if(has_ended, call).await
+    }
+
+    /// Reads from openraft's state, after all that the core has in its queue.
+    pub(crate) async fn read_state<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
+    ) -> Result<T, Fatal<TypeConfig>> {
+        let raft = self.raft.clone();
+        let call = async move { raft.with_raft_state(read).await };
+        self.cancellable(call).await
     }
 
     /// The reason why the core has stopped or was asked to stop, if any.
@@ -379,8 +403,7 @@ impl Core {
     /// Like [`Self::membership`], but read from openraft's state, because the metrics may lag.
     pub(crate) async fn effective_membership(&self) -> Result<Arc<StoredMembership>, String> {
         let effective = self
-            .raft
-            .with_raft_state(|state| Arc::clone(state.membership_state.effective()))
+            .read_state(|state| Arc::clone(state.membership_state.effective()))
             .await;
         effective.map_err(|fatal| fatal.to_string())
     }
@@ -468,8 +491,7 @@ impl Core {
         let not_leading = || ReadIndexError::NotLeading { leader: None };
         let this = self.id;
         let leading = self
-            .raft
-            .with_raft_state(move |state| LeaderState::of(state, this))
+            .read_state(move |state| LeaderState::of(state, this))
             .await;
         let leading = leading.map_err(|fatal| ReadIndexError::Stopped {
             why: fatal.to_string(),
@@ -502,9 +524,9 @@ impl Core {
     /// response from a quorum. In that case this call contacts the quorum first.
     pub(crate) async fn accepts_proposals(&self) -> bool {
         // This checks the same lease that openraft checks for a proposal.
-        let lease = self
-            .raft
-            .get_read_linearizer(LinearizerOption::new(None, true));
+        let option = LinearizerOption::new(None, true);
+        let raft = self.raft.clone();
+        let lease = self.cancellable(async move { raft.get_read_linearizer(option).await });
         matches!(
             tokio::time::timeout(self.config.election_timeout.end, lease).await,
             Ok(Ok(_))
@@ -624,74 +646,6 @@ impl Core {
         self.metrics().last_log_index.map(LogIndex)
     }
 
-    /// Transfers leadership to `to` and waits until another node leads.
-    pub(crate) async fn transfer(&self, to: u64, limit: Duration) -> Result<(), String> {
-        self.raft
-            .trigger()
-            .transfer_leader(to)
-            .await
-            .map_err(|error| error.to_string())?;
-        self.recheck_leadership.notify_one();
-        let id = self.metrics().id;
-        let moved = |metrics: &RaftMetrics<TypeConfig>| {
-            metrics.current_leader.is_some_and(|leader| leader != id)
-        };
-        let waited = self
-            .raft
-            .wait(Some(limit))
-            .metrics(moved, "leadership handed over")
-            .await;
-        waited.map(|_| ()).map_err(|error| error.to_string())
-    }
-
-    /// Tries to transfer leadership to `to`, for one election timeout. A failure is only logged.
-    pub(crate) async fn try_transfer(self, to: u64) {
-        if let Err(error) = self.transfer(to, self.config.election_timeout.end).await {
-            tracing::warn!(error, "leadership was not handed over");
-        }
-    }
-
-    /// The best voter to transfer leadership to.
-    pub(crate) fn successor(&self) -> Option<u64> {
-        self.best_voter(|_, _| true)
-    }
-
-    /// The best voter to transfer leadership to, apart from `excluded`.
-    pub(crate) fn successor_except(&self, excluded: &BTreeSet<u64>) -> Option<u64> {
-        self.best_voter(|id, _| !excluded.contains(&id))
-    }
-
-    /// Among the other voters that responded recently and are `eligible`, the one with the longest
-    /// matching log.
-    fn best_voter(&self, eligible: impl Fn(u64, PeerProgress) -> bool) -> Option<u64> {
-        let metrics = self.metrics();
-        let fresh = self.config.heartbeat_interval * 3;
-        let others = metrics
-            .membership_config
-            .voter_ids()
-            .filter(|id| *id != self.id);
-        others
-            .map(|id| (self.progress(id), id))
-            .filter(|(progress, id)| {
-                progress.last_answer.is_some_and(|age| age <= fresh) && eligible(*id, *progress)
-            })
-            .max_by_key(|(progress, id)| (progress.matched, *id))
-            .map(|(_, id)| id)
-    }
-
-    /// The best successor among the voters that have enough free space and little lag.
-    pub(crate) fn successor_with_space(&self) -> Option<u64> {
-        let last = self.last_log_index()?.0;
-        self.best_voter(|id, progress| {
-            let matched = progress.matched.map_or(0, |matched| matched.0);
-            if last.saturating_sub(matched) > self.config.promotion_lag_entries {
-                return false;
-            }
-            let fresh = self.config.heartbeat_interval * 3;
-            self.peers.spaces.level(id, fresh) == Some(SpaceLevel::Normal)
-        })
-    }
-
     /// Asks the leader for a read index.
     pub(crate) async fn ask_leader(&self, leader: LeaderInfo) -> Result<LogId, ReadIndexError> {
         let to = leader.raft_id;
@@ -746,7 +700,9 @@ impl Core {
     /// Like [`Self::shutdown`], for a known cause.
     pub(crate) async fn shutdown_with_cause(&self, cause: StopCause, why: &str) {
         self.stop.set_with_cause(cause, why);
-        match tokio::time::timeout(SHUTDOWN_LIMIT, self.raft.shutdown()).await {
+        let raft = self.raft.clone();
+        let shutdown = finish_if(|| true, async move { raft.shutdown().await });
+        match tokio::time::timeout(SHUTDOWN_LIMIT, shutdown).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "the consensus failed during shutdown"),
             Err(_) => tracing::error!("the consensus cannot shut down: a disk operation hangs"),

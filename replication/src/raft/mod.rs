@@ -4,6 +4,7 @@
 //! | module | role |
 //! | --- | --- |
 //! | `core` | the handle; implements [`crate::consensus::Consensus`] |
+//! | `transfer` | the handle's choice of a successor, and the transfer of leadership |
 //! | `log_store` | the journal as openraft's log |
 //! | `state_machine` | the engine's pages as openraft's state machine |
 //! | [`client`], `search`, `snapshot` | requests to peers: appends and votes, log matching, seeding instructions |
@@ -49,4 +50,5 @@ pub(crate) mod search;
 pub(crate) mod snapshot;
 pub(crate) mod space;
 pub(crate) mod state_machine;
+mod transfer;
 pub(crate) mod vote_saves;

@@ -142,6 +142,34 @@ fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     cluster.close();
 }
 
+#[test]
+fn a_leader_stays_while_a_write_waits_for_several_slow_syncs() {
+    let election = Duration::from_secs(3);
+    let config = NodeConfig {
+        election_timeout: election / 2..election,
+        ..NodeConfig::default()
+    };
+    let cluster = TestCluster::start_with(3, &config);
+    let leader = cluster.leader();
+    let term = leader.leading();
+    let three_segments = 3 * support::options().journal.segment_bytes;
+    leader.disk.set_sync_delay(election / 3);
+    retry("a write has waited for longer than a sync may", || {
+        let status = leader.engine().status();
+        if (status.queued_bytes as u64) < three_segments {
+            let value: Vec<u8> = rand::random_iter().take(30_000).collect();
+            cluster.write("key", &value);
+        }
+        status
+            .pending_sync_age
+            .filter(|age| *age > election * 4 / 3)
+    });
+    leader.disk.set_sync_delay(Duration::ZERO);
+    cluster.write("after", b"x");
+    assert_eq!(leader.leading(), term);
+    cluster.close();
+}
+
 /// Short timeouts, so that a test can wait for many of them.
 const ELECTION: Duration = Duration::from_millis(200);
 

@@ -20,6 +20,7 @@ mod search;
 mod seeding;
 mod sessions;
 mod sources;
+mod stuck_leader;
 mod suite;
 pub(crate) mod support;
 mod votes;

@@ -24,15 +24,20 @@ pub(super) fn leader_of_scripted(
 ) -> (TestNode, [ScriptedPeer; 2]) {
     // No election starts and no lease expires while the script runs.
     let election_timeout = Duration::from_secs(60)..Duration::from_secs(120);
-    let node = TestNode::create(
-        root,
-        "n1",
-        101,
-        &NodeConfig {
-            election_timeout,
-            ..config
-        },
-    );
+    let config = NodeConfig {
+        election_timeout,
+        ..config
+    };
+    leader_with_own_timeouts(root, &config, runtime)
+}
+
+/// Like [`leader_of_scripted`], with the election timeout of `config`.
+pub(super) fn leader_with_own_timeouts(
+    root: &std::path::Path,
+    config: &NodeConfig,
+    runtime: &Runtime,
+) -> (TestNode, [ScriptedPeer; 2]) {
+    let node = TestNode::create(root, "n1", 101, config);
     let peers =
         runtime.block_on(async { [ScriptedPeer::start().await, ScriptedPeer::start().await] });
     let addresses = [

@@ -41,6 +41,7 @@ pub(super) struct ScriptedPeer {
     /// Each heartbeat response consumes one permit.
     heartbeats: Arc<Semaphore>,
     heartbeat_delay: Arc<Mutex<Duration>>,
+    has_seen_transfer: Arc<Mutex<bool>>,
 }
 
 impl ScriptedPeer {
@@ -57,6 +58,7 @@ impl ScriptedPeer {
             entries: Arc::new(Mutex::new(u64::MAX)),
             heartbeats: Arc::new(Semaphore::new(PLENTY)),
             heartbeat_delay: Arc::default(),
+            has_seen_transfer: Arc::default(),
         };
         let server = tonic::transport::Server::builder().add_service(RaftServer::new(peer.clone()));
         tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -96,6 +98,11 @@ impl ScriptedPeer {
     pub(super) fn set_log(&self, voted_end: Option<LogId>, entries: u64) {
         *self.voted_end.lock() = voted_end;
         *self.entries.lock() = entries;
+    }
+
+    /// Whether the leader has announced a transfer of leadership, which this peer ignores.
+    pub(super) fn has_seen_transfer(&self) -> bool {
+        *self.has_seen_transfer.lock()
     }
 
     pub(super) fn entries(&self) -> u64 {
@@ -242,6 +249,7 @@ impl Raft for ScriptedPeer {
         &self,
         _: Request<wire::TransferLeaderRequest>,
     ) -> Result<Response<wire::TransferLeaderResponse>, Status> {
+        *self.has_seen_transfer.lock() = true;
         Err(Status::unavailable("a scripted peer never leads"))
     }
 

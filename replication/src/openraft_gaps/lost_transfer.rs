@@ -1,0 +1,71 @@
+//! Ends the term of a leader whose transfer of leadership has come to nothing.
+//!
+//! openraft cannot call a transfer off. The leader accepts no proposals and sends no heartbeats for
+//! the rest of its term, and it cannot campaign. If the request was lost and no reachable voter has
+//! its whole log, the cluster would stay without a leader.
+//!
+//! So the leader gives the successor its vote in the next term, unasked. It is then a follower, and
+//! can be elected again.
+//!
+//! # Correctness
+//!
+//! The vote is saved like any other, so this node votes only once in that term. It reaches the
+//! successor only as the answer to a real request, for which openraft compares the logs again.
+
+use std::time::Duration;
+
+use calamus_disk::ids::Term;
+use calamus_engine::replica::Engine;
+use openraft::raft::VoteRequest;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::raft::core::{Core, RaftRole};
+use crate::types::{RaftVote, to_raft_log_id};
+
+/// A transfer may take this many of the longest election timeouts.
+pub(crate) const TRANSFER_TIMEOUTS: u32 = 3;
+
+/// The first transfer of this node's latest term as a leader.
+#[derive(Default)]
+pub(crate) struct PendingTransfer(Mutex<Option<Transfer>>);
+
+#[derive(Clone, Copy)]
+struct Transfer {
+    term: Term,
+    to: u64,
+    began: Instant,
+}
+
+impl PendingTransfer {
+    pub(crate) fn begin(&self, term: Term, to: u64) {
+        let began = Instant::now();
+        let mut pending = self.0.lock();
+        pending.take_if(|earlier| earlier.term != term);
+        pending.get_or_insert(Transfer { term, to, began });
+    }
+
+    fn take_older_than(&self, limit: Duration) -> Option<Transfer> {
+        let mut pending = self.0.lock();
+        pending.take_if(|transfer| transfer.began.elapsed() > limit)
+    }
+}
+
+/// Steps down if this node still leads long after it has begun a transfer.
+pub(crate) fn step_down_if_overdue(engine: &Engine, core: &Core) {
+    let limit = core.config.election_timeout.end * TRANSFER_TIMEOUTS;
+    let Some(Transfer { term, to, .. }) = core.pending_transfer.take_older_than(limit) else {
+        return;
+    };
+    if core.role() != (RaftRole::Elected { term }) {
+        return;
+    }
+    tracing::warn!("no node has taken over: this leader steps down");
+    let last = engine.log_state().last.map(to_raft_log_id);
+    let mut request = VoteRequest::new(RaftVote::new(term.0 + 1, to), last);
+    // Otherwise this node's own lease could refuse the vote.
+    request.leadership_transfer = true;
+    let raft = core.raft.clone();
+    // The vote waits for the disk, which may hang.
+    tokio::spawn(async move { raft.vote(request).await });
+}
