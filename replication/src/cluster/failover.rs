@@ -57,7 +57,7 @@ use super::elections::SAVES_PER_ELECTION;
 use crate::raft::core::Core;
 use crate::raft::peers::Lane;
 use crate::raft::vote_saves::VoteSaves;
-use crate::types::{self, RaftVote};
+use crate::types::{self, NO_NODE, RaftVote};
 
 /// A dying listener may still accept: one refusal is not enough.
 const PROBES: usize = 3;
@@ -79,8 +79,6 @@ const STAGGER: Duration = Duration::from_millis(15);
 const CANDIDACY_LIMIT: Duration = Duration::from_millis(500);
 const ELECTION_ROUNDS: usize = 8;
 const ELECTION_PAUSE: Duration = Duration::from_millis(40);
-/// A transfer target that matches no node, because raft ids are never 0.
-const NO_NODE: u64 = 0;
 
 /// Whether this node follows the leader of `vote` and has lost it. Either it suspects that leader,
 /// or it cannot connect to it and receives nothing from it while trying. The leader of `vote`

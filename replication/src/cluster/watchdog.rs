@@ -261,7 +261,10 @@ pub(crate) async fn run(engine: Engine, core: Core) {
             }
         }
         // At first, no voter may have answered recently enough.
-        if seeks_successor && let Some(to) = core.successor() {
+        if seeks_successor
+            && leads
+            && let Some(to) = core.successor()
+        {
             seeks_successor = false;
             tokio::spawn(core.clone().try_transfer(to));
         }

@@ -4,13 +4,14 @@
 //! the rest of its term, and it cannot campaign. If the request was lost and no reachable voter has
 //! its whole log, the cluster would stay without a leader.
 //!
-//! So the leader gives the successor its vote in the next term, unasked. It is then a follower, and
-//! can be elected again.
+//! So the leader spends its vote of the next term on no node. It is then a follower, and can be
+//! elected in a later term.
 //!
 //! # Correctness
 //!
-//! The vote is saved like any other, so this node votes only once in that term. It reaches the
-//! successor only as the answer to a real request, for which openraft compares the logs again.
+//! The vote is saved like any other, so this node votes only once in that term, and elects no node.
+//! It must not name the successor: a vote for a node proves that this node has campaigned, so the
+//! successor would be refused as rolled back at its next start.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::raft::core::{Core, RaftRole};
-use crate::types::{RaftVote, to_raft_log_id};
+use crate::types::{NO_NODE, RaftVote, to_raft_log_id};
 
 /// A transfer may take this many of the longest election timeouts.
 pub(crate) const TRANSFER_TIMEOUTS: u32 = 3;
@@ -33,36 +34,39 @@ pub(crate) struct PendingTransfer(Mutex<Option<Transfer>>);
 #[derive(Clone, Copy)]
 struct Transfer {
     term: Term,
-    to: u64,
     began: Instant,
 }
 
 impl PendingTransfer {
-    pub(crate) fn begin(&self, term: Term, to: u64) {
+    pub(crate) fn begin(&self, term: Term) {
         let began = Instant::now();
         let mut pending = self.0.lock();
         pending.take_if(|earlier| earlier.term != term);
-        pending.get_or_insert(Transfer { term, to, began });
+        pending.get_or_insert(Transfer { term, began });
     }
 
-    fn take_older_than(&self, limit: Duration) -> Option<Transfer> {
+    fn take_older_than(&self, limit: Duration) -> Option<Term> {
         let mut pending = self.0.lock();
-        pending.take_if(|transfer| transfer.began.elapsed() > limit)
+        let overdue = pending.take_if(|transfer| transfer.began.elapsed() > limit)?;
+        Some(overdue.term)
     }
 }
 
 /// Steps down if this node still leads long after it has begun a transfer.
 pub(crate) fn step_down_if_overdue(engine: &Engine, core: &Core) {
     let limit = core.config.election_timeout.end * TRANSFER_TIMEOUTS;
-    let Some(Transfer { term, to, .. }) = core.pending_transfer.take_older_than(limit) else {
+    let Some(term) = core.pending_transfer.take_older_than(limit) else {
         return;
     };
     if core.role() != (RaftRole::Elected { term }) {
         return;
     }
     tracing::warn!("no node has taken over: this leader steps down");
+    // A core that is blocked may hold further entries, and then refuses this attempt.
+    core.pending_transfer.begin(term);
+
     let last = engine.log_state().last.map(to_raft_log_id);
-    let mut request = VoteRequest::new(RaftVote::new(term.0 + 1, to), last);
+    let mut request = VoteRequest::new(RaftVote::new(term.0 + 1, NO_NODE), last);
     // Otherwise this node's own lease could refuse the vote.
     request.leadership_transfer = true;
     let raft = core.raft.clone();

@@ -13,7 +13,7 @@ impl Core {
     /// Transfers leadership to `to` and waits until another node leads.
     pub(crate) async fn transfer(&self, to: u64, limit: Duration) -> Result<(), String> {
         if let RaftRole::Elected { term } = self.role() {
-            self.pending_transfer.begin(term, to);
+            self.pending_transfer.begin(term);
         }
         self.raft
             .trigger()

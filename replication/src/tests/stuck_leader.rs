@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use tokio::runtime::Runtime;
 
-use super::cluster::{TIMEOUT, TestCluster, retry};
+use super::cluster::{TestCluster, retry};
 use super::rounds::leader_with_own_timeouts;
 use crate::options::NodeConfig;
 use crate::test_requests::{put, txn};
@@ -21,16 +21,25 @@ fn long_timeouts() -> NodeConfig {
 }
 
 #[test]
-fn a_leader_can_be_elected_again_after_a_lost_transfer() {
-    let root = tempfile::tempdir().expect("a temporary directory");
-    let runtime = Runtime::new().expect("threads");
-    let (node, _peers) = leader_with_own_timeouts(root.path(), &NodeConfig::default(), &runtime);
-    let core = node.node().core();
-    let term = core.term();
-    node.on(core.clone().try_transfer(102));
-    retry("it leads a later term", || {
-        node.leading().filter(|now| *now > term)
+fn a_leader_steps_down_after_a_lost_transfer_and_both_nodes_can_start_again() {
+    let mut cluster = TestCluster::start(2);
+    cluster.write("before", b"x");
+    let first = cluster.leader_index();
+    let successor = 1 - first;
+    let successor_id = cluster.nodes[successor].identity.raft_id.0;
+    cluster.nodes[successor].kill();
+    let leader = &cluster.nodes[first];
+    let term = leader.node().core().term();
+    leader.on(leader.node().core().clone().try_transfer(successor_id));
+    retry("it has saved a later vote", || {
+        leader.engine().vote().filter(|vote| vote.term > term)
     });
+
+    cluster.nodes[first].kill();
+    cluster.nodes[first].restart();
+    cluster.nodes[successor].restart();
+    cluster.write("after", b"x");
+    cluster.close();
 }
 
 #[test]
@@ -94,8 +103,12 @@ fn a_full_node_that_is_elected_again_soon_hands_over_again() {
     cluster.nodes[full].disk.set_space_limit(Some(0));
     let successor = &cluster.nodes[cluster.led_by(|leader| leader != full)];
 
-    let handed_back = successor.on(successor.node().core().transfer(full_id, TIMEOUT));
-    handed_back.expect("the full node has the whole log");
+    let core = successor.node().core();
+    let term = core.term();
+    successor.on(core.clone().try_transfer(full_id));
+    retry("the full node has campaigned", || {
+        (core.term() > term).then_some(())
+    });
     let elected_at = Instant::now();
     retry("the data can grow again", || {
         cluster.leader().put("after", &[1; 10_000]).ok()

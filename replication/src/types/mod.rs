@@ -253,7 +253,7 @@ pub fn to_log_id(log_id: &RaftLogId) -> LogId {
 /// Converts an engine vote to openraft's type.
 #[must_use]
 pub fn to_raft_vote(vote: Vote) -> RaftVote {
-    let node = vote.node.map_or(0, |id| id.0);
+    let node = vote.node.map_or(NO_NODE, |id| id.0);
     RaftVote::from_leader_id(
         LeaderId {
             term: vote.term.0,
@@ -262,6 +262,9 @@ pub fn to_raft_vote(vote: Vote) -> RaftVote {
         vote.committed,
     )
 }
+
+/// Matches no node, because raft ids are never 0.
+pub(crate) const NO_NODE: u64 = 0;
 
 /// Converts an openraft vote to the engine's type.
 #[must_use]
