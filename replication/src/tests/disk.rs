@@ -157,7 +157,9 @@ fn a_leader_stays_while_a_write_waits_for_several_slow_syncs() {
     retry("a write has waited for longer than a sync may", || {
         let status = leader.engine().status();
         if (status.queued_bytes as u64) < three_segments {
-            let value: Vec<u8> = rand::random_iter().take(30_000).collect();
+            let value: Vec<u8> = (0..30_000)
+                .map(|_| rand::random_range(b'!'..=b'~'))
+                .collect();
             cluster.write("key", &value);
         }
         status
