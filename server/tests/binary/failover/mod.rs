@@ -87,13 +87,15 @@ async fn end_of<T: std::fmt::Debug>(stream: &mut Streaming<T>) -> Status {
         .unwrap_err()
 }
 
-/// Waits until a follower has heard no leader for `micros`, or has another leader than `old`.
+/// Waits until a follower has heard no leader for `micros`, or has another leader than `old`. The
+/// caller has just silenced that leader.
 async fn misses_its_leader(cluster: &Cluster, follower: usize, old: usize, micros: u64) {
     let mut kv = calamus_proto::v1::kv_client::KvClient::new(channel(cluster, follower));
     let request = calamus_proto::v1::ListTreesRequest {
         consistency: Consistency::Local.into(),
         ..Default::default()
     };
+    let silenced = std::time::Instant::now();
     let wait = Wait::until("the follower misses its leader");
     loop {
         let point = kv
@@ -104,7 +106,9 @@ async fn misses_its_leader(cluster: &Cluster, follower: usize, old: usize, micro
             .read_point
             .unwrap();
         let status = cluster.nodes()[follower].status().await;
-        if point.age_micros > micros
+        // The age can exceed the silence: it is infinite until a heartbeat finds the node up to date.
+        let silence = silenced.elapsed().as_micros().min(point.age_micros.into());
+        if silence > micros.into()
             || status.is_some_and(|status| status.leader != cluster.name(old))
         {
             return;
