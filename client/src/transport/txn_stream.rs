@@ -1,4 +1,4 @@
-//! Sends the concurrent transactions and gets of a connection through one `Kv.TxnStream`.
+//! Sends the concurrent transactions and gets of a connection through `Kv.TxnStream`.
 //!
 //! The stream is only a faster transport for one attempt. The retry loop sees the results of a
 //! single call:
@@ -7,13 +7,15 @@
 //! | --- | --- |
 //! | is answered | its response or error status |
 //! | was sent when the stream ends | a status without a detail, so its outcome is unknown |
-//! | was not sent, because the stream is full, ended or did not open | it is made as a single call instead |
+//! | was not sent, because all streams are full, or its own ended or did not open | it is made as a single call instead |
 //!
 //! No call is sent before the node has accepted the stream. Until then it is a single call, unless
 //! the program chose [`OpenStream::Always`]. So a node of version 0.1.0, or a proxy that cannot
-//! stream, delays nothing.
+//! stream, delays nothing. Under a heavy load, calls wait for the stream of a node that has accepted
+//! one before, because hundreds of single calls would take longer.
 //!
-//! A stream is full at [`STREAM_SLOTS`]. A call takes one slot or more, by its size.
+//! A stream is full at [`STREAM_SLOTS`]. A call takes one slot or more, by its size. It never waits
+//! for a slot, because its timeout runs only on the node. It opens another stream instead.
 //!
 //! A stream takes calls only for [`LIFETIME`], and then finishes them. This lets a proxy drain its
 //! connections, and the node reclaim idle ones.
@@ -35,7 +37,7 @@ use calamus_proto::v1::{
 use futures::FutureExt;
 use futures::channel::mpsc::UnboundedSender;
 use tokio::runtime::{self, Handle};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{Instant, interval_at, timeout};
 use tonic::{Status, Streaming};
 
@@ -51,6 +53,10 @@ const LIFETIME: Duration = Duration::from_secs(2);
 const MAX_CALL_SLOTS: usize = STREAM_SLOTS / 4;
 /// A message ends at this many slots, so that the node can start on it while the next one travels.
 const MESSAGE_SLOTS: usize = 128;
+/// The most streams of a connection that take calls at one time.
+pub(super) const MAX_STREAMS: usize = 8;
+/// From this many calls in flight, a load is heavy.
+const HEAVY_LOAD: usize = 128;
 
 /// When a call opens a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,15 +89,7 @@ impl Connection {
         open: OpenStream,
     ) -> Result<Option<CallResult>, Status> {
         let _in_flight = self.multiplexer().in_flight.clone();
-        let (reply, delivery) = oneshot::channel();
-        let call = QueuedCall {
-            slots: request.slots(),
-            request,
-            reply,
-        };
-        self.multiplexer().submit(self, call, open);
-
-        match delivery.await {
+        match self.multiplexer().submit(self, request, open).await {
             Ok(Delivery::Answered(result)) => Ok(result.map(detached)),
             Ok(Delivery::NotSent(request)) => Box::pin(self.single_call(request)).await.map(Some),
             Ok(Delivery::Lost(why)) => Err(Status::unavailable(why)),
@@ -157,7 +155,7 @@ enum Delivery {
 
 struct QueuedCall {
     request: CallRequest,
-    slots: usize,
+    slots: OwnedSemaphorePermit,
     reply: oneshot::Sender<Delivery>,
 }
 
@@ -170,52 +168,97 @@ impl QueuedCall {
 /// When a stream last failed, by address. It outlives the connection, which that failure evicts.
 pub(crate) type StreamFailures = Arc<Mutex<HashMap<String, Instant>>>;
 
-/// A connection's choice between its stream and single calls.
+/// A connection's choice between its streams and single calls.
 #[derive(Debug)]
 pub(crate) struct Multiplexer {
-    stream: Mutex<Option<StreamHandle>>,
+    streams: Mutex<Streams>,
     /// Cloned by each call in flight.
     in_flight: Arc<()>,
     failures: StreamFailures,
 }
 
+#[derive(Debug, Default)]
+struct Streams {
+    open: Vec<StreamHandle>,
+    /// Whether the node has accepted any stream on this connection.
+    proven: bool,
+}
+
 impl Multiplexer {
     pub fn new(failures: StreamFailures) -> Multiplexer {
         Multiplexer {
-            stream: Mutex::default(),
+            streams: Mutex::default(),
             in_flight: Arc::default(),
             failures,
         }
     }
 
-    fn submit(&self, node: &Connection, call: QueuedCall, open: OpenStream) {
-        if open == OpenStream::Never || call.slots > MAX_CALL_SLOTS {
-            return call.hand_back();
-        }
-        let mut stream = self.stream.lock().expect("no panic while held");
-        // The count includes the field itself and this call.
-        let wanted = open == OpenStream::Always || Arc::strong_count(&self.in_flight) > 2;
-        let is_open = stream
-            .as_ref()
-            .is_some_and(|stream| !stream.queue.is_closed());
-        if wanted && !is_open && !self.failed_recently(node) {
-            *stream = Some(StreamHandle::open(node, self.failures.clone()));
-        }
-
-        let Some(handle) = stream.as_ref() else {
-            return call.hand_back();
+    fn submit(
+        &self,
+        node: &Connection,
+        request: CallRequest,
+        open: OpenStream,
+    ) -> oneshot::Receiver<Delivery> {
+        let (reply, delivery) = oneshot::channel();
+        let slots = request.slots();
+        let mut streams = self.streams.lock().expect("no panic while held");
+        let Some((stream, slots)) = self.choose(&mut streams, node, slots, open) else {
+            let _ = reply.send(Delivery::NotSent(request));
+            return delivery;
         };
-        // Another runtime may be paused, and the stream's task with it.
-        if handle.runtime != Handle::current().id() {
-            return call.hand_back();
-        }
-        let takes_calls = open == OpenStream::Always || handle.accepted.load(Ordering::Relaxed);
-        if !takes_calls {
-            return call.hand_back();
-        }
-        if let Err(closed) = handle.queue.send(call) {
+        let call = QueuedCall {
+            request,
+            slots,
+            reply,
+        };
+        if let Err(closed) = stream.queue.send(call) {
             closed.0.hand_back();
         }
+        delivery
+    }
+
+    /// Takes `slots` of a stream, which it opens if need be. `None` means a single call.
+    fn choose<'s>(
+        &self,
+        streams: &'s mut Streams,
+        node: &Connection,
+        slots: usize,
+        open: OpenStream,
+    ) -> Option<(&'s StreamHandle, OwnedSemaphorePermit)> {
+        if open == OpenStream::Never || slots > MAX_CALL_SLOTS {
+            return None;
+        }
+        // The count includes the field itself.
+        let in_flight = Arc::strong_count(&self.in_flight) - 1;
+        streams.open.retain(|stream| !stream.queue.is_closed());
+
+        let has_room = |stream: &StreamHandle| stream.free_slots.available_permits() >= slots;
+        if !streams.open.iter().any(has_room) {
+            let wanted = open == OpenStream::Always || in_flight > 1;
+            if !wanted || streams.open.len() >= MAX_STREAMS || self.failed_recently(node) {
+                return None;
+            }
+            streams
+                .open
+                .push(StreamHandle::open(node, self.failures.clone()));
+        }
+        let stream = streams.open.iter().find(|stream| has_room(stream))?;
+        // Another runtime may be paused, and the stream's task with it.
+        if stream.runtime != Handle::current().id() {
+            return None;
+        }
+
+        let is_accepted = stream.accepted.load(Ordering::Relaxed);
+        streams.proven |= is_accepted;
+        let may_wait = open == OpenStream::Always || (streams.proven && in_flight >= HEAVY_LOAD);
+        if !is_accepted && !may_wait {
+            return None;
+        }
+        let taken = stream
+            .free_slots
+            .clone()
+            .try_acquire_many_owned(slots as u32);
+        Some((stream, taken.ok()?))
     }
 
     fn failed_recently(&self, node: &Connection) -> bool {
@@ -232,6 +275,7 @@ struct StreamHandle {
     queue: mpsc::UnboundedSender<QueuedCall>,
     runtime: runtime::Id,
     accepted: Arc<AtomicBool>,
+    free_slots: Arc<Semaphore>,
 }
 
 impl StreamHandle {
@@ -241,6 +285,7 @@ impl StreamHandle {
             queue,
             runtime: Handle::current().id(),
             accepted: Arc::default(),
+            free_slots: Arc::new(Semaphore::new(STREAM_SLOTS)),
         };
         let (messages, body) = futures::channel::mpsc::unbounded();
         let (body, sending) = futures::stream::abortable(body);
@@ -252,7 +297,6 @@ impl StreamHandle {
             calls,
             messages,
             unanswered: HashMap::new(),
-            taken_slots: 0,
             sent: 0,
         };
         tokio::spawn(async move {
@@ -282,8 +326,7 @@ struct StreamTask {
     calls: mpsc::UnboundedReceiver<QueuedCall>,
     messages: UnboundedSender<TxnStreamRequest>,
     /// The caller and the slots of each sent call, by number.
-    unanswered: HashMap<u64, (oneshot::Sender<Delivery>, usize)>,
-    taken_slots: usize,
+    unanswered: HashMap<u64, (oneshot::Sender<Delivery>, OwnedSemaphorePermit)>,
     sent: u64,
 }
 
@@ -353,23 +396,21 @@ impl StreamTask {
 
     fn send_message(&mut self, first: QueuedCall) {
         let mut calls = Vec::with_capacity(MESSAGE_SLOTS.min(1 + self.calls.len()));
-        let full = self.taken_slots + MESSAGE_SLOTS;
+        let mut slots = 0;
         let queued = std::iter::from_fn(|| self.calls.try_recv().ok());
         for call in std::iter::once(first).chain(queued) {
-            // A call never waits for a slot on the node, where its timeout would not run.
-            let lacks_slots = self.taken_slots + call.slots > STREAM_SLOTS;
-            if call.reply.is_closed() || self.messages.is_closed() || lacks_slots {
+            if call.reply.is_closed() || self.messages.is_closed() {
                 call.hand_back();
                 continue;
             }
             self.sent += 1;
-            self.taken_slots += call.slots;
+            slots += call.slots.num_permits();
             self.unanswered.insert(self.sent, (call.reply, call.slots));
             calls.push(StreamCall {
                 number: self.sent,
                 request: Some(call.request),
             });
-            if self.taken_slots >= full {
+            if slots >= MESSAGE_SLOTS {
                 break;
             }
         }
@@ -389,7 +430,7 @@ impl StreamTask {
             self.calls.close();
         }
         if let Some((reply, slots)) = self.unanswered.remove(&answer.number) {
-            self.taken_slots -= slots;
+            drop(slots);
             let _ = reply.send(Delivery::Answered(answer.result));
         }
     }

@@ -3,6 +3,7 @@
 use calamus_proto::STREAM_SLOTS;
 use futures::future::join_all;
 
+use super::txn_stream::MAX_STREAMS;
 use crate::scripted_test::{Answer, Fake, cluster, refuse};
 use crate::{Client, Options, Outcome, Txn};
 
@@ -74,18 +75,25 @@ async fn a_node_without_streams_gets_each_call_once() {
 }
 
 #[tokio::test]
-async fn calls_beyond_the_slots_go_alone() {
+async fn calls_beyond_the_slots_take_further_streams_and_then_go_alone() {
     let (node, client) = node_and_client(true).await;
     let client = client.streaming();
-    node.answer([Answer::Hang]);
     let reading = || Box::pin(client.txn(Txn::new().put("t", "k", "v").get("t", "k")));
-    let mut stuck = join_all((0..STREAM_SLOTS / 16).map(|_| reading()));
-    while node.script.lock().unwrap().answers.len() == 1 {
-        assert!(futures::poll!(&mut stuck).is_pending());
-        tokio::task::yield_now().await;
+    let mut stuck = Vec::new();
+    for full_streams in 1..=MAX_STREAMS {
+        node.answer([Answer::Hang]);
+        let mut calls = join_all((0..STREAM_SLOTS / 16).map(|_| reading()));
+        while node.script.lock().unwrap().answers.len() == 1 {
+            assert!(futures::poll!(&mut calls).is_pending());
+            tokio::task::yield_now().await;
+        }
+        stuck.push(calls);
+
+        let before = messages(&node).len();
+        assert_eq!(reading().await.unwrap().attempts, 1);
+        let was_streamed = messages(&node).len() > before;
+        assert_eq!(was_streamed, full_streams < MAX_STREAMS);
     }
-    assert_eq!(reading().await.unwrap().attempts, 1);
-    assert!(!messages(&node).is_empty(), "the other calls were streamed");
 }
 
 #[tokio::test]
