@@ -32,11 +32,12 @@ use calamus_disk::ids::{Digest, LogId, PageNumber, TxnId};
 use parking_lot::MutexGuard;
 
 use crate::journal::format::{Frame, FrameKind, Payload};
+use crate::store::patch::{self, MAX_PATCH_BYTES, Patch, Preview};
 use crate::store::record::{Listing, PageDiff, Record, RecordError};
-use crate::store::versions::Image;
+use crate::store::versions::{Content, Image};
 use crate::store::{AppliedState, Counters, Mark, Store, View};
 use crate::tree::alloc::Allocator;
-use crate::tree::btree::ReadError;
+use crate::tree::btree::{PageRef, ReadError};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, checksum};
 use crate::tree::raw;
@@ -147,7 +148,7 @@ impl From<ReadError> for ApplyError {
 
 /// The pages that a record changes, decoded.
 struct Decoded {
-    images: Vec<(PageNumber, Image)>,
+    contents: Vec<(PageNumber, Content)>,
     digest: Digest,
     superblock: Superblock,
 }
@@ -155,7 +156,7 @@ struct Decoded {
 /// The pages of a record that are decoded so far.
 struct Decoding {
     log_id: LogId,
-    images: Vec<(PageNumber, Image)>,
+    contents: Vec<(PageNumber, Content)>,
     digest: Digest,
     superblock: Option<Superblock>,
 }
@@ -164,8 +165,28 @@ impl Decoding {
     /// Adds a freed page, whose checksum was `old`.
     #[inline]
     fn add_free(&mut self, number: PageNumber, old: u64) {
-        self.digest = self.digest.replace(number, old, 0);
-        self.images.push((number, Image::Free));
+        self.add(number, Image::Free.into(), old, 0);
+    }
+
+    /// Adds a page whose checksum has changed from `old` to `new`.
+    #[inline]
+    fn add(&mut self, number: PageNumber, content: Content, old: u64, new: u64) {
+        self.digest = self.digest.replace(number, old, new);
+        self.contents.push((number, content));
+    }
+
+    /// Compares the leader's checksum of a page with the one `found` here.
+    #[inline]
+    fn verify(&self, page: PageNumber, expected: u64, found: u64) -> Result<(), ApplyError> {
+        if expected == found {
+            return Ok(());
+        }
+        Err(ApplyError::PageDiffers {
+            log_id: self.log_id,
+            page,
+            expected,
+            found,
+        })
     }
 
     /// Verifies and adds a changed page, whose checksum was `old`. Prefetches `next`.
@@ -180,22 +201,14 @@ impl Decoding {
         let log_id = self.log_id;
         let expected = page.checksum();
         let found = checksum::compute_before(number, &page, next);
-        if expected != found {
-            return Err(ApplyError::PageDiffers {
-                log_id,
-                page: number,
-                expected,
-                found,
-            });
-        }
+        self.verify(number, expected, found)?;
 
         if number == PageNumber(0) {
             let superblock = Superblock::decode(&page)
                 .map_err(|what| explain_superblock(log_id, &page, what))?;
             self.superblock = Some(superblock);
         }
-        self.digest = self.digest.replace(number, old, expected);
-        self.images.push((number, Image::Page(page)));
+        self.add(number, Image::Page(page).into(), old, expected);
         Ok(())
     }
 
@@ -217,7 +230,7 @@ impl Decoding {
             return Err(ApplyError::Record { log_id, source });
         };
         Ok(Decoded {
-            images: self.images,
+            contents: self.contents,
             digest: self.digest,
             superblock,
         })
@@ -361,9 +374,9 @@ impl Store {
 
         let decoded = self.decode_pages(log_id, &record, bytes, &applied, superblock.page_count)?;
         let last_txn = record.header.last_txn;
-        let mut pages = Vec::with_capacity(decoded.images.len());
-        for (number, image) in decoded.images {
-            self.versions.push(number, last_txn, image);
+        let mut pages = Vec::with_capacity(decoded.contents.len());
+        for (number, content) in decoded.contents {
+            self.versions.push_content(number, last_txn, content);
             pages.push(number);
         }
         applied.txn_id = last_txn;
@@ -397,7 +410,7 @@ impl Store {
         let changed_pages = record.full.len() + record.diffs.len() + record.freed.len();
         let mut decoding = Decoding {
             log_id,
-            images: Vec::with_capacity(changed_pages),
+            contents: Vec::with_capacity(changed_pages),
             digest: applied.digest,
             superblock: None,
         };
@@ -432,14 +445,16 @@ impl Store {
 
     /// Starts to load the pages of `diffs` into the CPU cache, and returns `diffs`.
     #[inline]
-    fn prefetched<'d>(&self, diffs: &'d [PageDiff]) -> &'d [PageDiff] {
+    fn prefetched<'d>(&self, diffs: &'d [PageDiff], record: &[u8]) -> &'d [PageDiff] {
         for diff in diffs {
-            self.versions.prefetch(diff.page);
+            let lines = patch::lines(diff.encoded_in(record));
+            self.versions.prefetch(diff.page, lines);
         }
         diffs
     }
 
-    /// Patches copies of the pages as of `snapshot`.
+    /// Decodes the diffs against the pages as of `snapshot`. A small diff to a page in memory stays
+    /// a patch, and any other changes a copy. Both are verified here, before anything is published.
     fn decode_diffs(
         &self,
         decoding: &mut Decoding,
@@ -452,14 +467,27 @@ impl Store {
         let mut bases = record
             .diffs
             .chunks(PREFETCH_PAGES)
-            .flat_map(|group| self.prefetched(group))
+            .flat_map(|group| self.prefetched(group, bytes))
             .map(|diff| (diff, self.page_at(diff.page, snapshot)))
             .peekable();
+        let mut preview = Preview::new();
         while let Some((diff, base)) = bases.next() {
             let base = base?;
-            let mut page = raw::shared_copy(&base);
-            diff.patch(bytes, Arc::get_mut(&mut page).expect("not shared yet"));
             let old = base.checksum();
+            let encoded = diff.encoded_in(bytes);
+            // The superblock is decoded from the whole page.
+            let stays_a_patch = encoded.len() <= MAX_PATCH_BYTES && diff.page != PageNumber(0);
+            if stays_a_patch && let PageRef::Version(base) = base {
+                let patch = Patch::from_encoded(encoded);
+                preview.show(&base, &patch);
+                let new = self.versions.checksum_after(diff.page, &base, &preview);
+                decoding.verify(diff.page, preview.page.checksum(), new)?;
+                decoding.add(diff.page, Content::patched(base, patch), old, new);
+                continue;
+            }
+
+            let mut page = raw::shared_copy(&base);
+            diff.patch(bytes, raw::unshared(&mut page));
             let next = bases.peek().and_then(|(_, next)| next.as_deref().ok());
             decoding.add_page(diff.page, page, old, next)?;
         }

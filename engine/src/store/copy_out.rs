@@ -1,5 +1,7 @@
 //! Reads frames and raw pages for peers and backups, and registers the damage that it meets.
 
+use std::io::ErrorKind;
+
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex, PageNumber};
 
@@ -22,6 +24,28 @@ impl Store {
             self.note_damage(error);
         }
         frames
+    }
+
+    /// A patch hashes only the bytes that it changes, so it misses a bit that has flipped in memory.
+    /// This hashes the whole version before it goes into a file.
+    pub(crate) fn verify_if_patched(
+        &self,
+        number: PageNumber,
+        page: &Page,
+    ) -> Result<(), StorageError> {
+        if !self.versions.was_patched(number) || checksum::verify(number, page) {
+            return Ok(());
+        }
+        let why = format!(
+            "page {number} was damaged in memory, and was not written. Check the machine's memory, \
+             and restart to rebuild the page from the journal"
+        );
+        Err(StorageError::with_kind(
+            &self.data.path(),
+            "write",
+            ErrorKind::InvalidData,
+            why,
+        ))
     }
 
     /// Registers the damaged frame that a journal error names, if any.
@@ -90,7 +114,10 @@ impl Store {
         let reader = self.readers.open();
         if let Some(image) = self.versions.newest_at(number, reader.txn_id()) {
             match image {
-                Image::Page(page) => bytes.copy_from_slice(page.bytes()),
+                Image::Page(page) => {
+                    self.verify_if_patched(number, &page)?;
+                    bytes.copy_from_slice(page.bytes());
+                }
                 Image::Free => bytes.fill(0),
             }
             return Ok(reader.state().applied.log_id);

@@ -13,7 +13,8 @@
 //! | --- | --- |
 //! | `record` | the bytes that describe one batch |
 //! | `apply` | staged batches, and applying committed frames |
-//! | `versions` | which content of a page each reader sees |
+//! | `versions`, `patch` | which content of a page each reader sees |
+//! | `readers` | the registry of open snapshots |
 //! | `data_file`, `page_tables`, `eviction`, `damage` | verified reads and writes of pages |
 //! | `copy_out` | frames and raw pages for peers and backups |
 //! | `new_file` | fills and verifies a data file during a restore or seeding |
@@ -58,6 +59,8 @@ mod marks;
 pub mod meta;
 mod new_file;
 mod page_tables;
+pub(crate) mod patch;
+mod readers;
 pub mod record;
 pub mod slots;
 pub mod versions;

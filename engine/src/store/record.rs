@@ -54,7 +54,8 @@ use bytes::{Bytes, BytesMut};
 use calamus_disk::ids::{Digest, NEVER_REACHED, PageNumber, Timeline, TxnId};
 use calamus_disk::le::{u16_at, u32_at, u64_at, u128_at};
 
-use crate::store::AppliedState;
+pub use crate::store::patch::RANGE_HEADER_BYTES;
+use crate::store::{AppliedState, patch};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page};
 
@@ -62,8 +63,6 @@ use crate::tree::page::{PAGE_BYTES, Page};
 pub const RECORD_HEADER_BYTES: usize = 104;
 /// The size of a diff's header, in bytes.
 pub const DIFF_HEADER_BYTES: usize = 8;
-/// The size of a range's header, in bytes.
-pub const RANGE_HEADER_BYTES: usize = 4;
 
 const MAGIC: [u8; 4] = *b"CREC";
 const FORMAT_VERSION: u16 = 2;
@@ -212,13 +211,12 @@ impl PageDiff {
     /// Copies the changed bytes into `page`. `record` must be the bytes that this diff was decoded
     /// from.
     pub(crate) fn patch(&self, record: &[u8], page: &mut Page) {
-        let mut rest = &record[self.encoded.clone()];
-        while let Some((header, body)) = rest.split_at_checked(RANGE_HEADER_BYTES) {
-            let offset = usize::from(u16_at(header, 0));
-            let length = usize::from(u16_at(header, 2));
-            page.bytes_mut()[offset..offset + length].copy_from_slice(&body[..length]);
-            rest = &body[length..];
-        }
+        patch::apply(self.encoded_in(record), page);
+    }
+
+    /// The ranges with their headers. `record` is as for [`Self::patch`].
+    pub(super) fn encoded_in<'r>(&self, record: &'r [u8]) -> &'r [u8] {
+        &record[self.encoded.clone()]
     }
 }
 

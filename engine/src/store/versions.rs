@@ -1,4 +1,4 @@
-//! Page versions and the registry of readers: which content of a page each snapshot sees.
+//! Page versions: which content of a page each snapshot sees.
 //!
 //! A page never changes its number. A batch that modifies it creates a *version*: the whole page as
 //! of the batch's last txn id. A reader at snapshot `s` uses the newest version at or below `s`, or
@@ -11,32 +11,35 @@
 //! - Staged versions are newer than every snapshot, so only the open batch sees them. Dropping them
 //!   requires the batch lock.
 //!
-//! # The registry
+//! # Patches
 //!
-//! A reader registers and unregisters under the lock of its thread's lane (see `lanes.rs`).
-//! Publishing a state locks all lanes. So a reader either opens first and is counted, or opens
-//! later and sees the new state. Hence *a snapshot is registered before any version that it needs
-//! can be dropped*. Registering the checkpointer and expiring readers also lock all lanes.
+//! Most versions are replaced before any snapshot reads them, so a small change does not copy its
+//! page. Its version starts as a `Patch` and a reference to the page before it. When the change is
+//! applied, [`VersionTable::prune`] drops the older version unless a snapshot sees it. That usually
+//! leaves one reference, and the patch is written into the page *in place*.
 //!
-//! The first reader in a lane after a publication allocates that lane's own `Arc` of the state, so
-//! lanes share no reference count. Apart from that, opening a reader allocates only when the lane
-//! needs another slot.
+//! No reader can see a page change. The older version holds a reference while a snapshot needs it,
+//! and so does every reader, batch or checkpoint that has fetched the page. A shared page is copied
+//! before it is patched. The same happens if the new version is read before it is applied, so a
+//! reader waits for one page at most, and dropping a staged version has nothing to undo.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
-use std::panic::Location;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use calamus_disk::ids::{PageNumber, TxnId};
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use smallvec::SmallVec;
 
-use crate::store::lanes::{AllLanes, Lane, Lanes};
+use crate::store::patch::{Patch, Preview};
+use crate::tree::page::lines::Lines;
+use crate::tree::page::sums::PageSums;
 use crate::tree::page::{PAGE_BYTES, Page};
+use crate::tree::raw;
 
 pub use crate::store::page_tables::PageBits;
+pub use crate::store::readers::{ReaderInfo, Readers, Registration};
 
 const SHARDS: usize = 64;
 
@@ -61,7 +64,7 @@ impl Image {
 
     fn bytes(&self) -> usize {
         // The entry and its share of the table, measured roughly; a page's content dominates.
-        const OVERHEAD: usize = 64;
+        const OVERHEAD: usize = 96;
         match self {
             Self::Page(_) => PAGE_BYTES + OVERHEAD,
             Self::Free => OVERHEAD,
@@ -69,9 +72,90 @@ impl Image {
     }
 }
 
+/// The content of a version. With a patch, it counts as a whole page, which a read may make it.
+#[derive(Clone)]
+pub(crate) struct Content {
+    image: Image,
+    /// The change that `image` still lacks.
+    patch: Option<Patch>,
+}
+
+impl From<Image> for Content {
+    fn from(image: Image) -> Self {
+        Self { image, patch: None }
+    }
+}
+
+impl Content {
+    /// `base` after `patch`, which includes the new checksum.
+    pub(crate) fn patched(base: Arc<Page>, patch: Patch) -> Self {
+        Self {
+            image: Image::Page(base),
+            patch: Some(patch),
+        }
+    }
+
+    /// Writes the patch into the page, or into a copy if the page is shared.
+    fn complete(&mut self) {
+        if let Some(patch) = self.patch.take()
+            && let Image::Page(page) = &mut self.image
+        {
+            patch.apply_to(raw::unshared(page));
+        }
+    }
+
+    fn to_image(&self) -> Image {
+        let mut copy = self.clone();
+        copy.complete();
+        copy.image
+    }
+}
+
 struct Version {
     txn_id: TxnId,
-    image: Image,
+    content: Content,
+}
+
+/// What the table knows of one page.
+#[derive(Default)]
+struct History {
+    /// Ascending by txn id. Most pages have one version, and a second while it is replaced. These
+    /// are inline, which saves a cache miss.
+    versions: SmallVec<[Version; 2]>,
+    /// The sums after the last patch. Their checksum tells whether they still describe the page.
+    sums: Option<Box<PageSums>>,
+}
+
+impl History {
+    /// The place of the newest version at or below `snapshot`.
+    fn place_at(&self, snapshot: TxnId) -> Option<usize> {
+        self.versions
+            .iter()
+            .rposition(|version| version.txn_id <= snapshot)
+    }
+
+    /// Drops the versions for which `gone(txn id, next version's txn id)` is true. Returns their
+    /// bytes.
+    fn drop_if(&mut self, mut gone: impl FnMut(TxnId, Option<TxnId>) -> bool) -> usize {
+        let versions = &mut self.versions;
+        let mut kept = 0;
+        let mut freed = 0;
+        for place in 0..versions.len() {
+            // Compacts in place. Entries after `place` have not moved yet.
+            let next = versions.get(place + 1).map(|next| next.txn_id);
+            if gone(versions[place].txn_id, next) {
+                freed += versions[place].content.image.bytes();
+            } else {
+                versions.swap(kept, place);
+                kept += 1;
+            }
+        }
+        versions.truncate(kept);
+        if kept == 1 {
+            versions.shrink_to_fit();
+        }
+        freed
+    }
 }
 
 /// Page numbers are dense: a multiplication spreads them well enough.
@@ -96,9 +180,7 @@ impl Hasher for PageHasher {
     }
 }
 
-/// Most pages have one version, and a second while it is replaced. These are inline, which saves a
-/// cache miss.
-type Shard = HashMap<PageNumber, SmallVec<[Version; 2]>, BuildHasherDefault<PageHasher>>;
+type Shard = HashMap<PageNumber, History, BuildHasherDefault<PageHasher>>;
 
 /// Versions by page, ascending by txn id.
 pub struct VersionTable {
@@ -136,23 +218,88 @@ impl VersionTable {
             return None;
         }
         let shard = self.shard(number).read();
-        let versions = shard.get(&number)?;
-        versions
-            .iter()
-            .rev()
-            .find(|version| version.txn_id <= snapshot)
-            .map(|version| version.image.clone())
+        let history = shard.get(&number)?;
+        let content = &history.versions[history.place_at(snapshot)?].content;
+        if content.patch.is_none() {
+            return Some(content.image.clone());
+        }
+        drop(shard);
+        self.complete_at(number, snapshot)
     }
 
-    /// Starts to load the newest version into the CPU cache. A lookup would wait for its reference
-    /// count.
-    pub(crate) fn prefetch(&self, number: PageNumber) {
+    /// Like [`Self::newest_at`], for a version that is still a patch.
+    #[cold]
+    fn complete_at(&self, number: PageNumber, snapshot: TxnId) -> Option<Image> {
+        let mut shard = self.shard(number).write();
+        let history = shard.get_mut(&number)?;
+        let place = history.place_at(snapshot)?;
+        let content = &mut history.versions[place].content;
+        content.complete();
+        Some(content.image.clone())
+    }
+
+    /// Starts to load what a change to `lines` of the newest version needs into the CPU cache. A
+    /// lookup would wait for the reference count.
+    pub(crate) fn prefetch(&self, number: PageNumber, lines: Lines) {
         let shard = self.shard(number).read();
-        let newest = shard.get(&number).and_then(|versions| versions.last());
-        if let Some(version) = newest
-            && let Image::Page(page) = &version.image
+        let Some(history) = shard.get(&number) else {
+            return;
+        };
+        if let Some(version) = history.versions.last()
+            && let Image::Page(page) = &version.content.image
         {
-            crate::tree::raw::prefetch_addresses(page);
+            // The processor itself follows a longer run.
+            for line in lines.iter().take(16) {
+                raw::prefetch_line(page, line);
+            }
+        }
+        if let Some(sums) = &history.sums {
+            sums.prefetch();
+        }
+    }
+
+    /// The checksum that `base` will have after the patch in `preview`. Only the first of a series
+    /// of patches reads the whole page.
+    pub(crate) fn checksum_after(&self, number: PageNumber, base: &Page, preview: &Preview) -> u64 {
+        let update = |sums: &mut PageSums| {
+            sums.replace(number, base, &preview.page, preview.lines);
+            sums.checksum()
+        };
+        let mut shard = self.shard(number).write();
+        let Some(history) = shard.get_mut(&number) else {
+            return update(&mut PageSums::of(number, base));
+        };
+        let sums = history.sums.get_or_insert_with(|| {
+            self.bytes
+                .fetch_add(size_of::<PageSums>(), Ordering::Relaxed);
+            Box::new(PageSums::of(number, base))
+        });
+        if sums.checksum() != base.checksum() {
+            **sums = PageSums::of(number, base);
+        }
+        update(sums)
+    }
+
+    /// Whether a checksum of the page may have been found without reading all of its bytes.
+    pub(crate) fn was_patched(&self, number: PageNumber) -> bool {
+        let shard = self.shard(number).read();
+        shard
+            .get(&number)
+            .is_some_and(|history| history.sums.is_some())
+    }
+
+    /// Flips a bit of every patched page, as faulty memory would.
+    #[cfg(test)]
+    pub(crate) fn damage_patched_pages(&self, offset: usize) {
+        for shard in &self.shards {
+            for history in shard.write().values_mut() {
+                if history.sums.is_some()
+                    && let Some(version) = history.versions.last_mut()
+                    && let Image::Page(page) = &mut version.content.image
+                {
+                    raw::unshared(page).bytes_mut()[offset] ^= 1;
+                }
+            }
         }
     }
 
@@ -161,42 +308,37 @@ impl VersionTable {
     /// # Panics
     /// If the page already has a version at or above `txn_id`.
     pub fn push(&self, number: PageNumber, txn_id: TxnId, image: Image) {
-        self.bytes.fetch_add(image.bytes(), Ordering::Relaxed);
+        self.push_content(number, txn_id, image.into());
+    }
+
+    /// Like [`Self::push`], for a version that may be a patch.
+    pub(crate) fn push_content(&self, number: PageNumber, txn_id: TxnId, content: Content) {
+        self.bytes
+            .fetch_add(content.image.bytes(), Ordering::Relaxed);
         let mut shard = self.shard(number).write();
-        let versions = shard.entry(number).or_default();
-        if let Some(last) = versions.last() {
-            assert!(
+        let versions = &mut shard.entry(number).or_default().versions;
+        match versions.last() {
+            Some(last) => assert!(
                 last.txn_id < txn_id,
                 "page {number} has version {} and gets {txn_id}",
                 last.txn_id
-            );
+            ),
+            None => self.present.insert(number),
         }
-        versions.push(Version { txn_id, image });
-        self.present.insert(number);
+        versions.push(Version { txn_id, content });
     }
 
-    /// Drops the versions for which `gone(txn id, next version's txn id)` is true.
-    fn drop_if(&self, number: PageNumber, mut gone: impl FnMut(TxnId, Option<TxnId>) -> bool) {
+    /// Drops the versions whose txn id is `gone`.
+    fn drop_if(&self, number: PageNumber, gone: impl Fn(TxnId) -> bool) {
         let mut shard = self.shard(number).write();
-        let Some(versions) = shard.get_mut(&number) else {
+        let Some(history) = shard.get_mut(&number) else {
             return;
         };
-        let mut kept = 0;
-        let mut freed = 0;
-        for place in 0..versions.len() {
-            // Compacts in place. Entries after `place` have not moved yet.
-            let next = versions.get(place + 1).map(|next| next.txn_id);
-            if gone(versions[place].txn_id, next) {
-                freed += versions[place].image.bytes();
-            } else {
-                versions.swap(kept, place);
-                kept += 1;
+        let mut freed = history.drop_if(|version, _| gone(version));
+        if history.versions.is_empty() {
+            if history.sums.is_some() {
+                freed += size_of::<PageSums>();
             }
-        }
-        versions.truncate(kept);
-        if kept == 1 {
-            versions.shrink_to_fit();
-        } else if kept == 0 {
             shard.remove(&number);
             self.present.remove(number);
         }
@@ -205,18 +347,22 @@ impl VersionTable {
 
     /// Drops a staged version that will never be applied.
     pub fn drop_version(&self, number: PageNumber, txn_id: TxnId) {
-        self.drop_if(number, |version, _| version == txn_id);
+        self.drop_if(number, |version| version == txn_id);
     }
 
     /// Drops the versions at or below `txn_id`, after a checkpoint has written that state.
     pub fn drop_up_to(&self, number: PageNumber, txn_id: TxnId) {
-        self.drop_if(number, |version, _| version <= txn_id);
+        self.drop_if(number, |version| version <= txn_id);
     }
 
     /// Drops the versions that none of `snapshots` (ascending) sees and that are not the newest
-    /// applied.
+    /// applied. Then completes the applied version, if it is a patch.
     pub fn prune(&self, number: PageNumber, applied: TxnId, snapshots: &[TxnId]) {
-        self.drop_if(number, |version, next| match next {
+        let mut shard = self.shard(number).write();
+        let Some(history) = shard.get_mut(&number) else {
+            return;
+        };
+        let freed = history.drop_if(|version, next| match next {
             Some(next) if next <= applied => {
                 // Seen by snapshots in version..next.
                 let first = snapshots.partition_point(|snapshot| *snapshot < version);
@@ -226,6 +372,10 @@ impl VersionTable {
             }
             _ => false,
         });
+        self.bytes.fetch_sub(freed, Ordering::Relaxed);
+        if let Some(place) = history.place_at(applied) {
+            history.versions[place].content.complete();
+        }
     }
 
     /// All versions of a page, the oldest first.
@@ -235,8 +385,8 @@ impl VersionTable {
         shard
             .get(&number)
             .into_iter()
-            .flatten()
-            .map(|version| version.image.clone())
+            .flat_map(|history| &history.versions)
+            .map(|version| version.content.to_image())
             .collect()
     }
 
@@ -245,13 +395,9 @@ impl VersionTable {
     pub fn collect_at(&self, snapshot: TxnId) -> Vec<(PageNumber, Image)> {
         let mut found = Vec::new();
         for shard in &self.shards {
-            for (number, versions) in shard.read().iter() {
-                if let Some(version) = versions
-                    .iter()
-                    .rev()
-                    .find(|version| version.txn_id <= snapshot)
-                {
-                    found.push((*number, version.image.clone()));
+            for (number, history) in shard.read().iter() {
+                if let Some(place) = history.place_at(snapshot) {
+                    found.push((*number, history.versions[place].content.to_image()));
                 }
             }
         }
@@ -269,350 +415,5 @@ impl VersionTable {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.shards.iter().all(|shard| shard.read().is_empty())
-    }
-}
-
-/// The registry of open readers. `S` is the state that a snapshot sees.
-pub struct Readers<S> {
-    lanes: Lanes<LaneReaders<S>>,
-    /// Changed only while all lanes are locked. A new reader copies it under its own lane's lock.
-    newest: Mutex<Arc<Publication<S>>>,
-}
-
-/// A state that was published.
-struct Publication<S> {
-    txn_id: TxnId,
-    /// Orders publications. Txn ids cannot, because a frame that changes nothing republishes the
-    /// same id.
-    publication: u64,
-    state: Arc<S>,
-}
-
-/// The readers of a lane.
-struct LaneReaders<S> {
-    /// This lane's copy of the newest state. A publication clears it, and the next reader fills it.
-    published: Option<Arc<Publication<S>>>,
-    slots: Vec<ReaderSlot<S>>,
-    free: Vec<usize>,
-}
-
-struct ReaderSlot<S> {
-    expired: Arc<AtomicBool>,
-    reader: Option<OpenReader<S>>,
-}
-
-struct OpenReader<S> {
-    published: Arc<Publication<S>>,
-    opened: Instant,
-    place: &'static Location<'static>,
-    checkpointer: bool,
-}
-
-/// Describes an open reader, for status and error messages.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub struct ReaderInfo {
-    /// The snapshot.
-    pub txn_id: TxnId,
-    /// How long it has been open.
-    pub age: Duration,
-    /// The line of code that opened it.
-    pub place: &'static Location<'static>,
-    /// Whether it has been expired, but not yet dropped.
-    pub expired: bool,
-}
-
-/// A registered snapshot. Dropping it unregisters the snapshot.
-pub struct Registration<S> {
-    lane: Arc<Lane<LaneReaders<S>>>,
-    slot: usize,
-    published: Arc<Publication<S>>,
-    expired: Arc<AtomicBool>,
-}
-
-impl<S> Registration<S> {
-    /// The snapshot's state.
-    pub fn state(&self) -> &Arc<S> {
-        &self.published.state
-    }
-
-    /// The snapshot.
-    #[inline]
-    pub fn txn_id(&self) -> TxnId {
-        self.published.txn_id
-    }
-
-    /// Whether the snapshot has expired for lack of memory. Its versions may be gone.
-    #[inline]
-    pub fn is_expired(&self) -> bool {
-        self.expired.load(Ordering::Acquire)
-    }
-}
-
-impl<S> Clone for Registration<S> {
-    /// Registers another reader of the same snapshot. It inherits expiry, which the lane's lock
-    /// keeps stable.
-    #[track_caller]
-    fn clone(&self) -> Self {
-        let mut local = self.lane.lock();
-        let other = local.register(&self.lane, self.published.clone(), false);
-        other.expired.store(self.is_expired(), Ordering::Release);
-        other
-    }
-}
-
-impl<S> Drop for Registration<S> {
-    fn drop(&mut self) {
-        let mut local = self.lane.lock();
-        let reader = local.slots[self.slot].reader.take();
-        local.free.push(self.slot);
-        drop(local);
-        assert!(reader.is_some(), "a registered reader's slot is empty");
-    }
-}
-
-impl<S> LaneReaders<S> {
-    #[track_caller]
-    fn register(
-        &mut self,
-        lane: &Arc<Lane<Self>>,
-        published: Arc<Publication<S>>,
-        checkpointer: bool,
-    ) -> Registration<S> {
-        let place = Location::caller();
-        let number = self.take_free_slot();
-        let slot = &mut self.slots[number];
-        slot.expired.store(false, Ordering::Release);
-        slot.reader = Some(OpenReader {
-            published: published.clone(),
-            opened: Instant::now(),
-            place,
-            checkpointer,
-        });
-        Registration {
-            lane: lane.clone(),
-            slot: number,
-            published,
-            expired: slot.expired.clone(),
-        }
-    }
-
-    /// The number of an unoccupied slot. Adds a slot if there is none.
-    fn take_free_slot(&mut self) -> usize {
-        if let Some(number) = self.free.pop() {
-            return number;
-        }
-        self.slots.push(ReaderSlot {
-            expired: Arc::default(),
-            reader: None,
-        });
-        self.slots.len() - 1
-    }
-
-    fn readers(&self) -> impl Iterator<Item = ReaderRef<'_, S>> {
-        self.slots.iter().filter_map(|slot| {
-            Some(ReaderRef {
-                expired: &slot.expired,
-                reader: slot.reader.as_ref()?,
-            })
-        })
-    }
-}
-
-/// An occupied slot.
-struct ReaderRef<'a, S> {
-    expired: &'a AtomicBool,
-    reader: &'a OpenReader<S>,
-}
-
-impl<S> ReaderRef<'_, S> {
-    fn txn_id(&self) -> TxnId {
-        self.reader.published.txn_id
-    }
-
-    fn is_live(&self) -> bool {
-        !self.expired.load(Ordering::Acquire)
-    }
-
-    fn order(&self) -> (u64, Instant) {
-        (self.reader.published.publication, self.reader.opened)
-    }
-
-    fn info(&self) -> ReaderInfo {
-        let OpenReader { opened, place, .. } = self.reader;
-        ReaderInfo {
-            txn_id: self.txn_id(),
-            age: opened.elapsed(),
-            place,
-            expired: !self.is_live(),
-        }
-    }
-}
-
-/// Every reader but the checkpointer.
-fn readers<'a, S>(
-    lanes: &'a AllLanes<'_, LaneReaders<S>>,
-) -> impl Iterator<Item = ReaderRef<'a, S>> {
-    lanes
-        .iter()
-        .flat_map(LaneReaders::readers)
-        .filter(|entry| !entry.reader.checkpointer)
-}
-
-impl<S> Readers<S> {
-    /// A registry whose first snapshots show `state`.
-    pub fn new(txn_id: TxnId, state: Arc<S>) -> Self {
-        let newest = Mutex::new(Arc::new(Publication {
-            txn_id,
-            publication: 0,
-            state,
-        }));
-        Self {
-            lanes: Lanes::new(|| LaneReaders {
-                published: None,
-                slots: Vec::new(),
-                free: Vec::new(),
-            }),
-            newest,
-        }
-    }
-
-    /// Publishes `state` to new readers. Returns the unexpired snapshots in use, ascending.
-    ///
-    /// # Panics
-    /// If the txn id decreases.
-    pub fn publish(&self, txn_id: TxnId, state: Arc<S>) -> Vec<TxnId> {
-        let mut lanes = self.lanes.lock_all();
-        {
-            let mut newest = self.newest.lock();
-            assert!(
-                txn_id >= newest.txn_id,
-                "the applied txn id goes back from {} to {txn_id}",
-                newest.txn_id
-            );
-            *newest = Arc::new(Publication {
-                txn_id,
-                publication: newest.publication + 1,
-                state,
-            });
-        }
-        for local in lanes.iter_mut() {
-            local.published = None;
-        }
-        let live = lanes
-            .iter()
-            .flat_map(LaneReaders::readers)
-            .filter(ReaderRef::is_live);
-        let mut snapshots: Vec<TxnId> = live.map(|entry| entry.txn_id()).collect();
-        drop(lanes);
-        snapshots.sort_unstable();
-        snapshots.dedup();
-        snapshots
-    }
-
-    /// The state that new readers see.
-    pub fn newest(&self) -> Arc<S> {
-        self.newest.lock().state.clone()
-    }
-
-    /// Registers a reader of the newest state.
-    #[track_caller]
-    pub fn open(&self) -> Registration<S> {
-        let lane = self.lanes.mine();
-        let mut local = lane.lock();
-        let published = local.published.get_or_insert_with(|| {
-            let newest = self.newest.lock();
-            Arc::new(Publication {
-                txn_id: newest.txn_id,
-                publication: newest.publication,
-                state: newest.state.clone(),
-            })
-        });
-        let published = published.clone();
-        local.register(lane, published, false)
-    }
-
-    /// The newest snapshot that a checkpoint may write.
-    fn reachable(&self, lanes: &AllLanes<'_, LaneReaders<S>>) -> Option<Arc<Publication<S>>> {
-        let Some(oldest) = readers(lanes).min_by_key(ReaderRef::order) else {
-            return Some(self.newest.lock().clone());
-        };
-        let live = readers(lanes).any(|entry| entry.txn_id() == oldest.txn_id() && entry.is_live());
-        if !live {
-            return None;
-        }
-        Some(oldest.reader.published.clone())
-    }
-
-    /// Registers the checkpointer at the oldest reader's snapshot, or at the newest state if no
-    /// reader is open.
-    ///
-    /// Returns `None` while the oldest reader is expired but not dropped. Its mapped pages must not
-    /// be overwritten, and its own snapshot is incomplete because some of its versions are gone.
-    #[track_caller]
-    pub fn open_for_checkpoint(&self) -> Option<Registration<S>> {
-        let mut lanes = self.lanes.lock_all();
-        let published = self.reachable(&lanes)?;
-        let (lane, local) = lanes.mine();
-        Some(local.register(lane, published, true))
-    }
-
-    /// Where [`Self::open_for_checkpoint`] would register.
-    pub fn checkpoint_snapshot(&self) -> Option<Arc<S>> {
-        self.reachable(&self.lanes.lock_all())
-            .map(|published| published.state.clone())
-    }
-
-    /// The readers that block checkpoints, oldest first.
-    fn blockers<'a>(
-        &self,
-        lanes: &'a AllLanes<'_, LaneReaders<S>>,
-        checkpointed: TxnId,
-    ) -> Vec<ReaderRef<'a, S>> {
-        let newest = self.newest.lock().txn_id;
-        let held_back =
-            |entry: &ReaderRef<'_, S>| entry.txn_id() <= checkpointed && entry.txn_id() < newest;
-        let mut blockers: Vec<_> = readers(lanes).filter(held_back).collect();
-        blockers.sort_unstable_by_key(ReaderRef::order);
-        blockers
-    }
-
-    /// A reader that blocks checkpoints: its snapshot is at or below `checkpointed`, and older than
-    /// the newest state. Prefers an unexpired reader.
-    pub fn in_the_way(&self, checkpointed: TxnId) -> Option<ReaderInfo> {
-        let lanes = self.lanes.lock_all();
-        let blockers = self.blockers(&lanes, checkpointed);
-        blockers
-            .iter()
-            .find(|entry| entry.is_live())
-            .or(blockers.first())
-            .map(ReaderRef::info)
-    }
-
-    /// Expires all readers that block checkpoints, and returns the newly expired readers.
-    pub fn expire_in_the_way(&self, checkpointed: TxnId) -> Vec<ReaderInfo> {
-        let lanes = self.lanes.lock_all();
-        let blockers = self.blockers(&lanes, checkpointed);
-        let mut newly_expired = Vec::new();
-        for entry in &blockers {
-            let was_expired = entry.expired.swap(true, Ordering::AcqRel);
-            if !was_expired {
-                newly_expired.push(entry.info());
-            }
-        }
-        newly_expired
-    }
-
-    /// The oldest reader.
-    pub fn oldest(&self) -> Option<ReaderInfo> {
-        let lanes = self.lanes.lock_all();
-        readers(&lanes)
-            .min_by_key(ReaderRef::order)
-            .map(|entry| entry.info())
-    }
-
-    /// How many readers are open.
-    pub fn count(&self) -> usize {
-        readers(&self.lanes.lock_all()).count()
     }
 }

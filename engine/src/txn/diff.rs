@@ -2,39 +2,12 @@
 
 use std::ops::Range;
 
-use crate::tree::page::{PAGE_BYTES, Page};
+use crate::tree::page::Page;
+use crate::tree::page::lines::Lines;
 use crate::tree::raw::CACHE_LINE_BYTES;
 
 /// Changed ranges this close are merged, because each range costs a four-byte header.
 const JOIN_BYTES: usize = 8;
-
-/// A set of the 64-byte lines of a page.
-#[derive(Clone, Copy)]
-pub(super) struct Lines(u128);
-
-const _: () = assert!(PAGE_BYTES / CACHE_LINE_BYTES == u128::BITS as usize);
-
-impl Lines {
-    pub(super) const ALL: Self = Self(u128::MAX);
-    /// The line that sealing writes to.
-    pub(super) const CHECKSUM: Self = Self(1);
-
-    /// Adds the lines that overlap a range of bytes.
-    pub(super) fn insert(&mut self, bytes: &Range<usize>) {
-        for line in bytes.start / CACHE_LINE_BYTES..bytes.end.div_ceil(CACHE_LINE_BYTES) {
-            self.0 |= 1 << line;
-        }
-    }
-
-    /// The lines, ascending.
-    pub(super) fn iter(mut self) -> impl Iterator<Item = usize> {
-        std::iter::from_fn(move || {
-            let line = self.0.trailing_zeros();
-            self.0 &= self.0.checked_sub(1)?;
-            Some(line as usize)
-        })
-    }
-}
 
 /// Appends the ascending, disjoint ranges that cover all differences between `old` and `new` in the
 /// `written` lines. Each range of `must` lies within one of them.
@@ -102,6 +75,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::tree::page::PAGE_BYTES;
 
     proptest! {
         #[test]

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | `batch` | the state of a batch; begin, commit, rollback, savepoints |
 //! | `write`, `in_place` | the operations that change trees; write cursors and reserved values |
-//! | `pages` | copy-on-write pages and their undo log |
+//! | `pages`, `dirty` | the changed pages and their undo log; one such page, as a copy or a patch |
 //! | `trees` | the tree of trees, and the trees that a batch has opened |
 //! | `operations` | the operations that the record will list |
 //! | `seal` | turning a batch into a record and staged page versions |
@@ -14,6 +14,7 @@
 
 mod batch;
 mod diff;
+mod dirty;
 mod error;
 mod in_place;
 mod operations;
@@ -29,6 +30,8 @@ mod batch_test;
 mod multi_test;
 #[cfg(test)]
 mod part_test;
+#[cfg(test)]
+mod patch_test;
 #[cfg(test)]
 mod savepoint_test;
 #[cfg(test)]

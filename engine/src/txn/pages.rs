@@ -1,8 +1,8 @@
 //! The pages of an open batch: private copies of the changed pages, on top of the newest staged
 //! state.
 //!
-//! A transaction of small operations may touch any number of pages, and each is copied in full. The
-//! memory limit is therefore checked before every copy, even in the middle of an operation. The
+//! A transaction of small operations may touch any number of pages, and each counts in full. The
+//! memory limit is therefore checked before every page, even in the middle of an operation. The
 //! caller rolls back a transaction that exceeds it. Freed pages are not copied, but each becomes a
 //! page version on every node, so they have their own limit.
 //!
@@ -18,47 +18,18 @@ use std::sync::Arc;
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::diff::Lines;
+use super::dirty::Dirty;
 use crate::store::Store;
 use crate::store::versions::PageHasher;
 use crate::tree::alloc::{self, Allocator, BitmapPages};
 use crate::tree::btree::{PageRef, PageSource, PageStore, ReadError, SplitPolicy};
+use crate::tree::page::lines::Lines;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 use crate::tree::raw;
 
-/// The maximum number of pages that a batch may free: 32 GiB, whose versions take a few hundred
-/// megabytes on each node.
+/// The maximum number of pages that a batch may free: 32 GiB, whose versions take less than a
+/// gigabyte on each node.
 pub const MAX_FREED_PAGES: u64 = 4 << 20;
-
-/// A page that the batch changed.
-#[derive(Clone)]
-pub(super) struct Dirty {
-    pub(super) page: Arc<Page>,
-    /// Allocated in this batch: its record carries a full image.
-    pub(super) fresh: bool,
-    /// The page was in use before this batch, which freed it and allocated it again.
-    pub(super) reallocated: bool,
-    /// The original page, unless that is in the data file.
-    base: Option<Arc<Page>>,
-    /// The lines that may differ from the original.
-    pub(super) written: Lines,
-    /// The undo epoch in which the page was last saved.
-    saved_in: u64,
-}
-
-impl Dirty {
-    /// Whether the undo log is in use, and has not saved the page in this epoch.
-    #[inline]
-    fn is_unsaved_in(&self, undo_epoch: Option<u64>) -> bool {
-        undo_epoch.is_some_and(|epoch| self.saved_in != epoch)
-    }
-
-    /// Returns the whole page for writing. Copies it if the undo log shares it.
-    fn page_mut(&mut self) -> &mut Page {
-        self.written = Lines::ALL;
-        Arc::make_mut(&mut self.page)
-    }
-}
 
 /// An entry of the undo log.
 enum Undo {
@@ -125,7 +96,7 @@ impl Copies {
     /// The original of a dirty page.
     pub(super) fn base_of_dirty(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         let dirty = self.dirty.get(&number);
-        match dirty.and_then(|dirty| dirty.base.as_deref()) {
+        match dirty.and_then(Dirty::base) {
             Some(page) => Ok(PageRef::Mapped(page)),
             None => self.base(number),
         }
@@ -136,16 +107,16 @@ impl Copies {
     /// cache.
     pub(super) fn seal(&mut self, number: PageNumber, next: Option<PageNumber>) -> u64 {
         let next = next.map(|number| (number, &self.dirty[&number]));
+        let next = next.filter(|(_, dirty)| dirty.as_patch().is_none());
         if let Some((next_number, dirty)) = next {
             self.prefetch_original(next_number, dirty);
         }
-        let next_page = next.map(|(_, dirty)| &*dirty.page);
-        let new = checksum::compute_before(number, &self.dirty[&number].page, next_page);
+        let next_page = next.map(|(_, dirty)| dirty.page());
+        let new = checksum::compute_before(number, self.dirty[&number].page(), next_page);
 
         let dirty = self.dirty.get_mut(&number).expect("a dirty page");
-        let page = Arc::make_mut(&mut dirty.page);
-        let old = page.checksum();
-        page.bytes_mut()[..8].copy_from_slice(&new.to_le_bytes());
+        let old = dirty.page().checksum();
+        dirty.set_checksum(new);
         old
     }
 
@@ -155,7 +126,7 @@ impl Copies {
         if dirty.fresh {
             return;
         }
-        let in_memory = dirty.base.as_deref();
+        let in_memory = dirty.base();
         let Some(base) = in_memory.or_else(|| self.store.cached_page(number)) else {
             return;
         };
@@ -181,22 +152,11 @@ impl Copies {
         }
     }
 
-    /// Makes the private copy of a clean page.
-    fn copy(&mut self, number: PageNumber) -> Result<(), ReadError> {
-        self.store.versions.prefetch(number);
-        let (page, base) = match self.base(number)? {
-            PageRef::Version(base) => (raw::shared_copy(&base), Some(base)),
-            PageRef::Mapped(page) => (raw::shared_copy(page), None),
-        };
+    /// Adds a clean page to the dirty ones.
+    fn make_dirty(&mut self, number: PageNumber) -> Result<(), ReadError> {
+        self.store.versions.prefetch(number, Lines::FOR_SEARCH);
+        let dirty = Dirty::of(self.base(number)?, self.last_epoch);
         self.save(number);
-        let dirty = Dirty {
-            page,
-            fresh: false,
-            reallocated: false,
-            base,
-            written: Lines::CHECKSUM,
-            saved_in: self.last_epoch,
-        };
         self.dirty.insert(number, dirty);
         Ok(())
     }
@@ -204,10 +164,8 @@ impl Copies {
     /// Returns a part of a dirty page for writing.
     fn part_mut(&mut self, number: PageNumber, part: Range<usize>) -> &mut [u8] {
         let dirty = self.dirty.get_mut(&number).expect("a dirty page");
-        dirty.written.insert(&part);
         let must_save = dirty.is_unsaved_in(self.undo_epoch);
-        let page = Arc::make_mut(&mut dirty.page);
-        let bytes = &mut page.bytes_mut()[part.clone()];
+        let bytes = dirty.part_mut(part.clone());
         if must_save {
             self.saved_parts.extend_from_slice(bytes);
             self.undo.push(Undo::Part(number, part));
@@ -221,14 +179,9 @@ impl Copies {
         if reallocated && self.undo_epoch.is_some() {
             self.undo.push(Undo::Unfreed(number));
         }
-        let dirty = Dirty {
-            page: Page::shared_zeroed(),
-            fresh: true,
-            reallocated,
-            base: None,
-            written: Lines::ALL,
-            saved_in: self.last_epoch,
-        };
+        let mut dirty = Dirty::zeroed(self.last_epoch);
+        dirty.fresh = true;
+        dirty.reallocated = reallocated;
         self.dirty.insert(number, dirty);
     }
 
@@ -236,32 +189,15 @@ impl Copies {
     /// digest.
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
         self.save(number);
-        let (checksum, fresh, reallocated, base) = match self.dirty.get(&number) {
-            Some(dirty) => (
-                dirty.page.checksum(),
-                dirty.fresh,
-                dirty.reallocated,
-                dirty.base.clone(),
-            ),
-            None => (self.base(number)?.checksum(), false, false, None),
-        };
-        let mut page = Page::shared_zeroed();
-        let bytes = Arc::get_mut(&mut page)
-            .expect("a new page is not shared")
-            .bytes_mut();
-        bytes[..8].copy_from_slice(&checksum.to_le_bytes());
-
-        let dirty = Dirty {
-            page,
-            fresh,
-            reallocated,
-            base,
-            written: Lines::ALL,
-            saved_in: self.last_epoch,
-        };
-        self.dirty.insert(number, dirty);
-        let dirty = self.dirty.get_mut(&number).expect("just inserted");
-        Ok(Arc::get_mut(&mut dirty.page).expect("a new page is not shared"))
+        if let Some(dirty) = self.dirty.get_mut(&number) {
+            dirty.clear();
+        } else {
+            let mut dirty = Dirty::zeroed(self.last_epoch);
+            dirty.set_checksum(self.base(number)?.checksum());
+            self.dirty.insert(number, dirty);
+        }
+        let dirty = self.dirty.get_mut(&number).expect("a dirty page");
+        Ok(dirty.page_mut())
     }
 
     fn remove(&mut self, number: PageNumber) {
@@ -313,10 +249,10 @@ impl Copies {
                     self.dirty.remove(&number);
                 }
                 Undo::Part(number, part) => {
-                    let page = &mut self.dirty.get_mut(&number).expect("a dirty page").page;
+                    let dirty = self.dirty.get_mut(&number).expect("a dirty page");
                     let start = self.saved_parts.len() - part.len();
                     let saved = self.saved_parts.drain(start..);
-                    Arc::make_mut(page).bytes_mut()[part].copy_from_slice(saved.as_slice());
+                    dirty.part_mut(part).copy_from_slice(saved.as_slice());
                 }
                 Undo::Freed(first, count) => {
                     for number in first.0..first.0 + count {
@@ -338,7 +274,7 @@ impl PageSource for Copies {
     #[inline]
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         match self.dirty.get(&number) {
-            Some(dirty) => Ok(PageRef::Mapped(&dirty.page)),
+            Some(dirty) => Ok(PageRef::Mapped(dirty.page())),
             None => self.base(number),
         }
     }
@@ -353,7 +289,7 @@ impl BitmapPages for Copies {
         if self.dirty.contains_key(&number) {
             self.save(number);
         } else {
-            self.copy(number)?;
+            self.make_dirty(number)?;
         }
         let dirty = self.dirty.get_mut(&number).expect("a dirty page");
         Ok(dirty.page_mut())
@@ -362,7 +298,7 @@ impl BitmapPages for Copies {
     fn new_bitmap(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {
         self.insert_fresh(number);
         let dirty = self.dirty.get_mut(&number).expect("just inserted");
-        Ok(Arc::get_mut(&mut dirty.page).expect("a new page is not shared"))
+        Ok(dirty.page_mut())
     }
 }
 
@@ -514,7 +450,7 @@ impl PageStore for BatchPages {
             return Ok(());
         }
         self.check_memory(1)?;
-        self.copies.copy(number)
+        self.copies.make_dirty(number)
     }
 
     fn overwrite(&mut self, number: PageNumber) -> Result<&mut Page, ReadError> {

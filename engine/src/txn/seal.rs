@@ -37,10 +37,10 @@ use super::batch::Batch;
 use super::diff;
 use super::error::BatchError;
 use super::operations::{Pending, PendingValue};
-use super::pages::Dirty;
 use crate::journal::Payload;
+use crate::store::patch::{self, Patch, Preview};
 use crate::store::record::{
-    Counts, DIFF_HEADER_BYTES, RANGE_HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordWriter,
+    Counts, DIFF_HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordWriter,
 };
 use crate::store::record::{OperationKind, ValueRef, write_operation};
 use crate::store::versions::Image;
@@ -48,7 +48,7 @@ use crate::store::{BatchId, StagedBatch};
 use crate::tree::alloc::Compaction;
 use crate::tree::btree::overflow::run_pages;
 use crate::tree::btree::{
-    self, Cursor, PageStore, SettleLimits, SettlePlace, TreeState, ValueLocation,
+    self, Cursor, PageStore, SettleLimits, SettlePlace, Step, TreeState, ValueLocation,
 };
 use crate::tree::page::{PAGE_BYTES, Page};
 
@@ -81,16 +81,11 @@ struct RecordPlan {
 impl RecordPlan {
     /// The size of the record without its names and operations.
     fn bytes(&self) -> usize {
-        let range_bytes: usize = self
-            .ranges
-            .iter()
-            .map(|range| RANGE_HEADER_BYTES + range.len())
-            .sum();
         RECORD_HEADER_BYTES
             + self.freed.len() * 8
             + self.full.len() * (4 + PAGE_BYTES)
             + self.diffs.len() * DIFF_HEADER_BYTES
-            + range_bytes
+            + patch::encoded_bytes(&self.ranges)
     }
 }
 
@@ -218,9 +213,10 @@ impl Batch {
 
             let hints_are_valid = !self.pages.copies.has_freed;
             let found = match put {
-                Some(place) if hints_are_valid => {
-                    btree::locate_at(&self.pages, &state, &pending.key, place)?
-                }
+                Some(place) if hints_are_valid => match self.locate_in_patch(&pending.key, place) {
+                    None => btree::locate_at(&self.pages, &state, &pending.key, place)?,
+                    found => found,
+                },
                 _ => btree::locate(&self.pages, &state, &pending.key)?,
             };
             let (version, location) = found.expect("deleting a key saves its value");
@@ -229,6 +225,13 @@ impl Batch {
             locations.push(Some(location));
         }
         Ok(locations)
+    }
+
+    /// Finds a put whose cell is the patch of its leaf. Reading the leaf would copy it.
+    fn locate_in_patch(&self, key: &[u8], place: Step) -> Option<(TxnId, ValueLocation)> {
+        let (_, patch) = self.pages.copies.dirty.get(&place.page)?.as_patch()?;
+        let (offset, cell) = patch.parts().next()?;
+        btree::locate_in_cell(place.page, offset, cell, key)
     }
 
     /// The parts that hold values, by page. Omits new leaves, which the record contains anyway.
@@ -272,20 +275,53 @@ impl Batch {
             freed: self.pages.copies.freed.runs().collect(),
             digest: self.digest,
         };
+        let mut preview = Preview::new();
         for (place, number) in numbers.iter().copied().enumerate() {
+            let parts_in_page = values.iter().take_while(|part| part.page == number).count();
+            let (in_page, later) = values.split_at(parts_in_page);
+            values = later;
+            if self.plan_patch(&mut plan, number, &mut preview, in_page) {
+                continue;
+            }
             let next = numbers.get(place + 1).copied();
             // Until it is sealed, a copy still has the checksum of its original.
             let copied_from = self.pages.copies.seal(number, next);
-            let parts_in_page = values.iter().take_while(|part| part.page == number).count();
-            let (in_page, later) = values.split_at(parts_in_page);
             self.plan_page(&mut plan, number, copied_from, in_page)?;
-            values = later;
         }
         for number in self.pages.copies.freed.iter() {
             let old = self.old_checksum(number)?;
             plan.digest = plan.digest.replace(number, old, 0);
         }
         Ok(plan)
+    }
+
+    /// Seals and plans a page that is only a patch, from the lines that it touches. Returns `false`
+    /// for any other page.
+    fn plan_patch(
+        &mut self,
+        plan: &mut RecordPlan,
+        number: PageNumber,
+        preview: &mut Preview,
+        values: &[ValuePart],
+    ) -> bool {
+        let dirty = self.pages.copies.dirty.get_mut(&number);
+        let dirty = dirty.expect("a dirty page");
+        let Some((base, patch)) = dirty.as_patch() else {
+            return false;
+        };
+        preview.show(base, patch);
+        let checksum = self.store.versions.checksum_after(number, base, preview);
+        preview.page.set_checksum(checksum);
+        plan.digest = plan.digest.replace(number, base.checksum(), checksum);
+
+        let first = plan.ranges.len();
+        let must = values.iter().map(|part| part.bytes.clone());
+        diff::append_ranges(&mut plan.ranges, base, &preview.page, preview.lines, must);
+        if plan.ranges.len() > first {
+            dirty.set_patch(Patch::of(&preview.page, &plan.ranges[first..]));
+            plan.diffs.push((number, first..plan.ranges.len()));
+        }
+        true
     }
 
     fn plan_page(
@@ -295,20 +331,15 @@ impl Batch {
         copied_from: u64,
         values: &[ValuePart],
     ) -> Result<(), BatchError> {
-        let Dirty {
-            fresh,
-            reallocated,
-            written,
-            ref page,
-            ..
-        } = self.pages.copies.dirty[&number];
-        let old = match (fresh, reallocated) {
+        let dirty = &self.pages.copies.dirty[&number];
+        let page = dirty.page();
+        let old = match (dirty.fresh, dirty.reallocated) {
             (false, _) => copied_from,
             (true, false) => 0,
             (true, true) => self.old_checksum(number)?,
         };
         plan.digest = plan.digest.replace(number, old, page.checksum());
-        if fresh || values.iter().any(|part| part.bytes.len() == PAGE_BYTES) {
+        if dirty.fresh || values.iter().any(|part| part.bytes.len() == PAGE_BYTES) {
             plan.full.push(number);
             return Ok(());
         }
@@ -316,13 +347,10 @@ impl Batch {
         let first = plan.ranges.len();
         let must = values.iter().map(|part| part.bytes.clone());
         let base = self.pages.copies.base_of_dirty(number)?;
-        diff::append_ranges(&mut plan.ranges, &base, page, written, must);
+        diff::append_ranges(&mut plan.ranges, &base, page, dirty.written, must);
         drop(base);
 
-        let size: usize = plan.ranges[first..]
-            .iter()
-            .map(|range| range.len() + RANGE_HEADER_BYTES)
-            .sum();
+        let size = patch::encoded_bytes(&plan.ranges[first..]);
         if size > MAX_DIFF_BYTES {
             plan.ranges.truncate(first);
             plan.full.push(number);
@@ -403,7 +431,7 @@ impl Batch {
     }
 
     fn dirty_page(&self, number: PageNumber) -> &Page {
-        &self.pages.copies.dirty[&number].page
+        self.pages.copies.dirty[&number].page()
     }
 
     fn write_diff(
@@ -417,12 +445,20 @@ impl Batch {
         out.put_u32(number.0 as usize);
         out.put_u16(ranges.len());
         out.put_u16(0);
-        let page = self.dirty_page(number).bytes();
-        for range in ranges {
-            out.put_u16(range.start);
-            out.put_u16(range.len());
+        let mut write_range = |(offset, bytes): (usize, &[u8])| {
+            out.put_u16(offset);
+            out.put_u16(bytes.len());
             places.ranges.push(out.len());
-            out.put(&page[range.clone()]);
+            out.put(bytes);
+        };
+        let dirty = &self.pages.copies.dirty[&number];
+        if let Some((_, patch)) = dirty.as_patch() {
+            patch.parts().for_each(write_range);
+            return;
+        }
+        let page = dirty.page().bytes();
+        for range in ranges {
+            write_range((range.start, &page[range.clone()]));
         }
     }
 
@@ -479,9 +515,11 @@ impl Batch {
         let mut dirty = pages.copies.dirty;
         let mut bytes = payload.bytes().len();
         for number in &numbers {
-            let page = dirty.remove(number).expect("planned pages are dirty").page;
+            let page = dirty.remove(number).expect("planned pages are dirty");
             bytes += PAGE_BYTES;
-            store.versions.push(*number, last_txn, Image::Page(page));
+            store
+                .versions
+                .push_content(*number, last_txn, page.into_content());
         }
         for number in pages.copies.freed.iter() {
             store.versions.push(number, last_txn, Image::Free);

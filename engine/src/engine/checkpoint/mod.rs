@@ -325,7 +325,10 @@ pub(crate) fn write_pages(
             run_start = *number;
         }
         match image {
-            Image::Page(page) => run.push(page.clone()),
+            Image::Page(page) => {
+                store.verify_if_patched(*number, page)?;
+                run.push(page.clone());
+            }
             Image::Free => {
                 run_start = PageNumber(number.0 + 1);
                 if free.end != number.0 {

@@ -140,8 +140,6 @@ fn put_entry<S: PageStore + ?Sized>(
         None => None,
     };
     if let Some(path) = &mut path {
-        // Copying the leaf loads it in one sweep. Searching it first would miss the CPU cache at
-        // every step.
         store.prepare_write(path.leaf().page)?;
         if path.search_leaf(store, key)? {
             let (old_version, payload) = replace_payload(store, tree, path.leaf(), key, value)?;

@@ -76,6 +76,7 @@ pub use insert::{Appended, Edge, Put, append, insert, insert_with_last_leaf, res
 pub use range::{Entries, Range, RangePart, count_range, first_part, prefix_end};
 pub(crate) use remove::is_empty_range;
 pub use remove::{destroy, remove, remove_range};
+pub(crate) use search::locate_in_cell;
 pub use search::{Step, ValueLocation, get, locate, locate_at};
 pub use settle::{SettleLimits, SettlePlace, Settled, key_after_leaf, settle_leaf};
 pub use state::{TreeKind, TreeState};
@@ -239,8 +240,8 @@ pub trait PageStore: PageSource {
     ) -> Result<&mut [u8], ReadError> {
         Ok(&mut self.page_mut(number)?.bytes_mut()[part])
     }
-    /// Announces a write to a page, so that the store can make its copy before the caller reads the
-    /// page.
+    /// Announces a write to a page, so that the store can fetch it once, before the caller reads
+    /// it.
     fn prepare_write(&mut self, _number: PageNumber) -> Result<(), ReadError> {
         Ok(())
     }

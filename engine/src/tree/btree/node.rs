@@ -103,7 +103,7 @@ const _: () = assert!(MAX_KEY_BYTES < OVERFLOW_BIT as usize && PAGE_BYTES <= u16
 pub(crate) struct PageDefect(pub(crate) &'static str);
 
 #[inline]
-fn u16_at(bytes: &[u8; PAGE_BYTES], offset: usize) -> usize {
+fn u16_at(bytes: &[u8], offset: usize) -> usize {
     usize::from(le::u16_at(bytes, offset))
 }
 
@@ -164,6 +164,41 @@ pub(crate) enum CellPayload<'p> {
 }
 
 impl<'p> LeafCell<'p> {
+    /// Parses the cell at `offset`, whose header must lie within `bytes`.
+    #[inline(always)]
+    pub(super) fn parse(bytes: &'p [u8], offset: usize) -> Result<Self, PageDefect> {
+        let key_word = u16_at(bytes, offset);
+        let key_bytes = key_word & !usize::from(OVERFLOW_BIT);
+        let payload_bytes = u16_at(bytes, offset + 2);
+        let key_start = offset + LEAF_CELL_HEADER_BYTES;
+        let payload_offset = key_start + key_bytes;
+        let Some(payload) = bytes.get(payload_offset..payload_offset + payload_bytes) else {
+            return Err(PageDefect("a cell reaches beyond the page"));
+        };
+        let payload = if key_word & usize::from(OVERFLOW_BIT) == 0 {
+            CellPayload::Inline(payload)
+        } else {
+            if payload.len() != REFERENCE_BYTES {
+                return Err(PageDefect("an overflow reference of a wrong length"));
+            }
+            let first = u32_at(payload, 0);
+            let length = u32_at(payload, 4);
+            if length as usize > super::MAX_VALUE_BYTES || length as usize <= REFERENCE_BYTES {
+                return Err(PageDefect(
+                    "an overflow reference with an impossible length",
+                ));
+            }
+            CellPayload::Overflow(PageNumber(first), length)
+        };
+        let version = TxnId(u64_at(bytes, offset + VERSION_OFFSET));
+        Ok(LeafCell {
+            key: &bytes[key_start..payload_offset],
+            version,
+            payload_offset,
+            payload,
+        })
+    }
+
     /// The values, in a multi-value tree.
     pub(crate) fn multi_values(&self) -> Result<Values<'p>, PageDefect> {
         match self.payload {
@@ -301,39 +336,7 @@ impl<'p> Node<'p> {
     pub(crate) fn leaf_cell(&self, slot: usize) -> Result<LeafCell<'p>, PageDefect> {
         debug_assert!(self.is_leaf());
         let offset = self.offset(slot)?;
-        let key_word = u16_at(self.bytes, offset);
-        let key_bytes = key_word & !usize::from(OVERFLOW_BIT);
-        let payload_bytes = u16_at(self.bytes, offset + 2);
-        let key_start = offset + LEAF_CELL_HEADER_BYTES;
-        let payload_offset = key_start + key_bytes;
-        let Some(payload) = self
-            .bytes
-            .get(payload_offset..payload_offset + payload_bytes)
-        else {
-            return Err(PageDefect("a cell reaches beyond the page"));
-        };
-        let payload = if key_word & usize::from(OVERFLOW_BIT) == 0 {
-            CellPayload::Inline(payload)
-        } else {
-            if payload.len() != REFERENCE_BYTES {
-                return Err(PageDefect("an overflow reference of a wrong length"));
-            }
-            let first = u32_at(payload, 0);
-            let length = u32_at(payload, 4);
-            if length as usize > super::MAX_VALUE_BYTES || length as usize <= REFERENCE_BYTES {
-                return Err(PageDefect(
-                    "an overflow reference with an impossible length",
-                ));
-            }
-            CellPayload::Overflow(PageNumber(first), length)
-        };
-        let version = TxnId(u64_at(self.bytes, offset + VERSION_OFFSET));
-        Ok(LeafCell {
-            key: &self.bytes[key_start..payload_offset],
-            version,
-            payload_offset,
-            payload,
-        })
+        LeafCell::parse(self.bytes, offset)
     }
 
     /// The child in a slot. The node must be a branch.

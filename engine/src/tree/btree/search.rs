@@ -34,7 +34,7 @@ pub enum ValueLocation {
 /// A page and a slot in it: one step of a descent, or the position of an inserted entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Step {
-    pub(super) page: PageNumber,
+    pub(crate) page: PageNumber,
     /// In a branch, the child that the descent followed. In a leaf, the entry or its insertion
     /// point.
     pub(super) slot: u16,
@@ -215,6 +215,19 @@ fn location_of(page: PageNumber, cell: &LeafCell<'_>) -> ValueLocation {
         },
         CellPayload::Overflow(first, length) => ValueLocation::Overflow { first, length },
     }
+}
+
+/// Like [`locate`], for the whole cell that belongs at `offset` of a leaf. Returns `None` if the
+/// cell has another key.
+pub(crate) fn locate_in_cell(
+    leaf: PageNumber,
+    offset: usize,
+    cell: &[u8],
+    key: &[u8],
+) -> Option<(TxnId, ValueLocation)> {
+    let mut cell = LeafCell::parse(cell, 0).ok()?;
+    cell.payload_offset += offset;
+    (cell.key == key).then(|| (cell.version, location_of(leaf, &cell)))
 }
 
 /// Like [`locate`], but first tries the position where the entry was inserted. The page must still

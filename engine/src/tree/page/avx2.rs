@@ -1,51 +1,19 @@
 //! XXH3-64 of one page, with AVX2.
 //!
-//! Every node hashes every changed page. `xxhash-rust` picks its instructions at compile time, so a
-//! portable build gets only SSE2. This loop also prefetches the caller's next page, which would
-//! otherwise take longer to load than to hash.
+//! Every node hashes each page that it reads from disk or copies.
+//!
+//! `xxhash-rust` picks its instructions at compile time, so a portable build gets only SSE2. This
+//! loop also prefetches the caller's next page, which would otherwise take longer to load than to
+//! hash.
 
 use std::arch::x86_64::*;
 
 use calamus_disk::le::u64_at;
 
 use super::Page;
+use super::sums::Blocks;
+use super::xxh3::*;
 use crate::tree::raw::prefetch_line;
-
-const STRIPE_BYTES: usize = 64;
-const STRIPES_PER_BLOCK: usize = 16;
-const SECRET_BYTES: usize = 192;
-
-// The constants of the XXH3 specification.
-#[rustfmt::skip]
-const DEFAULT_SECRET: [u64; SECRET_BYTES / 8] = [
-    0xbe4ba423396cfeb8, 0x1cad21f72c81017c, 0xdb979083e96dd4de, 0x1f67b3b7a4a44072,
-    0x78e5c0cc4ee679cb, 0x2172ffcc7dd05a82, 0x8e2443f7744608b8, 0x4c263a81e69035e0,
-    0xcb00c391bb52283c, 0xa32e531b8b65d088, 0x4ef90da297486471, 0xd8acdea946ef1938,
-    0x3f349ce33f76faa8, 0x1d4f0bc7c7bbdcf9, 0x3159b4cd4be0518a, 0x647378d9c97e9fc8,
-    0xc3ebd33483acc5ea, 0xeb6313faffa081c5, 0x49daf0b751dd0d17, 0x9e68d429265516d3,
-    0xfca1477d58be162b, 0xce31d07ad1b8f88f, 0x280416958f3acb45, 0x7e404bbbcafbd7af,
-];
-const PRIME32_1: u64 = 0x9e3779b1;
-const PRIME64_1: u64 = 0x9e3779b185ebca87;
-const PRIME_MX1: u64 = 0x165667919e3779f9;
-const INITIAL_SUMS: [[u64; 4]; 2] = [
-    [
-        0xc2b2ae3d,
-        PRIME64_1,
-        0xc2b2ae3d27d4eb4f,
-        0x165667b19e3779f9,
-    ],
-    [
-        0x85ebca77c2b2ae63,
-        0x85ebca77,
-        0x27d4eb2f165667c5,
-        PRIME32_1,
-    ],
-];
-/// Where in the secret each step takes its key.
-const SCRAMBLE_KEY: usize = 128;
-const LAST_STRIPE_KEY: usize = 121;
-const MERGE_KEY: usize = 11;
 
 /// The eight accumulators.
 type Sums = [__m256i; 2];
@@ -71,17 +39,29 @@ pub(in crate::tree) fn hash(page: &Page, seed: u64, next: &Page) -> u64 {
     }
     let last_stripe = &input[input.len() - STRIPE_BYTES..];
     accumulate(&mut sums, last_stripe, &secret[LAST_STRIPE_KEY..]);
-    merge(sums, &secret[MERGE_KEY..], input.len() as u64)
+    merge([words(sums[0]), words(sums[1])].as_flattened(), &secret)
 }
 
-#[inline]
-fn secret(seed: u64) -> [u8; SECRET_BYTES] {
-    let mut secret = [0; SECRET_BYTES];
-    for (index, word) in secret.as_chunks_mut().0.iter_mut().enumerate() {
-        let addend = [seed, seed.wrapping_neg()][index % 2];
-        *word = DEFAULT_SECRET[index].wrapping_add(addend).to_le_bytes();
+/// What each block of `page` adds to the accumulators.
+#[target_feature(enable = "avx2")]
+pub(in crate::tree) fn sum_blocks(page: &Page, seed: u64) -> Blocks {
+    let input = &page.bytes()[8..];
+    let secret = secret(seed);
+    let (stripes, _) = input.as_chunks::<STRIPE_BYTES>();
+    let mut blocks = Blocks::default();
+    for (block, lanes) in stripes.chunks(STRIPES_PER_BLOCK).zip(&mut blocks) {
+        let mut sums = [_mm256_setzero_si256(); 2];
+        for (index, stripe) in block.iter().enumerate() {
+            accumulate(&mut sums, stripe, &secret[index * 8..]);
+        }
+        if block.len() < STRIPES_PER_BLOCK {
+            let last_stripe = &input[input.len() - STRIPE_BYTES..];
+            accumulate(&mut sums, last_stripe, &secret[LAST_STRIPE_KEY..]);
+        }
+        lanes[..4].copy_from_slice(&words(sums[0]));
+        lanes[4..].copy_from_slice(&words(sums[1]));
     }
-    secret
+    blocks
 }
 
 #[inline]
@@ -111,25 +91,13 @@ fn scramble(sums: &mut Sums, key: &[u8]) {
 
 #[inline]
 #[target_feature(enable = "avx2")]
-fn merge(sums: Sums, key: &[u8], length: u64) -> u64 {
-    let fold = |a: i64, b: i64| {
-        let product = u128::from(a as u64) * u128::from(b as u64);
-        product as u64 ^ (product >> 64) as u64
-    };
-    let mut hash = length.wrapping_mul(PRIME64_1);
-    for (half, sum) in sums.iter().enumerate() {
-        let keyed = _mm256_xor_si256(*sum, load(key, half));
-        hash = hash.wrapping_add(fold(
-            _mm256_extract_epi64::<0>(keyed),
-            _mm256_extract_epi64::<1>(keyed),
-        ));
-        hash = hash.wrapping_add(fold(
-            _mm256_extract_epi64::<2>(keyed),
-            _mm256_extract_epi64::<3>(keyed),
-        ));
-    }
-    hash = (hash ^ hash >> 37).wrapping_mul(PRIME_MX1);
-    hash ^ hash >> 32
+fn words(vector: __m256i) -> [u64; 4] {
+    [
+        _mm256_extract_epi64::<0>(vector) as u64,
+        _mm256_extract_epi64::<1>(vector) as u64,
+        _mm256_extract_epi64::<2>(vector) as u64,
+        _mm256_extract_epi64::<3>(vector) as u64,
+    ]
 }
 
 /// One half of the first 64 bytes.

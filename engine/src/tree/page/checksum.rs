@@ -24,7 +24,7 @@ pub(crate) fn compute_before(number: PageNumber, page: &Page, next: Option<&Page
 /// Stores the checksum in the page's header.
 pub fn seal(number: PageNumber, page: &mut Page) {
     let checksum = compute(number, page);
-    page.bytes_mut()[0..8].copy_from_slice(&checksum.to_le_bytes());
+    page.set_checksum(checksum);
 }
 
 /// Whether the stored checksum is correct. A free page must be all zeros.

@@ -17,7 +17,10 @@
 #[cfg(target_arch = "x86_64")]
 pub(super) mod avx2;
 pub mod checksum;
+pub(crate) mod lines;
+pub(crate) mod sums;
 pub mod superblock;
+mod xxh3;
 
 use std::sync::Arc;
 
@@ -84,6 +87,11 @@ impl Page {
     #[must_use]
     pub fn checksum(&self) -> u64 {
         calamus_disk::le::u64_at(&self.0, 0)
+    }
+
+    /// Stores a checksum.
+    pub(crate) fn set_checksum(&mut self, checksum: u64) {
+        self.0[..8].copy_from_slice(&checksum.to_le_bytes());
     }
 
     /// The kind of the page, or `None` if the kind byte is invalid.
