@@ -144,7 +144,7 @@ impl<S> LaneReaders<S> {
         }
     }
 
-    /// The number of an unoccupied slot. Adds a slot if there is none.
+    /// Takes a free slot and returns its index. If all slots are in use, it adds a new one.
     fn take_free_slot(&mut self) -> usize {
         if let Some(number) = self.free.pop() {
             return number;
