@@ -3,6 +3,7 @@ package cluster
 import (
 	"bytes"
 	"context"
+	"encoding/binary"
 	"fmt"
 	"io/fs"
 	"os"
@@ -10,34 +11,69 @@ import (
 	"syscall"
 )
 
+const (
+	// The place of the last transaction's id in a data file. See engine/src/tree/page/superblock.rs.
+	txnIDOffset = 32
+	// How often the members are stopped until all of them end at the same transaction.
+	stopAttempts = 10
+)
+
 // CompareReplicas requires equal hashes of all members. It then stops Calamus, and requires equal data files.
 // All writers must have stopped.
+//
+// A leader also writes by itself, to store the ages of leases and revisions. If that happens while the members stop,
+// they end at different transactions. They are then started, and stopped again.
 func (c *Cluster) CompareReplicas() {
 	c.t.Helper()
-	Eventually(c.t, "all members have applied the same log", c.haveAppliedTheSame)
-	Eventually(c.t, "all members have the same hash", c.haveTheSameHash)
-	if dataFile(c.Members[0]) == "" {
-		c.t.Log("the members are etcd's, whose files differ by design")
-		return
+	for range stopAttempts {
+		Eventually(c.t, "all members have applied the same log", c.haveAppliedTheSame)
+		Eventually(c.t, "all members have the same hash", c.haveTheSameHash)
+		if dataFile(c.Members[0]) == "" {
+			c.t.Log("the members are etcd's, whose files differ by design")
+			return
+		}
+		c.stopAll()
+		states := c.compareDataFiles()
+		if states == 1 {
+			return
+		}
+		c.t.Logf("the members have stopped at %d different transactions", states)
+		for _, member := range c.Members {
+			member.Start()
+		}
+		c.AwaitHealth()
 	}
+	c.t.Fatalf("in %d attempts, the members never stopped at the same transaction", stopAttempts)
+}
+
+func (c *Cluster) stopAll() {
+	c.t.Helper()
 	// This signal stops a node without a transfer of leadership.
 	for _, member := range c.Members {
 		member.signal(syscall.SIGUSR1)
 	}
-	var first []byte
-	for index, member := range c.Members {
+	for _, member := range c.Members {
 		member.awaitExit()
+	}
+}
+
+// compareDataFiles requires equal files of the members that have stopped at the same transaction. It returns the
+// number of different transactions.
+func (c *Cluster) compareDataFiles() int {
+	c.t.Helper()
+	files := map[uint64][]byte{}
+	for _, member := range c.Members {
 		data, err := os.ReadFile(dataFile(member))
 		if err != nil {
 			c.t.Fatal(err)
 		}
-		if index == 0 {
-			first = data
+		txnID := binary.LittleEndian.Uint64(data[txnIDOffset:])
+		if other, found := files[txnID]; found && !bytes.Equal(data, other) {
+			c.t.Fatalf("at transaction %d, the data file of %s differs from another member's", txnID, member.Name)
 		}
-		if !bytes.Equal(data, first) {
-			c.t.Errorf("the data files of %s and %s differ", c.Members[0].Name, member.Name)
-		}
+		files[txnID] = data
 	}
+	return len(files)
 }
 
 func (c *Cluster) haveAppliedTheSame(ctx context.Context) error {
