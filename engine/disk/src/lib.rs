@@ -12,6 +12,7 @@
 //! | `sim` (a default feature) | disks that simulate crashes, inject faults or count writes |
 //! | [`ids`], [`error`], [`le`] | typed identifiers, the storage error, little-endian integers |
 //! | [`WriteBehind`], [`RateLimiter`] | background and rate-limited I/O |
+//! | [`WriteQueue`] | durable writes for which no thread waits |
 //! | [`histogram`] | counts times and sizes, for the metrics of all layers |
 //! | [`FailPoints`] | deliberate bugs that the tests must catch |
 //!
@@ -40,6 +41,7 @@ mod mmap;
 pub mod private;
 mod rate;
 mod real;
+mod ring;
 #[cfg(feature = "sim")]
 pub mod sim;
 mod wrapper;
@@ -51,6 +53,7 @@ mod disks_test;
 mod past_cache_test;
 
 use std::io::{ErrorKind, IoSlice};
+use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -61,6 +64,7 @@ pub use file_system::{belongs_to_file_system, file_system_limits};
 pub use mmap::FileMap;
 pub use rate::RateLimiter;
 pub use real::RealDisk;
+pub use ring::WriteQueue;
 #[cfg(feature = "sim")]
 pub use sim::{
     Count, CountingDisk, CrashChoice, DiskCounts, Fault, FileClass, LosingDisk, SimDisk, Trouble,
@@ -137,6 +141,10 @@ pub trait Disk: Send + Sync + 'static {
     }
     /// Free bytes on the file system that holds `path`.
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError>;
+    /// A new queue for the files of this disk, if it has such queues. By default it has none.
+    fn write_queue(&self) -> Option<Arc<dyn WriteQueue>> {
+        None
+    }
 }
 
 /// An open file. All positions and lengths are in bytes.
@@ -146,6 +154,10 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Reads into `buffer` from `offset`. Returns the bytes read, which are fewer only at the end
     /// of the file.
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError>;
+    /// Like [`Self::read_at`], but asks the kernel not to read ahead.
+    fn read_alone(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+        self.read_at(buffer, offset)
+    }
     /// Like [`Self::read_at`], but bypasses the page cache if possible, to see what the disk really
     /// holds. `offset` must be a multiple of [`BLOCK_BYTES`].
     fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
@@ -194,6 +206,12 @@ pub trait DiskFile: Send + Sync + 'static {
     /// files, so that [`Self::set_len`] takes space for the whole length.
     fn allocated_bytes(&self) -> Result<Option<u64>, StorageError> {
         Ok(None)
+    }
+
+    /// The descriptor for a [`WriteQueue`], if the file has one. From then on, the file has a shared
+    /// [lock](Disk::lock_file) until it is closed and its last queued write has ended.
+    fn queue_descriptor(&self) -> Option<BorrowedFd<'_>> {
+        None
     }
 
     /// Fills `buffer`, or reports that the file ends too early.

@@ -1,4 +1,4 @@
-//! The `unsafe` code of this crate: a shared map of a file, and the handler of faults in it.
+//! A shared map of a file, and the handler of faults in it.
 
 #![allow(unsafe_code)]
 

@@ -19,6 +19,7 @@
 
 use std::fs::{File, Metadata, OpenOptions};
 use std::io::{self, Error, ErrorKind, IoSlice};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,6 +31,7 @@ use rustix::fs::{FallocateFlags, FlockOperation};
 use rustix::io::{Errno, retry_on_intr};
 
 use crate::error::StorageError;
+use crate::ring::{Ring, WriteQueue};
 use crate::{
     BLOCK_BYTES, Disk, DiskFile, FileMap, LockMode, OpenMode, private, write_in_folios, zeros,
 };
@@ -69,6 +71,7 @@ impl RealDisk {
             path: path.to_path_buf(),
             may_write,
             direct,
+            without_read_ahead: OnceLock::new(),
             past_cache: OnceLock::new(),
             write_past_cache: OnceLock::new(),
         })
@@ -205,6 +208,16 @@ impl Disk for RealDisk {
         }
     }
 
+    fn write_queue(&self) -> Option<Arc<dyn WriteQueue>> {
+        match Ring::new() {
+            Ok(ring) => Some(Arc::new(ring)),
+            Err(error) => {
+                tracing::info!(%error, "io_uring is not available: a thread writes the journal");
+                None
+            }
+        }
+    }
+
     fn free_bytes(&self, path: &Path) -> Result<u64, StorageError> {
         let stat = retry_on_intr(|| rustix::fs::statvfs(path))
             .map_err(|error| StorageError::io(path, 0, "statvfs", &error.into()))?;
@@ -229,6 +242,8 @@ pub(super) struct RealFile {
     may_write: bool,
     /// For writes of whole blocks.
     direct: Option<DirectFile>,
+    /// The handle for scattered reads, opened on first use.
+    without_read_ahead: OnceLock<Option<File>>,
     /// The handle for direct reads, opened on first use.
     past_cache: OnceLock<Option<File>>,
     /// The handle for direct bulk writes, opened on first use.
@@ -312,6 +327,21 @@ impl DiskFile for RealFile {
         .map_err(|(at, error)| self.failed(at, "read", &error))
     }
 
+    fn read_alone(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
+        // The advice holds for one open file.
+        let open = || {
+            let file = File::open(&self.path).ok()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).ok()?;
+            same_file(&file, &self.file).then_some(file)
+        };
+        let file = self.without_read_ahead.get_or_init(open).as_ref();
+        let file = file.unwrap_or(&self.file);
+        read_fully(buffer, offset, |buffer, offset| {
+            file.read_at(buffer, offset)
+        })
+        .map_err(|(at, error)| self.failed(at, "read", &error))
+    }
+
     /// Falls back to a cached read if the path now names another file, such as a recycled segment.
     fn read_past_cache(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         let open = || open_direct_reader(&self.path).filter(|file| same_file(file, &self.file));
@@ -351,6 +381,13 @@ impl DiskFile for RealFile {
             }
         }
         write_in_folios(bytes, offset, |parts, at| self.write_at(parts, at))
+    }
+
+    fn queue_descriptor(&self) -> Option<BorrowedFd<'_>> {
+        let direct = self.direct.as_ref()?;
+        let lock = || rustix::fs::flock(&direct.file, FlockOperation::NonBlockingLockShared);
+        let is_locked = *direct.is_locked.get_or_init(|| lock().is_ok());
+        is_locked.then(|| direct.file.as_fd())
     }
 
     fn sync_data(&self) -> Result<(), StorageError> {
@@ -493,6 +530,8 @@ fn aligned_zeros() -> Option<&'static [u8]> {
 struct DirectFile {
     file: File,
     refused: AtomicBool,
+    /// Whether it has the lock that queued writes need.
+    is_locked: OnceLock<bool>,
 }
 
 /// Opens a file with `O_DIRECT`, if the file system supports it.
@@ -538,6 +577,7 @@ impl DirectFile {
         Some(Self {
             file,
             refused: AtomicBool::new(false),
+            is_locked: OnceLock::new(),
         })
     }
 

@@ -9,7 +9,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use crate::error::StorageError;
-use crate::{Disk, DiskFile, FileMap, LockMode, OpenMode, write_in_folios, write_zeros_in_parts};
+use crate::{
+    Disk, DiskFile, FileMap, LockMode, OpenMode, WriteQueue, write_in_folios, write_zeros_in_parts,
+};
 
 type Result<T> = std::result::Result<T, StorageError>;
 
@@ -54,10 +56,18 @@ pub trait DiskInFront: Send + Sync + 'static {
     fn behind(&self) -> &dyn Disk;
 
     forward_disk_methods!(inner);
+
+    /// None by default, because the wrapped disk's queue would pass by the wrapper.
+    fn write_queue(&self) -> Option<Arc<dyn WriteQueue>> {
+        None
+    }
 }
 
 impl<D: DiskInFront> Disk for D {
     forward_disk_methods!(via DiskInFront);
+    forward! { via DiskInFront;
+        fn write_queue() -> Option<Arc<dyn WriteQueue>>;
+    }
 }
 
 /// A wrapper around a [`DiskFile`], with the same methods for reading and writing.

@@ -13,7 +13,10 @@ use crate::engine::recovery::DirectoryDamage;
 use crate::engine::recovery::in_place::{PutError, put_in_place};
 use crate::engine::recovery::replay::{advance, timeline_of, verify_replayed};
 use crate::engine::{Engine, OpenError, Paths, read_meta, take_read_lock};
+use crate::store::damage::FoundBy;
 use crate::store::meta::NodeMeta;
+use crate::store::patch::Patch;
+use crate::store::record::{PageDiff, Record};
 use crate::store::versions::Image;
 use crate::store::{AppliedState, DataFile};
 use crate::tree::btree::{PageRef, PageSource, ReadError, TreeState};
@@ -22,6 +25,9 @@ use crate::tree::page::{PAGE_BYTES, Page};
 
 /// The address space for mapping the data file, in bytes.
 pub(super) const MAP_BYTES: u64 = 1 << 40;
+
+/// A page with this many diffs is kept whole.
+const PATCHES_PER_PAGE: usize = 32;
 
 /// Locks a directory for reading. Fails if it holds no database.
 pub(super) fn lock_existing(
@@ -50,6 +56,8 @@ pub(super) fn find_generation(
 pub struct OfflineState {
     pub(super) data: DataFile,
     images: BTreeMap<PageNumber, Image>,
+    /// The diffs to pages that are not in `images`. The whole pages may not fit into memory.
+    patches: BTreeMap<PageNumber, Vec<Patch>>,
     /// Page 0, or a description of its damage.
     pub(super) superblock: Result<Superblock, String>,
     pub(super) applied: AppliedState,
@@ -121,6 +129,7 @@ impl OfflineState {
         let mut state = Self {
             data,
             images: BTreeMap::new(),
+            patches: BTreeMap::new(),
             superblock,
             applied: from,
             file,
@@ -171,17 +180,19 @@ impl OfflineState {
                 )));
             };
 
-            let record = match advance(&mut self.applied, timeline, &frame) {
+            let mut record = match advance(&mut self.applied, timeline, &frame) {
                 Ok(Some(record)) => record,
                 Ok(None) => continue,
                 Err(error) => return Ok(Some(ReplayStop::Record(index, error.to_string()))),
             };
-            for diff in &record.diffs {
-                self.replace_unreadable(diff.page);
-            }
             let payload = frame.payload().bytes();
+            // Replay itself reads page 0.
+            let is_in_file = |diff: &mut PageDiff| {
+                diff.page != PageNumber(0) && !self.images.contains_key(&diff.page)
+            };
+            let deferred: Vec<PageDiff> = record.diffs.extract_if(.., is_in_file).collect();
             match put_in_place(&self.data, &mut self.images, &record, payload) {
-                Ok(()) => {}
+                Ok(()) => self.defer(&record, &deferred, payload),
                 Err(PutError::Storage(error)) => return Err(error),
                 Err(PutError::Record(error)) => {
                     return Ok(Some(ReplayStop::Record(index, error.to_string())));
@@ -191,18 +202,35 @@ impl OfflineState {
         Ok(None)
     }
 
-    /// Substitutes garbage for a page that the disk cannot read. Replay then continues, and only
-    /// that page fails its checksum.
-    fn replace_unreadable(&mut self, number: PageNumber) {
-        if self.images.contains_key(&number) {
-            return;
+    /// Keeps these diffs of a record, and forgets those of the pages that it frees.
+    fn defer(&mut self, record: &Record, diffs: &[PageDiff], payload: &[u8]) {
+        for (first, count) in &record.freed {
+            let run = *first..PageNumber(first.0 + count);
+            self.patches.extract_if(run, |_, _| true).for_each(drop);
         }
-        let read = self.data.read_unverified(number);
-        if read.is_err_and(|error| error.is_unreadable()) {
-            let mut page = Page::zeroed();
-            page.bytes_mut().fill(0xFF);
-            self.images.insert(number, Image::Page(page.into()));
+        for diff in diffs {
+            let patch = Patch::from_encoded(diff.encoded_in(payload));
+            let patches = self.patches.entry(diff.page).or_default();
+            patches.push(patch);
+            // A page that cannot be put together yet keeps its diffs.
+            if patches.len().is_multiple_of(PATCHES_PER_PAGE)
+                && let Ok(page) = self.patched(diff.page, &self.patches[&diff.page])
+            {
+                self.patches.remove(&diff.page);
+                self.images.insert(diff.page, Image::Page(page));
+            }
         }
+    }
+
+    /// Reads a page of the file, applies its diffs and verifies the result.
+    fn patched(&self, number: PageNumber, patches: &[Patch]) -> Result<Arc<Page>, StorageError> {
+        let page = self.data.read_or_note(number, FoundBy::Read)?;
+        let mut page = page.unwrap_or_else(Page::zeroed);
+        for patch in patches {
+            patch.apply_to(&mut page);
+        }
+        verify_replayed(&self.data, number, &page)?;
+        Ok(page.into())
     }
 
     /// The page count from the superblock or, if that is damaged, from the file's length.
@@ -250,7 +278,10 @@ impl PageSource for OfflineState {
                 Ok(PageRef::Mapped(page))
             }
             Some(Image::Free) => Ok(PageRef::Version(Arc::from(Page::zeroed()))),
-            None => Ok(self.data.read(number)?),
+            None => match self.patches.get(&number) {
+                Some(patches) => Ok(PageRef::Version(self.patched(number, patches)?)),
+                None => Ok(self.data.read(number)?),
+            },
         }
     }
 

@@ -194,14 +194,15 @@ fn checkpoint_when_due(core: &Core) {
                     return;
                 }
                 Err(error) => {
-                    // Log only the first attempt.
-                    if !short {
+                    // Log only the first attempt. Damage is logged where it is found.
+                    let is_shortage = Shortage::of(&error).is_some();
+                    if is_shortage && !short {
                         tracing::warn!(
                             %error,
                             "a checkpoint finds no space; retrying until space is free"
                         );
                     }
-                    short = true;
+                    short |= is_shortage;
                     if !core.bell.pause(RETRY_DELAY) {
                         return;
                     }

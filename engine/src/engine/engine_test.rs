@@ -186,6 +186,7 @@ fn a_checkpoint_waits_for_an_expired_reader_that_is_still_held() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let small = EngineOptions {
         version_bytes_limit: 128 << 10,
+        defer_from_bytes: Some(usize::MAX),
         ..options()
     };
     let engine = Engine::create(

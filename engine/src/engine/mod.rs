@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `open`, `recovery` | create a directory; open it after a shutdown or a crash |
 //! | `write`, `memory` | the write path: check free space and memory, begin a batch, append, apply |
+//! | `driver` | let an event loop write the journal |
 //! | `log`, `tail` | save the vote; read, truncate and follow the log |
 //! | `checkpoint` | copy applied pages into the data file |
 //! | `purge` | recycle the journal before the checkpoint, unless it is pinned |
@@ -17,6 +18,7 @@
 
 mod background;
 pub(crate) mod checkpoint;
+mod driver;
 mod fitting;
 mod log;
 mod memory;
@@ -59,13 +61,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
 use calamus_disk::histogram::Distribution;
 use calamus_disk::ids::{DatabaseId, Generation, LogId, Timeline};
-use parking_lot::{Mutex, MutexGuard};
+use calamus_disk::{Disk, WriteQueue};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 pub use checkpoint::CheckpointReport;
+pub use driver::JournalDriver;
 pub(crate) use log::VOTE_SLOT_BYTES;
 pub use log::{LogState, Vote};
 pub use open::{OpenError, RecoveryReport};
@@ -180,6 +183,8 @@ pub(crate) struct Core {
     /// Set if there is no consensus layer. Then `purge_allowed` is ignored.
     standalone: AtomicBool,
     pub(crate) bell: background::Bell,
+    /// The queue of the [`JournalDriver`], while there is one.
+    write_queue: RwLock<Option<Arc<dyn WriteQueue>>>,
     space_budget: Mutex<write::SpaceBudget>,
     /// The sizes of the options, as last fitted to the disk. No other lock is taken under it.
     sizes: Mutex<Sizes>,

@@ -348,6 +348,7 @@ impl Engine {
             checkpoint_observers: Mutex::default(),
             applied_bytes: 0.into(),
             bell: Bell::default(),
+            write_queue: None.into(),
             space_budget: Mutex::default(),
             sizes: Mutex::new(options.sizes()),
             fitting: Mutex::default(),
@@ -586,7 +587,8 @@ pub(crate) fn open_store(
         counters,
         limits,
         meta.checkpoint.txn_id,
-    );
+    )
+    .deferring_from(options.defer_from_bytes.unwrap_or(limits.version_bytes / 4));
     for (number, image) in images {
         store.versions.push(number, txn_id, image);
     }

@@ -49,6 +49,13 @@ pub struct EngineOptions {
     /// Half the limit should hold the pages that change in one checkpoint interval. A page that
     /// changes repeatedly is then written to the data file only once.
     pub version_bytes_limit: usize,
+    /// While page versions take this many bytes, a small change to a further page is kept without
+    /// that page. Many more changes then fit between two checkpoints, but a read of such a page
+    /// takes a few microseconds longer. `None` means a quarter of [`Self::version_bytes_limit`].
+    pub defer_from_bytes: Option<usize>,
+    /// Whether [`Engine::drive_journal`](crate::Engine::drive_journal) may use io_uring. Nothing else
+    /// does.
+    pub io_uring: bool,
     /// Bytes of journal kept before the checkpoint, for lagging followers and change feeds.
     pub retention_bytes: u64,
     /// The reserve and the thresholds for a nearly full disk.
@@ -87,6 +94,8 @@ impl Default for EngineOptions {
             journal: JournalOptions::default(),
             checkpoint_journal_bytes: DEFAULT_JOURNAL_BYTES,
             version_bytes_limit: 256 << 20,
+            defer_from_bytes: None,
+            io_uring: true,
             retention_bytes: DEFAULT_JOURNAL_BYTES,
             space: SpaceOptions::default(),
             fitted: Fitted::default(),

@@ -19,7 +19,7 @@ use calamus_disk::error::StorageError;
 
 use super::{Core, Engine};
 use crate::journal::Frame;
-use crate::journal::{Done, Drainer, Journal};
+use crate::journal::{Done, Drainer, Journal, MAX_PAYLOAD_BYTES};
 use crate::space::retry::Shortage;
 use crate::space::{DiskFull, Footprint, Space, SpaceLevel, SpaceOptions};
 use crate::store::{Applied, AppliedState, ApplyError, StagedState, Store};
@@ -80,9 +80,13 @@ impl Engine {
     /// # Panics
     /// If the frames do not continue the log.
     pub fn append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
-        self.queue(Drainer::Thread, |journal| {
-            journal.queue_append(frames, done)
-        })
+        let journal = self.enqueue(|journal| journal.queue_append(frames, done))?;
+        // A callback may append again.
+        match &*self.core.write_queue.read_recursive() {
+            Some(queue) => journal.advance(queue),
+            None => journal.dispatch(Drainer::Thread),
+        }
+        Ok(())
     }
 
     /// Like [`Self::append`], for a caller that waits for `done`. The calling thread writes the
@@ -94,22 +98,28 @@ impl Engine {
     }
 
     /// Queues a job in the current journal, then has `writer` process the queue.
-    ///
-    /// A new generation copies the old journal, and would miss a job that is queued after the copy.
-    /// So the store stays locked while `put` runs. It is unlocked before the write, because
-    /// callbacks need the store too.
     pub(super) fn queue(
         &self,
         writer: Drainer,
         put: impl FnOnce(&Journal) -> Result<(), StorageError>,
     ) -> Result<(), StorageError> {
-        let put_in_current = |store: &Store| -> Result<Journal, StorageError> {
+        self.enqueue(put)?.dispatch(writer);
+        Ok(())
+    }
+
+    /// Queues a job in the current journal, and returns that journal.
+    ///
+    /// A new generation copies the old journal, and would miss a job that is queued after the copy.
+    /// So the store stays locked while `put` runs. It is unlocked before the write, because
+    /// callbacks need the store too.
+    fn enqueue(
+        &self,
+        put: impl FnOnce(&Journal) -> Result<(), StorageError>,
+    ) -> Result<Journal, StorageError> {
+        self.core.store.with(|store| {
             put(&store.journal)?;
             Ok(store.journal.clone())
-        };
-        let journal = self.core.store.with(put_in_current)?;
-        journal.dispatch(writer);
-        Ok(())
+        })
     }
 
     /// Returns when every frame queued so far is durable.
@@ -163,7 +173,11 @@ impl Engine {
     /// [`Self::append`].
     #[must_use]
     pub fn short_of_space(&self, in_flight: u64) -> Option<DiskFull> {
-        let space = self.core.space_with(&self.core.store(), in_flight);
+        let store = self.core.store();
+        if self.core.has_plenty(&store, in_flight) {
+            return None;
+        }
+        let space = self.core.space_with(&store, in_flight);
         if space.level == SpaceLevel::Normal {
             return None;
         }
@@ -176,7 +190,8 @@ impl Engine {
     pub fn has_room_for(&self, bytes: u64) -> bool {
         let store = self.core.store();
         let waits = store.journal.waits_for() == Some(Shortage::Space);
-        let has_room = !waits && self.core.can_store(&store, bytes);
+        let has_room =
+            !waits && (self.core.has_plenty(&store, bytes) || self.core.can_store(&store, bytes));
         if !has_room {
             self.core.bell.ring();
         }
@@ -217,11 +232,7 @@ impl Engine {
 
         let store = self.core.store();
         let mut space = self.core.space(&store);
-        if self.core.options.background && space.level == SpaceLevel::Normal {
-            let segments = 2 * store.journal.next_room_bytes();
-            *self.core.space_budget.lock() =
-                SpaceBudget::new(&space, &self.core.sizes().space, segments);
-        }
+        self.core.renew_budget(&store, &space);
 
         if !self.core.can_store(&store, bytes) {
             space.level = SpaceLevel::Full;
@@ -236,6 +247,30 @@ impl Engine {
 }
 
 impl Core {
+    /// Whether a measurement of the last tenth of a second has left space for `bytes` and for a
+    /// frame of the largest size. Each 256 MiB of free space pay for one such answer.
+    fn has_plenty(&self, store: &Store, bytes: u64) -> bool {
+        let has_run_out =
+            self.checkpoint_found_no_space.load(Ordering::Relaxed) || store.journal.is_starved();
+        if has_run_out || !self.options.background {
+            return false;
+        }
+        let is_fresh = self.space_budget.lock().is_fresh();
+        if !is_fresh {
+            self.renew_budget(store, &self.space(store));
+        }
+        let with_largest = bytes.saturating_add(MAX_PAYLOAD_BYTES as u64);
+        self.space_budget.lock().try_spend(with_largest)
+    }
+
+    fn renew_budget(&self, store: &Store, space: &Space) {
+        if self.options.background && space.level == SpaceLevel::Normal {
+            let segments = 2 * store.journal.next_room_bytes();
+            let budget = SpaceBudget::new(space, &self.sizes().space, segments);
+            *self.space_budget.lock() = budget;
+        }
+    }
+
     /// Free bytes plus the reserve. A disk that cannot report its free space counts as unlimited.
     fn free_and_reserve(&self) -> u64 {
         let free = self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
@@ -298,6 +333,7 @@ impl Core {
         if space.level == SpaceLevel::Normal {
             return space;
         }
+        self.space_budget.lock().left = 0;
         self.fit_sizes(store);
         self.space_by_sizes_in_force(store, in_flight)
     }
@@ -354,11 +390,13 @@ impl SpaceBudget {
         }
     }
 
+    fn is_fresh(&self) -> bool {
+        self.measured_at
+            .is_some_and(|at| at.elapsed() < BUDGET_LIFETIME)
+    }
+
     fn try_spend(&mut self, bytes: u64) -> bool {
-        let fresh = self
-            .measured_at
-            .is_some_and(|at| at.elapsed() < BUDGET_LIFETIME);
-        if !fresh || bytes > self.left {
+        if !self.is_fresh() || bytes > self.left {
             return false;
         }
         self.left -= bytes;

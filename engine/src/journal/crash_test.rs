@@ -70,12 +70,27 @@ fn operations() -> u64 {
 
 #[test]
 fn acknowledged_frames_survive_and_truncated_frames_stay_gone() {
-    let operations = operations();
+    cut_the_power_everywhere(JournalRig::create);
+}
+
+#[test]
+fn the_same_holds_with_a_write_queue() {
+    cut_the_power_everywhere(|disk| {
+        let mut rig = JournalRig::create(disk);
+        rig.queue = Some(Default::default());
+        rig
+    });
+}
+
+fn cut_the_power_everywhere(create: fn(SimDisk) -> JournalRig) {
+    let mut undisturbed = create(SimDisk::new(1));
+    assert!(undisturbed.run(&scenario()));
+    let operations = undisturbed.disk.operation_count();
     assert!(operations > 100, "only {operations} operations");
     for boundary in 0..=operations {
         let disk = SimDisk::new(boundary);
         disk.crash_after(boundary);
-        let mut rig = JournalRig::create(disk);
+        let mut rig = create(disk);
         let survived = rig.run(&scenario());
         assert!(!survived || boundary == operations, "boundary {boundary}");
         for choice in choices() {

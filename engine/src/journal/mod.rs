@@ -24,6 +24,7 @@
 //! | `handle` | [`Journal`], the interface |
 //! | `state` | the queue, the frame index and the cache, under one lock |
 //! | `writer` | drains the queue: writes, syncs, runs callbacks |
+//! | `queued` | does the same for small groups on a thread that must not wait |
 //! | `spare` | prepares and recycles segment files |
 //! | `room` | how much of a segment takes space on the disk |
 //! | `reader` | reads frames by index, and waits for new ones |
@@ -31,7 +32,7 @@
 //! | `scrub`, `rebuild` | find and repair damage in an open journal |
 //! | `survey` | read-only access for tools |
 //!
-//! An append passes through the first four.
+//! An append passes through the first five.
 //!
 //! # On disk
 //!
@@ -123,6 +124,7 @@
 pub mod format;
 mod handle;
 mod open;
+mod queued;
 mod reader;
 mod rebuild;
 mod room;
@@ -149,6 +151,8 @@ mod frame_test;
 mod journal_test;
 #[cfg(test)]
 mod model_test;
+#[cfg(test)]
+mod queued_test;
 #[cfg(test)]
 mod rig_test;
 #[cfg(test)]

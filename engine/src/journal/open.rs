@@ -7,10 +7,11 @@
 use std::io::{ErrorKind, IoSlice};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{JournalPosition, LogIndex, NEVER_REACHED};
-use calamus_disk::{Disk, DiskFile, OpenMode};
+use calamus_disk::{Disk, DiskFile, LockMode, OpenMode};
 
 use crate::journal::format::{
     FIRST_SEGMENT, Geometry, LogEnd, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader,
@@ -129,6 +130,7 @@ impl Journal {
         directory: &Path,
         options: JournalOptions,
     ) -> Result<(Self, Scan), StorageError> {
+        await_earlier_writes(&*disk, directory)?;
         let mut walker = Walker::new(disk.clone(), directory)?;
         let (scan, index) = scan(&mut walker)?;
         let epoch = walker.ending().epoch;
@@ -228,4 +230,33 @@ fn rewrite(file: &dyn DiskFile, from: u64, to: u64) -> Result<(), StorageError> 
         file.write_at(&[IoSlice::new(&bytes)], start)?;
     }
     file.sync_data()
+}
+
+/// Waits for a queued write of a killed process, which holds a lock on its segment until it ends.
+/// Without this wait, it could overwrite what this process writes.
+fn await_earlier_writes(disk: &dyn Disk, directory: &Path) -> Result<(), StorageError> {
+    const PATIENCE: Duration = Duration::from_secs(30);
+    const PAUSE: Duration = Duration::from_millis(2);
+
+    let names = disk.list_dir(directory)?;
+    // A segment begins only when all earlier writes have ended.
+    let Some(last) = names.iter().filter_map(|name| segment_number(name)).max() else {
+        return Ok(());
+    };
+    let path = segment_path(directory, last);
+    let began = Instant::now();
+    while disk.lock_file(&path, LockMode::Exclusive)?.is_none() {
+        if began.elapsed() >= PATIENCE {
+            let what = "it is locked, as by a write of the previous process that has not reached \
+                        the disk. Check the disk, and start again";
+            return Err(StorageError::with_kind(
+                &path,
+                "open",
+                ErrorKind::TimedOut,
+                what.to_owned(),
+            ));
+        }
+        std::thread::sleep(PAUSE);
+    }
+    Ok(())
 }

@@ -314,6 +314,8 @@ impl Journal {
     /// Records that another journal has replaced this one.
     pub(crate) fn note_replaced(&self) {
         self.shared().state.lock().replaced = true;
+        // A queued write may still run, and its driver has turned to the new journal.
+        self.shared().wake.notify_one();
         self.wake_tails();
     }
 

@@ -16,6 +16,7 @@ use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 
 use crate::journal::format::Frame;
 use crate::journal::journal_test::{EMPTY, frames_after, small};
+use crate::journal::queued_test::TestQueue;
 use crate::journal::{Done, Journal, JournalMode, JournalOptions, LogEnd, Scan};
 
 const DIRECTORY: &str = "/db/journal";
@@ -38,6 +39,8 @@ pub(super) enum Op {
 
 pub(super) struct JournalRig {
     pub disk: SimDisk,
+    /// If set, appends go through it.
+    pub queue: Option<Arc<TestQueue>>,
     journal: Option<Journal>,
     states: Vec<Vec<Frame>>,
     acked: Arc<AtomicUsize>,
@@ -79,6 +82,7 @@ impl JournalRig {
         let acked = Arc::new(AtomicUsize::new(0));
         Self {
             disk,
+            queue: None,
             journal,
             states: vec![frames],
             acked,
@@ -137,6 +141,10 @@ impl JournalRig {
         let first_kept = journal.first_kept().next_index();
         self.single_cut = matches!(op, Op::Cut(_));
         match op {
+            Op::Append(_) if self.queue.is_some() => {
+                self.drive(&journal, std::slice::from_ref(op))?
+            }
+            Op::Together(ops) if self.queue.is_some() => self.drive(&journal, ops)?,
             Op::Append(_) | Op::Cut(_) => ask(&journal, self.prepare(op, first_kept))?,
             Op::Together(ops) => {
                 let asks: Vec<Request> =
@@ -183,6 +191,20 @@ impl JournalRig {
             "everything asked for is done"
         );
         self.check_content()
+    }
+
+    /// Makes the requests while the first write runs in the queue, and then lets all writes end.
+    fn drive(&mut self, journal: &Journal, ops: &[Op]) -> Result<(), StorageError> {
+        let queue = self.queue.clone().expect("there is one");
+        for op in ops {
+            match self.prepare(op, journal.first_kept().next_index()) {
+                Request::Append(frames, done) => journal.queue_append(frames, done)?,
+                cut => ask(journal, cut)?,
+            }
+            journal.advance(&(queue.clone() as _));
+        }
+        while queue.end_write(journal) {}
+        Ok(())
     }
 
     /// Checks that the journal equals the newest state, minus purged frames.

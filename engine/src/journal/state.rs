@@ -167,6 +167,8 @@ pub(super) struct JournalState {
     pub closing: bool,
     /// The thread that is draining the queue.
     pub drainer: Option<ThreadId>,
+    /// Another thread has found the drainer at work, and relies on it.
+    pub drain_wanted: bool,
     /// A group was written since the end was last attested.
     pub unattested: bool,
     pub spares: Spares,
@@ -532,11 +534,17 @@ impl JournalState {
         !self.queue.is_empty()
     }
 
+    /// Whether the next job writes frames.
+    pub fn has_frames_next(&self) -> bool {
+        let next = self.queue.front().map(|queued| &queued.job);
+        matches!(next, Some(Job::Append(frames)) if !frames.is_empty())
+    }
+
     /// Whether the journal is idle and has written no group since the counter was `groups`.
     pub fn is_idle_since(&self, groups: u64) -> bool {
         self.poisoned.is_none()
             && self.drainer.is_none()
-            && !self.has_work()
+            && !self.is_busy()
             && self.stats.groups == groups
     }
 

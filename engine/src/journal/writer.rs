@@ -3,7 +3,7 @@
 //!
 //! One thread drains at a time, and it handles the jobs of all threads. Usually that is the writer
 //! thread. A caller that would wait anyway may drain instead, which saves two thread switches per
-//! commit.
+//! commit. A caller that must not wait can save them too: see `queued.rs`.
 //!
 //! The writer keeps `attested <= durable = end of the written groups`. Only attest blocks are not
 //! synced, and they do not move the end.
@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::JournalPosition;
-use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
+use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, WriteQueue};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::format::{
@@ -44,6 +44,7 @@ use crate::journal::format::{
     SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_path,
     span,
 };
+use crate::journal::queued::TakenGroup;
 use crate::journal::state::{
     Completions, JournalState, Segment, TruncationPoint, Work, Written, panicked,
 };
@@ -75,14 +76,14 @@ pub(super) struct Shared {
 impl Shared {
     /// Whether a test has set the fail point that runs a group's callbacks before its sync.
     #[inline]
-    fn acknowledges_before_sync(&self) -> bool {
+    pub fn acknowledges_before_sync(&self) -> bool {
         self.options
             .fail_points
             .is_set("journal.acknowledge_before_sync")
     }
 
     /// Stops the journal. Fails `completions` first, then all queued jobs.
-    fn poison(&self, error: &StorageError, mut completions: Completions) {
+    pub fn poison(&self, error: &StorageError, mut completions: Completions) {
         tracing::error!(%error, directory = %self.directory.display(), "the journal stops");
         let mut later = self.state.lock().poison(error);
         self.spare_wake.notify_all();
@@ -91,15 +92,50 @@ impl Shared {
         later.complete(Err(error));
     }
 
+    /// Makes this thread the drainer. Returns `false` if a drain is in progress.
+    pub fn begin_drain(&self) -> bool {
+        let mut state = self.state.lock();
+        if state.drainer.is_some() {
+            state.drain_wanted = true;
+            return false;
+        }
+        state.drainer = Some(std::thread::current().id());
+        state.drain_wanted = false;
+        true
+    }
+
+    /// Records that a group is durable, unless the journal has stopped meanwhile.
+    pub fn note_group(
+        &self,
+        frames: &[Frame],
+        written: Written,
+        began: Instant,
+    ) -> Result<(), StorageError> {
+        let took = began.elapsed();
+        let mut state = self.state.lock();
+        state.ensure_running()?;
+        state.finish_group(frames, written, took);
+        if !state.unattested {
+            state.unattested = true;
+            // Starts the writer thread's idle timer.
+            self.wake.notify_one();
+        }
+        if state.waiting_tails > 0 {
+            self.progress.notify_all();
+        }
+        // Prepare the next segment before this one fills up.
+        state.spares.want();
+        if state.spares.has_task() {
+            self.spare_wake.notify_all();
+        }
+        Ok(())
+    }
+
     /// Runs all queued jobs. Returns at once if a drain is in progress, even on this thread: that
     /// drain will run them.
     pub fn drain(&self) {
-        {
-            let mut state = self.state.lock();
-            if state.drainer.is_some() {
-                return;
-            }
-            state.drainer = Some(std::thread::current().id());
+        if !self.begin_drain() {
+            return;
         }
         let guard = PoisonOnPanic(self);
         loop {
@@ -125,6 +161,10 @@ impl Shared {
 /// Runs one work item and its callbacks. Returns `false` if the queue is empty or the journal has
 /// stopped.
 fn step(shared: &Shared, writer: &mut SegmentWriter) -> bool {
+    if let Some(group) = writer.taken.take() {
+        group.finish(shared, writer);
+        return true;
+    }
     let taken = {
         let mut state = shared.state.lock();
         if state.poisoned.is_some() {
@@ -154,22 +194,7 @@ fn perform(shared: &Shared, writer: &mut SegmentWriter, work: Work) -> Result<()
         Work::Group { frames, fresh } => {
             let began = Instant::now();
             let written = writer.write_group(shared, &frames, fresh)?;
-            let took = began.elapsed();
-            let mut state = shared.state.lock();
-            state.finish_group(&frames, written, took);
-            if !state.unattested {
-                state.unattested = true;
-                // Starts the writer thread's idle timer.
-                shared.wake.notify_one();
-            }
-            if state.waiting_tails > 0 {
-                shared.progress.notify_all();
-            }
-            // Prepare the next segment before this one fills up.
-            state.spares.want();
-            if state.spares.has_task() {
-                shared.spare_wake.notify_all();
-            }
+            shared.note_group(&frames, written, began)?;
         }
         Work::InOrder(job) => {
             job()?;
@@ -206,11 +231,11 @@ fn attest(shared: &Shared, writer: &mut SegmentWriter) -> Result<(), StorageErro
 
 /// Stops the journal if a journal thread or a draining caller panics, so that every callback still
 /// runs.
-struct PoisonOnPanic<'a>(&'a Shared);
+pub(super) struct PoisonOnPanic<'a>(pub &'a Shared);
 
 impl PoisonOnPanic<'_> {
     /// `thread::panicking` cannot replace this: a thread may commit successfully while it unwinds.
-    fn disarm(self) {
+    pub fn disarm(self) {
         std::mem::forget(self);
     }
 }
@@ -227,11 +252,12 @@ pub(super) fn run(shared: &Shared) {
         shared.drain();
         let mut state = shared.state.lock();
         let working = state.poisoned.is_none();
-        if working && state.has_work() && state.drainer.is_none() {
+        if working && state.is_busy() && state.drainer.is_none() {
             continue;
         }
         let groups = state.stats.groups;
         let caller_drains = working && state.drainer.is_some();
+        state.drain_wanted |= caller_drains;
         if state.closing && !caller_drains {
             if working && state.unattested {
                 state.attest();
@@ -282,6 +308,37 @@ pub(super) struct SegmentWriter {
     /// The bytes from the start of the current disk block to `offset`, if cached.
     tail: Option<Vec<u8>>,
     pub retrier: Arc<Retrier>,
+    /// The group that must be finished before anything else.
+    pub taken: Option<TakenGroup>,
+}
+
+/// Where a group goes, and the write position after it.
+pub(super) struct GroupLayout {
+    block: GroupBlock,
+    last: LogEnd,
+    written: Written,
+    tail: Vec<u8>,
+}
+
+/// The bytes of one write of whole disk blocks.
+struct Blocks<'a> {
+    offset: u64,
+    /// The last slice is the zeros after `end`.
+    slices: Vec<IoSlice<'a>>,
+    end: u64,
+}
+
+impl Blocks<'_> {
+    fn bytes(&self) -> u64 {
+        self.slices.iter().map(|slice| slice.len() as u64).sum()
+    }
+
+    /// The bytes of the last disk block, up to `end`.
+    fn tail(&self) -> Vec<u8> {
+        let without_zeros = &self.slices[..self.slices.len() - 1];
+        let tail_bytes = usize::try_from(self.end % BLOCK_BYTES).expect("less than a block");
+        last_bytes(without_zeros, tail_bytes)
+    }
 }
 
 impl SegmentWriter {
@@ -311,6 +368,7 @@ impl SegmentWriter {
             must_truncate: false,
             tail: None,
             retrier: Arc::default(),
+            taken: None,
         })
     }
 
@@ -329,6 +387,48 @@ impl SegmentWriter {
         frames: &[Frame],
         fresh: bool,
     ) -> Result<Written, StorageError> {
+        self.assert_continues(frames);
+        let attested = self.durable();
+        let (segment, before) = if fresh {
+            let segment = self.begin_segment(shared, frames)?;
+            (Some(segment), self.header().encode().to_vec())
+        } else {
+            (None, self.take_tail()?)
+        };
+
+        let (layout, written) =
+            self.lay_out(frames, attested, &before, |blocks| self.write(blocks));
+        written?;
+        if !shared.acknowledges_before_sync() {
+            self.file.sync_data()?;
+        }
+        Ok(Written {
+            segment,
+            ..self.pass(layout)
+        })
+    }
+
+    /// Like [`Self::write_group`] within the current segment, but only starts the write. Returns
+    /// `None` if that is not possible without waiting. The write position stays until [`Self::pass`].
+    pub fn start_group(&self, queue: &dyn WriteQueue, frames: &[Frame]) -> Option<GroupLayout> {
+        self.assert_continues(frames);
+        let before = self.tail.as_ref()?;
+        let start = |blocks: &Blocks<'_>| queue.start(&self.file, &blocks.slices, blocks.offset);
+        let (layout, is_started) = self.lay_out(frames, self.durable(), before, start);
+        is_started.then_some(layout)
+    }
+
+    /// Moves the write position past a group that is durable.
+    pub fn pass(&mut self, layout: GroupLayout) -> Written {
+        self.last = layout.last;
+        self.number = layout.block.number;
+        self.offset = layout.written.end_offset;
+        self.attested = layout.block.attested;
+        self.tail = Some(layout.tail);
+        layout.written
+    }
+
+    fn assert_continues(&self, frames: &[Frame]) {
         let first = frames.first().expect("a group has frames").log_id();
         assert_eq!(
             first.index,
@@ -345,16 +445,18 @@ impl SegmentWriter {
             !self.must_truncate,
             "an append before the required truncation"
         );
+    }
 
-        let attested = self.durable();
-        let segment = if fresh {
-            Some(self.begin_segment(shared, frames)?)
-        } else {
-            None
-        };
-
-        let begin = self.offset;
-        let mut end = begin + UNIT_BYTES;
+    /// Places a group at the write position, and passes its bytes to `write`. `before` is as for
+    /// [`Self::blocks`].
+    fn lay_out<T>(
+        &self,
+        frames: &[Frame],
+        attested: JournalPosition,
+        before: &[u8],
+        write: impl FnOnce(&Blocks<'_>) -> T,
+    ) -> (GroupLayout, T) {
+        let mut end = self.offset + UNIT_BYTES;
         let mut positions = Vec::with_capacity(frames.len());
         for frame in frames {
             positions.push(self.geometry.position(self.segment, end));
@@ -373,30 +475,22 @@ impl SegmentWriter {
             chain_low: chain_low(last.chain),
             ..self.next_block(GroupKind::Append, self.durable())
         };
-        let header = fresh.then(|| self.header().encode());
         let encoded = block.encode();
-        let parts = group_parts(&encoded, frames);
-        let bytes = match header {
-            Some(header) => self.write_blocks(0, &header[..], parts, end)?,
-            None => {
-                let before = self.take_tail()?;
-                self.write_blocks(begin - before.len() as u64, &before, parts, end)?
-            }
-        };
-        if !shared.acknowledges_before_sync() {
-            self.file.sync_data()?;
-        }
-
-        self.last = last;
-        self.number = block.number;
-        self.offset = end;
-        self.attested = attested;
-        Ok(Written {
+        let blocks = self.blocks(before, group_parts(&encoded, frames), end);
+        let outcome = write(&blocks);
+        let written = Written {
             positions,
-            segment,
-            bytes,
+            segment: None,
+            bytes: blocks.bytes(),
             end_offset: end,
-        })
+        };
+        let layout = GroupLayout {
+            block,
+            last,
+            written,
+            tail: blocks.tail(),
+        };
+        (layout, outcome)
     }
 
     /// The header of a newly started segment.
@@ -459,10 +553,8 @@ impl SegmentWriter {
     pub fn attest(&mut self) -> Result<(), StorageError> {
         let position = self.durable();
         let encoded = self.next_block(GroupKind::Attest, position).encode();
-        let offset = self.offset;
         let before = self.take_tail()?;
-        let block_start = offset - before.len() as u64;
-        self.write_blocks(block_start, &before, vec![&encoded], offset + UNIT_BYTES)?;
+        self.write(&self.blocks(&before, vec![&encoded], self.offset + UNIT_BYTES))?;
         self.tail = Some(before);
         self.attested = position;
         match self.attest_in_header(position) {
@@ -502,15 +594,9 @@ impl SegmentWriter {
         Ok(tail)
     }
 
-    /// Writes `before` at the block-aligned `offset`, then `parts` up to `end`, then zeros to fill
-    /// the last disk block. Returns the bytes written.
-    fn write_blocks(
-        &mut self,
-        offset: u64,
-        before: &[u8],
-        parts: Vec<&[u8]>,
-        end: u64,
-    ) -> Result<u64, StorageError> {
+    /// `before`, which leads from the start of a disk block to the write position, then `parts` up
+    /// to `end`, then zeros to fill the last disk block.
+    fn blocks<'a>(&self, before: &'a [u8], parts: Vec<&'a [u8]>, end: u64) -> Blocks<'a> {
         let full = end
             .next_multiple_of(BLOCK_BYTES)
             .min(self.geometry.segment_bytes);
@@ -521,12 +607,16 @@ impl SegmentWriter {
             .chain([zeros])
             .map(IoSlice::new)
             .collect();
-        self.retrier.retry(|| self.file.write_at(&slices, offset))?;
+        Blocks {
+            offset: self.offset - before.len() as u64,
+            slices,
+            end,
+        }
+    }
 
-        let without_zeros = &slices[..slices.len() - 1];
-        let tail_bytes = usize::try_from(end % BLOCK_BYTES).expect("less than a block");
-        self.tail = Some(last_bytes(without_zeros, tail_bytes));
-        Ok(full - offset)
+    fn write(&self, blocks: &Blocks<'_>) -> Result<(), StorageError> {
+        self.retrier
+            .retry(|| self.file.write_at(&blocks.slices, blocks.offset))
     }
 }
 

@@ -13,7 +13,9 @@ pub use calamus_disk::FailPoints;
 pub use {
     crate::engine::recovery::DirectoryDamage,
     crate::engine::scrub::{RepairError, ScrubReport, ScrubStatus},
-    crate::engine::{CheckpointReport, Engine, EngineStatus, LogState, RecoveryReport, Vote},
+    crate::engine::{
+        CheckpointReport, Engine, EngineStatus, JournalDriver, LogState, RecoveryReport, Vote,
+    },
     crate::engine::{JournalTail, Pin, PinError, PinInfo, TailCloser, TailError, TailNext},
     crate::journal::{
         CHAIN_START, Frame, FrameError, FrameHeader, FrameKind, MAX_PAYLOAD_BYTES, Payload,

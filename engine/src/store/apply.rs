@@ -3,7 +3,9 @@
 //! If a frame equals the oldest staged batch, applying publishes the versions that are already in
 //! memory. Any other record drops all staged batches and is *decoded*, as on a follower: its page
 //! bytes are copied, and nothing is executed. Decoding verifies each page's checksum and then the
-//! digest. A mismatch means that this replica differs from the leader, and the node must stop.
+//! digest. A mismatch means that this replica differs from the leader, and the node must stop. A
+//! diff that joins a [backlog](super::backlog) counts towards the digest at once, and its page is
+//! verified when it is rebuilt.
 //!
 //! A record is *void* if it does not build on the applied txn id, digest and timeline. That depends
 //! only on the log, so all nodes agree.
@@ -32,9 +34,10 @@ use calamus_disk::ids::{Digest, LogId, PageNumber, TxnId};
 use parking_lot::MutexGuard;
 
 use crate::journal::format::{Frame, FrameKind, Payload};
+use crate::store::backlog::Entry;
 use crate::store::patch::{self, MAX_PATCH_BYTES, Patch, Preview};
 use crate::store::record::{Listing, PageDiff, Record, RecordError};
-use crate::store::versions::{Content, Image};
+use crate::store::versions::{Content, Image, PREFETCH_PAGES, next_group};
 use crate::store::{AppliedState, Counters, Mark, Store, View};
 use crate::tree::alloc::Allocator;
 use crate::tree::btree::{PageRef, ReadError};
@@ -148,6 +151,7 @@ impl From<ReadError> for ApplyError {
 
 /// The pages that a record changes, decoded.
 struct Decoded {
+    deferred: Vec<(PageNumber, Entry)>,
     contents: Vec<(PageNumber, Content)>,
     digest: Digest,
     superblock: Superblock,
@@ -156,6 +160,7 @@ struct Decoded {
 /// The pages of a record that are decoded so far.
 struct Decoding {
     log_id: LogId,
+    deferred: Vec<(PageNumber, Entry)>,
     contents: Vec<(PageNumber, Content)>,
     digest: Digest,
     superblock: Option<Superblock>,
@@ -173,6 +178,18 @@ impl Decoding {
     fn add(&mut self, number: PageNumber, content: Content, old: u64, new: u64) {
         self.digest = self.digest.replace(number, old, new);
         self.contents.push((number, content));
+    }
+
+    /// Adds a diff for the backlog of a page whose checksum was `old`.
+    fn add_deferred(&mut self, number: PageNumber, txn_id: TxnId, patch: Patch, old: u64) {
+        let checksum = patch.stored_checksum(old);
+        self.digest = self.digest.replace(number, old, checksum);
+        let entry = Entry {
+            txn_id,
+            checksum,
+            patch,
+        };
+        self.deferred.push((number, entry));
     }
 
     /// Compares the leader's checksum of a page with the one `found` here.
@@ -230,6 +247,7 @@ impl Decoding {
             return Err(ApplyError::Record { log_id, source });
         };
         Ok(Decoded {
+            deferred: self.deferred,
             contents: self.contents,
             digest: self.digest,
             superblock,
@@ -328,7 +346,10 @@ impl Store {
         head.view = view.clone();
         let snapshots = self.readers.publish(txn_id, view);
         drop(head);
-        for number in pages {
+        for (place, number) in pages.iter().enumerate() {
+            for soon in next_group(pages, place) {
+                self.versions.prefetch_for_prune(*soon);
+            }
             self.versions.prune(*number, txn_id, &snapshots);
         }
         self.relieve();
@@ -379,6 +400,9 @@ impl Store {
             self.versions.push_content(number, last_txn, content);
             pages.push(number);
         }
+        for (number, entry) in decoded.deferred {
+            self.versions.defer(number, entry);
+        }
         applied.txn_id = last_txn;
         applied.digest = decoded.digest;
         applied.wall_time_micros = record.header.wall_time_micros;
@@ -410,6 +434,7 @@ impl Store {
         let changed_pages = record.full.len() + record.diffs.len() + record.freed.len();
         let mut decoding = Decoding {
             log_id,
+            deferred: Vec::new(),
             contents: Vec::with_capacity(changed_pages),
             digest: applied.digest,
             superblock: None,
@@ -445,7 +470,7 @@ impl Store {
 
     /// Starts to load the pages of `diffs` into the CPU cache, and returns `diffs`.
     #[inline]
-    fn prefetched<'d>(&self, diffs: &'d [PageDiff], record: &[u8]) -> &'d [PageDiff] {
+    fn prefetched<'d>(&self, diffs: &'d [&'d PageDiff], record: &[u8]) -> &'d [&'d PageDiff] {
         for diff in diffs {
             let lines = patch::lines(diff.encoded_in(record));
             self.versions.prefetch(diff.page, lines);
@@ -454,7 +479,8 @@ impl Store {
     }
 
     /// Decodes the diffs against the pages as of `snapshot`. A small diff to a page in memory stays
-    /// a patch, and any other changes a copy. Both are verified here, before anything is published.
+    /// a patch, and any other that is not deferred changes a copy. Both are verified here, before
+    /// anything is published.
     fn decode_diffs(
         &self,
         decoding: &mut Decoding,
@@ -462,10 +488,19 @@ impl Store {
         bytes: &[u8],
         snapshot: TxnId,
     ) -> Result<(), ApplyError> {
-        // Looking up a few pages in a row lets their cache misses overlap.
-        const PREFETCH_PAGES: usize = 16;
-        let mut bases = record
-            .diffs
+        let mut immediate = Vec::with_capacity(record.diffs.len());
+        for diff in &record.diffs {
+            let encoded = diff.encoded_in(bytes);
+            if self.should_defer(diff.page, encoded.len()) {
+                let old = self.checksum_at(diff.page, snapshot)?;
+                let patch = Patch::from_encoded(encoded);
+                decoding.add_deferred(diff.page, record.header.last_txn, patch, old);
+            } else {
+                immediate.push(diff);
+            }
+        }
+
+        let mut bases = immediate
             .chunks(PREFETCH_PAGES)
             .flat_map(|group| self.prefetched(group, bytes))
             .map(|diff| (diff, self.page_at(diff.page, snapshot)))

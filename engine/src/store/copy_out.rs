@@ -33,7 +33,19 @@ impl Store {
         number: PageNumber,
         page: &Page,
     ) -> Result<(), StorageError> {
-        if !self.versions.was_patched(number) || checksum::verify(number, page) {
+        if !self.versions.was_patched(number) {
+            return Ok(());
+        }
+        self.verify_in_memory(number, page)
+    }
+
+    /// Hashes a version in full.
+    pub(crate) fn verify_in_memory(
+        &self,
+        number: PageNumber,
+        page: &Page,
+    ) -> Result<(), StorageError> {
+        if checksum::verify(number, page) {
             return Ok(());
         }
         let why = format!(
@@ -112,14 +124,10 @@ impl Store {
         bytes: &mut [u8; PAGE_BYTES],
     ) -> Result<Option<LogId>, StorageError> {
         let reader = self.readers.open();
-        if let Some(image) = self.versions.newest_at(number, reader.txn_id()) {
-            match image {
-                Image::Page(page) => {
-                    self.verify_if_patched(number, &page)?;
-                    bytes.copy_from_slice(page.bytes());
-                }
-                Image::Free => bytes.fill(0),
-            }
+        if let Some(found) = self.versions.find(number, reader.txn_id()) {
+            let page = self.content_of(number, found)?;
+            self.verify_if_patched(number, &page)?;
+            bytes.copy_from_slice(page.bytes());
             return Ok(reader.state().applied.log_id);
         }
         if number.0 >= reader.state().superblock.page_count {

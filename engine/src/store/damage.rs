@@ -1,7 +1,8 @@
 //! The register of known damage: bytes on disk that differ from the bytes written.
 //!
-//! A registered page is never served from the data file and never used as the base of a change, so
-//! damage cannot spread. It leaves the register when a repair or a checkpoint rewrites it.
+//! A registered page is never served from the data file and never used as the base of a change, unless
+//! the result has the leader's checksum. So damage cannot spread.
+//! It leaves the register when a repair or a checkpoint writes its correct content.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,12 +17,11 @@ use crate::tree::page::Page;
 
 pub use calamus_disk::error::DamagedPart;
 
-/// The activity that found the damage. Checkpoints never read the data file, so they are not
-/// listed.
+/// The activity that found the damage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum FoundBy {
-    /// An ordinary read.
+    /// An ordinary read, or that of a checkpoint.
     Read,
     /// The scrub: see [`crate::engine::scrub`].
     Scrub,

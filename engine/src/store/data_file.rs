@@ -62,7 +62,7 @@ use crate::store::page_tables::{PageBits, PageChecksums, Recheck};
 use crate::tree::alloc;
 use crate::tree::btree::PageRef;
 use crate::tree::page::{PAGE_BYTES, Page, PageKind, checksum};
-use crate::tree::raw::mapped_page;
+use crate::tree::raw::{mapped_page, unshared};
 
 /// Free runs of at least this length are punched; shorter runs are overwritten with zeros. Punching
 /// a single page takes 145 us and cuts the journal's sync rate to a third.
@@ -254,8 +254,26 @@ impl DataFile {
         number: PageNumber,
         found_by: FoundBy,
     ) -> Result<Option<Box<Page>>, StorageError> {
+        self.noting_errors(number, found_by, || self.read_unverified(number))
+    }
+
+    /// Like [`Self::read_or_note`], for a page that will be shared.
+    pub(super) fn read_shared(&self, number: PageNumber) -> Result<Arc<Page>, StorageError> {
+        let mut page = Page::shared_zeroed();
+        let target = unshared(&mut page);
+        self.noting_errors(number, FoundBy::Read, || self.read_into(number, target))?;
+        Ok(page)
+    }
+
+    /// Runs a read of a page, and registers the page as damaged if the disk cannot read it.
+    fn noting_errors<T>(
+        &self,
+        number: PageNumber,
+        found_by: FoundBy,
+        read: impl FnOnce() -> Result<T, StorageError>,
+    ) -> Result<T, StorageError> {
         let began = Instant::now();
-        match self.read_unverified(number) {
+        match read() {
             Err(error) if error.is_unreadable() => {
                 self.note_unreadable(number, &error, began, found_by);
                 Err(self.damaged_page(number, error.to_string()))
@@ -359,7 +377,7 @@ impl DataFile {
         self.verified.remove(number);
     }
 
-    fn damaged_page(&self, page: PageNumber, what: String) -> StorageError {
+    pub(super) fn damaged_page(&self, page: PageNumber, what: String) -> StorageError {
         StorageError::DamagedPage {
             file: self.path(),
             offset: offset_of(page),
@@ -448,10 +466,19 @@ impl DataFile {
         number: PageNumber,
     ) -> Result<Option<Box<Page>>, StorageError> {
         let mut page = Page::zeroed();
-        let got = self.file.read_at(page.bytes_mut(), offset_of(number))?;
+        let got = self.read_into(number, &mut page)?;
         // A partial last page comes from an unfinished write. Its rest reads as zeros, and replay
         // completes it.
         Ok((got > 0).then_some(page))
+    }
+
+    /// Reads as much of a page as the file has, and returns the number of bytes.
+    fn read_into(&self, number: PageNumber, page: &mut Page) -> Result<usize, StorageError> {
+        if eviction::continues_scan(number) {
+            self.file.read_at(page.bytes_mut(), offset_of(number))
+        } else {
+            self.file.read_alone(page.bytes_mut(), offset_of(number))
+        }
     }
 
     /// Writes consecutive pages, and passes the page count of each write to `wrote`.

@@ -7,6 +7,8 @@
 
 use std::cell::Cell;
 
+use calamus_disk::ids::PageNumber;
+
 /// Reads per question while no page is missing. A prime, so that the questions reach all levels of
 /// a tree.
 const SAMPLE_EVERY: u64 = 1021;
@@ -16,6 +18,16 @@ const WARY_READS: u64 = 512;
 thread_local! {
     /// This thread's mapped reads since its last miss.
     static SINCE_MISS: Cell<u64> = const { Cell::new(WARY_READS) };
+    /// The last page that this thread has read with a system call.
+    static LAST_READ: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Notes a read with a system call, and returns whether it closely follows this thread's last one.
+/// The kernel's own guess takes any page after cached ones for a scan.
+pub(super) fn continues_scan(number: PageNumber) -> bool {
+    const NEAR_PAGES: u32 = 8;
+    let last = LAST_READ.replace(number.0);
+    number.0.wrapping_sub(last) <= NEAR_PAGES
 }
 
 /// Whether to read a page through the map. Calls `is_resident` when it is time to ask.
@@ -42,6 +54,12 @@ mod tests {
             });
         }
         asked
+    }
+
+    #[test]
+    fn only_a_step_forward_is_a_scan() {
+        let found = [900, 901, 903, 902, 5_000].map(|page| continues_scan(PageNumber(page)));
+        assert_eq!(found, [false, true, true, false, false]);
     }
 
     #[test]

@@ -14,6 +14,7 @@
 //! | `record` | the bytes that describe one batch |
 //! | `apply` | staged batches, and applying committed frames |
 //! | `versions`, `patch` | which content of a page each reader sees |
+//! | `backlog`, `rebuild` | patches that wait for a page of the data file |
 //! | `readers` | the registry of open snapshots |
 //! | `data_file`, `page_tables`, `eviction`, `damage` | verified reads and writes of pages |
 //! | `copy_out` | frames and raw pages for peers and backups |
@@ -35,6 +36,7 @@
 //!
 //! | share of the limit in use | effect |
 //! | --- | --- |
+//! | 25 % | small changes to further pages are kept without their page |
 //! | 50 % | a checkpoint starts, and drops the versions that it writes; faster writers are slowed to its speed |
 //! | 100 % | new batches wait for a checkpoint, unless a reader blocks it |
 //! | 150 % | blocking readers expire |
@@ -50,6 +52,7 @@
 //! checked only when a batch begins, so a single batch may exceed it.
 
 mod apply;
+pub(crate) mod backlog;
 mod copy_out;
 pub mod damage;
 mod data_file;
@@ -61,12 +64,15 @@ mod new_file;
 mod page_tables;
 pub(crate) mod patch;
 mod readers;
+pub(crate) mod rebuild;
 pub mod record;
 pub mod slots;
 pub mod versions;
 
 #[cfg(test)]
 mod apply_test;
+#[cfg(test)]
+mod backlog_test;
 #[cfg(test)]
 mod meta_test;
 #[cfg(test)]
@@ -82,17 +88,19 @@ mod versions_test;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
 use calamus_disk::ids::{Digest, Generation, LogId, PageNumber, Timeline, TxnId};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::{Journal, LogEnd};
 use crate::store::lanes::{AllLanes, Lanes};
+use crate::store::rebuild::RecentPages;
 use crate::store::record::RecordHeader;
-use crate::store::versions::{Image, ReaderInfo, Readers, VersionTable};
+use crate::store::versions::{Found, Image, ReaderInfo, Readers, VersionTable};
 use crate::tree::alloc::{Allocator, Compaction};
 use crate::tree::btree::{PageRef, PageSource, ReadError, SplitPolicy};
 use crate::tree::page::Page;
@@ -149,12 +157,17 @@ pub struct Store {
     pub(crate) directory: PathBuf,
     pub(crate) data: DataFile,
     pub(crate) versions: VersionTable,
+    recent_pages: RecentPages,
+    /// How often checkpoints have met an unreadable page since the last one finished.
+    unreadable_attempts: AtomicU32,
     pub(crate) readers: Readers<View>,
     pub(crate) head: Mutex<Head>,
     pub(crate) batch_lock: Arc<Mutex<()>>,
     pub(crate) journal: Journal,
     pub(crate) counters: Arc<Counters>,
     pub(crate) limits: StoreLimits,
+    /// While versions take this many bytes, small changes join backlogs.
+    defer_from_bytes: usize,
     /// The txn id of the finished checkpoint.
     checkpointed: AtomicU64,
     /// Signalled when versions or staged batches are dropped.
@@ -204,12 +217,15 @@ impl Store {
             directory,
             data,
             versions: VersionTable::default(),
+            recent_pages: RecentPages::default(),
+            unreadable_attempts: 0.into(),
             readers: Readers::new(view.applied.txn_id, view.clone()),
             head: Mutex::new(Head::new(view)),
             batch_lock: Arc::default(),
             journal,
             counters,
             limits,
+            defer_from_bytes: usize::MAX,
             checkpointed: AtomicU64::new(checkpointed.0),
             memory_freed: Condvar::new(),
             memory_lock: Mutex::new(()),
@@ -218,6 +234,12 @@ impl Store {
             retired: std::sync::OnceLock::new(),
             _lock: lock,
         }
+    }
+
+    /// Enables backlogs while versions take at least `bytes`.
+    pub(crate) fn deferring_from(mut self, bytes: usize) -> Self {
+        self.defer_from_bytes = bytes;
+        self
     }
 
     /// Schedules the generation's files for deletion when the store is dropped.
@@ -233,10 +255,23 @@ impl Store {
         number: PageNumber,
         snapshot: TxnId,
     ) -> Result<PageRef<'_>, ReadError> {
-        match self.versions.newest_at(number, snapshot) {
-            Some(Image::Page(page)) => Ok(PageRef::Version(page)),
-            Some(Image::Free) => Ok(PageRef::Version(Arc::from(Page::zeroed()))),
+        match self.versions.find(number, snapshot) {
+            Some(found) => Ok(PageRef::Version(self.content_of(number, found)?)),
             None => Ok(self.data.read(number)?),
+        }
+    }
+
+    /// The bytes of a version.
+    #[inline]
+    pub(crate) fn content_of(
+        &self,
+        number: PageNumber,
+        found: Found,
+    ) -> Result<Arc<Page>, StorageError> {
+        match found {
+            Found::Image(Image::Page(page)) => Ok(page),
+            Found::Image(Image::Free) => Ok(Arc::from(Page::zeroed())),
+            Found::Deferred(deferred) => self.read_deferred(number, &deferred),
         }
     }
 
@@ -250,8 +285,8 @@ impl Store {
         number: PageNumber,
         snapshot: TxnId,
     ) -> Result<u64, ReadError> {
-        if let Some(image) = self.versions.newest_at(number, snapshot) {
-            return Ok(image.checksum());
+        if let Some(found) = self.versions.find(number, snapshot) {
+            return Ok(found.checksum());
         }
         match self.data.checksums().get(number) {
             Some(checksum) => Ok(checksum),
@@ -375,6 +410,7 @@ impl Store {
     /// Records that the checkpoint of `txn_id` has finished and dropped its versions.
     pub(crate) fn note_checkpoint(&self, txn_id: TxnId) {
         self.checkpointed.store(txn_id.0, Ordering::Release);
+        self.unreadable_attempts.store(0, Ordering::Relaxed);
         self.relieve();
     }
 

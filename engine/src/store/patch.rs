@@ -6,7 +6,7 @@ use calamus_disk::le::u16_at;
 
 use crate::tree::page::lines::Lines;
 use crate::tree::page::{PAGE_BYTES, Page};
-use crate::tree::raw::CACHE_LINE_BYTES;
+use crate::tree::raw::{self, CACHE_LINE_BYTES};
 
 /// The size of a range's header, in bytes.
 pub const RANGE_HEADER_BYTES: usize = 4;
@@ -33,6 +33,35 @@ impl Patch {
             encoded.extend_from_slice(&page.bytes()[range.clone()]);
         }
         Self(encoded.into())
+    }
+
+    /// The size of the encoded ranges, in bytes.
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The checksum that the patch leaves in a page that had the checksum `old`. A diff omits the
+    /// bytes in which the two agree.
+    pub(crate) fn stored_checksum(&self, old: u64) -> u64 {
+        let mut checksum = old.to_le_bytes();
+        for (offset, bytes) in self.parts() {
+            for (stored, new) in checksum.iter_mut().skip(offset).zip(bytes) {
+                *stored = *new;
+            }
+        }
+        u64::from_le_bytes(checksum)
+    }
+
+    /// The lines that it touches, and that of the checksum.
+    pub(super) fn lines(&self) -> Lines {
+        lines(&self.0)
+    }
+
+    /// Starts to load the patch into the CPU cache.
+    pub(super) fn prefetch(&self) {
+        for byte in self.0.iter().step_by(CACHE_LINE_BYTES) {
+            raw::prefetch(byte);
+        }
     }
 
     /// The offset and the bytes of each range.
@@ -102,7 +131,7 @@ impl Preview {
     }
 
     pub(crate) fn show(&mut self, base: &Page, patch: &Patch) {
-        self.lines = lines(&patch.0);
+        self.lines = patch.lines();
         let (from, _) = base.bytes().as_chunks::<CACHE_LINE_BYTES>();
         let (to, _) = self.page.bytes_mut().as_chunks_mut::<CACHE_LINE_BYTES>();
         for line in self.lines.iter() {

@@ -215,7 +215,7 @@ impl PageDiff {
     }
 
     /// The ranges with their headers. `record` is as for [`Self::patch`].
-    pub(super) fn encoded_in<'r>(&self, record: &'r [u8]) -> &'r [u8] {
+    pub(crate) fn encoded_in<'r>(&self, record: &'r [u8]) -> &'r [u8] {
         &record[self.encoded.clone()]
     }
 }

@@ -22,6 +22,9 @@
 //! and so does every reader, batch or checkpoint that has fetched the page. A shared page is copied
 //! before it is patched. The same happens if the new version is read before it is applied, so a
 //! reader waits for one page at most, and dropping a staged version has nothing to undo.
+//!
+//! The oldest changes of a page may have no page in memory at all: see `backlog.rs`. Each entry of a
+//! backlog counts as a version in the rules above.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -32,6 +35,7 @@ use calamus_disk::ids::{PageNumber, TxnId};
 use parking_lot::RwLock;
 use smallvec::SmallVec;
 
+use crate::store::backlog::{Backlog, Deferred, Entry};
 use crate::store::patch::{Patch, Preview};
 use crate::tree::page::lines::Lines;
 use crate::tree::page::sums::PageSums;
@@ -42,6 +46,19 @@ pub use crate::store::page_tables::PageBits;
 pub use crate::store::readers::{ReaderInfo, Readers, Registration};
 
 const SHARDS: usize = 64;
+
+/// Prefetching this many pages in a row lets their cache misses overlap.
+pub(super) const PREFETCH_PAGES: usize = 16;
+
+/// The pages to prefetch before the work on `pages[place]`: mostly none. The pages of a small batch
+/// are still in the CPU cache.
+#[inline]
+pub(crate) fn next_group(pages: &[PageNumber], place: usize) -> &[PageNumber] {
+    if pages.len() < 8 * PREFETCH_PAGES || !place.is_multiple_of(PREFETCH_PAGES) {
+        return &[];
+    }
+    &pages[place..pages.len().min(place + PREFETCH_PAGES)]
+}
 
 /// The content of a page as of a version.
 #[derive(Clone, Debug)]
@@ -111,6 +128,22 @@ impl Content {
     }
 }
 
+/// What a snapshot sees of a page that has changed since the checkpoint.
+pub(crate) enum Found {
+    Image(Image),
+    Deferred(Deferred),
+}
+
+impl Found {
+    /// The page's checksum, or 0 for a free page.
+    pub(crate) fn checksum(&self) -> u64 {
+        match self {
+            Self::Image(image) => image.checksum(),
+            Self::Deferred(deferred) => deferred.checksum,
+        }
+    }
+}
+
 struct Version {
     txn_id: TxnId,
     content: Content,
@@ -124,9 +157,48 @@ struct History {
     versions: SmallVec<[Version; 2]>,
     /// The sums after the last patch. Their checksum tells whether they still describe the page.
     sums: Option<Box<PageSums>>,
+    /// The changes before the first of `versions`. Never empty.
+    backlog: Option<Arc<Backlog>>,
 }
 
 impl History {
+    /// What `snapshot` sees of the backlog, if anything.
+    fn deferred_at(&self, snapshot: TxnId) -> Option<Deferred> {
+        let backlog = self.backlog.as_ref()?;
+        Some(Deferred {
+            checksum: backlog.checksum_at(snapshot)?,
+            backlog: backlog.clone(),
+            snapshot,
+        })
+    }
+
+    /// Starts to load lines of the newest version, and its reference count.
+    #[inline]
+    fn prefetch(&self, lines: Lines) {
+        if let Some(version) = self.versions.last()
+            && let Image::Page(page) = &version.content.image
+        {
+            // The processor itself follows a longer run.
+            for line in lines.iter().take(16) {
+                raw::prefetch_line(page, line);
+            }
+        }
+    }
+
+    fn backlog_bytes(&self) -> usize {
+        self.backlog.as_deref().map_or(0, Backlog::bytes)
+    }
+
+    /// Drops the entries of the backlog whose txn id is `gone`. Returns their bytes.
+    fn drop_deferred_if(&mut self, gone: impl Fn(TxnId) -> bool) -> usize {
+        let before = self.backlog_bytes();
+        if let Some(backlog) = &mut self.backlog {
+            Arc::make_mut(backlog).drop_if(gone);
+        }
+        self.backlog.take_if(|backlog| backlog.is_empty());
+        before - self.backlog_bytes()
+    }
+
     /// The place of the newest version at or below `snapshot`.
     fn place_at(&self, snapshot: TxnId) -> Option<usize> {
         self.versions
@@ -163,6 +235,7 @@ impl History {
 pub struct PageHasher(u64);
 
 impl Hasher for PageHasher {
+    #[inline]
     fn finish(&self) -> u64 {
         self.0
     }
@@ -173,6 +246,7 @@ impl Hasher for PageHasher {
         }
     }
 
+    #[inline]
     fn write_u32(&mut self, number: u32) {
         self.0 = (self.0 ^ u64::from(number))
             .wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -211,20 +285,32 @@ impl VersionTable {
         self.present.contains(number)
     }
 
-    /// The newest version at or below `snapshot`. `None` means that the data file has the content.
-    #[must_use]
-    pub fn newest_at(&self, number: PageNumber, snapshot: TxnId) -> Option<Image> {
+    /// What `snapshot` sees of a page. `None` means that the data file has the content.
+    #[inline]
+    pub(crate) fn find(&self, number: PageNumber, snapshot: TxnId) -> Option<Found> {
         if !self.present.contains(number) {
             return None;
         }
         let shard = self.shard(number).read();
         let history = shard.get(&number)?;
-        let content = &history.versions[history.place_at(snapshot)?].content;
+        let Some(place) = history.place_at(snapshot) else {
+            return history.deferred_at(snapshot).map(Found::Deferred);
+        };
+        let content = &history.versions[place].content;
         if content.patch.is_none() {
-            return Some(content.image.clone());
+            return Some(Found::Image(content.image.clone()));
         }
         drop(shard);
-        self.complete_at(number, snapshot)
+        self.complete_at(number, snapshot).map(Found::Image)
+    }
+
+    /// The newest whole version at or below `snapshot`. It ignores a backlog.
+    #[must_use]
+    pub fn newest_at(&self, number: PageNumber, snapshot: TxnId) -> Option<Image> {
+        match self.find(number, snapshot)? {
+            Found::Image(image) => Some(image),
+            Found::Deferred(_) => None,
+        }
     }
 
     /// Like [`Self::newest_at`], for a version that is still a patch.
@@ -241,20 +327,27 @@ impl VersionTable {
     /// Starts to load what a change to `lines` of the newest version needs into the CPU cache. A
     /// lookup would wait for the reference count.
     pub(crate) fn prefetch(&self, number: PageNumber, lines: Lines) {
-        let shard = self.shard(number).read();
-        let Some(history) = shard.get(&number) else {
-            return;
-        };
-        if let Some(version) = history.versions.last()
-            && let Image::Page(page) = &version.content.image
-        {
-            // The processor itself follows a longer run.
-            for line in lines.iter().take(16) {
-                raw::prefetch_line(page, line);
+        if let Some(history) = self.shard(number).read().get(&number) {
+            history.prefetch(lines);
+            if let Some(sums) = &history.sums {
+                sums.prefetch();
             }
         }
-        if let Some(sums) = &history.sums {
-            sums.prefetch();
+    }
+
+    /// Like [`Self::prefetch`], for a search in the page.
+    pub(crate) fn prefetch_for_search(&self, number: PageNumber) {
+        if let Some(history) = self.shard(number).read().get(&number) {
+            history.prefetch(Lines::FOR_SEARCH);
+        }
+    }
+
+    /// Like [`Self::prefetch`], for [`Self::prune`].
+    pub(super) fn prefetch_for_prune(&self, number: PageNumber) {
+        if let Some(history) = self.shard(number).read().get(&number) {
+            let newest = history.versions.last();
+            let patch = newest.and_then(|version| version.content.patch.as_ref());
+            history.prefetch(patch.map_or(Lines::CHECKSUM, Patch::lines));
         }
     }
 
@@ -266,7 +359,8 @@ impl VersionTable {
             sums.checksum()
         };
         let mut shard = self.shard(number).write();
-        let Some(history) = shard.get_mut(&number) else {
+        let history = shard.get_mut(&number);
+        let Some(history) = history.filter(|history| !history.versions.is_empty()) else {
             return update(&mut PageSums::of(number, base));
         };
         let sums = history.sums.get_or_insert_with(|| {
@@ -328,6 +422,42 @@ impl VersionTable {
         versions.push(Version { txn_id, content });
     }
 
+    /// Whether the next change of a page can join its backlog.
+    pub(super) fn can_defer(&self, number: PageNumber) -> bool {
+        let shard = self.shard(number).read();
+        let Some(history) = shard.get(&number) else {
+            return true;
+        };
+        history.versions.is_empty() && !history.backlog.as_deref().is_some_and(Backlog::is_full)
+    }
+
+    /// Adds a change to the backlog of a page.
+    ///
+    /// # Panics
+    /// If the page has a whole version, or a change that is as new.
+    pub(crate) fn defer(&self, number: PageNumber, entry: Entry) {
+        let mut shard = self.shard(number).write();
+        let history = shard.entry(number).or_default();
+        assert!(history.versions.is_empty(), "page {number} is in memory");
+        if history.backlog.is_none() {
+            self.present.insert(number);
+        }
+        let before = history.backlog_bytes();
+        Arc::make_mut(history.backlog.get_or_insert_default()).push(entry);
+        self.bytes
+            .fetch_add(history.backlog_bytes() - before, Ordering::Relaxed);
+    }
+
+    /// Makes the backlog of a page apply to `copy` instead of the file.
+    pub(super) fn set_substitute(&self, number: PageNumber, copy: Arc<Page>) {
+        let mut shard = self.shard(number).write();
+        if let Some(history) = shard.get_mut(&number)
+            && let Some(backlog) = &mut history.backlog
+        {
+            Arc::make_mut(backlog).substitute = Some(copy);
+        }
+    }
+
     /// Drops the versions whose txn id is `gone`.
     fn drop_if(&self, number: PageNumber, gone: impl Fn(TxnId) -> bool) {
         let mut shard = self.shard(number).write();
@@ -335,10 +465,11 @@ impl VersionTable {
             return;
         };
         let mut freed = history.drop_if(|version, _| gone(version));
-        if history.versions.is_empty() {
-            if history.sums.is_some() {
-                freed += size_of::<PageSums>();
-            }
+        freed += history.drop_deferred_if(gone);
+        if history.versions.is_empty() && history.sums.take().is_some() {
+            freed += size_of::<PageSums>();
+        }
+        if history.versions.is_empty() && history.backlog.is_none() {
             shard.remove(&number);
             self.present.remove(number);
         }
@@ -362,7 +493,7 @@ impl VersionTable {
         let Some(history) = shard.get_mut(&number) else {
             return;
         };
-        let freed = history.drop_if(|version, next| match next {
+        let mut freed = history.drop_if(|version, next| match next {
             Some(next) if next <= applied => {
                 // Seen by snapshots in version..next.
                 let first = snapshots.partition_point(|snapshot| *snapshot < version);
@@ -372,13 +503,17 @@ impl VersionTable {
             }
             _ => false,
         });
+        let oldest = snapshots.first().copied().unwrap_or(applied);
+        if history.backlog.is_some() && history.place_at(oldest).is_some() {
+            freed += history.drop_deferred_if(|_| true);
+        }
         self.bytes.fetch_sub(freed, Ordering::Relaxed);
         if let Some(place) = history.place_at(applied) {
             history.versions[place].content.complete();
         }
     }
 
-    /// All versions of a page, the oldest first.
+    /// All whole versions of a page, the oldest first.
     #[must_use]
     pub fn all_of(&self, number: PageNumber) -> Vec<Image> {
         let shard = self.shard(number).read();
@@ -390,19 +525,27 @@ impl VersionTable {
             .collect()
     }
 
-    /// The newest version at or below `snapshot` of every page that has one, in page order.
-    #[must_use]
-    pub fn collect_at(&self, snapshot: TxnId) -> Vec<(PageNumber, Image)> {
-        let mut found = Vec::new();
+    /// The pages that have changed up to `snapshot`, ascending.
+    pub(crate) fn changed_at(&self, snapshot: TxnId) -> Vec<PageNumber> {
+        let mut changed = Vec::new();
         for shard in &self.shards {
             for (number, history) in shard.read().iter() {
-                if let Some(place) = history.place_at(snapshot) {
-                    found.push((*number, history.versions[place].content.to_image()));
+                if history.place_at(snapshot).is_some() || history.deferred_at(snapshot).is_some() {
+                    changed.push(*number);
                 }
             }
         }
-        found.sort_unstable_by_key(|(number, _)| *number);
-        found
+        changed.sort_unstable();
+        changed
+    }
+
+    /// The newest whole version at or below `snapshot` of every page that has one, in page order.
+    #[must_use]
+    pub fn collect_at(&self, snapshot: TxnId) -> Vec<(PageNumber, Image)> {
+        self.changed_at(snapshot)
+            .into_iter()
+            .filter_map(|number| Some((number, self.newest_at(number, snapshot)?)))
+            .collect()
     }
 
     /// Bytes held by all versions, staged ones too.

@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use calamus_disk::le::u64_at;
+
 use crate::tree::page::Page;
 use crate::tree::page::lines::Lines;
 use crate::tree::raw::CACHE_LINE_BYTES;
@@ -19,18 +21,27 @@ pub(super) fn append_ranges(
     must: impl Iterator<Item = Range<usize>>,
 ) {
     let first = ranges.len();
-    for start in written.iter().map(|line| line * CACHE_LINE_BYTES) {
-        let changes = changed_bits(old, new, start);
+    let (old, _) = old.bytes().as_chunks::<CACHE_LINE_BYTES>();
+    let (new, _) = new.bytes().as_chunks::<CACHE_LINE_BYTES>();
+    let mut add = |range: Range<usize>| {
+        if !join_last(&mut ranges[first..], &range) {
+            ranges.push(range);
+        }
+    };
+    for line in written.iter() {
+        let changes = changed_bits(&old[line], &new[line]);
         if changes.iter().fold(0, |any, word| any | word) == 0 {
             continue;
         }
-        for (index, bits) in changes.iter().enumerate().filter(|(_, bits)| **bits != 0) {
-            let word = start + index * 8;
-            let unchanged_before = bits.trailing_zeros() as usize / 8;
-            let unchanged_after = bits.leading_zeros() as usize / 8;
-            let range = word + unchanged_before..word + 8 - unchanged_after;
-            if !join_last(&mut ranges[first..], &range) {
-                ranges.push(range);
+        let start = line * CACHE_LINE_BYTES;
+        // The inside of a new value is one range.
+        if changes.iter().all(|bits| *bits != 0) {
+            add(trimmed(start, &changes));
+            continue;
+        }
+        for (index, bits) in changes.into_iter().enumerate() {
+            if bits != 0 {
+                add(trimmed(start + index * 8, &[bits]));
             }
         }
     }
@@ -48,12 +59,25 @@ pub(super) fn append_ranges(
     ranges.truncate(end);
 }
 
-/// The bits that differ in the line at byte `start`, as little-endian words.
-#[inline]
-fn changed_bits(old: &Page, new: &Page, start: usize) -> [u64; CACHE_LINE_BYTES / 8] {
-    let (old, _) = old.bytes()[start..][..CACHE_LINE_BYTES].as_chunks();
-    let (new, _) = new.bytes()[start..][..CACHE_LINE_BYTES].as_chunks();
-    std::array::from_fn(|word| u64::from_le_bytes(old[word]) ^ u64::from_le_bytes(new[word]))
+/// The bits in which two lines differ, as little-endian words.
+#[inline(always)]
+fn changed_bits(
+    old: &[u8; CACHE_LINE_BYTES],
+    new: &[u8; CACHE_LINE_BYTES],
+) -> [u64; CACHE_LINE_BYTES / 8] {
+    let mut changes = [0; CACHE_LINE_BYTES / 8];
+    for (word, bits) in changes.iter_mut().enumerate() {
+        *bits = u64_at(old, word * 8) ^ u64_at(new, word * 8);
+    }
+    changes
+}
+
+/// The bytes of the changed words at `start`, without the unchanged bytes at both ends.
+#[inline(always)]
+fn trimmed(start: usize, changes: &[u64]) -> Range<usize> {
+    let unchanged_before = changes[0].trailing_zeros() as usize / 8;
+    let unchanged_after = changes[changes.len() - 1].leading_zeros() as usize / 8;
+    start + unchanged_before..start + changes.len() * 8 - unchanged_after
 }
 
 /// Extends the last range over `next`, which starts no earlier, if they are close. Returns whether
@@ -80,7 +104,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_diff_repairs_any_torn_page(
-            edits in prop::collection::vec((0..PAGE_BYTES, any::<u8>()), 0..200),
+            edits in prop::collection::vec((prop_oneof![0..PAGE_BYTES, 1000..1200_usize], any::<u8>()), 0..200),
             must in prop::collection::vec((0..PAGE_BYTES - 100, 1..100usize), 0..5),
             torn in any::<u64>(),
         ) {

@@ -23,7 +23,6 @@ use crate::store::Store;
 use crate::store::versions::PageHasher;
 use crate::tree::alloc::{self, Allocator, BitmapPages};
 use crate::tree::btree::{PageRef, PageSource, PageStore, ReadError, SplitPolicy};
-use crate::tree::page::lines::Lines;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 use crate::tree::raw;
 
@@ -120,6 +119,16 @@ impl Copies {
         old
     }
 
+    /// Prefetches what sealing needs of these dirty pages, as far as they are patches.
+    pub(super) fn prefetch_patches(&self, numbers: &[PageNumber]) {
+        for number in numbers {
+            let dirty = &self.dirty[number];
+            if dirty.as_patch().is_some() {
+                self.store.versions.prefetch(*number, dirty.written);
+            }
+        }
+    }
+
     /// Prefetches the lines of a dirty page's original that its diff will compare.
     #[inline]
     fn prefetch_original(&self, number: PageNumber, dirty: &Dirty) {
@@ -154,7 +163,7 @@ impl Copies {
 
     /// Adds a clean page to the dirty ones.
     fn make_dirty(&mut self, number: PageNumber) -> Result<(), ReadError> {
-        self.store.versions.prefetch(number, Lines::FOR_SEARCH);
+        self.store.versions.prefetch_for_search(number);
         let dirty = Dirty::of(self.base(number)?, self.last_epoch);
         self.save(number);
         self.dirty.insert(number, dirty);

@@ -3,13 +3,14 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use calamus_disk::ids::DatabaseId;
 use calamus_disk::{Disk, SimDisk};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::{Batch, ReadTxn, Staged};
-use crate::engine::Engine;
-use crate::engine::rig_test::{append, check, commit, create, frame_of};
+use crate::engine::rig_test::{append, check, commit, frame_of, identity, options};
+use crate::engine::{Engine, EngineOptions};
 
 const KEYS: usize = 200;
 const VALUE_BYTES: usize = 250;
@@ -22,9 +23,25 @@ struct Pair {
 impl Pair {
     /// Every key has a value of zeros.
     fn new() -> Self {
+        Self::deferring_from(None)
+    }
+
+    fn deferring_from(defer_from_bytes: Option<usize>) -> Self {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
-        let leader = create(&disk, Path::new("/n1"), 1);
-        let follower = create(&disk, Path::new("/n2"), 2);
+        let options = EngineOptions {
+            defer_from_bytes,
+            ..options()
+        };
+        let [leader, follower] = [(1, "/n1"), (2, "/n2")].map(|(id, home)| {
+            Engine::create(
+                disk.clone(),
+                Path::new(home),
+                &identity(id),
+                DatabaseId(9),
+                options,
+            )
+            .unwrap()
+        });
         let frame = commit(&leader, |txn| {
             txn.create_tree("t").unwrap();
             (0..KEYS).for_each(|key| put(txn, key, 0));
@@ -105,10 +122,10 @@ fn a_patch_and_a_copy_give_the_same_record() {
 
 #[test]
 fn patches_agree_with_a_model_through_rollbacks_readers_and_checkpoints() {
-    for seed in 0..20 {
+    for seed in 0..45 {
         println!("seed {seed}");
         let mut random = SmallRng::seed_from_u64(seed);
-        let pair = Pair::new();
+        let pair = Pair::deferring_from([None, Some(0), Some(30_000)][seed as usize % 3]);
         let mut applied = [0; KEYS];
         let mut staged: Vec<(Staged, [u8; KEYS])> = Vec::new();
         let mut readers = Vec::new();
@@ -176,4 +193,22 @@ fn a_patched_page_that_is_damaged_in_memory_is_not_written() {
     assert!(error.contains("was damaged in memory"), "{error}");
     assert_eq!(pair.follower.checkpointed(), before);
     pair.leader.checkpoint().unwrap();
+}
+
+#[test]
+fn a_leader_makes_no_diff_from_a_page_that_is_damaged_in_memory() {
+    let pair = Pair::new();
+    pair.apply(&pair.stage(|txn| put(txn, 7, 1)));
+    pair.leader
+        .core
+        .store()
+        .versions
+        .damage_patched_pages(4_000);
+
+    let mut batch = pair.leader.begin_batch().unwrap();
+    batch.begin_txn();
+    batch.delete("t", &7_usize.to_be_bytes()).unwrap();
+    batch.commit_txn();
+    let error = batch.seal(1).unwrap_err().to_string();
+    assert!(error.contains("was damaged in memory"), "{error}");
 }

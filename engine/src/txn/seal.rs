@@ -43,13 +43,14 @@ use crate::store::record::{
     Counts, DIFF_HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordWriter,
 };
 use crate::store::record::{OperationKind, ValueRef, write_operation};
-use crate::store::versions::Image;
+use crate::store::versions::{Image, next_group};
 use crate::store::{BatchId, StagedBatch};
 use crate::tree::alloc::Compaction;
 use crate::tree::btree::overflow::run_pages;
 use crate::tree::btree::{
-    self, Cursor, PageStore, SettleLimits, SettlePlace, Step, TreeState, ValueLocation,
+    self, Cursor, PageStore, ReadError, SettleLimits, SettlePlace, Step, TreeState, ValueLocation,
 };
+use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page};
 
 /// A sealed batch, ready to be proposed.
@@ -187,7 +188,8 @@ impl Batch {
         if !keeps_previous_time {
             self.superblock.wall_time_micros = wall_time_micros;
         }
-        self.superblock.encode(self.pages.page_mut(PageNumber(0))?);
+        let fields = self.pages.part_mut(PageNumber(0), Superblock::USED)?;
+        self.superblock.encode_fields(fields);
         Ok(())
     }
 
@@ -277,6 +279,9 @@ impl Batch {
         };
         let mut preview = Preview::new();
         for (place, number) in numbers.iter().copied().enumerate() {
+            self.pages
+                .copies
+                .prefetch_patches(next_group(&numbers, place));
             let parts_in_page = values.iter().take_while(|part| part.page == number).count();
             let (in_page, later) = values.split_at(parts_in_page);
             values = later;
@@ -344,6 +349,13 @@ impl Batch {
             return Ok(());
         }
 
+        // A flipped bit in the original would get into the checksum, but not into the diff. A
+        // follower that defers the diff would notice that only long after its commit.
+        if let Some(base) = dirty.base() {
+            self.store
+                .verify_in_memory(number, base)
+                .map_err(ReadError::from)?;
+        }
         let first = plan.ranges.len();
         let must = values.iter().map(|part| part.bytes.clone());
         let base = self.pages.copies.base_of_dirty(number)?;
@@ -510,17 +522,30 @@ impl Batch {
             ..
         } = self;
 
-        let mut numbers = plan.full;
-        numbers.extend(plan.diffs.into_iter().map(|(number, _)| number));
+        let mut numbers = Vec::with_capacity(plan.full.len() + plan.diffs.len());
         let mut dirty = pages.copies.dirty;
-        let mut bytes = payload.bytes().len();
-        for number in &numbers {
-            let page = dirty.remove(number).expect("planned pages are dirty");
-            bytes += PAGE_BYTES;
-            store
-                .versions
-                .push_content(*number, last_txn, page.into_content());
+        let mut take = |number| {
+            numbers.push(number);
+            dirty.remove(&number).expect("planned pages are dirty")
+        };
+        for number in plan.full {
+            let content = take(number).into_content();
+            store.versions.push_content(number, last_txn, content);
         }
+        for (number, share) in plan.diffs {
+            let page = take(number);
+            let ranges = &plan.ranges[share];
+            if store.should_defer(number, patch::encoded_bytes(ranges)) {
+                store
+                    .versions
+                    .defer(number, page.into_entry(last_txn, ranges));
+            } else {
+                store
+                    .versions
+                    .push_content(number, last_txn, page.into_content());
+            }
+        }
+        let bytes = payload.bytes().len() + numbers.len() * PAGE_BYTES;
         for number in pages.copies.freed.iter() {
             store.versions.push(number, last_txn, Image::Free);
             numbers.push(number);

@@ -709,6 +709,10 @@ fn start_background_tasks(
     }
     tasks.spawn(crate::cluster::elections::run(core.clone()));
     tasks.spawn(discovery::run(core.clone()));
+    tasks.spawn(crate::raft::journal_driver::run(
+        engine.clone(),
+        core.clone(),
+    ));
     tasks.spawn(repair::run(engine.clone(), core.clone()));
     tasks
 }

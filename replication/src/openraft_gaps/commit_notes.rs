@@ -6,10 +6,11 @@
 //! arrives.
 //!
 //! Dropping it is safe. openraft credits a response to all requests up to its log id, and the later
-//! request does not end earlier. Only reads on the follower wait for the note, so a read index
-//! request releases it at once ([`CommitNotes::wanted`]).
+//! request does not end earlier. Reads and watches on the follower wait for the note. A read
+//! index request releases it at once ([`CommitNotes::wanted`]).
 
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,18 +20,31 @@ use futures::stream::FusedStream;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::{Instant, Sleep, sleep};
 
 use crate::types::TypeConfig;
 
 /// How long a note is held. This is the resolution of the runtime's timer.
 const HOLD: Duration = Duration::from_millis(1);
+/// The same if entries have replaced the last note in time. The timer then rarely runs out, and
+/// only the last entry of a burst waits this long.
+const BUSY_HOLD: Duration = Duration::from_millis(4);
 
 /// One signal per peer, which releases a held note.
 #[derive(Clone, Default)]
 pub struct CommitNotes(Arc<Mutex<HashMap<RaftId, Arc<Notify>>>>);
 
 impl CommitNotes {
-    pub(crate) fn of(&self, peer: RaftId) -> Arc<Notify> {
+    /// The holder for a new stream to a peer.
+    pub(crate) fn holder(&self, peer: RaftId) -> Holder {
+        Holder {
+            wanted: self.of(peer),
+            timer: Box::pin(sleep(HOLD)),
+            hold: HOLD,
+        }
+    }
+
+    fn of(&self, peer: RaftId) -> Arc<Notify> {
         Arc::clone(self.0.lock().entry(peer).or_default())
     }
 
@@ -40,33 +54,46 @@ impl CommitNotes {
     }
 }
 
-/// Returns the next request to send. `input` must be fused, because it may end while a note is
-/// held.
-pub(crate) async fn next_request<S>(
-    input: &mut S,
-    wanted: &Notify,
-) -> Option<AppendEntriesRequest<TypeConfig>>
-where
-    S: FusedStream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
-{
-    let mut request = input.next().await?;
-    if !request.entries.is_empty() {
-        return Some(request);
-    }
-    let hold = tokio::time::sleep(HOLD);
-    tokio::pin!(hold);
-    while request.entries.is_empty() {
-        tokio::select! {
-            biased;
-            next = input.next() => match next {
-                Some(next) => request = next,
-                None => break,
-            },
-            () = wanted.notified() => break,
-            () = &mut hold => break,
+/// Holds the notes of one append stream.
+pub(crate) struct Holder {
+    wanted: Arc<Notify>,
+    /// It is kept between notes. A new timer costs a system call, and moving a running one does not.
+    timer: Pin<Box<Sleep>>,
+    /// How long the next note is held.
+    hold: Duration,
+}
+
+impl Holder {
+    /// Returns the next request to send. `input` must be fused, because it may end while a note is
+    /// held.
+    pub(crate) async fn next_request<S>(
+        &mut self,
+        input: &mut S,
+    ) -> Option<AppendEntriesRequest<TypeConfig>>
+    where
+        S: FusedStream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    {
+        let mut request = input.next().await?;
+        if !request.entries.is_empty() {
+            return Some(request);
         }
+        let began = Instant::now();
+        self.timer.as_mut().reset(began + self.hold);
+        while request.entries.is_empty() {
+            tokio::select! {
+                biased;
+                next = input.next() => match next {
+                    Some(next) => request = next,
+                    None => break,
+                },
+                () = self.wanted.notified() => break,
+                () = &mut self.timer => break,
+            }
+        }
+        let is_busy = !request.entries.is_empty() && began.elapsed() < HOLD;
+        self.hold = if is_busy { BUSY_HOLD } else { HOLD };
+        Some(request)
     }
-    Some(request)
 }
 
 #[cfg(test)]
@@ -102,7 +129,7 @@ mod tests {
     async fn a_note_is_held_until_entries_a_timeout_or_a_read() {
         let (sender, mut input) = mpsc::unbounded();
         let notes = CommitNotes::default();
-        let wanted = notes.of(RaftId(1));
+        let mut holder = notes.holder(RaftId(1));
         let send = |entries, commit| {
             sender
                 .unbounded_send(append_request(entries, commit))
@@ -111,7 +138,7 @@ mod tests {
 
         send(0, 5);
         let begun = tokio::time::Instant::now();
-        let alone = next_request(&mut input, &wanted).await.expect("open");
+        let alone = holder.next_request(&mut input).await.expect("open");
         assert_eq!((alone.entries.len(), begun.elapsed() >= HOLD), (0, true));
 
         send(0, 6);
@@ -119,7 +146,8 @@ mod tests {
         send(1, 7);
         send(1, 8);
         for commit in [7, 8] {
-            let request = next_request(&mut input, &wanted)
+            let request = holder
+                .next_request(&mut input)
                 .now_or_never()
                 .expect("at once")
                 .expect("open");
@@ -135,12 +163,13 @@ mod tests {
         send(0, 9);
         notes.wanted(RaftId(2));
         assert!(
-            next_request(&mut input, &wanted).now_or_never().is_none(),
+            holder.next_request(&mut input).now_or_never().is_none(),
             "another peer asked"
         );
         send(0, 10);
         notes.wanted(RaftId(1));
-        let released = next_request(&mut input, &wanted)
+        let released = holder
+            .next_request(&mut input)
             .now_or_never()
             .expect("at once")
             .expect("open");
@@ -148,10 +177,11 @@ mod tests {
 
         send(0, 11);
         drop(sender);
-        let last = next_request(&mut input, &wanted)
+        let last = holder
+            .next_request(&mut input)
             .await
             .expect("the held note is sent");
         assert_eq!(last.leader_commit.map(|at| at.index()), Some(11));
-        assert!(next_request(&mut input, &wanted).await.is_none());
+        assert!(holder.next_request(&mut input).await.is_none());
     }
 }

@@ -47,7 +47,7 @@ use super::search::Search;
 use super::snapshot::SeedHolds;
 use super::space::level_of;
 use super::state_machine::Ticket;
-use crate::openraft_gaps::commit_notes::{CommitNotes, next_request};
+use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::options::NodeConfig;
 use crate::types::{self, NodeInfo, RaftLogId, RaftVote, TypeConfig};
 
@@ -439,9 +439,9 @@ async fn pump<S>(
 ) where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    let wanted = shared.notes.of(target);
+    let mut notes = shared.notes.holder(target);
     let mut input = input.fuse();
-    while let Some(request) = next_request(&mut input, &wanted).await {
+    while let Some(request) = notes.next_request(&mut input).await {
         let message = append_to_wire(&shared, target, &request);
         let bytes = message
             .frames

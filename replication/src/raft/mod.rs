@@ -6,6 +6,7 @@
 //! | `core` | the handle; implements [`crate::consensus::Consensus`] |
 //! | `transfer` | the handle's choice of a successor, and the transfer of leadership |
 //! | `log_store` | the journal as openraft's log |
+//! | `journal_driver` | writes the journal from the runtime's thread |
 //! | `state_machine` | the engine's pages as openraft's state machine |
 //! | [`client`], `search`, `snapshot` | requests to peers: appends and votes, log matching, seeding instructions |
 //! | `heartbeats` | a leader's heartbeats, whose late responses count |
@@ -38,6 +39,7 @@ pub mod client;
 pub(crate) mod core;
 pub(crate) mod freshness;
 pub(crate) mod heartbeats;
+pub(crate) mod journal_driver;
 pub(crate) mod leader_contact;
 pub(crate) mod links;
 pub(crate) mod log_store;

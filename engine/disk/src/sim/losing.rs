@@ -18,7 +18,8 @@ use parking_lot::{Condvar, Mutex};
 use crate::error::StorageError;
 use crate::real::{RealDisk, RealFile};
 use crate::sim::pieces;
-use crate::{BLOCK_BYTES, Disk, DiskFile, DiskInFront, FileClass, FileMap, OpenMode};
+use crate::sim::queue::ThreadQueue;
+use crate::{BLOCK_BYTES, Disk, DiskFile, DiskInFront, FileClass, FileMap, OpenMode, WriteQueue};
 
 #[derive(Default)]
 struct Injected {
@@ -212,6 +213,10 @@ impl LosingState {
 impl DiskInFront for LosingDisk {
     fn behind(&self) -> &dyn Disk {
         &self.real
+    }
+
+    fn write_queue(&self) -> Option<Arc<dyn WriteQueue>> {
+        Some(Arc::new(ThreadQueue::new().ok()?))
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {

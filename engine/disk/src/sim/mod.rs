@@ -39,6 +39,7 @@ mod faults;
 mod file;
 mod inode;
 mod losing;
+mod queue;
 mod state;
 
 #[cfg(test)]

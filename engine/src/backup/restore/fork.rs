@@ -140,13 +140,18 @@ pub(super) fn fork(
     append_checked(&store.journal, vec![frame.clone()])?;
     store.apply(&frame)?;
     let view = store.readers.newest();
-    write_pages(
+    let written = write_pages(
         &store,
         view.applied.txn_id,
         view.superblock.page_count,
         &options.fail_points,
         &|_| Ok(()),
     )?;
+    if let Some((number, _)) = written.damaged.first()
+        && let Some(damage) = store.data.damage_of(*number)
+    {
+        return Err(damage.into());
+    }
     store.journal.close();
 
     let meta = NodeMeta {

@@ -25,7 +25,9 @@
 //! *If step 3 runs out of space,* the checkpoint is abandoned and leaves the same mixture as a
 //! crash. No reader sees the mixture: step 6 has not run, so readers find every touched page in
 //! memory, in the written version or in a newer one that superseded it. No reader can open before
-//! `t`, so the next checkpoint reaches at least `t` and writes all these pages again.
+//! `t`, so the next checkpoint reaches at least `t` and writes all these pages again. A page with a
+//! backlog is read from the mixture, and its patches give the right result. The same holds if the
+//! checkpoint is abandoned because the disk cannot read such a page.
 //!
 //! *A failed sync* is never retried, even if it reports a full disk. The kernel may have dropped
 //! the dirty pages, and a retry would falsely succeed. The engine stops writing to the file and
@@ -33,29 +35,23 @@
 
 pub(super) mod brake;
 mod pace;
+mod pages;
 
 #[cfg(test)]
 mod pace_test;
 
-use std::cell::Cell;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use calamus_disk::FailPoints;
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{LogId, PageNumber, TxnId};
+use calamus_disk::ids::LogId;
 
 use super::{Core, Engine};
 use crate::space::retry::Shortage;
-use crate::store::versions::Image;
 use crate::store::{AppliedState, Counters, Store};
-use crate::tree::page::Page;
 pub(super) use pace::Speed;
 use pace::WriteThrottle;
-
-/// Free pages zeroed per call, 64 MiB. The limit matters on file systems that cannot punch holes.
-const PAGES_PER_ZEROING: u32 = 8192;
+pub(crate) use pages::{PagesWritten, write_pages};
 
 /// The result of a checkpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -71,7 +67,8 @@ pub struct CheckpointReport {
 
 /// Why a checkpoint was not finished.
 enum Unfinished {
-    /// A resource ran out, usually disk space. The checkpoint may be retried.
+    /// A resource ran out, usually disk space, or a page cannot be read. The checkpoint may be
+    /// retried.
     Short(StorageError),
     /// A permanent failure. Nothing may be written after it.
     Failed(StorageError),
@@ -80,7 +77,7 @@ enum Unfinished {
 impl Unfinished {
     /// Classifies the error of a step that writes. A failed sync never counts as a shortage.
     fn of_write(error: StorageError) -> Self {
-        if Shortage::of(&error).is_some() {
+        if Shortage::of(&error).is_some() || matches!(error, StorageError::DamagedPage { .. }) {
             Self::Short(error)
         } else {
             Self::Failed(error)
@@ -93,7 +90,8 @@ impl Engine {
     ///
     /// # Errors
     /// After an error for which [`StorageError::is_no_space`] holds, the caller may retry once
-    /// space is free, unless the engine's status reports a failure. Other errors are permanent.
+    /// space is free, unless the engine's status reports a failure. A checkpoint that cannot read a
+    /// damaged page may be retried too. Other errors are permanent.
     pub fn checkpoint(&self) -> Result<CheckpointReport, StorageError> {
         self.core.checkpoint()
     }
@@ -228,16 +226,19 @@ impl Core {
 
         // Step 6: evict. Publish the new checksums first: a reader that finds no version verifies
         // the file against them.
-        store.data.written(&pages);
+        store.data.written(&pages.sound);
+        for (number, checksum) in &pages.damaged {
+            store.data.checksums().set(*number, *checksum);
+        }
         store.data.truncated_to(view.superblock.page_count);
-        for (number, _) in &pages {
+        for (number, _) in pages.sound.iter().chain(&pages.damaged) {
             store.versions.drop_up_to(*number, target.txn_id);
         }
         store.note_checkpoint(target.txn_id);
         Counters::add(&self.counters.checkpoints, 1);
         let report = CheckpointReport {
             at: target.log_id,
-            pages: pages.len(),
+            pages: pages.sound.len() + pages.damaged.len(),
             took: started.elapsed(),
         };
         tracing::debug!(?report, "checkpoint finished");
@@ -268,102 +269,4 @@ fn wait_until_durable(store: &Store, target: &AppliedState) -> Result<(), Storag
         "the checkpoint is ahead of the local journal"
     );
     Ok(())
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PagesWritten {
-    /// Pages written or zeroed so far.
-    pub(crate) written: usize,
-    /// Pages to write or zero in total.
-    pub(crate) all: usize,
-}
-
-/// Steps 3 and 4: writes the pages of `snapshot` to the data file, sets its length, and syncs.
-/// Calls `pause` between writes. Returns each written or zeroed page with its new checksum.
-///
-/// The caller must keep the snapshot registered, and no reader may be older.
-pub(crate) fn write_pages(
-    store: &Store,
-    snapshot: TxnId,
-    page_count: u32,
-    fail_points: &FailPoints,
-    pause: &dyn Fn(PagesWritten) -> Result<(), StorageError>,
-) -> Result<Vec<(PageNumber, u64)>, StorageError> {
-    let images = store.versions.collect_at(snapshot);
-    // Truncation removes the pages beyond the new end.
-    let within = &images[..images.partition_point(|(number, _)| number.0 < page_count)];
-    let written = Cell::new(0);
-    let all = within.len();
-    let wrote = |pages: usize| {
-        written.set(written.get() + pages);
-        pause(PagesWritten {
-            written: written.get(),
-            all,
-        })
-    };
-    let zero = |pages: std::ops::Range<u32>| -> Result<(), StorageError> {
-        if fail_points.is_set("checkpoint.free_pages_not_zeroed") {
-            return Ok(());
-        }
-        for first in pages.clone().step_by(PAGES_PER_ZEROING as usize) {
-            let count = PAGES_PER_ZEROING.min(pages.end - first);
-            store.data.zero_run(PageNumber(first), count)?;
-            wrote(count as usize)?;
-        }
-        Ok(())
-    };
-
-    // Adjacent pages are written or zeroed in one run.
-    let mut run: Vec<Arc<Page>> = Vec::new();
-    let mut run_start = PageNumber(0);
-    let mut free = 0..0;
-    for (number, image) in within {
-        let is_adjacent = run_start.0 as usize + run.len() == number.0 as usize;
-        if !is_adjacent || matches!(image, Image::Free) {
-            store.data.write_run(run_start, &run, &wrote)?;
-            run.clear();
-            run_start = *number;
-        }
-        match image {
-            Image::Page(page) => {
-                store.verify_if_patched(*number, page)?;
-                run.push(page.clone());
-            }
-            Image::Free => {
-                run_start = PageNumber(number.0 + 1);
-                if free.end != number.0 {
-                    zero(free)?;
-                    free = number.0..number.0;
-                }
-                free.end += 1;
-            }
-        }
-    }
-    store.data.write_run(run_start, &run, &wrote)?;
-    zero(free)?;
-
-    if fail_points.is_set("checkpoint.pages_freed_early") {
-        for (number, image) in store.versions.collect_at(TxnId(u64::MAX)) {
-            if matches!(image, Image::Free) && number.0 < page_count {
-                store.data.zero_run(number, 1)?;
-            }
-        }
-    }
-    store.data.set_page_count(page_count)?;
-    if !fail_points.is_set("checkpoint.no_data_sync") {
-        store.data.sync()?;
-    }
-
-    // A truncated page counts as free.
-    let checksum = |number: PageNumber, image: &Image| {
-        if number.0 < page_count {
-            image.checksum()
-        } else {
-            0
-        }
-    };
-    Ok(images
-        .into_iter()
-        .map(|(number, image)| (number, checksum(number, &image)))
-        .collect())
 }

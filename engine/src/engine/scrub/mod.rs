@@ -23,6 +23,8 @@
 //! from before a checkpoint with checksums from after it. An expired reader still holds checkpoints
 //! back until it is dropped.
 //!
+//! A page with a backlog is verified after its patches, as for a reader: see `store/rebuild.rs`.
+//!
 //! # Effect on checkpoints
 //!
 //! The scrub's reader can lower the target of a background checkpoint; the next one catches up. A

@@ -12,6 +12,7 @@ use crate::journal::BadPart;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamagedPart, FoundBy};
 use crate::store::slots::SlotDamage;
+use crate::store::versions::Found;
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page};
 
@@ -100,18 +101,27 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
         return None;
     }
     let numbers = (first.0..first.0 + count).map(PageNumber);
-    let in_file: Vec<bool> = numbers
+    let versions: Vec<Option<Found>> = numbers
         .clone()
-        .map(|number| store.versions.newest_at(number, reader.txn_id()).is_none())
+        .map(|number| store.versions.find(number, reader.txn_id()))
         .collect();
     let mut buffer = vec![0; count as usize * PAGE_BYTES];
     let readable = store.data.read_from_disk(first, &mut buffer).is_ok();
     let images = buffer
         .chunks_exact(PAGE_BYTES)
         .map(|bytes| Page::from_ref(bytes.first_chunk().expect("a page")));
-    for ((number, page), in_file) in numbers.zip(images).zip(in_file) {
-        if !in_file {
+    for ((number, page), version) in numbers.zip(images).zip(versions) {
+        if let Some(version) = version {
             store.data.note_unscrubbed(number);
+            match version {
+                Found::Deferred(deferred) if readable => {
+                    store.scrub_deferred(number, &deferred, page)
+                }
+                Found::Deferred(deferred) => read_single_page(store, number, |page| {
+                    store.scrub_deferred(number, &deferred, page)
+                }),
+                Found::Image(_) => {}
+            }
         } else if readable {
             store.data.compare(number, page, FoundBy::Scrub);
             if store.data.register().has_page(number) {
@@ -126,10 +136,16 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
 
 /// Reads and verifies a single page. A page that the disk cannot read counts as damaged.
 fn verify_single_page(store: &Store, number: PageNumber) {
+    read_single_page(store, number, |page| {
+        store.data.compare(number, page, FoundBy::Scrub)
+    });
+}
+
+fn read_single_page(store: &Store, number: PageNumber, verify: impl FnOnce(&Page)) {
     let mut page = Page::zeroed();
     let began = Instant::now();
     match store.data.read_from_disk(number, page.bytes_mut()) {
-        Ok(()) => store.data.compare(number, &page, FoundBy::Scrub),
+        Ok(()) => verify(&page),
         Err(error) => store
             .data
             .note_unreadable(number, &error, began, FoundBy::Scrub),

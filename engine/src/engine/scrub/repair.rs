@@ -8,6 +8,8 @@
 //!   the finished checkpoint is a sum over all pages. After one scrub pass all other pages are
 //!   known, and the copy must contribute exactly the difference. If several pages are unknown, the
 //!   engine keeps their copies until it can check them together.
+//! - *A page with a backlog* may also get a later version, if the backlog turns that into the
+//!   applied one. Such a copy stays in memory until a checkpoint writes the result.
 //! - *A frame:* the copy must match the chain value in memory, which covers the frame and the whole
 //!   log before it.
 //!
@@ -25,14 +27,15 @@
 //! rewrites frames itself.
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{PageNumber, TxnId};
+use calamus_disk::ids::PageNumber;
 
 use super::pass;
 use crate::engine::{Core, Engine};
 use crate::journal::Frame;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamageCounts, DamagedPart};
-use crate::store::versions::Image;
+use crate::store::rebuild::Rebuilt;
+use crate::store::versions::{Found, Image};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
@@ -106,7 +109,8 @@ impl Engine {
     }
 
     /// Durably replaces a damaged page with `bytes`, if they match its expected checksum or the
-    /// digest.
+    /// digest. If the page has changed since the checkpoint, a later version may serve too. That
+    /// becomes durable with the next checkpoint: see [`Self::has_outdated_damage`].
     ///
     /// # Errors
     /// If the copy is rejected, or the disk fails. After [`RepairError::Storage`] the page is still
@@ -134,6 +138,7 @@ impl Engine {
         }
         match store.data.checksums().get(number) {
             Some(expected) if expected == page.checksum() => Ok(write(core, &store, number, page)?),
+            Some(_) if store.substitute(number, page) => Ok(()),
             Some(_) => Err(RepairError::OtherVersion {
                 page: number,
                 found: page.checksum(),
@@ -178,8 +183,11 @@ impl Engine {
             let DamagedPart::Page(number) = damage.part else {
                 return false;
             };
-            let replacement = store.versions.newest_at(number, state.applied.txn_id);
-            replacement.is_some() || number.0 >= state.superblock.page_count
+            match store.versions.find(number, state.applied.txn_id) {
+                Some(Found::Image(_)) => true,
+                Some(Found::Deferred(deferred)) => deferred.backlog.substitute.is_some(),
+                None => number.0 >= state.superblock.page_count,
+            }
         })
     }
 
@@ -207,7 +215,13 @@ impl Engine {
             .rev()
             .map(as_page)
             .collect();
-        if store.versions.newest_at(number, reader.txn_id()).is_none() || copies.is_empty() {
+        let found = store.versions.find(number, reader.txn_id());
+        if let Some(Found::Deferred(deferred)) = &found
+            && let Ok(Rebuilt::Sound(page)) = store.rebuild(number, deferred)
+        {
+            copies.push(Box::new((*page).clone()));
+        }
+        if found.is_none() {
             match store.data.read(number) {
                 Ok(page) => copies.push(Box::new((*page).clone())),
                 Err(StorageError::DamagedPage { .. }) => {}
@@ -293,7 +307,7 @@ pub(super) fn zero_free_pages(core: &Core, store: &Store) -> Result<(), StorageE
         let _maintenance = core.maintenance.lock();
         if store.data.checksums().get(number) == Some(0)
             && store.data.register().has_page(number)
-            && store.versions.newest_at(number, TxnId(u64::MAX)).is_none()
+            && !store.versions.has_any(number)
         {
             write(core, store, number, &Page::zeroed())?;
         }

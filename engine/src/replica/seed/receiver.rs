@@ -612,13 +612,13 @@ fn verify(
 ) -> Result<(), SeedError> {
     let view = store.readers.newest();
     let snapshot = view.applied.txn_id;
-    let checksum_of =
-        |number: PageNumber, page: &Page| match store.versions.newest_at(number, snapshot) {
-            Some(image) => Ok(image.checksum()),
-            // The page is intact, so its checksum becomes the expected value for later reads.
-            None => verified_checksum(number, page)
-                .map(|sum| store.data.checksums().get_or_adopt(number, sum)),
-        };
+    let checksum_of = |number: PageNumber, page: &Page| match store.versions.find(number, snapshot)
+    {
+        Some(found) => Ok(found.checksum()),
+        // The page is intact, so its checksum becomes the expected value for later reads.
+        None => verified_checksum(number, page)
+            .map(|sum| store.data.checksums().get_or_adopt(number, sum)),
+    };
     let mut report = |_| {
         progress.step();
         ControlFlow::Continue(())

@@ -331,7 +331,13 @@ impl Allocator {
         }
         let group = PageGroup::of(PageNumber(self.page_count - 1));
         let bitmap = pages.page(group.bitmap_page())?;
-        let highest = bitmap::highest_set(&bitmap).expect("a bitmap's own page is allocated");
+        // Usually the last page is in use, which saves the search.
+        let last = self.page_count - 1;
+        let highest = if is_set(&bitmap, PageNumber(last)) {
+            last % PAGES_PER_GROUP
+        } else {
+            bitmap::highest_set(&bitmap).expect("a bitmap's own page is allocated")
+        };
         let end = group.start() + u64::from(highest) + 1;
         assert!(
             end <= u64::from(self.page_count),

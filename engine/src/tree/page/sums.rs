@@ -53,21 +53,10 @@ impl PageSums {
     /// other line of either page.
     pub(crate) fn replace(&mut self, number: PageNumber, old: &Page, new: &Page, lines: Lines) {
         let secret = secret(u64::from(number.0));
+        let (old, _) = old.bytes().as_chunks();
+        let (new, _) = new.bytes().as_chunks();
         for line in lines.iter() {
-            for word in 0..CACHE_LINE_BYTES / 8 {
-                let offset = line * CACHE_LINE_BYTES + word * 8;
-                let old = u64_at(old.bytes(), offset);
-                let new = u64_at(new.bytes(), offset);
-                if old != new {
-                    add_word(
-                        &mut self.blocks,
-                        &secret,
-                        offset,
-                        new.wrapping_sub(old),
-                        |key| product(new ^ key).wrapping_sub(product(old ^ key)),
-                    );
-                }
-            }
+            replace_line(&mut self.blocks, &secret, line, &old[line], &new[line]);
         }
         self.checksum = finish(&self.blocks, &secret);
     }
@@ -77,39 +66,71 @@ impl PageSums {
 pub(in crate::tree) fn sum_blocks(page: &Page, seed: u64) -> Blocks {
     let secret = secret(seed);
     let mut blocks = Blocks::default();
-    for offset in (0..PAGE_BYTES).step_by(8) {
-        let word = u64_at(page.bytes(), offset);
-        add_word(&mut blocks, &secret, offset, word, |key| {
-            product(word ^ key)
+    for (line, bytes) in page
+        .bytes()
+        .as_chunks::<CACHE_LINE_BYTES>()
+        .0
+        .iter()
+        .enumerate()
+    {
+        add_line(&mut blocks, &secret, line, |offset, key| {
+            let word = u64_at(bytes, offset);
+            (product(word ^ key), word)
         });
     }
     blocks
 }
 
-/// Adds the two terms of the word at `offset`: `keyed` to its own lane, and `plain` to the
-/// neighbouring one.
-#[inline(always)]
-fn add_word(
+#[inline]
+fn replace_line(
     blocks: &mut Blocks,
     secret: &[u8; SECRET_BYTES],
-    offset: usize,
-    plain: u64,
-    keyed: impl Fn(u64) -> u64,
+    line: usize,
+    old: &[u8; CACHE_LINE_BYTES],
+    new: &[u8; CACHE_LINE_BYTES],
 ) {
-    let mut add = |block: usize, stripe_key: usize, lane: usize| {
-        let key = u64_at(secret, stripe_key + lane * 8);
-        let sums = &mut blocks[block];
-        sums[lane] = sums[lane].wrapping_add(keyed(key));
+    add_line(blocks, secret, line, |offset, key| {
+        let old = u64_at(old, offset);
+        let new = u64_at(new, offset);
+        let keyed = product(new ^ key).wrapping_sub(product(old ^ key));
+        (keyed, new.wrapping_sub(old))
+    });
+}
+
+/// Adds the words of a line. `terms` takes a word's offset in the line and its key. Its first result
+/// goes to the word's own lane, and its second to the neighbouring one.
+#[inline(always)]
+fn add_line(
+    blocks: &mut Blocks,
+    secret: &[u8; SECRET_BYTES],
+    line: usize,
+    terms: impl Fn(usize, u64) -> (u64, u64),
+) {
+    let add = |sums: &mut [u64; LANES], stripe_key: usize, lane: usize, word: usize| {
+        let (keyed, plain) = terms(word * 8, u64_at(secret, stripe_key + lane * 8));
+        sums[lane] = sums[lane].wrapping_add(keyed);
         sums[lane ^ 1] = sums[lane ^ 1].wrapping_add(plain);
     };
-    if (8..=LAST_STRIPE).contains(&offset) {
-        let word = offset / 8 - 1;
-        let stripe = word / LANES;
-        let stripe_key = stripe % STRIPES_PER_BLOCK * 8;
-        add(stripe / STRIPES_PER_BLOCK, stripe_key, word % LANES);
+    let key_of = |stripe: usize| stripe % STRIPES_PER_BLOCK * 8;
+
+    // The first word of a line ends the stripe before, or is the checksum.
+    if let Some(stripe) = line.checked_sub(1) {
+        add(
+            &mut blocks[stripe / STRIPES_PER_BLOCK],
+            key_of(stripe),
+            LANES - 1,
+            0,
+        );
     }
-    if offset >= LAST_STRIPE {
-        add(BLOCKS - 1, LAST_STRIPE_KEY, offset / 8 % LANES);
+    let sums = &mut blocks[line / STRIPES_PER_BLOCK];
+    if line * CACHE_LINE_BYTES == LAST_STRIPE {
+        for lane in 0..LANES {
+            add(sums, LAST_STRIPE_KEY, lane, lane);
+        }
+    } else {
+        for lane in 0..LANES - 1 {
+            add(sums, key_of(line), lane, lane + 1);
+        }
     }
 }
 

@@ -112,13 +112,20 @@ impl Superblock {
 
     /// Encodes page 0. Does not update the checksum.
     pub fn encode(&self, page: &mut Page) {
+        page.set_kind(PageKind::Superblock);
+        self.encode_fields(page.bytes_mut());
+    }
+
+    /// The part of page 0 that [`Self::encode_fields`] needs.
+    pub(crate) const USED: std::ops::Range<usize> = 0..END_OFFSET;
+
+    /// Encodes the fields into the first bytes of page 0, and leaves its header alone.
+    pub(crate) fn encode_fields(&self, bytes: &mut [u8]) {
         assert!(
             self.page_count >= MIN_PAGE_COUNT,
             "a page count of {}",
             self.page_count
         );
-        page.set_kind(PageKind::Superblock);
-        let bytes: &mut [u8; PAGE_BYTES] = page.bytes_mut();
         bytes[16..24].copy_from_slice(&MAGIC);
         bytes[24..28].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         bytes[28..32].copy_from_slice(&self.page_count.to_le_bytes());

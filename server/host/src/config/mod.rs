@@ -292,6 +292,9 @@ pub struct ServeConfig {
     join_lists: Vec<EndpointList>,
     #[command(flatten)]
     pub node: NodeConfig,
+    /// Write the journal from a thread, even if the kernel allows io_uring.
+    #[arg(long, env = "CALAMUS_NO_IO_URING", value_parser = FalseyValueParser::new())]
+    pub no_io_uring: bool,
     #[command(flatten)]
     pub memory: memory::MemoryConfig,
     #[command(flatten)]

@@ -127,6 +127,7 @@ fn join_timeout(config: &NodeConfig) -> Duration {
 fn options(config: &ServeConfig) -> Result<EngineOptions, Failure> {
     let mut options = EngineOptions::default();
     options.recheck_pages = true;
+    options.io_uring = !config.no_io_uring;
     options.space = config.space()?;
     options.fitted = config.fitted();
     options.checkpoint_journal_bytes = u64::from(config.checkpoint_mib) << 20;

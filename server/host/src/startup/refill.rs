@@ -18,7 +18,9 @@
 //!   them too.
 //! - That quorum must also have *applied* the writes. A bad frame from a damaged leader stops every
 //!   follower, and each follower assumes that its own files are damaged. The followers respond
-//!   between restarts, but none applies that frame, so none gives up its intact files.
+//!   between restarts, but none applies that frame, so none gives up its intact files. A diff that
+//!   followers defer is the exception: they find its fault later. So the leader verifies the page
+//!   that it makes a diff from, and the files that a follower sets aside are kept.
 //! - The node's past votes are lost, but they belong to a raft id that is never reused. The new id
 //!   has promised nothing and votes only after it has caught up. The membership change that
 //!   promotes it also removes the old id. That change needs a quorum of the previous voters, in

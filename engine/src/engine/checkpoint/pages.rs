@@ -1,0 +1,147 @@
+//! Steps 3 and 4 of a checkpoint: writes the changed pages into the data file.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use calamus_disk::FailPoints;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{PageNumber, TxnId};
+
+use crate::store::Store;
+use crate::store::rebuild::Rebuilt;
+use crate::store::versions::{Found, Image};
+use crate::tree::page::Page;
+
+/// Free pages zeroed per call, 64 MiB. The limit matters on file systems that cannot punch holes.
+const PAGES_PER_ZEROING: u32 = 8192;
+/// The most pages that wait for their neighbours. Rebuilt pages take extra memory meanwhile.
+const PAGES_PER_RUN: usize = 64;
+
+/// The pages that a checkpoint has written, zeroed or cut off, each with its new checksum.
+#[derive(Default)]
+pub(crate) struct NewChecksums {
+    pub(crate) sound: Vec<(PageNumber, u64)>,
+    /// These were damaged under their backlog, and still are.
+    pub(crate) damaged: Vec<(PageNumber, u64)>,
+}
+
+impl NewChecksums {
+    /// Returns the content of a changed page at `snapshot`, and notes its checksum.
+    fn fetch(
+        &mut self,
+        store: &Store,
+        number: PageNumber,
+        snapshot: TxnId,
+    ) -> Result<Image, StorageError> {
+        let found = store.versions.find(number, snapshot);
+        let found = found.expect("a registered snapshot keeps its versions");
+        let entry = (number, found.checksum());
+        let image = match found {
+            Found::Image(Image::Free) => Image::Free,
+            Found::Image(Image::Page(page)) => {
+                store.verify_if_patched(number, &page)?;
+                Image::Page(page)
+            }
+            Found::Deferred(deferred) => match store.rebuild_for_checkpoint(number, &deferred)? {
+                Rebuilt::Sound(page) => Image::Page(page),
+                Rebuilt::Damaged(page) => {
+                    self.damaged.push(entry);
+                    return Ok(Image::Page(page));
+                }
+            },
+        };
+        self.sound.push(entry);
+        Ok(image)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PagesWritten {
+    /// Pages written or zeroed so far.
+    pub(crate) written: usize,
+    /// Pages to write or zero in total.
+    pub(crate) all: usize,
+}
+
+/// Writes the pages of `snapshot` to the data file, sets its length, and syncs.
+/// Calls `pause` between writes.
+///
+/// The caller must keep the snapshot registered, and no reader may be older.
+pub(crate) fn write_pages(
+    store: &Store,
+    snapshot: TxnId,
+    page_count: u32,
+    fail_points: &FailPoints,
+    pause: &dyn Fn(PagesWritten) -> Result<(), StorageError>,
+) -> Result<NewChecksums, StorageError> {
+    let changed = store.versions.changed_at(snapshot);
+    // Truncation removes the pages beyond the new end.
+    let (within, beyond) =
+        changed.split_at(changed.partition_point(|number| number.0 < page_count));
+    let written = Cell::new(0);
+    let all = within.len();
+    let wrote = |pages: usize| {
+        written.set(written.get() + pages);
+        pause(PagesWritten {
+            written: written.get(),
+            all,
+        })
+    };
+    let zero = |pages: std::ops::Range<u32>| -> Result<(), StorageError> {
+        if fail_points.is_set("checkpoint.free_pages_not_zeroed") {
+            return Ok(());
+        }
+        for first in pages.clone().step_by(PAGES_PER_ZEROING as usize) {
+            let count = PAGES_PER_ZEROING.min(pages.end - first);
+            store.data.zero_run(PageNumber(first), count)?;
+            wrote(count as usize)?;
+        }
+        Ok(())
+    };
+
+    // Adjacent pages are written or zeroed in one run.
+    let mut run: Vec<Arc<Page>> = Vec::new();
+    let mut run_start = PageNumber(0);
+    let mut free = 0..0;
+    let mut checksums = NewChecksums::default();
+    for number in within {
+        let image = checksums.fetch(store, *number, snapshot)?;
+        let is_adjacent = run_start.0 as usize + run.len() == number.0 as usize;
+        if !is_adjacent || run.len() == PAGES_PER_RUN || matches!(image, Image::Free) {
+            store.data.write_run(run_start, &run, &wrote)?;
+            run.clear();
+            run_start = *number;
+        }
+        match image {
+            Image::Page(page) => run.push(page),
+            Image::Free => {
+                run_start = PageNumber(number.0 + 1);
+                if free.end != number.0 {
+                    zero(free)?;
+                    free = number.0..number.0;
+                }
+                free.end += 1;
+            }
+        }
+    }
+    store.data.write_run(run_start, &run, &wrote)?;
+    zero(free)?;
+
+    if fail_points.is_set("checkpoint.pages_freed_early") {
+        for (number, image) in store.versions.collect_at(TxnId(u64::MAX)) {
+            if matches!(image, Image::Free) && number.0 < page_count {
+                store.data.zero_run(number, 1)?;
+            }
+        }
+    }
+    store.data.set_page_count(page_count)?;
+    if !fail_points.is_set("checkpoint.no_data_sync") {
+        store.data.sync()?;
+    }
+
+    // A truncated page counts as free.
+    checksums
+        .sound
+        .extend(beyond.iter().map(|number| (*number, 0)));
+    Ok(checksums)
+}
