@@ -97,10 +97,8 @@ impl Feature for EtcdFeature {
     /// node leads.
     fn layers(&self, layers: Layers, config: &ServeConfig) -> Layers {
         let flags: EtcdConfig = config.flags();
-        layers.with(EtcdLayer::new(
-            flags.etcd_retention,
-            (policy::TREE, policy::KEY),
-        ))
+        let layer = EtcdLayer::new(flags.etcd_retention, (policy::TREE, policy::KEY));
+        layers.with(layer.with_deltas(flags.etcd_deltas))
     }
 
     fn start(

@@ -280,7 +280,7 @@ impl Generator {
         let length = if self.one_in(100) {
             self.rng.random_range(1500..12_000)
         } else {
-            self.pick(&[0, 1, 1, 2, 3, 20])
+            self.pick(&[0, 1, 1, 2, 20, 600])
         };
         let mut value = vec![self.pick(&LETTERS); length];
         value

@@ -240,17 +240,19 @@ impl Member {
         } else {
             30
         };
+        // The history then changes its format when this node first leads.
+        let deltas = if rand::random() { "--etcd-deltas" } else { "" };
         let flags = format!(
             "--dir={} --name={} --listen={} {entry} --etcd --workers={} --election-timeout-ms={} \
              --scrub-pass-s={scrub_pass_s} --memory-mib=512 --reserve-mib=2 --space-low-mib=1 \
-             --space-high-mib=2",
+             --space-high-mib=2 {deltas}",
             directory().display(),
             self.name,
             self.address(),
             plan.workers,
             plan.election_timeout_ms,
         );
-        flags.split(' ').map(OsString::from).collect()
+        flags.split_whitespace().map(OsString::from).collect()
     }
 
     /// The addresses of the members. A node that is still joining would only make this one wait.

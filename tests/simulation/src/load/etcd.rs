@@ -100,7 +100,9 @@ async fn call(records: &Mutex<Records>) {
         let seen_before = records.lock().newest;
         let answer = if rand::random() {
             records.lock().values_so_far += 1;
-            let value = Bytes::from(records.lock().values_so_far.to_string());
+            // The history stores the long values as deltas.
+            let width = if rand::random() { 600 } else { 0 };
+            let value = Bytes::from(format!("{:<width$}", records.lock().values_so_far));
             timeout(CALL_LIMIT, put(node, key, value)).await
         } else {
             timeout(CALL_LIMIT, get(node, key)).await

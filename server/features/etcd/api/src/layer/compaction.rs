@@ -163,19 +163,23 @@ pub(super) fn sweep(writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
     let mut last = None;
     let mut marks = Vec::new();
     let mut bytes = 0;
-    writer.view().changes(Position::default(), |change| {
-        let is_kept = change.at.revision >= writer.state.oldest();
-        let is_full = bytes >= SWEPT_BYTES || marks.len() >= SWEPT_MARKS;
-        if is_kept || is_full {
-            return Ok(ControlFlow::Break(()));
-        }
-        if change.has_mark() {
-            marks.push(mark(&change.key, change.at));
-        }
-        last = Some(change.at);
-        bytes += change.bytes();
-        Ok(ControlFlow::Continue(()))
-    })?;
+    writer.view().changes(
+        Position::default(),
+        |_| false,
+        |change| {
+            let is_kept = change.at.revision >= writer.state.oldest();
+            let is_full = bytes >= SWEPT_BYTES || marks.len() >= SWEPT_MARKS;
+            if is_kept || is_full {
+                return Ok(ControlFlow::Break(()));
+            }
+            if change.has_mark() {
+                marks.push(mark(&change.key, change.at));
+            }
+            last = Some(change.at);
+            bytes += change.bytes();
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
     for mark in marks {
         writer.txn.delete(MARKS, &mark)?;
     }

@@ -35,6 +35,8 @@ mod txn;
 mod writer;
 
 #[cfg(test)]
+mod delta_test;
+#[cfg(test)]
 mod order_test;
 
 use std::time::Duration;
@@ -69,6 +71,7 @@ pub struct EtcdLayer {
     clock: Clocks,
     compactor: Compactor,
     upkeep: Upkeep,
+    begins_deltas: bool,
     policy: (&'static str, &'static [u8]),
 }
 
@@ -90,8 +93,18 @@ impl EtcdLayer {
             clock: Clocks::new(),
             compactor: Compactor::new(retention),
             upkeep: Upkeep::default(),
+            begins_deltas: false,
             policy,
         }
+    }
+
+    /// If `wanted`, the first write or import under this node's lead changes the store's format for
+    /// good: the history then holds only what differs between two values. A node that does not know
+    /// this format cannot read the store.
+    #[must_use]
+    pub fn with_deltas(mut self, wanted: bool) -> Self {
+        self.begins_deltas = wanted;
+        self
     }
 
     fn dispatch(
@@ -106,6 +119,11 @@ impl EtcdLayer {
             if !writer.state.deferred.is_empty() && !matches!(command, Command::Compact(_)) {
                 return Err(Refusal::DELETING.into());
             }
+        }
+        let adds_history = matches!(command, Command::Write(_) | Command::Import(_));
+        if adds_history && self.begins_deltas && !writer.state.has_deltas() {
+            tracing::info!("etcd's history switches to deltas, which older versions cannot read");
+            writer.state.begin_deltas(writer.txn)?;
         }
         match command {
             Command::Write(operation) => reply.response = Some(txn::run(writer, operation)?),

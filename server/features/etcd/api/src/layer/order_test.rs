@@ -18,7 +18,15 @@ use calamus_replication::{Node, NodeConfig};
 use super::{Command, EtcdLayer, Reply, Revoke};
 use crate::error::Refusal;
 
+pub(super) fn layer() -> EtcdLayer {
+    EtcdLayer::new(None, ("$policy", b"policy"))
+}
+
 async fn start(temp: &tempfile::TempDir) -> Node {
+    start_with(temp, layer()).await
+}
+
+pub(super) async fn start_with(temp: &tempfile::TempDir, layer: EtcdLayer) -> Node {
     let address = || "127.0.0.1:1".to_owned();
     let cluster_id = ClusterId(1);
     let raft_id = RaftId(1);
@@ -39,7 +47,7 @@ async fn start(temp: &tempfile::TempDir) -> Node {
         DatabaseId(1),
         options,
     );
-    let layers = Layers::default().with(EtcdLayer::new(None, ("$policy", b"policy")));
+    let layers = Layers::default().with(layer);
     let node = Node::start_with_layers(engine.unwrap(), NodeConfig::default(), layers)
         .await
         .unwrap();
@@ -48,7 +56,7 @@ async fn start(temp: &tempfile::TempDir) -> Node {
     node
 }
 
-async fn call(node: &Node, command: Command) -> Result<Reply, Refusal> {
+pub(super) async fn call(node: &Node, command: Command) -> Result<Reply, Refusal> {
     let called = node.call::<EtcdLayer>(&command.into()).await;
     called
         .map(|called| called.response)
@@ -66,7 +74,7 @@ fn put(key: &str, lease: i64) -> RequestOp {
     }
 }
 
-fn write(operation: Operation) -> Command {
+pub(super) fn write(operation: Operation) -> Command {
     Command::Write(RequestOp {
         request: Some(operation),
     })

@@ -11,7 +11,7 @@ use crate::error::Refusal;
 use crate::span::{Span, after};
 use crate::store::layout::{leased, mark};
 use crate::store::{
-    Budget, Change, Deferred, KEYS, LEASED, LOG, MARKS, Position, Record, State, View,
+    Budget, Change, Deferred, KEYS, LEASED, LOG, MARKS, Position, Record, State, View, delta,
 };
 
 /// What one transaction deletes. A delete beyond that is deferred. With its mark and its lease, a
@@ -101,12 +101,19 @@ impl<'a, 'b> Writer<'a, 'b> {
             new,
             previous,
         } = change;
-        let (bytes, new_record) = change.encode();
-        if new.is_some() {
-            self.txn.put(KEYS, key, &bytes[new_record])?;
+        if let Some(new) = new {
+            let mut record = Vec::with_capacity(new.bytes());
+            new.encode(&mut record);
+            self.txn.put(KEYS, key, &record)?;
         } else {
             self.txn.delete(KEYS, key)?;
         }
+        let delta = if self.state.has_deltas() {
+            delta::encode(change)
+        } else {
+            None
+        };
+        let bytes = delta.unwrap_or_else(|| change.encode());
         self.txn.put(LOG, &at.encode(), &bytes)?;
         if change.has_mark() {
             self.txn.put(MARKS, &mark(key, *at), &[])?;

@@ -7,7 +7,8 @@
 //! mark       key, with 00 as 00 FF | 00 01 | position
 //! ```
 //!
-//! A missing record has length 0. The only flag, 1, says that the change has a mark.
+//! A missing record has length 0. The flag 1 says that the change has a mark, and 2 that it is a
+//! [delta](super::delta).
 
 use bytes::{Buf, BufMut, Bytes};
 use calamus_engine::MAX_KEY_BYTES;
@@ -79,7 +80,7 @@ impl Record {
         self.value.len() + TRAILER_BYTES
     }
 
-    fn encode(&self, to: &mut Vec<u8>) {
+    pub fn encode(&self, to: &mut Vec<u8>) {
         to.put_slice(&self.value);
         to.put_i64(self.created);
         to.put_slice(&self.at.encode());
@@ -149,19 +150,17 @@ impl Change {
             .is_none_or(|new| new.version % MARK_EVERY == 0)
     }
 
-    /// Returns the bytes, and the place of the new record in them.
-    pub fn encode(&self) -> (Vec<u8>, std::ops::Range<usize>) {
+    pub fn encode(&self) -> Vec<u8> {
         let mut to = Vec::with_capacity(self.bytes());
         let new_bytes = self.new.as_ref().map_or(0, Record::bytes);
         to.put_u8(self.has_mark().into());
         to.put_u16(u16::try_from(self.key.len()).expect("the key fits"));
         to.put_u32(u32::try_from(new_bytes).expect("a value fits a message"));
         to.put_slice(&self.key);
-        let new = to.len()..to.len() + new_bytes;
         for record in self.new.iter().chain(&self.previous) {
             record.encode(&mut to);
         }
-        (to, new)
+        to
     }
 
     pub fn decode(at: Position, mut bytes: Bytes) -> Result<Change, LayerError> {
@@ -286,7 +285,7 @@ mod tests {
             &number(7),
         ]
         .concat();
-        assert_eq!(change.encode(), (bytes.clone(), 8..45));
+        assert_eq!(change.encode(), bytes);
         assert_eq!(Change::decode(at, bytes.clone().into()).unwrap(), change);
         assert!(
             (0..bytes.len())

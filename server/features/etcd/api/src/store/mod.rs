@@ -12,7 +12,7 @@
 //! | `$etcd.state` | `ages` | how old the revisions are, for a retention by age |
 //!
 //! - **A put** changes one entry of `$etcd` and appends to the log.
-//! - **A watch** reads the log. Each change holds all that an event needs.
+//! - **A watch** reads the log. Each change holds all that an event needs, unless it is a delta.
 //! - **A read in the past** starts at the key's first mark after that revision, or else at its
 //!   newest record, and follows the previous records. That takes at most 32 steps, and needs only
 //!   changes *after* that revision.
@@ -21,10 +21,12 @@
 //! | file | role |
 //! | --- | --- |
 //! | `layout` | the bytes of records, changes and marks |
+//! | `delta` | changes that hold only what differs |
 //! | `state` | the current revision, and work that is under way |
 //! | `view` | the keys at a revision, in a snapshot or in a transaction |
 //! | `range` | etcd's `Range` and `Compare` on a view |
 
+pub(crate) mod delta;
 pub(crate) mod layout;
 mod range;
 mod state;

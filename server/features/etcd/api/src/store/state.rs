@@ -13,6 +13,8 @@ use crate::span::Span;
 
 const KEY: &[u8] = b"state";
 const FORMAT: u32 = 1;
+/// The log may hold deltas. Versions that do not know them refuse this format.
+const FORMAT_WITH_DELTAS: u32 = 2;
 /// The timeline of a database that was never restored.
 const FIRST_TIMELINE: u64 = 1;
 
@@ -101,7 +103,7 @@ impl State {
         };
         let mut state =
             State::decode(bytes).map_err(|error| LayerError::unreadable(STATE, error))?;
-        if state.format != FORMAT {
+        if ![FORMAT, FORMAT_WITH_DELTAS].contains(&state.format) {
             return Err(LayerError::unreadable(
                 STATE,
                 format_args!("it has format {}", state.format),
@@ -122,6 +124,19 @@ impl State {
             self.timeline = txn.timeline().0;
         }
         txn.put(STATE, KEY, &self.encode_to_vec())
+    }
+
+    pub fn has_deltas(&self) -> bool {
+        self.format == FORMAT_WITH_DELTAS
+    }
+
+    /// From now on, every leader stores changes as deltas. The earlier ones stay as they are.
+    pub fn begin_deltas(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+        if self.format == 0 {
+            self.timeline = txn.timeline().0;
+        }
+        self.format = FORMAT_WITH_DELTAS;
+        self.store(txn)
     }
 
     /// Whether the database was restored from a backup, and the revision has not jumped yet.

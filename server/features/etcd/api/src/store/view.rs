@@ -9,6 +9,7 @@ use calamus_engine::txn::BatchPages;
 use calamus_engine::{Batch, Cursor, ReadTxn};
 use calamus_replication::layer::LayerError;
 
+use super::delta::{Passed, Stored};
 use super::layout::{decode_mark, leased, mark};
 use super::{Change, Deferred, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record};
 use crate::error::Refusal;
@@ -233,18 +234,15 @@ impl<'a, T: Trees> View<'a, T> {
             let mut record = match marked.take_if(|(marked, _)| *marked == key) {
                 Some((_, at)) => {
                     marked = self.next_marked(span, after(&key), revision)?;
-                    self.previous(at)?
+                    self.previous(at, None)?
                 }
                 None => Some(Record::decode(self.copy(&keys)?)?),
             };
             if existing.as_ref() == Some(&key) {
                 found = keys.next()?;
             }
-            while let Some(later) = record
-                .as_ref()
-                .filter(|record| record.at.revision > revision)
-            {
-                record = self.previous(later.at)?;
+            while let Some(later) = record.take_if(|record| record.at.revision > revision) {
+                record = self.previous(later.at, Some(later))?;
             }
             if let Some(record) = record
                 && visit(key, record)?.is_break()
@@ -279,8 +277,47 @@ impl<'a, T: Trees> View<'a, T> {
         Ok(None)
     }
 
-    /// The record that a change has replaced.
-    fn previous(&self, at: Position) -> Result<Option<Record>, LayerError> {
+    /// The record that the change of `key` at this position has written.
+    fn written(
+        &self,
+        key: &[u8],
+        at: Position,
+        passed: &mut Passed,
+    ) -> Result<Option<Record>, LayerError> {
+        if let Some(record) = passed.take(at) {
+            return Ok(Some(record));
+        }
+        let mut record = match self.mark_after(key, at)? {
+            Some(marked) => self.previous(marked, None)?,
+            None => self.stored(key)?,
+        };
+        while let Some(later) = record.take_if(|record| record.at > at) {
+            passed.keep(&later);
+            record = self.previous(later.at, Some(later))?;
+        }
+        Ok(record)
+    }
+
+    /// The first mark of a key from a position on.
+    fn mark_after(&self, key: &[u8], at: Position) -> Result<Option<Position>, LayerError> {
+        let Some(mut marks) = self.trees.cursor(MARKS)? else {
+            return Ok(None);
+        };
+        let found = marks.seek(&mark(key, at))?;
+        if !found {
+            return Ok(None);
+        }
+        let (marked_key, marked) = decode_mark(marks.key())?;
+        Ok((marked_key == key).then_some(marked))
+    }
+
+    /// The record that a change has replaced. Unless the change has a mark, `written` must be the
+    /// record that it has written.
+    fn previous(
+        &self,
+        at: Position,
+        written: Option<Record>,
+    ) -> Result<Option<Record>, LayerError> {
         let missing = || {
             LayerError::unreadable(
                 LOG,
@@ -288,8 +325,9 @@ impl<'a, T: Trees> View<'a, T> {
             )
         };
         let bytes = self.trees.value(LOG, &at.encode())?.ok_or_else(missing)?;
-        self.spend(bytes.len())?;
-        let previous = Change::decode(at, bytes)?.previous;
+        let change = Stored::decode(at, bytes)?.expand(written)?;
+        self.spend(change.bytes())?;
+        let previous = change.previous;
         // A slice would keep the newer value in memory too.
         Ok(previous.map(|record| Record {
             value: Bytes::copy_from_slice(&record.value),
@@ -313,13 +351,17 @@ impl<'a, T: Trees> View<'a, T> {
             // Kubernetes lists in pages at a recent revision. Undoing the changes since then beats
             // reading every key.
             if self.newest - revision <= count {
-                self.changes(Position::start_of(revision + 1), |change| {
-                    if span.contains(&change.key) {
-                        count +=
-                            i64::from(change.previous.is_some()) - i64::from(change.new.is_some());
-                    }
-                    Ok(ControlFlow::Continue(()))
-                })?;
+                self.changes(
+                    Position::start_of(revision + 1),
+                    |_| false,
+                    |change| {
+                        if span.contains(&change.key) {
+                            count += i64::from(change.previous.is_some())
+                                - i64::from(change.new.is_some());
+                        }
+                        Ok(ControlFlow::Continue(()))
+                    },
+                )?;
                 return Ok(count);
             }
         }
@@ -331,19 +373,31 @@ impl<'a, T: Trees> View<'a, T> {
         Ok(count)
     }
 
-    /// Visits the changes from a position on, in order.
+    /// Visits the changes from a position on, in order. The two values of a change are meaningful
+    /// only if it `needs_values`, because a delta takes more work for them.
     pub fn changes(
         &self,
         from: Position,
+        needs_values: impl Fn(&Change) -> bool,
         mut visit: impl FnMut(Change) -> Flow,
     ) -> Result<(), LayerError> {
         let Some(mut log) = self.trees.cursor(LOG)? else {
             return Ok(());
         };
+        let mut passed = Passed::default();
         let mut found = log.seek(&from.encode())?;
         while found {
             let at = Position::decode(log.key())?;
-            let change = Change::decode(at, self.copy(&log)?)?;
+            let stored = Stored::decode(at, log.value().to_vec()?.into())?;
+            let change = if !needs_values(&stored.change) {
+                stored.change
+            } else if stored.lacks_new_value() {
+                let written = self.written(&stored.change.key, at, &mut passed)?;
+                stored.expand(written)?
+            } else {
+                stored.expand(None)?
+            };
+            self.spend(change.bytes())?;
             let flow = visit(change)?;
             if flow.is_break() {
                 break;

@@ -164,6 +164,11 @@ impl Batch {
         self.set_cache(Cache::default(), Reservation::default());
     }
 
+    /// Whether the watcher gets this change.
+    pub fn wants(&self, change: &Change) -> bool {
+        self.selection.wants(change)
+    }
+
     pub fn set_cache(&mut self, cache: Cache, memory: Reservation) {
         self.cache = cache;
         self.keep(memory);
@@ -183,7 +188,8 @@ impl Batch {
                 return Ok(None);
             }
             let mut cache = Cache::default();
-            view.changes(next, |change| {
+            let wants = |change: &Change| selection.wants(change);
+            view.changes(next, wants, |change| {
                 if change.at.revision > through || cache.missing_bytes.is_some() {
                     return Ok(ControlFlow::Break(()));
                 }

@@ -371,20 +371,24 @@ fn read(view: &View<'_, ReadTxn>, state: &State, from: Position) -> Result<Read,
     let mut changes = Vec::<Change>::new();
     let mut bytes = 0;
     let mut next = Position::start_of(state.revision + 1);
-    view.changes(from, |change| {
-        let is_full = if change.at.sub == 0 {
-            bytes >= READ_BYTES || from.sub > 0
-        } else {
-            bytes >= 4 * READ_BYTES
-        };
-        if is_full || change.at.revision > state.revision {
-            next = next.min(change.at);
-            return Ok(ControlFlow::Break(()));
-        }
-        bytes += change.bytes() + 64;
-        changes.push(change);
-        Ok(ControlFlow::Continue(()))
-    })?;
+    view.changes(
+        from,
+        |_| true,
+        |change| {
+            let is_full = if change.at.sub == 0 {
+                bytes >= READ_BYTES || from.sub > 0
+            } else {
+                bytes >= 4 * READ_BYTES
+            };
+            if is_full || change.at.revision > state.revision {
+                next = next.min(change.at);
+                return Ok(ControlFlow::Break(()));
+            }
+            bytes += change.bytes() + 64;
+            changes.push(change);
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
     if next.sub > 0 && next.revision > from.revision {
         next.sub = 0;
         changes.retain(|change| change.at < next);

@@ -452,7 +452,8 @@ impl WatchStream {
                 batch.through = current.max(from - 1);
                 let mut bytes = 0;
                 let mut last = 0;
-                view.changes(Position::start_of(from), |change| {
+                let wants = |change: &_| empty.wants(change);
+                view.changes(Position::start_of(from), wants, |change| {
                     let revision = change.at.revision;
                     let is_full = revision > last && bytes >= 16 * RESPONSE_BYTES;
                     if revision > current || is_full {

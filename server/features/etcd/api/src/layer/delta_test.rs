@@ -1,0 +1,102 @@
+//! A history of deltas reads like one of whole values.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
+use calamus_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use calamus_replication::Node;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::order_test::{call, layer, start_with, write};
+use crate::front::Snapshot;
+use crate::span::Span;
+use crate::store::{Budget, Change, LOG, Position, Record};
+
+const REVISIONS: i64 = 400;
+
+/// Mostly small edits of three objects. Now and then one is deleted, or replaced by a short value.
+fn operations(seed: u64) -> Vec<Operation> {
+    let mut random = SmallRng::seed_from_u64(seed);
+    let mut objects = BTreeMap::<&str, Vec<u8>>::new();
+    let mut next = |_| {
+        let name = ["a", "a\0", "b"][random.random_range(0..3)];
+        let key = Bytes::from(name);
+        if random.random_ratio(1, 70) && objects.remove(name).is_some() {
+            return Operation::RequestDeleteRange(DeleteRangeRequest {
+                key,
+                ..Default::default()
+            });
+        }
+        let object = objects
+            .entry(name)
+            .or_insert_with(|| (0..4096).map(|_| random.random()).collect());
+        object.insert(random.random_range(0..4096), random.random());
+        let length = if random.random_ratio(1, 70) {
+            10
+        } else {
+            object.len()
+        };
+        let value = Bytes::copy_from_slice(&object[..length]);
+        Operation::RequestPut(PutRequest {
+            key,
+            value,
+            ..Default::default()
+        })
+    };
+    (1..REVISIONS).map(&mut next).collect()
+}
+
+/// All changes, and the records and the count at each revision.
+fn history(node: &Node) -> (Vec<Change>, Vec<Record>, Vec<i64>) {
+    let snapshot = Snapshot::new(node.engine().read()).unwrap();
+    // Enough to expand each change twice, but not for a way back from each.
+    let budget = Budget::new(false, REVISIONS as usize * 20_000);
+    let view = snapshot.view(&budget);
+    let mut changes = Vec::new();
+    let collect = |change| {
+        changes.push(change);
+        Ok(ControlFlow::Continue(()))
+    };
+    view.changes(Position::default(), |_| true, collect)
+        .unwrap();
+
+    let budget = Budget::unlimited();
+    let view = snapshot.view(&budget);
+    let all = Span::new(&"a".into(), &"z".into());
+    let mut records = Vec::new();
+    let mut counts = Vec::new();
+    for revision in 1..=REVISIONS {
+        let collect = |_, record| {
+            records.push(record);
+            Ok(ControlFlow::Continue(()))
+        };
+        view.scan(&all, revision, collect).unwrap();
+        counts.push(view.count(&all, revision).unwrap());
+    }
+    (changes, records, counts)
+}
+
+#[tokio::test]
+async fn deltas_give_the_same_history_in_a_tenth_of_the_space() {
+    for seed in 0..2 {
+        let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
+        let whole = start_with(&homes[0], layer()).await;
+        let deltas = start_with(&homes[1], layer().with_deltas(true)).await;
+        for operation in operations(seed) {
+            call(&whole, write(operation.clone())).await.unwrap();
+            call(&deltas, write(operation)).await.unwrap();
+        }
+        assert!(history(&deltas) == history(&whole), "seed {seed}");
+
+        let pages = |node: &Node| node.engine().read().tree(LOG).unwrap().unwrap().pages;
+        assert!(pages(&deltas) * 10 < pages(&whole), "seed {seed}");
+        // Older versions refuse any format but 1.
+        let format = |node: &Node| Snapshot::new(node.engine().read()).unwrap().state.format;
+        assert_eq!([format(&whole), format(&deltas)], [1, 2]);
+        whole.shutdown(false).await.unwrap();
+        deltas.shutdown(false).await.unwrap();
+    }
+}

@@ -1,0 +1,192 @@
+//! Changes that hold only what differs between two values.
+//!
+//! Kubernetes' objects have a few KiB, and an update changes a few bytes. Such a change is stored
+//! as a *delta*:
+//! - The previous value is a block of LZ4, with the new value as its dictionary. Its length precedes
+//!   it, in 4 little-endian bytes.
+//! - The new value is left out, unless the change has a mark. It is either the key's newest value,
+//!   or the previous value of the key's next change.
+//!
+//! So values are found from the present backwards, as for any read in the past: from the next mark
+//! or the newest record, in at most 32 steps. No change depends on an older one, and compaction
+//! stays a cut at the beginning of the log.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use calamus_replication::layer::LayerError;
+use lz4_flex::block;
+
+use super::{Change, LOG, Position, Record};
+
+/// In the first byte of a change.
+const FLAG: u8 = 2;
+/// The sizes of new values that get a delta. A shorter one gains too little, and LZ4 looks back no
+/// further.
+const VALUE_BYTES: RangeInclusive<usize> = 512..=60_000;
+
+/// Encodes a change as a delta, if that suits its values.
+pub(crate) fn encode(change: &Change) -> Option<Vec<u8>> {
+    let value = &change.new.as_ref()?.value;
+    let previous_bytes = change
+        .previous
+        .as_ref()
+        .map_or(0, |record| record.value.len());
+    if !VALUE_BYTES.contains(&value.len()) || previous_bytes > *VALUE_BYTES.end() {
+        return None;
+    }
+    let mut delta = change.clone();
+    if let Some(previous) = &mut delta.previous {
+        previous.value = block::compress_prepend_size_with_dict(&previous.value, value).into();
+    }
+    if !change.has_mark()
+        && let Some(new) = &mut delta.new
+    {
+        new.value.clear();
+    }
+    let mut bytes = delta.encode();
+    bytes[0] |= FLAG;
+    Some(bytes)
+}
+
+/// An entry of the log.
+pub(super) struct Stored {
+    /// If it is a delta, everything but the two values is meaningful.
+    pub change: Change,
+    is_delta: bool,
+}
+
+impl Stored {
+    pub fn decode(at: Position, bytes: Bytes) -> Result<Stored, LayerError> {
+        let is_delta = bytes.first().is_some_and(|flags| flags & FLAG != 0);
+        let change = Change::decode(at, bytes)?;
+        Ok(Stored { change, is_delta })
+    }
+
+    /// Whether [`Self::expand`] needs the new record.
+    pub fn lacks_new_value(&self) -> bool {
+        self.is_delta && !self.change.has_mark()
+    }
+
+    /// The whole change. `written` is the record that it has written, if the caller has that.
+    pub fn expand(mut self, written: Option<Record>) -> Result<Change, LayerError> {
+        if !self.is_delta {
+            return Ok(self.change);
+        }
+        if self.lacks_new_value() {
+            self.change.new = written.filter(|record| record.at == self.change.at);
+        } else if let Some(new) = &mut self.change.new {
+            new.value = Bytes::copy_from_slice(&new.value);
+        }
+        // A slice would keep the delta in memory, where nothing counts it.
+        self.change.key = Bytes::copy_from_slice(&self.change.key);
+        let Some(new) = &self.change.new else {
+            let revision = self.change.at.revision;
+            let what = format!("it lacks a value of revision {revision}");
+            return Err(LayerError::unreadable(LOG, what));
+        };
+        if let Some(previous) = &mut self.change.previous {
+            previous.value = decompress(&previous.value, &new.value)?.into();
+        }
+        Ok(self.change)
+    }
+}
+
+/// Records that a reader of the log has passed on its way back, and will need soon. Without them,
+/// each change of a busy key would repeat that way.
+#[derive(Default)]
+pub(super) struct Passed {
+    records: BTreeMap<Position, Record>,
+    bytes: usize,
+}
+
+impl Passed {
+    const MAX_BYTES: usize = 2 << 20;
+
+    /// Keeps a record. If they take too much memory, drops those that are needed last.
+    pub fn keep(&mut self, record: &Record) {
+        if self.records.insert(record.at, record.clone()).is_none() {
+            self.bytes += record.bytes();
+        }
+        while self.bytes > Self::MAX_BYTES
+            && let Some((_, last)) = self.records.pop_last()
+        {
+            self.bytes -= last.bytes();
+        }
+    }
+
+    /// Returns the record of this position, and drops the earlier ones.
+    pub fn take(&mut self, at: Position) -> Option<Record> {
+        loop {
+            let first = self
+                .records
+                .first_entry()
+                .filter(|first| *first.key() <= at);
+            let record = first?.remove();
+            self.bytes -= record.bytes();
+            if record.at == at {
+                return Some(record);
+            }
+        }
+    }
+}
+
+fn decompress(delta: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, LayerError> {
+    let unreadable = |error| LayerError::unreadable(LOG, error);
+    let (length, compressed) = block::uncompressed_size(delta).map_err(unreadable)?;
+    let most = length.min(*VALUE_BYTES.end());
+    let value = block::decompress_with_dict(compressed, most, dictionary).map_err(unreadable)?;
+    if value.len() != length {
+        return Err(LayerError::unreadable(LOG, "a delta has a wrong length"));
+    }
+    Ok(value)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stored data must stay readable, so these bytes never change.
+    #[test]
+    fn a_stored_delta_expands_only_with_its_own_new_record() {
+        let number = |last: u8| [0, 0, 0, 0, 0, 0, 0, last];
+        let trailer = |revision, version| {
+            [
+                &number(2)[..],
+                &number(revision),
+                &[0; 4],
+                &number(version),
+                &number(0),
+            ]
+            .concat()
+        };
+        // 11 bytes: 6 from 10 before the end of the dictionary, then 5 literals.
+        let delta = b"\x0b\0\0\0\x02\x0a\0\x50swift";
+        let bytes = [
+            &[2, 0, 1, 0, 0, 0, 36, b'k'][..],
+            &trailer(5, 2),
+            delta,
+            &trailer(2, 1),
+        ]
+        .concat();
+        let at = Position::start_of(5);
+        let stored = || Stored::decode(at, bytes.clone().into()).unwrap();
+        let written = Record {
+            value: "bird: wren".into(),
+            created: 2,
+            at,
+            version: 2,
+            lease: 0,
+        };
+
+        let change = stored().expand(Some(written.clone())).unwrap();
+        assert_eq!(change.new, Some(written.clone()));
+        assert_eq!(change.previous.unwrap().value, "bird: swift");
+        let later = Record {
+            at: Position::start_of(6),
+            ..written
+        };
+        assert!(stored().expand(Some(later)).is_err() && stored().expand(None).is_err());
+    }
+}
