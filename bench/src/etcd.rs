@@ -193,7 +193,7 @@ pub async fn connect_to(members: &[Node]) -> anyhow::Result<Connections> {
     Ok(Connections { leader, all })
 }
 
-async fn status(channel: &Channel) -> anyhow::Result<StatusResponse> {
+pub async fn status(channel: &Channel) -> anyhow::Result<StatusResponse> {
     Ok(MaintenanceClient::new(channel.clone())
         .status(StatusRequest {})
         .await?
@@ -261,7 +261,7 @@ impl Watchable for Etcd {
         count: usize,
         inbox: &Inbox,
     ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
-        watch_all(&self.cluster.members, count, inbox).await
+        watch_all(&self.cluster.members, count, inbox, false).await
     }
 }
 
@@ -270,6 +270,7 @@ pub async fn watch_all(
     members: &[Node],
     count: usize,
     inbox: &Inbox,
+    with_previous: bool,
 ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
     let mut watchers = JoinSet::new();
     for member in members.iter().cycle().take(count) {
@@ -286,6 +287,7 @@ pub async fn watch_all(
         let create = WatchCreateRequest {
             key: "\0".into(),
             range_end: "\0".into(),
+            prev_kv: with_previous,
             ..WatchCreateRequest::default()
         };
         let (sender, requests) = tokio::sync::mpsc::channel(1);

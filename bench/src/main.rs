@@ -4,6 +4,8 @@
 //! ```text
 //! cluster       puts and gets on three nodes, compared with etcd and PostgreSQL
 //! etcd_api      the etcd API of Calamus, compared with etcd
+//! counts        instructions, system calls, switches and bytes of a put and a get
+//! distance      a lone put on slow links and disks
 //! restart       node restart time
 //! engine        the embedded engine, compared with other engines
 //! readers       opening and dropping read transactions
@@ -30,6 +32,8 @@ mod backup;
 mod calamus;
 mod cluster;
 mod costs;
+mod counts;
+mod distance;
 mod dump;
 mod engine;
 mod etcd;
@@ -67,8 +71,13 @@ enum Command {
     /// Measure throughput, latency and resource usage of puts and gets on three nodes.
     Cluster(cluster::ClusterArgs),
     /// Compare the etcd API of Calamus with etcd, through the same client: speed, or with --memory,
-    /// memory.
+    /// memory. Calamus runs with --etcd-deltas, unless CALAMUS_ETCD_DELTAS is false.
     Etcd(etcd_api::EtcdArgs),
+    /// Count the instructions, system calls, context switches, and bytes copied and written for a put
+    /// and a get, on leader, follower and client. Needs perf, Valgrind and root.
+    Counts(counts::CountsArgs),
+    /// Time a lone put with 1 ms between the nodes and syncs of 2 ms.
+    Distance(distance::DistanceArgs),
     /// Time a clean restart with 1 GiB of data, and a restart after kill -9 with 256 MiB of journal
     /// to replay.
     Restart(restart::RestartArgs),
@@ -98,6 +107,8 @@ enum Command {
     /// Run three nodes for an hour with backups, a watcher, a seeding and leader kills, and print a
     /// verdict.
     Soak(soak::SoakArgs),
+    #[command(hide = true)]
+    CountsClient(counts::ClientArgs),
     #[command(hide = true)]
     GrowthStep(growth::StepArgs),
     #[command(hide = true)]
@@ -141,6 +152,9 @@ fn main() -> anyhow::Result<()> {
     match cli.command {
         Command::Cluster(args) => until_ended(cluster::run(args)),
         Command::Etcd(args) => until_ended(etcd_api::run(args)),
+        Command::Counts(args) => until_ended(counts::run(args)),
+        Command::CountsClient(args) => counts::run_client(args),
+        Command::Distance(args) => until_ended(distance::run(args)),
         Command::Restart(args) => until_ended(restart::run(args)),
         Command::Metrics(args) => until_ended(metrics::run(args)),
         Command::Dump(args) => until_ended(dump::run(args)),

@@ -16,6 +16,8 @@ use crate::workload::{Target, Workload, WorkloadResult};
 
 /// The stamp of the put that tells the watchers to stop.
 const LAST_STAMP: u64 = u64::MAX;
+/// The key of that put.
+pub const LAST_KEY: &str = "last";
 
 /// A system that delivers changes.
 pub trait Watchable: Target {
@@ -153,7 +155,7 @@ pub async fn run<T: Watchable>(
     let mut lag = WorkloadResult::new();
     let verify = async {
         target
-            .put(0, "last".into(), LAST_STAMP.to_le_bytes().to_vec().into())
+            .put(0, LAST_KEY.into(), LAST_STAMP.to_le_bytes().to_vec().into())
             .await?;
         while let Some(inbox) = watchers.join_next().await {
             let Inbox { tally, lags, .. } = inbox??;

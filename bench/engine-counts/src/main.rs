@@ -8,15 +8,13 @@
 //!
 //! The second command replaces the recorded counts. Run it after a gain, so that the gain is kept.
 
-mod callgrind;
 mod steps;
 
 use std::fmt::Write;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
-
-use crate::callgrind::{CALLGRIND, sum_in_dump};
+use calamus_callgrind::{CALLGRIND, sum_in_dump};
 
 const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/recorded.txt");
 const COLUMNS: [&str; 2] = ["instructions", "cache misses"];

@@ -5,16 +5,18 @@ use std::io::{self, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use bytes::Bytes;
 use serde_json::json;
-use tokio::task::JoinSet;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::calamus::Calamus;
 use crate::report::print_line;
+use crate::workload::{PUTS, Target, Workload};
 
 /// The time for each limit.
 const LENGTH: Duration = Duration::from_secs(1);
@@ -22,7 +24,7 @@ const BLOCK_BYTES: usize = 4 << 10;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Measures and prints the limits. The cluster must be idle.
-pub async fn print(calamus: &Calamus, dir: &Path, json: bool) -> Result<()> {
+pub async fn print(calamus: &Arc<Calamus>, dir: &Path, json: bool) -> Result<()> {
     for (limit, found, unit) in [
         (
             "empty gRPC call, 1 client",
@@ -56,23 +58,28 @@ pub async fn print(calamus: &Calamus, dir: &Path, json: bool) -> Result<()> {
     Ok(())
 }
 
-/// Health checks a second. They take the same connections and gRPC server as puts, but do not touch
-/// the database.
-async fn empty_calls(calamus: &Calamus, clients: usize) -> Result<f64> {
-    let began = Instant::now();
-    let mut tasks = JoinSet::new();
-    for client in 0..clients {
-        let mut health = HealthClient::new(calamus.leader_channel(client));
-        tasks.spawn(async move {
-            let mut calls = 0.0;
-            while began.elapsed() < LENGTH {
-                health.check(HealthCheckRequest::default()).await?;
-                calls += 1.0;
-            }
-            Ok(calls)
-        });
+/// Makes a health check for each put. It takes the same connections and gRPC server, but does not
+/// touch the database.
+pub struct EmptyCalls(pub Arc<Calamus>);
+
+impl Target for EmptyCalls {
+    async fn put(&self, client: usize, _: Bytes, _: Bytes) -> Result<()> {
+        let mut health = HealthClient::new(self.0.leader_channel(client));
+        health.check(HealthCheckRequest::default()).await?;
+        Ok(())
     }
-    Ok(tasks.join_all().await.into_iter().sum::<Result<f64>>()? / began.elapsed().as_secs_f64())
+
+    async fn get(&self, _: usize, _: Bytes) -> Result<Option<usize>> {
+        anyhow::bail!("an empty call reads nothing")
+    }
+}
+
+/// Empty calls a second.
+async fn empty_calls(calamus: &Arc<Calamus>, clients: usize) -> Result<f64> {
+    let target = Arc::new(EmptyCalls(calamus.clone()));
+    let measured = Workload { clients, ..PUTS }.run(&target, LENGTH, 1).await?;
+    measured.ensure_no_errors()?;
+    Ok(measured.operations_a_second())
 }
 
 /// Repeats a numbered step, and returns the steps a second.

@@ -68,6 +68,12 @@ impl Line {
         }
     }
 
+    /// The rate of each round, divided by the other line's.
+    pub fn rate_ratios(&self, other: &Line) -> Vec<f64> {
+        let pairs = self.rates.iter().zip(&other.rates);
+        pairs.map(|(ours, theirs)| ours / theirs).collect()
+    }
+
     /// The CPU time of an operation, by process and thread.
     fn cpu_text(&self) -> String {
         let each = |seconds: f64| format!("{:.1}", seconds * 1e6 / self.measured.answered as f64);

@@ -2,15 +2,19 @@
 //! compared with.
 //!
 //! ```text
-//! rows      the workloads and their marks
+//! rows      the workloads
 //! subject   measures one round on one system
 //! line      the results of one row on one system
 //! limits    what the machine can do without a database
-//! summary   ratios and marks
+//! summary   the ratios between the lines
+//! marks     what the lines should reach
+//! plot      latency against load
 //! ```
 
 mod limits;
 mod line;
+mod marks;
+mod plot;
 mod rows;
 mod subject;
 mod summary;
@@ -19,14 +23,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 
 use crate::Common;
 use crate::calamus::{self, Calamus};
 use crate::etcd::Etcd;
 use crate::postgres::Postgres;
 use line::Line;
-use rows::{ClusterRow, Goal, ROWS};
+use rows::{CURVE, ClusterRow, ROWS};
 use subject::{Subject, System};
 use summary::Summary;
 
@@ -38,6 +42,15 @@ const POSTGRES: &str = "postgres";
 const PLAIN: &str = "plain";
 /// Calamus with the writers of a row, but without its watchers.
 const UNWATCHED: &str = "unwatched";
+/// Calamus with 256 puts in flight.
+const SHALLOW: &str = "shallow";
+/// Calamus with empty calls to the leader, from as many clients.
+const EMPTY: &str = "empty";
+/// Another binary of Calamus.
+const BASELINE: &str = "baseline";
+
+/// How many times as long a round of a large row is.
+const LARGE_STRETCH: u32 = 4;
 
 /// Options of `cluster`.
 #[derive(Clone, Debug, clap::Args)]
@@ -72,6 +85,10 @@ pub struct ClusterArgs {
     /// Run only workloads whose name contains this text. Can be repeated.
     #[arg(long, default_value = "")]
     only: Vec<String>,
+    /// Instead of the usual workloads, run single puts from 1 to 256 clients, and draw their latency
+    /// against their rate into this SVG file.
+    #[arg(long, value_name = "FILE", conflicts_with = "only")]
+    plot: Option<PathBuf>,
     /// Skip Calamus, to test the benchmark itself.
     #[arg(long, hide = true, requires = "vs")]
     rival_only: bool,
@@ -102,8 +119,14 @@ pub async fn run(args: ClusterArgs) -> anyhow::Result<()> {
         limits::print(calamus, dir.path(), args.json).await?;
     }
     let mut summary = Summary::new(args.json);
-    for row in ROWS.into_iter().filter(chosen) {
+    let rows: &[ClusterRow] = if args.plot.is_some() { &CURVE } else { &ROWS };
+    for row in rows.iter().copied().filter(chosen) {
         summary.row(&measure(&subjects, row, &args).await?);
+    }
+    if let Some(file) = &args.plot {
+        let systems: Vec<&str> = subjects.iter().map(|subject| subject.name).collect();
+        let image = plot::draw(&systems, &summary.lines)?;
+        std::fs::write(file, image).with_context(|| format!("cannot write {}", file.display()))?;
     }
     summary.end(
         subjects
@@ -119,7 +142,7 @@ async fn start(args: &ClusterArgs, dir: &Path) -> anyhow::Result<Vec<Subject>> {
     let baseline = args
         .baseline
         .as_deref()
-        .map(|path| ("baseline", Some(path), args.baseline_workers));
+        .map(|path| (BASELINE, Some(path), args.baseline_workers));
     let mut subjects = Vec::new();
     let plain = args
         .tls
@@ -143,7 +166,7 @@ async fn start(args: &ClusterArgs, dir: &Path) -> anyhow::Result<Vec<Subject>> {
     if args.vs.iter().any(|name| name == POSTGRES) {
         let clients = ROWS
             .iter()
-            .filter(|row| row.watchers == 0)
+            .filter(|row| row.rivals.contains(&POSTGRES))
             .fold(0, |most, row| row.workload.clients.max(most));
         subjects.push(Subject::new(
             POSTGRES,
@@ -160,22 +183,29 @@ async fn measure(
     args: &ClusterArgs,
 ) -> anyhow::Result<Vec<Line>> {
     let mut turns = Vec::new();
-    for subject in subjects
-        .iter()
-        .filter(|subject| subject.name != POSTGRES || row.watchers == 0)
-    {
+    for subject in subjects {
+        match &subject.system {
+            System::Calamus(ours) if row.is_large => {
+                calamus::fill(&ours.client, &row.workload).await?
+            }
+            System::Calamus(_) => {}
+            _ if row.rivals.contains(&subject.name) => {}
+            _ => continue,
+        }
         turns.push((subject, Line::new(subject.name, row)));
-        if subject.name == CALAMUS && matches!(row.goal, Some(Goal::Share(_))) {
-            turns.push((
-                subject,
-                Line::new(UNWATCHED, ClusterRow { watchers: 0, ..row }),
-            ));
+        if subject.name == CALAMUS
+            && let Some((name, yardstick)) = row.yardstick()
+        {
+            turns.push((subject, Line::new(name, yardstick)));
         }
     }
     let count = turns.len();
-    let length = args
+    let mut length = args
         .millis
         .map_or(Duration::from_secs(args.seconds), Duration::from_millis);
+    if row.is_large {
+        length *= LARGE_STRETCH;
+    }
     for round in 0..args.rounds as usize {
         // Rotate which system runs first, so that leftover background work affects all equally.
         for turn in 0..count {

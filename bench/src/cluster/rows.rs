@@ -1,121 +1,151 @@
-//! The rows of the comparison and their marks.
+//! The rows of the comparison.
 
+use super::{EMPTY, ETCD, POSTGRES, SHALLOW, UNWATCHED};
 use crate::workload::{Operation, PUTS, Workload};
-
-/// What a row must reach.
-#[derive(Clone, Copy, Debug)]
-pub enum Goal {
-    /// The lowest rate, relative to etcd's.
-    Rate(f64),
-    /// The highest median latency, relative to etcd's.
-    Latency(f64),
-    /// The lowest rate, relative to the same writers without watchers.
-    Share(f64),
-}
 
 /// A workload and how it runs.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterRow {
     pub workload: Workload,
-    /// Whether Calamus's clients share one `Client`, which streams concurrent calls. The rivals
-    /// have no such stream.
-    pub streamed: bool,
+    pub way: Way,
     /// The number of watchers. Each receives every put.
     pub watchers: usize,
-    pub goal: Option<Goal>,
+    /// The other systems that can run it.
+    pub rivals: &'static [&'static str],
+    /// Whether all keys are written first, and the rounds are long enough for checkpoints.
+    pub is_large: bool,
 }
 
-const GETS: Workload = Workload {
+/// How the clients of Calamus call. The rivals always get single calls.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Way {
+    Single,
+    /// They share one `Client`, which streams concurrent calls.
+    Stream,
+    /// They make health checks instead, which do not touch the database.
+    Empty,
+}
+
+pub const LONE: ClusterRow = calls(puts("put 256 B, 1 client", 1));
+pub const CALLS: ClusterRow = calls(puts("put 256 B, 256 clients", 256));
+pub const STREAM: ClusterRow = streamed(puts("put 256 B, 256 by stream", 256));
+pub const DEEPER: ClusterRow = ClusterRow {
+    rivals: &[ETCD],
+    ..streamed(puts("put 256 B, 1024 by stream", 1024))
+};
+pub const DEEPEST: ClusterRow = ClusterRow {
+    rivals: &[],
+    ..streamed(puts("put 256 B, 4096 by stream", 4096))
+};
+pub const GETS: ClusterRow = calls(Workload {
     name: "get 256 B, 64 clients",
     operation: Operation::Get,
     keys: 10_000,
     ..PUTS
-};
-const LARGE: Workload = Workload {
-    name: "put 64 KiB, 64 clients",
-    value_bytes: 64 << 10,
-    keys: 2_000,
-    ..PUTS
-};
-const HUNDREDS: Workload = Workload {
+});
+pub const HUNDREDS: ClusterRow = streamed(Workload {
     name: "100 puts, 64 by stream",
     operation: Operation::PutMany(100),
     ..PUTS
+});
+pub const MILLION: ClusterRow = ClusterRow {
+    rivals: &[],
+    is_large: true,
+    ..streamed(Workload {
+        name: "put among a million keys",
+        keys: 1_000_000,
+        ..DEEPER.workload
+    })
 };
+const WATCHED: ClusterRow = watched(puts("64 writers, 100 watchers", 64), 100);
 
-/// The rows, in the order they run. The last one leaves the most history in etcd, which could slow
-/// other rows.
-pub const ROWS: [ClusterRow; 10] = [
-    calls(
-        Workload {
-            name: "put 256 B, 1 client",
-            clients: 1,
-            ..PUTS
-        },
-        Goal::Latency(0.45),
-    ),
-    calls(PUTS, Goal::Rate(3.0)),
-    calls(
-        Workload {
-            name: "put 256 B, 256 clients",
-            clients: 256,
-            ..PUTS
-        },
-        Goal::Rate(3.0),
-    ),
-    streamed(
-        Workload {
-            name: "put 256 B, 256 by stream",
-            clients: 256,
-            ..PUTS
-        },
-        Goal::Rate(8.0),
-    ),
-    calls(LARGE, Goal::Rate(5.0)),
-    calls(GETS, Goal::Rate(4.0)),
-    streamed(
-        Workload {
-            name: "get 256 B, 64 by stream",
-            ..GETS
-        },
-        Goal::Rate(10.0),
-    ),
-    watched(
-        Workload {
-            name: "64 writers, 100 watchers",
-            ..PUTS
-        },
-        100,
-        Some(Goal::Share(0.6)),
-    ),
-    watched(
-        Workload {
-            name: "500 writers, 500 watchers",
-            clients: 500,
-            ..PUTS
-        },
-        500,
-        None,
-    ),
-    streamed(HUNDREDS, Goal::Rate(10.0)),
+/// The rows, in the order they run. The last two leave the most behind, which could slow other rows.
+pub const ROWS: [ClusterRow; 13] = [
+    LONE,
+    calls(PUTS),
+    CALLS,
+    STREAM,
+    DEEPER,
+    DEEPEST,
+    calls(Workload {
+        name: "put 64 KiB, 64 clients",
+        value_bytes: 64 << 10,
+        keys: 2_000,
+        ..PUTS
+    }),
+    GETS,
+    streamed(Workload {
+        name: "get 256 B, 64 by stream",
+        ..GETS.workload
+    }),
+    WATCHED,
+    watched(puts("500 writers, 500 watchers", 500), 500),
+    HUNDREDS,
+    MILLION,
 ];
 
-const fn calls(workload: Workload, goal: Goal) -> ClusterRow {
-    watched(workload, 0, Some(goal))
-}
+/// The points of the plot: single puts from ever more clients.
+pub const CURVE: [ClusterRow; 5] = [
+    LONE,
+    calls(puts("put 256 B, 4 clients", 4)),
+    calls(puts("put 256 B, 16 clients", 16)),
+    calls(PUTS),
+    CALLS,
+];
 
-const fn streamed(workload: Workload, goal: Goal) -> ClusterRow {
-    ClusterRow {
-        streamed: true,
-        ..calls(workload, goal)
+impl ClusterRow {
+    pub fn is(&self, other: &ClusterRow) -> bool {
+        self.workload.name == other.workload.name
+    }
+
+    /// Another load on Calamus that this row is compared with, and its name in place of a system's.
+    pub fn yardstick(mut self) -> Option<(&'static str, ClusterRow)> {
+        if self.is(&WATCHED) {
+            self.watchers = 0;
+            return Some((UNWATCHED, self));
+        }
+        if self.is(&DEEPEST) {
+            self.workload.clients = STREAM.workload.clients;
+            return Some((SHALLOW, self));
+        }
+        if self.is(&CALLS) || self.is(&GETS) {
+            self.workload = puts(self.workload.name, self.workload.clients);
+            self.way = Way::Empty;
+            return Some((EMPTY, self));
+        }
+        None
     }
 }
 
-const fn watched(workload: Workload, watchers: usize, goal: Option<Goal>) -> ClusterRow {
+const fn puts(name: &'static str, clients: usize) -> Workload {
+    Workload {
+        name,
+        clients,
+        ..PUTS
+    }
+}
+
+const fn calls(workload: Workload) -> ClusterRow {
     ClusterRow {
         workload,
-        streamed: false,
+        way: Way::Single,
+        watchers: 0,
+        rivals: &[ETCD, POSTGRES],
+        is_large: false,
+    }
+}
+
+const fn streamed(workload: Workload) -> ClusterRow {
+    ClusterRow {
+        way: Way::Stream,
+        ..calls(workload)
+    }
+}
+
+const fn watched(workload: Workload, watchers: usize) -> ClusterRow {
+    ClusterRow {
         watchers,
-        goal,
+        rivals: &[ETCD],
+        ..calls(workload)
     }
 }

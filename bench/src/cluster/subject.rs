@@ -9,8 +9,9 @@ use anyhow::Context;
 use calamus_harness::Node;
 use calamus_harness::process::{Process, tail};
 
+use super::limits::EmptyCalls;
 use super::line::Line;
-use super::rows::ClusterRow;
+use super::rows::{ClusterRow, Way};
 use crate::calamus::{self, Calamus};
 use crate::etcd::{self, Etcd};
 use crate::postgres::{self, Postgres};
@@ -172,14 +173,18 @@ impl System {
     ) -> anyhow::Result<(WorkloadResult, Option<Delivery>)> {
         let ClusterRow {
             workload,
-            streamed,
+            way,
             watchers,
             ..
         } = row;
         let plain = |measured| (measured, None);
         let watched = |(measured, delivery)| (measured, Some(delivery));
         match (self, watchers) {
-            (System::Calamus(calamus), 0) if streamed => workload
+            (System::Calamus(calamus), 0) if way == Way::Empty => {
+                let target = Arc::new(EmptyCalls(calamus.clone()));
+                workload.run(&target, length, seed).await.map(plain)
+            }
+            (System::Calamus(calamus), 0) if way == Way::Stream => workload
                 .run(&calamus.shared(), length, seed)
                 .await
                 .map(plain),

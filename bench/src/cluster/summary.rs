@@ -3,18 +3,17 @@
 use serde_json::json;
 
 use super::line::Line;
-use super::rows::Goal;
-use super::{CALAMUS, ETCD, PLAIN, UNWATCHED};
+use super::{CALAMUS, marks};
 use crate::report::{Mark, median, mib, print_line, print_marks};
 
-/// The limit on a node's anonymous memory, in MiB.
-const RSS_ANON_MARK: f64 = 512.0;
+/// The limit on a node's anonymous memory, in MiB: the default budget, without the part for calls.
+const RSS_ANON_MARK: f64 = 640.0;
 
 /// Prints results as they arrive and collects the final summary.
 pub struct Summary {
     json: bool,
     ratios: Vec<String>,
-    marks: Vec<Mark>,
+    pub lines: Vec<Line>,
 }
 
 impl Summary {
@@ -22,7 +21,7 @@ impl Summary {
         Summary {
             json,
             ratios: Vec::new(),
-            marks: Vec::new(),
+            lines: Vec::new(),
         }
     }
 
@@ -31,6 +30,7 @@ impl Summary {
         lines
             .iter()
             .for_each(|line| print_line(self.json, &line.text(), &line.json()));
+        self.lines.extend_from_slice(lines);
         if let [
             ours @ Line {
                 system: CALAMUS, ..
@@ -48,12 +48,7 @@ impl Summary {
         let rate = ours.measured.operations_a_second() / theirs.measured.operations_a_second();
         let [p50, p99] = [0.5, 0.99]
             .map(|share| ours.measured.quantile(share) / theirs.measured.quantile(share));
-        let rounds: Vec<f64> = ours
-            .rates
-            .iter()
-            .zip(&theirs.rates)
-            .map(|(ours, theirs)| ours / theirs)
-            .collect();
+        let rounds = ours.rate_ratios(theirs);
         let median = median(rounds.clone());
         if self.json {
             let ratios = json!({
@@ -67,40 +62,10 @@ impl Summary {
              median round x {median:.3} of {}",
             spread(rounds)
         ));
-        let mark = match (ours.row.goal, against) {
-            (Some(Goal::Rate(bound)), ETCD) => {
-                Mark::at_least(format!("{name}, op/s against the rival"), rate, bound)
-            }
-            (Some(Goal::Latency(bound)), ETCD) => {
-                Mark::at_most(format!("{name}, p50 against the rival"), p50, bound)
-            }
-            (Some(Goal::Share(bound)), UNWATCHED) => Mark::at_least(
-                format!("{name}, share of the rate without watchers"),
-                rate,
-                bound,
-            ),
-            (Some(Goal::Latency(_)), PLAIN) => {
-                Mark::at_least(format!("{name}, share of the plain rate"), median, 0.9)
-            }
-            (_, PLAIN) if ours.row.workload.clients == 256 => {
-                Mark::at_least(format!("{name}, share of the plain rate"), median, 0.8)
-            }
-            _ => return,
-        };
-        // A row with errors on either side has no figure, and misses its mark.
-        let valid = ours.measured.errors + theirs.measured.errors == 0;
-        self.marks.push(if valid {
-            mark
-        } else {
-            Mark {
-                found: f64::NAN,
-                ..mark
-            }
-        });
     }
 
     /// Prints ratios and marks. `rss_anon_most` is in bytes.
-    pub fn end(mut self, rss_anon_most: Option<u64>) {
+    pub fn end(self, rss_anon_most: Option<u64>) {
         let memory = |bytes| {
             Mark::at_most(
                 "RssAnon of a node, MiB, throughout",
@@ -108,14 +73,15 @@ impl Summary {
                 RSS_ANON_MARK,
             )
         };
-        self.marks.extend(rss_anon_most.map(memory));
+        let mut marks = marks::of(&self.lines);
+        marks.extend(rss_anon_most.map(memory));
         if !self.json && !self.ratios.is_empty() {
             println!(
                 "\nCalamus against the others\n  {}",
                 self.ratios.join("\n  ")
             );
         }
-        print_marks(self.json, &self.marks);
+        print_marks(self.json, &marks);
     }
 }
 
@@ -144,12 +110,11 @@ mod tests {
     use crate::workload::WorkloadResult;
 
     /// A line with a round of one second for each rate.
-    fn line(system: &'static str, row: ClusterRow, rates: &[u32], errors: u64) -> Line {
+    fn line(system: &'static str, row: ClusterRow, rates: &[u32]) -> Line {
         let mut line = Line::new(system, row);
         for &rate in rates {
             let mut measured = WorkloadResult {
                 seconds: 1.0,
-                errors,
                 ..WorkloadResult::new()
             };
             (0..rate).for_each(|_| measured.record(Duration::from_secs(1) / rate));
@@ -159,36 +124,11 @@ mod tests {
     }
 
     #[test]
-    fn marks_compare_with_the_right_system_in_the_right_direction() {
-        let reached = |rate, errors| -> String {
-            let mut summary = Summary::new(false);
-            for row in ROWS {
-                let rates = [
-                    (CALAMUS, rate),
-                    (UNWATCHED, 100),
-                    ("baseline", 1),
-                    (ETCD, 10),
-                ];
-                summary.row(&rates.map(|(system, rate)| line(system, row, &[rate], errors)));
-            }
-            summary
-                .marks
-                .iter()
-                .map(|mark| if mark.reached() { '+' } else { '-' })
-                .collect()
-        };
-        assert_eq!(reached(20, 0), "---------");
-        assert_eq!(reached(40, 0), "+++--+---");
-        assert_eq!(reached(100, 0), "+++++++++");
-        assert_eq!(reached(100, 1), "---------");
-    }
-
-    #[test]
     fn rounds_add_up_and_are_compared_in_pairs() {
         let mut summary = Summary::new(false);
         summary.row(&[
-            line(CALAMUS, ROWS[0], &[10, 30, 80], 0),
-            line("baseline", ROWS[0], &[10, 10, 40], 0),
+            line(CALAMUS, ROWS[0], &[10, 30, 80]),
+            line("baseline", ROWS[0], &[10, 10, 40]),
         ]);
         let text = &summary.ratios[0];
         assert!(

@@ -31,7 +31,6 @@ use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, Table, presets};
 
-use crate::report::Mark;
 use rows::{Dataset, ROWS, Row, Work};
 use store::Rival;
 use window::Measured;
@@ -49,8 +48,7 @@ pub struct EngineArgs {
     /// Engines to measure. Defaults to all.
     #[arg(long, value_delimiter = ',')]
     rivals: Vec<Rival>,
-    /// Also measure the engine of this other `calamus-bench`. It sets the marks for the bytes
-    /// written.
+    /// Also measure the engine of this other `calamus-bench`.
     #[arg(long, value_name = "BINARY")]
     baseline: Option<PathBuf>,
     /// Number of rounds per row. Medians are reported.
@@ -106,10 +104,11 @@ pub fn run(args: EngineArgs) -> Result<()> {
         "no row matches; the rows are: {}",
         ROWS.map(|row| row.name).join("; ")
     );
-    let mut marks = bench.load(&rows)?;
+    bench.load(&rows)?;
+    let mut marks = Vec::new();
     for row in rows {
         let measured = bench.measure(&row)?;
-        marks.extend(rows::marks(&row, &|rival| measured.get(&rival).cloned()));
+        marks.extend(rows::mark(&row, &|rival| measured.get(&rival).cloned()));
     }
     for mark in &marks {
         if bench.args.json {
@@ -187,8 +186,7 @@ impl Bench {
     }
 
     /// Loads the required data sets into every engine and prints the file sizes.
-    fn load(&self, rows: &[Row]) -> Result<Vec<Mark>> {
-        let mut marks = Vec::new();
+    fn load(&self, rows: &[Row]) -> Result<()> {
         for dataset in rows::DATASETS {
             if !rows
                 .iter()
@@ -213,11 +211,8 @@ impl Bench {
                     text.join(", ")
                 );
             }
-            if let Some((ours, lmdb)) = sizes.get(&Rival::Calamus).zip(sizes.get(&Rival::Lmdb)) {
-                marks.extend(rows::size_mark(dataset, *ours, *lmdb));
-            }
         }
-        Ok(marks)
+        Ok(())
     }
 
     /// Medians of all rounds, in which the engines take turns.

@@ -4,8 +4,9 @@
 //!
 //! All keys are written beforehand, so that the faster system does not end up with more of them.
 
-use std::sync::Arc;
+use std::convert::Infallible;
 use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -35,6 +36,16 @@ use crate::workload::{Operation, PUTS, Target, Workload, WorkloadResult, key, va
 
 const KEYS: u64 = 50_000;
 const PAGE_KEYS: u64 = 100;
+/// The objects of the load of Kubernetes.
+const OBJECTS: Workload = Workload {
+    value_bytes: 4 << 10,
+    keys: 5_000,
+    ..PUTS
+};
+/// kube-apiserver's default size of a page.
+const LIST_PAGE_KEYS: i64 = 500;
+/// The time from one page of a list to the next, so that both systems get the same lists.
+const LIST_PAGE_INTERVAL: Duration = Duration::from_millis(200);
 const WATCHERS: usize = 10;
 /// The digits at the end of a key.
 const DIGITS: usize = 10;
@@ -55,6 +66,12 @@ struct Renewal {
 }
 
 fn workload(row: Row) -> Workload {
+    if row.kind == Kind::Kubernetes {
+        return Workload {
+            clients: row.clients,
+            ..OBJECTS
+        };
+    }
     let operation = if matches!(row.kind, Kind::Get | Kind::Page) {
         Operation::Get
     } else {
@@ -79,9 +96,12 @@ pub async fn prepare(server: &Server, rows: &[Row]) -> anyhow::Result<()> {
     prefixes.sort();
     prefixes.dedup();
     for prefix in prefixes {
-        server
-            .fill(&prefix, KEYS, &values(PUTS.value_bytes), 0)
-            .await?;
+        let (keys, value_bytes) = if prefix == OBJECTS.prefix() {
+            (OBJECTS.keys, OBJECTS.value_bytes)
+        } else {
+            (KEYS, PUTS.value_bytes)
+        };
+        server.fill(&prefix, keys, &values(value_bytes), 0).await?;
     }
     server.grant(MOST_CLIENTS).await
 }
@@ -103,7 +123,10 @@ pub async fn run(
         renewals: Vec::new(),
     };
     match row.kind {
-        Kind::Txn => load.read_revisions(&workload.prefix()).await?,
+        Kind::Txn | Kind::Kubernetes => {
+            load.read_revisions(&workload.prefix(), workload.keys)
+                .await?
+        }
         Kind::Get | Kind::Page if row.clients == 1 => {
             load.connections.all.clone_from(&load.connections.leader)
         }
@@ -111,6 +134,13 @@ pub async fn run(
         _ => {}
     }
     let load = Arc::new(load);
+    if row.kind == Kind::Kubernetes {
+        let watched = watchers::run(&load, &workload, server.nodes().len(), length, seed);
+        return tokio::select! {
+            done = watched => Ok((done?.0, None)),
+            Err(error) = load.keep_listing() => Err(error),
+        };
+    }
     if row.kind == Kind::Watch {
         let (measured, delivery) = watchers::run(&load, &workload, WATCHERS, length, seed).await?;
         return Ok((measured, Some(delivery)));
@@ -122,6 +152,17 @@ pub async fn run(
 fn parts(key: &[u8]) -> anyhow::Result<(&str, u64)> {
     let (prefix, number) = str::from_utf8(key)?.split_at(key.len() - DIGITS);
     Ok((prefix, number.parse()?))
+}
+
+/// The object with this number, with 32 bytes of `other` at its start, in its middle and at its end.
+fn edited(number: u64, other: &[u8]) -> Bytes {
+    const EDIT_BYTES: usize = 32;
+    static ORIGINALS: LazyLock<Arc<Vec<Bytes>>> = LazyLock::new(|| values(OBJECTS.value_bytes));
+    let mut object = ORIGINALS[number as usize % ORIGINALS.len()].to_vec();
+    for start in [0, object.len() / 2, object.len() - EDIT_BYTES] {
+        object[start..][..EDIT_BYTES].copy_from_slice(&other[start..][..EDIT_BYTES]);
+    }
+    object.into()
 }
 
 fn renewal_of(client: usize) -> LeaseKeepAliveRequest {
@@ -151,8 +192,8 @@ impl Load {
         self.connections.leader[client % self.connections.leader.len()].clone()
     }
 
-    async fn read_revisions(&mut self, prefix: &str) -> anyhow::Result<()> {
-        let (key, range_end) = (key(prefix, 0), key(prefix, KEYS));
+    async fn read_revisions(&mut self, prefix: &str, keys: u64) -> anyhow::Result<()> {
+        let (key, range_end) = (key(prefix, 0), key(prefix, keys));
         let request = RangeRequest {
             key,
             range_end,
@@ -165,12 +206,44 @@ impl Load {
             .into_inner()
             .kvs;
         ensure!(
-            pairs.len() as u64 == KEYS,
-            "{} of {KEYS} keys were read",
+            pairs.len() as u64 == keys,
+            "{} of {keys} keys were read",
             pairs.len()
         );
         self.revisions = pairs.iter().map(|pair| pair.mod_revision.into()).collect();
         Ok(())
+    }
+
+    /// Lists all objects again and again. All pages of a list are read at the revision of its first.
+    async fn keep_listing(&self) -> anyhow::Result<Infallible> {
+        let prefix = OBJECTS.prefix();
+        let first_page = RangeRequest {
+            key: key(&prefix, 0),
+            range_end: key(&prefix, OBJECTS.keys),
+            limit: LIST_PAGE_KEYS,
+            ..RangeRequest::default()
+        };
+        let mut request = first_page.clone();
+        let mut pace = tokio::time::interval(LIST_PAGE_INTERVAL);
+        loop {
+            pace.tick().await;
+            let page = KvClient::new(self.leader(0))
+                .range(request.clone())
+                .await?
+                .into_inner();
+            ensure!(
+                page.kvs.len() as i64 == LIST_PAGE_KEYS,
+                "a page is not full"
+            );
+            let last = &page.kvs[page.kvs.len() - 1];
+            request.key = [&last.key[..], b"\0"].concat().into();
+            if request.revision == 0 {
+                request.revision = page.header.context("a page has no header")?.revision;
+            }
+            if !page.more {
+                request = first_page.clone();
+            }
+        }
     }
 
     async fn open_renewals(&mut self, clients: usize) -> anyhow::Result<()> {
@@ -244,6 +317,10 @@ impl Load {
 impl Target for Load {
     async fn put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
         match self.kind {
+            Kind::Kubernetes if key != watchers::LAST_KEY => {
+                let object = edited(parts(&key)?.1, &value);
+                self.compare_and_put(client, key, object).await
+            }
             Kind::Txn => self.compare_and_put(client, key, value).await,
             Kind::Renewal => {
                 let mut renewal = self.renewals[client].lock().await;
@@ -297,6 +374,7 @@ impl Watchable for Load {
         count: usize,
         inbox: &Inbox,
     ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
-        etcd::watch_all(self.server.nodes(), count, inbox).await
+        let with_previous = self.kind == Kind::Kubernetes;
+        etcd::watch_all(self.server.nodes(), count, inbox, with_previous).await
     }
 }

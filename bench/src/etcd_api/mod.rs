@@ -84,6 +84,7 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
     for row in rows {
         let mut lines = [0, 1].map(|system| Line::new(servers[system].name(), row));
         let length = Duration::from_millis(args.millis) * row.stretch();
+        let before = [servers[0].size().await?, servers[1].size().await?];
         for round in 0..args.rounds {
             // Each system goes first in turn, so that leftover background work affects both
             // equally.
@@ -93,13 +94,16 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
                 lines[system].add(&measured, delivery.as_ref());
             }
         }
+        if row.kind == Kind::Kubernetes {
+            for (system, line) in lines.iter_mut().enumerate() {
+                line.growth = Some(servers[system].size().await?.growth_since(before[system]));
+            }
+        }
         lines
             .iter()
             .for_each(|line| print_line(args.json, &line.text(), &line.json()));
         let comparison = Comparison::of(&lines[0], &lines[1]);
-        if row.kind != Kind::Empty {
-            marks.extend(comparison.marks());
-        }
+        marks.extend(comparison.marks());
         comparisons.push(comparison);
     }
     if !args.json {

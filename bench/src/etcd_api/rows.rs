@@ -7,8 +7,6 @@ use crate::watchers::Delivery;
 use crate::workload::WorkloadResult;
 
 pub const MOST_CLIENTS: usize = 256;
-const RATE_MARK: f64 = 2.0;
-const P99_MARK: f64 = 0.5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -24,9 +22,11 @@ pub enum Kind {
     Watch,
     /// Each client renews its own lease, on a stream of its own.
     Renewal,
-    /// A health check, which does no work: the ceiling of the rows of single calls. It has no
-    /// marks.
+    /// A health check, which does no work: the ceiling of the rows of single calls.
     Empty,
+    /// Like `Txn` for objects of 4 KiB, beside a watcher on each node and a client that lists all
+    /// objects in pages.
+    Kubernetes,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -48,6 +48,10 @@ pub fn all() -> impl Iterator<Item = Row> {
     kinds
         .into_iter()
         .flat_map(|kind| [1, 64, MOST_CLIENTS].map(|clients| Row { kind, clients }))
+        .chain([Row {
+            kind: Kind::Kubernetes,
+            clients: 64,
+        }])
 }
 
 impl Row {
@@ -60,6 +64,7 @@ impl Row {
             Kind::Watch => "watch",
             Kind::Renewal => "lease renewal",
             Kind::Empty => "empty call",
+            Kind::Kubernetes => "Kubernetes",
         };
         format!(
             "{kind}, {} client{}",
@@ -70,10 +75,9 @@ impl Row {
 
     /// Lengthens the rounds in which one response can take a large part of a second.
     pub fn stretch(&self) -> u32 {
-        if self.kind == Kind::Page && self.clients == MOST_CLIENTS {
-            3
-        } else {
-            1
+        match (self.kind, self.clients) {
+            (Kind::Page, MOST_CLIENTS) | (Kind::Kubernetes, _) => 3,
+            _ => 1,
         }
     }
 }
@@ -86,6 +90,8 @@ pub struct Line {
     /// Milliseconds.
     p50s: Vec<f64>,
     p99s: Vec<f64>,
+    /// By how many bytes the database has grown for each revision, if that was measured.
+    pub growth: Option<f64>,
     errors: u64,
     first_error: Option<String>,
 }
@@ -98,6 +104,7 @@ impl Line {
             rates: Vec::new(),
             p50s: Vec::new(),
             p99s: Vec::new(),
+            growth: None,
             errors: 0,
             first_error: None,
         }
@@ -134,6 +141,9 @@ impl Line {
         let mut text = format!(
             "{system:<9} {name:<31} {rate:>9.0} op/s   p50 {p50:>8.2} ms   p99 {p99:>8.2} ms"
         );
+        if let Some(bytes) = self.growth {
+            text += &format!("   {bytes:.0} B a revision");
+        }
         text.extend(
             self.first_error
                 .iter()
@@ -147,14 +157,16 @@ impl Line {
         json!({
             "system": self.system, "workload": self.row.name(), "clients": self.row.clients,
             "operations_a_second": rate, "p50_ms": p50, "p99_ms": p99, "errors": self.errors,
-            "rates": self.rates, "p99s_ms": self.p99s,
+            "rates": self.rates, "p99s_ms": self.p99s, "bytes_a_revision": self.growth,
         })
     }
 }
 
 /// The medians of the ratios between rounds that ran next to each other.
 pub struct Comparison {
+    row: Row,
     name: String,
+    growth: Option<f64>,
     rate: f64,
     p99: f64,
 }
@@ -176,7 +188,12 @@ impl Comparison {
             }
         };
         Comparison {
+            row: ours.row,
             name: ours.row.name(),
+            growth: ours
+                .growth
+                .zip(theirs.growth)
+                .map(|(ours, theirs)| ours / theirs),
             rate: ratio(&ours.rates, &theirs.rates),
             p99: ratio(&ours.p99s, &theirs.p99s),
         }
@@ -193,19 +210,20 @@ impl Comparison {
         json!({ "workload": self.name, "against": "etcd", "median_rate_ratio": self.rate, "median_p99_ratio": self.p99 })
     }
 
-    pub fn marks(&self) -> [Mark; 2] {
-        [
-            Mark::at_least(
-                format!("{}, op/s against etcd", self.name),
-                self.rate,
-                RATE_MARK,
-            ),
-            Mark::at_most(
-                format!("{}, p99 against etcd", self.name),
-                self.p99,
-                P99_MARK,
-            ),
-        ]
+    pub fn marks(&self) -> Vec<Mark> {
+        let what = |figure| format!("{}, {figure} against etcd", self.name);
+        let mut marks = match (self.row.kind, self.row.clients) {
+            (Kind::Renewal, MOST_CLIENTS) => vec![Mark::at_least(what("op/s"), self.rate, 1.0)],
+            (Kind::Kubernetes, _) => vec![
+                Mark::at_least(what("op/s"), self.rate, 3.0),
+                Mark::at_most(what("p99"), self.p99, 0.333),
+            ],
+            _ => Vec::new(),
+        };
+        if let Some(growth) = self.growth {
+            marks.push(Mark::at_most(what("disk"), growth, 1.0));
+        }
+        marks
     }
 }
 
@@ -220,8 +238,8 @@ mod tests {
         let mut line = Line::new(
             "any",
             Row {
-                kind: Kind::Put,
-                clients: 1,
+                kind: Kind::Kubernetes,
+                clients: 64,
             },
         );
         for &rate in rates {
@@ -241,11 +259,13 @@ mod tests {
         let reached = |rates: &[u32], errors| {
             Comparison::of(&line(rates, errors), &line(&[10; 3], 0))
                 .marks()
-                .map(|mark| mark.reached())
+                .iter()
+                .map(Mark::reached)
+                .collect::<Vec<_>>()
         };
-        assert_eq!(reached(&[5, 30, 30], 0), [true; 2]);
+        assert_eq!(reached(&[5, 40, 40], 0), [true; 2]);
         assert_eq!(reached(&[15, 15, 900], 0), [false; 2]);
         assert_eq!(reached(&[0, 0, 0], 0), [false; 2]);
-        assert_eq!(reached(&[30, 30, 30], 1), [false; 2]);
+        assert_eq!(reached(&[40, 40, 40], 1), [false; 2]);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use bytes::Bytes;
 use calamus_harness::{Cluster, Node};
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
@@ -25,6 +25,20 @@ pub enum Server {
     Etcd(Box<Etcd>),
 }
 
+/// The size of a database at a revision, without its journal or log.
+#[derive(Clone, Copy)]
+pub struct Size {
+    bytes: i64,
+    revision: i64,
+}
+
+impl Size {
+    /// In bytes for each revision.
+    pub fn growth_since(self, earlier: Size) -> f64 {
+        (self.bytes - earlier.bytes) as f64 / (self.revision - earlier.revision) as f64
+    }
+}
+
 impl Server {
     /// Starts Calamus, or etcd if there is no binary.
     pub async fn start(binary: Option<&Path>, dir: &Path, nodes: usize) -> anyhow::Result<Server> {
@@ -34,6 +48,9 @@ impl Server {
         };
         let mut plan = calamus::plan(binary, dir);
         (plan.nodes, plan.flags) = (nodes, vec!["--etcd".to_owned()]);
+        // An older binary ignores the variable, and would refuse the flag.
+        plan.environment
+            .insert(0, ("CALAMUS_ETCD_DELTAS".to_owned(), "true".to_owned()));
         let mut cluster = Cluster::new(plan)?;
         cluster.form().await?;
         Ok(Server::Calamus(Box::new(cluster)))
@@ -55,6 +72,16 @@ impl Server {
 
     pub async fn connect(&self) -> anyhow::Result<Connections> {
         etcd::connect_to(self.nodes()).await
+    }
+
+    /// The size that the leader reports.
+    pub async fn size(&self) -> anyhow::Result<Size> {
+        let status = etcd::status(&self.connect().await?.leader[0]).await?;
+        let header = status.header.context("the status has no header")?;
+        Ok(Size {
+            bytes: status.db_size_in_use,
+            revision: header.revision,
+        })
     }
 
     /// Grants the leases from 1 to `count`.

@@ -6,6 +6,7 @@
 //! read. Both run in one cgroup from their start, because the kernel charges a cached page to the
 //! cgroup that first uses it.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -22,13 +23,15 @@ use super::cgroup::{self, MemoryCgroup};
 use crate::backup::memory::Peak;
 use crate::engine::data::{Values, ascending_key};
 use crate::engine::store::{Entry, OpenOptions, Rival, Snapshot};
-use crate::report::{mib, print_line};
+use crate::report::{Mark, mib, print_line, print_marks};
 
 const VALUE_BYTES: usize = 256;
 /// A generous estimate of the disk space of an entry.
 const ENTRY_BYTES: u64 = 350;
 /// Entries per commit while loading.
 const LOAD_BATCH: u64 = 2000;
+/// The file, beside the database, in which a child leaves its gets a second.
+const GET_RATE: &str = "get-rate";
 const OPTIONS: OpenOptions = OpenOptions {
     checkpoint_bytes: None,
     little_memory: true,
@@ -71,7 +74,9 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         .then(limit)
         .transpose()
         .context(hint)?;
+    let mut marks = Vec::new();
     for entries in &args.sizes {
+        let mut gets = BTreeMap::<&str, f64>::new();
         for rival in args.rivals.iter().map(|rival| rival.name()) {
             let database = tempfile::tempdir_in(dir)?;
             for restart in [None, Some("--restart")] {
@@ -97,8 +102,18 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
                     args.memory_mib
                 );
             }
+            gets.insert(rival, std::fs::read_to_string(dir.join(GET_RATE))?.parse()?);
+        }
+        let is_beyond_memory =
+            cgroup.is_some() && entries * VALUE_BYTES as u64 > u64::from(args.memory_mib) << 20;
+        let rate = |rival: Rival| gets.get(rival.name());
+        if is_beyond_memory && let Some((ours, lmdb)) = rate(Rival::Calamus).zip(rate(Rival::Lmdb))
+        {
+            let what = format!("gets among {entries} entries, beyond memory, against lmdb");
+            marks.push(Mark::at_least(what, ours / lmdb, 1.0));
         }
     }
+    print_marks(args.json, &marks);
     Ok(())
 }
 
@@ -137,9 +152,13 @@ impl StepArgs {
         );
 
         store.read(&mut |snapshot| {
-            self.repeat("get", 1, &mut || {
+            let rate = self.repeat("get", 1, &mut || {
                 get(snapshot, rng.random_range(0..self.entries))
-            })
+            })?;
+            Ok(std::fs::write(
+                self.dir.with_file_name(GET_RATE),
+                rate.to_string(),
+            )?)
         })?;
         for (work, puts) in [("put", 1), ("put, 1,000 a commit", 1000)] {
             self.repeat(work, puts, &mut || {
@@ -169,13 +188,13 @@ impl StepArgs {
     }
 
     /// Repeats a step of `operations` operations. After a warm-up, measures their rate and the
-    /// latency of a step.
+    /// latency of a step. Returns the rate.
     fn repeat(
         &self,
         work: &str,
         operations: u64,
         step: &mut dyn FnMut() -> Result<()>,
-    ) -> Result<()> {
+    ) -> Result<f64> {
         let length = Duration::from_secs(self.seconds);
         let warming = Instant::now();
         while warming.elapsed() < length / 5 {
@@ -197,7 +216,7 @@ impl StepArgs {
                 ("p99_us", nanos.value_at_quantile(0.99) as f64 / 1e3),
             ],
         );
-        Ok(())
+        Ok(rate)
     }
 
     fn print(&self, work: &str, figures: &[(&str, f64)]) {

@@ -1,0 +1,166 @@
+//! Counts what one process does between two moments.
+
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{SocketAddr, UnixStream};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result};
+use calamus_callgrind::{CALLGRIND, sum_in_dump};
+use tokio::io::AsyncReadExt;
+
+use crate::process::{output, usage};
+
+pub const INSTRUCTIONS: &str = "instructions";
+pub const SYSTEM_CALLS: &str = "system_calls";
+pub const SWITCHES: &str = "switches";
+pub const COPIED_BYTES: &str = "copied_bytes";
+pub const WRITTEN_BYTES: &str = "written_bytes";
+
+const PERF_EVENTS: [(&str, &str); 2] = [
+    (SYSTEM_CALLS, "raw_syscalls:sys_enter"),
+    (SWITCHES, "context-switches"),
+];
+
+/// How a process runs, which decides what can be counted.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Method {
+    /// At full speed: everything but instructions.
+    Native,
+    /// Under Valgrind: instructions.
+    Callgrind,
+}
+
+impl Method {
+    /// Writes the script `dir/name`, which runs `program` in this way.
+    pub async fn wrap(self, program: &Path, dir: &Path, name: &str) -> Result<PathBuf> {
+        let script = dir.join(name);
+        std::os::unix::fs::symlink(program.canonicalize()?, script.with_extension("real"))?;
+        let start = match self {
+            Method::Native => {
+                compile_preload(&script).await?;
+                r#"env "LD_PRELOAD=$0.so""#.to_owned()
+            }
+            Method::Callgrind => CALLGRIND.join(" ") + r#" "--callgrind-out-file=${0%/*}/%p""#,
+        };
+        std::fs::write(
+            &script,
+            format!("#!/bin/sh\nexec {start} \"$0.real\" \"$@\"\n"),
+        )?;
+        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o700))?;
+        Ok(script)
+    }
+}
+
+async fn compile_preload(script: &Path) -> Result<()> {
+    let source = script.with_extension("rs");
+    std::fs::write(&source, include_str!("preload.rs"))?;
+    let mut rustc = Command::new("rustc");
+    rustc.arg(source).arg("-o").arg(script.with_extension("so"));
+    output(rustc, &["--edition=2024", "-O", "--crate-type=cdylib"]).await?;
+    Ok(())
+}
+
+/// A count in progress.
+pub enum Meter {
+    Native {
+        pid: u32,
+        perf: tokio::process::Child,
+        copied: u64,
+        written: u64,
+    },
+    Callgrind {
+        pid: u32,
+    },
+}
+
+impl Meter {
+    pub async fn start(method: Method, pid: u32) -> Result<Meter> {
+        if method == Method::Callgrind {
+            tell_callgrind(pid, "zero").await?;
+            return Ok(Meter::Callgrind { pid });
+        }
+        const HINT: &str = "cannot count system calls: install perf, and run this as root";
+        let events = PERF_EVENTS.map(|(_, event)| event).join(",");
+        // perf counts while its command runs, which is until its input is closed.
+        let mut perf = tokio::process::Command::new("perf")
+            .args(["stat", "-x,", "-e", &events, "-p", &pid.to_string()])
+            .args(["--", "sh", "-c", "echo; cat"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .context(HINT)?;
+        let begun = perf.stdout.as_mut().expect("it is piped").read_u8().await;
+        begun.context(HINT)?;
+        Ok(Meter::Native {
+            pid,
+            perf,
+            copied: copied_bytes(pid)?,
+            written: usage(pid)?.written_bytes,
+        })
+    }
+
+    /// Returns the name and the value of each count. This is the `nth` meter of its process, from 1,
+    /// and `dir` is as for [`Method::wrap`].
+    pub async fn stop(self, dir: &Path, nth: u8) -> Result<Vec<(&'static str, u64)>> {
+        match self {
+            Meter::Callgrind { pid } => {
+                tell_callgrind(pid, "dump").await?;
+                let instructions = sum_in_dump(&dir.join(format!("{pid}.{nth}")), &["Ir"])?;
+                Ok(vec![(INSTRUCTIONS, instructions)])
+            }
+            Meter::Native {
+                pid,
+                perf,
+                copied,
+                written,
+            } => {
+                let report = String::from_utf8(perf.wait_with_output().await?.stderr)?;
+                let mut counts = vec![
+                    (COPIED_BYTES, copied_bytes(pid)? - copied),
+                    (WRITTEN_BYTES, usage(pid)?.written_bytes - written),
+                ];
+                for (name, event) in PERF_EVENTS {
+                    let count = count_in(&report, event);
+                    counts.push((
+                        name,
+                        count.with_context(|| format!("perf printed {report:?}"))?,
+                    ));
+                }
+                Ok(counts)
+            }
+        }
+    }
+}
+
+/// Finds an event in the output of `perf stat -x,`.
+fn count_in(report: &str, event: &str) -> Option<u64> {
+    let line = report
+        .lines()
+        .find(|line| line.split(',').nth(2) == Some(event))?;
+    line.split(',').next()?.parse().ok()
+}
+
+async fn tell_callgrind(pid: u32, order: &str) -> Result<String> {
+    output(Command::new("vgdb"), &[&format!("--pid={pid}"), order]).await
+}
+
+fn copied_bytes(pid: u32) -> Result<u64> {
+    let address = SocketAddr::from_abstract_name(format!("calamus-copied-{pid}"))?;
+    let socket =
+        UnixStream::connect_addr(&address).context("cannot count copies: that needs glibc")?;
+    Ok(std::io::read_to_string(socket)?.parse()?)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn an_event_that_perf_could_not_count_has_no_value() {
+        let report = "a warning about cs\n41,,cs,9,100.00,,\n<not supported>,,cycles,0,100.00,,\n";
+        assert_eq!(super::count_in(report, "cs"), Some(41));
+        assert_eq!(super::count_in(report, "cycles"), None);
+    }
+}

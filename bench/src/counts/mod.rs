@@ -1,0 +1,154 @@
+//! Counts the work for a put and a get on leader, follower and client. Unlike times, counts hardly
+//! depend on the machine's speed.
+//!
+//! Each count covers a whole process, with its heartbeats and timers. Instructions are those in user
+//! space, from a second cluster under Valgrind. *Copied* means passed to `memcpy` or `memmove`, and
+//! *written* means sent to the disk, which includes the zeroing of new journal segments. The
+//! loads are too short for a checkpoint.
+//!
+//! ```text
+//! client    the loads, and the process that sends them
+//! meters    counts one process, with perf and Valgrind
+//! preload   counts the copied bytes within that process
+//! ```
+
+mod client;
+mod meters;
+// Declared for rustfmt. `meters` compiles it.
+#[cfg(false)]
+mod preload;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+
+use crate::Common;
+use crate::calamus::{self, Calamus};
+use crate::report::{Mark, print_line, print_marks};
+use crate::workload::PUTS;
+pub use client::{ClientArgs, run_client};
+use client::{ClientProcess, LOADS};
+use meters::{COPIED_BYTES, INSTRUCTIONS, Meter, Method, SWITCHES, SYSTEM_CALLS, WRITTEN_BYTES};
+
+const COLUMNS: [&str; 5] = [
+    INSTRUCTIONS,
+    SYSTEM_CALLS,
+    SWITCHES,
+    COPIED_BYTES,
+    WRITTEN_BYTES,
+];
+const FOLLOWERS: f64 = 2.0;
+
+/// The count for one operation, by load, role and column. The followers have their mean.
+type Counts = BTreeMap<[&'static str; 3], f64>;
+
+/// Options of `counts`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct CountsArgs {
+    /// Leave out the instructions, which need Valgrind and take most of the time.
+    #[arg(long)]
+    no_instructions: bool,
+    /// Print JSON lines.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    common: Common,
+}
+
+/// Prints the counts and the marks.
+pub async fn run(args: CountsArgs) -> Result<()> {
+    let binary = calamus::binary(args.common.binary.as_deref())?;
+    let mut counts = measure(Method::Native, &binary, &args.common).await?;
+    if !args.no_instructions {
+        counts.extend(measure(Method::Callgrind, &binary, &args.common).await?);
+    }
+    print(&counts, args.json);
+
+    let lone_put = LOADS[0].0.name;
+    let marks = [(SYSTEM_CALLS, 25.0), (SWITCHES, 12.0)].map(|(column, bound)| {
+        let of = |role| counts[&[lone_put, role, column]];
+        let what = format!(
+            "{lone_put}, {} of the three nodes",
+            column.replace('_', " ")
+        );
+        Mark::at_most(what, of("leader") + FOLLOWERS * of("follower"), bound)
+    });
+    print_marks(args.json, &marks);
+    Ok(())
+}
+
+async fn measure(method: Method, binary: &Path, common: &Common) -> Result<Counts> {
+    let home = common.temp_dir()?;
+    let dir = &home.path().canonicalize()?;
+    let mut plan = calamus::plan(&method.wrap(binary, dir, "node").await?, dir);
+    if method == Method::Callgrind {
+        // The nodes are much slower, so their heartbeats should be too.
+        plan.flags.push("--election-timeout-ms=5000".to_owned());
+    }
+    let calamus = Calamus::form(plan).await?;
+    calamus::fill(&calamus.client, &PUTS).await?;
+    let program = method
+        .wrap(&std::env::current_exe()?, dir, "client")
+        .await?;
+    let mut client = ClientProcess::start(&program, &calamus.cluster.addresses()).await?;
+
+    let leader = calamus.leader().await?;
+    let mut processes = vec![("client", client.id()?, 1.0)];
+    for node in calamus.cluster.nodes() {
+        let pid = node.running()?.id();
+        if node.name() == leader.name {
+            processes.push(("leader", pid, 1.0));
+        } else {
+            processes.push(("follower", pid, FOLLOWERS));
+        }
+    }
+
+    let mut counts = Counts::new();
+    // The first patch of a page hashes all of it, so streamed puts are the warm-up.
+    client.send(1).await?;
+    for (place, (workload, calls)) in (0..).zip(LOADS) {
+        let mut meters = Vec::new();
+        for (_, pid, _) in &processes {
+            meters.push(Meter::start(method, *pid).await?);
+        }
+        client.send(place).await?;
+        let operations = workload.clients as f64 * calls as f64;
+        for ((role, _, in_role), meter) in processes.iter().zip(meters) {
+            for (column, count) in meter.stop(dir, place + 1).await? {
+                let mean = counts.entry([workload.name, role, column]).or_default();
+                *mean += count as f64 / operations / in_role;
+            }
+        }
+    }
+    let term = calamus.leader().await?.term;
+    ensure!(
+        term == leader.term,
+        "an election disturbed the count; run it again"
+    );
+    Ok(counts)
+}
+
+fn print(counts: &Counts, json: bool) {
+    if !json {
+        let heads = COLUMNS.map(|column| format!("{:>15}", column.replace('_', " ")));
+        println!("{:<29}{}", "one operation", heads.concat());
+    }
+    for load in LOADS.map(|(workload, _)| workload.name) {
+        for role in ["leader", "follower", "client"] {
+            let mut text = format!("{load:<20} {role:<8}");
+            let mut value = json!({ "workload": load, "role": role });
+            for column in COLUMNS {
+                let count = counts.get(&[load, role, column]);
+                value[column] = json!(count);
+                text += &match count {
+                    Some(count) if *count < 100.0 => format!("{count:>15.2}"),
+                    Some(count) => format!("{count:>15.0}"),
+                    None => format!("{:>15}", "-"),
+                };
+            }
+            print_line(json, &text, &value);
+        }
+    }
+}
