@@ -472,9 +472,11 @@ const SMALLEST_MAP_BYTES: u64 = 1 << 30;
 /// Maps `length` bytes, or else half of the largest possible map. The other half is left for heap,
 /// stacks and other maps.
 fn map_within_limits<T>(length: u64, map: impl Fn(u64) -> io::Result<T>) -> io::Result<Option<T>> {
+    // `man 2 mmap` also allows EINVAL for a length that is too large, and Valgrind returns that.
     let is_too_long = |error: &io::Error| {
+        let code = Errno::from_io_error(error);
         error.kind() == io::ErrorKind::OutOfMemory
-            || error.raw_os_error() == Some(Errno::AGAIN.raw_os_error())
+            || matches!(code, Some(Errno::AGAIN | Errno::INVAL))
     };
     let mut tried = length;
     loop {

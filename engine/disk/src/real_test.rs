@@ -81,6 +81,14 @@ fn a_map_leaves_half_of_the_addresses_when_they_are_limited() {
     mapped(0, io::ErrorKind::PermissionDenied).expect_err("not an address space limit");
     let none = map_within_limits(1 << 40, |_| Err::<(), _>(Errno::NODEV.into()));
     assert_eq!(none.expect("no failure"), None);
+
+    let under_valgrind = map_within_limits(1 << 40, |length| {
+        if length > 32 << 30 {
+            return Err(Errno::INVAL.into());
+        }
+        Ok(length)
+    });
+    assert_eq!(under_valgrind.expect("a map"), Some(16 << 30));
 }
 
 /// Transfers 1, 2, 3... bytes per call. Every third call is interrupted.
