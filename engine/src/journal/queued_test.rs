@@ -35,7 +35,8 @@ impl TestQueue {
     /// Every so many writes, only the first parts reach the file.
     const SHORT_EVERY: usize = 4;
 
-    /// Ends the running write, and tells the journal. Returns `false` if there is none.
+    /// Marks the write in progress as complete, and calls `Journal::advance` to process the result.
+    /// Returns `false` if no write is in progress.
     pub fn end_write(self: &Arc<Self>, journal: &Journal) -> bool {
         match &mut *self.running.lock() {
             Some(running) => running.has_ended = true,
