@@ -15,6 +15,9 @@ const ETCD_FILES: [&str; 6] = [
     "etcd/import.proto",
 ];
 
+/// Its module is hidden and not part of the crate's API, so its types may grow without a mark.
+const INTERNAL_PACKAGE: &str = "calamus.relay.v1";
+
 /// The messages that hold a secret. `lib.rs` gives them a `Debug` that omits it.
 const SECRETS: [&str; 3] = [
     ".calamus.v1.SignInRequest",
@@ -88,7 +91,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Calamus' own files: all of `calamus/v1`, and the protocol between nodes.
+/// Calamus' own files: all of `calamus/v1`, and the protocols between nodes.
 fn own_files() -> std::io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir("calamus/v1")? {
@@ -102,6 +105,7 @@ fn own_files() -> std::io::Result<Vec<PathBuf>> {
     }
     files.sort();
     files.push("calamus/raft/v1/raft.proto".into());
+    files.push("calamus/relay/v1/relay.proto".into());
     Ok(files)
 }
 
@@ -117,7 +121,7 @@ fn generator(descriptors: &FileDescriptorSet) -> Builder {
         let enums = file.enum_type.iter().map(|enumeration| enumeration.name());
         for name in messages.chain(enums) {
             let path = format!(".{}.{name}", file.package());
-            if !frozen.contains(&path.as_str()) {
+            if !frozen.contains(&path.as_str()) && file.package() != INTERNAL_PACKAGE {
                 builder = builder.type_attribute(path, "#[non_exhaustive]");
             }
         }

@@ -46,6 +46,8 @@ pub use api::delete::RangeDelete;
 pub use api::lease::{Contender, Election, Leader, Leadership, Lease, LeaseInfo, Lock, Observer};
 pub use api::scan::{Entries, Scan};
 pub use api::session::{Pending, ResumeError, Session, SessionState};
+#[doc(hidden)]
+pub use api::site;
 pub use api::tree::{Tree, TreeStats};
 pub use api::txn::{Compare, Guard, Op, Txn};
 pub use api::values::ValuePages;

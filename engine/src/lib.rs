@@ -93,6 +93,7 @@
 //! | module | role |
 //! | --- | --- |
 //! | crate `calamus-disk` | the [`Disk`] trait, real and simulated disks, ids, storage errors |
+//! | `small_file` | the files that a server or a replica keeps beside the engine's |
 //! | [`space`] | free disk space and the reserve |
 //! | [`tree`] | the bytes of one state: pages, allocation bitmaps, B+trees |
 //! | [`journal`] | frames on disk, in order |
@@ -129,6 +130,8 @@ pub mod database;
 pub mod engine;
 pub mod journal;
 pub mod replica;
+#[doc(hidden)]
+pub mod small_file;
 pub mod space;
 #[doc(hidden)]
 pub mod store;

@@ -17,7 +17,7 @@
 mod codec;
 
 /// The services for clients: `Kv`, `Ranges`, `Values`, `Leases`, `Watch`, `Cluster`, `Backup`,
-/// `Auth` and `Monitor`.
+/// `Auth`, `Monitor` and `Replicas`.
 #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
 pub mod v1 {
     tonic::include_proto!("calamus.v1");
@@ -93,6 +93,15 @@ pub mod raft {
     }
 }
 
+/// The protocol by which replicas are fed. Its Rust types may change in any release.
+#[doc(hidden)]
+pub mod relay {
+    #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
+    pub mod v1 {
+        tonic::include_proto!("calamus.relay.v1");
+    }
+}
+
 /// etcd's v3 API, generated from `proto/etcd/`. Each module has the name of its protobuf package.
 #[cfg(feature = "etcd")]
 #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
@@ -149,6 +158,31 @@ pub const AFTER_TERM_METADATA: &str = "calamus-after-term";
 
 /// The longest wait of a call with [`AFTER_TERM_METADATA`].
 pub const AFTER_TERM_WAIT: std::time::Duration = std::time::Duration::from_millis(900);
+
+/// The metadata key that lets a read be as old as its value, in milliseconds. Send it with a
+/// linearizable read: an older node ignores it, and then answers with newer data.
+pub const MAX_AGE_METADATA: &str = "calamus-max-age-ms";
+
+/// Beside [`MAX_AGE_METADATA`]: the txn id of the caller's last write. A node that has not applied
+/// it makes the read linearizable.
+pub const OWN_TXN_METADATA: &str = "calamus-own-txn";
+
+/// The metadata key of a `Cluster.Status` response that lists the addresses of the stand-by nodes,
+/// separated by commas. A client looks there when no member answers.
+pub const STANDBYS_METADATA: &str = "calamus-standbys";
+
+/// The optional metadata key for the latest [era](era_of) that the caller has seen, in decimal
+/// digits. A node of an earlier era rejects the call with the reason `other_cluster`.
+pub const ERA_METADATA: &str = "calamus-era";
+
+/// The forced promotion of a stand-by raises the term to the next multiple of this.
+pub const TERMS_PER_ERA: u64 = 1_000_000_000;
+
+/// The number of forced promotions before `term`.
+#[must_use]
+pub const fn era_of(term: u64) -> u64 {
+    term / TERMS_PER_ERA
+}
 
 /// The largest message that nodes and clients send and accept: a transaction of 16 MiB plus its
 /// envelope.

@@ -284,7 +284,7 @@ pub mod startup {
 
     /// The small files of a node's directory.
     pub mod small_file {
-        pub use calamus_host::small_file::{read, remove, write};
+        pub use calamus_engine::small_file::{read, remove, write};
     }
 
     /// Opens or creates the directory that `config` names.

@@ -59,12 +59,12 @@ fn every_flag_can_stand_in_the_file() {
         let value = match (arg.get_default_values(), kind) {
             _ if !arg.get_action().takes_values() => "true",
             ([default], _) => default.to_str().unwrap(),
-            (_, Some("HOST:PORT")) => "a:1",
+            (_, Some("HOST:PORT" | "A,B,C")) => "a:1",
             (_, Some("NAME=HOST:PORT")) => "n=a:1",
             (_, Some("NAME" | "WHAT")) => "leader",
             (_, Some("ROLE")) => "voter",
             (_, Some("PROTECTIONS")) => "tls",
-            (_, Some("LIMIT")) => "1h",
+            (_, Some("LIMIT" | "TIME")) => "1h",
             _ => "/path",
         };
         let written = if value == "true" {

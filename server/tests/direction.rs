@@ -58,6 +58,11 @@ fn the_rooms_of_the_client_import_only_downward() {
 }
 
 #[test]
+fn the_rooms_of_the_relay_import_only_downward() {
+    check_rooms(&server().join("../replication/relay/src"));
+}
+
+#[test]
 fn each_way_to_name_a_room_is_found() {
     let source = "use crate::a::X;\n// crate::b\nfn f() { super::super::c::g(); super::d(); }\n\
                   use crate::{e, f};\n#[cfg(test)]\nmod tests { use crate::g; }";

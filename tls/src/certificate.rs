@@ -11,6 +11,9 @@ use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509
 /// same authority cannot act as nodes.
 pub const NODE_MARK: &str = "calamus-node";
 
+/// Marks a replica's certificate, as its organisational unit. Its holder may follow a cluster, and
+/// nothing else.
+pub const REPLICA_MARK: &str = "calamus-replica";
 /// How long before its expiry a certificate is reported.
 pub const WARN_BEFORE_EXPIRY: Duration = Duration::from_secs(30 * DAY_SECONDS);
 const DAY_SECONDS: u64 = 86_400;
@@ -64,6 +67,9 @@ impl fmt::Display for Holder {
 pub struct Certificate {
     /// Whom it identifies.
     pub holder: Holder,
+    /// Whether it has the [`REPLICA_MARK`]. The holder is then a [`Holder::User`] with the replica's
+    /// name, and must not get the rights of that user.
+    pub is_replica: bool,
     /// The host names and IP addresses that it is valid for.
     pub hosts: Vec<String>,
     /// The common name of the authority that signed it.
@@ -95,13 +101,15 @@ impl Certificate {
 
     fn of_holder(parsed: &X509Certificate<'_>) -> Option<Certificate> {
         let name = common_name(parsed.subject());
-        let is_marked = parsed
-            .subject()
-            .iter_organizational_unit()
-            .any(|unit| unit.as_str() == Ok(NODE_MARK));
+        let has_mark = |mark| {
+            let mut units = parsed.subject().iter_organizational_unit();
+            units.any(|unit| unit.as_str() == Ok(mark))
+        };
+        let is_replica = has_mark(REPLICA_MARK);
         let holder = match name {
+            name if is_replica => Holder::User(name),
             name if name == NODE_MARK => Holder::AnyNode,
-            name if is_marked => Holder::Node(name),
+            name if has_mark(NODE_MARK) => Holder::Node(name),
             name => Holder::User(name),
         };
         let names = parsed.subject_alternative_name().ok()?;
@@ -114,6 +122,7 @@ impl Certificate {
         let expires = time(parsed.validity().not_after);
         Some(Certificate {
             holder,
+            is_replica,
             hosts,
             issuer: common_name(parsed.issuer()),
             begins,
@@ -146,6 +155,15 @@ impl Certificate {
     #[must_use]
     pub fn expires_soon(&self) -> bool {
         self.expires < SystemTime::now() + WARN_BEFORE_EXPIRY
+    }
+
+    /// Its holder, for a message.
+    #[must_use]
+    pub fn describe_holder(&self) -> String {
+        if self.is_replica {
+            return format!("the replica {:?}", self.holder.name());
+        }
+        self.holder.to_string()
     }
 
     /// Its hosts, for a message.

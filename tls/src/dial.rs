@@ -13,6 +13,7 @@ use tonic::codegen::http::Uri;
 use tonic::transport::{Channel, Endpoint};
 use tower::Service;
 
+use crate::certificate::Certificate;
 use crate::material::Tls;
 use crate::rules::Duty;
 use crate::verify::server_name;
@@ -31,6 +32,9 @@ pub fn buffered<T: AsyncRead>(socket: T) -> BufReader<T> {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Rejected(pub(crate) String);
+
+/// A further check of a server's trusted certificate. It returns the reason for a refusal.
+pub type ServerCheck = Arc<dyn Fn(&Certificate) -> Result<(), String> + Send + Sync>;
 
 /// How to connect to nodes. The default is without TLS.
 #[derive(Clone, Debug, Default)]
@@ -100,11 +104,23 @@ impl Dialer {
     /// # Errors
     /// If the connection or the handshake fails. Nothing was sent.
     pub async fn connect(&self, endpoint: Endpoint) -> Result<Channel, tonic::transport::Error> {
+        self.connect_checked(endpoint, None).await
+    }
+
+    /// As [`Self::connect`]. With TLS, each connection of the channel must also pass `check`.
+    ///
+    /// # Errors
+    /// As [`Self::connect`], or if the check fails.
+    pub async fn connect_checked(
+        &self,
+        endpoint: Endpoint,
+        check: Option<ServerCheck>,
+    ) -> Result<Channel, tonic::transport::Error> {
         match &self.source {
             None => endpoint.connect().await,
             Some(source) => {
                 let endpoint = self.with_origin(endpoint);
-                Box::pin(endpoint.connect_with_connector(self.connector(source))).await
+                Box::pin(endpoint.connect_with_connector(self.connector(source, check))).await
             }
         }
     }
@@ -116,7 +132,7 @@ impl Dialer {
             None => endpoint.connect_lazy(),
             Some(source) => self
                 .with_origin(endpoint)
-                .connect_with_connector_lazy(self.connector(source)),
+                .connect_with_connector_lazy(self.connector(source, None)),
         }
     }
 
@@ -135,6 +151,7 @@ impl Dialer {
     fn connector(
         &self,
         source: &Source,
+        check: Option<ServerCheck>,
     ) -> impl Service<
         Uri,
         Response = Connected,
@@ -144,7 +161,7 @@ impl Dialer {
         let source = source.clone();
         let falls_back = self.falls_back;
         tower::service_fn(move |uri| {
-            Box::pin(dial(uri, source.clone(), falls_back)) as BoxFuture<_, _>
+            Box::pin(dial(uri, source.clone(), falls_back, check.clone())) as BoxFuture<_, _>
         })
     }
 }
@@ -175,7 +192,18 @@ async fn tcp(address: &str) -> io::Result<TcpStream> {
     Ok(socket)
 }
 
-async fn dial(uri: Uri, source: Source, falls_back: bool) -> Result<Connected, BoxError> {
+fn certificate_of(connection: &rustls::ClientConnection) -> Result<Certificate, Rejected> {
+    let chain = connection.peer_certificates().unwrap_or_default();
+    let parsed = chain.first().and_then(|der| Certificate::parse_holder(der));
+    parsed.ok_or_else(|| Rejected("its certificate is malformed".to_owned()))
+}
+
+async fn dial(
+    uri: Uri,
+    source: Source,
+    falls_back: bool,
+    check: Option<ServerCheck>,
+) -> Result<Connected, BoxError> {
     let address = uri.authority().map_or("", |address| address.as_str());
     let name = uri.host().and_then(server_name);
     let name =
@@ -183,7 +211,13 @@ async fn dial(uri: Uri, source: Source, falls_back: bool) -> Result<Connected, B
     let socket = buffered(tcp(address).await?);
     let connector = TlsConnector::from(source.config().await);
     let error = match connector.connect(name, socket).await {
-        Ok(stream) => return Ok(TokioIo::new(Box::new(stream))),
+        Ok(stream) => {
+            if let Some(check) = check {
+                let (_, connection) = stream.get_ref();
+                check(&certificate_of(connection)?).map_err(Rejected)?;
+            }
+            return Ok(TokioIo::new(Box::new(stream)));
+        }
         Err(error) => error,
     };
 

@@ -32,8 +32,8 @@ mod stand_in;
 mod trust;
 mod verify;
 
-pub use certificate::{Certificate, Holder, NODE_MARK, WARN_BEFORE_EXPIRY, date};
-pub use dial::{Dialer, Rejected, Transport, buffered};
+pub use certificate::{Certificate, Holder, NODE_MARK, REPLICA_MARK, WARN_BEFORE_EXPIRY, date};
+pub use dial::{Dialer, Rejected, ServerCheck, Transport, buffered};
 pub use files::{FileError, Files};
 pub use material::{Material, Role, Tls};
 pub use rules::{Duty, Protocols, Rules, Version};

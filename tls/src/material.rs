@@ -195,7 +195,10 @@ impl Material {
             );
             return Err(FileError::new(
                 path,
-                format!("it is the certificate of {holder}, not of a node"),
+                format!(
+                    "it is the certificate of {}, not of a node",
+                    own.chain[0].describe_holder()
+                ),
                 next,
             ));
         }
@@ -252,10 +255,13 @@ impl Material {
             return Ok(());
         };
         let certificate = &own.chain[0];
-        if let (Holder::Node(named), Some(name)) = (&certificate.holder, name)
-            && named != name
+        let has_name = certificate.is_replica || matches!(certificate.holder, Holder::Node(_));
+        if has_name
+            && let Some(name) = name
+            && certificate.holder.name() != name
         {
-            let why = format!("it is the certificate of the node {named:?}, and this is {name:?}");
+            let holder = certificate.describe_holder();
+            let why = format!("it is the certificate of {holder}, and this is {name:?}");
             return Err(FileError::new(path, why, "give each node its own files"));
         }
 

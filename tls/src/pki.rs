@@ -25,7 +25,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, alg_id};
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::certificate::{Certificate, Holder, NODE_MARK};
+use crate::certificate::{Certificate, Holder, NODE_MARK, REPLICA_MARK};
 use crate::der::{self, OCTET_STRING, SEQUENCE};
 use crate::files::{self, AUTHORITIES, CERTIFICATE, FileError, KEY};
 use crate::verify::server_name;
@@ -158,6 +158,31 @@ impl Authority {
         hosts: &[String],
         expires: SystemTime,
     ) -> Result<PathBuf, FileError> {
+        self.issue_server(name, NODE_MARK, hosts, expires)
+    }
+
+    /// Writes a new key and certificate for a replica, replacing earlier ones, and returns their
+    /// directory. An embedded replica needs no hosts.
+    ///
+    /// # Errors
+    /// If a host or the name is invalid, a node or user has that name, or a file cannot be written.
+    pub fn issue_replica(
+        &self,
+        name: &str,
+        hosts: &[String],
+        expires: SystemTime,
+    ) -> Result<PathBuf, FileError> {
+        self.refuse_name_of_nodes(name)?;
+        self.issue_server(name, REPLICA_MARK, hosts, expires)
+    }
+
+    fn issue_server(
+        &self,
+        name: &str,
+        mark: &str,
+        hosts: &[String],
+        expires: SystemTime,
+    ) -> Result<PathBuf, FileError> {
         let hosts: Result<Vec<String>, _> = hosts.iter().map(|host| check_host(host)).collect();
         let hosts = hosts.map_err(|why| {
             FileError::new(
@@ -171,11 +196,11 @@ impl Authority {
         let mut params = named(name, params, expires);
         params
             .distinguished_name
-            .push(DnType::OrganizationalUnitName, NODE_MARK);
+            .push(DnType::OrganizationalUnitName, mark);
         params
             .extended_key_usages
             .push(ExtendedKeyUsagePurpose::ServerAuth);
-        self.issue(name, true, params)
+        self.issue(name, Some(mark), params)
     }
 
     /// Writes a new key and certificate for a user, replacing earlier ones, and returns their
@@ -184,6 +209,12 @@ impl Authority {
     /// # Errors
     /// If the name is invalid, a node has that name, or a file cannot be written.
     pub fn issue_user(&self, name: &str, expires: SystemTime) -> Result<PathBuf, FileError> {
+        self.refuse_name_of_nodes(name)?;
+        let params = named(name, CertificateParams::default(), expires);
+        self.issue(name, None, params)
+    }
+
+    fn refuse_name_of_nodes(&self, name: &str) -> Result<(), FileError> {
         if name == NODE_MARK {
             return Err(FileError::new(
                 &self.dir.join(name),
@@ -191,22 +222,21 @@ impl Authority {
                 "choose another name",
             ));
         }
-        let params = named(name, CertificateParams::default(), expires);
-        self.issue(name, false, params)
+        Ok(())
     }
 
     fn issue(
         &self,
         name: &str,
-        is_node: bool,
+        mark: Option<&str>,
         mut params: CertificateParams,
     ) -> Result<PathBuf, FileError> {
         let dir = self.dir.join(name);
         check_name(name).map_err(|why| FileError::new(&dir, why, "choose another name"))?;
         if let Ok(old) = read_holder(&dir)
-            && old.holder.is_node() != is_node
+            && mark_of(&old) != mark
         {
-            let why = format!("it belongs to {}", old.holder);
+            let why = format!("it belongs to {}", old.describe_holder());
             return Err(FileError::new(&dir, why, "choose another name"));
         }
 
@@ -238,6 +268,9 @@ impl Authority {
         match &old.holder {
             Holder::Node(named) if named == name => self.issue_node(name, &old.hosts, expires),
             Holder::AnyNode if name == NODE_MARK => self.issue_node(name, &old.hosts, expires),
+            Holder::User(named) if named == name && old.is_replica => {
+                self.issue_replica(name, &old.hosts, expires)
+            }
             Holder::User(named) if named == name => self.issue_user(name, expires),
             other => Err(FileError::new(
                 &dir,
@@ -367,6 +400,13 @@ fn key_pair(key: &PrivateKeyDer<'_>) -> Option<KeyPair> {
         let wrapped = PrivateKeyDer::Pkcs8(der::wrap(SEQUENCE, &fields).into());
         KeyPair::try_from(&wrapped).ok()
     })
+}
+
+fn mark_of(certificate: &Certificate) -> Option<&'static str> {
+    if certificate.is_replica {
+        return Some(REPLICA_MARK);
+    }
+    certificate.holder.is_node().then_some(NODE_MARK)
 }
 
 fn read_holder(dir: &Path) -> Result<Certificate, FileError> {

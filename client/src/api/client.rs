@@ -57,7 +57,11 @@ pub(crate) fn with_timeout(request: &TxnRequest, budget: Duration) -> TxnRequest
 }
 
 /// Converts a response. The outcome is unknown unless the response confirms the commit.
-pub(crate) fn committed(response: TxnResponse, tries: Tries) -> Result<Committed, TxnError> {
+pub(crate) fn committed(
+    client: &Client,
+    response: TxnResponse,
+    tries: Tries,
+) -> Result<Committed, TxnError> {
     let TxnResponse {
         guards_held,
         txn_id,
@@ -73,6 +77,7 @@ pub(crate) fn committed(response: TxnResponse, tries: Tries) -> Result<Committed
             tries,
         ));
     }
+    client.discovery().pool.note_own_txn(txn_id);
     Ok(Committed {
         txn_id,
         timeline,
@@ -196,6 +201,41 @@ impl Client {
         }
     }
 
+    /// Returns a clone whose gets, scans, counts and lists may miss the commits of the last
+    /// `max_age`, but no transaction that this client or a clone of it has committed. A replica then
+    /// answers without asking its cluster. A node that cannot prove such an age refuses, and the
+    /// client asks the next.
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// use std::time::Duration;
+    ///
+    /// use calamus_client::{Client, Options, ReadFrom};
+    ///
+    /// // Reads prefer the replica on this host. Writes go to the leader.
+    /// let options = Options { read_from: ReadFrom::Endpoints, ..Options::default() };
+    /// let client = Client::connect(["localhost:7101", "db1:7001"], options).await?;
+    /// let settings = client.with_max_age(Duration::from_secs(2)).tree("settings");
+    /// settings.put("theme", "dark").await?;
+    /// assert!(settings.get("theme").await?.is_some());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_max_age(&self, max_age: Duration) -> Client {
+        self.with_max_age_ms(Some(u32::try_from(max_age.as_millis()).unwrap_or(u32::MAX)))
+    }
+
+    /// With `None`, the clone's reads are exact again, as those of locks and elections must be.
+    pub(crate) fn with_max_age_ms(&self, millis: Option<u32>) -> Client {
+        let mut retrier = self.retrier.with_options(self.options().clone());
+        retrier.max_age_ms = millis;
+        Client {
+            retrier: Arc::new(retrier),
+            ..self.clone()
+        }
+    }
+
     pub(crate) fn discovery(&self) -> &Arc<Discovery> {
         &self.retrier.discovery
     }
@@ -240,7 +280,7 @@ impl Client {
             .await
             .map_err(txn_error)?;
 
-        let done = committed(response, tries)?;
+        let done = committed(self, response, tries)?;
         if !done.guards_held && tries.unknown > 0 {
             return Err(unknown(
                 "guards_after_unknown",

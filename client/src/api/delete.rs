@@ -33,7 +33,7 @@ impl Client {
     #[doc(hidden)]
     pub fn delete_range(&self, tree: impl Into<String>, range: Range) -> RangeDelete {
         RangeDelete {
-            client: self.clone(),
+            client: self.with_max_age_ms(None),
             tree: tree.into(),
             rest: Some(range),
             session: None,

@@ -10,6 +10,8 @@ mod raw;
 pub(crate) mod scan;
 mod services;
 pub(crate) mod session;
+#[allow(missing_docs)]
+pub mod site;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod values;

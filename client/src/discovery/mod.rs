@@ -22,8 +22,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use calamus_proto::AFTER_TERM_METADATA;
 use calamus_proto::v1::{NodeStatus, StatusResponse};
+use calamus_proto::{AFTER_TERM_METADATA, STANDBYS_METADATA};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -163,7 +163,7 @@ impl Discovery {
                 return FailedProbes::default();
             }
             routing.refreshed_at = Instant::now();
-            routing.addresses(false)
+            routing.addresses_to_ask()
         };
 
         let mut probes: FuturesUnordered<_> = addresses
@@ -183,7 +183,9 @@ impl Discovery {
             };
             match self.learn(&address, status) {
                 Ok(names_leader) => {
-                    answered.get_or_insert(address);
+                    if names_leader || answered.is_none() {
+                        answered = Some(address);
+                    }
                     leader_found = names_leader;
                 }
                 Err(why) => failed.add(&address, &why),
@@ -269,6 +271,9 @@ impl Discovery {
                 if !matches!(wanted, Wanted::AfterTerm(_)) {
                     self.questions.note_round_trip(address, sent_at.elapsed());
                 }
+                if wanted == Wanted::AllNodes {
+                    self.note_standbys(&answer);
+                }
                 return Ok(answer.into_inner());
             }
             Ok(Err(status)) => AttemptError::of(&status, address),
@@ -277,6 +282,24 @@ impl Discovery {
             Err(_) => AttemptError::silent(address, limit),
         };
         Err(self.pool.evict_if_broken(&node, error))
+    }
+
+    /// A node without a leader may have an outdated list, or none.
+    fn note_standbys(&self, answer: &tonic::Response<StatusResponse>) {
+        let listed = answer
+            .metadata()
+            .get(STANDBYS_METADATA)
+            .and_then(|list| list.to_str().ok());
+        let standbys = Endpoint::list(listed.unwrap_or_default()).unwrap_or_default();
+        let mut routing = self.routing();
+        let Some(node) = &answer.get_ref().node else {
+            return;
+        };
+        if node.cluster_id == routing.topology.cluster_id
+            && (!node.leader.is_empty() || routing.standbys.is_empty())
+        {
+            routing.standbys = standbys.into_iter().map(String::from).collect();
+        }
     }
 
     /// Records a node's status. Returns whether it named a credible leader.
@@ -289,6 +312,7 @@ impl Discovery {
         }
         if routing.confirmed {
             self.pool.bind_to(&routing.topology.cluster_id);
+            self.pool.note_era(routing.era());
         }
         learnt
     }

@@ -164,7 +164,7 @@ impl Discovery {
     }
 
     fn nodes_without_held_question(&self) -> Vec<String> {
-        let mut addresses = self.routing().addresses(false);
+        let mut addresses = self.routing().addresses_to_ask();
         // A single node has no successor.
         if addresses.len() < 2 {
             return Vec::new();

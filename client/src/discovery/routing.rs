@@ -11,6 +11,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use calamus_proto::era_of;
 use calamus_proto::v1::NodeStatus;
 use tokio::time::Instant;
 
@@ -45,6 +46,8 @@ pub(crate) struct Routing {
     /// The addresses of seeds that resolve to several nodes. Looked up when no node responds.
     pub resolved: Vec<String>,
     pub topology: Topology,
+    /// The stand-by nodes. They get no calls, but are asked for a leader that is missing.
+    pub standbys: Vec<String>,
     /// Whether a node, not just the topology file, has confirmed the cluster id.
     pub confirmed: bool,
     /// Whether `topology` has the full member list, rather than just the first node that responded.
@@ -68,6 +71,7 @@ impl Routing {
         Routing {
             seeds,
             resolved: Vec::new(),
+            standbys: Vec::new(),
             confirmed: false,
             members_known: !topology.nodes.is_empty(),
             members_asked_at: None,
@@ -99,6 +103,30 @@ impl Routing {
             }
         }
         distinct
+    }
+
+    /// The addresses that may know the leader.
+    pub fn addresses_to_ask(&self) -> Vec<String> {
+        let mut all = self.addresses(false);
+        if self
+            .topology
+            .leader
+            .as_ref()
+            .is_some_and(|leader| self.is_member(leader))
+        {
+            return all;
+        }
+        for standby in &self.standbys {
+            if !all.contains(standby) {
+                all.push(standby.clone());
+            }
+        }
+        all
+    }
+
+    /// The era of the latest leader.
+    pub fn era(&self) -> u64 {
+        era_of(self.term)
     }
 
     fn is_suspect(&self, address: &str) -> bool {
@@ -289,6 +317,10 @@ impl Routing {
             let why = format!("it belongs to cluster {its}, not to {ours}");
             self.mark_foreign(address, &status.cluster_id);
             return Err(why);
+        }
+        if era_of(status.term) < self.era() {
+            self.mark_foreign(address, "");
+            return Err("a stand-by has taken over, and it has not followed yet".to_owned());
         }
         if !its.is_empty() {
             self.foreign.remove(address);

@@ -58,6 +58,12 @@ impl Retrier {
             ReadFrom::Leader
         };
         let discovery = &self.discovery;
+        let max_age_ms = if purpose == Purpose::Read {
+            self.max_age_ms
+        } else {
+            None
+        };
+        let call = &move |node: Connection, budget| call(node.with_max_age_ms(max_age_ms), budget);
         // A last attempt with no time for a response would turn a known outcome into an unknown
         // one.
         let begun = Instant::now();

@@ -24,6 +24,8 @@ const MAX_HEDGED_READS: usize = 8;
 pub(crate) struct Retrier {
     pub discovery: Arc<Discovery>,
     pub options: Options,
+    /// How old the data of its reads may be.
+    pub max_age_ms: Option<u32>,
     pub starting_watches: Arc<StartingWatches>,
     hedged_reads: Arc<Semaphore>,
 }
@@ -33,6 +35,7 @@ impl Retrier {
         Retrier {
             discovery,
             options,
+            max_age_ms: None,
             starting_watches: Arc::default(),
             hedged_reads: Arc::new(Semaphore::new(MAX_HEDGED_READS)),
         }
@@ -43,6 +46,7 @@ impl Retrier {
         Retrier {
             discovery: self.discovery.clone(),
             options,
+            max_age_ms: self.max_age_ms,
             starting_watches: self.starting_watches.clone(),
             hedged_reads: self.hedged_reads.clone(),
         }

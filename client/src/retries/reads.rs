@@ -136,7 +136,7 @@ impl Retrier {
     /// Returns whether the node is now avoided.
     pub(crate) fn avoid_if_lagging(&self, address: &str, point: Option<&ReadPoint>) -> bool {
         let lags = point.is_some_and(|point| Duration::from_micros(point.age_micros) > MAX_LAG);
-        if !lags {
+        if !lags || self.max_age_ms.is_some() {
             return false;
         }
         let is_named = self.options.read_from == ReadFrom::Endpoints

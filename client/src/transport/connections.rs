@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::future::poll_fn;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -14,7 +14,10 @@ use calamus_proto::v1::leases_client::LeasesClient;
 use calamus_proto::v1::ranges_client::RangesClient;
 use calamus_proto::v1::values_client::ValuesClient;
 use calamus_proto::v1::watch_client::WatchClient;
-use calamus_proto::{CLUSTER_METADATA, MAX_MESSAGE_BYTES, ROUTING_METADATA};
+use calamus_proto::{
+    CLUSTER_METADATA, ERA_METADATA, MAX_AGE_METADATA, MAX_MESSAGE_BYTES, OWN_TXN_METADATA,
+    ROUTING_METADATA,
+};
 use futures::FutureExt;
 use tokio::sync::OnceCell;
 use tonic::Request;
@@ -49,9 +52,9 @@ const _: () = assert!(SHARED_SCANS as u32 * STREAM_WINDOW_BYTES < CONNECTION_WIN
 /// A place in the pool. It is empty until it has connected.
 type Slot = Arc<OnceCell<Connection>>;
 
-/// One connection to one node. Clones share it.
+/// One connection to one node, which clones share, and the age in milliseconds that its reads allow.
 #[derive(Clone, Debug)]
-pub(crate) struct Connection(Arc<Link>);
+pub(crate) struct Connection(Arc<Link>, Option<u32>);
 
 #[derive(Debug)]
 struct Link {
@@ -68,6 +71,9 @@ struct Link {
 #[derive(Debug)]
 struct Caller {
     cluster: OnceLock<MetadataValue<Ascii>>,
+    /// The latest era that it has seen, and the txn id of its last write.
+    era: AtomicU64,
+    own_txn: AtomicU64,
     credentials: Credentials,
 }
 
@@ -78,6 +84,10 @@ impl Caller {
             request
                 .metadata_mut()
                 .insert(CLUSTER_METADATA, cluster.clone());
+        }
+        let era = self.era.load(Ordering::Relaxed);
+        if names_cluster && era > 0 {
+            request.metadata_mut().insert(ERA_METADATA, era.into());
         }
         self.credentials.attach_token(&mut request);
         request
@@ -99,6 +109,14 @@ fn kv(channel: Channel) -> KvClient<Channel> {
 impl Connection {
     pub fn address(&self) -> &str {
         &self.0.address
+    }
+
+    pub fn with_max_age_ms(self, millis: Option<u32>) -> Connection {
+        Connection(self.0, millis)
+    }
+
+    pub fn max_age_ms(&self) -> Option<u32> {
+        self.1
     }
 
     pub fn multiplexer(&self) -> &Multiplexer {
@@ -141,7 +159,17 @@ impl Connection {
 
     /// Wraps a message in a request that names this client's cluster, once the cluster is known.
     pub fn request<T>(&self, message: T) -> Request<T> {
-        self.0.caller.request(message, true)
+        let mut request = self.0.caller.request(message, true);
+        if let Some(millis) = self.max_age_ms() {
+            let own_txn = self.0.caller.own_txn.load(Ordering::Acquire);
+            request
+                .metadata_mut()
+                .insert(MAX_AGE_METADATA, millis.into());
+            request
+                .metadata_mut()
+                .insert(OWN_TXN_METADATA, own_txn.into());
+        }
+        request
     }
 
     /// As [`Self::request`], but names no cluster.
@@ -209,6 +237,8 @@ impl Pool {
         let open = Mutex::default();
         let caller = Arc::new(Caller {
             cluster: OnceLock::new(),
+            era: AtomicU64::new(0),
+            own_txn: AtomicU64::new(0),
             credentials,
         });
         Pool {
@@ -230,6 +260,16 @@ impl Pool {
         if let Ok(value) = cluster_id.parse() {
             let _ = self.caller.cluster.set(value);
         }
+    }
+
+    /// Makes the nodes of earlier eras refuse all later requests.
+    pub fn note_era(&self, era: u64) {
+        self.caller.era.fetch_max(era, Ordering::Relaxed);
+    }
+
+    /// Makes later reads with a limit of age include this transaction.
+    pub fn note_own_txn(&self, txn_id: u64) {
+        self.caller.own_txn.fetch_max(txn_id, Ordering::Release);
     }
 
     /// Returns a connection to HOST:PORT. Concurrent callers share one connection attempt.
@@ -290,14 +330,17 @@ impl Pool {
             let scans = Arc::default();
             let multiplexer = Multiplexer::new(self.stream_failures.clone());
             let pulse = Pulse::default();
-            Ok(Connection(Arc::new(Link {
-                address: address.to_owned(),
-                channel,
-                scans,
-                multiplexer,
-                pulse,
-                caller,
-            })))
+            Ok(Connection(
+                Arc::new(Link {
+                    address: address.to_owned(),
+                    channel,
+                    scans,
+                    multiplexer,
+                    pulse,
+                    caller,
+                }),
+                None,
+            ))
         };
         slot.get_or_try_init(connect).await.cloned()
     }

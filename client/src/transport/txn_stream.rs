@@ -77,6 +77,11 @@ impl Connection {
 
     /// Makes one attempt at a get.
     pub async fn get(&self, request: GetRequest, open: OpenStream) -> Result<GetResponse, Status> {
+        if self.max_age_ms().is_some() {
+            // The calls of a stream have no metadata of their own.
+            let mut kv = self.kv();
+            return Ok(Box::pin(kv.get(self.request(request))).await?.into_inner());
+        }
         match self.call(CallRequest::Get(request), open).await? {
             Some(CallResult::Get(response)) => Ok(response),
             other => Err(status_of(other)),

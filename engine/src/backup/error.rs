@@ -102,6 +102,12 @@ pub enum BackupError {
          location"
     )]
     Taken(String),
+    /// The store holds backups from the other side of a forced promotion.
+    #[error(
+        "the backups in this place belong to another timeline of this cluster, because a stand-by \
+         was promoted by force; keep them, and choose a new place"
+    )]
+    OtherTimeline,
 }
 
 impl From<Stopped> for BackupError {

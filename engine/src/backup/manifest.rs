@@ -199,7 +199,7 @@ pub struct Manifest {
     /// The cluster that was backed up.
     #[serde(with = "hex128")]
     pub cluster_id: u128,
-    /// The timeline. Each cluster id has exactly one.
+    /// The timeline. All backups in one store have the same.
     pub timeline: u64,
     /// The position before the first frame. For a full backup, this is the checkpoint of its pages.
     pub start: Position,
@@ -295,7 +295,9 @@ impl Manifest {
 
     /// The state before the first frame. Its membership is `None` if a frame of this backup
     /// replaces it.
-    pub(super) fn start_state(&self) -> AppliedState {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn start_state(&self) -> AppliedState {
         let membership = self.membership.as_ref();
         let at_start = membership.filter(|entry| Some(entry.log_id()) <= self.start.log_id());
         self.start.state(at_start)

@@ -196,11 +196,14 @@ impl Backups {
                     found: manifest.database_id(),
                 });
             }
-            if manifest.cluster_id() != cluster || manifest.timeline() != engine.timeline() {
+            if manifest.cluster_id() != cluster {
                 return Err(BackupError::OtherCluster {
                     expected: cluster,
                     found: manifest.cluster_id(),
                 });
+            }
+            if manifest.timeline() != engine.timeline() {
+                return Err(BackupError::OtherTimeline);
             }
         }
         Ok(catalog)

@@ -153,7 +153,7 @@ impl OfflineState {
             return Ok(None);
         }
         // An unreadable page 0 matters only if there is a frame to replay.
-        let timeline = timeline_of(&self.data).ok();
+        let has_superblock = timeline_of(&self.data).is_ok();
         let frames = match crate::journal::frames(disk.clone(), &Paths::journal(home)) {
             Ok(frames) => frames,
             Err(error) => return Ok(Some(ReplayStop::Journal(error))),
@@ -173,14 +173,14 @@ impl OfflineState {
             if !frame.follows(self.applied.chain) {
                 return Ok(Some(ReplayStop::OtherHistory));
             }
-            let Some(timeline) = timeline else {
+            if !has_superblock {
                 return Ok(Some(ReplayStop::Record(
                     index,
                     "page 0 is damaged, so the timeline is unknown".into(),
                 )));
-            };
+            }
 
-            let mut record = match advance(&mut self.applied, timeline, &frame) {
+            let mut record = match advance(&mut self.applied, &frame) {
                 Ok(Some(record)) => record,
                 Ok(None) => continue,
                 Err(error) => return Ok(Some(ReplayStop::Record(index, error.to_string()))),

@@ -63,7 +63,7 @@ use std::time::Duration;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::histogram::Distribution;
-use calamus_disk::ids::{DatabaseId, Generation, LogId, Timeline};
+use calamus_disk::ids::{DatabaseId, Generation, LogId, RaftId, Timeline};
 use calamus_disk::{Disk, WriteQueue};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
@@ -236,6 +236,19 @@ impl Engine {
                 listen.clone_into(&mut meta.identity.listen);
                 advertise.clone_into(&mut meta.identity.advertise);
             })
+        })
+    }
+
+    /// Durably changes the node's raft id. To its cluster, the directory is then another node.
+    ///
+    /// # Errors
+    /// If `node.meta` cannot be written.
+    pub fn set_raft_id(&self, raft_id: RaftId) -> Result<(), StorageError> {
+        self.core.reserve.retry(|| {
+            self.core
+                .meta
+                .lock()
+                .update(|meta| meta.identity.raft_id = raft_id)
         })
     }
 

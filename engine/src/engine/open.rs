@@ -364,7 +364,7 @@ impl Engine {
         for slot in &mended_slots {
             note_repaired_slot(&core.store(), slot, FoundBy::Recovery);
         }
-        if !options.fail_points.is_set("recovery.stops_before_target") {
+        if options.applies_at_open && !options.fail_points.is_set("recovery.stops_before_target") {
             apply_committed(&core, opened.commit)?;
         }
 

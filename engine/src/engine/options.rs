@@ -56,6 +56,9 @@ pub struct EngineOptions {
     /// Whether [`Engine::drive_journal`](crate::Engine::drive_journal) may use io_uring. Nothing else
     /// does.
     pub io_uring: bool,
+    /// Whether opening applies the frames after the checkpoint that are known to be committed. A
+    /// replica that lags on purpose turns this off.
+    pub applies_at_open: bool,
     /// Bytes of journal kept before the checkpoint, for lagging followers and change feeds.
     pub retention_bytes: u64,
     /// The reserve and the thresholds for a nearly full disk.
@@ -96,6 +99,7 @@ impl Default for EngineOptions {
             version_bytes_limit: 256 << 20,
             defer_from_bytes: None,
             io_uring: true,
+            applies_at_open: true,
             retention_bytes: DEFAULT_JOURNAL_BYTES,
             space: SpaceOptions::default(),
             fitted: Fitted::default(),

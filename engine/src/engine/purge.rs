@@ -302,7 +302,7 @@ impl Engine {
 
     /// Declares that there is no consensus layer. Only the checkpoint, the pins and the retention
     /// then limit purging.
-    pub(crate) fn set_standalone(&self) {
+    pub fn set_standalone(&self) {
         self.core.standalone.store(true, Ordering::Relaxed);
     }
 

@@ -89,6 +89,25 @@ impl Engine {
         Ok(())
     }
 
+    /// Queues frames that are committed elsewhere, and so need not be durable soon. They are written
+    /// at the next [`Self::flush_journal`], or when a checkpoint or a tail needs them. The caller
+    /// bounds their size.
+    ///
+    /// # Errors
+    /// If the journal has failed, or a frame does not fit a segment.
+    ///
+    /// # Panics
+    /// If the frames do not continue the log.
+    pub fn append_lazily(&self, frames: Vec<Frame>) -> Result<(), StorageError> {
+        self.enqueue(|journal| journal.queue_lazily(frames))?;
+        Ok(())
+    }
+
+    /// Starts to write the queued frames. [`Self::failure`] reports a write that fails.
+    pub fn flush_journal(&self) {
+        self.core.store().journal.dispatch(Drainer::Thread);
+    }
+
     /// Like [`Self::append`], for a caller that waits for `done`. The calling thread writes the
     /// queue itself, unless another thread is already writing.
     pub(crate) fn append_inline(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
@@ -123,7 +142,10 @@ impl Engine {
     }
 
     /// Returns when every frame queued so far is durable.
-    pub(crate) fn sync_journal(&self) -> Result<(), StorageError> {
+    ///
+    /// # Errors
+    /// If the journal has failed.
+    pub fn sync_journal(&self) -> Result<(), StorageError> {
         self.core.store().journal.sync()
     }
 

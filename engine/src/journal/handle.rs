@@ -129,6 +129,12 @@ impl Journal {
         Ok(())
     }
 
+    /// Like [`Self::queue_append`], for a caller that dispatches only now and then.
+    pub(crate) fn queue_lazily(&self, frames: Vec<Frame>) -> Result<(), StorageError> {
+        self.shared().state.lock().is_lazy = true;
+        self.queue_append(frames, Box::new(drop))
+    }
+
     /// Like [`Self::append`], but the caller must call [`Self::dispatch`] afterwards.
     pub(crate) fn queue_append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
         let shared = self.shared();

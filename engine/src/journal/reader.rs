@@ -353,6 +353,9 @@ impl Journal {
             if state.closing && !state.is_busy() {
                 return WaitOutcome::Ended(None);
             }
+            if state.is_lazy && state.committed >= Some(next) {
+                shared.wake.notify_one();
+            }
             state.waiting_tails += 1;
             let timed_out = match deadline {
                 Some(deadline) => shared.progress.wait_until(&mut state, deadline).timed_out(),

@@ -159,6 +159,8 @@ pub(super) struct JournalState {
     pub committed: Option<LogIndex>,
     /// Threads waiting for `durable` or `committed` to advance.
     pub waiting_tails: usize,
+    /// Whether frames may be queued without waking the writer. A tail that needs them wakes it.
+    pub is_lazy: bool,
     /// Another journal has replaced this one.
     pub replaced: bool,
     pub poisoned: Option<StorageError>,

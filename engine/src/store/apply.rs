@@ -7,7 +7,7 @@
 //! diff that joins a [backlog](super::backlog) counts towards the digest at once, and its page is
 //! verified when it is rebuilt.
 //!
-//! A record is *void* if it does not build on the applied txn id, digest and timeline. That depends
+//! A record is *void* if it does not build on the applied txn id and digest. That depends
 //! only on the log, so all nodes agree.
 //!
 //! # Locking
@@ -382,7 +382,7 @@ impl Store {
         let record = Record::decode_with(bytes, Listing::Pages)
             .map_err(|source| explain_record(log_id, bytes, source))?;
         let superblock = before.superblock;
-        if !applied.is_changed_by(&record.header, superblock.timeline) {
+        if !record.header.builds_on(&applied) {
             Counters::add(&self.counters.void_records, 1);
             let head = self.relock_head(before);
             let view = View {

@@ -93,13 +93,12 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use bytes::Bytes;
 use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{Digest, Generation, LogId, PageNumber, Timeline, TxnId};
+use calamus_disk::ids::{Digest, Generation, LogId, PageNumber, TxnId};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::{Journal, LogEnd};
 use crate::store::lanes::{AllLanes, Lanes};
 use crate::store::rebuild::RecentPages;
-use crate::store::record::RecordHeader;
 use crate::store::versions::{Found, Image, ReaderInfo, Readers, VersionTable};
 use crate::tree::alloc::{Allocator, Compaction};
 use crate::tree::btree::{PageRef, PageSource, ReadError, SplitPolicy};
@@ -350,12 +349,6 @@ impl AppliedState {
             previous: self.log_id,
             chain: self.chain,
         }
-    }
-
-    /// Whether a record applies to this state on `timeline`; otherwise it is void. Applying,
-    /// recovery, seeding and checking all use this test, so all nodes agree.
-    pub(crate) fn is_changed_by(&self, record: &RecordHeader, timeline: Timeline) -> bool {
-        record.builds_on(self) && record.timeline == timeline
     }
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! offset  size  field (little endian)
 //!      0     4  magic "CREC"
-//!      4     2  format version (2)
+//!      4     2  format version: 2, or 3 in the record of a promotion
 //!      6     2  zero
 //!      8     8  builds on: the txn id of the state that it changes
 //!     16     8  first txn id
@@ -66,6 +66,9 @@ pub const DIFF_HEADER_BYTES: usize = 8;
 
 const MAGIC: [u8; 4] = *b"CREC";
 const FORMAT_VERSION: u16 = 2;
+/// The version of a record that changes the timeline in the middle of a log. Its layout is the same.
+/// A program that knows only version 2 would skip it as void, and so must stop at it.
+const PROMOTION_VERSION: u16 = 3;
 
 /// The fixed part of a record, without the counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -88,7 +91,8 @@ pub struct RecordHeader {
 }
 
 impl RecordHeader {
-    /// Whether the record builds on `state`. If not, it is void.
+    /// Whether the record builds on `state`. If not, it is void. Applying, recovery, seeding and
+    /// checking all use this test, so all nodes agree. The digest covers the timeline in page 0.
     #[must_use]
     pub fn builds_on(&self, state: &AppliedState) -> bool {
         self.builds_on == state.txn_id && self.base_digest == state.digest
@@ -329,11 +333,27 @@ impl Record {
             return None;
         }
         let version = reader.u16().ok()?;
-        (version != FORMAT_VERSION).then_some(version)
+        let is_known = matches!(version, FORMAT_VERSION | PROMOTION_VERSION);
+        (!is_known).then_some(version)
+    }
+
+    /// A copy of an encoded record, marked as that of a promotion.
+    pub(crate) fn as_promotion(bytes: &[u8]) -> Bytes {
+        let mut copy = bytes.to_vec();
+        copy[4..6].copy_from_slice(&PROMOTION_VERSION.to_le_bytes());
+        copy.into()
+    }
+
+    /// Whether an encoded record is that of a promotion.
+    pub(crate) fn is_promotion(bytes: &[u8]) -> bool {
+        bytes.get(4..6) == Some(&PROMOTION_VERSION.to_le_bytes())
     }
 
     /// Parses only the header.
-    pub(crate) fn decode_header(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
+    ///
+    /// # Errors
+    /// If the header is malformed, or has an unknown format version.
+    pub fn decode_header(bytes: &[u8]) -> Result<RecordHeader, RecordError> {
         Self::read_header(&mut FieldReader { bytes, at: 0 })
     }
 
@@ -341,7 +361,7 @@ impl Record {
         if reader.take(4)? != MAGIC {
             return reader.fail("no record magic");
         }
-        if reader.u16()? != FORMAT_VERSION {
+        if !matches!(reader.u16()?, FORMAT_VERSION | PROMOTION_VERSION) {
             return reader.fail("unknown format version");
         }
         reader.u16()?;

@@ -240,7 +240,7 @@ impl From<LayerError> for TxnError {
 pub struct Layers(pub(crate) Vec<Box<Slot>>);
 
 /// The names of the system's own trees.
-const RESERVED: [&str; 10] = [
+const RESERVED: [&str; 11] = [
     "sessions",
     "leases",
     "previous",
@@ -249,6 +249,7 @@ const RESERVED: [&str; 10] = [
     "backup-care",
     "clock",
     "links",
+    "relay",
     "timelines",
     "withheld",
 ];
@@ -280,7 +281,9 @@ impl Layers {
         self
     }
 
-    pub(crate) fn public_trees(&self) -> PublicTrees {
+    /// The trees that these layers publish.
+    #[must_use]
+    pub fn public_trees(&self) -> PublicTrees {
         self.0
             .iter()
             .flat_map(|slot| slot.public_trees)

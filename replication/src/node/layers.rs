@@ -101,7 +101,7 @@ impl Node {
         expected: u64,
         timeout: Option<Duration>,
     ) -> Result<(), TxnError> {
-        let limit = timeout.unwrap_or(self.core().config.merger.default_timeout);
+        let limit = timeout.unwrap_or(self.inner.config.merger.default_timeout);
         let Ok(owner) = tokio::time::timeout(limit, self.session_owner(session_id)).await else {
             return Err(TxnError::not_committed(
                 reason::TIMEOUT,
@@ -120,6 +120,9 @@ impl Node {
     /// Subscribes to the last log entry that this node has applied.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<Option<LogId>> {
+        if let Some(upstream) = self.upstream() {
+            return upstream.applied();
+        }
         self.core().applied.subscribe()
     }
 

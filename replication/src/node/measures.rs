@@ -1,4 +1,5 @@
-//! What a [`Node`] measures, for metrics and live views.
+//! What a [`Node`] measures, for metrics and live views. On a replica, the figures of the
+//! consensus are empty.
 
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
@@ -8,7 +9,7 @@ use calamus_disk::histogram::Distribution;
 use calamus_disk::ids::{LogId, LogIndex, RaftId};
 use calamus_engine::tree::btree::ReadError;
 
-use super::Node;
+use super::{Node, Standing};
 use crate::consensus::StopCause;
 use crate::leader::merger::BatchTimes;
 use crate::leader::sessions::layout::{FIRST_SESSION_KEY, TREE};
@@ -57,12 +58,18 @@ impl Node {
     /// Pings each other member about once a second, for [`Self::peer_links`]. It pauses while
     /// tracing is off.
     pub async fn ping_members(&self) -> Infallible {
+        if self.is_replica() {
+            return std::future::pending().await;
+        }
         links::ping_members(&self.core().peers).await
     }
 
     /// The link to each other member.
     #[must_use]
     pub fn peer_links(&self) -> Vec<PeerLink> {
+        if self.is_replica() {
+            return Vec::new();
+        }
         let peers = &self.core().peers;
         let others = self
             .members()
@@ -86,6 +93,9 @@ impl Node {
     /// elected.
     #[must_use]
     pub fn has_live_leader(&self) -> bool {
+        if self.is_replica() {
+            return self.leadership().borrow().leader().is_some();
+        }
         let core = self.core();
         match core.role() {
             RaftRole::Elected { .. } => core.leads_a_quorum(),
@@ -100,6 +110,9 @@ impl Node {
     /// started. A suspicion leads to an election only if a quorum shares it.
     #[must_use]
     pub fn leader_suspicions(&self) -> u64 {
+        if self.is_replica() {
+            return 0;
+        }
         self.core().pulses.suspicions_begun()
     }
 
@@ -107,6 +120,9 @@ impl Node {
     /// with recent gaps between the leader's pulses.
     #[must_use]
     pub fn leader_silence_limit(&self) -> Duration {
+        if self.is_replica() {
+            return Duration::ZERO;
+        }
         self.core().pulses.limit()
     }
 
@@ -114,11 +130,17 @@ impl Node {
     /// in microseconds.
     #[must_use]
     pub fn durable_times(&self) -> Distribution {
+        if self.is_replica() {
+            return Distribution::default();
+        }
         self.core().peers.timings.durable_times.read()
     }
 
     /// Stops or resumes tracing frames, which also measures round trips and apply times.
     pub fn set_tracing(&self, is_on: bool) {
+        if self.is_replica() {
+            return;
+        }
         self.core()
             .peers
             .timings
@@ -129,24 +151,36 @@ impl Node {
     /// The latest frames of this node's journal, oldest first.
     #[must_use]
     pub fn recent_frames(&self) -> Vec<FrameTrace> {
+        if self.is_replica() {
+            return Vec::new();
+        }
         self.core().peers.timings.frames()
     }
 
     /// How long each frame took to apply, in microseconds.
     #[must_use]
     pub fn apply_times(&self) -> Distribution {
+        if self.is_replica() {
+            return Distribution::default();
+        }
         self.core().peers.timings.apply_times.read()
     }
 
     /// The sizes and times of the batches that this node has proposed.
     #[must_use]
     pub fn batch_times(&self) -> &BatchTimes {
+        if let Standing::Outside { batch_times, .. } = &self.inner.standing {
+            return batch_times;
+        }
         self.merger().batch_times()
     }
 
     /// The lag of each other member.
     #[must_use]
     pub fn peer_lags(&self) -> Vec<PeerLag> {
+        if self.is_replica() {
+            return Vec::new();
+        }
         let core = self.core();
         let log = self.engine().log_state();
         let timings = &core.peers.timings;
@@ -222,6 +256,9 @@ impl Node {
     /// What has stopped the consensus. `None` while it runs.
     #[must_use]
     pub fn stop_cause(&self) -> Option<StopCause> {
+        if self.is_replica() {
+            return self.engine().failure().map(|_| StopCause::Other);
+        }
         self.core().stop_cause()
     }
 

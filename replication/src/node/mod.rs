@@ -3,6 +3,8 @@
 //! The core starts first and reloads the vote, log and membership from the engine. The background
 //! tasks and the merger follow. Each background task ends when the core stops.
 //!
+//! A replica is a node without all these: see `outside.rs`.
+//!
 //! Shutdown proceeds in this order:
 //! 1. Admission stops, and transactions in flight get a short time to finish.
 //! 2. If requested, leadership is transferred, while the log can still be served.
@@ -14,10 +16,12 @@ mod chain_check;
 pub mod forward;
 mod layers;
 pub mod measures;
+mod outside;
 mod pulse;
 pub mod reads;
 pub mod service;
 mod sessions;
+mod snapshots;
 mod status;
 mod succession;
 
@@ -28,24 +32,25 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use calamus_disk::ids::{RaftId, Term};
-use calamus_engine::ReadTxn;
 use calamus_engine::replica::Engine;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_server::RaftServer;
 use calamus_proto::v1::{
-    AddRequest, AddResponse, ChangeResponse, Consistency, FreezeResponse, Member, NodeStatus,
-    ObserveRequest, PromoteRequest, ReadPoint, RemoveRequest, RemoveResponse, ReplaceRequest,
-    SeenTxn, TransferRequest, TransferResponse, TxnRequest, TxnResponse,
+    AddRequest, AddResponse, ChangeResponse, FreezeResponse, Member, NodeStatus, ObserveRequest,
+    PromoteRequest, RemoveRequest, RemoveResponse, ReplaceRequest, TransferRequest,
+    TransferResponse, TxnRequest, TxnResponse,
 };
 use calamus_tls::Dialer;
 use futures::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tonic::Status;
 
 use self::forward::{Forwarding, unless_superseded};
+pub use self::outside::Upstream;
 use self::reads::Reads;
 use self::service::{Forwarder, RaftService};
 use crate::cluster::introduce::introduce;
@@ -58,7 +63,7 @@ use crate::consensus::{Consensus, Leadership, StopCause};
 use crate::error::{NodeError, TxnError, reason};
 use crate::layer::feed::Feeding;
 use crate::layer::{Layers, PublicTrees};
-use crate::leader::merger::{Merger, MergerStats, WallClock, consensus_stopped};
+use crate::leader::merger::{BatchTimes, Merger, MergerStats, WallClock, consensus_stopped};
 use crate::options::NodeConfig;
 use crate::raft::core::Core;
 use crate::types::NodeInfo;
@@ -77,6 +82,25 @@ pub struct Node {
 struct NodeParts {
     name: String,
     engine: Engine,
+    config: NodeConfig,
+    public_trees: PublicTrees,
+    /// When the last successful round of [`Node::ensure_age`] began.
+    confirmed_at: Mutex<Option<Instant>>,
+    standing: Standing,
+    _feeds: Vec<Feeding>,
+}
+
+enum Standing {
+    Member(Box<MemberParts>),
+    /// A replica. It has no batches.
+    Outside {
+        upstream: Arc<dyn Upstream>,
+        started: Instant,
+        batch_times: Box<BatchTimes>,
+    },
+}
+
+struct MemberParts {
     core: Core,
     merger: Arc<Merger>,
     reads: Reads,
@@ -84,10 +108,6 @@ struct NodeParts {
     seeding: Arc<Seeding>,
     seed_pace: Arc<Pace>,
     tasks: Mutex<JoinSet<()>>,
-    public_trees: PublicTrees,
-    wall_clock: WallClock,
-    dialer: Dialer,
-    _feeds: Vec<Feeding>,
 }
 
 impl Node {
@@ -146,8 +166,7 @@ impl Node {
         tokio::spawn(stop_with_the_merger(merger.ended(), core.clone()));
         let reads = Reads::start(engine.clone(), consensus, known_committed);
         let timeout = config.merger.default_timeout;
-        let reach = config.reach;
-        let dialer = reach.dialer.clone();
+        let reach = config.reach.clone();
         let forwarding = Forwarding::new(
             identity.cluster_id,
             identity.raft_id,
@@ -159,9 +178,7 @@ impl Node {
         let seed_pace = Arc::new(Pace::new(config.seed_bytes_per_second));
         let name = identity.name;
         let tasks = Mutex::new(tasks);
-        let parts = NodeParts {
-            name,
-            engine,
+        let member = MemberParts {
             core,
             merger,
             reads,
@@ -169,9 +186,14 @@ impl Node {
             seeding,
             seed_pace,
             tasks,
+        };
+        let parts = NodeParts {
+            name,
+            engine,
+            config,
             public_trees,
-            wall_clock: config.merger.clock,
-            dialer,
+            confirmed_at: Mutex::default(),
+            standing: Standing::Member(Box::new(member)),
             _feeds,
         };
         Ok(Self {
@@ -188,21 +210,24 @@ impl Node {
     /// The clock that dates this node's records.
     #[must_use]
     pub fn wall_clock(&self) -> &WallClock {
-        &self.inner.wall_clock
+        &self.inner.config.merger.clock
     }
 
     /// How this node connects to others.
     #[must_use]
     pub fn dialer(&self) -> &Dialer {
-        &self.inner.dialer
+        &self.inner.config.reach.dialer
     }
 
     /// The gRPC service for the other nodes. The server mounts it.
+    ///
+    /// # Panics
+    /// On a replica.
     #[must_use]
     pub fn raft_server(&self) -> RaftServer<RaftService> {
         // Weak, so that a mounted service does not keep the merger running after the node is
         // dropped.
-        let merger = Arc::downgrade(&self.inner.merger);
+        let merger = Arc::downgrade(&self.member().merger);
         self.raft_server_with(Arc::new(move |request| {
             serve_forwarded(merger.clone(), request).boxed()
         }))
@@ -211,8 +236,8 @@ impl Node {
     pub(crate) fn raft_server_with(&self, forwarder: Forwarder) -> RaftServer<RaftService> {
         let engine = self.engine().clone();
         let core = self.core().clone();
-        let seeding = Arc::clone(&self.inner.seeding);
-        let seed_pace = Arc::clone(&self.inner.seed_pace);
+        let seeding = Arc::clone(&self.member().seeding);
+        let seed_pace = Arc::clone(&self.member().seed_pace);
         RaftServer::new(RaftService {
             engine,
             core,
@@ -230,6 +255,7 @@ impl Node {
     /// # Errors
     /// If the log is not empty and this node is not a voter in it.
     pub async fn bootstrap(&self) -> Result<(), NodeError> {
+        self.check_is_member()?;
         let identity = self.engine().identity();
         let info = NodeInfo {
             name: identity.name,
@@ -260,6 +286,7 @@ impl Node {
     /// # Errors
     /// If this node has a log or a vote, is not among the voters, or a name or address is invalid.
     pub async fn bootstrap_with(&self, voters: &[Member]) -> Result<(), NodeError> {
+        self.check_is_member()?;
         self.core()
             .initialize(&membership::of_voters(voters)?)
             .await
@@ -289,8 +316,8 @@ impl Node {
         request: TxnRequest,
         system: bool,
     ) -> Result<TxnResponse, TxnError> {
-        if self.inner.merger.leads() {
-            return self.inner.merger.submit_as(request, None, system).await;
+        if self.leads() {
+            return self.member().merger.submit_as(request, None, system).await;
         }
         // Boxed, so that the future of every transaction on the leader does not have the size of a
         // gRPC call.
@@ -302,15 +329,20 @@ impl Node {
         request: TxnRequest,
         system: bool,
     ) -> Result<TxnResponse, TxnError> {
+        if self.is_replica() {
+            return Err(self.refer_to_members());
+        }
         match self.wait_for_live_leader().await? {
-            Leadership::Leading { .. } => self.inner.merger.submit_as(request, None, system).await,
+            Leadership::Leading { .. } => {
+                self.member().merger.submit_as(request, None, system).await
+            }
             Leadership::Following {
                 leader: Some(leader),
                 ..
             } => {
                 let links = &self.core().peers.links;
                 links.sent(leader.raft_id, &request);
-                let answer = self.inner.forwarding.send(&leader, request, system);
+                let answer = self.member().forwarding.send(&leader, request, system);
                 let response = unless_superseded(self.leadership(), &leader, answer).await?;
                 links.received(leader.raft_id, &response);
                 Ok(response)
@@ -327,7 +359,7 @@ impl Node {
     /// The additional member addresses that the operator has configured.
     #[must_use]
     pub fn members_at(&self) -> &[String] {
-        &self.core().config.reach.members_at
+        &self.inner.config.reach.members_at
     }
 
     /// Returns the leadership state, after waiting up to two election timeouts for a leader.
@@ -335,78 +367,11 @@ impl Node {
         let mut leadership = self.leadership();
         let known =
             leadership.wait_for(|now| !matches!(now, Leadership::Following { leader: None, .. }));
-        let limit = self.core().config.election_timeout.end * 2;
+        let limit = self.inner.config.election_timeout.end * 2;
         if let Ok(Ok(known)) = tokio::time::timeout(limit, known).await {
             return known.clone();
         }
         leadership.borrow().clone()
-    }
-
-    /// Opens a snapshot. Drop it as soon as possible.
-    ///
-    /// # Errors
-    /// If no read index is confirmed in time, or the node is still recovering after a restart.
-    pub async fn read(&self, consistency: Consistency) -> Result<(ReadTxn, ReadPoint), TxnError> {
-        self.read_at_least(consistency, SeenTxn::default()).await
-    }
-
-    /// Opens a snapshot that includes the transaction `seen`; see [`reads`]. Drop it as soon as
-    /// possible.
-    ///
-    /// # Errors
-    /// As for [`Self::read`]. Also if `seen` is not applied in time or does not belong to this
-    /// database.
-    pub async fn read_at_least(
-        &self,
-        consistency: Consistency,
-        seen: SeenTxn,
-    ) -> Result<(ReadTxn, ReadPoint), TxnError> {
-        if consistency == Consistency::Local && seen.txn_id > 0 {
-            let applied = self.core().applied.subscribe();
-            let patience = self.core().config.read_patience;
-            Box::pin(reads::wait_for_txn(self.engine(), applied, seen, patience)).await?;
-        }
-        let (txn, point) = self.snapshot(consistency).await?;
-        reads::check_read_point(seen, &point)?;
-        Ok((txn, point))
-    }
-
-    async fn snapshot(&self, consistency: Consistency) -> Result<(ReadTxn, ReadPoint), TxnError> {
-        let (txn, age) = match consistency {
-            Consistency::Linearizable => {
-                let patience = self.core().config.read_patience;
-                let txn = self.inner.reads.linearizable(patience).await?;
-                (txn, Duration::ZERO)
-            }
-            Consistency::Local => {
-                // Read the age first, so that the snapshot is never older than reported.
-                let age = self.age();
-                (self.inner.reads.local()?, age)
-            }
-        };
-        let point = self.point(txn.txn_id().0, age);
-        Ok((txn, point))
-    }
-
-    /// The read point that a local read would report now.
-    #[must_use]
-    pub fn local_point(&self) -> ReadPoint {
-        let age = self.age();
-        self.point(self.engine().applied().txn_id.0, age)
-    }
-
-    fn age(&self) -> Duration {
-        self.core().age().unwrap_or(Duration::MAX)
-    }
-
-    fn point(&self, txn_id: u64, age: Duration) -> ReadPoint {
-        let age_micros = u64::try_from(age.as_micros()).unwrap_or(u64::MAX);
-        ReadPoint {
-            txn_id,
-            age_micros,
-            node: self.inner.name.clone(),
-            timeline: self.engine().timeline().0,
-        }
     }
 
     /// Adds a node to the cluster. The call is idempotent.
@@ -414,6 +379,7 @@ impl Node {
     /// # Errors
     /// When this node does not lead, or the request contradicts the membership.
     pub async fn add(&self, request: AddRequest) -> Result<AddResponse, NodeError> {
+        self.check_is_member()?;
         membership::add(self.core(), &request).await?;
         let members = self.members();
         Ok(AddResponse {
@@ -428,6 +394,7 @@ impl Node {
     /// # Errors
     /// When this node does not lead, there is no such member, or too few live voters would be left.
     pub async fn remove(&self, request: RemoveRequest) -> Result<RemoveResponse, NodeError> {
+        self.check_is_member()?;
         membership::remove(self.core(), &request).await?;
         Ok(RemoveResponse {
             members: self.members(),
@@ -439,6 +406,7 @@ impl Node {
     /// # Errors
     /// When this node does not lead, or there is no such member.
     pub async fn promote(&self, request: PromoteRequest) -> Result<ChangeResponse, NodeError> {
+        self.check_is_member()?;
         let progress = membership::promote(self.core(), &request).await?;
         Ok(self.change_response(progress))
     }
@@ -449,6 +417,7 @@ impl Node {
     /// # Errors
     /// When this node does not lead, there is no such member, or too few live voters would be left.
     pub async fn observe(&self, request: ObserveRequest) -> Result<ChangeResponse, NodeError> {
+        self.check_is_member()?;
         let core = self.core();
         if membership::is_called(core, &request.name)
             && self.members().iter().filter(|member| member.voter).count() > 1
@@ -472,6 +441,7 @@ impl Node {
     /// # Errors
     /// When this node does not lead, or the request is unsafe or conflicts with the membership.
     pub async fn replace(&self, request: ReplaceRequest) -> Result<ChangeResponse, NodeError> {
+        self.check_is_member()?;
         let progress = membership::replace(self.core(), &request).await?;
         Ok(self.change_response(progress))
     }
@@ -489,6 +459,7 @@ impl Node {
     /// # Errors
     /// When this node does not lead, or the voter is unresponsive or lags.
     pub async fn transfer(&self, request: TransferRequest) -> Result<TransferResponse, NodeError> {
+        self.check_is_member()?;
         Ok(TransferResponse {
             leader: leadership::transfer(self.core(), &request.to).await?,
         })
@@ -496,10 +467,13 @@ impl Node {
 
     /// Stops admitting transactions and waits for those in flight, or resumes admission.
     pub async fn freeze(&self, frozen: bool) -> FreezeResponse {
-        self.inner.merger.freeze(frozen);
-        let limit = self.core().config.merger.default_timeout;
+        if self.is_replica() {
+            return FreezeResponse::default();
+        }
+        self.member().merger.freeze(frozen);
+        let limit = self.inner.config.merger.default_timeout;
         if frozen {
-            let drained = tokio::time::timeout(limit, self.inner.merger.drained()).await;
+            let drained = tokio::time::timeout(limit, self.member().merger.drained()).await;
             if drained.is_err() {
                 tracing::warn!(
                     "the node is frozen, but some transactions in flight have no outcome yet"
@@ -520,19 +494,25 @@ impl Node {
     /// Sets the preferred source for the current or next seeding, and calls `on_seeded` once that
     /// seeding completes. The sources that the leader names remain as fallbacks.
     pub fn seed_from(&self, from: SeedFrom, on_seeded: Box<dyn Fn() + Send + Sync>) {
+        if self.is_replica() {
+            return;
+        }
         self.seeding().prefer(from, on_seeded);
     }
 
     /// The merger's counters.
     #[must_use]
     pub fn merger_stats(&self) -> MergerStats {
-        self.inner.merger.stats()
+        if self.is_replica() {
+            return MergerStats::default();
+        }
+        self.member().merger.stats()
     }
 
     /// Whether this node leads, and so has applied every commit that it knows of.
     #[must_use]
     pub fn leads(&self) -> bool {
-        self.inner.merger.leads()
+        !self.is_replica() && self.merger().leads()
     }
 
     /// Sleeps until the next multiple of `period` since this node started. Background tasks that
@@ -541,24 +521,37 @@ impl Node {
     /// # Panics
     /// If `period` is zero.
     pub fn next_tick(&self, period: Duration) -> tokio::time::Sleep {
-        self.core().next_tick(period)
+        let Standing::Outside { started, .. } = &self.inner.standing else {
+            return self.core().next_tick(period);
+        };
+        let past_last = started.elapsed().as_nanos() % period.as_nanos();
+        tokio::time::sleep(period - Duration::from_nanos_u128(past_last))
     }
 
     /// Subscribes to this node's leadership state.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        if let Some(upstream) = self.upstream() {
+            return upstream.leadership();
+        }
         self.core().leadership()
     }
 
     /// The members of the newest membership that this node knows to be committed.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
+        if let Some(upstream) = self.upstream() {
+            return upstream.members();
+        }
         membership::committed_members(self.core())
     }
 
     /// This node's entry in the committed membership; `None` if it is not a member.
     #[must_use]
     pub fn own_entry(&self) -> Option<NodeInfo> {
+        if self.is_replica() {
+            return None;
+        }
         let metrics = self.core().metrics();
         metrics
             .committed_membership_config
@@ -570,12 +563,15 @@ impl Node {
     /// The address to connect to for node `name`: `advertised`, unless it is overridden.
     #[must_use]
     pub fn address_of<'a>(&'a self, name: &str, advertised: &'a str) -> &'a str {
-        self.core().config.reach.address(name, advertised)
+        self.inner.config.reach.address(name, advertised)
     }
 
     /// The current address of a member. A discovered address takes precedence over the membership.
     #[must_use]
     pub fn way_to(&self, member: &Member) -> String {
+        if self.is_replica() {
+            return member.address.clone();
+        }
         let known = self.core().peers.way_to(RaftId(member.raft_id));
         known.unwrap_or_else(|| self.address_of(&member.name, &member.address).to_owned())
     }
@@ -585,6 +581,7 @@ impl Node {
     /// # Errors
     /// When that takes longer than `limit`, or the consensus stops.
     pub async fn wait_ready(&self, limit: Duration) -> Result<(), NodeError> {
+        self.check_is_member()?;
         let ready = async {
             let mut leadership = self.leadership();
             match leadership
@@ -619,6 +616,9 @@ impl Node {
     /// Whether a quorum confirms the leader right now, so that a write could commit. Waits at most
     /// the maximum election timeout.
     pub async fn reaches_quorum(&self) -> bool {
+        if self.is_replica() {
+            return self.has_live_leader();
+        }
         self.core().read_index(None).await.is_ok()
     }
 
@@ -628,8 +628,12 @@ impl Node {
     /// # Errors
     /// If the final checkpoint fails. The node is stopped regardless.
     pub async fn shutdown(&self, hand_over: bool) -> Result<(), NodeError> {
+        if let Some(upstream) = self.upstream() {
+            upstream.stop().await;
+            return self.close_engine(()).await;
+        }
         self.resign(hand_over).await;
-        self.inner.merger.stop().await;
+        self.member().merger.stop().await;
         self.core()
             .shutdown_with_cause(StopCause::ShutDown, SHUT_DOWN)
             .await;
@@ -639,9 +643,13 @@ impl Node {
         let _ = leadership
             .wait_for(|shown| matches!(shown, Leadership::Stopped { .. }))
             .await;
-        let mut tasks = std::mem::take(&mut *self.inner.tasks.lock());
+        let mut tasks = std::mem::take(&mut *self.member().tasks.lock());
         tasks.shutdown().await;
-        let partial_seed = self.seeding().end();
+        self.close_engine(self.seeding().end()).await
+    }
+
+    /// Drops the files of `partial_seed`, writes the final checkpoint, and closes the engine.
+    async fn close_engine(&self, partial_seed: impl Send + 'static) -> Result<(), NodeError> {
         let engine = self.engine().clone();
         let closing = tokio::task::spawn_blocking(move || {
             drop(partial_seed);
@@ -667,19 +675,27 @@ impl Node {
 
     #[cfg(test)]
     pub(crate) fn reads(&self) -> &Reads {
-        &self.inner.reads
+        &self.member().reads
+    }
+
+    /// Each public method rules out a replica before it gets here.
+    fn member(&self) -> &MemberParts {
+        match &self.inner.standing {
+            Standing::Member(member) => member,
+            Standing::Outside { .. } => panic!("a replica has no consensus"),
+        }
     }
 
     pub(crate) fn core(&self) -> &Core {
-        &self.inner.core
+        &self.member().core
     }
 
     pub(crate) fn merger(&self) -> &Merger {
-        &self.inner.merger
+        &self.member().merger
     }
 
     pub(crate) fn seeding(&self) -> &Arc<Seeding> {
-        &self.inner.seeding
+        &self.member().seeding
     }
 
     /// The engine.

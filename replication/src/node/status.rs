@@ -23,15 +23,27 @@ pub(super) fn position(log_id: Option<LogId>) -> Option<Position> {
 
 /// Builds the status from local information only.
 pub(crate) fn of(node: &Node) -> NodeStatus {
-    let engine = node.engine();
+    let counters = node.engine().status();
+    let damaged = node.engine().damaged();
+    let mut status = of_engine(node.engine(), &counters, &damaged);
+    let Some(upstream) = node.upstream() else {
+        return of_member(node, status, counters, &damaged);
+    };
+    upstream.describe(&mut status);
+    status
+}
+
+/// Adds the state of the consensus to `of_engine`.
+fn of_member(
+    node: &Node,
+    of_engine: NodeStatus,
+    counters: EngineStatus,
+    damaged: &[Damage],
+) -> NodeStatus {
     let core = node.core();
-    let identity = engine.identity();
-    let counters = engine.status();
-    let log = engine.log_state();
-    let applied = engine.applied();
     let metrics = core.metrics();
     let membership = metrics.membership_config.membership();
-    let id = identity.raft_id.0;
+    let id = of_engine.raft_id;
     let hangs = counters
         .stalled_for
         .is_some_and(|age| age > core.config.election_timeout.end * 2);
@@ -54,8 +66,6 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         _ => Role::Follower,
     };
 
-    let damaged = engine.damaged();
-    let (page_count, free_pages) = count_pages(engine, &counters);
     let stopped = counters.failed.is_some() || matches!(core.role(), RaftRole::Stopped { .. });
     let working = !stopped
         && waits_for.is_none()
@@ -63,20 +73,43 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         && node.seeding().progress().is_none();
 
     NodeStatus {
-        name: identity.name,
-        raft_id: id,
-        address: identity.advertise,
         role: role.into(),
         term: metrics.current_term,
         leader: leader
             .as_ref()
             .map_or_else(String::new, |leader| leader.name.clone()),
         leader_address: leader.map_or_else(String::new, |leader| leader.address),
+        committed: position(metrics.local_committed.as_ref().map(to_log_id)),
+        voter: membership.voter_ids().any(|voter| voter == id) && !core.was_removed(),
+        state: state_text(node, role, counters.failed, waits_for, damaged),
+        frozen: node.member().merger.is_frozen(),
+        seeding: seeding_progress(node),
+        seedings_begun: node.seeding().begun(),
+        seedings_resumed: node.seeding().resumed(),
+        seedings_served: node.member().seed_pace.streams(),
+        aim: membership
+            .get_node(&id)
+            .map_or(Aim::Unspecified, |node| aim_to_wire(node.aim))
+            .into(),
+        working: Some(working),
+        ..of_engine
+    }
+}
+
+/// What the engine knows. The server adds the security and the backups.
+fn of_engine(engine: &Engine, counters: &EngineStatus, damaged: &[Damage]) -> NodeStatus {
+    let identity = engine.identity();
+    let log = engine.log_state();
+    let applied = engine.applied();
+    let (page_count, free_pages) = count_pages(engine, counters);
+    NodeStatus {
+        name: identity.name,
+        raft_id: identity.raft_id.0,
+        address: identity.advertise,
         cluster_id: identity.cluster_id.to_string(),
         database_id: engine.database_id().to_string(),
         last_log: position(log.last),
         durable: position(log.durable),
-        committed: position(metrics.local_committed.as_ref().map(to_log_id)),
         applied: position(applied.log_id),
         checkpointed: position(engine.checkpointed().log_id),
         purged: position(log.last_purged),
@@ -89,20 +122,13 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
         checkpoints: counters.checkpoints,
         tree_mutations: counters.tree_mutations,
         generation: counters.generation.0,
-        voter: membership.voter_ids().any(|voter| voter == id) && !core.was_removed(),
-        unreachable: false,
-        state: state_text(node, role, counters.failed, waits_for, &damaged),
         void_records: counters.void_records,
         free_disk_bytes: counters.space.free_bytes.unwrap_or(0),
         space_level: counters.space.level.words().to_owned(),
         reserve_bytes: counters.space.reserve_bytes,
         needed_bytes: counters.space.needed_bytes,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        // The server knows these.
-        security: None,
-        backup_care: Vec::new(),
         process_id: u64::from(std::process::id()),
-        frozen: node.inner.merger.is_frozen(),
         damaged: counters.damage.open,
         damage_found: counters.damage.found,
         damage_repaired: counters.damage.repaired,
@@ -122,16 +148,8 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
             .scrub
             .last
             .and_then(|last| seconds(last.finished_at?)),
-        seeding: seeding_progress(node),
-        seedings_begun: node.seeding().begun(),
-        seedings_resumed: node.seeding().resumed(),
-        seedings_served: node.inner.seed_pace.streams(),
-        aim: membership
-            .get_node(&id)
-            .map_or(Aim::Unspecified, |node| aim_to_wire(node.aim))
-            .into(),
-        working: Some(working),
         clock_micros: Some(crate::leader::merger::WallClock::system().micros()),
+        ..NodeStatus::default()
     }
 }
 

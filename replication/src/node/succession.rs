@@ -57,8 +57,11 @@ impl Node {
     /// short time, and transfers leadership if `hand_over` is set. The node still serves reads, and
     /// forwards to the next leader.
     pub async fn resign(&self, hand_over: bool) {
-        self.inner.merger.freeze(true);
-        let drained = tokio::time::timeout(DRAIN, self.inner.merger.drained()).await;
+        if self.is_replica() {
+            return;
+        }
+        self.merger().freeze(true);
+        let drained = tokio::time::timeout(DRAIN, self.merger().drained()).await;
         if drained.is_err() {
             tracing::warn!("transactions are in flight without an outcome");
         }

@@ -93,7 +93,8 @@ pub(crate) fn is_address(text: &str) -> bool {
     check_address(text).is_ok()
 }
 
-pub(crate) fn check_address(address: &str) -> Result<(), String> {
+#[doc(hidden)]
+pub fn check_address(address: &str) -> Result<(), String> {
     let wrong = |why: &str| {
         Err(format!(
             "`{}` is not HOST:PORT: {why}; an example: 127.0.0.1:7001",

@@ -54,3 +54,6 @@ pub(crate) mod space;
 pub(crate) mod state_machine;
 mod transfer;
 pub(crate) mod vote_saves;
+
+#[doc(hidden)]
+pub use state_machine::apply_frame;

@@ -354,7 +354,7 @@ pub struct Seeded {
 ///
 /// Most frames take microseconds, less than a thread switch. Freeing a tree can take seconds, which
 /// would delay heartbeats and elections on a single-threaded runtime.
-async fn apply_frame(engine: &Engine, frame: &Frame) -> Result<Applied, ApplyError> {
+pub async fn apply_frame(engine: &Engine, frame: &Frame) -> Result<Applied, ApplyError> {
     if !is_long(frame) {
         return engine.apply(frame);
     }

@@ -89,6 +89,10 @@ pub struct ReadArgs {
     /// The timeline of that transaction. Rejects a txn id from before a restore.
     #[arg(long, requires = "at_least_txn", value_name = "N")]
     timeline: Option<u64>,
+    /// Accept data that misses at most the commits of this time, such as `2s`. A replica then
+    /// answers without asking its cluster.
+    #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
+    max_age: Option<std::time::Duration>,
 }
 
 impl ReadArgs {
@@ -103,10 +107,19 @@ impl ReadArgs {
             timeline: self.timeline.unwrap_or(0),
             ..Position::after_txn(txn_id)
         });
+        let client = self.with_max_age(client);
         if self.local {
             client.tree(name).local(at_least)
         } else {
             client.tree(name)
+        }
+    }
+
+    /// The client, with `--max-age` if that is given.
+    pub fn with_max_age(&self, client: &Client) -> Client {
+        match self.max_age {
+            Some(max_age) => client.with_max_age(max_age),
+            None => client.clone(),
         }
     }
 

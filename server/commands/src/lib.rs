@@ -13,6 +13,7 @@
 //! | [`drill`] | `calamus drill` |
 //! | [`pki`] | `calamus pki` |
 //! | [`offline`] | the commands that read a directory: `check`, `journal`, `page`, `salvage` |
+//! | [`replicas`] | the tree of replicas, as two commands show it |
 //! | [`data`] | the flags, the client and the failures of a command that reads or writes data |
 //! | [`args`] | the flags for ranges, reads and time limits |
 //! | [`bytes`] | keys and values as text, hex and JSON |
@@ -35,6 +36,7 @@ pub mod drill;
 pub mod interrupt;
 pub mod offline;
 pub mod pki;
+pub mod replicas;
 pub mod serve;
 pub mod table;
 pub mod unreachable;

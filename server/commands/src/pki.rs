@@ -72,6 +72,19 @@ enum PkiCommand {
         )]
         hosts: Vec<String>,
     },
+    /// Issues a replica's certificate, or replaces it. It allows following a cluster, and nothing
+    /// else. A stand-by needs a node's certificate instead.
+    Replica {
+        #[command(flatten)]
+        issue: Issue,
+        /// The replica's --name.
+        #[arg(value_parser = node_name)]
+        name: String,
+        /// A host name or IP address at which the replica is reached. Can be repeated. An embedded
+        /// replica needs none.
+        #[arg(long = "host", value_delimiter = ',', value_parser = check_host, value_name = "HOST")]
+        hosts: Vec<String>,
+    },
     /// Issues a user's certificate, or replaces it. `calamus user add` gives the name its rights.
     User {
         #[command(flatten)]
@@ -134,6 +147,11 @@ pub fn run(args: PkiArgs) -> Result<Exit, Failure> {
         PkiCommand::Node { issue, name, hosts } => {
             let authority = Authority::open(&issue.dir)?;
             let dir = authority.issue_node(&name, &hosts, in_days(issue.days))?;
+            (vec![dir], HAND_OUT.to_owned())
+        }
+        PkiCommand::Replica { issue, name, hosts } => {
+            let authority = Authority::open(&issue.dir)?;
+            let dir = authority.issue_replica(&name, &hosts, in_days(issue.days))?;
             (vec![dir], HAND_OUT.to_owned())
         }
         PkiCommand::User { issue, name } => {
@@ -232,7 +250,11 @@ fn describe(certificate: &Certificate) -> String {
     } else {
         format!(" at {}", certificate.host_list())
     };
-    format!("{}{hosts}; {}", certificate.holder, certificate.expiry())
+    format!(
+        "{}{hosts}; {}",
+        certificate.describe_holder(),
+        certificate.expiry()
+    )
 }
 
 /// What `show` has found.
@@ -358,6 +380,7 @@ fn to_json(path: &Path, certificate: &Certificate) -> Value {
     let (kind, name) = match &certificate.holder {
         Holder::Node(name) => ("node", Some(name)),
         Holder::AnyNode => ("node", None),
+        Holder::User(name) if certificate.is_replica => ("replica", Some(name)),
         Holder::User(name) => ("user", Some(name)),
         Holder::Authority(name) => ("authority", Some(name)),
     };

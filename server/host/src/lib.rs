@@ -22,7 +22,6 @@
 //! | [`status`] | errors as gRPC statuses |
 //! | [`places`] | directories and buckets that hold backups, from which a node can be seeded |
 //! | [`process`] | signals, the log, non-blocking output, automatic restart |
-//! | [`small_file`] | the small files of a node's directory |
 //! | [`scratch`] | temporary directories that a killed process does not leave for long |
 //! | [`text`] | text files as editors save them |
 //! | [`names`] | the names of nodes and targets |
@@ -43,7 +42,6 @@ pub mod scratch;
 pub mod seeding;
 pub mod serve;
 pub mod service;
-pub mod small_file;
 pub mod startup;
 pub mod status;
 pub mod text;

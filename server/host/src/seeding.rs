@@ -24,7 +24,7 @@ use tracing::{info, warn};
 use crate::config::PreferredSource;
 use crate::failure::Failure;
 use crate::places::targets::{CurrentTargets, PlaceUrl, Targets};
-use crate::small_file;
+use calamus_engine::small_file;
 
 /// The file that stores the preference.
 const FILE: &str = "seed-from";

@@ -26,6 +26,19 @@ pub fn of_txn_error(error: &TxnError) -> Status {
     with_detail(code_of(error), error.to_detail())
 }
 
+/// The error in another node's status. Without a detail, the outcome is unknown.
+#[must_use]
+pub fn txn_error_of(status: &Status) -> TxnError {
+    let encoded = status
+        .metadata()
+        .get_bin(calamus_proto::ERROR_DETAIL_METADATA);
+    let bytes = encoded.and_then(|value| value.to_bytes().ok());
+    match bytes.map(prost::Message::decode) {
+        Some(Ok(detail)) => TxnError::from_detail(detail),
+        _ => TxnError::unknown(reason::LEADER_LOST, status.message()),
+    }
+}
+
 /// The status for a failed cluster operation.
 #[must_use]
 pub fn of_node_error(error: &NodeError) -> Status {

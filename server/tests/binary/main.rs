@@ -24,6 +24,7 @@ mod numbers;
 mod offline;
 mod operate;
 mod private_files;
+mod replicas;
 mod s3;
 mod schedule;
 mod security;

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `search` | runs many seeds, each in a process |
 //! | `run` | the phases of one run |
+//! | `sites` | the replicas and the stand-by site of a run with `--replicas` |
 //! | `load` | the clients, and the promises that they check |
 //! | `operator` | changes of membership, upgrades, backups and restores |
 //! | `faults` | what goes wrong, and when |
@@ -23,6 +24,7 @@ mod operator;
 mod plan;
 mod run;
 mod search;
+mod sites;
 mod trace;
 
 use std::num::NonZeroUsize;
@@ -35,7 +37,7 @@ use tracing_subscriber::filter::Targets;
 const DEFAULT_LOG: &str = "info,openraft=error";
 
 /// The fail points that the simulation is known to find.
-const PLANTED_BUGS: [&str; 9] = [
+const PLANTED_BUGS: [&str; 13] = [
     "acknowledge_before_sync",
     "vote_not_synced",
     "enable_leader_restore",
@@ -45,6 +47,10 @@ const PLANTED_BUGS: [&str; 9] = [
     "checkpoint.pages_before_target",
     "journal.truncation_not_synced",
     "seed.no_sync_before_switch",
+    "relay.ships_before_commit",
+    "relay.beacon_without_quorum",
+    "relay.reused_answer",
+    "relay.no_chain_check",
 ];
 
 /// Simulates a cluster with faults, once for each seed, and checks its promises.
@@ -77,6 +83,9 @@ struct Arguments {
     /// Begin each run with this many voters. By default, the seed draws three or five.
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=5))]
     voters: Option<u8>,
+    /// Add replicas and a stand-by site, which the operator switches to or promotes.
+    #[arg(long, conflicts_with = "voters")]
+    replicas: bool,
     /// Give all nodes a deliberate bug, which some seed should then find.
     #[arg(long, value_parser = PossibleValuesParser::new(PLANTED_BUGS), value_name = "BUG")]
     plant: Option<String>,
@@ -106,6 +115,9 @@ impl Arguments {
         if let Some(voters) = self.voters {
             flags.push(format!("--voters={voters}"));
         }
+        if self.replicas {
+            flags.push("--replicas".to_owned());
+        }
         if self.log != DEFAULT_LOG {
             flags.push(format!("--log={}", self.log));
         }
@@ -128,7 +140,13 @@ fn main() -> ExitCode {
     if arguments.in_this_process {
         let log = arguments.log.parse().expect("clap has checked it");
         let planted = arguments.plant.unwrap_or_default();
-        run::simulate(arguments.seed, arguments.voters, planted, log);
+        run::simulate(
+            arguments.seed,
+            arguments.voters,
+            arguments.replicas,
+            planted,
+            log,
+        );
     }
     search::search(&arguments)
 }

@@ -176,7 +176,7 @@ fn restore() {
     );
     if let Some(index) = report.restored.index.map(LogIndex) {
         let mut ledger = cluster().ledger.lock();
-        ledger.has_committed("a backup", index, report.restored.chain);
-        ledger.has_applied("a backup", index, report.restored.digest);
+        ledger.has_committed("a backup", (0, index), report.restored.chain);
+        ledger.has_applied("a backup", (0, index), report.restored.digest);
     }
 }

@@ -33,6 +33,7 @@ pub struct Plan {
     pub changes_membership: bool,
     pub takes_backups: bool,
     pub upgrades_layers: bool,
+    pub has_replicas: bool,
 }
 
 /// A kind of fault. `faults` gives each its effect.
@@ -151,6 +152,23 @@ impl Plan {
             changes_membership,
             takes_backups: rand::random_bool(0.4),
             upgrades_layers: rand::random_bool(0.3),
+            has_replicas: false,
+        }
+    }
+
+    /// A refill would change the membership beside the operator, so no disk rots or fills up.
+    pub fn with_replicas(mut self) -> Plan {
+        self.faults
+            .retain(|kind| !matches!(kind, Kind::Rot | Kind::FullDisk));
+        self.faults.push(Kind::Partition);
+        self.sizes.retention = one_of(&[0, 128, 4096, 4096]) * KIB;
+        Plan {
+            voters: 3,
+            changes_membership: false,
+            takes_backups: false,
+            upgrades_layers: false,
+            has_replicas: true,
+            ..self
         }
     }
 }

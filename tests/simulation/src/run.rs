@@ -24,7 +24,7 @@ use crate::faults::Faults;
 use crate::load::{self, Loads};
 use crate::plan::Plan;
 use crate::trace::{self, require};
-use crate::{kernel, operator};
+use crate::{kernel, operator, sites};
 
 /// How soon a healthy quorum must commit a write.
 const PROGRESS_LIMIT: Duration = Duration::from_secs(10);
@@ -34,12 +34,19 @@ const STEP_LIMIT: Duration = Duration::from_secs(100);
 const RUN_LIMIT: Duration = Duration::from_secs(300);
 
 /// Simulates one seed, prints its trace and its report, and ends the program.
-pub fn simulate(seed: u64, voters: Option<u8>, planted: String, log: Targets) -> ! {
+pub fn simulate(
+    seed: u64,
+    voters: Option<u8>,
+    has_replicas: bool,
+    planted: String,
+    log: Targets,
+) -> ! {
     trace::capture(log);
     kernel::run(seed, &machine_names(), move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().expect("a runtime can start");
-        let ended = runtime.block_on(async { timeout(RUN_LIMIT, direct(voters, planted)).await });
+        let ended = runtime
+            .block_on(async { timeout(RUN_LIMIT, direct(voters, has_replicas, planted)).await });
         require!(
             ended.is_ok(),
             "the run does not end{}",
@@ -50,13 +57,20 @@ pub fn simulate(seed: u64, voters: Option<u8>, planted: String, log: Targets) ->
     trace::fail("all threads wait for ever")
 }
 
-async fn direct(voters: Option<u8>, planted: String) {
+async fn direct(voters: Option<u8>, has_replicas: bool, planted: String) {
     let mut plan = Plan::draw();
     if let Some(voters) = voters {
         plan.voters = voters.into();
     }
+    if has_replicas {
+        plan = plan.with_replicas();
+    }
     trace::note(format_args!("{plan:?}"));
     Cluster::found(plan, planted).await;
+    if has_replicas {
+        sites::run().await;
+        return stop_and_compare().await;
+    }
     let client = load::connect().await;
     let loads = Loads::begin().await;
 

@@ -158,7 +158,7 @@ impl Queue {
     pub(super) fn new(tree: &Tree, name: impl AsRef<[u8]>) -> Queue {
         // The given handle may read locally.
         Queue {
-            tree: tree.client.tree(&tree.name),
+            tree: tree.client.with_max_age_ms(None).tree(&tree.name),
             prefix: [name.as_ref(), b"/"].concat().into(),
         }
     }

@@ -154,7 +154,7 @@ impl Client {
         let impatient = self.retrier.with_options(options);
         let renewals = tokio::spawn(keep_alive(impatient, id, ttl, sent, state.clone()));
         Ok(Lease(Arc::new(Inner {
-            client: self.clone(),
+            client: self.with_max_age_ms(None),
             id,
             ttl,
             state,

@@ -92,7 +92,7 @@ impl Pending {
             retryable, failure, ..
         } = match result {
             Ok((response, _)) => {
-                let done = committed(response, tries)?;
+                let done = committed(client, response, tries)?;
                 if done.txn_id != 0 || !lost {
                     return Ok(done);
                 }
@@ -148,7 +148,7 @@ impl Pending {
         let client = &self.session.inner.client;
         match client.retrier.run(IfUnknown::Repeat, left, call).await {
             Ok((resolved, _)) => match resolved.committed {
-                Some(response) => committed(response, tries).map(Some),
+                Some(response) => committed(client, response, tries).map(Some),
                 None => Ok(None),
             },
             Err((error, _)) => Err(TxnError::Unknown(error.failure)),

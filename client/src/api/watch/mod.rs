@@ -163,7 +163,7 @@ impl Client {
             WatchFrom::Now | WatchFrom::Oldest => None,
         };
         Watch {
-            client: self.clone(),
+            client: self.with_max_age_ms(None),
             tree: tree.into(),
             cursor: Cursor::at(position),
             begin: if options.from == WatchFrom::Now {

@@ -50,7 +50,7 @@ impl StartTask {
     /// Starts the task, or returns `None` outside a runtime.
     pub fn now(client: &Client) -> Option<StartTask> {
         let runtime = Handle::try_current().ok()?;
-        let client = client.clone();
+        let client = client.with_max_age_ms(None);
         let failure = Arc::new(Mutex::new(None));
         let mut guard = Some(client.retrier.starting_watches.begin());
         let last = failure.clone();

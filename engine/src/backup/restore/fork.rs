@@ -10,8 +10,8 @@
 //! ```
 //!
 //! - F sets the timeline in page 0, and records the parent timeline and the fork point in the tree
-//!   `$timelines`. Like any record of another timeline, F is void on the state before it. So no
-//!   other node can reach the new state by replay, including the nodes of the old cluster.
+//!   `$timelines`. F follows M, which is in no journal. So no other node can reach the new state by
+//!   replay, including the nodes of the old cluster.
 //! - The journal starts after M, as if all earlier frames had been purged. A node that joins with
 //!   an empty log is therefore seeded with pages, and never gets a log whose base state it lacks.
 //! - The consensus layer finds a non-empty log with this node as the only member, so no bootstrap
@@ -40,10 +40,10 @@ use crate::replica::seed::{StateTracker, append_checked};
 use crate::store::meta::{NodeIdentity, NodeMeta};
 use crate::store::{AppliedState, Store};
 use crate::tree::btree::ReadError;
-use crate::txn::{Batch, Staged};
+use crate::txn::{Batch, BatchError, Staged};
 
-/// Has one entry for each restore in the database's history. The key is the big-endian txn id of
-/// the record F.
+/// Has one entry for each restore and promotion in the database's history. The key is the
+/// big-endian txn id of the record F.
 const TREE: &str = "$timelines";
 
 /// The least number of txn ids that a fork skips if the clock is behind the restored txn id.
@@ -62,6 +62,8 @@ struct Fork {
     chain: String,
     wall_time_micros: u64,
     restored_at_micros: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    promotion: Option<Promotion>,
 }
 
 /// Creates the journal, and durably writes F to it and to the data file.
@@ -88,8 +90,7 @@ pub(super) fn fork(
         listen: node.listen.to_owned(),
         advertise: node.advertise.to_owned(),
     };
-    // Every JSON parser reads 53 bits exactly. Timeline 1 is that of a new database.
-    let timeline = Timeline((clock.draw() as u64 >> 11).max(2));
+    let timeline = new_timeline(clock.draw() as u64);
     let frame_after = |end: LogEnd, kind, payload| {
         // This node is the whole cluster, so all earlier entries are committed.
         Frame::encode(
@@ -162,8 +163,13 @@ pub(super) fn fork(
     Ok((meta, timeline))
 }
 
+/// Every JSON parser reads 53 bits exactly. Timeline 1 is that of a new database.
+pub(super) fn new_timeline(random: u64) -> Timeline {
+    Timeline((random >> 11).max(2))
+}
+
 /// The txn id after which the new timeline continues.
-fn last_skipped(restored: TxnId, wall_micros: u64) -> TxnId {
+pub(super) fn last_skipped(restored: TxnId, wall_micros: u64) -> TxnId {
     if wall_micros > restored.0 {
         return TxnId(wall_micros);
     }
@@ -180,6 +186,22 @@ fn stage_fork(
     wall_micros: u64,
 ) -> Result<Staged, RestoreError> {
     let mut batch = Batch::begin(store.clone())?;
+    begin_fork(&mut batch, restored, timeline, None, wall_micros)?;
+    batch.commit_txn();
+    if let Some(last) = skip_to {
+        batch.skip_txn_ids(last);
+    }
+    Ok(batch.seal(wall_micros)?.expect("the batch is not empty"))
+}
+
+/// Begins the transaction of F, and leaves it open.
+pub(super) fn begin_fork(
+    batch: &mut Batch,
+    restored: &StateTracker,
+    timeline: Timeline,
+    promotion: Option<Promotion>,
+    wall_micros: u64,
+) -> Result<(), BatchError> {
     batch.begin_timeline(timeline);
     let txn_id = batch.begin_txn();
     let fork = Fork {
@@ -192,20 +214,30 @@ fn stage_fork(
         chain: format!("{:016x}", restored.state.chain),
         wall_time_micros: restored.state.wall_time_micros,
         restored_at_micros: wall_micros,
+        promotion,
     };
     if !batch.tree_exists(TREE)? {
         batch.create_tree(TREE)?;
     }
     let value = serde_json::to_vec(&fork).expect("strings and numbers are always JSON");
     batch.put(TREE, &txn_id.0.to_be_bytes(), &value)?;
-    batch.commit_txn();
-    if let Some(last) = skip_to {
-        batch.skip_txn_ids(last);
-    }
-    Ok(batch.seal(wall_micros)?.expect("the batch is not empty"))
+    Ok(())
 }
 
-/// A restore in the history of a database.
+/// What distinguishes the forced promotion of a stand-by from a restore.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Promotion {
+    /// The term with which the new timeline begins.
+    pub term: u64,
+    /// The number of log entries that the promoted node knew to be committed. Every other copy
+    /// agrees with them.
+    pub shared_entries: u64,
+    /// The last transaction in those entries.
+    pub shared_txn: u64,
+}
+
+/// A restore or a promotion in the history of a database.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct ForkPoint {
@@ -215,10 +247,12 @@ pub struct ForkPoint {
     pub forked_from: Timeline,
     /// The last transaction that both timelines share.
     pub txn_id: TxnId,
+    /// `None` for a restore.
+    pub promotion: Option<Promotion>,
 }
 
 impl Engine {
-    /// The restores in this database's history, oldest first.
+    /// The restores and promotions in this database's history, oldest first.
     ///
     /// # Errors
     /// If the tree `$timelines` cannot be read.
@@ -239,6 +273,7 @@ impl Engine {
                 timeline: Timeline(fork.timeline),
                 forked_from: Timeline(fork.forked_from),
                 txn_id: TxnId(fork.txn_id),
+                promotion: fork.promotion,
             });
             at_entry = cursor.next()?;
         }
@@ -276,6 +311,7 @@ mod tests {
     #[test]
     fn history_is_shared_up_to_the_fork_point() {
         let fork = |forked_from, timeline, txn_id| ForkPoint {
+            promotion: None,
             timeline: Timeline(timeline),
             forked_from: Timeline(forked_from),
             txn_id: TxnId(txn_id),

@@ -9,6 +9,7 @@
 mod build;
 pub(super) mod fork;
 mod plan;
+mod promotion;
 pub(super) mod survivor;
 
 use std::ops::ControlFlow;

@@ -44,10 +44,9 @@ pub(crate) fn for_each_frame<E: From<StorageError>>(
 }
 
 /// Advances `state` over a frame using only its headers, without reading pages. Returns the frame's
-/// record unless it is void. `timeline` is the timeline of the state.
+/// record unless it is void.
 pub(crate) fn advance(
     state: &mut AppliedState,
-    timeline: Timeline,
     frame: &Frame,
 ) -> Result<Option<Record>, RecordError> {
     state.log_id = Some(frame.log_id());
@@ -61,7 +60,7 @@ pub(crate) fn advance(
             let record = Record::decode(frame.payload().bytes())?;
             let header = &record.header;
             // A record that is void here was void when it was applied.
-            if state.is_changed_by(header, timeline) {
+            if header.builds_on(state) {
                 state.txn_id = header.last_txn;
                 state.digest = header.digest;
                 state.wall_time_micros = header.wall_time_micros;
@@ -73,7 +72,7 @@ pub(crate) fn advance(
 }
 
 /// Reads the timeline of a data file, even a mixture of page versions. The timeline is in the first
-/// sector of page 0. It is the same in every version, because a record of another timeline is void.
+/// sector of page 0. Only the record of a promotion changes it.
 pub(crate) fn timeline_of(data: &DataFile) -> Result<Timeline, StorageError> {
     let bad = |what: &str| StorageError::corrupted(data.path(), 0, what);
     let page = data
@@ -153,7 +152,8 @@ pub(crate) fn replay_blindly(
     let position = |state: &AppliedState| state.log_end().next_index().0;
     let mut replay = BlindReplay::new(data);
     let mut state = checkpoint.clone();
-    let timeline = timeline_of(data)?;
+    // A file of an unknown format must be refused before the replay writes to it.
+    timeline_of(data)?;
     for_each_frame::<StorageError>(journal, position(checkpoint), position(target), |frame| {
         let bad = |error: RecordError| {
             let what = format!("frame {}: {error}", frame.log_id());
@@ -163,7 +163,7 @@ pub(crate) fn replay_blindly(
                 StorageError::corrupted(data.path(), 0, what)
             }
         };
-        let Some(record) = advance(&mut state, timeline, frame).map_err(bad)? else {
+        let Some(record) = advance(&mut state, frame).map_err(bad)? else {
             return Ok(());
         };
         let put = replay.put(&record, frame.payload().bytes(), fail_points);

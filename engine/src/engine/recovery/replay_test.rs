@@ -13,8 +13,9 @@ use crate::journal::{Frame, FrameKind, Payload};
 use crate::store::Applied;
 use crate::txn::Batch;
 
-/// The position of the timeline in a record: see [`crate::store::record`].
+/// Positions in a record: see [`crate::store::record`].
 const TIMELINE: std::ops::Range<usize> = 32..40;
+const BASE_DIGEST: usize = 64;
 
 fn put(batch: &mut Batch, key: &[u8]) {
     batch.create_tree("t").unwrap();
@@ -31,6 +32,8 @@ fn stray(engine: &Engine) {
     engine.drop_staged();
     let mut bytes = staged.payload.bytes().to_vec();
     bytes[TIMELINE].copy_from_slice(&77_u64.to_le_bytes());
+    // Its base has another page 0, and so another digest.
+    bytes[BASE_DIGEST] ^= 1;
     let payload = Payload::new(Bytes::from(bytes));
     let index = engine.log_state().last.map_or(0, |last| last.index.0 + 1);
     let frame = Frame::encode(

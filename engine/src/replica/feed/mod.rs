@@ -13,7 +13,7 @@
 //!   from [`Engine::tail`](crate::Engine::tail) or
 //!   [`Engine::committed_frames`](crate::Engine::committed_frames).
 //! - A void record yields no changes. The feed uses the same rule as apply: a record counts only if
-//!   its base txn id, digest and timeline match the current state. So a reader tracks that state,
+//!   its base txn id and digest match the current state. So a reader tracks that state,
 //!   starting from one of the store's marks.
 //! - Readers do not pin the journal. A slow reader gets an error once its next frame is purged.
 //!

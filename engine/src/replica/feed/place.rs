@@ -6,6 +6,7 @@ use calamus_disk::ids::{LogIndex, Timeline, TxnId};
 use crate::engine::{Engine, TailError, TailNext};
 use crate::journal::Frame;
 use crate::store::Mark;
+use crate::store::record::Record;
 
 use super::changes::{Change, FrameChanges};
 use super::survey;
@@ -70,7 +71,8 @@ impl FeedPlace {
     /// record has none.
     ///
     /// # Errors
-    /// [`FeedError::OtherHistory`] if the frame has the wrong index or does not continue the chain.
+    /// [`FeedError::OtherHistory`] if the frame has the wrong index or does not continue the chain,
+    /// or if it is a promotion that has lost the reader's last transaction.
     pub fn take<'c>(&mut self, changes: &'c FrameChanges) -> Result<&'c [Change], FeedError> {
         let follows = self.at.end.accept(changes.frame());
         if !follows {
@@ -81,10 +83,18 @@ impl FeedPlace {
         let Some(header) = changes.header() else {
             return Ok(&[]);
         };
-        // The same rule as `AppliedState::is_changed_by`.
-        let state = (self.at.txn_id, self.at.digest, self.timeline);
-        if (header.builds_on, header.base_digest, header.timeline) != state {
+        // The same rule as `RecordHeader::builds_on`.
+        if (header.builds_on, header.base_digest) != (self.at.txn_id, self.at.digest) {
             return Ok(&[]);
+        }
+        if Record::is_promotion(changes.frame().payload().bytes()) {
+            let has_seen_lost_txn = (header.first_txn..header.last_txn).contains(&self.after);
+            if has_seen_lost_txn {
+                return Err(FeedError::OtherHistory {
+                    next: changes.frame().log_id().index,
+                });
+            }
+            self.timeline = header.timeline;
         }
         self.at.txn_id = header.last_txn;
         self.at.digest = header.digest;

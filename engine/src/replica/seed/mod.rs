@@ -152,8 +152,12 @@ impl StateTracker {
                 self.state.log_id
             ));
         }
-        advance(&mut self.state, self.timeline, frame)
-            .map_err(|error| format!("frame {}: {error}", frame.log_id()))
+        let record = advance(&mut self.state, frame)
+            .map_err(|error| format!("frame {}: {error}", frame.log_id()))?;
+        if let Some(record) = &record {
+            self.timeline = record.header.timeline;
+        }
+        Ok(record)
     }
 }
 

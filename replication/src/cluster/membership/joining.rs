@@ -149,7 +149,8 @@ pub(super) fn check_request(request: &AddRequest) -> Result<(), NodeError> {
     Ok(())
 }
 
-fn check_name(name: &str) -> Result<(), String> {
+/// Checks the name of a node or a replica.
+pub fn check_name(name: &str) -> Result<(), String> {
     let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
     if name.is_empty()
         || name.len() > MAX_NAME_BYTES

@@ -55,6 +55,8 @@ use crate::raft::core::{Core, RaftRole};
 use crate::types::{Aim, Membership, NodeInfo};
 
 pub(crate) use self::joining::add;
+#[doc(hidden)]
+pub use self::joining::check_name;
 pub(crate) use self::leaving::{observe, remove};
 #[cfg(test)]
 pub(crate) use self::promotion::PROMOTION_TICK;

@@ -52,9 +52,11 @@ pub(crate) mod filling;
 pub(crate) mod install;
 pub(crate) mod order;
 pub mod pace;
-pub(crate) mod source;
+#[doc(hidden)]
+pub mod source;
 pub(crate) mod state;
-pub(crate) mod wire;
+#[doc(hidden)]
+pub mod wire;
 
 use std::time::Duration;
 

@@ -17,7 +17,6 @@ use tonic::Status;
 use super::pace::Pace;
 use super::wire::{resume_from_wire, to_wire};
 use crate::raft::core::Core;
-use crate::raft::links::Links;
 use crate::types::plain_log_id_from_wire;
 
 /// The default size of a chunk, in bytes.
@@ -51,19 +50,34 @@ pub(crate) async fn stream(
     if let Some(needed) = needed.max_by_key(|at| at.index) {
         reach(core, needed).await?;
     }
-    let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
+
     let hold_bytes = core.config.seed_hold_bytes;
     let peers = Arc::clone(&core.peers);
+    let envelope = request.envelope.as_ref();
+    let receiver = RaftId(envelope.map_or(0, |envelope| envelope.from));
+    let count = move |chunk: &wire::SeedChunk| peers.links.sent(receiver, chunk);
+    Ok(stream_now(engine, pace, hold_bytes, request, count))
+}
+
+/// Starts the stream from what `engine` has applied, and shows each chunk to `on_chunk`.
+pub fn stream_now(
+    engine: Engine,
+    pace: Arc<Pace>,
+    hold_bytes: u64,
+    request: wire::SeedRequest,
+    on_chunk: impl Fn(&wire::SeedChunk) + Send + 'static,
+) -> ReceiverStream<Result<wire::SeedChunk, Status>> {
+    let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
     tokio::task::spawn_blocking(move || {
         let source = begin(&engine, hold_bytes, &request);
-        let pumped = source.and_then(|source| pump(source, &pace, &peers.links, &request, &sender));
+        let pumped = source.and_then(|source| pump(source, &pace, &on_chunk, &request, &sender));
         if let Err(error) = pumped {
             tracing::warn!(%error, "seeding another node ended");
             // The receiver may have disconnected.
             let _ = sender.blocking_send(Err(error));
         }
     });
-    Ok(ReceiverStream::new(receiver))
+    ReceiverStream::new(receiver)
 }
 
 /// Waits until this node has applied an entry.
@@ -129,7 +143,7 @@ fn begin(
 fn pump(
     mut source: SeedSource,
     pace: &Pace,
-    links: &Links,
+    on_chunk: &dyn Fn(&wire::SeedChunk),
     request: &wire::SeedRequest,
     sender: &mpsc::Sender<Result<wire::SeedChunk, Status>>,
 ) -> Result<(), Status> {
@@ -137,8 +151,6 @@ fn pump(
         0 => CHUNK_BYTES,
         preferred => preferred.clamp(64 << 10, 4 << 20),
     };
-    let envelope = request.envelope.as_ref();
-    let receiver = RaftId(envelope.map_or(0, |envelope| envelope.from));
     pace.begins();
     while let Some(chunk) = source.next(chunk_bytes).map_err(|error| refusal(&error))? {
         let until = Instant::now() + pace.wait(chunk.carried_bytes(), Instant::now());
@@ -153,7 +165,7 @@ fn pump(
             std::thread::sleep(left.min(POLL));
         }
         let message = to_wire(chunk);
-        links.sent(receiver, &message);
+        on_chunk(&message);
         if sender.blocking_send(Ok(message)).is_err() {
             return Ok(());
         }

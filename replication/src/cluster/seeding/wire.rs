@@ -45,7 +45,7 @@ pub(super) fn to_wire(chunk: SeedChunk) -> wire::SeedChunk {
     wire::SeedChunk { kind: Some(kind) }
 }
 
-pub(crate) fn from_wire(chunk: wire::SeedChunk) -> Result<SeedChunk, SeedingError> {
+pub fn from_wire(chunk: wire::SeedChunk) -> Result<SeedChunk, SeedingError> {
     use wire::seed_chunk::Kind;
     let unusable = |what: String| SeedingError::Unusable(what);
     let Some(kind) = chunk.kind else {
@@ -79,7 +79,7 @@ pub(crate) fn from_wire(chunk: wire::SeedChunk) -> Result<SeedChunk, SeedingErro
 }
 
 /// Encodes the position at which a stream to `engine` resumes.
-pub(crate) fn resume_to_wire(engine: &Engine, resume: &SeedResume) -> wire::SeedResume {
+pub fn resume_to_wire(engine: &Engine, resume: &SeedResume) -> wire::SeedResume {
     let page_count = resume.page_count;
     let checkpoint = resume.checkpoint.clone();
     let manifest = SeedManifest {

@@ -119,7 +119,9 @@ impl Feature for Backups {
         let service = BackupService::new(node.clone(), targets.clone(), runs.clone());
         running.serve(BackupServer::new(service).max_encoding_message_size(MAX_MESSAGE_BYTES));
         running.report(BackupReport { runs: runs.clone() });
-        running.run(keep_schedule(database.clone(), runs.clone()));
+        if !node.is_replica() {
+            running.run(keep_schedule(database.clone(), runs.clone()));
+        }
         running.run(keep_holds(database.clone(), self.holds));
         // A backup must save its progress before the journal that it reads is closed.
         running.before_stop(async move {

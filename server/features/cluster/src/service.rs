@@ -21,7 +21,7 @@ use calamus_proto::v1::{
     ReplaceRequest, Role, SeedFromRequest, SeedFromResponse, StatusRequest, StatusResponse,
     TransferRequest, TransferResponse,
 };
-use calamus_proto::{AFTER_TERM_METADATA, AFTER_TERM_WAIT};
+use calamus_proto::{AFTER_TERM_METADATA, AFTER_TERM_WAIT, ROUTING_METADATA, STANDBYS_METADATA};
 use calamus_replication::Node;
 use calamus_replication::cluster::membership::is_unstarted;
 use calamus_replication::error::{TxnError, reason};
@@ -93,6 +93,10 @@ impl Cluster for ClusterService {
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
         self.wait_for_election(&request).await?;
+        let is_routing = request.metadata().contains_key(ROUTING_METADATA);
+        if self.node.is_replica() && request.get_ref().all_nodes && !is_routing {
+            return Err(of_txn_error(&self.node.refer_to_members()));
+        }
         let database = &*self.database;
         let _survey = if request.get_ref().all_nodes {
             Some(database.host.turn_to_survey().await)
@@ -107,6 +111,9 @@ impl Cluster for ClusterService {
         let is_seeding = node.seeding.is_some() && node.role() == Role::Outside;
         let members = if !request.get_ref().all_nodes {
             Vec::new()
+        } else if self.node.is_replica() {
+            // A thousand replicas must not each ask every member.
+            self.node.members().into_iter().map(listed).collect()
         } else if is_seeding && !request.metadata().contains_key(FORWARDED_METADATA) {
             self.members_from_join_hosts(&node).await
         } else {
@@ -134,7 +141,17 @@ impl Cluster for ClusterService {
                 quorum: status.quorum,
             };
         }
-        Ok(Response::new(status))
+        let mut response = Response::new(status);
+        let standbys = database
+            .relay()
+            .map(|relay| relay.standby_addresses())
+            .unwrap_or_default();
+        if !standbys.is_empty()
+            && let Ok(list) = standbys.join(",").parse()
+        {
+            response.metadata_mut().insert(STANDBYS_METADATA, list);
+        }
+        Ok(response)
     }
 
     async fn add(&self, request: Request<AddRequest>) -> Result<Response<AddResponse>, Status> {
@@ -343,13 +360,20 @@ async fn ask(node: &Node, member: Member) -> NodeStatus {
         Err(error) => error.message().to_owned(),
     };
     NodeStatus {
+        unreachable: true,
+        state,
+        ..listed(member)
+    }
+}
+
+/// What the membership says of a member.
+fn listed(member: Member) -> NodeStatus {
+    NodeStatus {
         name: member.name,
         raft_id: member.raft_id,
         address: member.address,
         voter: member.voter,
         aim: member.aim,
-        unreachable: true,
-        state,
         ..NodeStatus::default()
     }
 }

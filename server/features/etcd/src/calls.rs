@@ -26,12 +26,17 @@ pub static CALLS: &[Call] = &[
     foreign_call("/etcdserverpb.KV/Range", &API)
         .reads()
         .counts_as(Traffic::Gets),
-    foreign_call("/etcdserverpb.KV/Put", &API).counts_as(Traffic::Txns),
+    foreign_call("/etcdserverpb.KV/Put", &API)
+        .passed_on()
+        .counts_as(Traffic::Txns),
     foreign_call("/etcdserverpb.KV/Txn", &API)
+        .passed_on()
         .counts_as(Traffic::Txns)
         .shaped(&TXN),
-    foreign_call("/etcdserverpb.KV/DeleteRange", &API).counts_as(Traffic::Txns),
-    foreign_call("/etcdserverpb.KV/Compact", &API),
+    foreign_call("/etcdserverpb.KV/DeleteRange", &API)
+        .passed_on()
+        .counts_as(Traffic::Txns),
+    foreign_call("/etcdserverpb.KV/Compact", &API).passed_on(),
     foreign_call("/etcdserverpb.KV/RangeStream", &API)
         .stream()
         .reads(),
@@ -40,19 +45,26 @@ pub static CALLS: &[Call] = &[
         .reads()
         .endless_requests(),
     foreign_call("/etcdserverpb.Lease/LeaseKeepAlive", &API)
+        .passed_on()
         .open_stream()
         .endless_requests(),
-    foreign_call("/etcdserverpb.Lease/LeaseGrant", &API),
-    foreign_call("/etcdserverpb.Lease/LeaseRevoke", &API),
-    foreign_call("/etcdserverpb.Lease/LeaseTimeToLive", &API),
-    foreign_call("/etcdserverpb.Lease/LeaseLeases", &API),
-    foreign_call("/v3lockpb.Lock/Lock", &API).open_stream(),
-    foreign_call("/v3lockpb.Lock/Unlock", &API),
-    foreign_call("/v3electionpb.Election/Campaign", &API).open_stream(),
-    foreign_call("/v3electionpb.Election/Observe", &API).open_stream(),
-    foreign_call("/v3electionpb.Election/Proclaim", &API),
-    foreign_call("/v3electionpb.Election/Leader", &API),
-    foreign_call("/v3electionpb.Election/Resign", &API),
+    foreign_call("/etcdserverpb.Lease/LeaseGrant", &API).passed_on(),
+    foreign_call("/etcdserverpb.Lease/LeaseRevoke", &API).passed_on(),
+    foreign_call("/etcdserverpb.Lease/LeaseTimeToLive", &API).passed_on(),
+    foreign_call("/etcdserverpb.Lease/LeaseLeases", &API).passed_on(),
+    foreign_call("/v3lockpb.Lock/Lock", &API)
+        .passed_on()
+        .open_stream(),
+    foreign_call("/v3lockpb.Lock/Unlock", &API).passed_on(),
+    foreign_call("/v3electionpb.Election/Campaign", &API)
+        .passed_on()
+        .open_stream(),
+    foreign_call("/v3electionpb.Election/Observe", &API)
+        .passed_on()
+        .open_stream(),
+    foreign_call("/v3electionpb.Election/Proclaim", &API).passed_on(),
+    foreign_call("/v3electionpb.Election/Leader", &API).passed_on(),
+    foreign_call("/v3electionpb.Election/Resign", &API).passed_on(),
     foreign_call("/etcdserverpb.Cluster/MemberList", &API),
     foreign_call("/etcdserverpb.Cluster/MemberAdd", &API).audited(),
     foreign_call("/etcdserverpb.Cluster/MemberRemove", &API).audited(),
@@ -71,49 +83,64 @@ pub static CALLS: &[Call] = &[
         .audited(),
     foreign_call("/etcdserverpb.Auth/AuthStatus", &API),
     foreign_call("/etcdserverpb.Auth/AuthEnable", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/AuthDisable", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/Authenticate", &API).audited(),
     foreign_call("/etcdserverpb.Auth/UserAdd", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/UserGet", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/UserList", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/UserDelete", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/UserChangePassword", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/UserGrantRole", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/UserRevokeRole", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/RoleAdd", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/RoleGet", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/RoleList", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/RoleDelete", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/RoleGrantPermission", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/etcdserverpb.Auth/RoleRevokePermission", &API)
+        .passed_on()
         .audited()
         .changes_users(),
     foreign_call("/importpb.Import/Step", &API)

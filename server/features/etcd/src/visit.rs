@@ -56,6 +56,7 @@ impl Visit {
         let is_on = policy.guards_etcd();
         let user = match self.caller.who() {
             Who::Node(_) => return Ok(None),
+            Who::Replica(_) => Err((reason::PERMISSION_DENIED, Refusal::DENIED)),
             _ if !is_on && self.caller.is_trusted_by_port() => return Ok(None),
             Who::Certificate(_) if !is_on => return Ok(None),
             _ if self.has_bad_token => Err((reason::BAD_TOKEN, Refusal::INVALID_TOKEN)),

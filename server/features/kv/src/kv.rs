@@ -2,10 +2,13 @@
 
 use calamus_host::access::Caller;
 use calamus_host::access::rights::{Action, Rights};
+use calamus_host::port::pass_on::Passage;
 use calamus_host::service::read_pool::ReadPool;
-use calamus_host::service::{Reply, consistency, memory, reply, require, require_range};
-use calamus_host::status::of_txn_error;
+use calamus_host::service::{Reply, consistency, limit_age, memory, reply, require, require_range};
+use calamus_host::status::{of_txn_error, txn_error_of};
 use calamus_memory::Account;
+use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::kv_server::Kv;
 use calamus_proto::v1::{
     CloseSessionRequest, CloseSessionResponse, DescribeTreesRequest, DescribeTreesResponse,
@@ -35,7 +38,7 @@ impl Kv for KvService {
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
         let caller = Caller::of(&request);
         let account = Account::of(&request);
-        reply(run_txn(&self.node, &caller, &account, request.into_inner()).await)
+        reply(run_txn(&self.node, &caller, &account, None, request.into_inner()).await)
     }
 
     async fn txn_stream(
@@ -68,7 +71,8 @@ impl Kv for KvService {
         reply(permitted::resolve(&self.node, &caller, request.into_inner()).await)
     }
 
-    async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
+    async fn get(&self, mut request: Request<GetRequest>) -> Reply<GetResponse> {
+        limit_age(&self.node, &mut request, |read| &mut read.consistency).await?;
         let GetRequest { tree, key, .. } = request.get_ref();
         require(&request, || {
             let tree = tree.clone();
@@ -83,7 +87,8 @@ impl Kv for KvService {
 
     type ScanStream = scan::ScanStream;
 
-    async fn scan(&self, request: Request<ScanRequest>) -> Reply<Self::ScanStream> {
+    async fn scan(&self, mut request: Request<ScanRequest>) -> Reply<Self::ScanStream> {
+        limit_age(&self.node, &mut request, |read| &mut read.consistency).await?;
         let ScanRequest { tree, range, .. } = request.get_ref();
         require_range(&request, tree, range.as_ref())?;
         let values = ValueScan::asked_by(&request).map_err(|error| of_txn_error(&error))?;
@@ -94,7 +99,8 @@ impl Kv for KvService {
             .map_err(|error| of_txn_error(&error))
     }
 
-    async fn list_trees(&self, request: Request<ListTreesRequest>) -> Reply<ListTreesResponse> {
+    async fn list_trees(&self, mut request: Request<ListTreesRequest>) -> Reply<ListTreesResponse> {
+        limit_age(&self.node, &mut request, |read| &mut read.consistency).await?;
         let caller = Caller::of(&request);
         let described = self.trees(&caller, request.into_inner()).await;
         let DescribeTreesResponse { trees, read_point } =
@@ -111,8 +117,12 @@ impl Kv for KvService {
 
     async fn describe_trees(
         &self,
-        request: Request<DescribeTreesRequest>,
+        mut request: Request<DescribeTreesRequest>,
     ) -> Reply<DescribeTreesResponse> {
+        limit_age(&self.node, &mut request, |read| {
+            &mut read.list.get_or_insert_default().consistency
+        })
+        .await?;
         let caller = Caller::of(&request);
         let list = request.into_inner().list.unwrap_or_default();
         reply(self.trees(&caller, list).await)
@@ -124,12 +134,25 @@ pub async fn run_txn(
     node: &Node,
     caller: &Caller,
     account: &Account,
+    passage: Option<&Passage>,
     txn: TxnRequest,
 ) -> Result<TxnResponse, TxnError> {
     let memory = txn_memory::reserve_for_txn(node, account, &txn).await?;
-    let answer = permitted::txn(node, caller, txn).await?;
+    let answer = match passage {
+        Some(passage) => Box::pin(pass_on(passage.clone(), txn)).await?,
+        None => permitted::txn(node, caller, txn).await?,
+    };
     account.queue(memory, || answer.encoded_len());
     Ok(answer)
+}
+
+/// Sends one transaction of a replica's stream to a member.
+async fn pass_on(passage: Passage, txn: TxnRequest) -> Result<TxnResponse, TxnError> {
+    let mut member = KvClient::new(passage).max_decoding_message_size(MAX_MESSAGE_BYTES);
+    let answer = member.txn(txn).await;
+    answer
+        .map(Response::into_inner)
+        .map_err(|status| txn_error_of(&status))
 }
 
 impl KvService {

@@ -50,7 +50,9 @@ pub fn feature() -> Box<dyn Feature> {
 }
 
 static CALLS: &[Call] = &[
-    call("/calamus.v1.Kv/Txn", Data).counts_as(Traffic::Txns),
+    call("/calamus.v1.Kv/Txn", Data)
+        .passed_on()
+        .counts_as(Traffic::Txns),
     call("/calamus.v1.Kv/Get", Data)
         .reads()
         .counts_as(Traffic::Gets),
@@ -61,16 +63,18 @@ static CALLS: &[Call] = &[
     call("/calamus.v1.Kv/Scan", Data).stream().reads(),
     call("/calamus.v1.Kv/ListTrees", Data).reads(),
     call("/calamus.v1.Kv/DescribeTrees", Data).reads(),
-    call("/calamus.v1.Kv/OpenSession", Data),
-    call("/calamus.v1.Kv/CloseSession", Data),
-    call("/calamus.v1.Kv/Resolve", Data),
+    call("/calamus.v1.Kv/OpenSession", Data).passed_on(),
+    call("/calamus.v1.Kv/CloseSession", Data).passed_on(),
+    call("/calamus.v1.Kv/Resolve", Data).passed_on(),
     call("/calamus.v1.Ranges/Split", Data).reads(),
     call("/calamus.v1.Ranges/Count", Data).reads(),
     call("/calamus.v1.Values/List", Data).reads(),
-    call("/calamus.v1.Leases/Grant", Data),
-    call("/calamus.v1.Leases/Renew", Data),
-    call("/calamus.v1.Leases/Describe", Data).reads(),
-    call("/calamus.v1.Leases/Revoke", Data),
+    call("/calamus.v1.Leases/Grant", Data).passed_on(),
+    call("/calamus.v1.Leases/Renew", Data).passed_on(),
+    call("/calamus.v1.Leases/Describe", Data)
+        .passed_on()
+        .reads(),
+    call("/calamus.v1.Leases/Revoke", Data).passed_on(),
 ];
 
 /// The calls inside a `TxnStream` count as these.

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::{ReadError, TreeKind};
-use calamus_host::service::{Reply, consistency, reply, require_range};
+use calamus_host::service::{Reply, consistency, limit_age, reply, require_range};
 use calamus_proto::v1::ranges_server::Ranges;
 use calamus_proto::v1::{
     Consistency, CountRequest, CountResponse, Range, RemoveValues, SplitRequest, SplitResponse,
@@ -28,7 +28,8 @@ impl Ranges for KvService {
         reply(self.first_part(request.into_inner()).await)
     }
 
-    async fn count(&self, request: Request<CountRequest>) -> Reply<CountResponse> {
+    async fn count(&self, mut request: Request<CountRequest>) -> Reply<CountResponse> {
+        limit_age(&self.node, &mut request, |read| &mut read.consistency).await?;
         let CountRequest { tree, range, .. } = request.get_ref();
         require_range(&request, tree, range.as_ref())?;
         reply(self.count_keys(request.into_inner()).await)

@@ -21,6 +21,7 @@ use calamus_host::access::rights::{Action, Rights};
 use calamus_host::metrics::calls::{Ending, StreamMeter};
 use calamus_host::port::drain::{Drain, shutting_down};
 use calamus_host::port::limits::Ticket;
+use calamus_host::port::pass_on::Passage;
 use calamus_host::status;
 use calamus_memory::{Account, Reservation};
 use calamus_proto::STREAM_SLOTS;
@@ -62,6 +63,7 @@ pub fn start(
         ticket,
         meter,
         drain,
+        passage: request.extensions().get().cloned(),
     };
     let (responses, stream) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -84,6 +86,8 @@ struct StreamOwner {
     ticket: Option<Arc<Ticket>>,
     meter: Option<StreamMeter>,
     drain: Option<Drain>,
+    /// Set on a replica.
+    passage: Option<Passage>,
 }
 
 async fn serve(
@@ -218,6 +222,7 @@ async fn run<'a>(
         account,
         meter,
         drain,
+        passage,
         ..
     }: &StreamOwner,
     WaitingCall {
@@ -245,7 +250,7 @@ async fn run<'a>(
         // The client then closes the stream.
         Ok(_) if drain.as_ref().is_some_and(Drain::has_begun) => Err(shutting_down()),
         Ok(Some(stream_call::Request::Txn(txn))) => {
-            kv::run_txn(&service.node, caller, account, txn)
+            kv::run_txn(&service.node, caller, account, passage.as_ref(), txn)
                 .await
                 .map(stream_answer::Result::Txn)
         }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::ReadError;
-use calamus_host::service::{Reply, consistency, reply, require_range};
+use calamus_host::service::{Reply, consistency, limit_age, reply, require_range};
 use calamus_memory::{Account, FREE_BYTES, Reservation};
 use calamus_proto::v1::values_server::Values;
 use calamus_proto::v1::{KeyValues, ListValuesRequest, ListValuesResponse, ValuePlace};
@@ -25,7 +25,8 @@ const OVERHEAD_BYTES: usize = 32;
 
 #[tonic::async_trait]
 impl Values for KvService {
-    async fn list(&self, request: Request<ListValuesRequest>) -> Reply<ListValuesResponse> {
+    async fn list(&self, mut request: Request<ListValuesRequest>) -> Reply<ListValuesResponse> {
+        limit_age(&self.node, &mut request, |read| &mut read.consistency).await?;
         let ListValuesRequest { tree, keys, .. } = request.get_ref();
         require_range(&request, tree, keys.as_ref())?;
         let account = Account::of(&request);

@@ -310,7 +310,10 @@ impl Watcher {
             .await??;
         let mut reached = self.tip.reached();
         let begin = WatchBegin {
-            position: Some(position(self.node.engine(), place.through())),
+            position: Some(WatchPosition {
+                timeline: place.timeline().0,
+                ..position(self.node.engine(), place.through())
+            }),
             node: self.node.engine().identity().name,
             applied_txn: self.node.engine().applied().txn_id.0,
         };
@@ -570,7 +573,8 @@ fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPlace, StreamEnd>
     let same_database =
         after.database_id.is_empty() || after.database_id == engine.database_id().to_string();
     let same_timeline = after.timeline == 0 || after.timeline == timeline.0;
-    if same_database && same_timeline {
+    let is_kept = || engine.has_kept(Timeline(after.timeline), TxnId(after.txn_id));
+    if same_database && (same_timeline || is_kept()) {
         return engine
             .feed_after(TxnId(after.txn_id))
             .map_err(|error| of_feed(engine, error));

@@ -9,7 +9,7 @@ use std::task::Context;
 use calamus_proto::v1::Consistency;
 use calamus_proto::{ROUTING_METADATA, TOKEN_METADATA};
 use calamus_replication::error::{Outcome, TxnError, reason};
-use calamus_tls::Holder;
+use calamus_tls::{Certificate, Holder};
 use tokio::sync::futures::OwnedNotified;
 use tonic::codegen::http::HeaderMap;
 
@@ -29,11 +29,14 @@ pub enum Who {
     Node(Option<Arc<str>>),
     Certificate(Arc<str>),
     Token(Arc<Token>),
+    /// Only the calls of the relay admit it.
+    Replica(Arc<str>),
 }
 
-impl From<&Holder> for Who {
-    fn from(holder: &Holder) -> Who {
-        match holder {
+impl From<&Certificate> for Who {
+    fn from(certificate: &Certificate) -> Who {
+        match &certificate.holder {
+            holder if certificate.is_replica => Who::Replica(holder.name().into()),
             Holder::Node(name) => Who::Node(Some(name.as_str().into())),
             Holder::AnyNode => Who::Node(None),
             Holder::User(name) => Who::Certificate(name.as_str().into()),
@@ -49,6 +52,7 @@ impl Who {
             Who::Anonymous => ("", "nothing"),
             Who::Node(name) => (name.as_deref().unwrap_or(calamus_tls::NODE_MARK), "node"),
             Who::Certificate(name) => (name, "certificate"),
+            Who::Replica(name) => (name, "replica"),
             Who::Token(token) => (&token.claims.user, "token"),
         }
     }
@@ -61,6 +65,10 @@ pub fn client_address(address: SocketAddr) -> IpAddr {
         v4 => v4,
     }
 }
+
+/// Marks a client's call that a replica has passed on. The certificate of its connection is the
+/// replica's or the stand-by's, and does not count.
+pub const PASSED_ON_METADATA: &str = "calamus-passed-on";
 
 /// The reasons that count as a refusal in the audit log.
 const REFUSALS: [&str; 10] = [
@@ -361,7 +369,7 @@ impl State {
     fn needs_policy(&self) -> bool {
         let is_open = matches!(
             self.need,
-            Need::Nothing | Need::Tls | Need::Node | Need::Foreign
+            Need::Nothing | Need::Tls | Need::Node | Need::Relay | Need::Foreign
         );
         let may_reach_hidden_keys = self.access.ports.hides_etcd && self.need == Need::Data;
         let has_limits = self.access.tls.is_some() || may_reach_hidden_keys;
@@ -416,6 +424,7 @@ impl State {
     ) -> Result<Option<(&'a StoredUser, &'a Rights)>, TxnError> {
         let user = match &self.who {
             Who::Node(_) => return Ok(None),
+            Who::Replica(_) => return Err(only_follows()),
             _ if self.access.ports.hides_etcd => return Ok(Some((&UNKNOWN.0, &UNKNOWN.1))),
             Who::Anonymous if self.may_be_anonymous(policy) => return Ok(None),
             Who::Anonymous => {
@@ -461,6 +470,11 @@ fn unknown_user(name: &str) -> TxnError {
         "the certificate names {name:?}, who is not a user; `calamus user add` creates one"
     );
     TxnError::invalid(reason::UNKNOWN_USER, text)
+}
+
+pub(super) fn only_follows() -> TxnError {
+    let text = "a replica's certificate allows following a cluster, and nothing else; use a user's certificate or a token";
+    TxnError::invalid(reason::PERMISSION_DENIED, text)
 }
 
 fn etcd_is_hidden() -> TxnError {
@@ -516,6 +530,11 @@ fn identify(
             return Err(TxnError::invalid(reason::BAD_CERTIFICATE, text));
         }
         Proof::NoCertificate => Who::Anonymous,
+        Proof::Certificate { .. } if headers.contains_key(PASSED_ON_METADATA) => Who::Anonymous,
+        Proof::Certificate {
+            who: Who::Replica(_),
+            ..
+        } if call.need != Need::Relay => return Err(only_follows()),
         Proof::Certificate { who, .. } => who.clone(),
         Proof::Client { user, .. } => user.clone().map_or(Who::Anonymous, Who::Certificate),
     };
@@ -525,12 +544,18 @@ fn identify(
             reason::NOT_A_NODE,
             "only a node's certificate may make this call",
         )),
+        (Need::Relay, _) if !matches!(by_certificate, Who::Node(_) | Who::Replica(_)) => {
+            Err(TxnError::invalid(
+                reason::NOT_A_NODE,
+                "only a node's or a replica's certificate may make this call",
+            ))
+        }
         (Need::Foreign, _) => {
             let token = foreign_token_of(headers)
                 .and_then(|token| access.token(&[b"Bearer ", token].concat()).ok());
             Ok(token.map_or(by_certificate, Who::Token))
         }
-        (Need::Node | Need::Tls, _) | (_, None) => Ok(by_certificate),
+        (Need::Node | Need::Relay | Need::Tls, _) | (_, None) => Ok(by_certificate),
         (_, Some(header)) => access.token(header.as_bytes()).map(Who::Token),
     }
 }

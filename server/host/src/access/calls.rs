@@ -33,6 +33,8 @@ pub enum Need {
     Right(Privilege),
     /// A node's certificate.
     Node,
+    /// A node's or a replica's certificate. The handler then checks that it is not revoked.
+    Relay,
     /// Only TLS. The handler then checks the user, and answers by the rules of its [`ForeignApi`].
     Foreign,
 }
@@ -94,6 +96,7 @@ pub struct Call {
     pub serves_routing: bool,
     pub is_about_users: bool,
     pub changes_users: bool,
+    pub is_passed_on: bool,
 }
 
 /// A call with one request and one answer. `path` is `/PACKAGE.SERVICE/METHOD`.
@@ -114,6 +117,7 @@ pub const fn call(path: &'static str, need: Need) -> Call {
         serves_routing: false,
         is_about_users: false,
         changes_users: false,
+        is_passed_on: false,
     }
 }
 
@@ -206,6 +210,14 @@ impl Call {
         }
     }
 
+    /// A replica passes it on to a member, as a call of the same client.
+    pub const fn passed_on(self) -> Call {
+        Call {
+            is_passed_on: true,
+            ..self
+        }
+    }
+
     /// Its requests have lists within their lists.
     pub const fn shaped(self, shape: &'static Shape) -> Call {
         Call { shape, ..self }
@@ -270,6 +282,13 @@ static HOST_CALLS: &[Call] = &[
     call("/calamus.raft.v1.Raft/Pulse", Need::Node).open_stream(),
     call("/calamus.raft.v1.Raft/InstallSnapshot", Need::Node).stream(),
     call("/calamus.raft.v1.Raft/Seed", Need::Node).stream(),
+    call("/calamus.relay.v1.Relay/Identify", Need::Relay),
+    call("/calamus.relay.v1.Relay/Follow", Need::Relay)
+        .open_stream()
+        .endless_requests(),
+    call("/calamus.relay.v1.Relay/Seed", Need::Relay).open_stream(),
+    call("/calamus.relay.v1.Relay/Gossip", Need::Relay),
+    call("/calamus.relay.v1.Relay/Fence", Need::Node),
     call("/grpc.health.v1.Health/Check", Need::Nothing),
     call("/grpc.health.v1.Health/Watch", Need::Nothing).open_stream(),
     call(

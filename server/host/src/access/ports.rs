@@ -40,7 +40,7 @@
 
 use std::sync::Arc;
 
-use calamus_tls::{Dialer, Duty, Protocols, Rules, Tls};
+use calamus_tls::{Dialer, Duty, FileError, Files, Protocols, Rules, Tls};
 use tracing::warn;
 
 use crate::config::etcd_tls::{items, misfit};
@@ -285,6 +285,25 @@ impl Ports {
     }
 }
 
+/// Loads the files of `--certs`. A replica also calls other replicas, and checks their host names.
+fn load_marked(files: Files, rules: Rules) -> Result<Tls, FileError> {
+    let refusal = match Tls::load_for(files.clone(), Duty::Node, rules.clone()) {
+        Ok(tls) => return Ok(tls),
+        Err(refusal) => refusal,
+    };
+    match Tls::load_for(files, Duty::Peer, rules) {
+        Ok(tls)
+            if tls
+                .current()
+                .certificate()
+                .is_some_and(|own| own.is_replica) =>
+        {
+            Ok(tls)
+        }
+        _ => Err(refusal),
+    }
+}
+
 fn own_door(
     config: &ServeConfig,
     protocols: &Protocols,
@@ -305,7 +324,7 @@ fn own_door(
             )
         }
         (None, None) => Ok(Door::Open),
-        (Some(files), None) => Ok(Door::Marked(Tls::load_for(files, Duty::Node, rules)?)),
+        (Some(files), None) => Ok(Door::Marked(load_marked(files, rules)?)),
         (None, Some(files)) => {
             let tls = Tls::load_for(files, Duty::Peer, rules)?;
             if flags.peer_trusted_ca_file.is_none() {

@@ -8,7 +8,7 @@ use calamus_replication::error::{TxnError, reason};
 use calamus_tls::Tls;
 use calamus_tls::rustls::pki_types::CertificateDer;
 
-use super::caller::Who;
+use super::caller::{Who, only_follows};
 use super::ports::{ClientDoor, Door, PeerDoor};
 
 /// The certificates that a client has presented, its own first.
@@ -91,7 +91,7 @@ impl Proof {
             (Door::Marked(_), Some(chain)) if chain.is_empty() => Proof::NoCertificate,
             (Door::Marked(tls), Some(chain)) => match Checked::new(tls, chain) {
                 Ok(checked) => Proof::Certificate {
-                    who: Who::from(&checked.certificate.holder),
+                    who: Who::from(&checked.certificate),
                     checked,
                 },
                 Err(why) => Proof::BadCertificate(why),
@@ -163,6 +163,9 @@ fn at_client_port(door: &ClientDoor, chain: Option<Chain>) -> Proof {
 }
 
 fn as_client(door: &ClientDoor, checked: Checked) -> Proof {
+    if checked.certificate.is_replica {
+        return Proof::Barred(only_follows());
+    }
     let user = door
         .names_users
         .then(|| checked.certificate.holder.name().into());
@@ -198,6 +201,10 @@ async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
             certificate.host_list()
         );
         return barred(reason::BAD_CERTIFICATE, why);
+    }
+    if certificate.is_replica {
+        let who = Who::from(certificate);
+        return Proof::Certificate { who, checked };
     }
     if let Some(clients) = &door.clients
         && let Some(client_tls) = &clients.tls

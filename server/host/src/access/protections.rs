@@ -21,7 +21,7 @@ use crate::config::ServeConfig;
 use crate::config::etcd_tls::items;
 use crate::failure::Failure;
 use crate::places::targets::Targets;
-use crate::small_file;
+use calamus_engine::small_file;
 
 const FILE: &str = "protections";
 /// The name of a backup target follows each of these.

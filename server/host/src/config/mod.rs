@@ -14,6 +14,7 @@ pub mod file;
 pub mod flags;
 pub mod memory;
 pub mod overrides;
+pub mod replica;
 pub mod security;
 mod seed_source;
 mod sizes;
@@ -303,6 +304,8 @@ pub struct ServeConfig {
     pub security: SecurityConfig,
     #[command(flatten)]
     pub etcd: etcd_tls::EtcdPortFlags,
+    #[command(flatten)]
+    pub replica: replica::ReplicaConfig,
     /// All flags as they were parsed, those of the features too.
     #[arg(skip)]
     matches: ArgMatches,

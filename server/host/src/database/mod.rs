@@ -22,6 +22,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use calamus_proto::v1::Setting;
+use calamus_relay::follow::Follower;
+use calamus_relay::serve::Relay;
 use calamus_replication::{Leadership, Node};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -40,7 +42,7 @@ use crate::seeding::SeedPreference;
 /// One node of one replicated database, as its features see it.
 pub struct Database {
     pub host: Arc<Host>,
-    /// The replica. It also has the clock that the members agree on, and its credentials.
+    /// The member or replica. It also has the clock that the members agree on, and its credentials.
     pub node: Node,
     /// The users, their rights, and the audit log.
     pub access: Arc<Access>,
@@ -57,6 +59,7 @@ pub struct Database {
     pub not_ready: Arc<Mutex<Option<String>>>,
     /// It is set once, when all features have started.
     of_features: OnceLock<OfFeatures>,
+    relay: OnceLock<Arc<Relay>>,
     began: Instant,
     began_micros: u64,
     leaders_seen: AtomicU64,
@@ -95,6 +98,7 @@ impl Database {
             console,
             not_ready: Arc::default(),
             of_features: OnceLock::new(),
+            relay: OnceLock::new(),
             began: Instant::now(),
             began_micros: node.wall_clock().micros(),
             leaders_seen: AtomicU64::new(0),
@@ -113,6 +117,20 @@ impl Database {
             self.of_features.set(of_features).is_ok(),
             "the features start once"
         );
+    }
+
+    pub(crate) fn set_relay(&self, relay: Arc<Relay>) {
+        assert!(self.relay.set(relay).is_ok(), "a node starts once");
+    }
+
+    /// What feeds replicas. A program that embeds only the services has none.
+    pub fn relay(&self) -> Option<&Arc<Relay>> {
+        self.relay.get()
+    }
+
+    /// What feeds this node, if it is a replica.
+    pub fn follower(&self) -> Option<&Arc<Follower>> {
+        self.relay()?.follower()
     }
 
     /// The reports of all features.

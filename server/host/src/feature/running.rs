@@ -76,7 +76,7 @@ pub struct Assembled {
 }
 
 impl Assembled {
-    /// Starts the features, and adds the host's own services: Raft, health and reflection.
+    /// Starts the features, and adds the host's own services: Raft, relay, health and reflection.
     pub async fn start(
         database: &Arc<Database>,
         features: Vec<Box<dyn Feature>>,
@@ -89,7 +89,12 @@ impl Assembled {
         let (reporter, health_server) = tonic_health::server::health_reporter();
         let services = public_services(database);
         let health = Health::new(reporter, &services, database.not_ready.clone()).await;
-        running.serve(database.node.raft_server());
+        if !database.node.is_replica() {
+            running.serve(database.node.raft_server());
+        }
+        if let Some(relay) = database.relay() {
+            running.serve(relay.server());
+        }
         running.serve(health_server);
         running.serve(reflection::v1());
         running.serve(reflection::v1alpha());

@@ -14,7 +14,8 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use calamus_memory::Account;
-use calamus_proto::{AFTER_TERM_METADATA, CLUSTER_METADATA};
+use calamus_proto::{AFTER_TERM_METADATA, CLUSTER_METADATA, ERA_METADATA, era_of};
+use calamus_relay::serve::CertifiedReplica;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::node::service::CertifiedName;
 use pin_project_lite::pin_project;
@@ -27,6 +28,7 @@ use super::bodies::{Admitted, RequestBody, ResponseBody};
 use super::connections::{Connection, InFlight};
 use super::handshake::{Origin, cut_soon};
 use super::limits::{CallKind, Limits};
+use super::pass_on::{Passage, WayUp, check_rights_are_recent};
 use crate::access::Caller;
 use crate::access::caller::{Who, client_address};
 use crate::access::calls::{Call, ForeignApi, Need};
@@ -50,6 +52,8 @@ struct Gate {
     database: Arc<Database>,
     limits: Arc<Limits>,
     port: Port,
+    /// Set on a replica.
+    way_up: Option<Arc<WayUp>>,
 }
 
 /// What a port serves.
@@ -70,6 +74,7 @@ impl<S> Admission<S> {
                 database: database.clone(),
                 limits,
                 port,
+                way_up: WayUp::of(database),
             }),
         }
     }
@@ -136,6 +141,9 @@ impl Gate {
             return Err(rejection);
         }
 
+        self.check_era(request.headers())?;
+        check_rights_are_recent(&self.database, call, &caller)
+            .map_err(|error| of_txn_error(&error))?;
         let ticket = if is_peer {
             None
         } else {
@@ -166,6 +174,31 @@ impl Gate {
         })
     }
 
+    /// Rejects a caller that has seen a forced promotion of which this node has not heard.
+    fn check_era(&self, headers: &HeaderMap) -> Result<(), Status> {
+        let Some(value) = headers.get(ERA_METADATA) else {
+            return Ok(());
+        };
+        let Ok(seen) = value.to_str().unwrap_or_default().parse::<u64>() else {
+            return Err(Status::invalid_argument(format!(
+                "the metadata {ERA_METADATA} is not a number"
+            )));
+        };
+        let last = self
+            .database
+            .node
+            .engine()
+            .log_state()
+            .last
+            .unwrap_or_default();
+        if seen <= era_of(last.term.0) {
+            return Ok(());
+        }
+        let text = "a stand-by has taken over, and this node has not followed it yet; nothing was changed; use the promoted site";
+        let detail = TxnError::invalid(reason::OTHER_CLUSTER, text).to_detail();
+        Err(status::with_detail(Code::FailedPrecondition, detail))
+    }
+
     /// Gives the handler what it needs of the admission, and counts the bytes of the request.
     fn prepare(&self, mut request: Request<Body>, admitted: &Admitted) -> Request<Body> {
         if admitted.account.is_limited() {
@@ -179,6 +212,17 @@ impl Gate {
             dialect.identify(admitted.call, &admitted.caller, from, &mut request);
         } else if admitted.caller.is_active() {
             request.extensions_mut().insert(admitted.caller.clone());
+        }
+        if let Some(way) = &self.way_up
+            && (admitted.call.is_passed_on || admitted.call.drains_itself)
+        {
+            let passage = Passage::new(way, admitted.call, &admitted.caller, request.headers());
+            request.extensions_mut().insert(passage);
+        }
+        if let Who::Replica(name) = admitted.caller.who() {
+            request
+                .extensions_mut()
+                .insert(CertifiedReplica(name.clone()));
         }
         if admitted.call.has_endless_requests {
             return request;

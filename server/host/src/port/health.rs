@@ -13,6 +13,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_relay::follow::Follower;
 use calamus_replication::Node;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -75,6 +76,25 @@ impl Health {
         };
         for name in self.names.iter() {
             self.reporter.set_service_status(name, status).await;
+        }
+    }
+
+    /// The background task of a replica, which serves while it is current. A delayed one never does,
+    /// so that no load balancer sends it a reader.
+    pub(crate) async fn monitor_replica(&self, node: &Node, follower: &Follower) -> Infallible {
+        loop {
+            let not_ready = if follower.is_delayed() {
+                Some("this replica lags on purpose")
+            } else if follower.status().is_current {
+                None
+            } else {
+                Some("this replica is not current; `calamus replica status` says why")
+            };
+            let has_changed = self.not_ready.lock().as_deref() != not_ready;
+            if has_changed {
+                self.report(not_ready).await;
+            }
+            node.next_tick(Duration::from_secs(1)).await;
         }
     }
 

@@ -7,7 +7,7 @@
 //! front         tells gRPC from pages: `pages`, `probes`, `gateway`
 //! resume        ends a call so that its client resumes it
 //! admission     checks the call, its caller and its `limits`; `bodies` count its bytes
-//! router        hands it to its service
+//! router        hands it to its service, or on a replica to a member: `pass_on`
 //! ```
 //!
 //! `listeners` and `metrics_listener` bind the addresses besides the node's own, and `health`
@@ -29,6 +29,7 @@ pub mod limits;
 pub mod listeners;
 pub mod metrics_listener;
 mod pages;
+pub mod pass_on;
 mod probes;
 mod resume;
 pub mod router;

@@ -14,6 +14,8 @@ use tonic::server::NamedService;
 use tonic::service::Routes;
 use tower::Service;
 
+use super::pass_on::Passage;
+
 type Answer = BoxFuture<Response<Body>, Infallible>;
 
 /// A service that gets its calls without the router.
@@ -80,6 +82,11 @@ impl Service<Request<Body>> for Router {
     }
 
     fn call(&mut self, request: Request<Body>) -> Answer {
+        if let Some(passage) = request.extensions().get::<Passage>()
+            && passage.call.is_passed_on
+        {
+            return passage.clone().call(request);
+        }
         for shortcut in self.shortcuts.iter() {
             if request.uri().path().starts_with(&shortcut.prefix) {
                 return (shortcut.call)(request);

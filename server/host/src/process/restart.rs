@@ -304,6 +304,17 @@ fn start(before: Restarts, damage: Option<&LastingDamage>) -> Failure {
     ])
 }
 
+/// Restarts a node that has recorded a change of its role. Returns only on failure.
+pub fn in_new_role() -> Failure {
+    start(
+        Restarts {
+            times: 1,
+            failed: 0,
+        },
+        None,
+    )
+}
+
 /// Repeats the first start of a node that has given up its empty database. Returns only on failure.
 pub fn start_over() -> Failure {
     replace_process(&[(OVER_VARIABLE, "1")])

@@ -1,10 +1,12 @@
-//! Makes the local node a ready member of its cluster, and restarts it if its consensus stops.
+//! Makes the local node a ready member or replica, and restarts it if it stops by itself.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use calamus_disk::Disk;
 use calamus_proto::v1::Aim;
+use calamus_relay::follow::Follower;
 use calamus_replication::{Leadership, Node, NodeError};
 use tracing::{error, info, warn};
 
@@ -23,6 +25,8 @@ const READY_LIMIT: Duration = Duration::from_secs(10);
 /// Makes the local node a ready member of its cluster, and then monitors it.
 pub(super) struct LocalMember<'a> {
     pub node: &'a Node,
+    /// Set on a replica.
+    pub follower: Option<&'a Arc<Follower>>,
     pub disk: &'a Arc<dyn Disk>,
     pub config: &'a ServeConfig,
     pub health: &'a Health,
@@ -33,6 +37,9 @@ pub(super) struct LocalMember<'a> {
 impl LocalMember<'_> {
     /// Returns only if the node cannot continue.
     pub async fn run(self, first_start: Option<FirstStart>) -> Result<(), Failure> {
+        if let Some(follower) = self.follower {
+            return self.run_replica(follower).await;
+        }
         if let Some(first_start) = &first_start {
             self.bootstrap_or_join(first_start).await?;
             FirstStart::remove(&**self.disk, &self.config.dir).map_err(|error| {
@@ -49,6 +56,36 @@ impl LocalMember<'_> {
             ended = self.become_ready() => ended,
             never = address::keep_known(self.node) => match never {},
             never = cluster_file::keep_updated(self.node, self.disk, dir) => match never {},
+        }
+    }
+
+    /// A replica that has ever been current starts without its cluster.
+    async fn run_replica(&self, follower: &Follower) -> Result<(), Failure> {
+        let mut leadership = self.node.leadership();
+        let has_data = tokio::select! {
+            () = follower.was_current() => true,
+            _ = leadership.wait_for(|now| matches!(now, Leadership::Stopped { .. })) => false,
+        };
+        if has_data {
+            self.access.set_ready();
+            notify::ready();
+            info!("ready");
+            output::say(&format!(
+                "calamus: {} is ready as a replica",
+                follower.status().name
+            ));
+        }
+        self.monitor().await
+    }
+
+    async fn keep_health_current(&self) -> Infallible {
+        match self.follower {
+            Some(follower) => self.health.monitor_replica(self.node, follower).await,
+            None => {
+                self.health
+                    .monitor(self.node, self.config.election_timeout().end)
+                    .await
+            }
         }
     }
 
@@ -100,13 +137,13 @@ impl LocalMember<'_> {
     async fn monitor(&self) -> Result<(), Failure> {
         let mut leadership = self.node.leadership();
         let stopped = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. }));
-        let longest_timeout = self.config.election_timeout().end;
+
         let why = tokio::select! {
             stopped = stopped => match stopped.as_deref() {
                 Ok(Leadership::Stopped { why }) => why.clone(),
                 _ => "its task has ended".to_owned(),
             },
-            never = self.health.monitor(self.node, longest_timeout) => match never {},
+            never = self.keep_health_current() => match never {},
         };
         error!(
             why,

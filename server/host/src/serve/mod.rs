@@ -17,11 +17,14 @@
 //! 5. The node stops and closes its files.
 //! 6. The connections of the peers close.
 //!
+//! A node that has recorded a new role shuts down in the same way, and then restarts (`replica.rs`).
+//!
 //! If the consensus stops, for example after a failed sync, the node logs that once. It keeps
 //! serving local reads and handling signals until it can restart (`process/restart.rs`).
 
 mod member;
 mod reload;
+mod replica;
 mod start;
 
 use std::convert::Infallible;
@@ -48,8 +51,8 @@ use crate::port::health::Health;
 use crate::port::{Servers, handshake};
 use crate::process::signals::ShutdownSignals;
 use crate::process::{huge_pages, log, parent, restart};
-use crate::small_file;
 use crate::startup::{self, PID_FILE};
+use calamus_engine::small_file;
 
 /// The minimum time between leadership transfers caused by a lack of descriptors. All nodes may
 /// have the same problem.
@@ -134,6 +137,10 @@ async fn run_node(
     drain.stop();
     let _ = tokio::time::timeout(DRAIN, join_all(started.serving)).await;
     database.access.audit().flush();
+    // Without a failure or a signal, only a change of role ends a node.
+    if result.is_ok() && !signals.received {
+        return Err(restart::in_new_role());
+    }
     result
 }
 
@@ -155,8 +162,10 @@ async fn run_until_shutdown(
         config,
         ..
     } = &**database;
+    let relay = database.relay().expect("the start has set it");
     let member = LocalMember {
         node,
+        follower: relay.follower(),
         disk: &started.disk,
         config,
         health: &started.health,
@@ -181,14 +190,18 @@ async fn run_until_shutdown(
         count_leaders.boxed_local(),
         reload::on_signal(&reloads, database, features, &started.set_targets).boxed_local(),
         lead_only_while_reachable(node, connections).boxed_local(),
-        clock::follow_majority(node, &started.clock).boxed_local(),
+        relay.run().boxed_local(),
         certificates::keep_current(access.ports(), node.engine(), cut_distrusted).boxed_local(),
     ]);
+    if !node.is_replica() {
+        tasks.push(clock::follow_majority(node, &started.clock).boxed_local());
+    }
     let hand_over = tokio::select! {
         failed = Box::pin(member.run(started.first_start.take())) => return failed,
         failure = access.keep_current() => return Err(failure),
         Some(never) = tasks.next() => match never {},
         hand_over = signals.next() => hand_over,
+        () = relay.must_restart() => false,
     };
     drop(tasks);
 

@@ -5,6 +5,8 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, file_system_limits};
 use calamus_engine::replica::Engine;
+use calamus_relay::follow::Follower;
+use calamus_relay::serve::{Relay, SeedLimits};
 use calamus_replication::layer::Layers;
 use calamus_replication::leader::merger::MergerOptions;
 use calamus_replication::{Node, NodeConfig as ReplicationConfig, NodeError};
@@ -13,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
-use super::reload;
+use super::{reload, replica};
 use crate::access::ports::Ports;
 use crate::access::protections::Protections;
 use crate::access::{Access, Audit, certificates};
@@ -36,9 +38,9 @@ use crate::port::router::Router;
 use crate::port::{Servers, listeners};
 use crate::process::output;
 use crate::seeding::SeedPreference;
-use crate::small_file;
 use crate::startup::first_start::FirstStart;
-use crate::startup::{Opened, PID_FILE};
+use crate::startup::{self, Opened, PID_FILE};
+use calamus_engine::small_file;
 
 /// A node whose settings are checked, and whose directory is still untouched.
 pub(super) struct Prepared {
@@ -90,6 +92,8 @@ pub(super) async fn prepare(
         Some(disk) => Arc::clone(disk),
         None => faults::from_environment(gate)?,
     };
+    startup::replica::decide(&mut config, &disk)?;
+    startup::replica::check_certificate(&config, &ports)?;
     let protections = Protections::check(&*disk, &config, &ports, &targets)?;
 
     let features = features.create();
@@ -120,14 +124,14 @@ impl Prepared {
             disk,
             engine,
             listening,
-            first_start,
+            mut first_start,
         } = opened;
         if let Err(failure) = self.claim_directory(&engine) {
             engine.close();
             return Err(failure);
         }
         let name = engine.identity().name;
-        let config = self.config;
+        let mut config = self.config;
 
         let mut layers = Layers::default();
         for feature in &mut self.features {
@@ -135,7 +139,10 @@ impl Prepared {
             layers = feature.layers(layers, &config);
         }
         let clock = AgreedClock::default();
-        let node = start_node(engine, &config, &clock, layers).await?;
+        let has_new_role = replica::change_role(&mut config, &disk, &engine, &layers)?;
+        let follower = replica::follow(&config, &disk, &engine, &layers, &self.targets)?;
+        let node = start_node(engine, &config, &clock, layers, follower.clone()).await?;
+        let relay = relay_of(&node, follower, &config, &disk);
 
         let bound = listening.socket.local_addr();
         let beyond_loopback = bound.is_ok_and(|bound| !bound.ip().to_canonical().is_loopback());
@@ -146,12 +153,19 @@ impl Prepared {
             &config.security,
             beyond_loopback,
         );
+        if has_new_role {
+            // It has been current in its former role, and so knows the users.
+            access.set_ready();
+            first_start = None;
+        }
         if access.status().exposed {
             warn!("{EXPOSED}");
         }
         let (set_targets, targets) = watch::channel(self.targets);
         let seeding = SeedPreference::following(disk.clone(), &config.dir, targets.clone());
-        seeding.at_start(&node, config.seed_from.as_ref())?;
+        if !node.is_replica() {
+            seeding.at_start(&node, config.seed_from.as_ref())?;
+        }
 
         let limits = Limits::new(&config);
         let counted = self.connections.clone();
@@ -176,6 +190,7 @@ impl Prepared {
             calls,
             console,
         );
+        database.set_relay(relay);
         reload::apply_at_start(&database);
         let assembled = Assembled::start(&database, self.features).await?;
         self.probed.database.get_or_init(|| database.clone());
@@ -239,11 +254,30 @@ fn write_pid(disk: &dyn Disk, config: &ServeConfig) -> Result<(), Failure> {
     })
 }
 
+fn relay_of(
+    node: &Node,
+    follower: Option<Arc<Follower>>,
+    config: &ServeConfig,
+    disk: &Arc<dyn Disk>,
+) -> Arc<Relay> {
+    let limits = SeedLimits {
+        bytes_per_second: u64::from(config.seed_mib_s) << 20,
+        hold_bytes: u64::from(config.seed_hold_mib) << 20,
+    };
+    Relay::new(
+        node,
+        follower,
+        startup::replica::directory_of(config, disk),
+        limits,
+    )
+}
+
 async fn start_node(
     engine: Engine,
     config: &ServeConfig,
     clock: &AgreedClock,
     layers: Layers,
+    follower: Option<Arc<Follower>>,
 ) -> Result<Node, Failure> {
     let replication = ReplicationConfig {
         election_timeout: config.election_timeout(),
@@ -260,7 +294,10 @@ async fn start_node(
         },
         ..ReplicationConfig::default()
     };
-    let started = Node::start_with_layers(engine, replication, layers).await;
+    let started = match follower {
+        Some(follower) => Node::start_outside(engine, replication, layers, follower),
+        None => Node::start_with_layers(engine, replication, layers).await,
+    };
     started.map_err(|error| {
         let next = match error {
             NodeError::RolledBack(_) => {

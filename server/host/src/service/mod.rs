@@ -15,6 +15,7 @@ pub mod owners;
 pub mod read_pool;
 
 use calamus_proto::v1::{Consistency, Range};
+use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use tonic::{Request, Response, Status};
 
@@ -37,6 +38,19 @@ pub fn consistency(number: i32) -> Result<Consistency, TxnError> {
     let message =
         || format!("there is no consistency number {number}; 0 is linearizable, 1 is local");
     Consistency::try_from(number).map_err(|_| TxnError::invalid(reason::BAD_OPERATION, message()))
+}
+
+/// Makes a read local once the node is as recent as the request's limit of age, if it has one.
+pub async fn limit_age<T>(
+    node: &Node,
+    request: &mut Request<T>,
+    consistency: fn(&mut T) -> &mut i32,
+) -> Result<(), Status> {
+    let is_met = node.meet_age_limit(request.metadata()).await;
+    if is_met.map_err(|error| of_txn_error(&error))? {
+        *consistency(request.get_mut()) = Consistency::Local.into();
+    }
+    Ok(())
 }
 
 /// Checks a read now, and again before each message of its answer.

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::refill;
-use crate::small_file;
+use calamus_engine::small_file;
 
 /// The name of the file.
 pub const FILE: &str = "cluster";

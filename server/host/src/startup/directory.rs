@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use super::first_start::{self, FirstStartFile};
 use super::{cluster_file, refill};
 use crate::failure::Failure;
-use crate::small_file;
+use calamus_engine::small_file;
 
 pub enum DirectoryState {
     /// The directory holds a database.
@@ -35,11 +35,12 @@ pub enum DirectoryState {
 
 /// Files that an interrupted start can leave in an otherwise empty directory, and etcd's data
 /// before its import.
-const HARMLESS: [&str; 6] = [
+const HARMLESS: [&str; 7] = [
     "lock",
     "pid",
     "first-start.new",
     "cluster.new",
+    "role.new",
     "setting-aside.new",
     ETCD_SET_ASIDE,
 ];

@@ -72,7 +72,8 @@ async fn check_and_listen(
     });
     let hosts = hosts(config, unfinished);
     // In a founding, the others may still propose another cluster.
-    if !hosts.is_empty() && super::founding::under_way(config, &**disk).is_none() {
+    let is_member = config.replica.memory.is_none() && config.replica.change.is_none();
+    if is_member && !hosts.is_empty() && super::founding::under_way(config, &**disk).is_none() {
         // A node that resumes its first start with only --dir may already be a member, so it needs
         // no response.
         let must_answer = !config.hosts().is_empty() && first_start.is_some();
@@ -84,7 +85,7 @@ async fn check_and_listen(
             found.how = How::Join(host);
         }
     }
-    if first_start.is_none() && config.bootstrap {
+    if is_member && first_start.is_none() && config.bootstrap {
         info!("the node is a member already: --bootstrap has no effect");
     }
 

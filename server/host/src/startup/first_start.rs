@@ -12,7 +12,7 @@ use calamus_disk::error::StorageError;
 use serde::{Deserialize, Serialize};
 
 use crate::config::JoinAs;
-use crate::small_file;
+use calamus_engine::small_file;
 
 /// The name of the file.
 pub const FILE: &str = "first-start";

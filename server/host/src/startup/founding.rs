@@ -54,7 +54,7 @@ use crate::config::as_etcd::AsEtcd;
 use crate::failure::Failure;
 use crate::peer::Peers;
 use crate::process::{log, restart};
-use crate::small_file;
+use calamus_engine::small_file;
 
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long a proposer with a majority waits for the rest.

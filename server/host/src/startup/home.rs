@@ -31,7 +31,7 @@ use calamus_disk::error::StorageError;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::small_file;
+use calamus_engine::small_file;
 
 /// The name of the file.
 pub const FILE: &str = "home";

@@ -13,6 +13,8 @@
 //! - **A database that is too damaged to open** (`refill.rs`): if the peers can seed the node, set
 //!   the files aside and continue with no database.
 //!
+//! A replica has steps of its own ([`replica`]).
+//!
 //! With etcd's `--initial-cluster`, `initial.rs` chooses the way into the cluster, and
 //! `founding.rs` founds one together with other new nodes. A node that joins takes the place of an
 //! unstarted member at its address (`claim.rs`).
@@ -31,6 +33,7 @@ pub mod join;
 pub mod listen;
 mod open_error;
 pub mod refill;
+pub mod replica;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -52,7 +55,7 @@ use tracing::info;
 use crate::config::{Endpoint, NodeConfig, ServeConfig, faults};
 use crate::failure::{Exit, Failure};
 use crate::process::restart::LastingDamage;
-use crate::small_file;
+use calamus_engine::small_file;
 
 /// The file in the node's directory that holds the process id while the node runs.
 pub const PID_FILE: &str = "pid";
@@ -60,6 +63,9 @@ pub const PID_FILE: &str = "pid";
 /// The space kept free for the small files that a start writes. A full disk must not prevent a
 /// start.
 const SMALL_FILES_BYTES: u64 = 64 << 10;
+
+/// A replica's cache of recent frames. No commit waits for a child that must be fed from the disk.
+const REPLICA_CACHE_BYTES: usize = 2 << 20;
 
 /// A node's open database and listening socket.
 pub struct Opened {
@@ -77,6 +83,9 @@ pub struct Opened {
 pub async fn open(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
     directory::must_be_writable(&config.dir)?;
     exposure::warn_if_open(&config.dir);
+    if let Some(memory) = &config.replica.memory {
+        return replica::open(config, disk, memory).await;
+    }
 
     if let Some(damage) = known_damage(config, &*disk) {
         refill::try_to_begin(config, &*disk, &damage).await;
@@ -137,6 +146,10 @@ fn options(config: &ServeConfig) -> Result<EngineOptions, Failure> {
     options.scrub_pass = Duration::from_secs(config.scrub_pass_s.into());
     options.split_percent = faults::split_percent().unwrap_or(options.split_percent);
     options.fail_points = FailPoints::from_environment();
+    if let Some(memory) = &config.replica.memory {
+        options.applies_at_open = memory.delay_seconds == 0;
+        options.journal.cache_bytes = REPLICA_CACHE_BYTES;
+    }
     if let Some(adjust) = &config.overrides.adjust_engine {
         adjust(&mut options);
     }

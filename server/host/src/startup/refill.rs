@@ -66,7 +66,7 @@ use crate::config::ServeConfig;
 use crate::failure::Failure;
 use crate::peer::Peers;
 use crate::process::restart::{LastingDamage, RefillCause};
-use crate::small_file;
+use calamus_engine::small_file;
 
 /// The marker file that exists while files are being set aside.
 const MARK: &str = "setting-aside";

@@ -18,6 +18,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::{PASSWORD, Secure, reason, role};
+use crate::common::{run_ok, text};
 
 fn all_paths() -> Vec<String> {
     let sets = [
@@ -208,7 +209,11 @@ fn needs(path: &str) -> &'static str {
         ("Cluster" | "Monitor", _) => "membership",
         ("Backup", _) => "backup",
         ("Auth", _) => "users",
-        ("Raft", _) => "node",
+        ("Raft", _) | ("Relay", "Fence") => "node",
+        ("Relay", _) => "relay",
+        ("Replicas", "List") => "status",
+        ("Replicas", "Hold" | "ExportLost") => "backup",
+        ("Replicas", _) => "membership",
         _ => panic!("who may call {path}?"),
     }
 }
@@ -220,10 +225,18 @@ fn expected(caller: &str, path: &str) -> Option<(&'static str, &'static str)> {
         ("plain", _) => ("tls_required", "requires TLS"),
         ("foreign" | "foreign node", _) => ("bad_certificate", "not a trusted authority"),
         ("expired" | "expired node", _) => ("bad_certificate", "expired on"),
-        ("n1", "node") => ("", "\"n1\" does not speak for the node \"n2\""),
+        ("replica", "relay") => return None,
+        ("revoked", "relay") => ("", "is revoked"),
+        ("replica" | "revoked", _) => (
+            "permission_denied",
+            "allows following a cluster, and nothing else",
+        ),
+        ("n1", "node") if !path.ends_with("/Fence") => {
+            ("", "\"n1\" does not speak for the node \"n2\"")
+        }
         ("n1", _) if path.ends_with("/Add") => ("permission_denied", "does not speak for"),
         ("n1", _) | (_, "tls") => return None,
-        (_, "node") => ("not_a_node", "only a node"),
+        (_, "node" | "relay") => ("not_a_node", "only a node"),
         ("anonymous", _) => ("not_signed_in", "certificate or a token"),
         ("stranger", _) => ("unknown_user", "not a user"),
         ("forger", _) => ("bad_token", "sign in again"),
@@ -327,6 +340,29 @@ async fn every_call_refuses_every_caller_that_lacks_its_right() {
     callers
         .extend(["n1", "n2"].map(|name| (name, Credentials::from_dir(certs.join(name)).unwrap())));
 
+    for name in ["replica", "revoked"] {
+        // A user of the same name lends it no right.
+        let files = authority.issue_replica(name, &here, in_days(1)).unwrap();
+        let user = v1::UserChange {
+            name: name.to_owned(),
+            add_roles: vec!["data".to_owned()],
+            ..Default::default()
+        };
+        secure
+            .change(v1::change_access_request::Change::AddUser(user))
+            .await;
+        callers.push((name, Credentials::from_dir(files).unwrap()));
+    }
+    run_ok(&[
+        "replica",
+        "revoke",
+        "revoked",
+        "--endpoints",
+        &secure.cluster.addresses()[0],
+        "--certs",
+        text(&certs.join("admin")),
+    ]);
+    secure.cluster.settle().await.unwrap();
     let peer = secure.cluster.nodes()[1].status().await.unwrap();
     let mut refusals = 0;
     for (caller, credentials) in &callers {

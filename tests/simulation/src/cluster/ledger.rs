@@ -8,13 +8,16 @@ use calamus_proto::v1::NodeStatus;
 use crate::kernel::{self, ProcessId};
 use crate::trace::{self, require};
 
+/// An era and an index. A forced promotion uses indexes again.
+type Entry = (u64, LogIndex);
+
 #[derive(Default)]
 pub struct Ledger {
     leaders: BTreeMap<Term, (ProcessId, String)>,
     /// The chain value of each committed entry, and who reported it first.
-    chains: BTreeMap<LogIndex, (u64, String)>,
+    chains: BTreeMap<Entry, (u64, String)>,
     /// The digest of all pages after an entry.
-    digests: BTreeMap<LogIndex, (u128, String)>,
+    digests: BTreeMap<Entry, (u128, String)>,
     /// The tickets that the layer has issued.
     pub tickets: super::tickets::Issued,
 }
@@ -35,8 +38,8 @@ impl Ledger {
     }
 
     /// A committed entry never changes. Its chain value covers all entries before it.
-    pub fn has_committed(&mut self, name: &str, index: LogIndex, chain: u64) {
-        let first = self.chains.entry(index);
+    pub fn has_committed(&mut self, name: &str, (era, index): Entry, chain: u64) {
+        let first = self.chains.entry((era, index));
         let (known, witness) = first.or_insert_with(|| (chain, name.to_owned()));
         require!(
             *known == chain,
@@ -46,8 +49,8 @@ impl Ledger {
     }
 
     /// The same entries give the same pages.
-    pub fn has_applied(&mut self, name: &str, index: LogIndex, digest: u128) {
-        let first = self.digests.entry(index);
+    pub fn has_applied(&mut self, name: &str, (era, index): Entry, digest: u128) {
+        let first = self.digests.entry((era, index));
         let (known, witness) = first.or_insert_with(|| (digest, name.to_owned()));
         require!(
             *known == digest,
@@ -57,7 +60,7 @@ impl Ledger {
 
     /// The last entry that any node has applied.
     pub fn last_committed(&self) -> Option<LogIndex> {
-        self.chains.last_key_value().map(|(index, _)| *index)
+        self.chains.last_key_value().map(|((_, index), _)| *index)
     }
 }
 

@@ -13,6 +13,7 @@ use calamus_host::config::faults::FaultGate;
 use calamus_host::config::flags;
 use calamus_host::failure::Failure;
 use calamus_host::feature::Features;
+use calamus_relay::role::Directory;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::cluster;
@@ -52,6 +53,8 @@ pub struct State {
     pub(super) journal_writes: JournalWrites,
 
     pub is_founder: bool,
+    /// Set if its first start is that of a replica.
+    pub replica_flags: Option<String>,
     /// Whether its next process has the layer of `tickets`.
     pub is_upgraded: bool,
     /// Requests to the probe.
@@ -85,7 +88,8 @@ impl Member {
             disk_faults: DiskFaults::default(),
             journal_writes: JournalWrites::default(),
             is_founder: false,
-            is_upgraded: !plan.upgrades_layers,
+            replica_flags: None,
+            is_upgraded: !plan.upgrades_layers && !plan.has_replicas,
             is_asked_to_stop: false,
             is_asked_for_backup: false,
             view: None,
@@ -181,7 +185,11 @@ impl Member {
             Some(ProcessState::Replaced(variables)) => {
                 let state = self.state();
                 require!(
-                    state.has_excuse(),
+                    state.has_excuse()
+                        || state
+                            .directory()
+                            .next_role()
+                            .is_ok_and(|change| change.is_some()),
                     "{} has restarted itself, although its disk is sound",
                     self.name
                 );
@@ -230,7 +238,10 @@ impl Member {
     fn flags(&self) -> Vec<OsString> {
         let plan = &cluster().plan;
         let is_founder = self.state().is_founder;
-        let entry = if is_founder {
+        let replica_flags = self.state().replica_flags.clone();
+        let entry = if let Some(flags) = replica_flags {
+            flags
+        } else if is_founder {
             "--bootstrap".to_owned()
         } else {
             format!("--join={}", Self::ways_in().join(","))
@@ -260,7 +271,7 @@ impl Member {
         let mut members = cluster().members();
         members.retain(|member| {
             let state = member.state();
-            state.has_joined || state.is_founder
+            (state.has_joined || state.is_founder) && state.replica_flags.is_none()
         });
         members.into_iter().map(Member::address).collect()
     }
@@ -304,6 +315,14 @@ impl Member {
 }
 
 impl State {
+    /// Its directory, for a look that takes no time and springs no trap.
+    pub fn directory(&self) -> Directory {
+        Directory {
+            disk: Arc::new(self.disk.crash(CrashChoice::KeepAll)),
+            path: directory().to_owned(),
+        }
+    }
+
     fn has_excuse(&self) -> bool {
         self.had_rot || self.had_disk_errors || self.had_full_disk
     }

@@ -34,7 +34,7 @@ use crate::trace::require;
 /// The machine of the clients, and of everything that directs a run.
 pub const CLIENTS: MachineId = MachineId(0);
 /// A run adds nodes until it has used this many machines.
-const MOST_NODES: usize = 7;
+const MOST_NODES: usize = 9;
 const POLL: Duration = Duration::from_millis(20);
 
 pub struct Cluster {

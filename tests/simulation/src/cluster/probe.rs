@@ -15,6 +15,7 @@ use calamus_host::config::ServeConfig;
 use calamus_host::database::Database;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Running};
+use calamus_proto::era_of;
 use calamus_proto::v1::{self, NodeStatus};
 use calamus_replication::layer::Layers;
 use calamus_replication::{Leadership, Node};
@@ -111,7 +112,10 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> Infal
                 .collect(),
         };
         if let Some(earlier) = &earlier {
-            check_positions(earlier, &view.status);
+            // A replica that a promotion has superseded goes back.
+            if !node.is_replica() || earlier.generation == view.status.generation {
+                check_positions(earlier, &view.status);
+            }
             count_events(earlier, &view.status);
         }
         earlier = Some(view.status.clone());
@@ -131,15 +135,20 @@ fn report_entries(member: &Member, engine: &Engine, first: LogIndex) -> LogIndex
     let Some(last) = applied.log_id else {
         return first;
     };
+    let era = era_of(last.term.0);
     for index in (first.0..last.index.0).map(LogIndex) {
-        if let Some(chain) = engine.chain_at(index) {
+        if let Some(chain) = engine.chain_at(index)
+            && engine
+                .log_id(index)
+                .is_some_and(|entry| era_of(entry.term.0) == era)
+        {
             let mut ledger = cluster().ledger.lock();
-            ledger.has_committed(&member.name, index, chain);
+            ledger.has_committed(&member.name, (era, index), chain);
         }
     }
     let mut ledger = cluster().ledger.lock();
-    ledger.has_committed(&member.name, last.index, applied.chain);
-    ledger.has_applied(&member.name, last.index, applied.digest.0);
+    ledger.has_committed(&member.name, (era, last.index), applied.chain);
+    ledger.has_applied(&member.name, (era, last.index), applied.digest.0);
     last.index
 }
 
@@ -165,6 +174,7 @@ fn record(member: &Member, view: View) {
     );
     if let Some(earlier) = &state.view
         && earlier.status.raft_id != status.raft_id
+        && !cluster().plan.has_replicas
     {
         require!(
             state.had_rot || state.had_full_disk,
@@ -174,7 +184,7 @@ fn record(member: &Member, view: View) {
         trace::count("refills", 1);
         state.has_joined = false;
     }
-    state.has_joined |= status.voter;
+    state.has_joined |= status.voter || state.replica_flags.is_some();
     state.view = Some(view);
 }
 

@@ -5,12 +5,14 @@
 //! | here, with the drills' load | histories are linearizable, and a session's write runs once |
 //! | `watch` | a watch delivers every change, once and in order |
 //! | `leases` | a lease ends, but never early |
+//! | `replicas` | no read is older than it claims, and a promotion loses no write without a trace |
 //! | `etcd` | revisions count the writes in their real order, for reads and watches alike |
 //!
 //! Together they make about 50 calls a second.
 
 mod etcd;
 mod leases;
+pub mod replicas;
 mod watch;
 
 use std::sync::Arc;
@@ -38,7 +40,11 @@ fn is_ending() -> bool {
 
 /// A client with the default options.
 pub async fn connect() -> Client {
-    let connected = Client::connect(cluster().addresses(), Options::default()).await;
+    connect_to(cluster().addresses()).await
+}
+
+pub async fn connect_to(addresses: Vec<String>) -> Client {
+    let connected = Client::connect(addresses, Options::default()).await;
     connected.unwrap_or_else(|error| trace::fail(format!("a client cannot connect: {error}")))
 }
 
@@ -97,7 +103,7 @@ async fn read_lists(client: &Client) -> Vec<Entry> {
 
 /// Writes and deletes large values in bursts. That fills the journal, makes the data file grow and
 /// shrink, and keeps several batches in flight.
-async fn churn(client: Client) {
+pub async fn churn(client: Client) {
     let tree = client.tree("churn");
     let change = async |delay: Duration| {
         sleep(delay).await;

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use calamus_commands::common::{ClientArgs, print, waits_for};
 use calamus_commands::credentials::{CHECK_CREDENTIALS, user_peers};
+use calamus_commands::replicas::Tree;
 use calamus_commands::table::role_word;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::{self, clock};
@@ -24,6 +25,8 @@ const STAGGER: Duration = Duration::from_millis(100);
 /// The delay before a command reports what it is waiting for.
 pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(1500);
 
+const REPLICAS_SHOWN: usize = 20;
+
 /// Fetches and prints the cluster status.
 pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
     let mut found = ask(client).await.map_err(|error| failed(client, &error))?;
@@ -37,7 +40,14 @@ pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Fail
             .filter(|node| node.raft_id != relay && !node.unreachable);
         futures::future::join_all(others.map(ask_version)).await;
     }
-    show(client, found, wide)
+    let exit = show(client, found, wide)?;
+    if !client.json
+        && let Ok(tree) = Tree::fetch(client).await
+        && !tree.is_empty()
+    {
+        return print(format!("\n{}", tree.to_text(REPLICAS_SHOWN)), exit);
+    }
+    Ok(exit)
 }
 
 /// Asks a member itself, because a node of version 0.1.0 drops the versions of the others.

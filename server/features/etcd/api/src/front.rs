@@ -256,7 +256,11 @@ impl Etcd {
                 return Ok(snapshot);
             }
             drop(snapshot);
-
+            if self.node().is_replica() {
+                // The leader makes the jump on its own.
+                pause_or_fail(self.node(), self.node().refer_to_members(), &mut retries).await?;
+                continue;
+            }
             let jumped = Box::pin(self.send(&Command::Continue(()).into())).await?;
             // A leader of an older version stays at revision 1 if the backup had no state.
             if jumped.revision == 1 {
@@ -486,7 +490,7 @@ impl Etcd {
         let url = &self.options().url;
         let publish = async || {
             let is_published = self.snapshot(false).await?.state.urls.get(&id) == url.as_ref();
-            if !is_published {
+            if !is_published && !self.node().is_replica() {
                 let member = Member {
                     id,
                     client_ur_ls: url.iter().cloned().collect(),

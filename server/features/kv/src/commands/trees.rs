@@ -122,6 +122,7 @@ async fn limited_rights(client: &Client, trees: &[Described]) -> Result<Option<R
 type Described = (TreeDescription, Option<u32>);
 
 async fn describe(client: &Client, args: &TreesArgs) -> Result<Vec<Described>, ReadError> {
+    let client = args.read.with_max_age(client);
     let read_as = || args.read.read_as();
     match client.describe_trees(read_as(), args.system).await {
         Ok(described) => {

@@ -38,7 +38,8 @@ const AUDITED_WRITES: usize = 16;
 
 #[tonic::async_trait]
 impl Kv for Etcd {
-    async fn range(&self, request: Request<RangeRequest>) -> Answer<RangeResponse> {
+    async fn range(&self, mut request: Request<RangeRequest>) -> Answer<RangeResponse> {
+        self.choose_consistency(&mut request).await?;
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
         self.list(&permit, &account, request)
@@ -50,8 +51,9 @@ impl Kv for Etcd {
 
     async fn range_stream(
         &self,
-        request: Request<RangeRequest>,
+        mut request: Request<RangeRequest>,
     ) -> Answer<Self::RangeStreamStream> {
+        self.choose_consistency(&mut request).await?;
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
         check::range(&request)?;
@@ -183,6 +185,25 @@ impl Etcd {
         request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
         self.list(permit, &Account::default(), request).await
+    }
+
+    /// A limit of age makes a read serializable once it is met. A revision that a replica has not
+    /// reached makes it linearizable, because a member may have acknowledged that revision.
+    async fn choose_consistency(&self, request: &mut Request<RangeRequest>) -> Result<(), Status> {
+        let node = self.node();
+        let is_recent = node
+            .meet_age_limit(request.metadata())
+            .await
+            .map_err(crate::status_of)?;
+        let range = request.get_mut();
+        range.serializable |= is_recent;
+        if (is_recent || node.is_replica())
+            && range.revision > 0
+            && range.revision > self.applied()?.state.revision
+        {
+            range.serializable = false;
+        }
+        Ok(())
     }
 
     async fn list(

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use calamus_client::{Client, Entry, Position, ReadError, ScanStream};
+use calamus_client::{Client, Entry, Position, ReadAs, ReadError, ScanStream};
 use calamus_engine::tree::btree::TreeKind;
 use futures::TryStreamExt;
 use indicatif::{HumanBytes, ProgressBar};
@@ -42,6 +42,7 @@ pub(super) enum DumpError {
 /// A running dump.
 pub(super) struct Dump<'a> {
     pub client: &'a Client,
+    pub read: ReadAs,
     pub output: Output,
     pub progress: Progress,
     pub position_file: Option<&'a Path>,
@@ -70,7 +71,7 @@ impl Dump<'_> {
         let mut kept = u64::MAX;
         let mut rescans = 0;
         loop {
-            let (scan, kind) = scan_rest(self.client, &mut self.progress)
+            let (scan, kind) = scan_rest(self.client, self.read, &mut self.progress)
                 .await
                 .map_err(DumpError::Refused)?;
             self.output

@@ -67,8 +67,21 @@ pub struct DumpArgs {
     /// it.
     #[arg(long, value_name = "FILE")]
     position: Option<PathBuf>,
+    /// Read the node's own state without a quorum round, as a delayed replica requires.
+    #[arg(long, conflicts_with = "position")]
+    local: bool,
     #[command(flatten)]
     data: DataArgs,
+}
+
+impl DumpArgs {
+    fn read_as(&self) -> ReadAs {
+        if self.local {
+            ReadAs::local()
+        } else {
+            ReadAs::linearizable()
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -182,6 +195,7 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
     let bar = progress_bar(client, &args).await;
     let mut dump = Dump {
         client,
+        read: args.read_as(),
         output,
         progress,
         position_file: args.position.as_deref(),
@@ -277,7 +291,7 @@ async fn progress_bar(client: &Client, args: &DumpArgs) -> ProgressBar {
     let listed = if args.range.is_given() {
         None
     } else {
-        client.trees(ReadAs::default(), true).await.ok()
+        client.trees(args.read_as(), true).await.ok()
     };
     let tree =
         listed.and_then(|listed| listed.trees.into_iter().find(|tree| tree.name == args.tree));

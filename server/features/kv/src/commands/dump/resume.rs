@@ -23,7 +23,7 @@
 use std::time::Duration;
 
 use calamus_client::{
-    Change, Client, Position, ReadError, ScanOptions, ScanStream, WatchError, WatchEvent,
+    Change, Client, Position, ReadAs, ReadError, ScanOptions, ScanStream, WatchError, WatchEvent,
     WatchFrom, range,
 };
 use calamus_engine::tree::btree::TreeKind;
@@ -38,6 +38,7 @@ const HEARTBEAT: Duration = Duration::from_millis(50);
 /// scan's snapshot.
 pub(super) async fn scan_rest(
     client: &Client,
+    read: ReadAs,
     progress: &mut Progress,
 ) -> Result<(ScanStream, TreeKind), ReadError> {
     loop {
@@ -45,6 +46,7 @@ pub(super) async fn scan_rest(
         let start = progress.marks.last().map_or(&job.start, |mark| &mark.key);
         let options = ScanOptions {
             range: range::between(start.clone(), job.end.clone()),
+            read,
             ..ScanOptions::default()
         };
         let (scan, kind) = scan_either_kind(client, &job.tree, options).await?;

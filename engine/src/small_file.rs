@@ -1,4 +1,4 @@
-//! The server's own small files in a node's directory, such as `first-start`, `home`, `pid` and
+//! Small files that others keep in an engine's directory, such as `first-start`, `home`, `pid` and
 //! `seed-from`.
 //!
 //! A small file is replaced atomically: write a temporary file, sync it, rename it, sync the

@@ -1,0 +1,210 @@
+//! The parent's side, on members and on replicas alike.
+//!
+//! A child gets only frames that this node has applied, and so only committed ones. It pins no
+//! journal, and nothing here waits for it: a child that lags beyond the journal is seeded.
+
+mod child;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use calamus_engine::replica::{Engine, FailPoints, LogId};
+use calamus_proto::relay::v1::refusal::Reason;
+use calamus_proto::relay::v1::{Mark, Refusal, Report, Roots, Wish};
+use calamus_proto::v1::ReplicaStatus;
+use calamus_replication::types::plain_log_id_from_wire;
+use futures::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+pub(crate) use self::child::{Child, Outlet};
+use crate::history::{self, refusal};
+use crate::tree::{Applicant, Place, Places, Standing};
+
+/// Each hop of a survey keeps this share of the time for its own answer.
+const SURVEY_MARGIN: u32 = 8;
+
+/// What a parent tells its children. Each update sends them a beacon.
+#[derive(Clone)]
+pub(crate) struct Outlook {
+    /// Its entries are filled in when it is sent.
+    pub standing: Standing,
+    pub places: Places,
+    pub roots: Arc<Roots>,
+    /// A state of the cluster that had every commit before that moment.
+    pub fresh: Option<(Mark, Instant)>,
+}
+
+/// Returns a state of the cluster that has every commit before the call, if a quorum confirms one.
+pub(crate) type Confirm = Box<dyn Fn() -> BoxFuture<'static, Option<Mark>> + Send + Sync>;
+
+pub(crate) struct Feeder {
+    pub engine: Engine,
+    pub outlook: watch::Sender<Outlook>,
+    pub sent_bytes: AtomicU64,
+    applied: watch::Receiver<Option<LogId>>,
+    confirm: Confirm,
+    children: Mutex<BTreeMap<u64, Arc<Child>>>,
+    /// Numbers children and surveys.
+    numbers: AtomicU64,
+    fail_points: FailPoints,
+}
+
+/// A child's place. Dropping it frees the place.
+pub(crate) struct Seat {
+    feeder: Arc<Feeder>,
+    number: u64,
+    child: Arc<Child>,
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        self.feeder.children.lock().remove(&self.number);
+    }
+}
+
+impl Feeder {
+    pub fn new(
+        engine: Engine,
+        applied: watch::Receiver<Option<LogId>>,
+        confirm: Confirm,
+    ) -> Arc<Feeder> {
+        let outlook = Outlook {
+            standing: Standing::default(),
+            places: Places::Replica { branches: 0 },
+            roots: Arc::default(),
+            fresh: None,
+        };
+        Arc::new(Feeder {
+            engine,
+            outlook: watch::Sender::new(outlook),
+            sent_bytes: AtomicU64::new(0),
+            applied,
+            confirm,
+            children: Mutex::default(),
+            numbers: AtomicU64::new(0),
+            fail_points: FailPoints::from_environment(),
+        })
+    }
+
+    pub fn standing(&self) -> Standing {
+        let entries = history::entries(*self.applied.borrow());
+        Standing {
+            entries,
+            ..self.outlook.borrow().standing.clone()
+        }
+    }
+
+    pub fn children(&self) -> Vec<Arc<Child>> {
+        self.children.lock().values().cloned().collect()
+    }
+
+    /// The sums of the children's last reports.
+    pub fn below(&self) -> Report {
+        let mut sum = Report::default();
+        for child in self.children.lock().values() {
+            let report = child.last_report();
+            sum.replicas = sum.replicas.saturating_add(report.replicas);
+            sum.lagging = sum.lagging.saturating_add(report.lagging);
+            sum.oldest_micros = sum.oldest_micros.max(report.oldest_micros);
+        }
+        sum
+    }
+
+    /// The status of all replicas below this node, each after its parent.
+    pub async fn survey(&self, within: Duration) -> Vec<ReplicaStatus> {
+        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
+        let within = within - within / SURVEY_MARGIN;
+        let standing = self.standing();
+        let mut children = self.children();
+        children.sort_by(|one, other| one.wish.name.cmp(&other.wish.name));
+        let asked = children
+            .iter()
+            .map(|child| child.survey(number, within, &standing));
+        join_all(asked).await.concat()
+    }
+
+    /// The addresses of the children that feed others.
+    pub fn branches(&self) -> Vec<String> {
+        let children = self.children.lock();
+        let branches = children
+            .values()
+            .filter(|child| child.place == Place::Branch);
+        branches.map(|child| child.wish.address.clone()).collect()
+    }
+
+    /// Where a replica that this node has refused should ask next.
+    pub fn referrals(&self, is_standby: bool) -> Vec<String> {
+        let outlook = self.outlook.borrow().clone();
+        if !outlook.standing.is_rooted {
+            return Vec::new();
+        }
+        let branches = self.branches();
+        if !is_standby && !branches.is_empty() {
+            return branches;
+        }
+        let can_feed = matches!(outlook.places, Places::Replica { branches: 1.. });
+        if can_feed && !is_standby {
+            return Vec::new();
+        }
+        outlook
+            .roots
+            .members
+            .iter()
+            .map(|member| member.address.clone())
+            .collect()
+    }
+
+    /// Gives a replica a place, or says why not.
+    pub fn seat(self: &Arc<Self>, wish: Wish, outlet: Outlet) -> Result<Seat, Refusal> {
+        let places = self.outlook.borrow().places;
+        if wish.is_standby && !matches!(places, Places::Member { .. }) {
+            return Err(refusal(Reason::NotNow, "only a member feeds a stand-by"));
+        }
+        if matches!(places, Places::Replica { branches: 0 }) {
+            return Err(refusal(Reason::NotNow, "it feeds no replicas now"));
+        }
+        if wish.era > history::era(*self.applied.borrow()) {
+            return Err(refusal(
+                Reason::NotNow,
+                "it has not heard of the last promotion",
+            ));
+        }
+        let theirs = wish.history.clone().unwrap_or_default();
+        if let Err(refusal) = history::compare(&self.engine, &theirs) {
+            let is_overlooked = refusal.reason() != Reason::Purged
+                && self.fail_points.is_set("relay.no_chain_check");
+            if !is_overlooked {
+                return Err(refusal);
+            }
+        }
+
+        let child = Arc::new(Child::new(wish, outlet));
+        let applicant = Applicant {
+            address: child.wish.address.as_str().into(),
+            place: child.place,
+            entries: history::entries(theirs.last.map(plain_log_id_from_wire)),
+            insists: child.wish.insists,
+            needs_root: child.wish.needs_root,
+        };
+        let standing = self.standing();
+        let mut children = self.children.lock();
+        let taken = children
+            .values()
+            .filter(|other| other.place == child.place)
+            .count();
+        places
+            .admit(&standing, &applicant, taken)
+            .map_err(|why| refusal(Reason::NotNow, why))?;
+        let number = self.numbers.fetch_add(1, Ordering::Relaxed);
+        children.insert(number, child.clone());
+        Ok(Seat {
+            feeder: self.clone(),
+            number,
+            child,
+        })
+    }
+}

@@ -1,0 +1,224 @@
+//! What a replica does when no parent can continue its log.
+//!
+//! It tries the increments in its backups, then their full backup, and then a node. Meanwhile it
+//! serves its old state. Two things come before any copy:
+//!
+//! - Transactions that a forced promotion has lost are saved. If that is impossible, the database
+//!   stays as it is.
+//! - A delayed replica waits for its delay, and while it is paused, because a copy ends its past.
+
+use std::time::Duration;
+
+use calamus_engine::replica::LogIndex;
+use calamus_engine::replica::seed::SeedReceiver;
+use tokio::time::Instant;
+
+use super::driver::Driver;
+use super::intake::Trouble;
+use super::seeding;
+use crate::disk_work::blocking;
+use crate::history::{self, Fork};
+use crate::role::lost;
+use crate::tree::{Address, addresses};
+
+/// What a replica keeps between its attempts, until it has a parent.
+#[derive(Default)]
+pub(super) struct CatchUp {
+    /// When it first needed a copy.
+    since: Option<Instant>,
+    /// An interrupted copy, which any node can continue.
+    partial: Option<SeedReceiver>,
+}
+
+impl Driver {
+    /// Applies the stored frames, and fills a new replica from its backups.
+    pub(super) async fn begin(&mut self) -> Result<(), Trouble> {
+        self.intake.apply_due().await?;
+        if self.follower.engine.log_state().last.is_none() {
+            self.use_backups().await?;
+        }
+        self.follower.show("looking for a parent");
+        Ok(())
+    }
+
+    /// Leaves the history before `fork` for good. `sources` are nodes of the new one.
+    pub(super) async fn hear_of_promotion(
+        &mut self,
+        fork: Fork,
+        mut sources: Vec<String>,
+    ) -> Result<(), Trouble> {
+        let known = self.follower.memory.borrow().clone();
+        if fork.era
+            <= known
+                .fork
+                .era
+                .max(history::era(self.follower.engine.log_state().last))
+        {
+            return Ok(());
+        }
+        tracing::warn!(
+            era = fork.era,
+            "a stand-by was promoted by force; this replica follows it"
+        );
+        sources.extend(known.roots);
+        self.overlay.set_roots(addresses(&sources));
+        self.follower.progress.lock().fresh_at = None;
+        self.follower
+            .feeder
+            .outlook
+            .send_modify(|outlook| outlook.fresh = None);
+        self.follower
+            .remember(|memory| {
+                memory.fork = fork;
+                memory.roots = sources;
+            })
+            .await?;
+        self.forget_candidates();
+        Ok(())
+    }
+
+    /// Deals with entries after `fork`. Returns whether the log was cut, and so needs no copy.
+    pub(super) async fn give_up_lost(&mut self, fork: Fork, source: &str) -> Result<bool, Trouble> {
+        self.hear_of_promotion(fork, vec![source.to_owned()])
+            .await?;
+        let engine = self.follower.engine.clone();
+        let has_applied_them = history::entries(engine.applied().log_id) > fork.shared_entries;
+        if has_applied_them || history::era(engine.log_state().last) >= fork.era {
+            return Ok(false);
+        }
+        let Some(last_shared) = engine.log_id(LogIndex(fork.shared_entries.saturating_sub(1)))
+        else {
+            return Ok(false);
+        };
+        self.save_lost().await?;
+        engine.cut_after(Some(last_shared), Box::new(drop))?;
+        self.intake.start_over();
+        self.forget_candidates();
+        Ok(true)
+    }
+
+    async fn save_lost(&mut self) -> Result<(), Trouble> {
+        let follower = self.follower.clone();
+        let fork = follower.memory.borrow().fork;
+        let saved = blocking(move || {
+            let saved = lost::save(
+                &follower.directory,
+                &follower.engine,
+                &follower.settings.public_trees,
+                fork,
+            );
+            let has_files = follower
+                .directory
+                .lost_files()
+                .is_ok_and(|files| !files.is_empty());
+            follower.progress.lock().has_lost_txns = has_files;
+            saved
+        });
+        let why = match saved.await {
+            Ok(true) => return Ok(()),
+            Ok(false) => "its journal lacks some of them; keep this directory, and start the node in a new one".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Err(Trouble::Waiting(format!(
+            "it cannot save the transactions that a forced promotion has lost: {why}"
+        )))
+    }
+
+    /// Brings the replica to a state that one of `nodes` can continue.
+    pub(super) async fn seed(&mut self, nodes: &[Address]) -> Result<(), Trouble> {
+        if self.use_backups().await? || !self.may_be_replaced().await? {
+            return Ok(());
+        }
+        self.copy_from(nodes).await;
+        Ok(())
+    }
+
+    /// Returns whether the replica has a sound copy again.
+    pub(super) async fn replace_damaged(&mut self, parent: Option<Address>) -> bool {
+        let memory = self.follower.memory.borrow().clone();
+        let mut nodes = Vec::from_iter(parent);
+        nodes.extend(addresses(&memory.sources));
+        if !self.follower.settings.has_fixed_parent {
+            nodes.extend(addresses(&memory.roots));
+        }
+        matches!(self.may_be_replaced().await, Ok(true)) && self.copy_from(&nodes).await
+    }
+
+    async fn may_be_replaced(&mut self) -> Result<bool, Trouble> {
+        let memory = self.follower.memory.borrow().clone();
+        if history::era(self.follower.engine.log_state().last) < memory.fork.era {
+            self.save_lost().await?;
+        }
+        let waited = self
+            .catch_up
+            .since
+            .get_or_insert_with(Instant::now)
+            .elapsed();
+        let keeps_past =
+            memory.paused_at.is_some() || waited < Duration::from_secs(memory.delay_seconds);
+        if keeps_past && memory.was_current {
+            self.complain(
+                "needs a new copy, and takes it after its delay unless it is paused".to_owned(),
+            );
+            return Ok(false);
+        }
+        Ok(true)
+    }
+
+    /// Returns whether the backups have brought the replica further.
+    async fn use_backups(&mut self) -> Result<bool, Trouble> {
+        let Some(backups) = self.follower.settings.backups.clone() else {
+            return Ok(false);
+        };
+        if self.catch_up.partial.is_some() {
+            return Ok(false);
+        }
+        let used = match seeding::plan(&self.follower, &backups).await {
+            Ok(None) => return Ok(false),
+            Ok(Some(seeding::Plan::Increments(after))) => {
+                seeding::replay_increments(&self.follower, backups, *after, &mut self.intake)
+                    .await?
+            }
+            Ok(Some(seeding::Plan::Whole)) => {
+                if !self.may_be_replaced().await? {
+                    return Ok(false);
+                }
+                seeding::copy_from_backups(&self.follower, backups).await
+            }
+            Err(why) => Err(why),
+        };
+        if let Err(why) = used {
+            tracing::warn!(
+                why,
+                "the backups cannot be used, so this replica asks a node"
+            );
+            return Ok(false);
+        }
+        self.intake.start_over();
+        self.forget_candidates();
+        self.note_first_current().await?;
+        Ok(true)
+    }
+
+    async fn copy_from(&mut self, nodes: &[Address]) -> bool {
+        for node in nodes {
+            match seeding::copy_from_node(
+                &self.follower,
+                &self.links,
+                node,
+                &mut self.catch_up.partial,
+            )
+            .await
+            {
+                Ok(()) => {
+                    self.follower.show("looking for a parent");
+                    self.intake.start_over();
+                    self.forget_candidates();
+                    return true;
+                }
+                Err(why) => self.complain(format!("waiting for a copy; {node}: {why}")),
+            }
+        }
+        false
+    }
+}

@@ -1,0 +1,149 @@
+//! Whether a parent's log continues that of a child.
+//!
+//! A chain value covers all entries before it, so one comparison decides. The first row applies:
+//!
+//! | the child's last entry | verdict |
+//! | --- | --- |
+//! | is of another cluster | foreign |
+//! | is of a later era | not now: the parent has missed a promotion |
+//! | has the parent's chain value | follow |
+//! | lies beyond a promotion that the child has missed | superseded |
+//! | has another chain value, or another timeline of the same era | foreign |
+//! | is purged on the parent | purged |
+//! | lies beyond the parent's log, in an earlier term | foreign |
+//! | lies beyond the parent's log | follow: the child checks each frame and beacon itself |
+
+use calamus_engine::replica::{Engine, LogEnd, LogId};
+use calamus_proto::era_of;
+use calamus_proto::relay::v1::refusal::Reason;
+use calamus_proto::relay::v1::{self as wire, History, Refusal};
+use calamus_replication::types::{plain_log_id_from_wire, plain_log_id_to_wire};
+use serde::{Deserialize, Serialize};
+
+/// Where a forced promotion has left the earlier history. The default is that of no promotion.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Fork {
+    pub era: u64,
+    pub shared_entries: u64,
+    pub shared_txn: u64,
+}
+
+impl From<wire::Fork> for Fork {
+    fn from(fork: wire::Fork) -> Fork {
+        Fork {
+            era: fork.era,
+            shared_entries: fork.shared_entries,
+            shared_txn: fork.shared_txn,
+        }
+    }
+}
+
+/// The number of entries up to and including `last`.
+pub(crate) fn entries(last: Option<LogId>) -> u64 {
+    last.map_or(0, |last| last.index.0.saturating_add(1))
+}
+
+pub(crate) fn era(last: Option<LogId>) -> u64 {
+    last.map_or(0, |last| era_of(last.term.0))
+}
+
+pub(crate) fn end_of(engine: &Engine) -> LogEnd {
+    LogEnd {
+        previous: engine.log_state().last,
+        chain: engine.last_chain(),
+    }
+}
+
+/// The history of a replica.
+pub(crate) fn of(engine: &Engine) -> History {
+    let end = end_of(engine);
+    let is_applied = end.previous.is_some() && end.previous == engine.applied().log_id;
+    History {
+        cluster_id: engine.identity().cluster_id.to_string(),
+        database_id: engine.database_id().to_string(),
+        last: end.previous.map(plain_log_id_to_wire),
+        chain: end.chain,
+        timeline: if is_applied { engine.timeline().0 } else { 0 },
+    }
+}
+
+/// The promotions that `engine` has applied, oldest first.
+pub(crate) fn forks(engine: &Engine) -> Result<Vec<wire::Fork>, String> {
+    let mut forks = Vec::new();
+    for fork in engine.forks().map_err(|error| error.to_string())? {
+        if let Some(promotion) = fork.promotion {
+            forks.push(wire::Fork {
+                era: era_of(promotion.term),
+                shared_entries: promotion.shared_entries,
+                shared_txn: promotion.shared_txn,
+            });
+        }
+    }
+    Ok(forks)
+}
+
+pub(crate) fn refusal(reason: Reason, why: impl Into<String>) -> Refusal {
+    Refusal {
+        reason: reason.into(),
+        why: why.into(),
+        ..Refusal::default()
+    }
+}
+
+/// Applies the table above to the applied part of the parent's log.
+pub(crate) fn compare(parent: &Engine, child: &History) -> Result<(), Refusal> {
+    let cluster_id = parent.identity().cluster_id.to_string();
+    if child.cluster_id != cluster_id || child.database_id != parent.database_id().to_string() {
+        let why = format!(
+            "it belongs to cluster {cluster_id}, and this replica to cluster {:.32}",
+            child.cluster_id
+        );
+        return Err(refusal(Reason::Foreign, why));
+    }
+    let snapshot = parent.read();
+    let own = snapshot.view().applied.log_id;
+    let timeline = snapshot.view().superblock.timeline.0;
+    drop(snapshot);
+
+    let last = child.last.map(plain_log_id_from_wire);
+    if era(last) > era(own) {
+        return Err(refusal(
+            Reason::NotNow,
+            "it has not heard of the last promotion",
+        ));
+    }
+    let is_beyond = entries(last) > entries(own);
+    let is_purged = entries(last) < entries(parent.log_state().last_purged);
+    let chain = match last {
+        Some(last) if !is_beyond => parent.chain_at(last.index),
+        _ => None,
+    };
+    let differs = chain.is_some_and(|chain| chain != child.chain);
+    if chain != Some(child.chain) && era(last) < era(own) {
+        let forks = forks(parent).map_err(|why| refusal(Reason::NotNow, why))?;
+        let fork = forks.into_iter().find(|fork| fork.era > era(last));
+        if fork.is_some_and(|fork| entries(last) > fork.shared_entries) {
+            let why = "a forced promotion has lost this replica's last entries";
+            return Err(Refusal {
+                fork,
+                ..refusal(Reason::Superseded, why)
+            });
+        }
+    }
+    let has_other_timeline =
+        own.is_some() && era(last) == era(own) && ![0, timeline].contains(&child.timeline);
+    if differs || has_other_timeline || (is_beyond && last < own) {
+        let why = format!(
+            "it has another history: its log differs from this replica's within the first {} entries",
+            entries(last)
+        );
+        return Err(refusal(Reason::Foreign, why));
+    }
+    if is_purged {
+        return Err(refusal(
+            Reason::Purged,
+            "it has purged this replica's next frame",
+        ));
+    }
+    Ok(())
+}

@@ -1,0 +1,133 @@
+//! The tree `$relay`. It lists the stand-by nodes and the revoked names, but no other replica.
+//!
+//! | key | value |
+//! | --- | --- |
+//! | `standby/NAME` | an encoded [`Standby`] |
+//! | `revoked/NAME` | empty |
+
+use calamus_engine::ReadError;
+use calamus_engine::replica::Engine;
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{Delete, Operation, Put, Standby, TxnRequest};
+use calamus_replication::Node;
+use calamus_replication::error::TxnError;
+use prost::Message;
+
+pub(crate) const TREE: &str = "$relay";
+const STANDBY: &str = "standby/";
+const REVOKED: &str = "revoked/";
+
+/// The most stand-by nodes that a cluster records.
+pub(crate) const MAX_STANDBYS: usize = 16;
+
+pub(crate) fn standby_key(name: &str) -> String {
+    format!("{STANDBY}{name}")
+}
+
+pub(crate) fn new_standby(engine: &Engine, name: &str, address: &str) -> Standby {
+    let mut standby = Standby::default();
+    standby.name = name.to_owned();
+    standby.address = address.to_owned();
+    standby.cluster_id = engine.identity().cluster_id.to_string();
+    standby
+}
+
+/// The names and values of the entries with this prefix.
+fn list(engine: &Engine, prefix: &str) -> Result<Vec<(String, Vec<u8>)>, ReadError> {
+    let snapshot = engine.read();
+    let mut found = Vec::new();
+    let Some(mut cursor) = snapshot.cursor(TREE)? else {
+        return Ok(found);
+    };
+    let mut at_entry = cursor.seek(prefix.as_bytes())?;
+    while at_entry && let Some(name) = cursor.key().strip_prefix(prefix.as_bytes()) {
+        found.push((
+            String::from_utf8_lossy(name).into_owned(),
+            cursor.value().to_vec()?,
+        ));
+        at_entry = cursor.next()?;
+    }
+    Ok(found)
+}
+
+/// The stand-by nodes of this cluster. A restored cluster does not inherit those of its origin.
+///
+/// # Errors
+/// If the tree cannot be read.
+pub fn standbys(engine: &Engine) -> Result<Vec<Standby>, ReadError> {
+    let mut standbys = Vec::new();
+    for (_, value) in list(engine, STANDBY)? {
+        if let Ok(standby) = Standby::decode(&value[..])
+            && standby.cluster_id == engine.identity().cluster_id.to_string()
+        {
+            standbys.push(standby);
+        }
+    }
+    Ok(standbys)
+}
+
+/// # Errors
+/// If the tree cannot be read.
+pub fn revoked(engine: &Engine) -> Result<Vec<String>, ReadError> {
+    Ok(list(engine, REVOKED)?
+        .into_iter()
+        .map(|(name, _)| name)
+        .collect())
+}
+
+/// Fails if the replica of this name is revoked, or if that cannot be known.
+pub(crate) fn check_allowed(engine: &Engine, name: &str) -> Result<(), String> {
+    match engine
+        .read()
+        .get(TREE, format!("{REVOKED}{name}").as_bytes())
+    {
+        Ok(None) => Ok(()),
+        Ok(Some(_)) => Err(format!(
+            "the replica {name:?} is revoked; `calamus replica allow` undoes that"
+        )),
+        Err(error) => Err(format!("the revoked replicas cannot be read: {error}")),
+    }
+}
+
+/// # Errors
+/// Those of a transaction.
+pub async fn set_revoked(node: &Node, name: &str, is_revoked: bool) -> Result<(), TxnError> {
+    write(node, format!("{REVOKED}{name}"), is_revoked.then(Vec::new)).await
+}
+
+pub(crate) async fn record_standby(node: &Node, standby: &Standby) -> Result<(), TxnError> {
+    write(
+        node,
+        standby_key(&standby.name),
+        Some(standby.encode_to_vec()),
+    )
+    .await
+}
+
+/// # Errors
+/// Those of a transaction.
+pub async fn forget_standby(node: &Node, name: &str) -> Result<(), TxnError> {
+    write(node, standby_key(name), None).await
+}
+
+/// Puts `value`, or deletes the key.
+async fn write(node: &Node, key: String, value: Option<Vec<u8>>) -> Result<(), TxnError> {
+    let tree = TREE.to_owned();
+    let key = key.into();
+    let kind = match value {
+        Some(value) => Kind::Put(Put {
+            tree,
+            key,
+            value: value.into(),
+            tree_must_exist: false,
+        }),
+        None => Kind::Delete(Delete { tree, key }),
+    };
+    let operations = vec![Operation { kind: Some(kind) }];
+    node.system_txn(TxnRequest {
+        operations,
+        ..TxnRequest::default()
+    })
+    .await?;
+    Ok(())
+}

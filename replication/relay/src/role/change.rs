@@ -1,0 +1,227 @@
+//! Changes a node's role between two of its starts.
+//!
+//! A running node only writes the file `next-role`, and restarts. Every start then repeats all
+//! steps before it serves anything, and removes that file last. So no peer sees a half-done change,
+//! and each step need only be safe to repeat.
+//!
+//! Each change draws a new raft id. To its former peers the old member is then dead, which Raft
+//! tolerates, so none of its votes and acknowledgements binds the new one.
+
+use calamus_engine::backup::Promotion;
+use calamus_engine::replica::{
+    ApplyError, Engine, Frame, FrameKind, LogId, LogIndex, Payload, Term, Vote,
+};
+use calamus_engine::{BatchError, ReadError, StorageError, small_file};
+use calamus_proto::v1::Standby;
+use calamus_proto::{TERMS_PER_ERA, era_of};
+use calamus_replication::cluster::membership;
+use calamus_replication::layer::PublicTrees;
+use calamus_replication::leader::merger::WallClock;
+use prost::Message;
+use serde::{Deserialize, Serialize};
+
+use super::{Directory, Memory, Role, lost, new_raft_id};
+use crate::disk_work::READ_BYTES;
+use crate::history::{self, Fork};
+use crate::registry;
+
+const FILE: &str = "next-role";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "change", rename_all = "kebab-case")]
+pub enum Change {
+    /// A stand-by becomes a node that waits to be added. Its log is a committed part of the
+    /// cluster's, so the leader continues it like that of any follower.
+    Join,
+    /// A member becomes a stand-by. `fork` is the promotion that has deposed it, if any.
+    StandBy {
+        sources: Vec<String>,
+        fork: Option<Fork>,
+    },
+    /// The node becomes the only member, on a new timeline. The first attempt fixes `promotion`.
+    Promote { promotion: Option<Promotion> },
+}
+
+/// Why a change is not complete. The next start tries again.
+#[derive(Debug, thiserror::Error)]
+pub enum ChangeError {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(transparent)]
+    Apply(#[from] ApplyError),
+    #[error(transparent)]
+    Batch(#[from] BatchError),
+    #[error(transparent)]
+    Read(#[from] ReadError),
+    #[error("the log cannot be read: {0}")]
+    Log(String),
+}
+
+impl Directory {
+    /// # Errors
+    /// If the file is unreadable or damaged.
+    pub fn next_role(&self) -> Result<Option<Change>, StorageError> {
+        small_file::read_json(&*self.disk, &self.path, FILE)
+    }
+
+    pub(crate) fn set_next_role(&self, change: &Change) -> Result<(), StorageError> {
+        small_file::write_json(&*self.disk, &self.path, FILE, change)
+    }
+
+    /// Carries out the change in `next-role`, on an engine that nothing else uses yet. It blocks.
+    ///
+    /// # Errors
+    /// If the disk fails or is damaged.
+    pub fn complete(
+        &self,
+        change: Change,
+        engine: &Engine,
+        public: &PublicTrees,
+    ) -> Result<(), ChangeError> {
+        let role = match change {
+            Change::Join => {
+                engine.set_raft_id(new_raft_id())?;
+                vote_in_last_term(engine)?;
+                Role::Member
+            }
+            Change::StandBy { sources, fork } => {
+                if let Some(fork) = fork {
+                    lost::save(self, engine, public, fork)?;
+                }
+                engine.set_raft_id(new_raft_id())?;
+                // A replica holds only committed frames.
+                engine.cut_after(engine.applied().log_id, Box::new(drop))?;
+                engine.sync_journal()?;
+                Role::Replica(Memory {
+                    cluster_id: engine.identity().cluster_id.to_string(),
+                    roots: sources,
+                    is_standby: true,
+                    was_current: true,
+                    fork: fork.unwrap_or_default(),
+                    ..Memory::default()
+                })
+            }
+            Change::Promote { promotion } => {
+                let promotion = match promotion {
+                    Some(promotion) => promotion,
+                    None => self.fix_promotion(engine)?,
+                };
+                promote(engine, promotion)?;
+                Role::Member
+            }
+        };
+        self.set_role(&role)?;
+        Ok(small_file::remove(&*self.disk, &self.path, FILE)?)
+    }
+
+    /// Records the new era and what is known to be committed, which the later steps would blur.
+    fn fix_promotion(&self, engine: &Engine) -> Result<Promotion, ChangeError> {
+        let mut era = history::era(engine.log_state().last);
+        if let Some(vote) = engine.vote() {
+            era = era.max(era_of(vote.term.0));
+        }
+        if let Some(Role::Replica(memory)) = self.role()? {
+            era = era.max(memory.fork.era);
+            apply_whole_log(engine)?;
+        }
+        let promotion = Promotion::of(engine, Term((era + 1) * TERMS_PER_ERA));
+        self.set_next_role(&Change::Promote {
+            promotion: Some(promotion),
+        })?;
+        Ok(promotion)
+    }
+}
+
+/// Appends the first record of the new timeline, and then a membership of this node alone.
+fn promote(engine: &Engine, promotion: Promotion) -> Result<(), ChangeError> {
+    let term = Term(promotion.term);
+    // A member's last entries may have been acknowledged without its knowledge, so they are kept.
+    apply_whole_log(engine)?;
+    if engine.log_state().last.is_none_or(|last| last.term < term) {
+        let others = nodes_to_fence(engine)?;
+        let now = WallClock::system().micros();
+        let record = engine.promotion_record(promotion, rand::random(), now, |batch| {
+            batch.create_tree(registry::TREE)?;
+            for other in &others {
+                batch.put(
+                    registry::TREE,
+                    registry::standby_key(&other.name).as_bytes(),
+                    &other.encode_to_vec(),
+                )?;
+            }
+            Ok(())
+        })?;
+        commit(engine, term, FrameKind::Record, record)?;
+    }
+    if engine
+        .applied()
+        .membership
+        .is_none_or(|(log_id, _)| log_id.term < term)
+    {
+        engine.set_raft_id(new_raft_id())?;
+        let alone = membership::of_node_alone(&engine.identity());
+        commit(engine, term, FrameKind::Membership, Payload::new(alone))?;
+    }
+    Ok(vote_in_last_term(engine)?)
+}
+
+/// The other members and stand-by nodes. Each must hear of the promotion.
+fn nodes_to_fence(engine: &Engine) -> Result<Vec<Standby>, ChangeError> {
+    let mut others = registry::standbys(engine)?;
+    if let Some((_, encoded)) = engine.applied().membership {
+        let decoded = membership::codec::decode(&encoded)
+            .map_err(|error| ChangeError::Log(error.to_string()))?;
+        for member in membership::members(&decoded) {
+            others.push(registry::new_standby(engine, &member.name, &member.address));
+        }
+    }
+    others.retain(|other| other.name != engine.identity().name);
+    for other in &mut others {
+        other.must_be_fenced = true;
+    }
+    Ok(others)
+}
+
+fn commit(
+    engine: &Engine,
+    term: Term,
+    kind: FrameKind,
+    payload: Payload,
+) -> Result<(), ChangeError> {
+    let end = history::end_of(engine);
+    let log_id = LogId {
+        term,
+        index: end.next_index(),
+    };
+    let committed = end.previous.map(|last| last.index);
+    let frame = Frame::encode(kind, log_id, committed, end.chain, payload);
+    engine.append(vec![frame.clone()], Box::new(drop))?;
+    engine.sync_journal()?;
+    engine.apply(&frame)?;
+    Ok(())
+}
+
+fn apply_whole_log(engine: &Engine) -> Result<(), ChangeError> {
+    let end = history::end_of(engine).next_index();
+    loop {
+        let next = LogIndex(history::entries(engine.applied().log_id));
+        if next == end {
+            return Ok(());
+        }
+        for frame in engine.read_frames(next, end, READ_BYTES)? {
+            engine.apply(&frame)?;
+        }
+    }
+}
+
+/// Raft requires a vote that is not older than the log.
+fn vote_in_last_term(engine: &Engine) -> Result<(), StorageError> {
+    let term = engine.log_state().last.unwrap_or_default().term;
+    let vote = Vote {
+        term,
+        node: Some(engine.identity().raft_id),
+        committed: false,
+    };
+    engine.save_vote(vote, Box::new(drop))?;
+    engine.sync_journal()
+}

@@ -1,0 +1,113 @@
+//! Whether a directory is a member's or a replica's, and how that changes.
+//!
+//! | file in the directory | content |
+//! | --- | --- |
+//! | `role` | a [`Role`]. A member that has never been a replica has none |
+//! | `next-role` | a [`Change`] that the next start must complete: see `change.rs` |
+//! | `lost-TIMELINE.jsonl` | what a forced promotion has lost: see `lost.rs` |
+
+mod change;
+#[cfg(test)]
+mod change_test;
+pub(crate) mod lost;
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use calamus_engine::replica::{Engine, NodeIdentity, RaftId};
+use calamus_engine::{Disk, EngineOptions, OpenError, StorageError, small_file};
+use serde::{Deserialize, Serialize};
+
+pub use self::change::{Change, ChangeError};
+use crate::history::Fork;
+use crate::links::Ids;
+
+/// The name of the file with the [`Role`].
+pub const ROLE_FILE: &str = "role";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "role", rename_all = "kebab-case")]
+pub enum Role {
+    /// It was a stand-by, and may still be started with the flags of one.
+    Member,
+    Replica(Memory),
+}
+
+/// What a replica remembers across its starts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Memory {
+    /// A restore into the directory gives it another cluster id, and so ends this role.
+    pub cluster_id: String,
+    /// The addresses that the operator has given.
+    pub sources: Vec<String>,
+    /// Those of the members and the stand-by nodes, as last heard.
+    pub roots: Vec<String>,
+    pub is_standby: bool,
+    pub delay_seconds: u64,
+    /// While it is paused, the number of entries that it applies.
+    pub paused_at: Option<u64>,
+    /// Whether it has ever held a recent state. Before that it may lack the users and their rights.
+    pub was_current: bool,
+    /// The last promotion of which it was told.
+    pub fork: Fork,
+}
+
+/// A node's directory.
+#[derive(Clone)]
+pub struct Directory {
+    pub disk: Arc<dyn Disk>,
+    pub path: PathBuf,
+}
+
+impl Directory {
+    /// # Errors
+    /// If the file is unreadable or damaged.
+    pub fn role(&self) -> Result<Option<Role>, StorageError> {
+        small_file::read_json(&*self.disk, &self.path, ROLE_FILE)
+    }
+
+    /// # Errors
+    /// If the disk fails. The file then has its old or its new content.
+    pub fn set_role(&self, role: &Role) -> Result<(), StorageError> {
+        small_file::write_json(&*self.disk, &self.path, ROLE_FILE, role)
+    }
+
+    /// Creates the empty database of a replica. The role is written first, so that no start takes
+    /// the directory for a member's.
+    ///
+    /// # Errors
+    /// Those of [`Engine::create`].
+    pub fn create_replica(
+        &self,
+        ids: Ids,
+        [name, listen, advertise]: [&str; 3],
+        memory: Memory,
+        options: EngineOptions,
+    ) -> Result<Engine, OpenError> {
+        calamus_disk::create_dir_durable(&*self.disk, &self.path)?;
+        let cluster_id = ids.cluster.to_string();
+        self.set_role(&Role::Replica(Memory {
+            cluster_id,
+            ..memory
+        }))?;
+        let identity = NodeIdentity {
+            cluster_id: ids.cluster,
+            raft_id: new_raft_id(),
+            name: name.to_owned(),
+            listen: listen.to_owned(),
+            advertise: advertise.to_owned(),
+        };
+        Engine::create(
+            self.disk.clone(),
+            &self.path,
+            &identity,
+            ids.database,
+            options,
+        )
+    }
+}
+
+fn new_raft_id() -> RaftId {
+    RaftId(rand::random_range(1..=u64::MAX))
+}

@@ -1,0 +1,143 @@
+//! Stops the old site after a forced promotion.
+//!
+//! The record of the promotion lists every other member and stand-by. Each later leader calls them
+//! twice a second until they have answered, so the duty survives any crash. A member that hears of
+//! a later era stops taking writes, records its new role, tells its peers, and restarts as a
+//! stand-by. It answers only after the record is durable.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use calamus_proto::era_of;
+use calamus_proto::relay::v1::FenceRequest;
+use calamus_proto::v1::Standby;
+use calamus_replication::Node;
+use futures::future::join_all;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::Relay;
+use crate::follow::Command;
+use crate::history;
+use crate::links::{Links, in_time};
+use crate::registry;
+use crate::role::Change;
+use crate::tree::{BEAT, addresses, texts};
+
+pub(super) async fn tell_old_site(node: &Node) -> Infallible {
+    // The calls overlap, so that a dead machine delays no call to one that has come back.
+    let mut calls = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            Some(()) = calls.next() => continue,
+            () = node.next_tick(BEAT) => {}
+        }
+        if !node.leads() {
+            continue;
+        }
+        for standby in registry::standbys(node.engine()).unwrap_or_default() {
+            if standby.must_be_fenced {
+                calls.push(fence(node, standby));
+            }
+        }
+    }
+}
+
+async fn fence(node: &Node, mut standby: Standby) {
+    let Ok(forks) = history::forks(node.engine()) else {
+        return;
+    };
+    let sources = node
+        .members()
+        .into_iter()
+        .map(|member| member.address)
+        .collect();
+    let request = FenceRequest {
+        cluster_id: standby.cluster_id.clone(),
+        forks,
+        sources,
+        is_passed_on: false,
+    };
+    if tell(node, &standby.address, request).await.is_err() {
+        return;
+    }
+    standby.must_be_fenced = false;
+    if registry::record_standby(node, &standby).await.is_ok() {
+        tracing::info!(node = standby.name, "a node has heard of the promotion");
+    }
+}
+
+async fn tell(node: &Node, address: &str, request: FenceRequest) -> Result<(), Status> {
+    let links = Links::to_nodes(node.dialer().clone());
+    in_time(async { links.connect(address).await?.fence(request).await })
+        .await
+        .map(drop)
+}
+
+/// Returns once this node can never again serve an earlier era than the last in `request`.
+pub(super) async fn obey(relay: &Arc<Relay>, request: FenceRequest) -> Result<(), Status> {
+    let node = relay.node.clone();
+    let last = node.engine().log_state().last;
+    let mut era = history::era(last);
+    if !node.is_replica() {
+        // A new member of the promoted cluster replays the earlier eras, but has a vote of the last.
+        let Some(vote) = node.engine().vote() else {
+            return Err(Status::unavailable("this node has not joined yet"));
+        };
+        era = era.max(era_of(vote.term.0));
+    }
+    let Some(&fork) = request.forks.iter().find(|fork| fork.era > era) else {
+        return Ok(());
+    };
+    let sources = texts(&addresses(&request.sources));
+    if let Some(follower) = relay.follower() {
+        let (reply, done) = oneshot::channel();
+        let _ = follower
+            .commands
+            .try_send(Command::Fence(fork.into(), sources, reply));
+        done.await
+            .map_err(|_| Status::unavailable("this replica is busy"))?;
+        if relay.is_changing_role().await {
+            return Err(Status::unavailable(
+                "this node is restarting in another role",
+            ));
+        }
+        return Ok(());
+    }
+
+    tracing::warn!(
+        era = fork.era,
+        "a stand-by was promoted by force; this node stops, and becomes a stand-by"
+    );
+    // The first poll stops the admission. The transactions in flight need not be awaited.
+    node.freeze(true).now_or_never();
+    let change = Change::StandBy {
+        sources,
+        fork: Some(fork.into()),
+    };
+    let recorded = relay.restart_as(change, tell_peers(node, request)).await;
+    recorded.map_err(|error| Status::unavailable(error.to_string()))
+}
+
+/// The promoted site may not reach all members, or know the newest.
+async fn tell_peers(node: Node, request: FenceRequest) {
+    if request.is_passed_on {
+        return;
+    }
+    let request = FenceRequest {
+        is_passed_on: true,
+        ..request
+    };
+    let own = node.engine().identity().raft_id.0;
+    let members = node.members();
+    let peers = members.iter().filter(|member| member.raft_id != own);
+    let addresses: Vec<String> = peers.map(|peer| node.way_to(peer)).collect();
+    let calls: Vec<_> = addresses
+        .iter()
+        .map(|address| tell(&node, address, request.clone()))
+        .collect();
+    let _ = timeout(BEAT, join_all(calls)).await;
+}

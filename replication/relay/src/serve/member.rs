@@ -1,0 +1,131 @@
+//! What a member does as the top of a tree. It runs two quorum rounds a second while it has
+//! children, however many replicas hang below them.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+
+use calamus_engine::replica::FailPoints;
+use calamus_proto::relay::v1::{Mark, Roots};
+use calamus_proto::v1::Consistency;
+use calamus_replication::error::TxnError;
+use calamus_replication::{Leadership, Node};
+use tokio::time::{Instant, timeout};
+
+use crate::feed::{Feeder, Outlook};
+use crate::registry;
+use crate::tree::{BEAT, Places, Standing};
+
+/// The applied state after a quorum round that begins now.
+pub(super) async fn confirm(node: Node) -> Option<Mark> {
+    let mut consistency = Consistency::Linearizable;
+    if FailPoints::from_environment().is_set("relay.beacon_without_quorum") {
+        consistency = Consistency::Local;
+    }
+    let (snapshot, _) = node.read(consistency).await.ok()?;
+    let applied = &snapshot.view().applied;
+    Some(Mark {
+        index: applied.log_id?.index.0,
+        chain: applied.chain,
+        txn_id: applied.txn_id.0,
+        wall_micros: node.wall_clock().micros(),
+    })
+}
+
+pub(super) async fn send_beacons(node: &Node, feeder: &Feeder) -> Infallible {
+    let mut leadership = node.leadership();
+    loop {
+        let mut fresh = None;
+        if !feeder.children().is_empty() {
+            let began = Instant::now();
+            let mut round = pin!(confirm(node.clone()));
+            // The children must hear that this node is alive, also while a round hangs.
+            let mark = loop {
+                match timeout(BEAT / 2, &mut round).await {
+                    Ok(mark) => break mark,
+                    Err(_) => publish(node, feeder, None),
+                }
+            };
+            fresh = mark.map(|mark| (mark, began));
+        }
+        publish(node, feeder, fresh);
+        tokio::select! {
+            () = node.next_tick(BEAT) => {}
+            Ok(()) = leadership.changed() => {}
+        }
+    }
+}
+
+fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, Instant)>) {
+    let identity = node.engine().identity();
+    let (term, leader) = match &*node.leadership().borrow() {
+        Leadership::Leading { term } => (term.0, identity.raft_id.0),
+        Leadership::Following { term, leader } => {
+            (term.0, leader.as_ref().map_or(0, |leader| leader.raft_id.0))
+        }
+        Leadership::Stopped { .. } => (0, 0),
+    };
+    let members = node.members();
+    let mut standbys = registry::standbys(node.engine()).unwrap_or_default();
+    // Until it is fenced, such a node may still be the member of an earlier era.
+    standbys.retain(|standby| !standby.must_be_fenced);
+    let standby_addresses = standbys
+        .into_iter()
+        .map(|standby| standby.address)
+        .collect();
+    feeder.outlook.send_replace(Outlook {
+        standing: Standing {
+            path: Arc::new([identity.advertise.into()]),
+            is_rooted: node.has_live_leader(),
+            entries: 0,
+        },
+        places: Places::Member {
+            spares_itself: node.leads() && members.len() > 1,
+        },
+        roots: Arc::new(Roots {
+            members,
+            leader,
+            term,
+            standby_addresses,
+        }),
+        fresh,
+    });
+}
+
+/// Records the stand-by nodes that this member feeds. The leader forgets those that vote by now.
+pub(super) async fn keep_registry(node: &Node, feeder: &Feeder) -> Infallible {
+    loop {
+        node.next_tick(BEAT).await;
+        if let Err(error) = update_registry(node, feeder).await {
+            tracing::debug!(%error, "the list of stand-by nodes is updated later");
+        }
+    }
+}
+
+async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), TxnError> {
+    let Ok(recorded) = registry::standbys(node.engine()) else {
+        return Ok(());
+    };
+    let votes = |name: &str| {
+        node.members()
+            .iter()
+            .any(|member| member.voter && member.name == name)
+    };
+    for child in feeder.children() {
+        if !child.wish.is_standby || votes(&child.wish.name) {
+            continue;
+        }
+        let standby = registry::new_standby(node.engine(), &child.wish.name, &child.wish.address);
+        let has_place = recorded.len() < registry::MAX_STANDBYS
+            || recorded.iter().any(|other| other.name == standby.name);
+        if has_place && !recorded.contains(&standby) {
+            registry::record_standby(node, &standby).await?;
+        }
+    }
+    for standby in &recorded {
+        if node.leads() && !standby.must_be_fenced && votes(&standby.name) {
+            registry::forget_standby(node, &standby.name).await?;
+        }
+    }
+    Ok(())
+}

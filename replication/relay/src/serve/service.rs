@@ -1,0 +1,209 @@
+//! `calamus.relay.v1.Relay`. The host admits only nodes and replicas, and only nodes to `Fence`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_proto::raft::v1 as raft;
+use calamus_proto::relay::v1::refusal::Reason;
+use calamus_proto::relay::v1::{
+    Down, FenceRequest, FenceResponse, GossipRequest, GossipResponse, History, IdentifyRequest,
+    SeedRequest, Up, Wish, down, gossip_request, relay_server, up,
+};
+use calamus_replication::cluster::seeding::source::stream_now;
+use calamus_replication::raft::addresses::check_address;
+use futures::StreamExt;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{Relay, fence};
+use crate::follow::Command;
+use crate::history;
+use crate::links::in_time;
+use crate::registry;
+use crate::tree::{Gossip, addresses};
+
+/// The messages that wait for a child's connection.
+const WAITING_MESSAGES: usize = 2;
+/// A replica that takes no chunk for this long loses its turn to be seeded.
+const SEED_STALL_LIMIT: Duration = Duration::from_secs(30);
+
+/// The name in the caller's certificate, if that is a replica's. The host adds it to the request.
+#[derive(Clone)]
+pub struct CertifiedReplica(pub Arc<str>);
+
+pub struct Service(pub(super) Arc<Relay>);
+
+type Reply<T> = Result<Response<T>, Status>;
+
+impl Relay {
+    /// Refuses a revoked certificate. Returns its name, if it is a replica's.
+    fn check_caller<T>(&self, request: &Request<T>) -> Result<Option<String>, Status> {
+        let Some(CertifiedReplica(name)) = request.extensions().get() else {
+            return Ok(None);
+        };
+        self.check_name(name)?;
+        Ok(Some(name.to_string()))
+    }
+
+    fn check_name(&self, name: &str) -> Result<(), Status> {
+        calamus_replication::cluster::membership::check_name(name)
+            .map_err(Status::invalid_argument)?;
+        registry::check_allowed(self.node.engine(), name).map_err(Status::permission_denied)
+    }
+
+    fn check_cluster(&self, cluster_id: &str) -> Result<(), Status> {
+        let own = self.node.engine().identity().cluster_id.to_string();
+        if cluster_id == own {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "it belongs to cluster {own}"
+        )))
+    }
+
+    fn check_wish(&self, wish: &mut Wish, certified: Option<String>) -> Result<(), Status> {
+        if let Some(name) = certified {
+            if wish.is_standby {
+                return Err(Status::permission_denied(
+                    "a stand-by needs a node's certificate",
+                ));
+            }
+            wish.name = name;
+        }
+        if wish.feeds || wish.is_standby || !wish.address.is_empty() {
+            check_address(&wish.address).map_err(Status::invalid_argument)?;
+        }
+        self.check_name(&wish.name)
+    }
+
+    /// Refuses a copy that would take a replica to another history unprepared.
+    fn check_seed(&self, request: &SeedRequest) -> Result<(), Status> {
+        let engine = self.node.engine();
+        if self
+            .follower()
+            .is_some_and(|follower| follower.feeds() == 0)
+            || history::era(engine.applied().log_id) < request.era
+        {
+            return Err(Status::unavailable("it feeds no replicas now"));
+        }
+        let Err(refusal) = history::compare(engine, &request.history.clone().unwrap_or_default())
+        else {
+            return Ok(());
+        };
+        let has_heard = refusal.fork.is_some_and(|fork| fork.era <= request.era);
+        if refusal.reason() == Reason::Purged || has_heard {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(refusal.why))
+    }
+}
+
+#[tonic::async_trait]
+impl relay_server::Relay for Service {
+    type FollowStream = ReceiverStream<Result<Down, Status>>;
+    type SeedStream = ReceiverStream<Result<raft::SeedChunk, Status>>;
+
+    async fn identify(&self, request: Request<IdentifyRequest>) -> Reply<History> {
+        self.0.check_caller(&request)?;
+        Ok(Response::new(history::of(self.0.node.engine())))
+    }
+
+    async fn follow(&self, request: Request<Streaming<Up>>) -> Reply<Self::FollowStream> {
+        let Service(relay) = self;
+        let certified = relay.check_caller(&request)?;
+        let mut messages = request.into_inner();
+        let Some(Up {
+            kind: Some(up::Kind::Wish(mut wish)),
+        }) = in_time(messages.message()).await?
+        else {
+            return Err(Status::invalid_argument("the first message must be a wish"));
+        };
+        relay.check_wish(&mut wish, certified)?;
+
+        let is_standby = wish.is_standby;
+        let (outlet, stream) = mpsc::channel(WAITING_MESSAGES);
+        match relay.feeder.seat(wish, outlet.clone()) {
+            Ok(seat) => {
+                tokio::spawn(seat.feed(messages));
+            }
+            Err(mut refusal) => {
+                if refusal.reason() != Reason::Foreign {
+                    refusal.referrals = relay.feeder.referrals(is_standby);
+                }
+                let _ = outlet.try_send(Ok(Down {
+                    kind: Some(down::Kind::Refusal(refusal)),
+                }));
+            }
+        }
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn seed(&self, request: Request<SeedRequest>) -> Reply<Self::SeedStream> {
+        let relay = self.0.clone();
+        let certified = relay.check_caller(&request)?;
+        let request = request.into_inner();
+        let name = certified.unwrap_or_else(|| request.name.clone());
+        relay.check_name(&name)?;
+        relay.check_seed(&request)?;
+        let Ok(turn) = relay.seeds.clone().try_acquire_owned() else {
+            return Err(Status::resource_exhausted("it is seeding other replicas"));
+        };
+
+        let engine = relay.node.engine().clone();
+        engine.flush_journal();
+        let request = raft::SeedRequest {
+            resume: request.resume,
+            ..raft::SeedRequest::default()
+        };
+        let mut chunks = stream_now(
+            engine,
+            relay.seed_pace.clone(),
+            relay.seed_hold_bytes,
+            request,
+            |_| {},
+        );
+        let (outlet, stream) = mpsc::channel(1);
+        tokio::spawn(async move {
+            while let Some(chunk) = chunks.next().await {
+                let chunk = relay.check_name(&name).and(chunk);
+                if outlet.send_timeout(chunk, SEED_STALL_LIMIT).await.is_err() {
+                    break;
+                }
+            }
+            drop(turn);
+        });
+        Ok(Response::new(ReceiverStream::new(stream)))
+    }
+
+    async fn gossip(&self, request: Request<GossipRequest>) -> Reply<GossipResponse> {
+        let Service(relay) = self;
+        relay.check_caller(&request)?;
+        let request = request.into_inner();
+        relay.check_cluster(&request.cluster_id)?;
+        let follower = match relay.follower() {
+            Some(follower) if follower.gossips() => follower,
+            _ => return Err(Status::failed_precondition("it has no neighbours")),
+        };
+        if let Ok(kind) = gossip_request::Kind::try_from(request.kind) {
+            let gossip = Gossip {
+                kind,
+                addresses: addresses(&request.addresses),
+                hops_left: request.hops_left,
+            };
+            let standing = request.standing.unwrap_or_default().into();
+            let queued = follower
+                .commands
+                .try_send(Command::Gossip(standing, gossip));
+            queued.map_err(|_| Status::resource_exhausted("it is busy"))?;
+        }
+        Ok(Response::new(GossipResponse {}))
+    }
+
+    async fn fence(&self, request: Request<FenceRequest>) -> Reply<FenceResponse> {
+        let request = request.into_inner();
+        self.0.check_cluster(&request.cluster_id)?;
+        fence::obey(&self.0, request).await?;
+        Ok(Response::new(FenceResponse {}))
+    }
+}

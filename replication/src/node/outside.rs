@@ -1,0 +1,110 @@
+//! A [`Node`] outside the membership: a replica. It has no consensus and no merger, and asks its
+//! [`Upstream`] for all that a member asks them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_disk::ids::LogId;
+use calamus_engine::replica::Engine;
+use calamus_proto::v1::{Member, NodeStatus};
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::{Node, NodeParts, Standing, layers};
+use crate::consensus::Leadership;
+use crate::error::{NodeError, TxnError, reason};
+use crate::layer::Layers;
+use crate::options::NodeConfig;
+
+/// What feeds a replica's engine. The crate `calamus-relay` implements it.
+#[doc(hidden)]
+pub trait Upstream: Send + Sync + 'static {
+    /// The last applied entry.
+    fn applied(&self) -> watch::Receiver<Option<LogId>>;
+    /// The cluster's leader, as last heard. It is never [`Leadership::Leading`].
+    fn leadership(&self) -> watch::Receiver<Leadership>;
+    /// The cluster's members, as last heard.
+    fn members(&self) -> Vec<Member>;
+    /// The applied state has every commit that is older than this.
+    fn age(&self) -> Option<Duration>;
+    /// Waits until the engine has applied every commit before the call.
+    fn barrier(&self, limit: Duration) -> BoxFuture<'_, Result<(), TxnError>>;
+    /// Fails if the applied state must not be shown.
+    fn check_readable(&self) -> Result<(), TxnError>;
+    /// Adds what the engine does not know to a status.
+    fn describe(&self, status: &mut NodeStatus);
+    /// Returns once nothing changes the engine any more.
+    fn stop(&self) -> BoxFuture<'_, ()>;
+}
+
+impl Node {
+    /// Starts a node that serves reads from a replica's engine, and refuses all changes.
+    ///
+    /// # Errors
+    /// If a layer refuses the engine's state.
+    #[doc(hidden)]
+    pub fn start_outside(
+        engine: Engine,
+        config: NodeConfig,
+        mut layers: Layers,
+        upstream: Arc<dyn Upstream>,
+    ) -> Result<Node, NodeError> {
+        let parts = NodeParts {
+            name: engine.identity().name,
+            _feeds: layers::recover(&engine, &mut layers)?,
+            public_trees: layers.public_trees(),
+            engine,
+            config,
+            confirmed_at: Mutex::default(),
+            standing: Standing::Outside {
+                upstream,
+                started: Instant::now(),
+                batch_times: Box::default(),
+            },
+        };
+        Ok(Node {
+            inner: Arc::new(parts),
+        })
+    }
+
+    /// Whether this node is a replica, and so takes no part in the consensus.
+    #[must_use]
+    pub fn is_replica(&self) -> bool {
+        self.upstream().is_some()
+    }
+
+    pub(super) fn upstream(&self) -> Option<&dyn Upstream> {
+        match &self.inner.standing {
+            Standing::Outside { upstream, .. } => Some(&**upstream),
+            Standing::Member(_) => None,
+        }
+    }
+
+    /// Fails on a replica, with the leader to ask instead.
+    pub(super) fn check_is_member(&self) -> Result<(), NodeError> {
+        if !self.is_replica() {
+            return Ok(());
+        }
+        let leader = self.leadership().borrow().leader().cloned();
+        Err(NodeError::NotLeader { leader })
+    }
+
+    /// A replica's error for a call that only a member can serve.
+    #[must_use]
+    pub fn refer_to_members(&self) -> TxnError {
+        let leadership = self.leadership();
+        let leadership = leadership.borrow();
+        let Some(leader) = leadership.leader() else {
+            let text = "this node is a replica, and knows no leader; nothing was changed; `calamus \
+                        replica status` shows its state";
+            return TxnError::not_committed(reason::NO_LEADER, text);
+        };
+        let text = format!(
+            "this node is a replica; nothing was changed; send this call to {} at {}",
+            leader.name, leader.address
+        );
+        TxnError::not_committed(reason::NOT_LEADER, text).with_leader(Some(leader))
+    }
+}

@@ -1,0 +1,282 @@
+//! The tree of replicas, as `replica status` and `cluster status` fetch and show it.
+
+use std::time::Duration;
+
+use calamus_host::peer::Peers;
+use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::list_replicas_request::Scope;
+use calamus_proto::v1::replica_status::Kind;
+use calamus_proto::v1::replicas_client::ReplicasClient;
+use calamus_proto::v1::{ListReplicasRequest, ListReplicasResponse, ReplicaStatus, Standby};
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use crate::bytes::escape;
+use crate::common::ClientArgs;
+use crate::credentials::user_peers;
+use crate::table;
+
+const LIST_LIMIT: Duration = Duration::from_secs(4);
+/// No replica is deeper, whatever it says.
+const MOST_INDENTS: u32 = 12;
+
+/// Calls `Replicas.List` on one node.
+///
+/// # Errors
+/// If the node refuses, or does not answer within `limit`.
+pub async fn list(
+    peers: &Peers,
+    address: &str,
+    scope: Scope,
+    limit: Duration,
+) -> Result<ListReplicasResponse, Status> {
+    let mut request = ListReplicasRequest::default();
+    request.set_scope(scope);
+    let send = |channel, request| async {
+        ReplicasClient::new(channel)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .list(request)
+            .await
+    };
+    peers.call_on(address, limit, request, send).await
+}
+
+/// What one node knows of the replicas.
+pub struct Tree {
+    asked: ReplicaStatus,
+    found: ListReplicasResponse,
+}
+
+impl Tree {
+    /// Asks the first member among the endpoints that answers, or else a replica.
+    ///
+    /// # Errors
+    /// If no endpoint answers.
+    pub async fn fetch(client: &ClientArgs) -> Result<Tree, Status> {
+        let peers = &user_peers();
+        let look =
+            |address| async move { (address, list(peers, address, Scope::Node, LIST_LIMIT).await) };
+        let mut answers: FuturesUnordered<_> = client
+            .endpoints
+            .iter()
+            .map(|endpoint| look(endpoint.as_str()))
+            .collect();
+        let mut best = Err(Status::unavailable("there are no endpoints"));
+        while let Some((address, answer)) = answers.next().await {
+            match answer.map(|answer| answer.node.unwrap_or_default()) {
+                Ok(node) if node.kind() == Kind::Member => {
+                    best = Ok(address);
+                    break;
+                }
+                answer => best = best.or(answer.map(|_| address)),
+            }
+        }
+        let mut found = list(peers, best?, Scope::Cluster, LIST_LIMIT).await?;
+        let asked = found.node.take().unwrap_or_default();
+        if asked.kind() != Kind::Member {
+            found.replicas.insert(0, asked.clone());
+        }
+        Ok(Tree { asked, found })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.found.replicas.is_empty()
+            && self.found.standbys.is_empty()
+            && self.found.revoked.is_empty()
+    }
+
+    /// Whether every replica is current, and no stand-by is missing.
+    pub fn is_well(&self) -> bool {
+        self.found.replicas.iter().all(|replica| replica.is_current) && self.missing().is_empty()
+    }
+
+    /// The recorded stand-by nodes that no member feeds.
+    fn missing(&self) -> Vec<&Standby> {
+        if self.asked.kind() != Kind::Member {
+            return Vec::new();
+        }
+        let is_missing = |standby: &&Standby| {
+            let is_fed = self
+                .found
+                .replicas
+                .iter()
+                .any(|replica| replica.name == standby.name);
+            !is_fed
+                && !self
+                    .found
+                    .members
+                    .iter()
+                    .any(|member| member.name == standby.name)
+        };
+        self.found.standbys.iter().filter(is_missing).collect()
+    }
+
+    /// A table of up to `most_rows` replicas, and what needs attention.
+    pub fn to_text(&self, most_rows: usize) -> String {
+        let replicas = &self.found.replicas;
+        let mut rows = table::new(&[
+            "replica", "address", "kind", "fed by", "txn", "behind", "age", "state",
+        ]);
+        let members = self
+            .found
+            .members
+            .iter()
+            .map(|member| (&member.address, &member.name));
+        let names: std::collections::HashMap<_, _> = members
+            .chain(
+                replicas
+                    .iter()
+                    .map(|replica| (&replica.address, &replica.name)),
+            )
+            .collect();
+        for replica in replicas.iter().take(most_rows) {
+            let parent = match names.get(&replica.parent) {
+                Some(name) if !replica.parent.is_empty() => name,
+                _ => &replica.parent,
+            };
+            rows.add_row(self.row(replica, parent));
+        }
+        let mut text = if replicas.is_empty() {
+            String::new()
+        } else {
+            format!("{}\n", rows.trim_fmt())
+        };
+        let lagging = replicas
+            .iter()
+            .filter(|replica| !replica.is_current)
+            .count();
+        text += &format!("replicas: {}; not current: {lagging}", replicas.len());
+        if replicas.len() > most_rows {
+            text += "; `calamus replica status` shows all";
+        }
+        text + "\n" + &self.notes().concat()
+    }
+
+    /// A replica is less trusted than a member, so its texts are escaped.
+    fn row(&self, replica: &ReplicaStatus, parent: &str) -> [String; 8] {
+        let shown = |text: &str| {
+            if text.is_empty() {
+                "-".to_owned()
+            } else {
+                escape(text.as_bytes())
+            }
+        };
+        let indent = "  ".repeat(replica.depth.clamp(1, MOST_INDENTS) as usize - 1);
+        let has_answered = !replica.version.is_empty();
+        let behind = replica
+            .newest_txn
+            .max(self.asked.applied_txn)
+            .saturating_sub(replica.applied_txn);
+        let mut kind = kind_word(replica.kind()).to_owned();
+        if replica.delay_seconds > 0 {
+            kind += &format!(
+                " {}",
+                humantime::format_duration(Duration::from_secs(replica.delay_seconds))
+            );
+        }
+        [
+            indent + &shown(&replica.name),
+            shown(&replica.address),
+            kind,
+            shown(parent),
+            table::or_dash(has_answered.then_some(replica.applied_txn)),
+            table::or_dash(has_answered.then_some(behind)),
+            table::or_dash(
+                replica
+                    .age_micros
+                    .map(|micros| format!("{:.1} s", micros as f64 / 1e6)),
+            ),
+            shown(&replica.state),
+        ]
+    }
+
+    fn notes(&self) -> Vec<String> {
+        let mut notes = Vec::new();
+        for Standby {
+            name,
+            address,
+            must_be_fenced,
+            ..
+        } in self.missing()
+        {
+            let state = if *must_be_fenced {
+                "has not heard of the promotion, and may take writes if it runs"
+            } else {
+                "is a stand-by that follows no member"
+            };
+            notes.push(format!("{name} at {address} {state}\n"));
+        }
+        for replica in self
+            .found
+            .replicas
+            .iter()
+            .filter(|replica| replica.has_lost_txns)
+        {
+            let name = escape(replica.name.as_bytes());
+            notes.push(format!(
+                "{name} has saved changes that a promotion has lost; see `calamus standby lost`\n"
+            ));
+        }
+        for name in &self.found.silent_members {
+            notes.push(format!(
+                "{name} does not answer, so the replicas below it are not shown\n"
+            ));
+        }
+        if !self.found.revoked.is_empty() {
+            notes.push(format!("revoked: {}\n", self.found.revoked.join(", ")));
+        }
+        notes
+    }
+
+    pub fn to_json(&self) -> Value {
+        let missing = self.missing();
+        let standby = |standby: &Standby| {
+            json!({
+                "name": standby.name,
+                "address": standby.address,
+                "must_be_fenced": standby.must_be_fenced,
+                "is_missing": missing.contains(&standby),
+            })
+        };
+        json!({
+            "asked": status_json(&self.asked),
+            "replicas": self.found.replicas.iter().map(status_json).collect::<Vec<_>>(),
+            "standbys": self.found.standbys.iter().map(standby).collect::<Vec<_>>(),
+            "silent_members": self.found.silent_members,
+            "revoked": self.found.revoked,
+        })
+    }
+}
+
+fn kind_word(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Standby => "stand-by",
+        Kind::Delayed => "delayed",
+        Kind::Embedded => "embedded",
+        Kind::Member => "member",
+        _ => "replica",
+    }
+}
+
+pub fn status_json(status: &ReplicaStatus) -> Value {
+    json!({
+        "name": status.name,
+        "address": status.address,
+        "kind": kind_word(status.kind()),
+        "parent": status.parent,
+        "depth": status.depth,
+        "state": status.state,
+        "is_current": status.is_current,
+        "age_micros": status.age_micros,
+        "applied_txn": status.applied_txn,
+        "applied_at_micros": status.applied_at_micros,
+        "newest_txn": status.newest_txn,
+        "timeline": status.timeline,
+        "seedings": status.seedings,
+        "delay_seconds": status.delay_seconds,
+        "has_lost_txns": status.has_lost_txns,
+        "version": status.version,
+    })
+}

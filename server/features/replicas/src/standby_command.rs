@@ -1,0 +1,238 @@
+//! `calamus standby`.
+
+use std::time::Duration;
+
+use calamus_client::site::{PromotionPlan, Site, SiteError};
+use calamus_commands::args::seconds;
+use calamus_commands::common::{print, stdout_failed, write};
+use calamus_commands::credentials::{CredentialFlags, user_peers};
+use calamus_commands::words::moment;
+use calamus_host::config::{Endpoint, EndpointList};
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::feature::Outcome;
+use calamus_proto::v1::ExportLostRequest;
+use calamus_proto::v1::register_request::Change;
+use calamus_proto::v1::replicas_client::ReplicasClient;
+use clap::{Args, Subcommand};
+use serde_json::Value;
+
+use crate::replica_command::{Named, failed, register};
+
+const CONNECT_LIMIT: Duration = Duration::from_secs(10);
+
+#[derive(Subcommand)]
+pub enum StandbyCommand {
+    /// Makes the stand-by nodes the members, and the members stand-by nodes. Nothing is lost.
+    ///
+    /// Both sites must be running. The same command with the other site's addresses switches back.
+    /// If it is interrupted, run it again.
+    Switch(SiteArgs),
+    /// Makes the stand-by nodes the members after the old ones are lost. It may lose transactions.
+    ///
+    /// Without --yes it only says what would be lost, and exits with code 4. If it is interrupted,
+    /// run it again.
+    Promote {
+        #[command(flatten)]
+        site: SiteArgs,
+        /// Promote, and accept the loss.
+        #[arg(long)]
+        yes: bool,
+        /// Promote although the old members have a leader. `switch` would lose nothing.
+        #[arg(long, requires = "yes")]
+        even_if_alive: bool,
+    },
+    /// Prints the transactions that a node had and a promotion has lost, as JSON lines. Exit code 4:
+    /// it has saved none.
+    Lost {
+        /// The address of a former member, or of a replica.
+        #[arg(value_name = "HOST:PORT")]
+        address: Endpoint,
+        /// Also print the changes to system trees, such as the users.
+        #[arg(long)]
+        internal: bool,
+        #[command(flatten)]
+        credentials: CredentialFlags,
+    },
+    /// Removes a stand-by or a former member that will never run again from the cluster's list.
+    Forget(Named),
+}
+
+#[derive(Args)]
+pub struct SiteArgs {
+    /// The addresses of the nodes that are to be the members, separated by commas.
+    #[arg(long, required = true, value_parser = Endpoint::list, value_name = "A,B,C")]
+    to: Vec<EndpointList>,
+    /// Time limit of each step.
+    #[arg(long, default_value_t = 60.0, value_parser = seconds, value_name = "SECONDS")]
+    timeout: f64,
+    #[command(flatten)]
+    credentials: CredentialFlags,
+}
+
+impl SiteArgs {
+    fn site(&self) -> Result<Site, Failure> {
+        self.credentials.apply()?;
+        let addresses = self.to.iter().flatten().map(ToString::to_string).collect();
+        Ok(Site::new(
+            addresses,
+            user_peers().credentials().clone(),
+            Duration::from_secs_f64(self.timeout),
+        ))
+    }
+}
+
+pub async fn run(command: StandbyCommand) -> Outcome {
+    match command {
+        StandbyCommand::Switch(args) => {
+            let advice = "check --to and `calamus replica status`; if the members are lost, use `calamus standby promote`";
+            args.site()?
+                .switch(&tell)
+                .await
+                .map_err(|error| explain("the switch", error, advice))?;
+            print(
+                "The switch is complete. The former members are stand-by nodes now.\n",
+                Exit::Done,
+            )
+        }
+        StandbyCommand::Promote {
+            site,
+            yes,
+            even_if_alive,
+        } => promote(&site.site()?, yes, even_if_alive).await,
+        StandbyCommand::Lost {
+            address,
+            internal,
+            credentials,
+        } => {
+            credentials.apply()?;
+            print_lost(&address, internal).await
+        }
+        StandbyCommand::Forget(named) => register(&named, Change::ForgetStandby, "forgotten").await,
+    }
+}
+
+/// A closed output must not stop a switch halfway.
+fn tell(step: &str) {
+    let _ = write(format!("{step}\n").as_bytes());
+}
+
+fn explain(what: &str, error: SiteError, advice: &str) -> Failure {
+    match error {
+        SiteError::Refused(why) => Failure::new(
+            format!("{what} was refused, and nothing was changed"),
+            why,
+            advice,
+        ),
+        SiteError::Unfinished(why) => {
+            let next = "mend that, and run the same command again; `calamus cluster status` shows how far it is";
+            Failure::new(format!("{what} is not complete"), why, next).with_exit(Exit::Unknown)
+        }
+    }
+}
+
+async fn promote(site: &Site, is_confirmed: bool, even_if_alive: bool) -> Outcome {
+    let failure = |error| {
+        explain(
+            "the promotion",
+            error,
+            "give --to only stand-by nodes that run",
+        )
+    };
+    let plan = site.plan_promotion().await.map_err(failure)?;
+    print(describe(&plan), Exit::Done)?;
+    let mut answers = plan
+        .old_members
+        .iter()
+        .filter_map(|(_, view)| view.as_ref());
+    let is_alive = answers.any(|view| !view.leader_address.is_empty());
+    if is_alive && !plan.is_promoted && !even_if_alive {
+        let next =
+            "use `calamus standby switch`, which loses nothing, or add --yes --even-if-alive";
+        return Err(Failure::new(
+            "nothing was changed",
+            "the old members have a leader",
+            next,
+        ));
+    }
+    if !is_confirmed {
+        return print("Nothing was changed. To go ahead, add --yes.\n", Exit::No);
+    }
+    site.promote(&plan, &tell).await.map_err(failure)?;
+    let done = "The promotion is complete. Give the backups a new place, and take a full one.\n\
+                Each old member becomes a stand-by when it is reached.\n";
+    print(done, Exit::Done)
+}
+
+fn describe(plan: &PromotionPlan) -> String {
+    let status = &plan.furthest.status;
+    let name = &status.name;
+    if plan.is_promoted {
+        return format!("{name} leads already. Adding the site's other nodes loses nothing.\n");
+    }
+    let mut text = format!(
+        "{name} has the most: everything up to txn {}, committed {}.\n",
+        status.applied_txn,
+        moment(status.applied_at_micros)
+    );
+    text += &match status.age_micros {
+        Some(micros) => format!("It had every commit {:.1} s ago.\n", micros as f64 / 1e6),
+        None => "It cannot tell when it last had every commit.\n".to_owned(),
+    };
+    text += &match plan.newest_txn.saturating_sub(status.applied_txn) {
+        0 => "A promotion loses every later transaction. None is known, but some may exist.\n"
+            .to_owned(),
+        count => format!(
+            "A promotion loses every later transaction: at least {count}, up to txn {}.\n",
+            plan.newest_txn
+        ),
+    };
+    for (member, view) in &plan.old_members {
+        let state = match view {
+            Some(view) => format!("has txn {}: {}", view.status.applied_txn, view.status.state),
+            None => "does not answer".to_owned(),
+        };
+        text += &format!("  {} at {} {state}\n", member.name, member.address);
+    }
+    text + "Old members that still run take writes until the new ones reach them. Stop them if you can.\n"
+}
+
+async fn print_lost(address: &Endpoint, with_internal: bool) -> Outcome {
+    let failure = |status| failed("cannot export the lost transactions", &status);
+    let send = |channel, request| async { ReplicasClient::new(channel).export_lost(request).await };
+    let mut chunks = user_peers()
+        .call_on(
+            address.as_str(),
+            CONNECT_LIMIT,
+            ExportLostRequest::default(),
+            send,
+        )
+        .await
+        .map_err(failure)?;
+    let mut line = Vec::new();
+    let mut exit = Exit::No;
+    while let Some(chunk) = chunks.message().await.map_err(failure)? {
+        let mut shown = Vec::new();
+        for piece in chunk.text.split_inclusive(|byte| *byte == b'\n') {
+            line.extend_from_slice(piece);
+            if !line.ends_with(b"\n") {
+                break;
+            }
+            if with_internal || !is_internal(&line) {
+                shown.extend_from_slice(&line);
+                exit = Exit::Done;
+            }
+            line.clear();
+        }
+        write(&shown).map_err(|error| stdout_failed(&error))?;
+    }
+    if exit == Exit::No {
+        calamus_host::process::output::complain(&format!(
+            "calamus: {address} has saved no lost changes of clients"
+        ));
+    }
+    Ok(exit)
+}
+
+fn is_internal(line: &[u8]) -> bool {
+    serde_json::from_slice::<Value>(line).is_ok_and(|change| change["internal"] == true)
+}

@@ -1,0 +1,210 @@
+//! What the port of a replica does differently: it passes writes on, and distrusts old rights.
+//!
+//! # Why a write has only its caller's rights
+//!
+//! The replica repeats the client's call with the client's token, and a member checks it like any
+//! other. The call is marked, so that the member ignores the certificate of the connection. It goes
+//! to the member at the top of the tree, which feeds replicas and so knows that mark. A client's
+//! certificate cannot be repeated, so its holder is referred to the leader.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use calamus_proto::v1::Privilege;
+use calamus_proto::{CLUSTER_METADATA, ERA_METADATA, TOKEN_METADATA};
+use calamus_relay::follow::Follower;
+use calamus_relay::links::Links;
+use calamus_relay::tree::Address;
+use calamus_replication::Node;
+use calamus_replication::error::{TxnError, reason};
+use hyper::header::{CONTENT_TYPE, HeaderValue, TE};
+use hyper::{HeaderMap, Request, Response};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tonic::transport::Channel;
+use tower::{Service, ServiceExt};
+
+use crate::access::Caller;
+use crate::access::caller::{PASSED_ON_METADATA, Who};
+use crate::access::calls::{Call, Need};
+use crate::database::Database;
+use crate::status::of_txn_error;
+
+/// How long a write waits for a way to a member. The tree is mended in less.
+const WAY_LIMIT: Duration = Duration::from_secs(4);
+const REPEATED_HEADERS: [&str; 6] = [
+    TOKEN_METADATA,
+    "token",
+    "hasleader",
+    "grpc-timeout",
+    CLUSTER_METADATA,
+    ERA_METADATA,
+];
+
+/// A replica's connection to a member.
+pub(super) struct WayUp {
+    node: Node,
+    follower: Arc<Follower>,
+    open: Mutex<Option<(Address, Channel)>>,
+}
+
+impl WayUp {
+    /// `None` on a member.
+    pub fn of(database: &Database) -> Option<Arc<WayUp>> {
+        Some(Arc::new(WayUp {
+            node: database.node.clone(),
+            follower: database.follower()?.clone(),
+            open: Mutex::default(),
+        }))
+    }
+
+    async fn channel(&self) -> Option<Channel> {
+        let member = self.follower.root().await?;
+        let mut open = self.open.lock().await;
+        if let Some((address, channel)) = &*open
+            && *address == member
+        {
+            return Some(channel.clone());
+        }
+        let channel = Links::to_nodes(self.node.dialer().clone())
+            .channel(&member)
+            .await
+            .ok()?;
+        *open = Some((member, channel.clone()));
+        Some(channel)
+    }
+}
+
+/// Passes the calls of one caller on. A replica's admission puts it into the request's extensions.
+#[derive(Clone)]
+pub struct Passage {
+    way: Arc<WayUp>,
+    pub(super) call: &'static Call,
+    /// `None` if the caller must ask a member itself.
+    headers: Option<HeaderMap>,
+}
+
+impl Passage {
+    pub(super) fn new(
+        way: &Arc<WayUp>,
+        call: &'static Call,
+        caller: &Caller,
+        given: &HeaderMap,
+    ) -> Passage {
+        let mut headers = HeaderMap::new();
+        for name in REPEATED_HEADERS {
+            if let Some(value) = given.get(name) {
+                headers.insert(name, value.clone());
+            }
+        }
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+        headers.insert(TE, HeaderValue::from_static("trailers"));
+        headers.insert(PASSED_ON_METADATA, HeaderValue::from_static("1"));
+        let can_be_repeated = matches!(caller.who(), Who::Anonymous | Who::Token(_))
+            && !given.contains_key(PASSED_ON_METADATA);
+        Passage {
+            way: way.clone(),
+            call,
+            headers: can_be_repeated.then_some(headers),
+        }
+    }
+
+    async fn send(self, request: Request<Body>) -> Result<Response<Body>, TxnError> {
+        if self.way.follower.is_delayed() {
+            let text = "this replica lags on purpose, and takes no writes; send them to a member";
+            return Err(TxnError::invalid(reason::BEHIND, text));
+        }
+        let Some(headers) = self.headers else {
+            return Err(self.way.node.refer_to_members());
+        };
+        let Ok(Some(channel)) = timeout(WAY_LIMIT, self.way.channel()).await else {
+            let text =
+                "this replica reaches no member with a leader; nothing was changed, send it again";
+            return Err(TxnError::not_committed(reason::NO_LEADER, text));
+        };
+        let (parts, body) = request.into_parts();
+        let mut repeated = Request::new(body);
+        *repeated.method_mut() = hyper::Method::POST;
+        *repeated.uri_mut() = parts.uri;
+        *repeated.headers_mut() = headers;
+        let error = match channel.oneshot(repeated).await {
+            Ok(response) => return Ok(response),
+            Err(error) => crate::peer::innermost(&error),
+        };
+        *self.way.open.lock().await = None;
+        let text = format!(
+            "this replica has passed the call on, and got no answer: {error}; read to see its effect"
+        );
+        Err(TxnError::unknown(reason::LEADER_LOST, text))
+    }
+}
+
+impl Service<Request<Body>> for Passage {
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<Response<Body>, Infallible>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let api = self.call.api;
+        let sending = self.clone().send(request);
+        Box::pin(async move {
+            let status = match (sending.await, api) {
+                (Ok(response), _) => return Ok(response),
+                // The other system's words would hide that no retry here can help.
+                (Err(error), Some(api)) if error.reason != reason::NOT_LEADER => {
+                    (api.status_of)(error)
+                }
+                (Err(error), _) => of_txn_error(&error),
+            };
+            Ok(status.into_http())
+        })
+    }
+}
+
+/// Refuses data to a user whose rights this replica may not know. Those of a delayed replica are
+/// old on purpose, so it serves only users who could restore a backup anyway.
+pub(super) fn check_rights_are_recent(
+    database: &Database,
+    call: &Call,
+    caller: &Caller,
+) -> Result<(), TxnError> {
+    let Some(follower) = database.follower() else {
+        return Ok(());
+    };
+    let shows_data =
+        matches!(call.need, Need::Data | Need::Foreign) && !call.is_audited || call.is_read;
+    if !shows_data || call.is_passed_on || caller.is_node() {
+        return Ok(());
+    }
+    let policy = database.access.policy()?;
+    let is_checked =
+        database.access.is_on(&policy) || (call.need == Need::Foreign && policy.guards_etcd());
+    if !is_checked {
+        return Ok(());
+    }
+    if follower.is_delayed() {
+        let (name, _) = caller.who().describe();
+        if policy
+            .user(name)
+            .is_some_and(|(_, rights)| rights.has(Privilege::Backup).is_ok())
+        {
+            return Ok(());
+        }
+        let text = "a delayed replica serves only users with the privilege `backup`";
+        return Err(caller.refuse(TxnError::invalid(reason::PERMISSION_DENIED, text)));
+    }
+    let limit = Duration::from_secs(database.config.replica.rights_max_age_s.into());
+    if limit.is_zero() || Duration::from_micros(database.node.local_point().age_micros) <= limit {
+        return Ok(());
+    }
+    let text = "this replica's copy of the users' rights may be older than --rights-max-age-s; use another node";
+    Err(TxnError::not_committed(reason::BEHIND, text))
+}

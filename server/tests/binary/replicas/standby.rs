@@ -1,0 +1,211 @@
+//! The planned switch, and the forced promotion.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use calamus_client::{Op, Txn, WatchError, WatchEvent, WatchFrom};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::{
+    Bed, FORGETFUL, Read, attempt, client, current, get, ok, refused, state_has, status_when, tree,
+    write_until_purged,
+};
+use crate::common::{Node, stdout, voters, wait_for};
+
+fn addresses(nodes: &[&Node]) -> String {
+    nodes
+        .iter()
+        .map(|node| node.address.as_str())
+        .collect::<Vec<_>>()
+        .join(",")
+}
+
+fn wait_for_standbys(member: &Node, count: usize) {
+    wait_for("the stand-by nodes are recorded and fed", || {
+        let standbys = tree(member)?["standbys"].as_array()?.clone();
+        let is_well =
+            |standby: &Value| standby["is_missing"] == false && standby["must_be_fenced"] == false;
+        (standbys.len() == count && standbys.iter().all(is_well)).then_some(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_and_the_way_back_keep_a_session_and_need_no_copy() {
+    let bed = Bed::new();
+    let a1 = bed.node("a1", "--bootstrap");
+    let [a2, a3] = ["a2", "a3"].map(|name| bed.node(name, &format!("--join {}", a1.address)));
+    voters(&a1.address, 3);
+    let [b1, b2, b3] = ["b1", "b2", "b3"].map(|name| bed.replica(name, &a1, "--standby"));
+    let r1 = bed.replica("r1", &a1, "");
+    refused(
+        &format!("standby switch --to {}", addresses(&[&b1, &r1])),
+        "without --standby",
+    );
+
+    let client = client(&a1).await;
+    let session = client.session().await.unwrap();
+    let is_done = AtomicBool::new(false);
+    let write = async {
+        let mut count = 0;
+        while !is_done.load(Ordering::Relaxed) {
+            session
+                .txn(Txn::new().put_next("t", "", "v"))
+                .await
+                .unwrap();
+            count += 1;
+        }
+        count
+    };
+    let sites = [addresses(&[&b1, &b2, &b3]), addresses(&[&a1, &a2, &a3])];
+    let switch = async {
+        let there_and_back = move || {
+            for site in sites {
+                ok(&format!("standby switch --to {site}"));
+                let members = voters(&site, 3);
+                assert!(
+                    members
+                        .iter()
+                        .all(|member| site.contains(member["address"].as_str().unwrap()))
+                );
+            }
+        };
+        tokio::task::spawn_blocking(there_and_back).await.unwrap();
+        is_done.store(true, Ordering::Relaxed);
+    };
+    let (count, ()) = tokio::join!(write, switch);
+    assert_eq!(client.tree("t").count(..).await.unwrap(), count);
+    session.close().await.unwrap();
+
+    wait_for_standbys(&a1, 3);
+    for name in ["a1", "a2", "a3", "b1", "b2", "b3", "r1"] {
+        assert!(bed.dir(name).join("g1").exists(), "{name} was seeded");
+    }
+    bed.end([a1, a2, a3, b1, b2, b3, r1]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_promotion_names_its_loss_and_all_follow_it() {
+    let bed = Bed::new();
+    let mut a1 = bed.node("a1", "--bootstrap");
+    let [mut b1, mut b2] = ["b1", "b2"].map(|name| bed.replica(name, &a1, "--standby"));
+    wait_for_standbys(&a1, 2);
+    let [ahead, mut behind] = ["ahead", "behind"].map(|name| bed.replica(name, &a1, ""));
+    let late = bed.replica("late", &a1, "--delay 1h");
+    for name in ["ahead", "behind", "late"] {
+        let knows_site = || {
+            std::fs::read_to_string(bed.dir(name).join("role"))
+                .ok()
+                .filter(|role| role.contains(&b1.address) && role.contains(&b2.address))
+        };
+        wait_for("the replica knows the stand-by nodes", knows_site);
+    }
+    let client = client(&a1).await;
+    let keys = client.tree("t");
+    let promote = format!("standby promote --to {}", addresses(&[&b1, &b2]));
+    refused(&format!("{promote} --yes"), "the old members have a leader");
+    ok(&format!("backup full --target near --node {}", a1.address));
+
+    behind.process.stop(Signal::TERM);
+    b1.process.stop(Signal::TERM);
+    let kept = keys.put("kept", "v").await.unwrap();
+    status_when(&b2, "it has the write", |status| {
+        status["applied_txn"].as_u64() >= Some(kept.txn_id)
+    });
+    b2.process.stop(Signal::TERM);
+    let lost = keys.put("lost", "only at the old site").await.unwrap();
+    for replica in [&ahead, &late] {
+        status_when(replica, "it has the lost write", |status| {
+            status["newest_txn"].as_u64() >= Some(lost.txn_id)
+        });
+    }
+    a1.process.end(Signal::KILL);
+    let config = format!("--config {}", bed.0.config.display());
+    [b1, b2, behind] = ["b1", "b2", "behind"].map(|name| bed.restart(name, &config).when_ready());
+
+    let asked = attempt(&promote);
+    assert_eq!(asked.status.code(), Some(4));
+    assert!(stdout(&asked).contains("b2 has the most"), "{asked:?}");
+    ok(&format!("{promote} --yes"));
+    assert!(ok(&format!("{promote} --yes")).contains("leads already"));
+    refused(
+        &format!("backup full --target near --node {}", b2.address),
+        "choose a new place",
+    );
+
+    let new = client
+        .txn(Txn::new().then(Op::put("t", "new", "v")).idempotent())
+        .await
+        .unwrap();
+    assert!(new.txn_id > lost.txn_id && new.timeline != lost.timeline);
+    let mut resumed = keys.watch(.., WatchFrom::After(kept.position()));
+    while !matches!(resumed.next().await.unwrap(), WatchEvent::Txn(_)) {}
+    let ended = keys
+        .watch(.., WatchFrom::After(lost.position()))
+        .next()
+        .await;
+    assert!(
+        matches!(ended, Err(WatchError::OtherTimeline { .. })),
+        "{ended:?}"
+    );
+    assert!(
+        keys.local(Some(kept.position()))
+            .get("kept")
+            .await
+            .unwrap()
+            .is_some()
+    );
+
+    a1 = bed.restart("a1", "--bootstrap");
+    for (node, seedings) in [(&a1, 1), (&ahead, 1), (&behind, 0)] {
+        status_when(node, "it is on the new timeline", |status| {
+            status["timeline"] == new.timeline
+        });
+        assert_eq!(current(node)["seedings"], seedings);
+        assert_eq!(get(node, "lost", Read::Local).await.unwrap(), None);
+    }
+    let delayed = status_when(&late, "it follows the new site", |status| {
+        status["newest_txn"].as_u64() >= Some(new.txn_id)
+    });
+    assert_eq!(delayed["timeline"], lost.timeline);
+    for node in [&a1, &ahead, &late] {
+        let line: Value =
+            serde_json::from_str(&ok(&format!("standby lost {}", node.address))).unwrap();
+        assert_eq!(line["value"], "only at the old site");
+    }
+
+    ok(&format!("standby switch --to {}", a1.address));
+    wait_for_standbys(&a1, 2);
+    bed.end([a1, b1, b2, ahead, behind]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_living_primary_is_fenced_and_keeps_what_it_cannot_export() {
+    let bed = Bed::new();
+    let a1 = bed.node("a1", &format!("--bootstrap {FORGETFUL}"));
+    a1.put("k", "shared");
+    bed.replica("b1", &a1, "--standby")
+        .process
+        .stop(Signal::TERM);
+    // Files are recycled by the segment, and the first one has 2 MiB.
+    let client = client(&a1).await;
+    for round in 0..4 {
+        client
+            .tree("t")
+            .put("large", vec![round; 2 << 20])
+            .await
+            .unwrap();
+        write_until_purged(&a1).await;
+    }
+    a1.process.signal(Signal::STOP);
+    let b1 = bed.restart("b1", "").when_ready();
+    ok(&format!("standby promote --yes --to {}", b1.address));
+    a1.process.signal(Signal::CONT);
+
+    assert_eq!(state_has(&a1, "keep this directory")["seedings"], 0);
+    let refusal = get(&a1, "k", Read::Local).await.unwrap_err();
+    assert!(
+        refusal.message().contains("forced promotion has lost"),
+        "{refusal}"
+    );
+    ok(&format!("standby forget a1 --endpoints {}", b1.address));
+}
