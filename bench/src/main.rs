@@ -6,6 +6,7 @@
 //! etcd_api      the etcd API of Calamus, compared with etcd
 //! counts        instructions, system calls, switches and bytes of a put and a get
 //! distance      a lone put on slow links and disks
+//! replicas      replicas and a planned switch, compared with PostgreSQL's cascading standbys
 //! restart       node restart time
 //! engine        the embedded engine, compared with other engines
 //! readers       opening and dropping read transactions
@@ -44,6 +45,7 @@ mod pacing;
 mod postgres;
 mod process;
 mod readers;
+mod replicas;
 mod report;
 mod restart;
 mod soak;
@@ -78,6 +80,8 @@ enum Command {
     Counts(counts::CountsArgs),
     /// Time a lone put with 1 ms between the nodes and syncs of 2 ms.
     Distance(distance::DistanceArgs),
+    /// Measure the lag, cost and repair of a tree of replicas, and a planned switch of sites.
+    Replicas(replicas::ReplicasArgs),
     /// Time a clean restart with 1 GiB of data, and a restart after kill -9 with 256 MiB of journal
     /// to replay.
     Restart(restart::RestartArgs),
@@ -155,6 +159,7 @@ fn main() -> anyhow::Result<()> {
         Command::Counts(args) => until_ended(counts::run(args)),
         Command::CountsClient(args) => counts::run_client(args),
         Command::Distance(args) => until_ended(distance::run(args)),
+        Command::Replicas(args) => until_ended(replicas::run(args)),
         Command::Restart(args) => until_ended(restart::run(args)),
         Command::Metrics(args) => until_ended(metrics::run(args)),
         Command::Dump(args) => until_ended(dump::run(args)),

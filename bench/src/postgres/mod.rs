@@ -1,5 +1,5 @@
 //! A PostgreSQL primary with two standbys. A commit waits until the primary and one standby have
-//! synced it.
+//! synced it. Further standbys can cascade from these three, and no commit waits for them.
 //!
 //! Each client has its own connection and prepared statements. Gets go to the primary, which asks
 //! no quorum, so they promise less than a linearizable read. Transactions that share a key wait for
@@ -22,29 +22,41 @@ use tokio::sync::Mutex;
 
 use crate::process::output;
 use crate::workload::Target;
-use wire::Backend;
+pub use wire::Backend;
 
 /// The buffers equal Calamus's memory for page versions. The larger log spares PostgreSQL
 /// checkpoints.
-const SETTINGS: [&str; 4] = [
+const SETTINGS: [&str; 5] = [
     "synchronous_standby_names=ANY 1 (a, b)",
     "shared_buffers=256MB",
     "max_wal_size=4GB",
     "unix_socket_directories=",
+    // A new standby syncs its copy with one call, instead of one for each file.
+    "recovery_init_sync_method=syncfs",
 ];
 /// The values are incompressible, and `EXTERNAL` spares PostgreSQL the attempt.
 const SCHEMA: &str = "CREATE TABLE bench (key bytea PRIMARY KEY, value bytea NOT NULL);
     ALTER TABLE bench ALTER value SET STORAGE EXTERNAL";
-const STATEMENTS: &str = "PREPARE get AS SELECT value FROM bench WHERE key = $1;
-    PREPARE put AS INSERT INTO bench VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET value = excluded.value";
+const GET: &str = "PREPARE get AS SELECT value FROM bench WHERE key = $1";
+const PUT: &str = "PREPARE put AS INSERT INTO bench VALUES ($1, $2)
+    ON CONFLICT (key) DO UPDATE SET value = excluded.value";
 const BOTH_STANDBYS_COUNT: &str =
     "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'quorum' HAVING count(*) = 2";
+
+/// How much memory and disk a cascading standby takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Footprint {
+    Usual,
+    /// Small buffers and log segments, so that a hundred fit on one machine.
+    Small,
+}
 
 /// The running servers. Dropping it stops them.
 pub struct Postgres {
     /// The primary comes first.
     pub nodes: Vec<Node>,
     backends: Vec<Mutex<Backend>>,
+    installation: Installation,
 }
 
 /// Runs PostgreSQL's programs in a private directory.
@@ -54,10 +66,11 @@ struct Installation {
     /// The user and group to run as, because PostgreSQL refuses to run as root.
     owner: Option<(u32, u32)>,
     password: String,
+    footprint: Footprint,
 }
 
 impl Installation {
-    async fn new(home: PathBuf) -> Result<Installation> {
+    async fn new(home: PathBuf, footprint: Footprint) -> Result<Installation> {
         let missing = "PostgreSQL must be installed (Debian: apt install postgresql)";
         let programs = output(Command::new("pg_config"), &["--bindir"])
             .await
@@ -88,6 +101,7 @@ impl Installation {
             home,
             owner,
             password,
+            footprint,
         })
     }
 
@@ -112,6 +126,10 @@ impl Installation {
                 "--username=postgres",
                 "--auth=password",
                 "--pwfile=password",
+                match self.footprint {
+                    Footprint::Usual => "--wal-segsize=16",
+                    Footprint::Small => "--wal-segsize=1",
+                },
             ];
             let hint =
                 "cannot create a database; as root, pass a --dir that the user postgres can reach";
@@ -129,6 +147,7 @@ impl Installation {
             &source,
             "--write-recovery-conf",
             "--checkpoint=fast",
+            "--no-sync",
             "--create-slot",
             "--slot",
             node.name(),
@@ -158,11 +177,18 @@ impl Installation {
 impl Postgres {
     /// Starts the servers under `dir`, waits for both standbys, and connects `clients` clients.
     pub async fn start(dir: &Path, clients: usize) -> Result<Postgres> {
-        let installation = Installation::new(dir.canonicalize()?.join("postgres")).await?;
+        Postgres::start_with(dir, clients, Footprint::Usual).await
+    }
+
+    /// As [`Postgres::start`], with the footprint of the standbys that are added later.
+    pub async fn start_with(dir: &Path, clients: usize, footprint: Footprint) -> Result<Postgres> {
+        let home = dir.canonicalize()?.join("postgres");
         let mut postgres = Postgres {
             nodes: Vec::new(),
             backends: Vec::new(),
+            installation: Installation::new(home, footprint).await?,
         };
+        let installation = &postgres.installation;
         for name in ["primary", "a", "b"] {
             let mut node = Node::new(&installation.home, name)?;
             installation.create(&node, postgres.nodes.first()).await?;
@@ -178,10 +204,33 @@ impl Postgres {
         admin.query(SCHEMA).await?;
         for _ in 0..clients {
             let mut backend = connect().await?;
-            backend.query(STATEMENTS).await?;
+            backend.query(GET).await?;
+            backend.query(PUT).await?;
             postgres.backends.push(Mutex::new(backend));
         }
         Ok(postgres)
+    }
+
+    /// Starts an asynchronous standby of `nodes[parent]`. Returns a connection to it, on which `get`
+    /// is prepared.
+    pub async fn add_standby(&mut self, parent: usize) -> Result<Backend> {
+        let installation = &self.installation;
+        let mut node = Node::new(&installation.home, &format!("s{}", self.nodes.len()))?;
+        if installation.footprint == Footprint::Small {
+            node.flags.push("--shared_buffers=16MB".to_owned());
+        }
+        let address = node.address().to_owned();
+        installation
+            .create(&node, Some(&self.nodes[parent]))
+            .await?;
+        installation.serve(&mut node, self.backends.len()).await?;
+        self.nodes.push(node);
+        let mut backend = Backend::connect(&address, &installation.password).await?;
+        let wait = Wait::until("the standby has the table");
+        while let Err(error) = backend.query(GET).await {
+            wait.pause().await.context(error)?;
+        }
+        Ok(backend)
     }
 }
 

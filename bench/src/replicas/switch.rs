@@ -1,0 +1,147 @@
+//! A planned switch to the stand-by site and back, while clients write.
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use calamus_client::site::Site;
+use calamus_client::{Client, Credentials, Options, Txn};
+use calamus_harness::compare::data_file;
+use calamus_harness::{LIMIT, Node};
+use calamus_proto::v1::Consistency;
+use futures::future::try_join_all;
+use tokio::time::sleep;
+
+use super::fleet::{Fleet, wait_for_txn};
+use super::{ReplicasArgs, Setup};
+use crate::calamus::{TREE, fill};
+use crate::report::Mark;
+use crate::workload::{PUTS, Workload, key, values};
+
+/// A value nearly fills a page, so the data file is about as large as the data.
+const PRELOADED_VALUE_BYTES: usize = 8000;
+/// The first seeding of the stand-by nodes may be as slow as this.
+const LEAST_MIB_A_SECOND: u64 = 10;
+/// The tree of the puts during the switches.
+const WRITTEN: &str = "written";
+const WRITERS: usize = 4;
+const WRITER_PAUSE: Duration = Duration::from_millis(4);
+/// The writers run for this long before, between and after the switches.
+const CALM: Duration = Duration::from_secs(2);
+
+/// What one writer has seen.
+#[derive(Default)]
+struct Writes {
+    acknowledged: Vec<Bytes>,
+    longest: Duration,
+}
+
+pub async fn run(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
+    let preload = Workload {
+        value_bytes: PRELOADED_VALUE_BYTES,
+        keys: (args.data_mib << 20) / PRELOADED_VALUE_BYTES as u64,
+        ..PUTS
+    };
+    let mut fleet = Fleet::start(setup, args.site_nodes).await?;
+    fill(&fleet.calamus.client, &preload).await?;
+    fleet.patience += Duration::from_secs(args.data_mib / LEAST_MIB_A_SECOND);
+    fleet.resize(args.site_nodes, &["--standby"]).await?;
+    let before = generations(&fleet)?;
+
+    let tree = fleet.calamus.client.tree(TREE);
+    let preloaded = tree.count(..).await?;
+    println!("{preloaded} keys are preloaded");
+    let writes = switch_under_load(&fleet).await?;
+    let lost = count_lost(&fleet, &writes).await?;
+    ensure!(
+        tree.count(..).await? == preloaded,
+        "preloaded keys are lost"
+    );
+    let seeded = generations(&fleet)?.difference(&before).count();
+    let longest = writes.iter().map(|writer| writer.longest).max();
+    let pause = longest.unwrap_or_default().as_secs_f64();
+    let case = format!("switch and back at {} MiB", args.data_mib);
+    Ok(vec![
+        Mark::at_most(format!("{case}, lost puts"), lost as f64, 0.0),
+        Mark::at_most(format!("{case}, seeded nodes"), seeded as f64, 0.0),
+        Mark::at_most(format!("{case}, longest write in seconds"), pause, 5.0),
+    ])
+}
+
+/// The path and inode of each node's data file. A seeding starts a new generation, with a new file.
+fn generations(fleet: &Fleet) -> Result<BTreeSet<(PathBuf, u64)>> {
+    let identify = |node: &Node| {
+        let file = data_file(node.directory())?;
+        let inode = file.metadata()?.ino();
+        Ok((file, inode))
+    };
+    fleet.nodes().map(identify).collect()
+}
+
+/// The writers' client is given only the first site, and has to follow by itself.
+async fn switch_under_load(fleet: &Fleet) -> Result<Vec<Writes>> {
+    let client = fleet.calamus.cluster.client(Options::default()).await?;
+    let has_ended = Cell::new(false);
+    let writers = (0..WRITERS).map(|writer| write(&client, writer, &has_ended));
+    let switches = async {
+        for site in [&fleet.replicas, fleet.members()] {
+            sleep(CALM).await;
+            switch_to(site).await?;
+        }
+        sleep(CALM).await;
+        has_ended.set(true);
+        Ok(())
+    };
+    let (writes, ()) = tokio::try_join!(try_join_all(writers), switches)?;
+    Ok(writes)
+}
+
+async fn switch_to(nodes: &[Node]) -> Result<()> {
+    let addresses = nodes.iter().map(|node| node.address().to_owned()).collect();
+    let site = Site::new(addresses, Credentials::default(), LIMIT);
+    let began = Instant::now();
+    let tell = |step: &str| println!("{:>6.2} s  {step}", began.elapsed().as_secs_f64());
+    site.switch(&tell)
+        .await
+        .map_err(|error| nodes[0].error(error))?;
+    tell("the switch is complete");
+    Ok(())
+}
+
+/// The time of a put includes the client's retries.
+async fn write(client: &Client, writer: usize, has_ended: &Cell<bool>) -> Result<Writes> {
+    let prefix = format!("{writer}/");
+    let values = values(PUTS.value_bytes);
+    let mut writes = Writes::default();
+    while !has_ended.get() {
+        let number = writes.acknowledged.len();
+        let key = key(&prefix, number as u64);
+        let value = values[number % values.len()].clone();
+        let txn = Txn::new().put(WRITTEN, key.clone(), value);
+        let began = Instant::now();
+        client.txn(txn.idempotent().deadline(LIMIT)).await?;
+        writes.longest = writes.longest.max(began.elapsed());
+        writes.acknowledged.push(key);
+        sleep(WRITER_PAUSE).await;
+    }
+    Ok(writes)
+}
+
+/// Counts the acknowledged puts that any node of either site lacks.
+async fn count_lost(fleet: &Fleet, writes: &[Writes]) -> Result<usize> {
+    let acknowledged = || writes.iter().flat_map(|writer| &writer.acknowledged);
+    println!("{} puts were acknowledged", acknowledged().count());
+    let txn_id = fleet.commit().await?;
+    let mut lost = BTreeSet::new();
+    for node in fleet.nodes() {
+        wait_for_txn(node, txn_id, fleet.patience).await?;
+        let entries = node.scan(WRITTEN, Consistency::Local).await?;
+        let found: BTreeSet<_> = entries.into_iter().map(|entry| entry.key).collect();
+        lost.extend(acknowledged().filter(|key| !found.contains(*key)));
+    }
+    Ok(lost.len())
+}
