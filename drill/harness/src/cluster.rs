@@ -153,8 +153,15 @@ impl Cluster {
         &mut self.nodes[node]
     }
 
-    /// The nodes that were not removed.
+    /// The nodes that were not removed, without replicas and stand-by nodes.
     pub fn members(&self) -> Vec<&Node> {
+        let mut members = self.copies();
+        members.retain(|node| !node.is_replica);
+        members
+    }
+
+    /// The members, the replicas and the stand-by nodes.
+    pub fn copies(&self) -> Vec<&Node> {
         self.nodes.iter().filter(|node| node.belongs()).collect()
     }
 
@@ -171,9 +178,9 @@ impl Cluster {
             .collect()
     }
 
-    /// The directory of every member.
+    /// The directory of every member and replica.
     pub fn directories(&self) -> Vec<PathBuf> {
-        self.members()
+        self.copies()
             .iter()
             .map(|node| node.directory().to_owned())
             .collect()
@@ -227,7 +234,7 @@ impl Cluster {
 /// These methods fail if the operating system rejects a step: starting or signalling a process,
 /// reserving a port, or changing a file.
 impl Cluster {
-    fn command(&self, node: usize) -> std::process::Command {
+    pub(crate) fn command(&self, node: usize) -> std::process::Command {
         let Plan {
             program,
             command,
@@ -435,7 +442,7 @@ impl Cluster {
         self.until(
             "every node votes, serves and has caught up",
             async move |cluster| {
-                let statuses = cluster.member_statuses().await?;
+                let statuses = statuses_of(cluster.members()).await?;
                 if !are_healthy(&statuses) {
                     return None;
                 }
@@ -448,25 +455,24 @@ impl Cluster {
         )
         .await
     }
+}
 
-    async fn member_statuses(&self) -> Option<Vec<NodeStatus>> {
-        join_all(self.members().into_iter().map(Node::status))
-            .await
-            .into_iter()
-            .collect()
-    }
+/// The status of each node, if all respond.
+async fn statuses_of(nodes: Vec<&Node>) -> Option<Vec<NodeStatus>> {
+    let statuses = join_all(nodes.into_iter().map(Node::status)).await;
+    statuses.into_iter().collect()
 }
 
 /// Verifying the cluster at the end of a run.
 impl Cluster {
-    /// Waits until all members have applied their whole log, up to the same index. Returns that
-    /// index and the digest.
+    /// Waits until all members and replicas have applied their whole log, up to the same index.
+    /// Returns that index and the digest.
     ///
     /// # Errors
     /// If the wait fails or the digests differ.
     pub async fn equal_states(&mut self) -> Result<(u64, String)> {
         let converged = self.until("all nodes have applied the same entries", async |cluster| {
-            let statuses = cluster.member_statuses().await?;
+            let statuses = statuses_of(cluster.copies()).await?;
             let index = statuses.first()?.applied?.index;
             let mut positions = statuses
                 .iter()

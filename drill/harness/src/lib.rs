@@ -14,6 +14,7 @@
 //! | [`Node`] | one node: its address, files, process and disk faults |
 //! | [`Cluster`] | forms a cluster, kills and restarts its nodes, and verifies it at the end |
 //! | [`secure`] | gives a cluster certificates and access control |
+//! | `replicas` | gives a cluster replicas and stand-by nodes |
 //! | [`etcd`] | an etcd cluster, for comparisons |
 //!
 //! The harness knows a node only by its command line, its gRPC services and its files, so it can
@@ -27,6 +28,7 @@ mod node;
 pub mod ports;
 pub mod process;
 pub mod proxy;
+mod replicas;
 pub mod secure;
 pub mod serve;
 mod wait;

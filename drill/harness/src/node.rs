@@ -46,6 +46,7 @@ pub struct Node {
     process: Option<Process>,
     controlled_disk: bool,
     pub(crate) retired: bool,
+    pub(crate) is_replica: bool,
     /// Extra flags for every later start.
     pub flags: Vec<String>,
     /// Extra environment variables for every later start.
@@ -69,6 +70,7 @@ impl Node {
             process: None,
             controlled_disk: false,
             retired: false,
+            is_replica: false,
             flags: Vec::new(),
             environment: Vec::new(),
         })

@@ -45,9 +45,13 @@ impl Cluster {
 
     /// Issues a certificate for a node, and passes it to the node's later starts.
     pub fn certify_node(&mut self, node: usize) -> Result<()> {
-        let issued =
-            self.authority()?
-                .issue_node(self.name(node), &["127.0.0.1".to_owned()], in_days(DAYS));
+        let authority = self.authority()?;
+        let hosts = ["127.0.0.1".to_owned()];
+        let issued = if self.nodes()[node].is_replica {
+            authority.issue_replica(self.name(node), &hosts, in_days(DAYS))
+        } else {
+            authority.issue_node(self.name(node), &hosts, in_days(DAYS))
+        };
         let dir = issued.context("cannot issue a certificate")?;
         self.node_mut(node)
             .flags

@@ -27,3 +27,12 @@ pub fn first_start<'a>(name: &'a str, listen: &'a str, join: Option<&'a str>) ->
         None => vec!["--name", name, "--listen", listen, "--bootstrap"],
     }
 }
+
+/// Returns the flags of a replica's first start. `sources` are addresses, separated by commas.
+pub fn first_start_of_replica<'a>(
+    name: &'a str,
+    listen: &'a str,
+    sources: &'a str,
+) -> Vec<&'a str> {
+    vec!["--name", name, "--listen", listen, "--replica-of", sources]
+}

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use calamus_client::{Committed, Entry, Session, Txn, range};
+use calamus_client::{Committed, Entry, Txn, range};
 use calamus_harness::{Error, Result};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{CallOutcome, LoadState, send};
+use super::{CallOutcome, Caller, LoadState};
 use crate::history::{
     ClientId, Element, Key, Outcome, Step, TransactionCall, TransactionResult, TxnId,
 };
@@ -28,7 +28,7 @@ const ELEMENTS: u64 = 60;
 const MAX_STEPS: usize = 3;
 
 pub(super) async fn run(
-    session: Session,
+    mut caller: Caller,
     shared: Arc<LoadState>,
     id: ClientId,
     mut rng: SmallRng,
@@ -36,7 +36,7 @@ pub(super) async fn run(
     while !shared.stopped() {
         let began = tokio::time::Instant::now();
         let steps = draw(&shared, &mut rng);
-        call(&session, &shared, id, steps).await?;
+        call(&mut caller, &shared, id, steps).await?;
         shared.pace(began).await;
     }
     Ok(())
@@ -59,7 +59,12 @@ fn draw(shared: &LoadState, rng: &mut SmallRng) -> Vec<Step> {
     steps
 }
 
-async fn call(session: &Session, shared: &LoadState, id: ClientId, steps: Vec<Step>) -> Result<()> {
+async fn call(
+    caller: &mut Caller,
+    shared: &LoadState,
+    id: ClientId,
+    steps: Vec<Step>,
+) -> Result<()> {
     let mut txn = Txn::new();
     for step in &steps {
         txn = match *step {
@@ -81,7 +86,7 @@ async fn call(session: &Session, shared: &LoadState, id: ClientId, steps: Vec<St
         steps: steps.clone(),
     };
     let invoked = shared.transactions.invoke(id, call);
-    let result = send(session, txn).await;
+    let result = caller.send(shared, txn).await;
     let outcome = shared.record(kind, &result, began_us);
     let mut appends = shared.appends.lock();
     for step in &steps {

@@ -68,6 +68,11 @@ impl Pause {
         self.0.send_replace(paused);
     }
 
+    /// The number of clients that wait, and so have no call in flight.
+    pub(crate) fn waiting(&self) -> usize {
+        self.0.receiver_count()
+    }
+
     async fn wait_until_over(&self) {
         let mut changes = self.0.subscribe();
         let over = changes.wait_for(|paused| !paused).await;
@@ -85,6 +90,7 @@ pub(crate) struct LoadState {
     /// The next unused value.
     next: AtomicU64,
     stop: AtomicBool,
+    renews_sessions: AtomicBool,
     pause: Pause,
     /// The minimum time between the starts of two calls of one client.
     pace: Duration,
@@ -127,14 +133,27 @@ impl LoadState {
     }
 }
 
-async fn send(session: &Session, txn: Txn) -> Result<Committed, CallOutcome> {
-    session
-        .txn(txn.deadline(DEADLINE))
-        .await
-        .map_err(|error| match error {
-            TxnError::NotCommitted(_) => CallOutcome::NotDone,
-            TxnError::Unknown(_) => CallOutcome::Unknown,
-        })
+/// A client with its session.
+struct Caller {
+    client: Client,
+    session: Session,
+}
+
+impl Caller {
+    async fn send(&mut self, shared: &LoadState, txn: Txn) -> Result<Committed, CallOutcome> {
+        let failure = match self.session.txn(txn.deadline(DEADLINE)).await {
+            Ok(committed) => return Ok(committed),
+            Err(TxnError::NotCommitted(_)) => return Err(CallOutcome::NotDone),
+            Err(TxnError::Unknown(failure)) => failure,
+        };
+        if failure.reason == "no_such_session"
+            && shared.renews_sessions.load(Ordering::Relaxed)
+            && let Ok(session) = self.client.session().await
+        {
+            self.session = session;
+        }
+        Err(CallOutcome::Unknown)
+    }
 }
 
 /// A running load.
@@ -216,6 +235,7 @@ impl Load {
             appends: Mutex::default(),
             next: AtomicU64::new(1),
             stop: AtomicBool::new(false),
+            renews_sessions: AtomicBool::new(false),
             pause: Pause::default(),
             pace: Duration::from_secs(1) * clients / options.rate.max(1),
         });
@@ -238,10 +258,11 @@ impl Load {
                     options.seed ^ u64::from(id.0).wrapping_mul(0x9e37_79b9_7f4a_7c15),
                 );
                 let shared = Arc::clone(&shared);
+                let caller = Caller { client, session };
                 if kind == 0 {
-                    running.spawn(registers::run(client, session, shared, id, rng));
+                    running.spawn(registers::run(caller, shared, id, rng));
                 } else {
-                    running.spawn(lists::run(session, shared, id, rng));
+                    running.spawn(lists::run(caller, shared, id, rng));
                 }
             }
         }
@@ -249,6 +270,12 @@ impl Load {
             shared,
             clients: running,
         })
+    }
+
+    /// Lets a client replace a session that has ended. A forced promotion ends all sessions. After
+    /// any other fault, a new session would hide a bug.
+    pub(crate) fn renew_ended_sessions(&self) {
+        self.shared.renews_sessions.store(true, Ordering::Relaxed);
     }
 
     /// The switch that pauses the clients.

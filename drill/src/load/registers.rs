@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use calamus_client::{Client, Session, Txn};
+use calamus_client::Txn;
 use calamus_harness::{Error, Result};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{CallOutcome, LoadState, send};
+use super::{CallOutcome, Caller, LoadState};
 use crate::history::{ClientId, Key, KeyAction, KeyCall, KeyResult, Outcome, Value};
 use crate::timeline::CallKind;
 
@@ -21,8 +21,7 @@ const KEYS: u64 = 12;
 const VALUES: u64 = 2_400;
 
 pub(super) async fn run(
-    client: Client,
-    session: Session,
+    mut caller: Caller,
     shared: Arc<LoadState>,
     id: ClientId,
     mut rng: SmallRng,
@@ -41,7 +40,7 @@ pub(super) async fn run(
             },
             _ => KeyAction::Read,
         };
-        if let Some(value) = call(&client, &session, &shared, id, key, action).await? {
+        if let Some(value) = call(&mut caller, &shared, id, key, action).await? {
             seen = (key, value);
         }
         shared.pace(began).await;
@@ -51,8 +50,7 @@ pub(super) async fn run(
 
 /// Performs one call. Returns the key's value if the response reveals it.
 async fn call(
-    client: &Client,
-    session: &Session,
+    caller: &mut Caller,
     shared: &LoadState,
     id: ClientId,
     key: Key,
@@ -63,13 +61,14 @@ async fn call(
     let name = Bytes::from(format!("{:012}", key.0));
     let value = |value: Value| Bytes::copy_from_slice(&value.0.to_be_bytes());
     let result = match action {
-        KeyAction::Read => match client.get(TREE, name).await {
+        KeyAction::Read => match caller.client.get(TREE, name).await {
             Ok(Some(entry)) => Ok(KeyResult::Value(Some(number(&entry.value)?))),
             Ok(None) => Ok(KeyResult::Value(None)),
             // A failed read has no effect, whatever the error.
             Err(_) => Err(CallOutcome::NotDone),
         },
-        KeyAction::Write(new) => send(session, Txn::new().put(TREE, name, value(new)))
+        KeyAction::Write(new) => caller
+            .send(shared, Txn::new().put(TREE, name, value(new)))
             .await
             .map(|_| KeyResult::Done),
         KeyAction::Cas { expected, new } => {
@@ -77,11 +76,13 @@ async fn call(
                 Some(expected) => Txn::new().guard_value(TREE, name.clone(), value(expected)),
                 None => Txn::new().guard_missing(TREE, name.clone()),
             };
-            send(session, txn.put(TREE, name, value(new)))
+            caller
+                .send(shared, txn.put(TREE, name, value(new)))
                 .await
                 .map(|done| KeyResult::Swapped(done.guards_held))
         }
-        KeyAction::Delete => send(session, Txn::new().delete(TREE, name))
+        KeyAction::Delete => caller
+            .send(shared, Txn::new().delete(TREE, name))
             .await
             .map(|_| KeyResult::Done),
     };

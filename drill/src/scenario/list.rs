@@ -3,7 +3,9 @@
 use calamus_harness::Result;
 use futures::future::LocalBoxFuture;
 
-use super::{Condition, Stage, calm, changes, cuts, disks, kills, secure, sizes};
+use super::{
+    Condition, Stage, calm, changes, cuts, disks, kills, lost_parent, lost_site, secure, sizes,
+};
 
 /// One round of a scenario.
 type Script = for<'s> fn(&'s mut Stage) -> LocalBoxFuture<'s, Result<()>>;
@@ -65,6 +67,15 @@ pub(crate) struct Topology {
     pub(crate) flags: &'static [&'static str],
     /// The clients take TLS as soon as a node offers it.
     pub(crate) moves_to_tls: bool,
+    pub(crate) outside: Outside,
+}
+
+/// What follows a cluster from outside its membership.
+#[derive(Clone, Copy)]
+pub(crate) enum Outside {
+    Nothing,
+    Replicas,
+    StandbySite,
 }
 
 const DIRECT: Topology = Topology {
@@ -72,6 +83,15 @@ const DIRECT: Topology = Topology {
     proxied: false,
     flags: &[],
     moves_to_tls: false,
+    outside: Outside::Nothing,
+};
+const TREE: Topology = Topology {
+    outside: Outside::Replicas,
+    ..DIRECT
+};
+const TWO_SITES: Topology = Topology {
+    outside: Outside::StandbySite,
+    ..DIRECT
 };
 const MOVING: Topology = Topology {
     moves_to_tls: true,
@@ -169,6 +189,11 @@ pub fn all() -> &'static [Scenario] {
         "grow-and-shrink", false, 1, ALONE, sizes::script,
             "one node becomes three and five, two are replaced, three are left; with kills \
              in between";
+        "lost-parent", false, 2, TREE, lost_parent::script,
+            "a replica or a member that feeds replicas is killed; they follow another";
+        "lost-site", false, 1, TWO_SITES, lost_site::script,
+            "all members are killed; the stand-by site is promoted, and they return as stand-by \
+             nodes";
         calm:
         "busy-machine", DIRECT, BusyMachine,
             "other threads keep all processors busy, for a load average above 20";

@@ -11,6 +11,7 @@
 //! calm      the script that counts elections while no node fails; `spinners` loads the machine
 //! sizes     the script that grows and shrinks a cluster
 //! secure    the script that moves a cluster to TLS, and replaces its certificates
+//! lost_parent, lost_site   the scripts for replicas and for stand-by nodes
 //! run       runs a scenario on a scratch cluster
 //! running   drills a cluster that is in use
 //! check     compares the clients' records with the final data
@@ -24,6 +25,8 @@ mod cuts;
 mod disks;
 mod kills;
 mod list;
+mod lost_parent;
+mod lost_site;
 mod monitoring;
 mod run;
 mod running;

@@ -17,14 +17,15 @@ use calamus_harness::{Cluster, Error, Plan, Result};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
+use super::list::Outside;
 use super::watch::RolePoller;
-use super::{CALM_TIME, Calm, Monitoring, QUIET, Scenario, Stage, check};
+use super::{CALM_TIME, Calm, Monitoring, QUIET, Scenario, Stage, check, lost_parent, lost_site};
 use crate::load::{self, Histories, LISTS, Lists, Load, LoadOptions, decode_lists};
 use crate::timeline::{Gap, Timeline};
 use crate::verdict::{Judgement, Run, Verdict};
 
 /// The number of clients of each kind.
-const CLIENTS: usize = 6;
+pub(super) const CLIENTS: usize = 6;
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]
@@ -148,6 +149,11 @@ pub async fn run_measured(
         cluster.call_with(admin.dialer().clone().or_plain())?;
     }
     cluster.form().await?;
+    match topology.outside {
+        Outside::Nothing => {}
+        Outside::Replicas => lost_parent::add_replicas(&mut cluster).await?,
+        Outside::StandbySite => lost_site::add_site(&mut cluster).await?,
+    }
     let credentials = cluster.credentials();
     let timeline = Arc::new(Timeline::default());
     begun(&timeline);
@@ -169,6 +175,9 @@ pub async fn run_measured(
         Arc::clone(&timeline),
     )
     .await?;
+    if matches!(topology.outside, Outside::StandbySite) {
+        load.renew_ended_sessions();
+    }
     let client = cluster.client(load::client_options()).await?;
     let mut stage = Stage {
         cluster,
@@ -185,7 +194,7 @@ pub async fn run_measured(
         calm_time: extras.calm_time,
         calm: None,
     };
-    monitoring.publish(&stage.cluster.members())?;
+    monitoring.publish(&stage.cluster.copies())?;
     stage.watch_nodes();
     let watching = stage.poller.run(Arc::clone(&timeline));
     rounds(&mut stage, scenario, settings.rounds).await;
@@ -270,7 +279,7 @@ async fn verdict(
     run
 }
 
-/// Reads the lists on every member and checks that they are equal.
+/// Reads the lists on every member and replica, and checks that they are equal.
 async fn read_all(stage: &mut Stage) -> Result<Lists> {
     stage.cluster.redundant().await?;
     stage.cluster.settle().await?;

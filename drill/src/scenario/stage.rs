@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_client::Client;
-use calamus_harness::{Cluster, Result, Wait};
+use calamus_client::{Client, Txn};
+use calamus_harness::{Cluster, Context, Result, Wait};
 use rand::rngs::SmallRng;
 
 use super::watch::RolePoller;
@@ -14,6 +14,9 @@ use crate::timeline::{MarkKind, Timeline};
 
 /// If a quorum survives a fault, writes must resume within this time.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
+
+/// The tree of the writes that show how far the replicas are.
+const MARKERS: &str = "drill-markers";
 
 /// A cluster under load, and the observations of its script.
 pub struct Stage {
@@ -97,6 +100,24 @@ impl Stage {
         Ok(())
     }
 
+    /// Commits a write, and waits until every running replica has applied it.
+    pub(super) async fn wait_for_replicas(&mut self) -> Result<()> {
+        let now = self.timeline.now_us().to_string();
+        let marker = Txn::new().put(MARKERS, "now", now).idempotent();
+        let committed = self.client.txn(marker).await;
+        let txn_id = committed.context("cannot write a marker")?.txn_id;
+        for node in self.cluster.replicas() {
+            if self.cluster.nodes()[node].process().is_some() {
+                self.cluster
+                    .replica_until(node, "has caught up", |status| {
+                        status.is_current && status.applied_txn >= txn_id
+                    })
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Lets the load run between two rounds.
     pub async fn steady(&self) {
         tokio::time::sleep(STEADY).await;
@@ -143,12 +164,12 @@ impl Stage {
     pub fn watch_nodes(&self) {
         self.poller.set(
             self.cluster
-                .members()
+                .copies()
                 .iter()
                 .map(|node| (node.name(), node.address())),
         );
         // The file was writable when the scenario began.
-        let _ = self.monitoring.publish(&self.cluster.members());
+        let _ = self.monitoring.publish(&self.cluster.copies());
     }
 
     /// Picks a random running follower.

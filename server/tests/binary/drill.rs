@@ -99,6 +99,44 @@ fn a_scenario_that_etcd_cannot_run_is_not_compared() {
     assert!(text.contains("freeze-leader"), "{text}");
 }
 
+#[test]
+fn the_drill_of_a_lost_parent_kills_a_replica_and_a_member() {
+    let notes = notes_of_good_drill("lost-parent");
+    assert_eq!(
+        notes.matches("followed another parent").count(),
+        2,
+        "{notes}"
+    );
+}
+
+/// The second round promotes the first site again.
+#[test]
+fn the_drill_of_a_lost_site_accounts_for_every_write() {
+    let notes = notes_of_good_drill("lost-site");
+    assert_eq!(
+        notes.matches("the old members export").count(),
+        2,
+        "{notes}"
+    );
+}
+
+/// Runs two rounds of a scenario under a light load.
+fn notes_of_good_drill(scenario: &str) -> String {
+    let done = run(&[
+        "drill",
+        "--scenario",
+        scenario,
+        "--count=2",
+        "--rate=100",
+        "--json",
+    ]);
+    let verdict: serde_json::Value = serde_json::from_slice(&done.stdout)
+        .unwrap_or_else(|error| panic!("{error}: {}", stderr(&done)));
+    assert_eq!(verdict["good"], true, "{verdict}");
+    assert_eq!(verdict["identical"]["judgement"], "good", "{verdict}");
+    verdict["notes"].to_string()
+}
+
 /// Reads the pid files of the nodes under this directory.
 fn pids_below(within: &Path) -> Vec<u32> {
     let Some(home) = std::fs::read_dir(within).unwrap().find_map(Result::ok) else {

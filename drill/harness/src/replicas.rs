@@ -1,0 +1,91 @@
+//! Replicas and stand-by nodes for a [`Cluster`]. They have numbers like its other nodes. The waits
+//! for voters leave them out, and the comparison at the end includes them.
+
+use calamus_proto::v1::replicas_client::ReplicasClient;
+use calamus_proto::v1::{ListReplicasRequest, ReplicaStatus};
+
+use crate::node::STATUS_TIMEOUT;
+use crate::{Cluster, Node, Result, Wait, serve};
+
+impl Node {
+    /// Whether the harness expects the node to be a replica or a stand-by.
+    pub fn is_replica(&self) -> bool {
+        self.is_replica
+    }
+
+    /// Tells the harness that the node has changed its role.
+    pub fn set_replica(&mut self, is_replica: bool) {
+        self.is_replica = is_replica;
+    }
+
+    /// The node's place in the tree of replicas, or `None` if it does not respond.
+    pub async fn replica_status(&self) -> Option<ReplicaStatus> {
+        self.process()?;
+        let mut client = ReplicasClient::new(self.channel());
+        let call = client.list(ListReplicasRequest::default());
+        let response = tokio::time::timeout(STATUS_TIMEOUT, call).await;
+        response.ok()?.ok()?.into_inner().node
+    }
+}
+
+/// # Errors
+/// These methods fail if a node does not start or has exited by itself, or after waiting for
+/// [`LIMIT`](crate::LIMIT).
+impl Cluster {
+    /// Starts a replica of the node `source`, waits until it is current, and returns its number.
+    pub async fn add_replica(&mut self, name: &str, source: usize) -> Result<usize> {
+        let mut node = Node::new(self.home(), name)?;
+        node.set_replica(true);
+        let node = self.adopt(node)?;
+        self.follow(node, source, &[]).await?;
+        Ok(node)
+    }
+
+    /// As [`Cluster::add_replica`], for a stand-by.
+    pub async fn add_standby(&mut self, name: &str, source: usize) -> Result<usize> {
+        let node = Node::new(self.home(), name)?;
+        // It is adopted as a member, because it needs a member's certificate.
+        let node = self.adopt(node)?;
+        self.node_mut(node).set_replica(true);
+        self.follow(node, source, &["--standby"]).await?;
+        Ok(node)
+    }
+
+    async fn follow(&mut self, node: usize, source: usize, flags: &[&str]) -> Result<()> {
+        let address = |node: usize| self.nodes()[node].address();
+        let identity =
+            serve::first_start_of_replica(self.name(node), address(node), address(source));
+        let mut command = self.command(node);
+        command.args(identity).args(flags);
+        self.node_mut(node).start(command)?;
+        self.replica_until(node, "is current", |status| status.is_current)
+            .await
+    }
+
+    /// The numbers of the replicas and the stand-by nodes.
+    pub fn replicas(&self) -> Vec<usize> {
+        let nodes = self.nodes();
+        (0..nodes.len())
+            .filter(|&node| nodes[node].belongs() && nodes[node].is_replica)
+            .collect()
+    }
+
+    /// Waits until a replica's status meets a condition, which `what` describes.
+    pub async fn replica_until(
+        &mut self,
+        node: usize,
+        what: &str,
+        is_met: impl Fn(&ReplicaStatus) -> bool,
+    ) -> Result<()> {
+        let wait = Wait::until(format!("{} {what}", self.name(node)));
+        loop {
+            self.check_running()?;
+            let replica = &self.nodes()[node];
+            let status = replica.replica_status().await;
+            if status.as_ref().is_some_and(&is_met) {
+                return Ok(());
+            }
+            wait.pause().await.map_err(|error| replica.error(error))?;
+        }
+    }
+}
