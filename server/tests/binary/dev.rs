@@ -23,12 +23,12 @@ struct Dev {
 
 impl Dev {
     fn start(dir: &Path) -> Dev {
-        Dev::start_with(dir, &[])
+        Dev::start_with(dir, &[], &[])
     }
 
-    fn start_with(dir: &Path, environment: &[(&str, String)]) -> Dev {
+    fn start_with(dir: &Path, flags: &[&str], environment: &[(&str, String)]) -> Dev {
         let mut command = calamus(&["dev", "--dir", text(dir), "--first-port", "0", "--json"]);
-        command.envs(environment.to_vec());
+        command.args(flags).envs(environment.to_vec());
         let mut process = Process::spawn(command, &dir.with_extension("log"));
         let started = process.line("all nodes up", |line| event(line, "started"));
         Dev {
@@ -80,6 +80,12 @@ impl Dev {
                 stderr(&output)
             );
         }
+    }
+
+    /// Runs a command on the cluster, and asserts that it succeeds.
+    fn command(&self, arguments: &[&str]) {
+        let output = run(&[arguments, &["--endpoints", self.endpoints()]].concat());
+        assert!(output.status.success(), "{}", stderr(&output));
     }
 
     fn endpoints(&self) -> &str {
@@ -307,7 +313,11 @@ async fn a_node_is_unhealthy_while_it_has_no_quorum() {
 
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");
-    let mut dev = Dev::start_with(&dir, &[("CALAMUS_ELECTION_TIMEOUT_MS", "200".to_owned())]);
+    let mut dev = Dev::start_with(
+        &dir,
+        &[],
+        &[("CALAMUS_ELECTION_TIMEOUT_MS", "200".to_owned())],
+    );
     let address = format!("http://{}", dev.field(0, "address").as_str().unwrap());
     let channel = tonic::transport::Endpoint::from_shared(address)
         .unwrap()
@@ -502,4 +512,56 @@ fn the_suggested_commands_work_as_printed_from_another_directory() {
     let _n1 =
         Node::listening(Process::spawn(shell(&restart), &temp.path().join("n1.log"))).when_ready();
     dev.stop(Signal::INT);
+}
+
+#[test]
+fn dev_replicas_follow_restart_and_end_identical() {
+    let temp = tempfile::tempdir().unwrap();
+    follow_restart_and_compare(&temp.path().join("cluster"), &[], &[]);
+}
+
+#[test]
+fn dev_replicas_get_certificates() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("cluster");
+    let admin = dir.join("certs/admin");
+    follow_restart_and_compare(&dir, &["--tls"], &["--certs", text(&admin)]);
+}
+
+/// Starts one folder three times: with a replica, without flags, and with a second replica.
+fn follow_restart_and_compare(dir: &Path, flags: &[&str], credentials: &[&str]) {
+    let first = [flags, &["--nodes", "1", "--replicas", "1"]].concat();
+    let starts: [(&[&str], usize); 3] = [(&first, 1), (&[], 1), (&["--replicas", "2"], 2)];
+    for (flags, count) in starts {
+        let mut dev = Dev::start_with(dir, flags, &[]);
+        let replicas = dev.started["replicas"].as_array().expect("a list");
+        assert_eq!(replicas.len(), count);
+        let mut directories = vec![dir.join("n1")];
+        for replica in replicas {
+            assert_eq!(replica["role"], "replica");
+            directories.push(dir.join(replica["name"].as_str().expect("text")));
+        }
+        dev.command(&[&["put", "t", "key", "value"], credentials].concat());
+        dev.process.signal(Signal::TERM);
+        assert_eq!(dev.event("equal")["nodes"], 1 + count);
+        assert!(dev.process.wait().success(), "{}", dev.process.read_log());
+        assert_eq!(processes_of(dir), [] as [u32; 0], "no replica is left");
+        calamus_harness::compare::clean_and_equal(Path::new(BINARY), &directories).unwrap();
+    }
+}
+
+#[test]
+fn dev_replicas_that_are_revoked_do_not_hold_up_a_start() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("cluster");
+    let mut dev = Dev::start_with(&dir, &["--nodes", "1", "--replicas", "1"], &[]);
+    let pid = dev.started["replicas"][0]["process_id"].as_u64().unwrap();
+    kill(pid as u32, Signal::KILL);
+    assert_eq!(dev.event("exited")["name"], "r1");
+    dev.command(&["replica", "revoke", "r1"]);
+    dev.process.stop(Signal::TERM);
+
+    let mut dev = Dev::start(&dir);
+    assert_eq!(dev.started["replicas"][0]["role"], "replica");
+    dev.process.stop(Signal::TERM);
 }

@@ -14,13 +14,17 @@ use tokio::signal::unix::{Signal, SignalKind};
 use super::layout::{DevNode, Layout};
 
 /// A child must not inherit these variables, because they would conflict with its flags.
-const FLAG_VARIABLES: [&str; 6] = [
+const FLAG_VARIABLES: [&str; 10] = [
     "CALAMUS_DIR",
     "CALAMUS_NAME",
     "CALAMUS_LISTEN",
     "CALAMUS_ADVERTISE",
     "CALAMUS_BOOTSTRAP",
     "CALAMUS_JOIN",
+    "CALAMUS_REPLICA_OF",
+    "CALAMUS_STANDBY",
+    "CALAMUS_DELAY",
+    "CALAMUS_FIXED_PARENT",
 ];
 
 /// A child that has exited.
@@ -50,7 +54,7 @@ impl Children {
     }
 
     /// Starts a node. If it has no database yet, it joins the cluster at `join`, or else bootstraps
-    /// one.
+    /// one. A replica follows the members instead.
     pub fn start(&mut self, node: &DevNode, join: Option<&str>) -> Result<(), Failure> {
         let DevNode { name, address } = node;
         let cannot = |error| {
@@ -66,7 +70,11 @@ impl Children {
         if self.layout.has_etcd {
             command.arg("--etcd");
         }
-        if !self.layout.has_database(name) {
+        let is_new = !self.layout.has_database(name);
+        if is_new && self.layout.is_replica(name) {
+            let members = self.layout.endpoints();
+            command.args(serve::first_start_of_replica(name, address, &members));
+        } else if is_new {
             command.args(serve::first_start(name, address, join));
         }
         if let Some(dir) = self.layout.certs() {

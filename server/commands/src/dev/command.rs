@@ -15,6 +15,9 @@ pub struct DevArgs {
     /// The number of nodes. Default: as many as DIR already has, or 3.
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=9), value_name = "N")]
     nodes: Option<u8>,
+    /// The number of replicas to start besides the nodes. Default: as many as DIR already has.
+    #[arg(long, value_parser = clap::value_parser!(u8).range(0..=64), value_name = "N")]
+    replicas: Option<u8>,
     /// The directory for the nodes' data and logs.
     #[arg(long, default_value = "calamus-dev", value_name = "DIR")]
     dir: PathBuf,
@@ -49,6 +52,7 @@ pub fn run(args: DevArgs) -> Result<Exit, Failure> {
     let extras = Extras {
         tls: args.tls,
         etcd: args.etcd,
+        replicas: args.replicas,
     };
     crate::dev::run_with(&options, extras)?;
     Ok(Exit::Done)

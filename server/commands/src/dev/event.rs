@@ -15,6 +15,8 @@ pub enum Event {
     /// All nodes are up. `endpoints` is a value for `--endpoints`.
     Started {
         nodes: Vec<NodeView>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        replicas: Vec<NodeView>,
         endpoints: String,
     },
     /// A child exited. The command `again` restarts it.
@@ -66,8 +68,10 @@ impl Printer {
 
     /// Announces that the cluster is up, with a table of the nodes and commands to try.
     pub fn table(&self, layout: &Layout, monitor: &Monitor) {
+        let (nodes, replicas) = monitor.nodes().split_at(layout.nodes.len());
         let started = Event::Started {
-            nodes: monitor.nodes().to_vec(),
+            nodes: nodes.to_vec(),
+            replicas: replicas.to_vec(),
             endpoints: layout.endpoints(),
         };
         if self.json {
@@ -111,6 +115,9 @@ fn hints(layout: &Layout) -> String {
         "cluster status",
     ] {
         text += &format!("  {} {command}{admin}{endpoints}\n", program());
+    }
+    if !layout.replicas.is_empty() {
+        text += &format!("  {} replica status{admin}{endpoints}\n", program());
     }
     if !on_default_ports {
         text += &format!(

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 
 use calamus_disk::{Disk, RealDisk};
 use calamus_engine::replica::Engine;
+use calamus_engine::small_file;
 use calamus_harness::ports::free_address;
 use calamus_host::failure::Failure;
-use calamus_host::small_file;
 use calamus_host::startup::PID_FILE;
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +18,8 @@ pub const DEFAULT_FIRST_PORT: u16 = 7001;
 /// How many blocks of consecutive ports are tried before falling back to any free ports.
 const BLOCKS: usize = 10;
 const BLOCK_STEP: usize = 100;
+/// The ports of the replicas follow those of the largest cluster.
+const REPLICA_PORT_OFFSET: usize = 10;
 const FILE: &str = "dev.json";
 /// The subdirectory with the certificates.
 pub const CERTS: &str = "certs";
@@ -29,6 +31,8 @@ pub struct Layout {
     pub dir: PathBuf,
     /// Ordered by name.
     pub nodes: Vec<DevNode>,
+    /// The replicas that this run starts.
+    pub replicas: Vec<DevNode>,
     /// Whether the nodes serve etcd's API.
     pub has_etcd: bool,
 }
@@ -36,18 +40,29 @@ pub struct Layout {
 /// One node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DevNode {
-    /// n1, n2, ...
+    /// n1, n2, ... or, for a replica, r1, r2, ...
     pub name: String,
     /// HOST:PORT.
     pub address: String,
 }
 
-#[derive(Serialize, Deserialize)]
+#[derive(Default, PartialEq, Serialize, Deserialize)]
 struct SavedLayout {
     nodes: Vec<DevNode>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    replicas: Vec<DevNode>,
 }
 
 impl Layout {
+    /// The nodes, and then the replicas.
+    pub fn all(&self) -> impl Iterator<Item = &DevNode> {
+        self.nodes.iter().chain(&self.replicas)
+    }
+
+    pub fn is_replica(&self, name: &str) -> bool {
+        self.replicas.iter().any(|replica| replica.name == name)
+    }
+
     /// The directory of a node.
     pub fn node_dir(&self, name: &str) -> PathBuf {
         self.dir.join(name)
@@ -82,7 +97,7 @@ impl Layout {
         Engine::exists(&RealDisk::new(), &self.node_dir(name)).unwrap_or(false)
     }
 
-    /// All addresses, as a value for `--endpoints`.
+    /// The addresses of the members, as a value for `--endpoints`.
     pub fn endpoints(&self) -> String {
         self.nodes
             .iter()
@@ -126,7 +141,8 @@ pub fn shell_path(path: &Path) -> String {
 pub type Lock = Box<dyn Send + Sync>;
 
 /// Locks the directory and reads its layout. Assigns free ports to any new nodes and saves them.
-pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
+/// Replicas beyond the wanted number stay in the file, for a later start.
+pub fn load_or_plan(options: &DevOptions, replicas: Option<u8>) -> Result<(Layout, Lock), Failure> {
     let dir = &options.dir;
     let disk = RealDisk::new();
     let cannot = |error: &dyn std::fmt::Display| {
@@ -155,25 +171,27 @@ pub fn load_or_plan(options: &DevOptions) -> Result<(Layout, Lock), Failure> {
     let _ = small_file::write(&disk, dir, PID_FILE, pid.as_bytes());
 
     let kept = match small_file::read(&disk, dir, FILE).map_err(|error| cannot(&error))? {
-        None => Vec::new(),
+        None => SavedLayout::default(),
         Some(bytes) => {
             let kept: SavedLayout = serde_json::from_slice(&bytes)
                 .map_err(|error| cannot(&format!("{FILE}: {error}")))?;
-            check(&kept.nodes).map_err(|why| cannot(&format!("{FILE}: {why}")))?;
-            kept.nodes
+            check(&kept).map_err(|why| cannot(&format!("{FILE}: {why}")))?;
+            kept
         }
     };
-    let nodes = grow(kept.clone(), options)?;
-    if nodes != kept {
-        let saved = SavedLayout {
-            nodes: nodes.clone(),
-        };
+    let replicas = replicas.map_or(kept.replicas.len(), usize::from);
+    let saved = SavedLayout {
+        nodes: grow(kept.nodes.clone(), options)?,
+        replicas: grow_replicas(kept.replicas.clone(), replicas, options.first_port)?,
+    };
+    if saved != kept {
         let bytes = serde_json::to_vec_pretty(&saved).expect("strings are always JSON");
         small_file::write(&disk, dir, FILE, &bytes).map_err(|error| cannot(&error))?;
     }
     let layout = Layout {
         dir: dir.clone(),
-        nodes,
+        nodes: saved.nodes,
+        replicas: saved.replicas[..replicas].to_vec(),
         has_etcd: false,
     };
     Ok((layout, lock))
@@ -195,8 +213,8 @@ fn in_use(disk: &RealDisk, dir: &Path) -> Failure {
 }
 
 /// Validates the file, which may have been edited. A node's name becomes a path.
-fn check(nodes: &[DevNode]) -> Result<(), String> {
-    for node in nodes {
+fn check(saved: &SavedLayout) -> Result<(), String> {
+    for node in saved.nodes.iter().chain(&saved.replicas) {
         calamus_host::names::node_name(&node.name)?;
         node.address.parse::<calamus_host::config::Endpoint>()?;
     }
@@ -220,18 +238,35 @@ fn grow(mut nodes: Vec<DevNode>, options: &DevOptions) -> Result<Vec<DevNode>, F
             ),
         ));
     }
-    let addresses = free_addresses(options.first_port, had..wanted).map_err(|error| {
-        Failure::new(
-            "cannot find free ports on 127.0.0.1",
-            error,
-            "stop the programs that use them",
-        )
-    })?;
+    let addresses = free_addresses(options.first_port, had..wanted).map_err(no_ports)?;
     for (number, address) in (had + 1..).zip(addresses) {
         let name = format!("n{number}");
         nodes.push(DevNode { name, address });
     }
     Ok(nodes)
+}
+
+fn grow_replicas(
+    mut replicas: Vec<DevNode>,
+    wanted: usize,
+    first_port: u16,
+) -> Result<Vec<DevNode>, Failure> {
+    let had = replicas.len();
+    let offsets = REPLICA_PORT_OFFSET + had..REPLICA_PORT_OFFSET + wanted;
+    let addresses = free_addresses(first_port, offsets).map_err(no_ports)?;
+    for (number, address) in (had + 1..).zip(addresses) {
+        let name = format!("r{number}");
+        replicas.push(DevNode { name, address });
+    }
+    Ok(replicas)
+}
+
+fn no_ports(error: std::io::Error) -> Failure {
+    Failure::new(
+        "cannot find free ports on 127.0.0.1",
+        error,
+        "stop the programs that use them",
+    )
 }
 
 /// Finds a free address for each of `nodes`. Node k prefers port `first + k`, then the same offset
@@ -280,26 +315,38 @@ mod tests {
     #[test]
     fn a_layout_is_kept_grows_and_never_shrinks() {
         let dir = tempfile::tempdir().unwrap();
-        let (first, lock) = load_or_plan(&options(dir.path(), None)).unwrap();
+        let (first, lock) = load_or_plan(&options(dir.path(), None), None).unwrap();
         assert_eq!(first.nodes.len(), 3);
-        let second = load_or_plan(&options(dir.path(), None))
+        let second = load_or_plan(&options(dir.path(), None), None)
             .err()
             .unwrap()
             .to_string();
         assert!(second.contains("another `calamus dev`"), "{second}");
         drop(lock);
-        let (grown, lock) = load_or_plan(&options(dir.path(), Some(5))).unwrap();
+        let (grown, lock) = load_or_plan(&options(dir.path(), Some(5)), None).unwrap();
         assert_eq!(grown.nodes[..3], first.nodes[..]);
         assert_eq!(grown.nodes[4].name, "n5");
         drop(lock);
-        let (again, lock) = load_or_plan(&options(dir.path(), None)).unwrap();
+        let (again, lock) = load_or_plan(&options(dir.path(), None), None).unwrap();
         assert_eq!(again.nodes, grown.nodes);
         drop(lock);
-        let fewer = load_or_plan(&options(dir.path(), Some(2)))
+        let fewer = load_or_plan(&options(dir.path(), Some(2)), None)
             .err()
             .unwrap()
             .to_string();
         assert!(fewer.contains("has 5 nodes"), "{fewer}");
+    }
+
+    #[test]
+    fn replicas_that_are_left_out_keep_their_addresses() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = options(dir.path(), None);
+        let replicas = |count| load_or_plan(&options, count).unwrap().0.replicas;
+        assert_eq!(replicas(None), []);
+        let three = replicas(Some(3));
+        assert_eq!(three[2].name, "r3");
+        assert_eq!(replicas(Some(1)), three[..1]);
+        assert_eq!(replicas(None), three);
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! DIR/pid         the process id of `dev`
 //! DIR/nK/         the directory of node nK, with its own `pid`
 //! DIR/nK.log      the stdout and stderr of nK
+//! DIR/rK/         with --replicas: the directory of replica rK, beside its log rK.log
 //! DIR/certs/      with --tls: the authority, and the files of nodes and users
 //! ```
 //!
@@ -69,6 +70,8 @@ pub struct Extras {
     /// TLS and access control. A directory that has certificates keeps them anyway.
     pub tls: bool,
     pub etcd: bool,
+    /// The number of replicas to start. `None` starts all that the directory has.
+    pub replicas: Option<u8>,
 }
 
 pub fn run_with(options: &DevOptions, extras: Extras) -> Result<(), Failure> {
@@ -92,15 +95,15 @@ pub fn run_with(options: &DevOptions, extras: Extras) -> Result<(), Failure> {
     runtime.block_on(supervise(options, extras))
 }
 
-async fn supervise(options: &DevOptions, Extras { tls, etcd }: Extras) -> Result<(), Failure> {
+async fn supervise(options: &DevOptions, extras: Extras) -> Result<(), Failure> {
     let printer = Printer { json: options.json };
     let mut signals = DevSignals::new(printer)?;
-    let (layout, _lock) = layout::load_or_plan(options)?;
+    let (layout, _lock) = layout::load_or_plan(options, extras.replicas)?;
     let layout = layout::Layout {
-        has_etcd: etcd,
+        has_etcd: extras.etcd,
         ..layout
     };
-    if tls || layout.certs().is_some() {
+    if extras.tls || layout.certs().is_some() {
         secure::issue_certificates(&layout)?;
     }
     let mut children = Children::new(layout.clone(), options.log.clone())?;
@@ -108,7 +111,8 @@ async fn supervise(options: &DevOptions, Extras { tls, etcd }: Extras) -> Result
     tokio::select! {
         started = async {
             start::start(&mut children, &mut monitor, &printer).await?;
-            secure::create_users(&layout).await
+            secure::create_users(&layout).await?;
+            start::start_replicas(&mut children, &mut monitor, &printer).await
         } => started?,
         () = signals.wait() => {
             printer.print(&Event::Ending);

@@ -75,7 +75,7 @@ impl NodeProbe {
 
 impl Monitor {
     pub fn new(layout: Layout) -> Monitor {
-        let nodes = layout.nodes.iter();
+        let nodes = layout.all();
         let nodes = nodes.map(|node| NodeView {
             name: node.name.clone(),
             address: node.address.clone(),
@@ -92,7 +92,7 @@ impl Monitor {
         }
     }
 
-    /// The nodes, ordered by name.
+    /// The nodes, and then the replicas.
     pub fn nodes(&self) -> &[NodeView] {
         &self.nodes
     }
@@ -107,7 +107,7 @@ impl Monitor {
 
     /// Requests the status of every node.
     pub async fn probe(&self, children: &Children) -> Vec<NodeProbe> {
-        join_all(self.layout.nodes.iter().map(|node| async {
+        join_all(self.layout.all().map(|node| async {
             match user_peers()
                 .status(&node.address, false, STATUS_TIMEOUT)
                 .await
@@ -158,7 +158,12 @@ impl Monitor {
                     }
                     seen.process_id = status.process_id;
                     seen.by_hand = !children.running.contains_key(&seen.name);
-                    seen.role = role_word(status.role()).to_owned();
+                    let role = if self.layout.is_replica(&seen.name) {
+                        "replica"
+                    } else {
+                        role_word(status.role())
+                    };
+                    seen.role = role.to_owned();
                 }
                 NodeProbe::Down | NodeProbe::Stranger => {
                     // `Children` reports the exit of a child, together with its exit status.
@@ -232,6 +237,7 @@ mod tests {
         let mut monitor = Monitor::new(Layout {
             dir: "x".into(),
             nodes: Vec::new(),
+            replicas: Vec::new(),
             has_etcd: false,
         });
         let leader = |name: &str, term| {

@@ -26,12 +26,12 @@ pub fn issue_certificates(layout: &Layout) -> Result<(), Failure> {
     };
     let issued = authority.holders()?;
     let hosts = ["127.0.0.1".to_owned(), "localhost".to_owned()];
-    for node in layout
-        .nodes
-        .iter()
-        .filter(|node| !issued.contains(&node.name))
-    {
-        authority.issue_node(&node.name, &hosts, in_days(DAYS))?;
+    for node in layout.all().filter(|node| !issued.contains(&node.name)) {
+        if layout.is_replica(&node.name) {
+            authority.issue_replica(&node.name, &hosts, in_days(DAYS))?;
+        } else {
+            authority.issue_node(&node.name, &hosts, in_days(DAYS))?;
+        }
     }
     if !dir.join("admin").exists() {
         authority.issue_user("admin", in_days(DAYS))?;

@@ -1,5 +1,5 @@
 //! Shuts the cluster down: stops writes, waits until the nodes have the same state, then stops
-//! followers before the leader.
+//! the replicas, the followers and the leader, in that order.
 //!
 //! SIGUSR1 disables the leadership transfer, and the leader stops last, so there is no election.
 //! The shutdown therefore appends no entry, and all data files end up identical.
@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use calamus_disk::{Disk, RealDisk};
+use calamus_engine::small_file;
 use calamus_harness::Wait;
 use calamus_host::failure::Failure;
-use calamus_host::small_file;
 use calamus_host::startup::PID_FILE;
 use calamus_proto::v1::{FreezeRequest, NodeStatus, Role};
 use futures::future::join_all;
@@ -40,13 +40,17 @@ pub async fn shut_down(
     let peers = user_peers();
     let freezes = ours
         .iter()
+        .filter(|node| !children.layout.is_replica(&node.name))
         .map(|node| peers.freeze(&node.address, FreezeRequest { frozen: true }, CALL_TIMEOUT));
     join_all(freezes).await;
     let converged = converge(children, monitor).await;
     printer.print(&converged);
 
     let mut order = live(children, monitor).await;
-    order.sort_by_key(|status| status.role() == Role::Leader);
+    order.sort_by_key(|status| {
+        let is_member = !children.layout.is_replica(&status.name);
+        (is_member, status.role() == Role::Leader)
+    });
     let mut killed = Vec::new();
     for status in &order {
         let is_clean = stop(children, status).await;
@@ -74,7 +78,7 @@ pub async fn shut_down(
 pub async fn kill_all(children: &mut Children) -> Vec<String> {
     // Dropping a child kills it.
     let mut killed: Vec<String> = std::mem::take(&mut children.running).into_keys().collect();
-    for node in &children.layout.nodes {
+    for node in children.layout.all() {
         let Some(pid) = lock_holder(&children.layout, &node.name) else {
             continue;
         };
@@ -103,13 +107,17 @@ async fn converge(children: &Children, monitor: &Monitor) -> Event {
         .every_ms(25);
     loop {
         let mut live = live(children, monitor).await;
-        // A removed node receives no more entries, so wait only for the leader's members.
+        // A removed node receives no more entries, so wait only for the leader's members, and
+        // for the replicas that follow them.
         if let Some(leader) = live.iter().find(|status| status.role() == Role::Leader)
             && let Ok(view) = user_peers()
                 .status(&leader.address, true, CALL_TIMEOUT)
                 .await
         {
             live.retain(|status| {
+                if children.layout.is_replica(&status.name) {
+                    return status.working();
+                }
                 view.members
                     .iter()
                     .any(|member| member.raft_id == status.raft_id)
