@@ -19,6 +19,8 @@ export class Cluster {
   certs = join(this.dir, "certs");
   /** @type {Member[]} */
   members = [];
+  /** @type {Member[]} */
+  replicas = [];
   /** @type {import("node:child_process").ChildProcess[]} */
   #children = [];
   /** @type {Record<string, string | undefined>} */
@@ -38,8 +40,10 @@ export class Cluster {
     });
   }
 
-  async start() {
-    const dev = this.spawn("dev", "--dir", this.dir, "--first-port", "0", "--json", ...(this.tls ? ["--tls"] : []));
+  /** @param {string[]} flags */
+  async start(...flags) {
+    if (this.tls) flags.push("--tls");
+    const dev = this.spawn("dev", "--dir", this.dir, "--first-port", "0", "--json", ...flags);
     let complaints = "";
     dev.stderr.on("data", (text) => (complaints += text));
     const started = await new Promise((resolve, reject) => {
@@ -50,6 +54,7 @@ export class Cluster {
       dev.on("error", reject).on("close", () => reject(new Error(`calamus dev has ended: ${complaints}`)));
     });
     this.members = started.nodes;
+    this.replicas = started.replicas ?? [];
     this.#environment.CALAMUS_ENDPOINTS = started.endpoints;
     if (this.tls) this.#environment.CALAMUS_CERTS = join(this.certs, "admin");
     return this;

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
+import { Schema } from "../../server/host/console/protobuf.js";
 
 /** @typedef {import("playwright-core").Locator} Locator */
 /** @typedef {{browser: import("playwright-core").Browser, sources?: boolean, pictures?: string}} Setup */
@@ -121,6 +122,26 @@ export class Tab {
       }
       assert.deepEqual(overflowing, [], `${name} is too wide for a ${device}`);
     }
+  }
+
+  /**
+   * Changes each later response of a method, such as "Cluster/Status", before the page gets it.
+   * @type {(method: string, change: (message: Record<string, any>) => void) => Promise<void>}
+   */
+  async alter(method, change) {
+    const descriptors = await fetch(new URL("/console/schema.pb", this.page.url()));
+    const schema = new Schema(new Uint8Array(await descriptors.arrayBuffer()));
+    const { output } = schema.method(`/calamus.v1.${method}`);
+    await this.page.route(`**/calamus.v1.${method}`, async (route) => {
+      const response = await route.fetch();
+      const body = await response.body();
+      const end = 5 + body.readUint32BE(1);
+      const message = schema.decode(output, new Uint8Array(body.subarray(5, end)));
+      change(message);
+      const altered = schema.encode(output, message);
+      body.writeUint32BE(altered.length, 1);
+      await route.fulfill({ response, body: Buffer.concat([body.subarray(0, 5), altered, body.subarray(end)]) });
+    });
   }
 
   async close() {

@@ -61,6 +61,16 @@ export const steps = {
     await tab.close();
   },
 
+  async "signs in on a replica"({ setup, cluster }) {
+    const tab = await Tab.open(setup, cluster.origin(cluster.replicas[0]));
+    await tab.page.getByLabel("User").fill("rita");
+    await enterPassword(tab, "the second password");
+    await shows(tab.page.getByRole("banner"), /Connected\s*rita/);
+    await tab.openTree("orders");
+    await tab.lists(["eu/1", "eu/2", "za/1"]);
+    await tab.close();
+  },
+
   async "knows the admin by the browser's certificate"({ setup, cluster }) {
     const origin = cluster.origin(cluster.members[0]);
     const [certPath, keyPath] = ["tls.crt", "tls.key"].map((name) => join(cluster.certs, "admin", name));

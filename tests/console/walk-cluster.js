@@ -4,7 +4,6 @@ import assert from "node:assert/strict";
 import { writeFile } from "node:fs/promises";
 import { request } from "node:http";
 import { join } from "node:path";
-import { Schema } from "../../server/host/console/protobuf.js";
 import { Tab, shows } from "./tab.js";
 
 /** @typedef {{setup: import("./tab.js").Setup, cluster: import("./cluster.js").Cluster}} Stage */
@@ -116,14 +115,8 @@ export const steps = {
   },
 
   async "shows seeding, damage and failed backups, from a status that the test alters"({ setup, cluster }) {
-    const origin = cluster.origin(cluster.members[0]);
-    const schema = new Schema(new Uint8Array(await (await fetch(`${origin}/console/schema.pb`)).arrayBuffer()));
-    const tab = await Tab.open(setup, origin);
-    await tab.page.route("**/Status", async (route) => {
-      const response = await route.fetch();
-      const body = await response.body();
-      const end = 5 + body.readUint32BE(1);
-      const status = schema.decode(".calamus.v1.StatusResponse", new Uint8Array(body.subarray(5, end)));
+    const tab = await Tab.open(setup, cluster.origin(cluster.members[0]));
+    await tab.alter("Cluster/Status", (status) => {
       const [, damaged, seeded] = status.members;
       Object.assign(damaged, {
         damaged: 1n,
@@ -139,9 +132,6 @@ export const steps = {
       status.node.backup_care = [
         { target: "cold", tested_at: 1n, tested_by: "n1", test_error: "a bad digest", expiry_error: "access denied" },
       ];
-      const altered = schema.encode(".calamus.v1.StatusResponse", status);
-      body.writeUint32BE(altered.length, 1);
-      await route.fulfill({ response, body: Buffer.concat([body.subarray(0, 5), altered, body.subarray(end)]) });
     });
     await shows(tab.panel("Running now"), /n3 is seeded from n1.*1.0 GiB of about 4.0 GiB/);
     await shows(rowOf(tab, cluster.members[1]), "18446744073709551615");

@@ -7,6 +7,7 @@ import { Cluster } from "./cluster.js";
 import * as access from "./walk-access.js";
 import * as cluster from "./walk-cluster.js";
 import * as data from "./walk-data.js";
+import * as replicas from "./walk-replicas.js";
 
 const { values: options, positionals } = parseArgs({
   allowPositionals: true,
@@ -35,7 +36,7 @@ async function walk(steps, stage) {
 const [browser, plain, secure] = await Promise.all([
   chromium.launch({ executablePath: process.env.CALAMUS_BROWSER, args: ["--disable-gpu", "--disable-quic"] }),
   new Cluster(binary, { tls: false }).start(),
-  new Cluster(binary, { tls: true }).start(),
+  new Cluster(binary, { tls: true }).start("--replicas", "1"),
 ]);
 const setup = { browser, ...options };
 
@@ -45,4 +46,7 @@ await stage.tab.close();
 await walk(access.steps, { setup, cluster: secure });
 await secure.stop();
 await walk(cluster.steps, { setup, cluster: plain });
-await Promise.all([plain.stop(), browser.close()]);
+await plain.stop();
+const followed = await new Cluster(binary, { tls: false }).start("--nodes", "1", "--replicas", "2");
+await walk(replicas.steps, { setup, cluster: followed });
+await Promise.all([followed.stop(), browser.close()]);

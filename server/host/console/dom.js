@@ -91,6 +91,13 @@ export const small = (...children) => h("small", {}, ...children);
 /** @type {(tone: Tone, ...children: Child[]) => HTMLElement} */
 export const notice = (tone, ...children) => h("div", { class: `notice ${tone}` }, ...children);
 
+/**
+ * A link to the console of a member.
+ * @param {import("./protobuf.js").Message} member
+ */
+export const consoleLink = ({ name, address }) =>
+  h("a", { href: `${location.protocol}//${address}/` }, `${name} (${address})`);
+
 /** @param {string} text */
 export const empty = (text) => h("p", { class: "empty" }, text);
 

@@ -5,7 +5,7 @@
 //   rpc        gRPC-Web, over protobuf
 //   the rest   dom, format, bytes and spans are used everywhere
 
-import { badge, button, byId, fill, h, notice, patch } from "./dom.js";
+import { badge, button, byId, consoleLink, fill, h, notice, patch } from "./dom.js";
 import { messageOf } from "./format.js";
 import { pages } from "./pages.js";
 import { Rights } from "./rights.js";
@@ -18,6 +18,8 @@ import { identify, signOut } from "./sign-in.js";
 const POLL_MS = 1000;
 /** A node waits less than a second for each member, so this much silence is its own. */
 const POLL_OPTIONS = { seconds: 4 };
+/** With this header, every user learns the members' addresses, even from a replica. */
+const STATUS_OPTIONS = { ...POLL_OPTIONS, headers: { "calamus-routing": "1" } };
 
 const connection = new Connection();
 
@@ -44,9 +46,7 @@ function showOutage(error) {
   const name = known?.status.node.name ?? location.host;
   /** @type {Message[]} */
   const others = known?.status.members.filter((/** @type {Message} */ member) => member.name !== name) ?? [];
-  const links = others.map(({ name, address }) =>
-    h("a", { href: `${location.protocol}//${address}/` }, `${name} (${address})`),
-  );
+  const links = others.map(consoleLink);
   const age = known ? ` What you see is from ${known.at.toLocaleTimeString()}.` : "";
   const banner = notice(
     "bad",
@@ -74,12 +74,10 @@ async function identifyWhenPossible() {
   }
 }
 
-/** @type {(rights: Rights, views: Map<string, View>) => Promise<void>} */
-async function poll(rights, views) {
-  // With this header, every user learns the members' addresses.
-  const options = rights.seesStatus ? POLL_OPTIONS : { ...POLL_OPTIONS, headers: { "calamus-routing": "1" } };
-  const asked = connection.call("Cluster/Status", { all_nodes: true }, options);
-  const refreshing = [...views.values()].map((view) => view.refresh?.(asked, options));
+/** @type {(views: Map<string, View>) => Promise<void>} */
+async function poll(views) {
+  const asked = connection.call("Cluster/Status", { all_nodes: true }, STATUS_OPTIONS);
+  const refreshing = [...views.values()].map((view) => view.refresh?.(asked, POLL_OPTIONS));
   const [status, ...verdicts] = await Promise.all([asked, ...refreshing]);
   known = { status, at: new Date() };
   patch(byId("served-by"), `on ${status.node.name}`);
@@ -137,7 +135,7 @@ async function main() {
   for (; ; await nextTurn()) {
     // While the user is asked to sign in again, each call would only add a refusal to the audit log.
     if (who?.by === "token" && !connection.token) showHealth("quiet", "Signed out");
-    else await poll(rights, views).then(endOutage, showOutage);
+    else await poll(views).then(endOutage, showOutage);
   }
 }
 

@@ -1,10 +1,19 @@
 // The view of the cluster, most important first.
 
 import { Charts } from "./charts.js";
-import { badge, empty, h, panel, patch, small, table } from "./dom.js";
+import { badge, consoleLink, empty, h, panel, patch, small, table } from "./dom.js";
 import { NONE, count, counted, duration, latency, rate, size } from "./format.js";
 import { framesPanel } from "./frames.js";
-import { LAGGING_SECONDS, Snapshot, describeQuorum, findings, isShortOfSpace, verdict, versionOf } from "./health.js";
+import {
+  LAGGING_SECONDS,
+  Snapshot,
+  describeQuorum,
+  findings,
+  isReplica,
+  isShortOfSpace,
+  verdict,
+  versionOf,
+} from "./health.js";
 
 /** @typedef {import("./protobuf.js").Message} Message */
 /** @typedef {import("./dom.js").Child} Child */
@@ -19,13 +28,17 @@ const page = {
   isAllowed: (rights) => rights.seesStatus,
   create(root, connection) {
     const view = new ClusterView(root);
+    /** A replica is asked only for its own activity. @type {boolean | undefined} */
+    let isOnReplica;
     return {
       async refresh(asked, options) {
+        isOnReplica ??= isReplica((await asked).node);
         const [status, activity] = await Promise.all([
           asked,
-          connection.call("Monitor/Activity", { all_nodes: true }, options),
+          connection.call("Monitor/Activity", { all_nodes: !isOnReplica }, options),
         ]);
         const snapshot = new Snapshot(status, activity.nodes);
+        isOnReplica = snapshot.isOfReplica;
         view.show(snapshot);
         return verdict(snapshot);
       },
@@ -51,7 +64,7 @@ class ClusterView {
       nodes(snapshot),
       panel("Load", "latencies are those of the slowest node", this.#charts.draw(), load(snapshot)),
       h("div", { class: "pair" }, backups(snapshot), running(snapshot)),
-      framesPanel(snapshot),
+      !snapshot.isOfReplica && framesPanel(snapshot),
     );
   }
 }
@@ -60,12 +73,20 @@ class ClusterView {
 const dataBytes = (node) => Number(node.page_count - node.free_pages) * PAGE_BYTES;
 
 /** @param {Snapshot} snapshot */
+function subtitle({ status, isOfReplica }) {
+  if (!isOfReplica) return h("p", {}, status.quorum && describeQuorum(status.quorum));
+  const text = `${status.node.name} is a replica. The members show the whole cluster:`;
+  return h("p", { class: "links" }, text, ...status.members.map(consoleLink));
+}
+
+/** @param {Snapshot} snapshot */
 function summary(snapshot) {
   const { status, leader } = snapshot;
   const [tone, word] = verdict(snapshot);
   const commits = snapshot.activityOf(leader)?.commits_per_second;
+  const leaderName = snapshot.isOfReplica ? status.node.leader || NONE : leader?.name;
   const facts = Object.entries({
-    Leader: leader?.name ?? "none",
+    Leader: leaderName ?? "none",
     Term: String((leader ?? status.node).term),
     "Commits/s": commits === undefined ? NONE : rate(commits),
     Data: size(dataBytes(leader ?? status.node)),
@@ -73,14 +94,16 @@ function summary(snapshot) {
   return h(
     "section",
     { class: `panel summary ${tone}`, "aria-label": "Summary" },
-    h("div", {}, h("h2", {}, word), h("p", {}, status.quorum && describeQuorum(status.quorum))),
+    h("div", {}, h("h2", {}, word), subtitle(snapshot)),
     h("dl", {}, ...facts.map(([name, value]) => h("div", {}, h("dt", {}, name), h("dd", {}, value)))),
     h("ul", { class: "findings" }, ...findings(snapshot).map(([tone, text]) => h("li", { class: tone }, text))),
   );
 }
 
 /** @param {Message} node */
-function role({ role, aim }) {
+function role(node) {
+  const { role, aim } = node;
+  if (isReplica(node)) return "replica";
   if (role === "ROLE_LEADER") return h("b", { class: "leader" }, "leader");
   if (role === "ROLE_LEARNER" && aim === "AIM_OBSERVER") return "observer";
   return role.replace("ROLE_", "").toLowerCase();
@@ -89,7 +112,8 @@ function role({ role, aim }) {
 /** @type {(node: Message, activity?: Message) => Child[]} */
 function state(node, activity) {
   if (node.unreachable) return [badge("bad", "no answer")];
-  const isWell = node.state === "ready" && !node.frozen && !activity?.not_ready;
+  const isReady = node.state === "ready" || isReplica(node);
+  const isWell = isReady && !node.frozen && !activity?.not_ready;
   const text = node.state === "ready" && activity?.not_ready ? "not ready" : node.state;
   return [
     badge(node.working === false ? "bad" : isWell ? "good" : "warn", node.frozen ? `${text}, frozen` : text),

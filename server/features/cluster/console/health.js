@@ -12,6 +12,9 @@ const CERTIFICATE_WARNING_SECONDS = 30 * 86_400;
 /** The members' clocks are read up to a second apart. */
 const CLOCK_WARNING_SECONDS = 5;
 
+/** @param {Message} node a `NodeStatus` */
+export const isReplica = (node) => node.role === "ROLE_OUTSIDE" && node.state.startsWith("replica");
+
 /** The responses of `Cluster.Status` and `Monitor.Activity` at one moment. */
 export class Snapshot {
   /**
@@ -21,8 +24,10 @@ export class Snapshot {
   constructor(status, activities) {
     this.status = status;
     this.activities = activities;
+    /** A replica knows only the names and addresses of the members, so its view shows the replica alone. */
+    this.isOfReplica = isReplica(status.node);
     /** @type {Message[]} */
-    this.members = status.members.length ? status.members : [status.node];
+    this.members = status.members.length && !this.isOfReplica ? status.members : [status.node];
     this.reachable = this.members.filter((node) => !node.unreachable);
     /** A deposed leader may not know it yet, so the highest term counts. */
     this.leader = this.reachable
@@ -59,8 +64,9 @@ function* nodeFindings(node, snapshot) {
   const { name, security } = node;
   if (node.unreachable) return yield ["bad", `${name} does not answer: ${node.state}`];
   const [activity, lag] = [snapshot.activityOf(node), snapshot.lagOf(node)];
-  if (node.working === false) yield ["bad", `${name} cannot accept writes: ${node.state}`];
-  else if (activity?.not_ready) yield ["warn", `${name} is not ready: ${activity.not_ready}`];
+  const trouble = isReplica(node) ? "is not current" : "cannot accept writes";
+  if (node.working === false) yield ["bad", `${name} ${trouble}: ${node.state}`];
+  else if (activity?.not_ready && !isReplica(node)) yield ["warn", `${name} is not ready: ${activity.not_ready}`];
   if (node.frozen) yield ["warn", `${name} is frozen, and accepts no transactions while it leads`];
   if (lag && lag.seconds >= LAGGING_SECONDS)
     yield ["warn", `${name} lags by ${duration(lag.seconds)} and ${size(lag.bytes)}`];
@@ -112,12 +118,20 @@ export const isShortOfSpace = (node) => !["", "normal"].includes(node.space_leve
  * @param {Snapshot} snapshot
  */
 export function findings(snapshot) {
-  const all = [...clusterFindings(snapshot), ...snapshot.members.flatMap((node) => [...nodeFindings(node, snapshot)])];
+  const ofCluster = snapshot.isOfReplica ? [] : clusterFindings(snapshot);
+  const all = [...ofCluster, ...snapshot.members.flatMap((node) => [...nodeFindings(node, snapshot)])];
   return all.sort(([a], [b]) => Number(b === "bad") - Number(a === "bad"));
 }
 
 /** @type {(snapshot: Snapshot) => Finding} */
+function replicaVerdict(snapshot) {
+  if (!snapshot.status.node.working) return ["bad", "Replica lags"];
+  return findings(snapshot).length ? ["warn", "Needs attention"] : ["good", "Replica follows"];
+}
+
+/** @type {(snapshot: Snapshot) => Finding} */
 export function verdict(snapshot) {
+  if (snapshot.isOfReplica) return replicaVerdict(snapshot);
   if (snapshot.status.quorum?.tolerates < 0) return ["bad", "No quorum"];
   if (!snapshot.leader) return ["bad", "No leader"];
   return findings(snapshot).length ? ["warn", "Needs attention"] : ["good", "Healthy"];
