@@ -199,3 +199,91 @@ tests:
     promql_expr_test:
       - *calm
       - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusClockWrong"}', value: 1}]}
+  - name: a scraped replica finds no parent
+    interval: 1m
+    input_series:
+      - {series: 'calamus_is_replica{job="calamus", instance="r1"}', values: '1x30'}
+      - {series: 'calamus_replica_age_seconds{job="calamus", instance="r1"}', values: '0.5x9 30+60x20'}
+      - {series: 'calamus_ready{job="calamus", instance="r1"}', values: '1x9 0x20'}
+      - {series: 'calamus_ready{job="calamus", instance="n1"}', values: '1x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusReplicaLagging"}', value: 1}]}
+  - name: a replica that is not scraped lags briefly, and later for good
+    interval: 1m
+    input_series:
+      - {series: 'calamus_is_replica{job="calamus", instance="n1"}', values: '0x30'}
+      - {series: 'calamus_relay_lagging_replicas{job="calamus", instance="n1"}', values: '0 1 1 0x6 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusReplicaLagging"}', value: 1}]}
+  - name: a delayed replica is never ready, and has an old view of its cluster
+    interval: 1m
+    input_series:
+      - {series: 'calamus_is_replica{job="calamus", instance="r1"}', values: '1x30'}
+      - {series: 'up{job="calamus", instance="r1"}', values: '1x30'}
+      - {series: 'calamus_ready{job="calamus", instance="r1"}', values: '0x30'}
+      - {series: 'calamus_is_leader{job="calamus", instance="r1"}', values: '0x30'}
+      - {series: 'calamus_leader_changes_total{job="calamus", instance="r1"}', values: '0+1x30'}
+      - {series: 'calamus_standbys{job="calamus", instance="r1"}', values: '3x30'}
+      - {series: 'calamus_standbys_unfenced{job="calamus", instance="r1"}', values: '1x30'}
+      - {series: 'calamus_relay_standbys{job="calamus", instance="r1"}', values: '0x30'}
+      - {series: 'calamus_backup_age_seconds{job="calamus", instance="r1", target="cold"}', values: '3600x30'}
+      - {series: 'calamus_backup_interval_seconds{job="calamus", instance="r1", target="cold"}', values: '300x30'}
+      - {series: 'calamus_backup_failing{job="calamus", instance="r1", target="cold"}', values: '1x30'}
+      - {series: 'calamus_backup_expiry_failing{job="calamus", instance="r1", target="cold"}', values: '1x30'}
+      - {series: 'calamus_restore_test_failing{job="calamus", instance="r1", target="cold"}', values: '1x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: []}
+  - name: all members are killed, and a replica still answers
+    interval: 1m
+    input_series:
+      - {series: 'calamus_is_replica{job="calamus", instance="r1"}', values: '1x30'}
+      - {series: 'up{job="calamus", instance="r1"}', values: '1x30'}
+      - {series: 'calamus_ready{job="calamus", instance="r1"}', values: '1x9 0x20'}
+      - {series: 'up{job="calamus", instance="n1"}', values: '1x9 0x20'}
+      - {series: 'calamus_is_replica{job="calamus", instance="n1"}', values: '0x9 stale'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusNoQuorum"}', value: 1}, {labels: '{alertname="CalamusNodeDown"}', value: 1}]}
+  - name: the only replica of a job without members is killed
+    interval: 1m
+    input_series:
+      - {series: 'calamus_is_replica{job="calamus", instance="r1"}', values: '1x9 stale'}
+      - {series: 'up{job="calamus", instance="r1"}', values: '1x9 0x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusNodeDown"}', value: 1}]}
+  - name: a replica of a job without members stays down for long
+    interval: 1m
+    input_series:
+      - {series: 'calamus_is_replica{job="calamus", instance="r1"}', values: '1x9 stale'}
+      - {series: 'up{job="calamus", instance="r1"}', values: '1x9 0x90'}
+      - {series: 'calamus_is_replica{job="calamus", instance="r2"}', values: '1x100'}
+      - {series: 'up{job="calamus", instance="r2"}', values: '1x100'}
+      - {series: 'calamus_ready{job="calamus", instance="r2"}', values: '1x100'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 90m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusNodeDown"}', value: 1}]}
+  - name: one of three stand-by nodes is killed
+    interval: 1m
+    input_series:
+      - {series: 'calamus_is_leader{job="calamus", instance="n1"}', values: '1x30'}
+      - {series: 'calamus_standbys{job="calamus", instance="n1"}', values: '3x30'}
+      - {series: 'calamus_standbys_unfenced{job="calamus", instance="n1"}', values: '0x30'}
+      - {series: 'calamus_relay_standbys{job="calamus", instance="n1"}', values: '1x30'}
+      - {series: 'calamus_relay_standbys{job="calamus", instance="n2"}', values: '2x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusStandbyMissing"}', value: 1}]}
+  - name: a stand-by is promoted, and the old members stay away
+    interval: 1m
+    input_series:
+      - {series: 'calamus_is_leader{job="calamus", instance="s1"}', values: '0x9 1x20'}
+      - {series: 'calamus_standbys{job="calamus", instance="s1"}', values: '1x9 3x20'}
+      - {series: 'calamus_standbys_unfenced{job="calamus", instance="s1"}', values: '0x9 3x20'}
+      - {series: 'calamus_relay_standbys{job="calamus", instance="s1"}', values: '0x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusOldMemberNotFenced"}', value: 1}]}

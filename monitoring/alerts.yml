@@ -1,9 +1,13 @@
 # Alert rules for Prometheus. Scrape each cluster as a job of its own, with a name that begins with "calamus".
+# Its replicas may be in that job. The rules about the whole cluster leave them out, because their view may be old.
 groups:
   - name: calamus
     rules:
       - alert: CalamusNoQuorum
-        expr: sum by (job) (calamus_ready) == 0 or max by (job) (up{job=~"calamus.*"}) == 0
+        expr: >-
+          sum by (job) (calamus_ready unless calamus_is_replica == 1) == 0
+          or (max by (job) (up{job=~"calamus.*"} unless last_over_time(calamus_is_replica[60m]) == 1) == 0
+          unless max by (job) (calamus_ready) == 1)
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -18,7 +22,8 @@ groups:
           runbook: docs/operations/alerts.md#calamusnodedown
       - alert: CalamusNodeNotReady
         expr: >-
-          calamus_ready == 0 and on (job) max by (job) (calamus_ready) == 1
+          calamus_ready == 0 and on (job) max by (job) (calamus_ready unless calamus_is_replica == 1) == 1
+          unless calamus_is_replica == 1
           unless max_over_time(calamus_stopped[5m]) == 1 unless calamus_journal_pending_seconds > 5
         for: 3m
         labels: {severity: warning}
@@ -33,7 +38,7 @@ groups:
           summary: "A write or sync on {{ $labels.instance }} has failed, or hangs."
           runbook: docs/operations/alerts.md#calamusdiskfailed
       - alert: CalamusFrequentElections
-        expr: max by (job) (increase(calamus_leader_changes_total[15m])) > 4
+        expr: max by (job) (increase(calamus_leader_changes_total[15m]) unless calamus_is_replica == 1) > 4
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -98,28 +103,30 @@ groups:
           summary: "The disk of {{ $labels.instance }} has changed stored bytes."
           runbook: docs/operations/alerts.md#calamusdamage
       - alert: CalamusBackupTooOld
-        expr: min by (job, target) (calamus_backup_age_seconds / calamus_backup_interval_seconds) > 2
+        expr: >-
+          min by (job, target) (calamus_backup_age_seconds / calamus_backup_interval_seconds
+          unless on (job, instance) calamus_is_replica == 1) > 2
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "The newest backup in {{ $labels.target }} is older than two intervals."
           runbook: docs/operations/alerts.md#calamusbackuptooold
       - alert: CalamusBackupFailing
-        expr: max by (job, target) (calamus_backup_failing) == 1
+        expr: max by (job, target) (calamus_backup_failing unless on (job, instance) calamus_is_replica == 1) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Scheduled backups to {{ $labels.target }} fail."
           runbook: docs/operations/alerts.md#calamusbackupfailing
       - alert: CalamusRestoreTestFailed
-        expr: max by (job, target) (calamus_restore_test_failing) == 1
+        expr: max by (job, target) (calamus_restore_test_failing unless on (job, instance) calamus_is_replica == 1) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The newest backup in {{ $labels.target }} could not be restored."
           runbook: docs/operations/alerts.md#calamusrestoretestfailed
       - alert: CalamusBackupsNotExpiring
-        expr: max by (job, target) (calamus_backup_expiry_failing) == 1
+        expr: max by (job, target) (calamus_backup_expiry_failing unless on (job, instance) calamus_is_replica == 1) == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -153,3 +160,28 @@ groups:
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from that of Prometheus by {{ $value | humanizeDuration }}."
           runbook: docs/operations/alerts.md#calamusclockwrong
+      - alert: CalamusReplicaLagging
+        expr: >-
+          count by (job) (calamus_replica_age_seconds > 10)
+          or sum by (job) (calamus_relay_lagging_replicas unless calamus_is_replica == 1) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "At least {{ $value }} of the replicas of {{ $labels.job }} lag by over ten seconds."
+          runbook: docs/operations/alerts.md#calamusreplicalagging
+      - alert: CalamusStandbyMissing
+        expr: >-
+          max by (job) (calamus_standbys - calamus_standbys_unfenced and calamus_is_leader == 1)
+          - sum by (job) (calamus_relay_standbys) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "No member feeds {{ $value }} of the stand-by nodes of {{ $labels.job }}."
+          runbook: docs/operations/alerts.md#calamusstandbymissing
+      - alert: CalamusOldMemberNotFenced
+        expr: max by (job) (calamus_standbys_unfenced and calamus_is_leader == 1) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The news of a forced promotion has not reached {{ $value }} of the nodes of {{ $labels.job }}."
+          runbook: docs/operations/alerts.md#calamusoldmembernotfenced

@@ -129,6 +129,36 @@ def wrong_clock(rig: Rig) -> None:
     rig.node(env={"LD_PRELOAD": str(library), "CLOCK_SHIFT": str(rig.home / "shift")})
 
 
+def healthy_replicas(rig: Rig) -> None:
+    address = rig.node()
+    rig.node("--replica-of", address, name="r1")
+    rig.node("--replica-of", address, "--delay", "1h", name="r2")
+    rig.node("--replica-of", address, "--standby", name="s1")
+    wait_for("all follow", lambda: rig.query("calamus_relay_replicas == 3"))
+
+
+def revoked_replica(rig: Rig) -> None:
+    address = rig.node()
+    rig.node("--replica-of", address, name="r1")
+    wait_for("the replica follows", lambda: rig.query("calamus_relay_replicas == 1"))
+    rig.calamus("replica", "revoke", "r1", "--endpoints", address)
+
+
+def killed_standby(rig: Rig) -> None:
+    _, standby = rig.unscraped_node("s1", "--replica-of", rig.node(), "--standby")
+    wait_for("the stand-by is recorded", lambda: rig.query("calamus_standbys == 1"))
+    standby.kill()
+
+
+def forced_promotion(rig: Rig) -> None:
+    address, member = rig.unscraped_node("n1", "--bootstrap")
+    standby, _ = rig.unscraped_node("s1", "--replica-of", address, "--standby")
+    member.kill()
+    member.wait()
+    rig.calamus("standby", "promote", "--to", standby, "--yes")
+    rig.scrape(standby)
+
+
 FAULTS: dict[str, tuple[Fault, str]] = {
     "kill-follower": (drill("kill-follower", hold=7), "NodeDown"),
     "kill-leader": (drill("kill-leader", hold=7), "NodeDown"),
@@ -157,4 +187,8 @@ FAULTS: dict[str, tuple[Fault, str]] = {
     "stalled-watcher": (lasting(stalled_watcher), "WatcherLagging"),
     "many-connections": (lasting(many_connections), "OpenFilesNearLimit"),
     "wrong-clock": (lasting(wrong_clock), "ClockWrong"),
+    "healthy-replicas": (lasting(healthy_replicas), ""),
+    "revoked-replica": (lasting(revoked_replica), "ReplicaLagging"),
+    "killed-standby": (lasting(killed_standby), "StandbyMissing"),
+    "forced-promotion": (lasting(forced_promotion), "OldMemberNotFenced"),
 }

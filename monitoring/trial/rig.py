@@ -70,17 +70,28 @@ class Rig:
     def node(self, *flags: str, name: str = "n1", env: dict[str, str] | None = None, files: int = 0) -> str:
         """Starts a node that accepts disk faults, has it scraped, and returns its address."""
         address, metrics = free_address(), free_address()
-        first = [] if "--join" in flags else ["--bootstrap"]
+        first = [] if "--join" in flags or "--replica-of" in flags else ["--bootstrap"]
         own = ["--dir", name, "--name", name, "--listen", address, "--metrics-listen", metrics, "--reserve-mib", "8"]
         limit = ["prlimit", f"--nofile={files}"] if files else []
         self.start(
             *limit, self.binary, "drill-node", *own, *first, *flags, env={"CALAMUS_DISK": "losing"} | (env or {})
         )
         wait_for(f"{name} starts", lambda: fetch(f"http://{metrics}/{'readyz' if first else 'metrics'}").read())
+        self.scrape(metrics)
+        return address
+
+    def unscraped_node(self, name: str, *flags: str) -> tuple[str, "subprocess.Popen[bytes]"]:
+        """Starts a node that Prometheus does not know, and returns its address and its process once it is ready."""
+        address = free_address()
+        own = ["--dir", name, "--name", name, "--listen", address, "--reserve-mib", "8"]
+        process = self.start(self.binary, "serve", *own, *flags)
+        wait_for(f"{name} starts", lambda: fetch(f"http://{address}/readyz").read())
+        return address, process
+
+    def scrape(self, metrics: str) -> None:
         self.scraped.append(metrics)
         self.targets.write_text(json.dumps([{"targets": self.scraped}]))
-        wait_for(f"{name} is scraped", lambda: self.query(f'up{{instance="{metrics}"}} == 1'))
-        return address
+        wait_for(f"{metrics} is scraped", lambda: self.query(f'up{{instance="{metrics}"}} == 1'))
 
     def query(self, expression: str) -> list[dict[str, Any]]:
         with fetch(f"http://{self.address}/api/v1/query?{urllib.parse.urlencode({'query': expression})}") as answer:
