@@ -284,7 +284,33 @@ pub mod startup {
 
     /// The small files of a node's directory.
     pub mod small_file {
-        pub use calamus_engine::small_file::{read, remove, write};
+        use std::path::Path;
+
+        use calamus_engine::{Disk, StorageError, small_file};
+
+        /// Creates or replaces `DIR/name`. The file is durable on return.
+        pub fn write(
+            disk: &dyn Disk,
+            directory: &Path,
+            name: &str,
+            content: &[u8],
+        ) -> Result<(), StorageError> {
+            small_file::write(disk, directory, name, content)
+        }
+
+        /// Reads `DIR/name`; `None` if it does not exist.
+        pub fn read(
+            disk: &dyn Disk,
+            directory: &Path,
+            name: &str,
+        ) -> Result<Option<Vec<u8>>, StorageError> {
+            small_file::read(disk, directory, name)
+        }
+
+        /// Removes `DIR/name` if it exists. The removal is durable on return.
+        pub fn remove(disk: &dyn Disk, directory: &Path, name: &str) -> Result<(), StorageError> {
+            small_file::remove(disk, directory, name)
+        }
     }
 
     /// Opens or creates the directory that `config` names.

@@ -82,6 +82,17 @@ impl NodeView {
         self.leader_address == self.status.address
     }
 
+    /// A change of role gives a node a new raft id, but leaves its name and its address.
+    fn is(&self, member: &Member) -> bool {
+        let ReplicaStatus {
+            raft_id,
+            name,
+            address,
+            ..
+        } = &self.status;
+        *raft_id == member.raft_id || (*name == member.name && *address == member.address)
+    }
+
     fn last_entry(&self) -> Option<(u64, u64)> {
         self.status.last_log.map(|last| (last.term, last.index))
     }
@@ -491,7 +502,7 @@ fn furthest(nodes: &[NodeView]) -> &NodeView {
 
 /// The members that are not nodes of the site.
 fn outside<'m>(nodes: &[NodeView], members: &'m [Member]) -> std::vec::IntoIter<&'m Member> {
-    let is_outside = |member: &&Member| nodes.iter().all(|node| node.status.name != member.name);
+    let is_outside = |member: &&Member| !nodes.iter().any(|node| node.is(member));
     members
         .iter()
         .filter(is_outside)

@@ -78,11 +78,22 @@ impl Engine {
 
     /// Saves a vote, in order with the queued frames. The vote is durable when `done` runs.
     pub fn save_vote(&self, vote: Vote, done: Done) -> Result<(), StorageError> {
-        *self.core.vote.lock() = Some(vote);
+        self.write_vote(Some(vote), done)
+    }
+
+    /// Erases the vote, as [`Self::save_vote`] writes one. That is safe only after the node has got
+    /// a new raft id.
+    pub fn erase_vote(&self, done: Done) -> Result<(), StorageError> {
+        self.write_vote(None, done)
+    }
+
+    fn write_vote(&self, vote: Option<Vote>, done: Done) -> Result<(), StorageError> {
+        *self.core.vote.lock() = vote;
+        let payload = vote.map(Vote::encode).unwrap_or_default();
         let file = self.core.vote_file.clone();
         let journal = self.core.store().journal.clone();
         let retrier = journal.retrier();
-        let write = move || retrier.retry(|| file.lock().write(&vote.encode()));
+        let write = move || retrier.retry(|| file.lock().write(&payload));
         journal.run_in_order(Box::new(write), done)
     }
 

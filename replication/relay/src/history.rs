@@ -7,8 +7,9 @@
 //! | is of another cluster | foreign |
 //! | is of a later era | not now: the parent has missed a promotion |
 //! | has the parent's chain value | follow |
+//! | is on a timeline from which the parent's does not descend | foreign |
 //! | lies beyond a promotion that the child has missed | superseded |
-//! | has another chain value, or another timeline of the same era | foreign |
+//! | has another chain value | foreign |
 //! | is purged on the parent | purged |
 //! | lies beyond the parent's log, in an earlier term | foreign |
 //! | lies beyond the parent's log | follow: the child checks each frame and beacon itself |
@@ -21,11 +22,16 @@ use calamus_replication::types::{plain_log_id_from_wire, plain_log_id_to_wire};
 use serde::{Deserialize, Serialize};
 
 /// Where a forced promotion has left the earlier history. The default is that of no promotion.
+/// The fields are those of [`wire::Fork`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
     pub era: u64,
     pub shared_entries: u64,
     pub shared_txn: u64,
+    pub kept_entries: u64,
+    pub kept_term: u64,
+    pub timeline: u64,
+    pub last_era: u64,
 }
 
 impl From<wire::Fork> for Fork {
@@ -34,6 +40,10 @@ impl From<wire::Fork> for Fork {
             era: fork.era,
             shared_entries: fork.shared_entries,
             shared_txn: fork.shared_txn,
+            kept_entries: fork.kept_entries,
+            kept_term: fork.kept_term,
+            timeline: fork.timeline,
+            last_era: fork.last_era,
         }
     }
 }
@@ -57,13 +67,20 @@ pub(crate) fn end_of(engine: &Engine) -> LogEnd {
 /// The history of a replica.
 pub(crate) fn of(engine: &Engine) -> History {
     let end = end_of(engine);
-    let is_applied = end.previous.is_some() && end.previous == engine.applied().log_id;
+    let knows_timeline = engine
+        .applied()
+        .log_id
+        .is_some_and(|applied| era_of(applied.term.0) == era(end.previous));
     History {
         cluster_id: engine.identity().cluster_id.to_string(),
         database_id: engine.database_id().to_string(),
         last: end.previous.map(plain_log_id_to_wire),
         chain: end.chain,
-        timeline: if is_applied { engine.timeline().0 } else { 0 },
+        timeline: if knows_timeline {
+            engine.timeline().0
+        } else {
+            0
+        },
     }
 }
 
@@ -76,10 +93,25 @@ pub(crate) fn forks(engine: &Engine) -> Result<Vec<wire::Fork>, String> {
                 era: era_of(promotion.term),
                 shared_entries: promotion.shared_entries,
                 shared_txn: promotion.shared_txn,
+                kept_entries: promotion.kept_entries,
+                kept_term: promotion.kept_term,
+                forked_from: fork.forked_from.0,
+                timeline: fork.timeline.0,
+                ordered_at_micros: promotion.ordered_at_micros,
+                last_era: 0,
             });
         }
     }
+    let last_era = forks.last().map_or(0, |last| last.era);
+    for fork in &mut forks {
+        fork.last_era = last_era;
+    }
     Ok(forks)
+}
+
+/// Whether the end of `log` may be on this timeline.
+pub(crate) fn may_be_on(log: &History, timeline: u64) -> bool {
+    log.timeline == 0 || log.timeline == timeline
 }
 
 pub(crate) fn refusal(reason: Reason, why: impl Into<String>) -> Refusal {
@@ -122,6 +154,10 @@ pub(crate) fn compare(parent: &Engine, child: &History) -> Result<(), Refusal> {
     if chain != Some(child.chain) && era(last) < era(own) {
         let forks = forks(parent).map_err(|why| refusal(Reason::NotNow, why))?;
         let fork = forks.into_iter().find(|fork| fork.era > era(last));
+        if fork.is_some_and(|fork| !may_be_on(child, fork.forked_from)) {
+            let why = "it has another history: this replica has followed another promotion";
+            return Err(refusal(Reason::Foreign, why));
+        }
         if fork.is_some_and(|fork| entries(last) > fork.shared_entries) {
             let why = "a forced promotion has lost this replica's last entries";
             return Err(Refusal {
@@ -130,8 +166,7 @@ pub(crate) fn compare(parent: &Engine, child: &History) -> Result<(), Refusal> {
             });
         }
     }
-    let has_other_timeline =
-        own.is_some() && era(last) == era(own) && ![0, timeline].contains(&child.timeline);
+    let has_other_timeline = own.is_some() && era(last) == era(own) && !may_be_on(child, timeline);
     if differs || has_other_timeline || (is_beyond && last < own) {
         let why = format!(
             "it has another history: its log differs from this replica's within the first {} entries",

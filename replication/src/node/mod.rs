@@ -85,7 +85,7 @@ struct NodeParts {
     config: NodeConfig,
     public_trees: PublicTrees,
     /// When the last successful round of [`Node::ensure_age`] began.
-    confirmed_at: Mutex<Option<Instant>>,
+    confirmed_at: Mutex<Option<boot_time::Instant>>,
     standing: Standing,
     _feeds: Vec<Feeding>,
 }

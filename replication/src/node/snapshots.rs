@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use boot_time::Instant;
 use calamus_disk::ids::{Timeline, TxnId};
 use calamus_engine::ReadTxn;
 use calamus_proto::v1::{Consistency, ReadPoint, SeenTxn};
 use calamus_proto::{MAX_AGE_METADATA, OWN_TXN_METADATA};
-use tokio::time::Instant;
 use tonic::metadata::MetadataMap;
 
 use super::{Node, reads};

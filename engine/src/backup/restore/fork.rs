@@ -235,6 +235,12 @@ pub struct Promotion {
     pub shared_entries: u64,
     /// The last transaction in those entries.
     pub shared_txn: u64,
+    /// The number of entries in its log, all of which it has kept.
+    pub kept_entries: u64,
+    /// The term of the last of them.
+    pub kept_term: u64,
+    /// When the operator ordered it, in microseconds since 1970.
+    pub ordered_at_micros: u64,
 }
 
 /// A restore or a promotion in the history of a database.

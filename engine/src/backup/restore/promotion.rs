@@ -15,12 +15,16 @@ use crate::txn::{Batch, BatchError};
 impl Promotion {
     /// The promotion of `engine` in `term`, as far as it has applied its log now.
     #[must_use]
-    pub fn of(engine: &Engine, term: Term) -> Promotion {
+    pub fn of(engine: &Engine, term: Term, ordered_at_micros: u64) -> Promotion {
+        let last = engine.log_state().last;
         let applied = engine.applied();
         Promotion {
             term: term.0,
             shared_entries: applied.log_end().next_index().0,
             shared_txn: applied.txn_id.0,
+            kept_entries: last.map_or(0, |last| last.index.next().0),
+            kept_term: last.unwrap_or_default().term.0,
+            ordered_at_micros,
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use boot_time::Instant;
 use calamus_engine::replica::Frame;
 use calamus_proto::raft::v1::SeedFrames;
 use calamus_proto::relay::v1::{
@@ -16,7 +17,7 @@ use calamus_proto::v1::replica_status::Kind;
 use calamus_replication::types::frame_to_wire;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::Seat;
@@ -245,6 +246,7 @@ impl Seat {
         let mut outlooks = self.feeder.outlook.subscribe();
         let mut sent_roots = Arc::<Roots>::default();
         loop {
+            self.check_allowed()?;
             let outlook = outlooks.borrow_and_update().clone();
             let mut beacon = Beacon {
                 standing: Some((&self.feeder.standing()).into()),

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use boot_time::Instant;
 use calamus_engine::replica::{Engine, FailPoints, LogId};
 use calamus_proto::relay::v1::refusal::Reason;
 use calamus_proto::relay::v1::{Mark, Refusal, Report, Roots, Wish};
@@ -18,7 +19,6 @@ use calamus_replication::types::plain_log_id_from_wire;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 pub(crate) use self::child::{Child, Outlet};
 use crate::history::{self, refusal};
@@ -158,6 +158,14 @@ impl Feeder {
             .collect()
     }
 
+    fn has_namesake(&self, wish: &Wish) -> bool {
+        let roots = &self.outlook.borrow().roots;
+        roots
+            .members
+            .iter()
+            .any(|member| member.name == wish.name && member.address != wish.address)
+    }
+
     /// Gives a replica a place, or says why not.
     pub fn seat(self: &Arc<Self>, wish: Wish, outlet: Outlet) -> Result<Seat, Refusal> {
         let places = self.outlook.borrow().places;
@@ -172,6 +180,10 @@ impl Feeder {
                 Reason::NotNow,
                 "it has not heard of the last promotion",
             ));
+        }
+        if wish.is_standby && self.has_namesake(&wish) {
+            let why = "a member has the same name; start this stand-by in a new directory, with a name of its own";
+            return Err(refusal(Reason::Foreign, why));
         }
         let theirs = wish.history.clone().unwrap_or_default();
         if let Err(refusal) = history::compare(&self.engine, &theirs) {

@@ -3,8 +3,8 @@
 //! It tries the increments in its backups, then their full backup, and then a node. Meanwhile it
 //! serves its old state. Two things come before any copy:
 //!
-//! - Transactions that a forced promotion has lost are saved. If that is impossible, the database
-//!   stays as it is.
+//! - Transactions that a forced promotion has lost are saved. If its journal lacks some, a stand-by
+//!   keeps its database, which may be the last copy of them.
 //! - A delayed replica waits for its delay, and while it is paused, because a copy ends its past.
 
 use std::time::Duration;
@@ -48,18 +48,15 @@ impl Driver {
         mut sources: Vec<String>,
     ) -> Result<(), Trouble> {
         let known = self.follower.memory.borrow().clone();
-        if fork.era
-            <= known
-                .fork
-                .era
-                .max(history::era(self.follower.engine.log_state().last))
-        {
+        let era_of_log = history::era(self.follower.engine.log_state().last);
+        if fork.era <= era_of_log || fork.last_era < known.fork.last_era || fork == known.fork {
             return Ok(());
         }
         tracing::warn!(
-            era = fork.era,
+            era = fork.last_era,
             "a stand-by was promoted by force; this replica follows it"
         );
+        sources.retain(|source| !known.roots.contains(source));
         sources.extend(known.roots);
         self.overlay.set_roots(addresses(&sources));
         self.follower.progress.lock().fresh_at = None;
@@ -83,7 +80,8 @@ impl Driver {
             .await?;
         let engine = self.follower.engine.clone();
         let has_applied_them = history::entries(engine.applied().log_id) > fork.shared_entries;
-        if has_applied_them || history::era(engine.log_state().last) >= fork.era {
+        let is_outdated = self.follower.memory.borrow().fork != fork;
+        if has_applied_them || is_outdated || history::era(engine.log_state().last) >= fork.era {
             return Ok(false);
         }
         let Some(last_shared) = engine.log_id(LogIndex(fork.shared_entries.saturating_sub(1)))
@@ -116,6 +114,7 @@ impl Driver {
         });
         let why = match saved.await {
             Ok(true) => return Ok(()),
+Ok(false) if !self.follower.is_standby() => return Ok(()),
             Ok(false) => "its journal lacks some of them; keep this directory, and start the node in a new one".to_owned(),
             Err(error) => error.to_string(),
         };

@@ -44,7 +44,7 @@ pub(super) struct Driver {
     pub intake: Intake,
     pub parent: Option<ParentStream>,
     pub catch_up: CatchUp,
-    pub began: Instant,
+    began: Instant,
     next_beat: Instant,
     /// When it last had a parent, or logged that it has none.
     quiet_since: Instant,
@@ -318,7 +318,7 @@ impl Driver {
 
     fn ask(&mut self, address: Address, insists: bool, needs_root: bool) {
         let identity = self.follower.engine.identity();
-        let era = self.follower.memory.borrow().fork.era;
+        let era = self.follower.memory.borrow().fork.last_era;
         let wish = Wish {
             history: Some(history::of(&self.follower.engine)),
             name: identity.name,

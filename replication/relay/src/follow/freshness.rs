@@ -13,11 +13,11 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use boot_time::Instant;
 use calamus_engine::replica::{Engine, FailPoints, LogIndex};
 use calamus_proto::relay::v1::{Confirmation, Mark};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
 
 /// A replica that lags keeps no more marks than this.
 const MOST_PENDING: usize = 256;

@@ -11,11 +11,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boot_time::Instant;
 use calamus_engine::StorageError;
 use calamus_engine::replica::{ApplyError, Frame, FrameKind, Record, RecordHeader};
 use calamus_proto::v1::hold_request::Action;
 use calamus_replication::raft::apply_frame;
-use tokio::time::Instant;
 
 use super::Follower;
 use crate::disk_work::{blocking, read_frames};

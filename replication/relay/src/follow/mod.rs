@@ -19,6 +19,7 @@ mod stream;
 use std::sync::Arc;
 use std::time::Duration;
 
+use boot_time::Instant;
 use calamus_engine::StorageError;
 use calamus_engine::backup::Backups;
 use calamus_engine::replica::{Engine, LogId, Term};
@@ -37,7 +38,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use self::freshness::{Questions, agrees};
 use crate::disk_work::blocking;
@@ -167,6 +168,10 @@ impl Follower {
         let applied = *self.applied.borrow();
         let fork = self.memory.borrow().fork;
         history::era(applied) < fork.era && history::entries(applied) > fork.shared_entries
+    }
+
+    pub(crate) fn has_been_current(&self) -> bool {
+        self.memory.borrow().was_current
     }
 
     /// Returns once it has held a recent state, in this start or an earlier one.

@@ -40,7 +40,7 @@ pub(super) async fn copy_from_node(
         history: Some(history::of(engine)),
         name: engine.identity().name,
         resume: resume.map(|resume| resume_to_wire(engine, &resume)),
-        era: follower.memory.borrow().fork.era,
+        era: follower.memory.borrow().fork.last_era,
     };
     let opened = in_time(async { links.connect(node).await?.seed(request).await }).await;
     let mut chunks = opened
@@ -110,7 +110,7 @@ pub(super) async fn plan(
     let full = chain.full();
     let newest = chain.newest().manifest.end.log_id();
     let own = history::end_of(&follower.engine);
-    let known_era = follower.memory.borrow().fork.era;
+    let known_era = follower.memory.borrow().fork.last_era;
     if newest <= own.previous || history::era(newest) < known_era {
         return Ok(None);
     }

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use boot_time::Instant;
 use calamus_proto::relay::v1::{
     Beacon, Down, Mark, Refusal, Roots, Survey, SurveyAnswer, Up, Welcome, Wish, down, up,
 };
 use calamus_replication::types::frame_from_wire;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
@@ -32,6 +32,8 @@ const LONGEST_SURVEY: Duration = Duration::from_secs(10);
 pub(super) struct ParentStream {
     down: Streaming<Down>,
     up: mpsc::Sender<Up>,
+    /// The times in its reports count from here.
+    opened_at: Instant,
     marks: Marks,
     /// How long the announced frames may take.
     coming: Duration,
@@ -60,6 +62,7 @@ pub(super) async fn ask(links: &Links, address: &str, wish: Wish) -> Result<Answ
             let stream = ParentStream {
                 down,
                 up,
+                opened_at: Instant::now(),
                 marks: Marks::default(),
                 coming: Duration::ZERO,
                 surveys: JoinSet::new(),
@@ -162,9 +165,10 @@ impl Driver {
     }
 
     /// When the beacon's mark was current, by this replica's clock.
-    fn moment_of(&self, beacon: &Beacon) -> Option<Instant> {
+    fn moment_of(&mut self, beacon: &Beacon) -> Option<Instant> {
         let sent_at = self
-            .began
+            .stream()
+            .opened_at
             .checked_add(Duration::from_micros(beacon.sent_micros))?;
         let offset = Duration::from_micros(beacon.offset_micros.unsigned_abs());
         let moment = if beacon.offset_micros < 0 {
@@ -261,10 +265,13 @@ impl Driver {
     }
 
     pub(super) fn send_report(&self) -> Result<(), Trouble> {
+        let Some(parent) = &self.parent else {
+            return Ok(());
+        };
         let age = self.follower.age_of_journal();
         let lags = age.is_none_or(|age| age >= LAG_LIMIT);
         let mut report = self.follower.feeder.below();
-        report.sent_micros = self.now().as_micros() as u64;
+        report.sent_micros = parent.opened_at.elapsed().as_micros() as u64;
         report.entries = entries(self.follower.engine.log_state().last);
         report.replicas = report.replicas.saturating_add(1);
         report.lagging = report.lagging.saturating_add(lags.into());

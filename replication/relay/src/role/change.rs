@@ -39,7 +39,10 @@ pub enum Change {
         fork: Option<Fork>,
     },
     /// The node becomes the only member, on a new timeline. The first attempt fixes `promotion`.
-    Promote { promotion: Option<Promotion> },
+    Promote {
+        ordered_at_micros: u64,
+        promotion: Option<Promotion>,
+    },
 }
 
 /// Why a change is not complete. The next start tries again.
@@ -89,6 +92,7 @@ impl Directory {
                     lost::save(self, engine, public, fork)?;
                 }
                 engine.set_raft_id(new_raft_id())?;
+                engine.erase_vote(Box::new(drop))?;
                 // A replica holds only committed frames.
                 engine.cut_after(engine.applied().log_id, Box::new(drop))?;
                 engine.sync_journal()?;
@@ -101,10 +105,13 @@ impl Directory {
                     ..Memory::default()
                 })
             }
-            Change::Promote { promotion } => {
+            Change::Promote {
+                ordered_at_micros,
+                promotion,
+            } => {
                 let promotion = match promotion {
                     Some(promotion) => promotion,
-                    None => self.fix_promotion(engine)?,
+                    None => self.fix_promotion(engine, ordered_at_micros)?,
                 };
                 promote(engine, promotion)?;
                 Role::Member
@@ -115,17 +122,22 @@ impl Directory {
     }
 
     /// Records the new era and what is known to be committed, which the later steps would blur.
-    fn fix_promotion(&self, engine: &Engine) -> Result<Promotion, ChangeError> {
+    fn fix_promotion(
+        &self,
+        engine: &Engine,
+        ordered_at_micros: u64,
+    ) -> Result<Promotion, ChangeError> {
         let mut era = history::era(engine.log_state().last);
         if let Some(vote) = engine.vote() {
             era = era.max(era_of(vote.term.0));
         }
         if let Some(Role::Replica(memory)) = self.role()? {
-            era = era.max(memory.fork.era);
+            era = era.max(memory.fork.last_era);
             apply_whole_log(engine)?;
         }
-        let promotion = Promotion::of(engine, Term((era + 1) * TERMS_PER_ERA));
+        let promotion = Promotion::of(engine, Term((era + 1) * TERMS_PER_ERA), ordered_at_micros);
         self.set_next_role(&Change::Promote {
+            ordered_at_micros,
             promotion: Some(promotion),
         })?;
         Ok(promotion)
@@ -175,7 +187,8 @@ fn nodes_to_fence(engine: &Engine) -> Result<Vec<Standby>, ChangeError> {
             others.push(registry::new_standby(engine, &member.name, &member.address));
         }
     }
-    others.retain(|other| other.name != engine.identity().name);
+    let own = engine.identity();
+    others.retain(|other| other.name != own.name || other.address != own.advertise);
     for other in &mut others {
         other.must_be_fenced = true;
     }

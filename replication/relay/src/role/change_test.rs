@@ -6,8 +6,8 @@ use calamus_disk::{CrashChoice, SimDisk};
 use calamus_engine::EngineOptions;
 use calamus_engine::care::check_directory;
 use calamus_engine::replica::{
-    ClusterId, DatabaseId, Engine, Frame, FrameKind, JournalMode, LogId, LogIndex, OpenMode,
-    Timeline,
+    ClusterId, DatabaseId, Engine, Frame, FrameKind, JournalMode, LogId, LogIndex, OpenMode, Term,
+    Timeline, Vote,
 };
 use calamus_replication::cluster::membership;
 use calamus_replication::layer::PublicTrees;
@@ -63,6 +63,14 @@ fn prepared(role: &Role, change: &Change) -> SimDisk {
         engine.append(vec![frame.clone()], Box::new(drop)).unwrap();
         engine.apply(&frame).unwrap();
     }
+    if *role == Role::Member {
+        let vote = Vote {
+            term: Term(7),
+            node: None,
+            committed: false,
+        };
+        engine.save_vote(vote, Box::new(drop)).unwrap();
+    }
     directory.set_role(role).unwrap();
     directory.set_next_role(change).unwrap();
     disk.crash(CrashChoice::KeepAll)
@@ -111,7 +119,10 @@ fn a_promotion_forks_once_and_keeps_the_whole_log() {
     for (role, shared) in [(Role::Replica(Memory::default()), 3), (Role::Member, 2)] {
         after_every_power_cut(
             &role,
-            &Change::Promote { promotion: None },
+            &Change::Promote {
+                ordered_at_micros: 1,
+                promotion: None,
+            },
             |directory, engine| {
                 assert_eq!(directory.role().unwrap(), Some(Role::Member));
                 let forks: Vec<Fork> = history::forks(engine)
@@ -124,7 +135,11 @@ fn a_promotion_forks_once_and_keeps_the_whole_log() {
                     [Fork {
                         era: 1,
                         shared_entries: shared,
-                        shared_txn: shared
+                        shared_txn: shared,
+                        kept_entries: 3,
+                        kept_term: 7,
+                        timeline: engine.timeline().0,
+                        last_era: 1,
                     }]
                 );
                 assert_ne!(engine.timeline(), Timeline(1));
@@ -147,10 +162,25 @@ fn a_promotion_forks_once_and_keeps_the_whole_log() {
 
 #[test]
 fn a_deposed_member_saves_also_its_undecided_end_before_it_cuts_that() {
+    check_saved(1, 7, &[r#""key 1" true null"#, r#""key 2" false null"#]);
+}
+
+#[test]
+fn entries_that_a_promoted_member_has_kept_do_not_count_as_lost() {
+    check_saved(2, 7, &[r#""key 2" false null"#]);
+    check_saved(2, 8, &[r#""key 1" true true"#, r#""key 2" false null"#]);
+}
+
+/// Each expected line has the fields `key`, `known_committed` and `maybe_kept`.
+fn check_saved(kept_entries: u64, kept_term: u64, expected: &[&str]) {
     let fork = Fork {
         era: 1,
         shared_entries: 1,
         shared_txn: 1,
+        kept_entries,
+        kept_term,
+        timeline: 5,
+        last_era: 1,
     };
     let change = Change::StandBy {
         sources: Vec::new(),
@@ -170,9 +200,15 @@ fn a_deposed_member_saves_also_its_undecided_end_before_it_cuts_that() {
         let lines = serde_json::Deserializer::from_slice(&text).into_iter::<serde_json::Value>();
         let saved: Vec<String> = lines
             .flatten()
-            .map(|line| format!("{} {}", line["key"], line["known_committed"]))
+            .map(|line| {
+                format!(
+                    "{} {} {}",
+                    line["key"], line["known_committed"], line["maybe_kept"]
+                )
+            })
             .collect();
-        assert_eq!(saved, ["\"key 1\" true", "\"key 2\" false"]);
+        assert_eq!(saved, expected);
+        assert_eq!(engine.vote(), None);
     });
 }
 

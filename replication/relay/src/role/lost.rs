@@ -2,7 +2,7 @@
 //!
 //! The file has one line of JSON for each change, in commit order. It appears whole or not at all,
 //! and only an operator removes it. If the journal does not reach back to the promotion, the name
-//! ends with `.partial.jsonl`, and the node keeps its database too.
+//! ends with `.partial.jsonl`, and a stand-by keeps its database too.
 
 use std::io::IoSlice;
 use std::ops::Bound;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use calamus_engine::replica::feed::{
     Change, ChangeKind, FeedError, FeedPlace, FrameChanges, KeyBounds,
 };
-use calamus_engine::replica::{DiskFile, Engine, OpenMode};
+use calamus_engine::replica::{DiskFile, Engine, LogIndex, OpenMode};
 use calamus_engine::{StorageError, TxnId};
 use calamus_replication::layer::PublicTrees;
 use serde_json::{Value, json};
@@ -57,7 +57,7 @@ pub(crate) fn save(
     fork: Fork,
 ) -> Result<bool, ChangeError> {
     let Directory { disk, path } = directory;
-    let whole = path.join(format!("{PREFIX}{}.jsonl", engine.timeline()));
+    let whole = path.join(format!("{PREFIX}{}.jsonl", fork.timeline));
     let partial = whole.with_extension("partial.jsonl");
     if disk.exists(&whole)? || disk.exists(&partial)? {
         // An earlier process may have been killed before this sync.
@@ -78,7 +78,7 @@ pub(crate) fn save(
         disk.remove_file(&unfinished)?;
     }
     let file = disk.open(&unfinished, OpenMode::CreateNew)?;
-    let bytes = write_changes(&file, engine, public, place)?;
+    let bytes = write_changes(&file, engine, public, fork, place)?;
     if bytes == 0 {
         disk.remove_file(&unfinished)?;
         return Ok(is_whole);
@@ -95,29 +95,46 @@ fn unreadable(error: impl ToString) -> ChangeError {
     ChangeError::Log(error.to_string())
 }
 
+/// The number of this node's entries that the promoted node had too. Entries of one term come from
+/// one leader, so two logs agree up to any entry in the last term of the longer one.
+fn surely_kept(engine: &Engine, fork: Fork) -> u64 {
+    let common = history::entries(engine.log_state().last).min(fork.kept_entries);
+    let last_common = engine.log_id(LogIndex(common.saturating_sub(1)));
+    if last_common.is_some_and(|last| last.term.0 == fork.kept_term) {
+        return common;
+    }
+    fork.shared_entries
+}
+
 /// Returns the number of bytes written.
 fn write_changes(
     file: &Arc<dyn DiskFile>,
     engine: &Engine,
     public: &PublicTrees,
+    fork: Fork,
     mut place: FeedPlace,
 ) -> Result<u64, ChangeError> {
     let end = history::end_of(engine).next_index();
     let applied = engine.applied().txn_id;
+    let kept = surely_kept(engine, fork);
     let mut written = 0;
     while place.next() < end {
         let mut lines = String::new();
         for frame in engine.read_frames(place.next(), end, READ_BYTES)? {
+            let index = frame.log_id().index.0;
             let frame = FrameChanges::decode(frame).map_err(unreadable)?;
             for change in place.take(&frame).map_err(unreadable)? {
                 let tree = &frame.trees()[usize::from(change.tree)];
                 let family = tree.split('.').next().unwrap_or_default();
-                if BOOKKEEPING.contains(&family) {
+                if index < kept || BOOKKEEPING.contains(&family) {
                     continue;
                 }
                 let mut line = describe(change, tree, public);
                 line["time_micros"] = frame.wall_time_micros().into();
                 line["known_committed"] = (change.txn <= applied).into();
+                if index < fork.kept_entries {
+                    line["maybe_kept"] = true.into();
+                }
                 lines += &format!("{line}\n");
             }
         }

@@ -49,7 +49,7 @@ pub struct Memory {
     pub paused_at: Option<u64>,
     /// Whether it has ever held a recent state. Before that it may lack the users and their rights.
     pub was_current: bool,
-    /// The last promotion of which it was told.
+    /// Where the latest history of which it was told has left its own.
     pub fork: Fork,
 }
 

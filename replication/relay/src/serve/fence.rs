@@ -4,12 +4,17 @@
 //! twice a second until they have answered, so the duty survives any crash. A member that hears of
 //! a later era stops taking writes, records its new role, tells its peers, and restarts as a
 //! stand-by. It answers only after the record is durable.
+//!
+//! Two promotions may not know of each other, for example if the first promoted node has died at
+//! once. Each then calls the other. The later era wins, or else the later order. The loser cannot
+//! tell from the winner's fork what it has lost, so it keeps its database and follows no node.
 
+use std::cmp::Ordering;
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use calamus_proto::era_of;
-use calamus_proto::relay::v1::FenceRequest;
+use calamus_proto::relay::v1::{FenceRequest, Fork};
 use calamus_proto::v1::Standby;
 use calamus_replication::Node;
 use futures::future::join_all;
@@ -77,27 +82,64 @@ async fn tell(node: &Node, address: &str, request: FenceRequest) -> Result<(), S
         .map(drop)
 }
 
-/// Returns once this node can never again serve an earlier era than the last in `request`.
-pub(super) async fn obey(relay: &Arc<Relay>, request: FenceRequest) -> Result<(), Status> {
-    let node = relay.node.clone();
-    let last = node.engine().log_state().last;
-    let mut era = history::era(last);
+/// What the caller's promotions mean for this node.
+enum News {
+    Known,
+    /// This is the first that it has missed.
+    Missed(Fork),
+    /// It has followed a promotion that loses against them.
+    Outdone,
+}
+
+fn judge(node: &Node, forks: &[Fork]) -> Result<News, Status> {
+    let engine = node.engine();
+    let mut era = history::era(engine.log_state().last);
     if !node.is_replica() {
         // A new member of the promoted cluster replays the earlier eras, but has a vote of the last.
-        let Some(vote) = node.engine().vote() else {
+        let Some(vote) = engine.vote() else {
             return Err(Status::unavailable("this node has not joined yet"));
         };
         era = era.max(era_of(vote.term.0));
     }
-    let Some(&fork) = request.forks.iter().find(|fork| fork.era > era) else {
-        return Ok(());
+    if let Some(&missed) = forks.iter().find(|fork| fork.era > era) {
+        let is_replaying = history::era(engine.log_state().last) < era;
+        if is_replaying || history::may_be_on(&history::of(engine), missed.forked_from) {
+            return Ok(News::Missed(missed));
+        }
+        return Ok(News::Outdone);
+    }
+
+    let own = history::forks(engine).map_err(Status::unavailable)?;
+    let rank = |fork: &Fork| (fork.era, fork.ordered_at_micros, fork.timeline);
+    let Some(own_last) = own.last().filter(|last| last.era == era) else {
+        return Ok(News::Known);
+    };
+    match Some(rank(own_last)).cmp(&forks.last().map(rank)) {
+        Ordering::Less => Ok(News::Outdone),
+        Ordering::Equal => Ok(News::Known),
+        Ordering::Greater => Err(Status::failed_precondition("it follows a later promotion")),
+    }
+}
+
+/// Returns once this node can never again take writes outside the history of `request`.
+pub(super) async fn obey(relay: &Arc<Relay>, request: FenceRequest) -> Result<(), Status> {
+    let node = relay.node.clone();
+    let fork = match judge(&node, &request.forks)? {
+        News::Known => return Ok(()),
+        News::Missed(fork) => Some(fork.into()),
+        News::Outdone => None,
     };
     let sources = texts(&addresses(&request.sources));
     if let Some(follower) = relay.follower() {
+        let Some(fork) = fork else {
+            return Err(Status::failed_precondition(
+                "it has followed another promotion",
+            ));
+        };
         let (reply, done) = oneshot::channel();
         let _ = follower
             .commands
-            .try_send(Command::Fence(fork.into(), sources, reply));
+            .try_send(Command::Fence(fork, sources, reply));
         done.await
             .map_err(|_| Status::unavailable("this replica is busy"))?;
         if relay.is_changing_role().await {
@@ -108,16 +150,10 @@ pub(super) async fn obey(relay: &Arc<Relay>, request: FenceRequest) -> Result<()
         return Ok(());
     }
 
-    tracing::warn!(
-        era = fork.era,
-        "a stand-by was promoted by force; this node stops, and becomes a stand-by"
-    );
+    tracing::warn!("a stand-by was promoted by force; this node stops, and becomes a stand-by");
     // The first poll stops the admission. The transactions in flight need not be awaited.
     node.freeze(true).now_or_never();
-    let change = Change::StandBy {
-        sources,
-        fork: Some(fork.into()),
-    };
+    let change = Change::StandBy { sources, fork };
     let recorded = relay.restart_as(change, tell_peers(node, request)).await;
     recorded.map_err(|error| Status::unavailable(error.to_string()))
 }

@@ -5,12 +5,13 @@ use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 
+use boot_time::Instant;
 use calamus_engine::replica::FailPoints;
 use calamus_proto::relay::v1::{Mark, Roots};
 use calamus_proto::v1::Consistency;
 use calamus_replication::error::TxnError;
 use calamus_replication::{Leadership, Node};
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 use crate::feed::{Feeder, Outlook};
 use crate::registry;

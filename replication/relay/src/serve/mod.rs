@@ -20,7 +20,6 @@ use calamus_proto::v1::ReplicaStatus;
 use calamus_proto::v1::change_role_request::Change as Wanted;
 use calamus_proto::v1::replica_status::Kind;
 use calamus_replication::cluster::seeding::pace::Pace;
-use calamus_replication::node::Upstream;
 use calamus_replication::{Node, NodeError};
 use futures::FutureExt;
 use tokio::sync::{Mutex, Notify, Semaphore};
@@ -220,11 +219,14 @@ impl Relay {
                     return refused("this node is on another timeline by now");
                 }
                 if engine.applied().membership.is_none()
-                    || follower.is_some_and(|follower| follower.check_readable().is_err())
+                    || follower.is_some_and(|follower| !follower.has_been_current())
                 {
                     return refused("this node has no usable copy");
                 }
-                Change::Promote { promotion: None }
+                Change::Promote {
+                    ordered_at_micros: self.node.wall_clock().micros(),
+                    promotion: None,
+                }
             }
             _ => {
                 return Err(NodeError::Invalid(

@@ -312,6 +312,7 @@ async fn permitted_get(
     };
     caller.require(check)?;
     let answer = get::run(service, account, get, turn).await;
+    caller.check_rights_are_recent()?;
     caller.require(check)?;
     answer
 }

@@ -34,8 +34,11 @@ static CALLS: &[Call] = &[
     call("/calamus.v1.Replicas/List", Right(Status)).for_new_nodes(),
     call("/calamus.v1.Replicas/Hold", Right(Backup)).audited(),
     call("/calamus.v1.Replicas/Register", Right(Membership)).audited(),
-    call("/calamus.v1.Replicas/ChangeRole", Right(Membership)).audited(),
+    call("/calamus.v1.Replicas/ChangeRole", Right(Membership))
+        .for_disasters()
+        .audited(),
     call("/calamus.v1.Replicas/ExportLost", Right(Backup))
+        .for_disasters()
         .stream()
         .reads()
         .audited(),

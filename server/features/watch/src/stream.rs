@@ -9,6 +9,7 @@ use calamus_engine::replica::feed::{FeedError, FeedPlace, FrameChanges};
 use calamus_engine::replica::{Engine, Timeline};
 use calamus_host::status::of_txn_error;
 use calamus_memory::{Account, Reservation};
+use calamus_proto::era_of;
 use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_request::Start;
 use calamus_proto::v1::watch_response::Event;
@@ -305,6 +306,9 @@ impl Watcher {
     }
 
     async fn follow(&self, start: Start) -> Result<Infallible, StreamEnd> {
+        self.check_readable().await?;
+        let last_applied = self.node.engine().applied().log_id.unwrap_or_default();
+        let era = era_of(last_applied.term.0);
         let mut place = self
             .blocking(move |engine| resolve_start(engine, &start))
             .await??;
@@ -325,6 +329,7 @@ impl Watcher {
         loop {
             self.passed.set(place.through().0);
             let (frames, memory) = self.next_turn(&mut place, &mut reached, beat).await?;
+            check_era(&frames, era)?;
             let before = last_sent;
             match &self.outlet {
                 Outlet::Single(_) => {
@@ -356,6 +361,7 @@ impl Watcher {
                 beat = Instant::now() + self.heartbeat;
             }
             if Instant::now() >= beat {
+                self.check_readable().await?;
                 last_sent = place.through().0;
                 let progress = WatchProgress {
                     txn_id: last_sent,
@@ -365,6 +371,15 @@ impl Watcher {
                 beat = Instant::now() + self.heartbeat;
             }
         }
+    }
+
+    /// Fails on a replica that must not show its data.
+    async fn check_readable(&self) -> Result<(), StreamEnd> {
+        if self.node.is_replica() {
+            let read = Box::pin(self.node.read(Consistency::Local)).await;
+            read.map_err(StreamEnd::Failed)?;
+        }
+        Ok(())
     }
 
     /// Like [`Self::next_frames`], once the client has taken the earlier messages, and with the
@@ -541,6 +556,21 @@ impl Watcher {
                 StreamEnd::Failed(TxnError::not_committed(reason::STORAGE, what))
             })
     }
+}
+
+/// Ends a watch before a promotion, because a client learns the timeline only when a watch begins.
+fn check_era(frames: &[Arc<SharedFrame>], era: u64) -> Result<(), StreamEnd> {
+    let last_term = frames
+        .last()
+        .map_or(0, |last| last.changes.frame().log_id().term.0);
+    if era_of(last_term) <= era {
+        return Ok(());
+    }
+    let text = "a stand-by was promoted; watch again from the last position";
+    Err(StreamEnd::Failed(TxnError::not_committed(
+        reason::LEADER_LOST,
+        text,
+    )))
 }
 
 fn stopping() -> StreamEnd {

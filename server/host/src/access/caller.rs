@@ -151,8 +151,11 @@ impl Caller {
             what: OnceLock::new(),
             is_recorded: AtomicBool::new(false),
         })));
+        // A member that knows of its own addition has the users of that time, or later ones.
+        let knows_enough = call.is_for_disasters && access.node.own_entry().is_some();
         let can_wait = matches!(call.need, Need::Data | Need::Right(_))
             && !call.is_for_new_nodes
+            && !knows_enough
             && !caller.is_node();
         let caught_up = if can_wait {
             access.check_caught_up()
@@ -270,8 +273,20 @@ impl Caller {
         self.check_again()
     }
 
+    /// Fails on a replica whose copy of the caller's rights may be too old for this call.
+    pub fn check_rights_are_recent(&self) -> Result<(), TxnError> {
+        if let Some(state) = &self.0
+            && let Some(old_rights) = state.access.old_rights.get()
+        {
+            let checked = old_rights.check(&state.access, state.call, &state.who);
+            return checked.map_err(|error| self.refuse(error));
+        }
+        Ok(())
+    }
+
     /// Checks a read again, if the policy has changed since it was last allowed.
     pub fn check_again(&self) -> Result<(), TxnError> {
+        self.check_rights_are_recent()?;
         let Some(state) = self.limited_state() else {
             return Ok(());
         };

@@ -93,6 +93,7 @@ pub struct Call {
     pub is_read: bool,
     pub is_audited: bool,
     pub is_for_new_nodes: bool,
+    pub is_for_disasters: bool,
     pub serves_routing: bool,
     pub is_about_users: bool,
     pub changes_users: bool,
@@ -114,6 +115,7 @@ pub const fn call(path: &'static str, need: Need) -> Call {
         is_read: false,
         is_audited: false,
         is_for_new_nodes: false,
+        is_for_disasters: false,
         serves_routing: false,
         is_about_users: false,
         changes_users: false,
@@ -182,6 +184,14 @@ impl Call {
     pub const fn for_new_nodes(self) -> Call {
         Call {
             is_for_new_nodes: true,
+            ..self
+        }
+    }
+
+    /// A node that has lost its cluster serves it, by the last rights that it knows.
+    pub const fn for_disasters(self) -> Call {
+        Call {
+            is_for_disasters: true,
             ..self
         }
     }

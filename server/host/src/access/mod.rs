@@ -10,6 +10,7 @@
 //! change         changes to them
 //! confirm        waits until all members have applied a change
 //! rights         whether a user's grants cover a key, a range or a transaction
+//! old_rights     how far a replica trusts its copy of them
 //! password       password verifiers and tokens
 //! sign_in        exchanges a password for a token
 //! hashers        the queue for hashing passwords
@@ -48,6 +49,7 @@ pub mod change;
 
 pub mod confirm;
 mod hashers;
+mod old_rights;
 pub mod password;
 pub mod policy;
 pub mod ports;
@@ -57,8 +59,8 @@ pub mod rights;
 mod sign_in;
 mod throttle;
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use calamus_engine::TxnId;
@@ -71,6 +73,7 @@ use tokio::sync::Notify;
 
 pub use self::audit::{Audit, Event};
 pub use self::caller::Caller;
+pub use self::old_rights::OldRights;
 use self::policy::Policy;
 use self::ports::Ports;
 use self::sign_in::SignIns;
@@ -89,6 +92,8 @@ pub struct Access {
     allow_plain: bool,
     listens_beyond_loopback: bool,
     has_been_ready: AtomicBool,
+    /// Set on a replica.
+    old_rights: OnceLock<OldRights>,
     /// The policy, and the newest transaction at which it is known to be current.
     cached: Mutex<(Option<TxnId>, Arc<Policy>)>,
     changed: Arc<Notify>,
@@ -112,6 +117,7 @@ impl Access {
             tls,
             listens_beyond_loopback: beyond_loopback,
             has_been_ready: AtomicBool::new(false),
+            old_rights: OnceLock::new(),
             cached: Mutex::default(),
             changed: Arc::default(),
             sign_ins: SignIns::new(
@@ -166,6 +172,11 @@ impl Access {
     /// Whether calls need neither a check nor a record.
     fn is_inactive(&self) -> bool {
         !self.ports.has_tls() && !self.audit.is_on()
+    }
+
+    /// Makes this the access control of a replica. Call it before the first client is served.
+    pub fn distrust(&self, old_rights: OldRights) {
+        self.old_rights.get_or_init(|| old_rights);
     }
 
     /// Records that this node has caught up with its cluster, and so knows whether access control

@@ -59,6 +59,13 @@ pub struct ReplicaConfig {
 }
 
 impl ReplicaConfig {
+    /// Whether the node is a replica, and no stand-by.
+    pub fn is_plain(&self) -> bool {
+        self.memory
+            .as_ref()
+            .is_some_and(|memory| !memory.is_standby)
+    }
+
     /// The addresses of `--replica-of`.
     pub fn sources(&self) -> Vec<String> {
         self.replica_of

@@ -28,7 +28,7 @@ use super::bodies::{Admitted, RequestBody, ResponseBody};
 use super::connections::{Connection, InFlight};
 use super::handshake::{Origin, cut_soon};
 use super::limits::{CallKind, Limits};
-use super::pass_on::{Passage, WayUp, check_rights_are_recent};
+use super::pass_on::{Passage, WayUp};
 use crate::access::Caller;
 use crate::access::caller::{Who, client_address};
 use crate::access::calls::{Call, ForeignApi, Need};
@@ -142,7 +142,8 @@ impl Gate {
         }
 
         self.check_era(request.headers())?;
-        check_rights_are_recent(&self.database, call, &caller)
+        caller
+            .check_rights_are_recent()
             .map_err(|error| of_txn_error(&error))?;
         let ticket = if is_peer {
             None

@@ -1,4 +1,4 @@
-//! What the port of a replica does differently: it passes writes on, and distrusts old rights.
+//! Passes the writes that reach a replica on to a member.
 //!
 //! # Why a write has only its caller's rights
 //!
@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use calamus_proto::v1::Privilege;
 use calamus_proto::{CLUSTER_METADATA, ERA_METADATA, TOKEN_METADATA};
 use calamus_relay::follow::Follower;
 use calamus_relay::links::Links;
@@ -30,7 +29,7 @@ use tower::{Service, ServiceExt};
 
 use crate::access::Caller;
 use crate::access::caller::{PASSED_ON_METADATA, Who};
-use crate::access::calls::{Call, Need};
+use crate::access::calls::Call;
 use crate::database::Database;
 use crate::status::of_txn_error;
 
@@ -167,44 +166,4 @@ impl Service<Request<Body>> for Passage {
             Ok(status.into_http())
         })
     }
-}
-
-/// Refuses data to a user whose rights this replica may not know. Those of a delayed replica are
-/// old on purpose, so it serves only users who could restore a backup anyway.
-pub(super) fn check_rights_are_recent(
-    database: &Database,
-    call: &Call,
-    caller: &Caller,
-) -> Result<(), TxnError> {
-    let Some(follower) = database.follower() else {
-        return Ok(());
-    };
-    let shows_data =
-        matches!(call.need, Need::Data | Need::Foreign) && !call.is_audited || call.is_read;
-    if !shows_data || call.is_passed_on || caller.is_node() {
-        return Ok(());
-    }
-    let policy = database.access.policy()?;
-    let is_checked =
-        database.access.is_on(&policy) || (call.need == Need::Foreign && policy.guards_etcd());
-    if !is_checked {
-        return Ok(());
-    }
-    if follower.is_delayed() {
-        let (name, _) = caller.who().describe();
-        if policy
-            .user(name)
-            .is_some_and(|(_, rights)| rights.has(Privilege::Backup).is_ok())
-        {
-            return Ok(());
-        }
-        let text = "a delayed replica serves only users with the privilege `backup`";
-        return Err(caller.refuse(TxnError::invalid(reason::PERMISSION_DENIED, text)));
-    }
-    let limit = Duration::from_secs(database.config.replica.rights_max_age_s.into());
-    if limit.is_zero() || Duration::from_micros(database.node.local_point().age_micros) <= limit {
-        return Ok(());
-    }
-    let text = "this replica's copy of the users' rights may be older than --rights-max-age-s; use another node";
-    Err(TxnError::not_committed(reason::BEHIND, text))
 }

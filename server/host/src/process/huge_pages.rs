@@ -1,4 +1,4 @@
-//! Turns transparent huge pages off for a node with little memory.
+//! Turns transparent huge pages off for a node with little memory, and for a plain replica.
 //!
 //! The allocator asks for pages of 2 MiB, which makes a busy node faster. Their unused parts take
 //! 60 MiB or more, and a small budget has no room for that.
@@ -8,9 +8,13 @@ const LEAST_BUDGET_MIB: u32 = 1024;
 
 /// Applies the node's memory budget to this process. Memory that is in use already keeps its pages.
 pub fn fit_to(budget_mib: u32) {
-    if budget_mib >= LEAST_BUDGET_MIB {
-        return;
+    if budget_mib < LEAST_BUDGET_MIB {
+        avoid();
     }
+}
+
+/// Gives this process no further huge pages.
+pub fn avoid() {
     if let Err(error) = turn_off() {
         tracing::warn!(
             %error,

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use calamus_disk::Disk;
 use calamus_engine::replica::Engine;
@@ -9,6 +10,7 @@ use calamus_relay::follow::{Follower, Settings};
 use calamus_relay::role::{Memory, Role};
 use calamus_replication::layer::Layers;
 
+use crate::access::OldRights;
 use crate::config::ServeConfig;
 use crate::failure::Failure;
 use crate::places::targets::Targets;
@@ -81,6 +83,13 @@ pub(super) fn follow(
         memory,
         settings,
     )))
+}
+
+pub(super) fn old_rights(follower: &Follower, config: &ServeConfig) -> OldRights {
+    if follower.is_delayed() {
+        return OldRights::Delayed;
+    }
+    OldRights::UpTo(Duration::from_secs(config.replica.rights_max_age_s.into()))
 }
 
 fn is_loopback(address: &str) -> bool {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, file_system_limits};
 use calamus_engine::replica::Engine;
+use calamus_engine::small_file;
 use calamus_relay::follow::Follower;
 use calamus_relay::serve::{Relay, SeedLimits};
 use calamus_replication::layer::Layers;
@@ -36,11 +37,10 @@ use crate::port::limits::Limits;
 use crate::port::metrics_listener::{self, Probed};
 use crate::port::router::Router;
 use crate::port::{Servers, listeners};
-use crate::process::output;
+use crate::process::{huge_pages, output};
 use crate::seeding::SeedPreference;
 use crate::startup::first_start::FirstStart;
 use crate::startup::{self, Opened, PID_FILE};
-use calamus_engine::small_file;
 
 /// A node whose settings are checked, and whose directory is still untouched.
 pub(super) struct Prepared {
@@ -94,6 +94,9 @@ pub(super) async fn prepare(
     };
     startup::replica::decide(&mut config, &disk)?;
     startup::replica::check_certificate(&config, &ports)?;
+    if config.replica.is_plain() {
+        huge_pages::avoid();
+    }
     let protections = Protections::check(&*disk, &config, &ports, &targets)?;
 
     let features = features.create();
@@ -153,6 +156,9 @@ impl Prepared {
             &config.security,
             beyond_loopback,
         );
+        if let Some(follower) = relay.follower() {
+            access.distrust(replica::old_rights(follower, &config));
+        }
         if has_new_role {
             // It has been current in its former role, and so knows the users.
             access.set_ready();

@@ -137,12 +137,7 @@ pub fn check_certificate(config: &ServeConfig, ports: &Ports) -> Result<(), Fail
         .current()
         .certificate()
         .is_some_and(|own| own.is_replica);
-    let is_plain_replica = config
-        .replica
-        .memory
-        .as_ref()
-        .is_some_and(|memory| !memory.is_standby);
-    let (why, next) = match (is_plain_replica, is_of_replica) {
+    let (why, next) = match (config.replica.is_plain(), is_of_replica) {
         (true, false) => (
             "it is a node's, which has every right",
             "give a replica the files from `calamus pki replica`",

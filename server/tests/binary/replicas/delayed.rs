@@ -42,7 +42,7 @@ async fn a_dropped_tree_comes_back_through_restarts() {
         file.display()
     ));
     ok(&format!(
-        "load t {} --endpoints {}",
+        "load {} --tree t --endpoints {}",
         file.display(),
         n1.address
     ));

@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use calamus_client::{Client, Options, ReadFrom, Txn, WatchEvent, WatchFrom};
+use calamus_client::{Client, Options, ReadFrom, Txn, WatchFrom};
 use calamus_proto::etcd::etcdserverpb as etcd;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{StreamCall, TxnStreamRequest, stream_answer, stream_call};
@@ -112,7 +112,7 @@ async fn a_client_reads_its_own_writes_on_a_replica_and_falls_back() {
     let keys = client.with_max_age(Duration::from_secs(3600)).tree("t");
     let mut watch = keys.watch(.., WatchFrom::Now);
     keys.put("k", "first").await.unwrap();
-    while !matches!(watch.next().await.unwrap(), WatchEvent::Txn(_)) {}
+    watch.next().await.unwrap();
 
     r1.process.signal(Signal::STOP);
     state_has(&r2, "looking for a parent");

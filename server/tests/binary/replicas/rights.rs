@@ -4,8 +4,11 @@
 use calamus_client::{Credentials, Txn};
 use calamus_harness::lazy_channel_with;
 use calamus_proto::etcd::etcdserverpb as etcd;
-use calamus_proto::v1::GetRequest;
 use calamus_proto::v1::kv_client::KvClient;
+use calamus_proto::v1::watch_client::WatchClient;
+use calamus_proto::v1::watch_request::Start;
+use calamus_proto::v1::{GetRequest, WatchRequest};
+use rustix::process::Signal;
 use tonic::{Code, Status};
 
 use super::{Bed, attempt, ok, refused, words};
@@ -151,6 +154,18 @@ async fn a_revoked_replica_gets_nothing_more_and_stops_trusting_its_rights() {
     );
     read(&r2, &guarded.certificate_of("admin")).await.unwrap();
 
+    let channel = lazy_channel_with(ann.dialer(), &r1.address, LIMIT).unwrap();
+    let request = WatchRequest {
+        tree: "t".to_owned(),
+        start: Some(Start::Now(Default::default())),
+        ..WatchRequest::default()
+    };
+    let mut open_watch = WatchClient::new(channel)
+        .watch(request)
+        .await
+        .unwrap()
+        .into_inner();
+
     ok(&guarded.as_admin("replica revoke r1", n1));
     guarded.wait_for_status(&r1, "is revoked");
     guarded.wait_for_status(n1, "replicas: 1; not current: 0");
@@ -165,6 +180,14 @@ async fn a_revoked_replica_gets_nothing_more_and_stops_trusting_its_rights() {
             .message()
             .contains("--rights-max-age-s")
     );
+    while open_watch.message().await.is_ok() {
+        wait.pause().await.unwrap();
+    }
+    let export = attempt(&format!(
+        "standby lost {} --certs {}/admin",
+        r1.address, guarded.certs
+    ));
+    assert_eq!(export.status.code(), Some(4), "{export:?}");
     ok(&guarded.as_admin("replica allow r1", n1));
     guarded.wait_for_status(n1, "replicas: 2; not current: 0");
 }
@@ -201,4 +224,32 @@ fn each_role_needs_its_kind_of_certificate_and_a_switch_keeps_the_users() {
         s1.address
     ));
     ok(&guarded.as_admin("put t k switched", n1));
+}
+
+#[test]
+fn a_user_can_promote_a_member_that_has_started_without_a_quorum() {
+    let bed = Bed::new();
+    let certs = bed.dir("certs").display().to_string();
+    ok(&format!(
+        "pki init {certs} --node n1=127.0.0.1 --node n2=127.0.0.1 --user admin"
+    ));
+    let mut n1 = bed.node("n1", &format!("--bootstrap --certs {certs}/n1"));
+    let mut n2 = bed.node(
+        "n2",
+        &format!("--replica-of {} --standby --certs {certs}/n2", n1.address),
+    );
+    let admin = format!("--certs {certs}/admin");
+    ok(&format!(
+        "standby switch --to {},{} {admin}",
+        n1.address, n2.address
+    ));
+    n2.process.end(Signal::KILL);
+    n1.process.end(Signal::KILL);
+
+    n1 = bed.restart("n1", &format!("--certs {certs}/n1"));
+    ok(&format!(
+        "standby promote --yes --to {} {admin}",
+        n1.address
+    ));
+    ok(&format!("put t k v --endpoints {} {admin}", n1.address));
 }

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use calamus_client::{Op, Txn, WatchError, WatchEvent, WatchFrom};
+use calamus_client::{Client, Op, Options, ReadFrom, Txn, WatchError, WatchFrom};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ use super::{
     Bed, FORGETFUL, Read, attempt, client, current, get, ok, refused, state_has, status_when, tree,
     write_until_purged,
 };
-use crate::common::{Node, stdout, voters, wait_for};
+use crate::common::{LIMIT, Node, stdout, voters, wait_for};
 
 fn addresses(nodes: &[&Node]) -> String {
     nodes
@@ -137,10 +137,10 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
         .await
         .unwrap();
     assert!(new.txn_id > lost.txn_id && new.timeline != lost.timeline);
-    let mut resumed = keys.watch(.., WatchFrom::After(kept.position()));
-    while !matches!(resumed.next().await.unwrap(), WatchEvent::Txn(_)) {}
+    let mut resumed = keys.watch(.., WatchFrom::After(kept.position().unwrap()));
+    assert_eq!(resumed.next().await.unwrap().txn_id, new.txn_id);
     let ended = keys
-        .watch(.., WatchFrom::After(lost.position()))
+        .watch(.., WatchFrom::After(lost.position().unwrap()))
         .next()
         .await;
     assert!(
@@ -148,7 +148,7 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
         "{ended:?}"
     );
     assert!(
-        keys.local(Some(kept.position()))
+        keys.local(kept.position())
             .get("kept")
             .await
             .unwrap()
@@ -183,9 +183,10 @@ async fn a_living_primary_is_fenced_and_keeps_what_it_cannot_export() {
     let bed = Bed::new();
     let a1 = bed.node("a1", &format!("--bootstrap {FORGETFUL}"));
     a1.put("k", "shared");
-    bed.replica("b1", &a1, "--standby")
-        .process
-        .stop(Signal::TERM);
+    let mut b1 = bed.replica("b1", &a1, "--standby");
+    wait_for_standbys(&a1, 1);
+    b1.process.stop(Signal::TERM);
+    let r1 = bed.replica("r1", &a1, FORGETFUL);
     // Files are recycled by the segment, and the first one has 2 MiB.
     let client = client(&a1).await;
     for round in 0..4 {
@@ -198,7 +199,7 @@ async fn a_living_primary_is_fenced_and_keeps_what_it_cannot_export() {
     }
     a1.process.signal(Signal::STOP);
     let b1 = bed.restart("b1", "").when_ready();
-    ok(&format!("standby promote --yes --to {}", b1.address));
+    promote(&b1);
     a1.process.signal(Signal::CONT);
 
     assert_eq!(state_has(&a1, "keep this directory")["seedings"], 0);
@@ -207,5 +208,98 @@ async fn a_living_primary_is_fenced_and_keeps_what_it_cannot_export() {
         refusal.message().contains("forced promotion has lost"),
         "{refusal}"
     );
+    // A plain replica is never the last copy, so it goes on.
+    let timeline = state_has(&b1, "leader")["timeline"].take();
+    status_when(&r1, "it is on the new timeline", |status| {
+        status["timeline"] == timeline
+    });
     ok(&format!("standby forget a1 --endpoints {}", b1.address));
+}
+
+fn promote(node: &Node) {
+    ok(&format!("standby promote --yes --to {}", node.address));
+}
+
+/// A member `a1` with a key, and its stand-by nodes `b1` and `b2`, which know of each other.
+fn two_standbys(bed: &Bed) -> [Node; 3] {
+    let a1 = bed.node("a1", "--bootstrap");
+    let [b1, b2] = ["b1", "b2"].map(|name| bed.replica(name, &a1, "--standby"));
+    wait_for_standbys(&a1, 2);
+    a1.put("k", "shared");
+    for standby in [&b1, &b2] {
+        ok(&format!("get t k --endpoints {}", standby.address));
+    }
+    [a1, b1, b2]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn of_two_promotions_that_do_not_know_of_each_other_the_later_wins() {
+    let bed = Bed::new();
+    let [mut a1, mut b1, mut b2] = two_standbys(&bed);
+    b2.process.stop(Signal::TERM);
+    a1.process.end(Signal::KILL);
+    promote(&b1);
+    b1.put("k", "first");
+    b1.process.stop(Signal::TERM);
+    b2 = bed.restart("b2", "").when_ready();
+    promote(&b2);
+    b2.put("k", "second");
+
+    b1 = bed.restart("b1", "");
+    assert_eq!(state_has(&b1, "another history")["seedings"], 0);
+    assert_eq!(get(&b1, "k", Read::Local).await.unwrap().unwrap(), "first");
+    get(&b1, "k", Read::Linearizable).await.unwrap_err();
+    assert_eq!(
+        get(&b2, "k", Read::Linearizable).await.unwrap().unwrap(),
+        "second"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_lives_through_two_promotions_and_a_member_may_miss_both() {
+    let bed = Bed::new();
+    let [mut a1, mut b1, b2] = two_standbys(&bed);
+    let r1 = bed.replica("r1", &a1, "");
+    let options = Options {
+        read_from: ReadFrom::Endpoints,
+        deadline: LIMIT,
+        ..Options::default()
+    };
+    let reader = Client::connect([&r1.address], options).await.unwrap();
+    let mut watch = reader.tree("t").watch(.., WatchFrom::Oldest);
+    watch.next().await.unwrap();
+    let mut write_and_watch = async |node: &Node| {
+        let written = client(node).await.tree("t").put("k", "v").await.unwrap();
+        assert_eq!(watch.next().await.unwrap().txn_id, written.txn_id);
+        assert_eq!(watch.position().unwrap().timeline, written.timeline);
+        status_when(&b2, "it has the write", |status| {
+            status["applied_txn"].as_u64() >= Some(written.txn_id)
+        });
+    };
+
+    a1.process.end(Signal::KILL);
+    promote(&b1);
+    current(&b2);
+    write_and_watch(&b1).await;
+    b1.process.end(Signal::KILL);
+    promote(&b2);
+    write_and_watch(&b2).await;
+
+    [a1, b1] = ["a1", "b1"].map(|name| bed.restart(name, ""));
+    wait_for_standbys(&b2, 2);
+    bed.end([b2, a1, b1, r1]);
+}
+
+#[test]
+fn a_stand_by_with_the_name_of_a_member_is_refused() {
+    let bed = Bed::new();
+    let a1 = bed.node("a1", "--bootstrap");
+    let flags = format!(
+        "--name a1 --listen 127.0.0.1:0 --standby --replica-of {}",
+        a1.address
+    );
+    state_has(
+        &bed.restart("namesake", &flags),
+        "a member has the same name",
+    );
 }
