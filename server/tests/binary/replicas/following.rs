@@ -187,7 +187,7 @@ async fn a_replica_is_seeded_after_an_outage_and_after_damage() {
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_start_a_replica_without_the_cluster_and_bridge_its_outage() {
     let bed = Bed::new();
-    let n1 = bed.node("n1", &format!("--bootstrap {FORGETFUL}"));
+    let mut n1 = bed.node("n1", "--bootstrap");
     let mut ballast = vec![0_u8; 4 << 20];
     rand::fill(ballast.as_mut_slice());
     super::client(&n1)
@@ -218,6 +218,9 @@ async fn backups_start_a_replica_without_the_cluster_and_bridge_its_outage() {
 
     n1.put("k", "in the next");
     back_up("incremental");
+    // Without its target, the node keeps no journal for the next backup.
+    n1.process.stop(Signal::TERM);
+    n1 = bed.restart("n1", FORGETFUL).when_ready();
     write_until_purged(&n1).await;
     let r1 = bed.restart("r1", &from_backups);
     r1.process

@@ -6,6 +6,7 @@ mod following;
 mod refusals;
 mod rights;
 mod standby;
+mod stored;
 
 use std::path::PathBuf;
 use std::process::Output;

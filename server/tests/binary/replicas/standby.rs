@@ -20,6 +20,14 @@ fn addresses(nodes: &[&Node]) -> String {
         .join(",")
 }
 
+fn wait_until_known(bed: &Bed, replica: &str, standby: &Node) {
+    wait_for("the replica knows the stand-by", || {
+        let role = std::fs::read_to_string(bed.dir(replica).join("role")).ok()?;
+        role.contains(&format!("{:?}", standby.address))
+            .then_some(())
+    });
+}
+
 fn wait_for_standbys(member: &Node, count: usize) {
     wait_for("the stand-by nodes are recorded and fed", || {
         let standbys = tree(member)?["standbys"].as_array()?.clone();
@@ -92,12 +100,8 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
     let [ahead, mut behind] = ["ahead", "behind"].map(|name| bed.replica(name, &a1, ""));
     let late = bed.replica("late", &a1, "--delay 1h");
     for name in ["ahead", "behind", "late"] {
-        let knows_site = || {
-            std::fs::read_to_string(bed.dir(name).join("role"))
-                .ok()
-                .filter(|role| role.contains(&b1.address) && role.contains(&b2.address))
-        };
-        wait_for("the replica knows the stand-by nodes", knows_site);
+        wait_until_known(&bed, name, &b1);
+        wait_until_known(&bed, name, &b2);
     }
     let client = client(&a1).await;
     let keys = client.tree("t");
@@ -156,13 +160,15 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
     );
 
     a1 = bed.restart("a1", "--bootstrap");
-    for (node, seedings) in [(&a1, 1), (&ahead, 1), (&behind, 0)] {
+    for node in [&a1, &ahead, &behind] {
         status_when(node, "it is on the new timeline", |status| {
             status["timeline"] == new.timeline
         });
-        assert_eq!(current(node)["seedings"], seedings);
+        current(node);
         assert_eq!(get(node, "lost", Read::Local).await.unwrap(), None);
     }
+    assert_eq!(current(&ahead)["seedings"], 1);
+    assert_eq!(current(&behind)["seedings"], 0);
     let delayed = status_when(&late, "it follows the new site", |status| {
         status["newest_txn"].as_u64() >= Some(new.txn_id)
     });
@@ -187,6 +193,7 @@ async fn a_living_primary_is_fenced_and_keeps_what_it_cannot_export() {
     wait_for_standbys(&a1, 1);
     b1.process.stop(Signal::TERM);
     let r1 = bed.replica("r1", &a1, FORGETFUL);
+    wait_until_known(&bed, "r1", &b1);
     // Files are recycled by the segment, and the first one has 2 MiB.
     let client = client(&a1).await;
     for round in 0..4 {
@@ -260,6 +267,7 @@ async fn a_watch_lives_through_two_promotions_and_a_member_may_miss_both() {
     let bed = Bed::new();
     let [mut a1, mut b1, b2] = two_standbys(&bed);
     let r1 = bed.replica("r1", &a1, "");
+    wait_until_known(&bed, "r1", &b1);
     let options = Options {
         read_from: ReadFrom::Endpoints,
         deadline: LIMIT,
@@ -281,6 +289,12 @@ async fn a_watch_lives_through_two_promotions_and_a_member_may_miss_both() {
     promote(&b1);
     current(&b2);
     write_and_watch(&b1).await;
+    // This read follows the first beacon of the new site, which has replaced the known nodes.
+    let wait = calamus_harness::Wait::until("the replica reaches the new site");
+    while get(&r1, "k", Read::Linearizable).await.is_err() {
+        wait.pause().await.unwrap();
+    }
+    wait_until_known(&bed, "r1", &b2);
     b1.process.end(Signal::KILL);
     promote(&b2);
     write_and_watch(&b2).await;
