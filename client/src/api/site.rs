@@ -12,12 +12,13 @@
 
 use std::time::Duration;
 
+use calamus_proto::era_of;
 use calamus_proto::v1::change_role_request::Change;
 use calamus_proto::v1::replica_status::Kind;
 use calamus_proto::v1::replicas_client::ReplicasClient;
 use calamus_proto::v1::{
     AddRequest, Aim, ChangeRoleRequest, ListReplicasRequest, Member, ObserveRequest,
-    PromoteRequest, RemoveRequest, ReplicaStatus, TransferRequest,
+    PromoteRequest, RemoveRequest, ReplicaStatus, Standby, TransferRequest,
 };
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
@@ -75,6 +76,7 @@ pub struct NodeView {
     /// Empty if it knows no leader that is alive.
     pub leader_address: String,
     cluster_id: String,
+    standbys: Vec<Standby>,
 }
 
 impl NodeView {
@@ -93,6 +95,10 @@ impl NodeView {
         *raft_id == member.raft_id || (*name == member.name && *address == member.address)
     }
 
+    fn era(&self) -> u64 {
+        era_of(self.status.last_log.unwrap_or_default().term)
+    }
+
     fn last_entry(&self) -> Option<(u64, u64)> {
         self.status.last_log.map(|last| (last.term, last.index))
     }
@@ -109,6 +115,8 @@ pub struct PromotionPlan {
     pub newest_txn: u64,
     /// The members outside the site, each with its view if it answers.
     pub old_members: Vec<(Member, Option<NodeView>)>,
+    /// The other stand-by nodes that answer.
+    pub left_out: Vec<NodeView>,
 }
 
 /// The nodes that are to become the cluster.
@@ -136,10 +144,24 @@ impl Site {
     /// # Errors
     /// See [`SiteError`].
     pub async fn switch(&self, tell: Tell<'_>) -> Result<(), SiteError> {
+        self.plan_switch().await?;
+        self.take_steps(true, tell).await
+    }
+
+    /// The number of nodes that the operator has named.
+    pub fn size(&self) -> usize {
+        self.addresses.len()
+    }
+
+    /// Checks that a switch can begin, and returns the members that it would replace. It changes
+    /// nothing.
+    ///
+    /// # Errors
+    /// If the cluster has no leader, or a node of the site is not ready for it.
+    pub async fn plan_switch(&self) -> Result<Vec<Member>, SiteError> {
         insist(CHECK_PATIENCE, || self.check_switch())
             .await
-            .map_err(SiteError::Refused)?;
-        self.take_steps(true, tell).await
+            .map_err(SiteError::Refused)
     }
 
     /// Finds out what a promotion would lose. It changes nothing.
@@ -173,7 +195,15 @@ impl Site {
             .into_iter()
             .map(|view| view.ok().filter(is_ours))
             .collect();
-        let all = nodes.iter().chain(views.iter().flatten());
+        let left_out = self.other_standbys(&nodes, longest).await;
+        let others = || views.iter().flatten().chain(&left_out);
+        if let Some(ahead) = others().find(|other| other.era() > longest.era()) {
+            return Err(SiteError::Refused(format!(
+                "{} at {} has followed a promotion already; name it too",
+                ahead.status.name, ahead.asked_at
+            )));
+        }
+        let all = nodes.iter().chain(others());
         Ok(PromotionPlan {
             furthest: leader.unwrap_or(longest).clone(),
             is_promoted: leader.is_some(),
@@ -182,6 +212,7 @@ impl Site {
                 .max()
                 .unwrap_or_default(),
             old_members: outside.into_iter().zip(views).collect(),
+            left_out,
         })
     }
 
@@ -213,7 +244,7 @@ impl Site {
         self.take_steps(false, tell).await
     }
 
-    async fn check_switch(&self) -> Result<(), Obstacle> {
+    async fn check_switch(&self) -> Result<Vec<Member>, Obstacle> {
         let nodes = self.look().await?;
         let leader = self.leader(&nodes).await?;
         for NodeView { status, .. } in &nodes {
@@ -231,7 +262,7 @@ impl Site {
                 ));
             }
         }
-        Ok(())
+        Ok(leader.members)
     }
 
     async fn take_steps(&self, converts_old: bool, tell: Tell<'_>) -> Result<(), SiteError> {
@@ -300,7 +331,44 @@ impl Site {
                 Err(_) => {}
             }
         }
+        if converts_old && outcome.is_ok() {
+            return self.send_back(&nodes, &leader).await;
+        }
         outcome
+    }
+
+    /// An interrupted switch may have left a stand-by that waits to be added.
+    async fn send_back(
+        &self,
+        nodes: &[NodeView],
+        leader: &NodeView,
+    ) -> Result<Option<String>, Obstacle> {
+        for other in self.other_standbys(nodes, leader).await {
+            let NodeView {
+                asked_at, status, ..
+            } = &other;
+            if status.kind() == Kind::Member && status.timeline == leader.status.timeline {
+                self.change_role(asked_at, Change::StandBy(true)).await?;
+                return Ok(Some(format!("{} is a stand-by again", status.name)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// The nodes outside the site that `known` lists as stand-by nodes, and that answer.
+    async fn other_standbys(&self, nodes: &[NodeView], known: &NodeView) -> Vec<NodeView> {
+        let is_outside = |standby: &&Standby| {
+            nodes
+                .iter()
+                .all(|node| node.status.address != standby.address)
+        };
+        let others = known.standbys.iter().filter(is_outside);
+        let views = join_all(others.map(|standby| self.view_of(&standby.address))).await;
+        views
+            .into_iter()
+            .flatten()
+            .filter(|view| view.cluster_id == known.cluster_id)
+            .collect()
     }
 
     /// Takes the next step that makes a node of the site a voter.
@@ -419,7 +487,7 @@ impl Site {
         let views = join_all(addresses.into_iter().map(|address| self.view_of(address))).await;
         match views.into_iter().flatten().find(is_wanted) {
             Some(leader) => Ok(leader),
-            None => wait("the cluster has no leader that answers".to_owned()),
+            None => wait("the cluster has no leader that answers; if its members are lost, use `calamus standby promote`".to_owned()),
         }
     }
 
@@ -435,6 +503,7 @@ impl Site {
             members: answer.members,
             leader_address: answer.leader_address,
             cluster_id: answer.cluster_id,
+            standbys: answer.standbys,
         })
     }
 

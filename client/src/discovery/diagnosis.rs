@@ -134,7 +134,17 @@ fn reason_from(view: &StatusResponse, refused: Option<String>) -> Waiting {
         .members
         .iter()
         .filter(|node| node.role() == Role::Leader && !node.unreachable);
-    let Some(leader) = leaders.max_by_key(|node| node.term) else {
+    let mut leader = leaders
+        .max_by_key(|node| node.term)
+        .map(|node| (&node.name, &node.address));
+    // A replica does not ask the members for their status, but has heard of their leader.
+    if let Some(asked) = &view.node
+        && asked.role() == Role::Outside
+        && !asked.leader.is_empty()
+    {
+        leader = leader.or(Some((&asked.leader, &asked.leader_address)));
+    }
+    let Some((name, address)) = leader else {
         let states: Vec<String> = voters.map(state).collect();
         return waiting(
             WaitingReason::NoLeader,
@@ -147,10 +157,7 @@ fn reason_from(view: &StatusResponse, refused: Option<String>) -> Waiting {
             format!("the cluster rejects the call for now: {message}"),
         ),
         None => {
-            let message = format!(
-                "{} at {} leads, and the answer takes long",
-                leader.name, leader.address
-            );
+            let message = format!("{name} at {address} leads, and the answer takes long");
             waiting(WaitingReason::Slow, message)
         }
     }

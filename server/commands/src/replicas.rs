@@ -165,6 +165,8 @@ impl Tree {
         };
         let indent = "  ".repeat(replica.depth.clamp(1, MOST_INDENTS) as usize - 1);
         let has_answered = !replica.version.is_empty();
+        // Txn ids jump at a promotion.
+        let is_comparable = has_answered && replica.timeline == self.asked.timeline;
         let behind = replica
             .newest_txn
             .max(self.asked.applied_txn)
@@ -182,7 +184,7 @@ impl Tree {
             kind,
             shown(parent),
             table::or_dash(has_answered.then_some(replica.applied_txn)),
-            table::or_dash(has_answered.then_some(behind)),
+            table::or_dash(is_comparable.then_some(behind)),
             table::or_dash(
                 replica
                     .age_micros
@@ -194,6 +196,21 @@ impl Tree {
 
     fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
+        if self.asked.kind() != Kind::Member {
+            notes.push("no endpoint is a member that answers, so only one replica and those below it are shown\n".to_owned());
+        }
+        if self.asked.kind() == Kind::Standby && self.found.leader_address.is_empty() {
+            notes.push("if the members are lost, see `calamus standby promote`\n".to_owned());
+        }
+        let mut standbys = std::collections::HashSet::new();
+        for replica in &self.found.replicas {
+            if replica.kind() == Kind::Standby && !standbys.insert(&replica.name) {
+                let name = escape(replica.name.as_bytes());
+                notes.push(format!(
+                    "two stand-by nodes are called {name}; only one of them is recorded\n"
+                ));
+            }
+        }
         for Standby {
             name,
             address,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use boot_time::Instant;
@@ -39,6 +39,8 @@ type Ended = Result<Infallible, Status>;
 pub(crate) struct Child {
     pub wish: Wish,
     pub place: Place,
+    /// Whether this stand-by has been in the registry since it came.
+    pub was_recorded: AtomicBool,
     outlet: Outlet,
     /// The last report, and when it arrived.
     report: Mutex<(Report, Instant)>,
@@ -57,6 +59,7 @@ impl Child {
         Child {
             wish,
             place,
+            was_recorded: AtomicBool::new(false),
             outlet,
             report: Mutex::new((Report::default(), Instant::now())),
             surveys: Mutex::default(),

@@ -205,7 +205,7 @@ impl Intake {
         entries(*self.follower.applied.borrow())
     }
 
-    /// Fails for a moment that the replica has passed.
+    /// Fails for a moment that the replica has passed, or that is still to come.
     pub fn check_hold(&self, action: Action) -> Result<(), String> {
         let applied = self.follower.engine.applied();
         let has_passed = match action {
@@ -214,6 +214,13 @@ impl Intake {
             Action::AdvanceToMicros(micros) => micros < applied.wall_time_micros,
             _ => return Err("this version does not know that action".to_owned()),
         };
+        if let Action::AdvanceToMicros(wanted) = action
+            && let Some((micros, heard_at)) = self.cluster_time
+            && Duration::from_micros(wanted)
+                > Duration::from_micros(micros) + heard_at.elapsed() + Duration::from_secs(1)
+        {
+            return Err("that time is in the future, and this replica could not go back from it; check the date and the time zone".to_owned());
+        }
         if has_passed {
             return Err(format!(
                 "this replica has applied txn {}, which is later, and cannot go back; `calamus restore` reaches earlier moments",

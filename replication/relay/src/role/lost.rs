@@ -24,11 +24,10 @@ use crate::history::{self, Fork};
 const PREFIX: &str = "lost-";
 const UNFINISHED: &str = "lost.new";
 /// These trees mean nothing outside the history that has written them.
-const BOOKKEEPING: [&str; 8] = [
+const BOOKKEEPING: [&str; 7] = [
     "$sessions",
     "$leases",
     "$clock",
-    "$relay",
     "$backup",
     "$backup-care",
     "$withheld",

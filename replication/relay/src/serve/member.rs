@@ -4,6 +4,7 @@
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use boot_time::Instant;
 use calamus_engine::replica::FailPoints;
@@ -117,11 +118,16 @@ async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), TxnError> {
             continue;
         }
         let standby = registry::new_standby(node.engine(), &child.wish.name, &child.wish.address);
-        let has_place = recorded.len() < registry::MAX_STANDBYS
-            || recorded.iter().any(|other| other.name == standby.name);
+        let is_listed = recorded.iter().any(|other| other.name == standby.name);
+        // Two stand-by nodes with one name must not overwrite each other for ever.
+        if is_listed && child.was_recorded.load(Ordering::Relaxed) {
+            continue;
+        }
+        let has_place = is_listed || recorded.len() < registry::MAX_STANDBYS;
         if has_place && !recorded.contains(&standby) {
             registry::record_standby(node, &standby).await?;
         }
+        child.was_recorded.store(true, Ordering::Relaxed);
     }
     for standby in &recorded {
         if node.leads() && !standby.must_be_fenced && votes(&standby.name) {

@@ -10,6 +10,7 @@ use calamus_commands::words::moment;
 use calamus_host::config::{Endpoint, EndpointList};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
+use calamus_host::process::output::complain;
 use calamus_proto::v1::ExportLostRequest;
 use calamus_proto::v1::register_request::Change;
 use calamus_proto::v1::replicas_client::ReplicasClient;
@@ -18,6 +19,8 @@ use serde_json::Value;
 
 use crate::replica_command::{Named, failed, register};
 
+/// A cluster with fewer voters survives no failure.
+const SAFE_VOTERS: usize = 3;
 const CONNECT_LIMIT: Duration = Duration::from_secs(10);
 
 #[derive(Subcommand)]
@@ -62,6 +65,9 @@ pub struct SiteArgs {
     /// The addresses of the nodes that are to be the members, separated by commas.
     #[arg(long, required = true, value_parser = Endpoint::list, value_name = "A,B,C")]
     to: Vec<EndpointList>,
+    /// Go ahead although --to names fewer than three nodes, and more are at hand.
+    #[arg(long)]
+    fewer_voters: bool,
     /// Time limit of each step.
     #[arg(long, default_value_t = 60.0, value_parser = seconds, value_name = "SECONDS")]
     timeout: f64,
@@ -70,6 +76,21 @@ pub struct SiteArgs {
 }
 
 impl SiteArgs {
+    /// Other flags need only one address of a cluster, so it is easy to name too few here.
+    fn check_size(&self, site: &Site, at_hand: usize) -> Result<(), Failure> {
+        if self.fewer_voters || site.size() >= at_hand.min(SAFE_VOTERS) {
+            return Ok(());
+        }
+        Err(Failure::new(
+            "nothing was changed",
+            format!(
+                "the voters would be only the nodes of --to: {} instead of {at_hand}",
+                site.size()
+            ),
+            "name all nodes of the site, separated by commas, or add --fewer-voters",
+        ))
+    }
+
     fn site(&self) -> Result<Site, Failure> {
         self.credentials.apply()?;
         let addresses = self.to.iter().flatten().map(ToString::to_string).collect();
@@ -83,22 +104,12 @@ impl SiteArgs {
 
 pub async fn run(command: StandbyCommand) -> Outcome {
     match command {
-        StandbyCommand::Switch(args) => {
-            let advice = "check --to and `calamus replica status`; if the members are lost, use `calamus standby promote`";
-            args.site()?
-                .switch(&tell)
-                .await
-                .map_err(|error| explain("the switch", error, advice))?;
-            print(
-                "The switch is complete. The former members are stand-by nodes now.\n",
-                Exit::Done,
-            )
-        }
+        StandbyCommand::Switch(args) => switch(&args).await,
         StandbyCommand::Promote {
             site,
             yes,
             even_if_alive,
-        } => promote(&site.site()?, yes, even_if_alive).await,
+        } => promote(&site, yes, even_if_alive).await,
         StandbyCommand::Lost {
             address,
             internal,
@@ -116,12 +127,12 @@ fn tell(step: &str) {
     let _ = write(format!("{step}\n").as_bytes());
 }
 
-fn explain(what: &str, error: SiteError, advice: &str) -> Failure {
+fn explain(what: &str, error: SiteError) -> Failure {
     match error {
         SiteError::Refused(why) => Failure::new(
             format!("{what} was refused, and nothing was changed"),
             why,
-            advice,
+            "check --to, your credentials and `calamus replica status`",
         ),
         SiteError::Unfinished(why) => {
             let next = "mend that, and run the same command again; `calamus cluster status` shows how far it is";
@@ -130,14 +141,23 @@ fn explain(what: &str, error: SiteError, advice: &str) -> Failure {
     }
 }
 
-async fn promote(site: &Site, is_confirmed: bool, even_if_alive: bool) -> Outcome {
-    let failure = |error| {
-        explain(
-            "the promotion",
-            error,
-            "give --to only stand-by nodes that run",
-        )
-    };
+async fn switch(args: &SiteArgs) -> Outcome {
+    let failure = |error| explain("the switch", error);
+    let site = args.site()?;
+    let members = site.plan_switch().await.map_err(failure)?;
+    let voters = members.iter().filter(|member| member.voter).count();
+    args.check_size(&site, voters)?;
+    tell("The switch begins. If it is interrupted, run it again.");
+    site.switch(&tell).await.map_err(failure)?;
+    print(
+        "The switch is complete. The nodes of --to are the only members.\n",
+        Exit::Done,
+    )
+}
+
+async fn promote(args: &SiteArgs, is_confirmed: bool, even_if_alive: bool) -> Outcome {
+    let failure = |error| explain("the promotion", error);
+    let site = args.site()?;
     let plan = site.plan_promotion().await.map_err(failure)?;
     print(describe(&plan), Exit::Done)?;
     let mut answers = plan
@@ -157,8 +177,15 @@ async fn promote(site: &Site, is_confirmed: bool, even_if_alive: bool) -> Outcom
     if !is_confirmed {
         return print("Nothing was changed. To go ahead, add --yes.\n", Exit::No);
     }
+    if !plan.is_promoted {
+        args.check_size(&site, site.size() + plan.left_out.len())?;
+    }
     site.promote(&plan, &tell).await.map_err(failure)?;
+    if plan.is_promoted {
+        return print("All nodes of --to are voters.\n", Exit::Done);
+    }
     let done = "The promotion is complete. Give the backups a new place, and take a full one.\n\
+                Repeat recent changes of users, rights and revoked replicas, which may be lost.\n\
                 Each old member becomes a stand-by when it is reached.\n";
     print(done, Exit::Done)
 }
@@ -193,6 +220,12 @@ fn describe(plan: &PromotionPlan) -> String {
         };
         text += &format!("  {} at {} {state}\n", member.name, member.address);
     }
+    for other in &plan.left_out {
+        text += &format!(
+            "  {} at {} has txn {}, and is not in --to\n",
+            other.status.name, other.asked_at, other.status.applied_txn
+        );
+    }
     text + "Old members that still run take writes until the new ones reach them. Stop them if you can.\n"
 }
 
@@ -210,6 +243,7 @@ async fn print_lost(address: &Endpoint, with_internal: bool) -> Outcome {
         .map_err(failure)?;
     let mut line = Vec::new();
     let mut exit = Exit::No;
+    let mut hidden = 0_u64;
     while let Some(chunk) = chunks.message().await.map_err(failure)? {
         let mut shown = Vec::new();
         for piece in chunk.text.split_inclusive(|byte| *byte == b'\n') {
@@ -220,13 +254,20 @@ async fn print_lost(address: &Endpoint, with_internal: bool) -> Outcome {
             if with_internal || !is_internal(&line) {
                 shown.extend_from_slice(&line);
                 exit = Exit::Done;
+            } else {
+                hidden += 1;
             }
             line.clear();
         }
         write(&shown).map_err(|error| stdout_failed(&error))?;
     }
+    if hidden > 0 {
+        complain(&format!(
+            "calamus: changes to system trees, such as the users, are not shown: {hidden}; add --internal"
+        ));
+    }
     if exit == Exit::No {
-        calamus_host::process::output::complain(&format!(
+        complain(&format!(
             "calamus: {address} has saved no lost changes of clients"
         ));
     }

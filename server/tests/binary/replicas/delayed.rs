@@ -28,6 +28,11 @@ async fn a_dropped_tree_comes_back_through_restarts() {
     refused(&format!("get t early --endpoints {at}"), "add --local");
     refused(&format!("put t k v --endpoints {at}"), "takes no writes");
 
+    super::state_has(&late, "following");
+    refused(
+        &format!("replica advance {at} --to-time 2200-01-01T00:00:00Z"),
+        "in the future",
+    );
     let said = ok(&format!("replica advance {at} --to-txn {good}"));
     assert!(said.contains(&format!("paused at txn {good}")), "{said}");
     refused(

@@ -3,12 +3,15 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use calamus_client::{Client, Op, Options, ReadFrom, Txn, WatchError, WatchFrom};
+use calamus_proto::v1::ChangeRoleRequest;
+use calamus_proto::v1::change_role_request::Change;
+use calamus_proto::v1::replicas_client::ReplicasClient;
 use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{
-    Bed, FORGETFUL, Read, attempt, client, current, get, ok, refused, state_has, status_when, tree,
-    write_until_purged,
+    Bed, FORGETFUL, Read, attempt, channel, client, current, get, ok, refused, state_has,
+    status_when, tree, write_until_purged,
 };
 use crate::common::{LIMIT, Node, stdout, voters, wait_for};
 
@@ -48,6 +51,11 @@ async fn a_switch_and_the_way_back_keep_a_session_and_need_no_copy() {
     refused(
         &format!("standby switch --to {}", addresses(&[&b1, &r1])),
         "without --standby",
+    );
+
+    refused(
+        &format!("standby switch --to {}", b1.address),
+        "1 instead of 3",
     );
 
     let client = client(&a1).await;
@@ -179,7 +187,10 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
         assert_eq!(line["value"], "only at the old site");
     }
 
-    ok(&format!("standby switch --to {}", a1.address));
+    ok(&format!(
+        "standby switch --fewer-voters --to {}",
+        a1.address
+    ));
     wait_for_standbys(&a1, 2);
     bed.end([a1, b1, b2, ahead, behind]);
 }
@@ -224,7 +235,10 @@ async fn a_living_primary_is_fenced_and_keeps_what_it_cannot_export() {
 }
 
 fn promote(node: &Node) {
-    ok(&format!("standby promote --yes --to {}", node.address));
+    ok(&format!(
+        "standby promote --yes --fewer-voters --to {}",
+        node.address
+    ));
 }
 
 /// A member `a1` with a key, and its stand-by nodes `b1` and `b2`, which know of each other.
@@ -286,7 +300,16 @@ async fn a_watch_lives_through_two_promotions_and_a_member_may_miss_both() {
     };
 
     a1.process.end(Signal::KILL);
+    refused(
+        &format!("standby promote --yes --to {}", b1.address),
+        "1 instead of 2",
+    );
     promote(&b1);
+    let again = attempt(&format!(
+        "standby promote --yes --fewer-voters --to {}",
+        b2.address
+    ));
+    assert!(!again.status.success(), "{again:?}");
     current(&b2);
     write_and_watch(&b1).await;
     // This read follows the first beacon of the new site, which has replaced the known nodes.
@@ -316,4 +339,21 @@ fn a_stand_by_with_the_name_of_a_member_is_refused() {
         &bed.restart("namesake", &flags),
         "a member has the same name",
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn going_back_from_an_interrupted_switch_restores_a_stand_by_that_was_not_added_yet() {
+    let bed = Bed::new();
+    let [a1, b1, b2] = two_standbys(&bed);
+    let mut first_step = ChangeRoleRequest::default();
+    first_step.change = Some(Change::Join(true));
+    ReplicasClient::new(channel(&b1))
+        .change_role(first_step)
+        .await
+        .unwrap();
+    state_has(&b1, "reaches no leader");
+
+    ok(&format!("standby switch --to {}", a1.address));
+    wait_for_standbys(&a1, 2);
+    bed.end([a1, b1, b2]);
 }

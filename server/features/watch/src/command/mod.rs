@@ -195,7 +195,7 @@ fn failed(error: &WatchError) -> Failure {
         ),
         WatchError::OtherTimeline { .. } => (
             Exit::No,
-            "the database was restored: see docs/guide/watches.md",
+            "the database was restored, or a stand-by was promoted: see docs/guide/watches.md",
         ),
         WatchError::Unavailable(_) => (
             Exit::Failed,
