@@ -25,7 +25,6 @@ mod withheld;
 
 use std::sync::Arc;
 
-use calamus_commands::common::block_on;
 use calamus_host::access::calls::Need::Data;
 use calamus_host::access::calls::{Call, FLAT, Shape, Traffic, call};
 use calamus_host::config::faults;
@@ -41,7 +40,7 @@ use calamus_proto::v1::ranges_server::RangesServer;
 use calamus_proto::v1::values_server::ValuesServer;
 use clap::{ArgMatches, Command, Subcommand};
 
-use self::commands::{DataCommand, count, dump, lock, previous, trees};
+use self::commands::Commands;
 use self::kv::KvService;
 
 /// Creates the feature.
@@ -90,28 +89,6 @@ static STREAM_CALL: Shape = Shape {
     of_field: |number| (number == 2).then_some(&FLAT),
 };
 
-#[derive(Subcommand)]
-enum Commands {
-    #[command(flatten)]
-    Data(DataCommand),
-    /// List the trees.
-    Trees(trees::TreesArgs),
-    Dump(Box<dump::DumpArgs>),
-    /// Print the number of keys in a range, without reading them.
-    Count(count::CountArgs),
-    /// Add, remove and list the values of a multi-value tree, in which a key holds a sorted set.
-    Values(Box<commands::values::ValuesArgs>),
-    /// Make a tree keep the values that puts and deletes replace, for `watch --previous`.
-    KeepPrevious(previous::KeepPreviousArgs),
-    /// Run a command while holding a lock.
-    Lock(Box<lock::LockArgs>),
-    /// Run a command as the leader of an election, or show who leads.
-    Elect(Box<lock::elect::ElectArgs>),
-    /// Becomes the command of `lock`.
-    #[command(hide = true)]
-    LockChild(lock::LockChildArgs),
-}
-
 struct Kv;
 
 impl Feature for Kv {
@@ -124,18 +101,7 @@ impl Feature for Kv {
     }
 
     fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
-        let outcome = match chosen(given)? {
-            Commands::Data(command) => commands::run(command),
-            Commands::Trees(args) => block_on(trees::run(args)),
-            Commands::Dump(args) => block_on(dump::run(*args)),
-            Commands::Count(args) => block_on(count::run(args)),
-            Commands::Values(args) => block_on(commands::values::run(*args)),
-            Commands::KeepPrevious(args) => block_on(previous::run(args)),
-            Commands::Lock(args) => block_on(lock::run(*args)),
-            Commands::Elect(args) => block_on(lock::elect::run(*args)),
-            Commands::LockChild(args) => lock::run_child(&args),
-        };
-        Some(outcome)
+        chosen(given).map(Commands::run)
     }
 
     fn console_page(&self) -> Option<ConsolePage> {

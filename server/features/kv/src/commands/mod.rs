@@ -5,22 +5,22 @@
 //! two fields: `"key_hex"`, and (without `--hex`) `"key"`, which is null unless the bytes are
 //! UTF-8. JSON input accepts either field.
 
-pub(super) mod count;
+mod count;
 mod del;
-pub(super) mod dump;
+mod dump;
 mod get;
 mod input;
 mod load;
-pub(super) mod lock;
-pub(super) mod previous;
+mod lock;
+mod previous;
 mod put;
 mod scan;
 mod session;
 mod spreadsheet;
-pub(super) mod trees;
+mod trees;
 mod txn;
 mod txn_json;
-pub(super) mod values;
+mod values;
 
 #[cfg(test)]
 mod data_test;
@@ -43,6 +43,45 @@ use serde_json::{Value, json};
 
 /// Stands for the count in the answer to a write, if the node withholds it.
 const WITHHELD: &str = "the count is withheld, because this user may not read there";
+
+// Every command of the feature.
+#[derive(Subcommand)]
+pub(crate) enum Commands {
+    #[command(flatten)]
+    Data(DataCommand),
+    /// List the trees.
+    Trees(trees::TreesArgs),
+    Dump(Box<dump::DumpArgs>),
+    /// Print the number of keys in a range, without reading them.
+    Count(count::CountArgs),
+    /// Add, remove and list the values of a multi-value tree, in which a key holds a sorted set.
+    Values(Box<values::ValuesArgs>),
+    /// Make a tree keep the values that puts and deletes replace, for `watch --previous`.
+    KeepPrevious(previous::KeepPreviousArgs),
+    /// Run a command while holding a lock.
+    Lock(Box<lock::LockArgs>),
+    /// Run a command as the leader of an election, or show who leads.
+    Elect(Box<lock::elect::ElectArgs>),
+    /// Becomes the command of `lock`.
+    #[command(hide = true)]
+    LockChild(lock::LockChildArgs),
+}
+
+impl Commands {
+    pub(crate) fn run(self) -> Result<Exit, Failure> {
+        match self {
+            Commands::Data(command) => run(command),
+            Commands::Trees(args) => block_on(trees::run(args)),
+            Commands::Dump(args) => block_on(dump::run(*args)),
+            Commands::Count(args) => block_on(count::run(args)),
+            Commands::Values(args) => block_on(values::run(*args)),
+            Commands::KeepPrevious(args) => block_on(previous::run(args)),
+            Commands::Lock(args) => block_on(lock::run(*args)),
+            Commands::Elect(args) => block_on(lock::elect::run(*args)),
+            Commands::LockChild(args) => lock::run_child(&args),
+        }
+    }
+}
 
 /// The data commands. Each has a module of the same name.
 #[derive(Debug, Subcommand)]
