@@ -81,9 +81,16 @@ export class Tab {
     await scope.getByRole("textbox", { name, exact: true }).fill(text);
   }
 
+  /** @param {string} view the text of its tab */
+  async go(view) {
+    const link = this.page.getByRole("navigation").getByRole("link", { name: view, exact: true });
+    await link.click();
+    await link.and(this.page.locator("[aria-current]")).waitFor();
+  }
+
   /** @param {string} name */
   async openTree(name) {
-    await this.page.getByRole("link", { name: "Data", exact: true }).click();
+    await this.go("Data");
     await this.panel("Entries").waitFor({ state: "hidden" });
     await this.panel("Trees").getByRole("link", { name, exact: true }).click();
     await shows(this.panel("Entries").getByRole("status"), /\d+ entr/);
@@ -142,6 +149,19 @@ export class Tab {
       body.writeUint32BE(altered.length, 1);
       await route.fulfill({ response, body: Buffer.concat([body.subarray(0, 5), altered, body.subarray(end)]) });
     });
+  }
+
+  /**
+   * The node executes the next call of this method, and the page gets no answer.
+   * @param {string} method
+   */
+  async loseAnswer(method) {
+    this.expectsFailedRequests = true;
+    const lose = async (/** @type {import("playwright-core").Route} */ route) => {
+      await route.fetch();
+      await route.abort();
+    };
+    await this.page.route(`**/calamus.v1.${method}`, lose, { times: 1 });
   }
 
   async close() {

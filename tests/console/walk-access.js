@@ -32,7 +32,7 @@ export const steps = {
     await tab.look("sign-in");
     await enterPassword(tab, "the first password");
     await shows(tab.page.getByRole("banner"), /Connected\s*rita/);
-    assert.deepEqual(await tab.page.getByRole("navigation").getByRole("link").allTextContents(), ["Data"]);
+    assert.deepEqual(await tab.page.getByRole("navigation").getByRole("link").allTextContents(), ["Data", "Locks"]);
     assert.deepEqual(await tab.page.context().storageState(), { cookies: [], origins: [] });
 
     await tab.openTree("orders");
@@ -41,7 +41,7 @@ export const steps = {
     await tab.look("reader");
     await tab.press("eu/1");
     await shows(tab.entry, '"id": "eu/1"');
-    assert.equal(await tab.page.getByRole("button", { name: /Add|Edit|Delete/ }).count(), 0);
+    assert.equal(await tab.page.getByRole("button", { name: /Add|Edit|Delete|Drop/ }).count(), 0);
     await tab.press("Close");
 
     // A new password ends the user's tokens.

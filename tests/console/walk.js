@@ -5,13 +5,15 @@ import { parseArgs } from "node:util";
 import { chromium } from "playwright-core";
 import { Cluster } from "./cluster.js";
 import * as access from "./walk-access.js";
+import * as actions from "./walk-actions.js";
 import * as cluster from "./walk-cluster.js";
 import * as data from "./walk-data.js";
+import * as history from "./walk-history.js";
 import * as replicas from "./walk-replicas.js";
 
 const { values: options, positionals } = parseArgs({
   allowPositionals: true,
-  options: { sources: { type: "boolean" }, pictures: { type: "string" } },
+  options: { sources: { type: "boolean" }, pictures: { type: "string" }, only: { type: "string" } },
 });
 const binary = resolve(positionals[0]);
 
@@ -33,20 +35,46 @@ async function walk(steps, stage) {
   }
 }
 
-const [browser, plain, secure] = await Promise.all([
-  chromium.launch({ executablePath: process.env.CALAMUS_BROWSER, args: ["--disable-gpu", "--disable-quic"] }),
-  new Cluster(binary, { tls: false }).start(),
-  new Cluster(binary, { tls: true }).start("--replicas", "1"),
-]);
-const setup = { browser, ...options };
+/**
+ * Each part has a cluster of its own.
+ * @type {Record<string, (setup: import("./tab.js").Setup) => Promise<void>>}
+ */
+const PARTS = {
+  async plain(setup) {
+    const plain = await new Cluster(binary, { tls: false }).start();
+    const stage = await data.prepare(setup, plain);
+    await walk(data.steps, stage);
+    await stage.tab.close();
+    await walk(cluster.steps, { setup, cluster: plain });
+    await plain.stop();
+  },
 
-const stage = await data.prepare(setup, plain);
-await walk(data.steps, stage);
-await stage.tab.close();
-await walk(access.steps, { setup, cluster: secure });
-await secure.stop();
-await walk(cluster.steps, { setup, cluster: plain });
-await plain.stop();
-const followed = await new Cluster(binary, { tls: false }).start("--nodes", "1", "--replicas", "2");
-await walk(replicas.steps, { setup, cluster: followed });
-await Promise.all([followed.stop(), browser.close()]);
+  async secure(setup) {
+    const secure = await new Cluster(binary, { tls: true }).start("--replicas", "1");
+    await walk(access.steps, { setup, cluster: secure });
+    const stage = await actions.prepare(setup, secure);
+    await walk(actions.steps, stage);
+    await stage.tab.close();
+    await secure.stop();
+  },
+
+  async history(setup) {
+    const failing = await new Cluster(binary, { tls: false }).start();
+    await walk(history.steps, { setup, cluster: failing });
+    await failing.stop();
+  },
+
+  async replicas(setup) {
+    const followed = await new Cluster(binary, { tls: false }).start("--nodes", "1", "--replicas", "2");
+    await walk(replicas.steps, { setup, cluster: followed });
+    await followed.stop();
+  },
+};
+
+const names = Object.keys(PARTS);
+if (options.only && !names.includes(options.only)) throw new Error(`--only takes one of ${names.join(", ")}`);
+
+const args = ["--disable-gpu", "--disable-quic"];
+const browser = await chromium.launch({ executablePath: process.env.CALAMUS_BROWSER, args });
+for (const name of options.only ? [options.only] : names) await PARTS[name]({ browser, ...options });
+await browser.close();

@@ -79,6 +79,9 @@ export const VERBATIM = { spellcheck: "false", autocapitalize: "off", autocorrec
 /** @type {(label: string, control: HTMLElement) => HTMLElement} */
 export const field = (label, control) => h("label", { class: "field" }, h("span", {}, label), control);
 
+/** @param {[value: string, label: string][]} options */
+export const select = (options) => h("select", {}, ...options.map(([value, label]) => h("option", { value }, label)));
+
 /** @type {(tone: Tone, text: string) => HTMLElement} */
 export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
 

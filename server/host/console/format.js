@@ -45,10 +45,13 @@ export function duration(amount) {
 export const latency = (seconds) => (seconds ? duration(seconds) : NONE);
 
 /**
- * A tree's name, in the notation of keys.
- * @param {string} name
+ * A text from elsewhere, with escapes for the characters that would hide or reorder it.
+ * @param {string} text
  */
-export const treeName = (name) => escape(utf8.encode(name));
+export const visible = (text) => escape(utf8.encode(text));
+
+/** A tree's name, in the notation of keys. */
+export const treeName = visible;
 
 /** @param {unknown} error */
 export const messageOf = (error) => (error instanceof Error ? error.message : String(error));

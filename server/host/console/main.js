@@ -3,6 +3,7 @@
 //   pages      the page of each feature, from that feature's folder `console`; the node writes this module
 //   sign-in    who the user is; rights says what follows from that
 //   rpc        gRPC-Web, over protobuf
+//   action     the dialog that confirms an action; listing and charts are other parts that pages share
 //   the rest   dom, format, bytes and spans are used everywhere
 
 import { badge, button, byId, consoleLink, fill, h, notice, patch } from "./dom.js";
@@ -15,6 +16,8 @@ import { identify, signOut } from "./sign-in.js";
 /** @typedef {import("./pages.js").View} View */
 /** @typedef {import("./protobuf.js").Message} Message */
 
+/** The order of a page that names none. */
+const LAST = 100;
 const POLL_MS = 1000;
 /** A node waits less than a second for each member, so this much silence is its own. */
 const POLL_OPTIONS = { seconds: 4 };
@@ -92,9 +95,9 @@ async function poll(views) {
 function createViews(rights) {
   /** @type {Map<string, View>} */
   const views = new Map();
-  for (const page of pages) {
+  for (const page of pages.toSorted((a, b) => (a.order ?? LAST) - (b.order ?? LAST))) {
     const tab = h("a", { id: `${page.name}-tab`, href: `#${page.name}` }, page.title);
-    const root = h("div", { id: `${page.name}-view` });
+    const root = h("div", { id: `${page.name}-view`, class: "view" });
     tab.hidden = !page.isAllowed(rights);
     root.hidden = true;
     byId("tabs").append(tab);

@@ -5,12 +5,14 @@ import type { Message } from "./protobuf.js";
 import type { Rights } from "./rights.js";
 import type { Connection } from "./rpc.js";
 
-/** What the first module of a feature's folder `console` exports as its default. */
+/** What the first module of a feature's folder `console` exports as its default, alone or in a list. */
 export interface Page {
   /** Its address is `#NAME`. */
   name: string;
   /** The text of its tab. */
   title: string;
+  /** Tabs are sorted by it. The default is 100, after all built-in pages. */
+  order?: number;
   isAllowed(rights: Rights): boolean;
   /** Called once. The page draws into `root`. */
   create(root: HTMLElement, connection: Connection, rights: Rights): View;

@@ -6,19 +6,29 @@ import { ALL, clip, contains, merge, withPrefix } from "./spans.js";
 
 const EVERYTHING = {
   grants: [{ read: true, write: true, tree: "", tree_is_prefix: true }],
-  privileges: ["PRIVILEGE_STATUS"],
+  privileges: ["PRIVILEGE_STATUS", "PRIVILEGE_BACKUP", "PRIVILEGE_MEMBERSHIP", "PRIVILEGE_USERS"],
 };
 
 export class Rights {
   /** @type {Message[]} */
   #grants;
+  /** @type {string[]} */
+  #privileges;
 
   /** @param {Message} [who] the response of `Auth.WhoAmI`, which a node without TLS does not give */
   constructor(who) {
     /** @type {Message[]} */
     const roles = who?.enabled && who.by !== "node" ? who.roles : [EVERYTHING];
     this.#grants = roles.flatMap((role) => role.grants);
-    this.seesStatus = roles.some((role) => role.privileges.includes("PRIVILEGE_STATUS"));
+    this.#privileges = roles.flatMap((role) => role.privileges);
+    this.isIdentified = Boolean(who);
+    this.seesStatus = this.has("STATUS");
+    this.writesAnywhere = this.#grants.some((grant) => grant.write);
+  }
+
+  /** @param {"STATUS" | "BACKUP" | "MEMBERSHIP" | "USERS"} privilege */
+  has(privilege) {
+    return this.#privileges.includes(`PRIVILEGE_${privilege}`);
   }
 
   /**

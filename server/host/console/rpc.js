@@ -4,7 +4,7 @@ import { concat, utf8 } from "./bytes.js";
 import { Schema } from "./protobuf.js";
 
 /** @typedef {import("./protobuf.js").Message} Message */
-/** @typedef {{headers?: Record<string, string>, seconds?: number}} Options */
+/** @typedef {{headers?: Record<string, string>, seconds?: number, signal?: AbortSignal}} Options */
 
 const TRAILER_FLAG = 0x80;
 
@@ -55,8 +55,9 @@ export class Connection {
    * @param {Message} request
    * @param {Options} options
    */
-  async *stream(method, request, { headers, seconds = DEFAULT_SECONDS } = {}) {
-    const signal = AbortSignal.timeout(seconds * 1000);
+  async *stream(method, request, { headers, seconds = DEFAULT_SECONDS, signal: stop } = {}) {
+    const timeout = AbortSignal.timeout(seconds * 1000);
+    const signal = stop ? AbortSignal.any([timeout, stop]) : timeout;
     const schema = (this.#schema ??= await loadSchema(signal));
     const [path, token] = [`/calamus.v1.${method}`, this.token];
     const { input, output } = schema.method(path);

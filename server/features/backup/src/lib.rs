@@ -31,7 +31,9 @@ use calamus_engine::replica::Engine;
 use calamus_host::access::calls::Need::Right;
 use calamus_host::access::calls::{Call, call};
 use calamus_host::config::ServeConfig;
+use calamus_host::console_page;
 use calamus_host::database::Database;
+use calamus_host::database::console::ConsolePage;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
 use calamus_host::places::targets::Targets;
@@ -103,6 +105,10 @@ impl Feature for Backups {
         Some(outcome)
     }
 
+    fn console_page(&self) -> Option<ConsolePage> {
+        Some(console_page!["backups"])
+    }
+
     fn before_start(&mut self, engine: &Engine, config: &ServeConfig, targets: &Targets) {
         self.holds = hold::begin(engine, targets, hold_bytes(config));
     }
@@ -113,9 +119,7 @@ impl Feature for Backups {
         running: &mut Running,
     ) -> Result<(), Failure> {
         let Database { node, targets, .. } = &**database;
-        let runs = self
-            .runs
-            .unwrap_or_else(|| Runs::with_clock(node.wall_clock().clone()));
+        let runs = self.runs.unwrap_or_else(|| Runs::of(database));
         let service = BackupService::new(node.clone(), targets.clone(), runs.clone());
         running.serve(BackupServer::new(service).max_encoding_message_size(MAX_MESSAGE_BYTES));
         running.report(BackupReport { runs: runs.clone() });

@@ -20,13 +20,16 @@ use calamus_engine::backup::{
     BackupError, Backups, ChainError, Followed, Follower, Keep, StoreError,
 };
 use calamus_engine::replica::Engine;
+use calamus_host::database::Database;
+use calamus_host::database::events::{Events, Kind};
 use calamus_host::peer::clock::machine_micros;
 use calamus_host::places::describe;
 use calamus_host::places::error::RunError;
 use calamus_host::places::targets::PlaceUrl;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::{
-    BackupDone, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble, RunKind,
+    BackupDone, BackupKind, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble,
+    RunKind,
 };
 use calamus_replication::leader::merger::WallClock;
 use parking_lot::{Condvar, Mutex};
@@ -46,6 +49,7 @@ pub struct Runs(Arc<SharedRuns>);
 struct SharedRuns {
     /// Without one, runs are dated by this machine.
     clock: Option<WallClock>,
+    events: Events,
     state: Mutex<RunsState>,
     changed: Condvar,
 }
@@ -88,12 +92,17 @@ pub struct Run {
 }
 
 impl Runs {
-    /// Runs that are dated by the clock of a node.
-    pub(crate) fn with_clock(clock: WallClock) -> Runs {
+    /// Runs that are dated by the clock of a node, and appear in its history.
+    pub(crate) fn of(database: &Database) -> Runs {
         Runs(Arc::new(SharedRuns {
-            clock: Some(clock),
+            clock: Some(database.node.wall_clock().clone()),
+            events: database.events.clone(),
             ..SharedRuns::default()
         }))
+    }
+
+    fn events(&self) -> &Events {
+        &self.0.events
     }
 
     /// The wall time, in seconds since 1970.
@@ -250,11 +259,30 @@ impl Run {
 
     /// Records a transient error.
     pub fn trouble(&self, message: &str) {
-        self.change(|now| message.clone_into(&mut now.trouble));
+        let mut is_first = false;
+        self.change(|now| {
+            is_first = now.trouble.is_empty();
+            message.clone_into(&mut now.trouble);
+        });
+        if is_first {
+            let text = format!("A backup to {} must retry: {message}", self.end.target);
+            self.runs.events().note_trouble(Kind::Backup, &text);
+        }
     }
 
     /// Records a completed backup.
     pub fn done(&mut self, done: BackupDone) {
+        if let Some(backup) = &done.backup {
+            let which = match backup.kind() {
+                BackupKind::Full => "A full",
+                _ => "An incremental",
+            };
+            let text = format!(
+                "{which} backup to {} finished, up to transaction {}",
+                self.end.target, backup.end_txn
+            );
+            self.runs.events().note(Kind::Backup, &text);
+        }
         self.end.done = Some(done);
     }
 
@@ -277,6 +305,10 @@ impl Drop for Run {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.end.error = RunError::Broken.to_string();
+        }
+        if !self.end.error.is_empty() {
+            let text = format!("A backup to {} failed: {}", self.end.target, self.end.error);
+            self.runs.events().note_trouble(Kind::Backup, &text);
         }
         let mut state = self.runs.0.state.lock();
         state

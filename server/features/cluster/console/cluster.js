@@ -1,7 +1,6 @@
 // The view of the cluster, most important first.
 
-import { Charts } from "./charts.js";
-import { badge, consoleLink, empty, h, panel, patch, small, table } from "./dom.js";
+import { badge, button, consoleLink, empty, h, panel, patch, small, table } from "./dom.js";
 import { NONE, count, counted, duration, latency, rate, size } from "./format.js";
 import { framesPanel } from "./frames.js";
 import {
@@ -14,6 +13,8 @@ import {
   verdict,
   versionOf,
 } from "./health.js";
+import { Charts } from "./load.js";
+import { askToTransfer, successors } from "./transfer.js";
 
 /** @typedef {import("./protobuf.js").Message} Message */
 /** @typedef {import("./dom.js").Child} Child */
@@ -25,9 +26,10 @@ const PAGE_BYTES = 8192;
 const page = {
   name: "cluster",
   title: "Cluster",
+  order: 10,
   isAllowed: (rights) => rights.seesStatus,
-  create(root, connection) {
-    const view = new ClusterView(root);
+  create(root, connection, rights) {
+    const view = new ClusterView(root, connection, rights);
     /** A replica is asked only for its own activity. @type {boolean | undefined} */
     let isOnReplica;
     return {
@@ -49,19 +51,36 @@ export default page;
 
 class ClusterView {
   #charts = new Charts();
+  /** @type {Snapshot | undefined} */
+  #newest;
 
-  /** @param {HTMLElement} root */
-  constructor(root) {
+  /**
+   * @param {HTMLElement} root
+   * @param {import("./rpc.js").Connection} connection
+   * @param {import("./rights.js").Rights} rights
+   */
+  constructor(root, connection, rights) {
     this.root = root;
+    this.connection = connection;
+    this.rights = rights;
+  }
+
+  /** @param {Snapshot} snapshot */
+  #actions(snapshot) {
+    if (!this.rights.has("MEMBERSHIP") || !successors(snapshot).length) return undefined;
+    // The button outlasts this snapshot.
+    const transfer = () => askToTransfer(this.connection, this.#newest ?? snapshot);
+    return h("footer", {}, button("Transfer leadership", transfer));
   }
 
   /** @param {Snapshot} snapshot */
   show(snapshot) {
+    this.#newest = snapshot;
     this.#charts.add(snapshot);
     patch(
       this.root,
       summary(snapshot),
-      nodes(snapshot),
+      nodes(snapshot, this.#actions(snapshot)),
       panel("Load", "latencies are those of the slowest node", this.#charts.draw(), load(snapshot)),
       h("div", { class: "pair" }, backups(snapshot), running(snapshot)),
       !snapshot.isOfReplica && framesPanel(snapshot),
@@ -139,8 +158,8 @@ function behind(node, snapshot) {
   return [entries, small(`${size(lag.bytes)}, ${duration(lag.seconds)}`)];
 }
 
-/** @param {Snapshot} snapshot */
-function nodes(snapshot) {
+/** @type {(snapshot: Snapshot, actions: Child) => HTMLElement} */
+function nodes(snapshot, actions) {
   /** @type {(cell: Cell) => Cell} */
   const ifReachable = (cell) => (node) => (node.unreachable ? NONE : cell(node));
   /** @type {Cell} */
@@ -165,7 +184,7 @@ function nodes(snapshot) {
     ],
     snapshot.members,
   );
-  return panel("Nodes", `cluster ${snapshot.status.node.cluster_id}`, rows);
+  return panel("Nodes", `cluster ${snapshot.status.node.cluster_id}`, rows, actions);
 }
 
 /** @param {Snapshot} snapshot */

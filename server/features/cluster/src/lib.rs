@@ -68,7 +68,9 @@ impl Feature for Cluster {
     }
 
     fn console_page(&self) -> Option<ConsolePage> {
-        Some(console_page!["cluster", "charts", "frames", "health"])
+        Some(console_page![
+            "cluster", "frames", "health", "load", "transfer"
+        ])
     }
 
     fn start(

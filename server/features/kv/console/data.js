@@ -2,6 +2,7 @@
 
 import { escape, unescape } from "./bytes.js";
 import { VERBATIM, button, empty, field, fill, form, h, notice, panel, patch, small, table } from "./dom.js";
+import { askToDrop } from "./drop.js";
 import { EntryDialog } from "./entry.js";
 import { NONE, count, counted, messageOf, size, treeName } from "./format.js";
 import { readPage } from "./paging.js";
@@ -36,6 +37,7 @@ async function readEitherKind(connection, query, cursor) {
 const consolePage = {
   name: "data",
   title: "Data",
+  order: 30,
   isAllowed: () => true,
   create(root, connection, rights) {
     const browser = new DataBrowser(root, connection, rights);
@@ -70,6 +72,7 @@ class DataBrowser {
   #prefix = h("input", VERBATIM);
   #from = h("input", VERBATIM);
   #add = button("Add entry", () => this.#dialog().add(this.#tree ?? ""));
+  #drop = button("Drop tree", () => this.#askToDrop());
   #previous = button("Previous", () => this.#turnTo(this.#page.previous));
   #next = button("Next", () => this.#turnTo(this.#page.next));
   #treeList = h("div");
@@ -80,7 +83,7 @@ class DataBrowser {
   #entries = h(
     "section",
     { class: "panel entries", "aria-label": "Entries" },
-    h("header", {}, this.#title, small("in keys, \\x00 is a byte and \\\\ a backslash")),
+    h("header", {}, this.#title, small("in keys, \\x00 is a byte and \\\\ a backslash"), this.#drop),
     h(
       "div",
       { class: "queries" },
@@ -129,6 +132,7 @@ class DataBrowser {
     }
     this.#entries.hidden = tree === undefined;
     this.#add.hidden = !this.rights.mayChangeAny(tree);
+    this.#drop.hidden = tree === undefined || !isAll(this.rights.spans("write", tree));
     fill(this.#title, treeName(tree ?? ""));
     this.#refresh();
   }
@@ -141,6 +145,13 @@ class DataBrowser {
     const onChange = (/** @type {string} */ tree) =>
       tree === this.#tree ? this.#refresh() : location.assign(addressOf(tree));
     return new EntryDialog(this.connection, this.rights, this.#consistency, onChange);
+  }
+
+  #askToDrop() {
+    const tree = this.#tree ?? "";
+    const listed = this.#trees.find(({ name }) => name === tree);
+    const figures = isAll(this.rights.spans("read", tree)) ? listed : undefined;
+    askToDrop(this.connection, tree, figures, (isGone) => (isGone ? location.assign("#data") : this.#refresh()));
   }
 
   /** @param {Uint8Array} key */

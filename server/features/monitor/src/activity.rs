@@ -7,38 +7,53 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::histogram::Distribution;
 use calamus_engine::journal::FrameKind;
+use calamus_engine::replica::EngineStatus;
+use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_host::access::calls::Traffic;
 use calamus_host::database::Database;
 use calamus_host::metrics::calls::CallResult;
 use calamus_host::metrics::process;
 use calamus_proto::v1::{
-    Acknowledgement, FollowerLag, FrameWay, Latency, Member, NodeActivity, Position,
+    Acknowledgement, FollowerLag, FrameWay, HistoryPoint, HistorySpan, Latency, Member,
+    NodeActivity, Position,
 };
 use calamus_replication::node::measures::PeerLag;
 use calamus_replication::timings::FrameTrace;
 use parking_lot::Mutex;
+
+use crate::history::changes::{Changes, State};
+use crate::history::figures::Figures;
 
 /// Rates reach back to the oldest of this many samples.
 const SAMPLES: usize = 3;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const FRAMES_SHOWN: usize = 12;
 
-/// The last samples, the newest first.
+/// The last samples, and the history of the earlier ones.
 #[derive(Clone, Default)]
-pub struct Samples(Arc<Mutex<VecDeque<Sample>>>);
+pub struct Samples(Arc<Mutex<Kept>>);
 
-/// The counters behind the rates, at one moment.
-#[derive(Clone)]
-struct Sample {
-    at: Instant,
-    applied_txn: u64,
-    failures: u64,
-    txns: Distribution,
-    gets: Distribution,
-    syncs: Distribution,
+#[derive(Default)]
+struct Kept {
+    /// The newest first.
+    recent: VecDeque<Sample>,
+    history: Figures,
 }
 
-fn sample(database: &Database) -> Sample {
+/// The counters behind the rates, and the sizes, at one moment.
+#[derive(Clone)]
+pub struct Sample {
+    pub at: Instant,
+    pub applied_txn: u64,
+    pub failures: u64,
+    pub txns: Distribution,
+    pub gets: Distribution,
+    pub syncs: Distribution,
+    pub data_bytes: u64,
+    pub free_disk_bytes: Option<u64>,
+}
+
+fn sample(database: &Database, engine: &EngineStatus) -> Sample {
     let mut failures = 0;
     for (_, figures) in database.calls.all().filter(|(call, _)| call.is_data()) {
         let results = figures.results();
@@ -50,7 +65,9 @@ fn sample(database: &Database) -> Sample {
         failures,
         txns: times_of(database, Traffic::Txns),
         gets: times_of(database, Traffic::Gets),
-        syncs: database.node.engine().status().sync_times,
+        syncs: engine.sync_times,
+        data_bytes: engine.page_count * PAGE_BYTES as u64,
+        free_disk_bytes: engine.space.free_bytes,
     }
 }
 
@@ -72,21 +89,36 @@ fn times_of(database: &Database, traffic: Traffic) -> Distribution {
 
 impl Samples {
     /// The background task that takes the samples.
-    pub async fn keep_current(self, database: Arc<Database>) -> Infallible {
+    pub async fn keep_current(self, database: Arc<Database>, mut changes: Changes) -> Infallible {
+        let observe = |database: &Database| {
+            let engine = database.node.engine().status();
+            (sample(database, &engine), State::of(database, &engine))
+        };
         loop {
-            if let Some(sample) = database.inspect(sample).await {
-                let mut samples = self.0.lock();
-                samples.push_front(sample);
-                samples.truncate(SAMPLES);
+            if let Some((sample, state)) = database.inspect(observe).await {
+                changes.note(state);
+                let mut kept = self.0.lock();
+                kept.history.add(&sample);
+                kept.recent.push_front(sample);
+                kept.recent.truncate(SAMPLES);
             }
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }
 
+    /// The history's points, oldest first. It answers even while the disk hangs.
+    pub fn points(&self, span: HistorySpan) -> Vec<HistoryPoint> {
+        let kept = self.0.lock();
+        let Some(newest) = kept.recent.front() else {
+            return Vec::new();
+        };
+        kept.history.points(span, newest, Instant::now())
+    }
+
     /// May wait for the disk: call it through [`Database::inspect`].
     pub fn activity(&self, database: &Database) -> NodeActivity {
-        let now = sample(database);
-        let oldest = self.0.lock().back().cloned();
+        let now = sample(database, &database.node.engine().status());
+        let oldest = self.0.lock().recent.back().cloned();
         let then = oldest.unwrap_or_else(|| now.clone());
         let elapsed = (now.at - then.at).max(Duration::from_millis(1));
         let rate = |now_count: u64, then_count| {

@@ -37,6 +37,7 @@ const KINDS = { KIND_STANDBY: "stand-by", KIND_DELAYED: "delayed", KIND_EMBEDDED
 const page = {
   name: "replicas",
   title: "Replicas",
+  order: 60,
   isAllowed: (rights) => rights.seesStatus,
   create: (root, connection) => new ReplicasView(root, connection),
 };

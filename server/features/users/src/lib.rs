@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 use calamus_host::access::calls::Need::{Identity, Right, Tls};
 use calamus_host::access::calls::{Call, call};
+use calamus_host::console_page;
 use calamus_host::database::Database;
+use calamus_host::database::console::ConsolePage;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
 use calamus_proto::v1::Privilege;
@@ -61,6 +63,10 @@ impl Feature for Users {
             Commands::Role(args) => commands::run_role(*args),
         };
         Some(outcome)
+    }
+
+    fn console_page(&self) -> Option<ConsolePage> {
+        Some(console_page!["users"])
     }
 
     fn start(

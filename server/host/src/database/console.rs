@@ -8,8 +8,8 @@ use bytes::Bytes;
 /// A feature's page of the console. [`console_page!`](crate::console_page) builds it.
 #[derive(Clone, Copy)]
 pub struct ConsolePage {
-    /// JavaScript modules, as name and source. The first one exports the page as its default:
-    /// `host/console/pages.d.ts` has the type.
+    /// JavaScript modules, as name and source. The first one exports the page, or a list of pages,
+    /// as its default: `host/console/pages.d.ts` has the type.
     pub modules: &'static [(&'static str, &'static str)],
 }
 
@@ -28,7 +28,8 @@ macro_rules! console_page {
 
 /// The modules that every page may import.
 const FRAME: ConsolePage = console_page![
-    "main", "bytes", "dom", "format", "protobuf", "rights", "rpc", "sign-in", "spans"
+    "main", "action", "bytes", "charts", "dom", "format", "listing", "protobuf", "rights", "rpc",
+    "sign-in", "spans"
 ];
 
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
@@ -76,7 +77,7 @@ fn list_of(pages: &[ConsolePage]) -> String {
     for (number, page) in pages.iter().enumerate() {
         let (name, _) = page.modules[0];
         source += &format!("import page{number} from \"./{name}.js\";\n");
-        source += &format!("pages.push(page{number});\n");
+        source += &format!("pages.push(...[page{number}].flat());\n");
     }
     source
 }

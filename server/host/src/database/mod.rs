@@ -9,10 +9,12 @@
 //! | `report` | what a feature adds to the metrics, the status and the activity |
 //! | `dialect` | the rules of a foreign API |
 //! | `console` | the files of the console |
+//! | `events` | what has happened since the start |
 //! | `metrics` | the host's own catalogue of metrics |
 
 pub mod console;
 mod dialect;
+pub mod events;
 mod host;
 mod metrics;
 mod report;
@@ -30,6 +32,7 @@ use tokio::sync::Semaphore;
 
 use self::console::Console;
 pub use self::dialect::{Dialect, Grpc, Manners, Rewording};
+use self::events::Events;
 pub use self::host::{ForeignPort, Host};
 pub use self::report::Report;
 use crate::access::Access;
@@ -55,6 +58,8 @@ pub struct Database {
     pub seeding: SeedPreference,
     pub calls: Arc<Calls>,
     pub console: Console,
+    /// What has happened since the start. Any feature may add to it.
+    pub events: Events,
     /// Why the node is not ready, while it is not.
     pub not_ready: Arc<Mutex<Option<String>>>,
     /// It is set once, when all features have started.
@@ -96,6 +101,7 @@ impl Database {
             seeding,
             calls: Arc::new(Calls::new(calls)),
             console,
+            events: Events::default(),
             not_ready: Arc::default(),
             of_features: OnceLock::new(),
             relay: OnceLock::new(),

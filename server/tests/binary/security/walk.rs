@@ -144,6 +144,12 @@ fn request(path: &str, sessions: [u64; 2], leases: [u64; 2], peer: &NodeStatus) 
             }),
         }
         .encode_to_vec(),
+        "Snapshots/Read" => {
+            let mut read = v1::SnapshotRequest::default();
+            read.tree = tree;
+            read.keys = Some(v1::snapshot_request::Keys::Key(key));
+            read.encode_to_vec()
+        }
         "Ranges/Split" => v1::SplitRequest { tree, range: None }.encode_to_vec(),
         "Ranges/Count" => v1::CountRequest {
             tree,
@@ -204,8 +210,9 @@ fn needs(path: &str) -> &'static str {
         ("ServerReflection", _) | ("Kv", "ListTrees" | "DescribeTrees") | ("Auth", "WhoAmI") => {
             "any user"
         }
-        ("Kv" | "Ranges" | "Values" | "Leases" | "Watch", _) => "data",
-        ("Cluster", "Status") | ("Monitor", "Activity") => "status",
+        ("LeaseList", "List") => "any user",
+        ("Kv" | "Ranges" | "Values" | "Snapshots" | "Leases" | "Watch", _) => "data",
+        ("Cluster", "Status") | ("Monitor", "Activity") | ("History", "Read") => "status",
         ("Cluster" | "Monitor", _) => "membership",
         ("Backup", _) => "backup",
         ("Auth", _) => "users",
