@@ -43,7 +43,9 @@ mod scripted_test;
 pub use api::admin::Cluster;
 pub use api::client::Client;
 pub use api::delete::RangeDelete;
+pub use api::expiry::Lifetime;
 pub use api::lease::{Contender, Election, Leader, Leadership, Lease, LeaseInfo, Lock, Observer};
+pub use api::run::{Transaction, TransactionScan};
 pub use api::scan::{Entries, Scan};
 pub use api::session::{Pending, ResumeError, Session, SessionState};
 #[doc(hidden)]

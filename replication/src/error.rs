@@ -109,6 +109,8 @@ pub mod reason {
         NO_SUCH_LEASE = "no_such_lease";
         /// The lease has reached its limit of keys.
         LEASE_FULL = "lease_full";
+        /// Data that the transaction has read has changed since.
+        CONFLICT = "conflict";
         /// The limit of leases was reached.
         TOO_MANY_LEASES = "too_many_leases";
         /// A layer refused its request.

@@ -9,6 +9,7 @@ use calamus_proto::v1::{TxnRequest, TxnResponse};
 use prost::Message;
 use tonic::Code;
 
+use crate::api::run::SharedSession;
 use crate::api::txn::Txn;
 use crate::discovery::Discovery;
 use crate::discovery::connect_error::ConnectError;
@@ -28,6 +29,7 @@ use crate::transport::txn_stream::OpenStream;
 pub struct Client {
     pub(crate) retrier: Arc<Retrier>,
     pub(crate) open_stream: OpenStream,
+    pub(crate) shared_session: Arc<SharedSession>,
 }
 
 /// Rejects a transaction that does not fit into one message.
@@ -177,6 +179,7 @@ impl Client {
         Ok(Client {
             retrier: Arc::new(Retrier::new(discovery, options)),
             open_stream: OpenStream::IfConcurrent,
+            shared_session: Arc::default(),
         })
     }
 

@@ -10,8 +10,10 @@ use calamus_proto::v1::StatusRequest;
 use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
+use calamus_proto::v1::lease_list_client::LeaseListClient;
 use calamus_proto::v1::leases_client::LeasesClient;
 use calamus_proto::v1::ranges_client::RangesClient;
+use calamus_proto::v1::snapshots_client::SnapshotsClient;
 use calamus_proto::v1::values_client::ValuesClient;
 use calamus_proto::v1::watch_client::WatchClient;
 use calamus_proto::{
@@ -137,6 +139,14 @@ impl Connection {
 
     pub fn ranges(&self) -> RangesClient<Channel> {
         RangesClient::new(self.0.channel.clone())
+    }
+
+    pub fn snapshots(&self) -> SnapshotsClient<Channel> {
+        SnapshotsClient::new(self.0.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub fn lease_list(&self) -> LeaseListClient<Channel> {
+        LeaseListClient::new(self.0.channel.clone())
     }
 
     pub fn values(&self) -> ValuesClient<Channel> {

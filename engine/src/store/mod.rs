@@ -386,6 +386,13 @@ impl Store {
         self.readers.in_the_way(checkpointed)
     }
 
+    /// Whether a reader of this snapshot blocks a checkpoint that is overdue. One is due at half the
+    /// limit.
+    pub(crate) fn is_held_back_by(&self, snapshot: TxnId) -> bool {
+        self.versions.bytes() > self.limits.version_bytes / 8 * 5
+            && snapshot.0 <= self.checkpointed.load(Ordering::Acquire)
+    }
+
     /// Expires blocking readers if versions use too much memory.
     pub(crate) fn relieve(&self) {
         if self.versions.bytes() <= self.expiry_bytes() {

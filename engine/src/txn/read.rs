@@ -208,6 +208,13 @@ impl ReadTxn {
         self.registration.is_expired()
     }
 
+    /// Whether the reader holds checkpoints back while memory runs short. If it is dropped now,
+    /// writers need not wait for it.
+    #[must_use]
+    pub fn is_in_the_way(&self) -> bool {
+        self.is_expired() || self.store.is_held_back_by(self.txn_id())
+    }
+
     /// The state of the snapshot.
     #[doc(hidden)]
     #[must_use]

@@ -41,6 +41,11 @@
 //! | `tree` | neighbours, and the choice of a parent; it does no I/O |
 //! | `disk_work` | moves work on the engine off the runtime |
 
+#![allow(
+    clippy::result_large_err,
+    reason = "a refusal is built once per connection"
+)]
+
 mod disk_work;
 mod embedded;
 mod feed;

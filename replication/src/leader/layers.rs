@@ -11,16 +11,18 @@ use calamus_engine::txn::Batch;
 use calamus_proto::v1::{LayerOperation, PutLeased, SessionOperation, SessionResult, TxnResponse};
 use tokio::sync::oneshot;
 
+use super::expiry::Expiry;
 use super::leases::Leases;
 use super::previous::Keepers;
 use super::sessions::Sessions;
 use crate::error::{Outcome, TxnError, reason};
 use crate::layer::erased::{Setting, Slot, no_such_layer};
-use crate::layer::{Layer, LayerError, Layers};
+use crate::layer::{Layer, LayerError, LayerTxn, Layers};
 
 pub(crate) struct Hosted {
     sessions: Slot<Sessions>,
     leases: Slot<Leases>,
+    expiry: Slot<Expiry>,
     others: Layers,
     /// The layers' caches are valid only for a batch that builds on this transaction.
     builds_on: Option<TxnId>,
@@ -39,6 +41,7 @@ impl Hosted {
         Self {
             sessions,
             leases,
+            expiry: Slot::new(Expiry::default()),
             others,
             builds_on: None,
             setting,
@@ -53,7 +56,7 @@ impl Hosted {
     }
 
     fn all(&mut self) -> impl Iterator<Item = &mut Slot> {
-        let own: [&mut Slot; 2] = [&mut self.sessions, &mut self.leases];
+        let own: [&mut Slot; 3] = [&mut self.sessions, &mut self.leases, &mut self.expiry];
         own.into_iter()
             .chain(self.others.0.iter_mut().map(|slot| &mut **slot))
     }
@@ -162,6 +165,24 @@ impl Hosted {
             super::leases::bind(txn, put)
         });
         self.ran(result)
+    }
+
+    /// Reads or changes lifetimes in the open transaction.
+    pub(super) fn with_expiry<T>(
+        &mut self,
+        batch: &mut Batch,
+        call: impl FnOnce(&mut Expiry, &mut LayerTxn<'_>) -> Result<T, LayerError>,
+    ) -> Result<T, LayerError> {
+        let result = self.expiry.in_txn(batch, &mut self.setting, call);
+        self.ran(result)
+    }
+
+    /// As [`LayerTxn::may_take_long`].
+    pub(super) fn may_take_long(&mut self) -> Result<(), LayerError> {
+        if self.setting.is_short {
+            return self.ran(Err(LayerError::TakesLong));
+        }
+        Ok(())
     }
 
     fn ran<T>(&mut self, result: Result<T, LayerError>) -> Result<T, LayerError> {

@@ -101,7 +101,7 @@ impl Stored {
             .map_err(|error| LayerError::unreadable(TREE, error))
     }
 
-    fn ttl(self) -> Duration {
+    pub(crate) fn ttl(self) -> Duration {
         Duration::from_millis(self.ttl_millis)
     }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use calamus_disk::ids::LogId;
+use calamus_engine::ReadTxn;
 use calamus_engine::replica::Engine;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
@@ -186,6 +187,35 @@ impl Node {
             }
         }
         Err(leases::no_such_lease(lease_id))
+    }
+
+    /// Calls `visit` with the id, the time to live and the owner of each lease after `after_id` in
+    /// `state`, until it returns `false`. It may block.
+    ///
+    /// # Errors
+    /// If the leases cannot be read.
+    pub fn visit_leases(
+        state: &ReadTxn,
+        after_id: u64,
+        mut visit: impl FnMut(u64, Duration, u64) -> bool,
+    ) -> Result<(), LayerError> {
+        let Some(mut cursor) = state.cursor(leases::TREE)? else {
+            return Ok(());
+        };
+        let unreadable =
+            |error: &dyn std::fmt::Display| LayerError::unreadable(leases::TREE, error);
+        let mut at_entry = cursor.seek(&after_id.saturating_add(1).to_be_bytes())?;
+        while at_entry {
+            let id = <[u8; 8]>::try_from(cursor.key()).map_err(|error| unreadable(&error))?;
+            let lease = Stored::decode(&cursor.value().to_vec()?[..])
+                .map_err(|error| unreadable(&error))?;
+            let is_ending = lease.ttl().is_zero();
+            if !is_ending && !visit(u64::from_be_bytes(id), lease.ttl(), lease.owner) {
+                break;
+            }
+            at_entry = cursor.next()?;
+        }
+        Ok(())
     }
 
     async fn lease_call(&self, kind: leases::Kind) -> Result<leases::Response, TxnError> {

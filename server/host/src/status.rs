@@ -167,7 +167,7 @@ fn code_of(error: &TxnError) -> Code {
     match error.reason {
         reason::NO_SUCH_TREE | reason::NO_SUCH_LEASE => Code::NotFound,
         reason::LEASE_FULL | reason::TOO_MANY_LEASES => Code::ResourceExhausted,
-        reason::OTHER_TIMELINE | reason::NO_SUCH_TXN => Code::FailedPrecondition,
+        reason::OTHER_TIMELINE | reason::NO_SUCH_TXN | reason::CONFLICT => Code::FailedPrecondition,
         reason::TREE_EXISTS => Code::AlreadyExists,
         reason::NOT_AN_INTEGER | reason::TREE_KIND => Code::FailedPrecondition,
         reason::OVERFLOW | reason::RESULT_TOO_LARGE => Code::OutOfRange,

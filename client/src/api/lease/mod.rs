@@ -139,7 +139,27 @@ impl Client {
         };
         // If a response is lost, the lease that it granted just expires.
         let (sent, granted) = self.retrier.write(IfUnknown::Repeat, grant).await?;
+        Ok(self.start_renewals(sent, &granted))
+    }
 
+    /// Renews the lease with this id, and continues to renew it. Another process may have taken it.
+    ///
+    /// # Errors
+    /// With the reason `no_such_lease` if it has ended. Also if the lease is another user's, or no
+    /// node responds within the deadline.
+    pub async fn keep_lease(&self, lease_id: u64) -> Result<Lease, TxnError> {
+        let renew = |node: Connection, _| async move {
+            let sent = Instant::now();
+            let request = node.request(LeaseRequest { lease_id });
+            let response = node.leases().renew(request).await?;
+            Ok((sent, response.into_inner()))
+        };
+        let (sent, renewed) = self.retrier.write(IfUnknown::Repeat, renew).await?;
+        Ok(self.start_renewals(sent, &renewed))
+    }
+
+    /// `granted` answers a grant or a renewal that was sent at `sent`.
+    fn start_renewals(&self, sent: Instant, granted: &v1::LeaseState) -> Lease {
         let id = granted.lease_id;
         let ttl = Duration::from_millis(granted.ttl_ms);
         let state = watch::Sender::new(State {
@@ -153,13 +173,13 @@ impl Client {
         };
         let impatient = self.retrier.with_options(options);
         let renewals = tokio::spawn(keep_alive(impatient, id, ttl, sent, state.clone()));
-        Ok(Lease(Arc::new(Inner {
+        Lease(Arc::new(Inner {
             client: self.with_max_age_ms(None),
             id,
             ttl,
             state,
             renewals,
-        })))
+        }))
     }
 
     /// Describes a lease; `None` if it has ended.

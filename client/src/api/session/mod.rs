@@ -77,6 +77,8 @@ struct Unanswered {
     /// The number of unfinished runs, each of which may have a copy in flight. A run whose future
     /// was dropped never finishes.
     runs: u32,
+    /// The number of copies that its finished runs have sent.
+    copies: u32,
 }
 
 impl Sequences {
@@ -254,6 +256,7 @@ impl Session {
             request: request.clone(),
             lost: false,
             runs: 0,
+            copies: 0,
         };
         sequences.unanswered.insert(sequence, unanswered);
         Some(sequence)

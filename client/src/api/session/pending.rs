@@ -85,7 +85,7 @@ impl Pending {
             .run(IfUnknown::Repeat, self.deadline, call)
             .await;
         let (Ok((_, tries)) | Err((_, tries))) = result;
-        let still_in_flight = self.end_run(tries.unknown > 0);
+        let still_in_flight = self.end_run(tries, result.is_ok());
         let lost = still_in_flight || earlier;
 
         let AttemptError {
@@ -166,14 +166,24 @@ impl Pending {
         Some((unanswered.request.clone(), earlier))
     }
 
-    /// Ends a run; `lost` means that one of its copies is unanswered. Returns whether any copy may
-    /// still be in flight.
-    fn end_run(&self, lost: bool) -> bool {
+    /// Whether exactly one copy may have reached a node. The last error is then about that copy.
+    pub(crate) fn has_sent_one_copy(&self) -> bool {
+        let sequences = self.session.sequences();
+        sequences
+            .unanswered
+            .get(&self.sequence)
+            .is_some_and(|unanswered| unanswered.copies == 1)
+    }
+
+    /// Ends a run. Returns whether any copy may still be in flight.
+    fn end_run(&self, tries: Tries, has_response: bool) -> bool {
+        let lost = tries.unknown > 0;
         let mut sequences = self.session.sequences();
         let Some(unanswered) = sequences.unanswered.get_mut(&self.sequence) else {
             return lost;
         };
         unanswered.runs -= 1;
+        unanswered.copies += tries.sent.max(tries.unknown) + u32::from(has_response);
         unanswered.lost |= lost;
         unanswered.lost || unanswered.runs > 0
     }

@@ -111,6 +111,7 @@ impl SessionState {
                     request,
                     lost: true,
                     runs: 0,
+                    copies: 0,
                 },
             );
         }

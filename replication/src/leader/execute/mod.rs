@@ -11,6 +11,8 @@
 //! `create_tree` and `drop_tree` report whether they changed anything. All other operations fail on
 //! a missing tree.
 
+mod checks;
+mod extensions;
 mod fault;
 pub mod range;
 pub mod text;
@@ -35,6 +37,7 @@ use calamus_proto::v1::{
     PutResult, RenameTree, ScanOperation, ScanResult, TreeResult, TxnRequest, VersionCompare,
 };
 
+use self::extensions::Extensions;
 use self::fault::Fault;
 use self::range::KeyRange;
 use self::text::{key_text, kind_name};
@@ -43,6 +46,7 @@ use super::layers::Hosted;
 use super::previous::Keepers;
 use crate::error::{TxnError, reason};
 
+pub use checks::digest_of;
 pub(crate) use fault::{batch_fault, batch_run_error};
 pub use validate::{Limits, validate};
 
@@ -287,11 +291,15 @@ fn run_all(
     mut layers: Option<&mut Hosted>,
 ) -> Result<Vec<OperationResult>, Fault> {
     let alone = batch.is_empty();
+    let mut extensions = Extensions::default();
     let mut results = Vec::with_capacity(operations.len());
     for (at, operation) in operations.iter().enumerate() {
         let kind = budget
             .take(RESULT_BYTES)
-            .and_then(|()| run_operation(batch, operation, budget, layers.as_deref_mut()))
+            .and_then(|()| match layers.as_deref_mut() {
+                Some(layers) => extensions.run(batch, operation, budget, layers),
+                None => run_operation(batch, operation, budget, None),
+            })
             .map_err(|fault| fault.at_operation(list, at, kind_name(operation)))?;
         if !alone {
             batch.check_record_bound()?;

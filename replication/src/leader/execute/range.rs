@@ -109,6 +109,28 @@ impl KeyRange {
         )
     }
 
+    /// The range as a message without a prefix.
+    #[must_use]
+    pub fn to_message(&self) -> Range {
+        Range {
+            start: self.start.clone(),
+            end: self.end.clone().unwrap_or_default(),
+            prefix: Bytes::new(),
+        }
+    }
+
+    /// Splits the range directly after `key`.
+    ///
+    /// # Panics
+    /// If no greater key is possible.
+    #[must_use]
+    pub fn split_after(&self, key: &[u8]) -> (Range, Range) {
+        if key.len() < MAX_KEY_BYTES {
+            return self.split_at([key, &[0]].concat().into());
+        }
+        self.split_at(after_prefix(key).expect("a greater key is possible"))
+    }
+
     /// Whether the range can contain no key.
     #[must_use]
     pub fn is_empty(&self) -> bool {

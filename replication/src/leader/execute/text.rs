@@ -38,7 +38,7 @@ pub fn kind_name(operation: &Operation) -> &'static str {
         Some(Kind::DropTree(_)) => "drop_tree",
         Some(Kind::RenameTree(_)) => "rename_tree",
         Some(Kind::Session(_)) => "session",
-        Some(Kind::Layer(_)) => "layer",
+        Some(Kind::Layer(_)) => operation.plain_form().as_ref().map_or("layer", kind_name),
         Some(Kind::PutLeased(_)) => "put_leased",
     }
 }

@@ -11,6 +11,8 @@
 //! | session sequence | at most 255 above the lowest unanswered one |
 
 use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use calamus_proto::EXTENSION_LAYER;
+use calamus_proto::v1::extension::Kind as Extension;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::{
@@ -21,7 +23,7 @@ use calamus_proto::v1::{
 use super::range::KeyRange;
 use super::text::{key_text, kind_name};
 use crate::error::{TxnError, reason};
-use crate::leader::sessions;
+use crate::leader::{expiry, sessions};
 
 /// The longest tree name, in bytes.
 pub const MAX_TREE_NAME_BYTES: usize = 255;
@@ -192,6 +194,10 @@ fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Reje
         Some(Kind::PutLeased(_)) => {
             return Err((reason::BAD_OPERATION, "it has no put; give one".to_owned()));
         }
+        Some(Kind::Layer(packed)) if packed.layer == EXTENSION_LAYER => {
+            check_extension(operation, limits)?;
+            packed.request.len()
+        }
         Some(Kind::Layer(operation)) if limits.system_trees => operation.request.len(),
         Some(Kind::Layer(_)) => {
             return Err((
@@ -211,6 +217,25 @@ fn check_operation(operation: &Operation, limits: &Limits) -> Result<usize, Reje
         }
     };
     Ok(OVERHEAD_BYTES + bytes)
+}
+
+fn check_extension(operation: &Operation, limits: &Limits) -> Result<(), Rejection> {
+    let Some(plain) = operation.plain_form() else {
+        let text =
+            "it is incomplete, or of a kind that this version does not know; upgrade the nodes";
+        return Err((reason::BAD_OPERATION, text.to_owned()));
+    };
+    check_operation(&plain, limits)?;
+    let ttl_millis = match operation.extension() {
+        Some(Extension::PutExpiring(put)) => put.ttl_ms,
+        Some(Extension::AddExpiring(add)) => add.ttl_ms,
+        _ => return Ok(()),
+    };
+    if !expiry::TTL_MILLIS.contains(&ttl_millis) {
+        let text = format!("a key cannot live {ttl_millis} ms; give 1 ms to ten years");
+        return Err((reason::BAD_OPERATION, text));
+    }
+    Ok(())
 }
 
 /// Session operations are allowed only in internal transactions, which a node builds from the

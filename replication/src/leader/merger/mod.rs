@@ -55,6 +55,8 @@ mod chain_test;
 #[cfg(test)]
 mod confirm_test;
 #[cfg(test)]
+mod expiry_test;
+#[cfg(test)]
 mod idle_test;
 #[cfg(test)]
 mod layer_test;

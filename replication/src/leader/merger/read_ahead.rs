@@ -5,6 +5,7 @@ use std::time::Duration;
 use calamus_engine::replica::Engine;
 use calamus_engine::txn::MAX_FREED_PAGES;
 use calamus_proto::v1::TxnRequest;
+use calamus_proto::v1::extension::Kind as Extension;
 use calamus_proto::v1::operation::Kind;
 use tokio::time::Instant;
 
@@ -58,9 +59,16 @@ fn large_deletes(engine: &Engine, request: &TxnRequest) -> Vec<(String, KeyRange
         .filter_map(|operation| match &operation.kind {
             Some(Kind::DeleteRange(delete)) => {
                 let range = KeyRange::from_message(delete.range.as_ref()).ok()?;
-                Some((&delete.tree, range))
+                Some((delete.tree.clone(), range))
             }
-            Some(Kind::DropTree(drop)) => Some((&drop.tree, KeyRange::all())),
+            Some(Kind::Layer(_)) => {
+                let Extension::DiscardRange(delete) = operation.extension()? else {
+                    return None;
+                };
+                let range = KeyRange::from_message(delete.range.as_ref()).ok()?;
+                Some((delete.tree, range))
+            }
+            Some(Kind::DropTree(drop)) => Some((drop.tree.clone(), KeyRange::all())),
             _ => None,
         });
     let is_large = |tree: &str| {
@@ -69,7 +77,6 @@ fn large_deletes(engine: &Engine, request: &TxnRequest) -> Vec<(String, KeyRange
     };
     ranges
         .filter(|(tree, range)| !range.is_empty() && is_large(tree))
-        .map(|(tree, range)| (tree.clone(), range))
         .collect()
 }
 

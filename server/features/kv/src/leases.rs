@@ -1,4 +1,5 @@
-//! `calamus.v1.Leases`. A lease belongs to the user who took it, as a session does.
+//! `calamus.v1.Leases`. A lease belongs to the user who took it, as a session does. A user with
+//! all rights to all trees may also see and revoke it, as they could its keys.
 
 use calamus_host::access::Caller;
 use calamus_host::access::rights::{Action, Rights};
@@ -35,10 +36,27 @@ impl Leases for KvService {
     }
 }
 
+/// Whether the caller may see and revoke the leases of all users.
+pub async fn oversees(caller: &Caller) -> Result<bool, TxnError> {
+    caller.require_current(|_| Ok(())).await?;
+    caller.with_user(|user| user.is_none_or(|(_, rights)| rights.has_all_trees()))
+}
+
 impl KvService {
     /// Needs no grant: the keys of a lease end with it anyway.
     async fn check_lease(&self, caller: &Caller, request: LeaseRequest) -> Result<(), TxnError> {
         caller.require_current(|_| Ok(())).await?;
+        check_owner(&self.node, caller, Owned::Lease(request.lease_id)).await
+    }
+
+    async fn check_oversight(
+        &self,
+        caller: &Caller,
+        request: LeaseRequest,
+    ) -> Result<(), TxnError> {
+        if oversees(caller).await? {
+            return Ok(());
+        }
         check_owner(&self.node, caller, Owned::Lease(request.lease_id)).await
     }
 
@@ -66,7 +84,7 @@ impl KvService {
         caller: &Caller,
         request: LeaseRequest,
     ) -> Result<LeaseState, TxnError> {
-        self.check_lease(caller, request).await?;
+        self.check_oversight(caller, request).await?;
         let mut state = self.node.describe_lease(request).await?;
         caller.with_user(|user| {
             let Some((_, rights)) = user else { return };
@@ -82,7 +100,7 @@ impl KvService {
         caller: &Caller,
         request: LeaseRequest,
     ) -> Result<RevokeLeaseResponse, TxnError> {
-        match self.check_lease(caller, request).await {
+        match self.check_oversight(caller, request).await {
             Err(error) if error.reason == reason::NO_SUCH_LEASE => {
                 return Ok(RevokeLeaseResponse::default());
             }

@@ -1,9 +1,9 @@
-//! Transactions, reads, sessions and leases: the services `Kv`, `Ranges`, `Values` and `Leases`,
-//! their commands, and the console's page of data.
+//! Transactions, reads, sessions and leases: their services, their commands, and the console's
+//! pages.
 //!
 //! | file | job |
 //! | --- | --- |
-//! | `kv`, `ranges`, `values`, `leases` | the four services |
+//! | `kv`, `ranges`, `values`, `snapshots`, `leases`, `lease_list` | the services |
 //! | `get`, `scan`, `value_scan` | reads, in chunks that fit the memory budget |
 //! | `txn_stream` | many transactions and gets on one stream |
 //! | `permitted`, `withheld` | the checks of a transaction, and the results that a user may not see |
@@ -13,10 +13,13 @@
 pub mod commands;
 mod get;
 mod kv;
+mod lease_list;
 mod leases;
+mod page;
 mod permitted;
 mod ranges;
 mod scan;
+mod snapshots;
 mod txn_memory;
 mod txn_stream;
 mod value_scan;
@@ -28,20 +31,22 @@ use std::sync::Arc;
 use calamus_host::access::calls::Need::Data;
 use calamus_host::access::calls::{Call, FLAT, Shape, Traffic, call};
 use calamus_host::config::faults;
-use calamus_host::console_page;
 use calamus_host::database::Database;
 use calamus_host::database::console::ConsolePage;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::kv_server::KvServer;
+use calamus_proto::v1::lease_list_server::LeaseListServer;
 use calamus_proto::v1::leases_server::LeasesServer;
 use calamus_proto::v1::ranges_server::RangesServer;
+use calamus_proto::v1::snapshots_server::SnapshotsServer;
 use calamus_proto::v1::values_server::ValuesServer;
 use clap::{ArgMatches, Command, Subcommand};
 
 use self::commands::Commands;
 use self::kv::KvService;
+use self::lease_list::LeaseListService;
 
 /// Creates the feature.
 pub fn feature() -> Box<dyn Feature> {
@@ -74,6 +79,11 @@ static CALLS: &[Call] = &[
         .passed_on()
         .reads(),
     call("/calamus.v1.Leases/Revoke", Data).passed_on(),
+    call("/calamus.v1.LeaseList/List", Data).reads(),
+    call("/calamus.v1.Snapshots/Read", Data)
+        .open_stream()
+        .reads()
+        .endless_requests(),
 ];
 
 /// The calls inside a `TxnStream` count as these.
@@ -105,9 +115,7 @@ impl Feature for Kv {
     }
 
     fn console_page(&self) -> Option<ConsolePage> {
-        Some(console_page![
-            "data", "entry", "json", "paging", "value", "values"
-        ])
+        Some(page::page())
     }
 
     fn start(
@@ -126,6 +134,8 @@ impl Feature for Kv {
             running.serve(kv.clone());
             running.add_shortcut(kv);
         }
+        running.serve(SnapshotsServer::new(service.clone()));
+        running.serve(LeaseListServer::new(LeaseListService(database.clone())));
         running.serve(RangesServer::new(service.clone()));
         running.serve(ValuesServer::new(service.clone()));
         running.serve(LeasesServer::new(service).max_encoding_message_size(MAX_MESSAGE_BYTES));

@@ -1,6 +1,7 @@
 //! Transactions and session calls, with their checks. Single calls and those of a stream share
 //! them.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -136,8 +137,15 @@ impl Drop for WriteRecord<'_> {
 fn describe_writes(request: &TxnRequest) -> Option<String> {
     let operations = request.operations.iter().map(|one| ("", one));
     let all = operations.chain(request.otherwise.iter().map(|one| ("otherwise ", one)));
-    let mut writes = all.filter_map(|(branch, operation)| Some((branch, write_of(operation)?)));
-    let describe = |(branch, (verb, tree, keys)): (&str, Write<'_>)| {
+    let plain = all.map(|(branch, one)| {
+        (
+            branch,
+            one.plain_form().map_or(Cow::Borrowed(one), Cow::Owned),
+        )
+    });
+    let mut writes = plain.filter(|(_, operation)| write_of(operation).is_some());
+    let describe = |(branch, operation): (&str, Cow<'_, Operation>)| {
+        let (verb, tree, keys) = write_of(&operation).expect("it is a write");
         let keys = keys
             .iter()
             .filter(|key| !key.is_empty())

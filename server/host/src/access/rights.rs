@@ -241,8 +241,11 @@ impl Rights {
                 Some(put) => self.key(Write, &put.tree, &put.key),
                 None => Ok(()),
             },
-            // Validation rejects these.
-            Some(Kind::Session(_) | Kind::Layer(_)) | None => Ok(()),
+            Some(Kind::Session(_) | Kind::Layer(_)) | None => match operation.plain_form() {
+                Some(plain) => self.operation(&plain),
+                // Validation rejects it.
+                None => Ok(()),
+            },
         }
     }
 
@@ -279,7 +282,9 @@ impl Rights {
                 | Kind::RenameTree(_),
             ) => true,
             Some(Kind::CreateTree(_) | Kind::DropTree(_) | Kind::KeepPrevious(_)) => true,
-            Some(Kind::Session(_) | Kind::Layer(_)) | None => true,
+            Some(Kind::Session(_) | Kind::Layer(_)) | None => operation
+                .plain_form()
+                .is_none_or(|plain| self.sees_result(&plain)),
         }
     }
 

@@ -13,7 +13,12 @@ pub fn owner_id(caller: &Caller) -> u64 {
     if !matches!(caller.who(), Who::Certificate(_) | Who::Token(_)) {
         return 0;
     }
-    let hash = digest(&SHA256, caller.who().describe().0.as_bytes());
+    owner_id_of(caller.who().describe().0)
+}
+
+/// As [`owner_id`], for the user of this name.
+pub fn owner_id_of(name: &str) -> u64 {
+    let hash = digest(&SHA256, name.as_bytes());
     let first_bytes = hash.as_ref().first_chunk().expect("a hash has 32 bytes");
     u64::from_le_bytes(*first_bytes).max(1)
 }

@@ -1,0 +1,163 @@
+//! Checks that the reads of a transaction would still see the same.
+//!
+//! # Why such a transaction is serializable
+//!
+//! Its writes depend only on what it has read. The leader repeats all those reads in the transaction
+//! that makes the writes. If they give the same entries, the client might as well have run entirely
+//! at that point of the leader's order. So nothing depends on the node, the age or the timeline of
+//! the snapshot.
+//!
+//! A range is read again as a whole, which finds inserts and deletes. The digest includes the
+//! values, because renames can swap two trees with the same keys and versions.
+
+use bytes::Bytes;
+use calamus_engine::replica::FailPoints;
+use calamus_engine::tree::btree::{ReadError, Value};
+use calamus_engine::txn::{Batch, BatchError};
+use calamus_proto::v1::read_check::Keys;
+use calamus_proto::v1::{Entry, ReadCheck};
+use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
+
+use super::fault::Fault;
+use super::range::KeyRange;
+use super::text::key_text;
+use crate::error::{TxnError, reason};
+use crate::layer::LayerError;
+use crate::leader::layers::Hosted;
+
+/// Other writers wait while the checks of a transaction run, so these are limited.
+const MOST: Work = Work {
+    entries: 100_000,
+    bytes: 16 << 20,
+};
+/// More needs a thread of its own.
+const SHORT: Work = Work {
+    entries: 64,
+    bytes: 64 << 10,
+};
+
+/// The digest of a read that has returned these entries, in any order.
+#[must_use]
+pub fn digest_of(entries: &[Entry]) -> Bytes {
+    let mut digest = 0_u128;
+    for entry in entries {
+        digest = digest.wrapping_add(hash(&entry.key, entry.version, &entry.value));
+    }
+    Bytes::copy_from_slice(&digest.to_le_bytes())
+}
+
+/// Nodes of different versions must agree on it.
+fn hash(key: &[u8], version: u64, value: &[u8]) -> u128 {
+    xxh3_128_with_seed(value, xxh3_64_with_seed(key, version))
+}
+
+/// What the checks of one transaction have read.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Work {
+    entries: usize,
+    bytes: usize,
+}
+
+impl Work {
+    fn exceeds(self, limit: Work) -> bool {
+        self.entries > limit.entries || self.bytes > limit.bytes
+    }
+
+    fn count(&mut self, bytes: usize, layers: &mut Hosted) -> Result<(), Fault> {
+        self.entries += 1;
+        self.bytes += bytes;
+        if self.exceeds(SHORT) {
+            layers.may_take_long()?;
+        }
+        if self.exceeds(MOST) {
+            let text = format!(
+                "a transaction that writes may read {} entries and {} bytes; read less, or split it",
+                MOST.entries, MOST.bytes
+            );
+            return Err(Fault::new(reason::TXN_TOO_LARGE, text));
+        }
+        Ok(())
+    }
+}
+
+/// Fails with [`reason::CONFLICT`] unless the read would see the same now.
+pub(super) fn verify(
+    batch: &Batch,
+    check: &ReadCheck,
+    work: &mut Work,
+    layers: &mut Hosted,
+) -> Result<(), Fault> {
+    let mut digest = 0_u128;
+    let mut newer_key = None;
+    let mut see = |key: &[u8], version: u64, value: Value<'_>| -> Result<(), Fault> {
+        let is_newer = version > check.txn_id;
+        if check.keys_only {
+            work.count(key.len(), layers)?;
+            digest = digest.wrapping_add(hash(key, 0, &[]));
+            if is_newer && newer_key.is_none() {
+                newer_key = Some(key_text(key));
+            }
+        } else if is_newer {
+            return Err(key_conflict(check, key));
+        } else {
+            work.count(key.len() + value.len(), layers)?;
+            digest = digest.wrapping_add(hash(key, version, &value.to_vec()?));
+        }
+        Ok(())
+    };
+    let unreadable = |error| match error {
+        BatchError::Read(ReadError::OtherKind(_)) => conflict(check, "changed the kind"),
+        other => other.into(),
+    };
+
+    match check.keys.as_ref().expect("validated") {
+        Keys::Key(key) => {
+            if let Some(entry) = batch.get(&check.tree, key).map_err(unreadable)? {
+                see(key, entry.version.0, entry.value)?;
+            }
+            if check.digest[..] != digest.to_le_bytes() {
+                return Err(key_conflict(check, key));
+            }
+        }
+        Keys::Range(_) if FailPoints::from_environment().is_set("range_check_skipped") => {}
+        Keys::Range(range) => {
+            let range = KeyRange::from_message(Some(range)).expect("validated");
+            if let Some(mut cursor) = batch.cursor(&check.tree).map_err(unreadable)? {
+                let mut at_entry = cursor.seek(range.start())?;
+                while at_entry && range.contains(cursor.key()) {
+                    see(cursor.key(), cursor.version().0, cursor.value())?;
+                    at_entry = cursor.next()?;
+                }
+            }
+            if check.digest[..] != digest.to_le_bytes() {
+                return Err(range_conflict(check, &range, newer_key));
+            }
+        }
+        _ => unreachable!("validated"),
+    }
+    Ok(())
+}
+
+fn key_conflict(check: &ReadCheck, key: &[u8]) -> Fault {
+    conflict(check, &format!("changed the key {}", key_text(key)))
+}
+
+/// A deleted key leaves no trace, so only its range can be named.
+fn range_conflict(check: &ReadCheck, range: &KeyRange, newer_key: Option<String>) -> Fault {
+    let start = key_text(range.start());
+    let end = range.end().map_or("the end".to_owned(), key_text);
+    let what = match newer_key {
+        Some(key) => format!("changed the keys from {start} to {end}, such as {key},"),
+        None => format!("removed a key from {start} to {end}"),
+    };
+    conflict(check, &what)
+}
+
+fn conflict(check: &ReadCheck, what: &str) -> Fault {
+    let text = format!(
+        "another transaction has {what} of the tree {:?} since it was read; nothing was changed; \
+         run this one again",
+        check.tree
+    );
+    LayerError::from(TxnError::invalid(reason::CONFLICT, text)).into()
+}

@@ -1,0 +1,251 @@
+//! Keys that the leader deletes after a lifetime. Its memory holds nothing but a clock.
+//!
+//! A lifetime names the version that it was given to. So a later put or delete ends it without
+//! knowing of it, and its entries are removed when they are due.
+//!
+//! # Why no key expires early
+//!
+//! A deadline is a [led time](LedTime), which uses no wall clock.
+//!
+//! - **The same leader** has read its clock after the put arrived. Each lifetime gets a thousandth
+//!   extra, for the rate of that clock. Within a term the clock never goes back, not even after a
+//!   lost quorum.
+//! - **A later leader** resumes from a stored time that was read before it began. If that reading
+//!   preceded the put, the key expires later. Otherwise at least that much time has passed.
+//! - **An earlier leader** can commit nothing.
+//! - **A leader of an older version** deletes nothing, and its adds end a lifetime as puts do.
+
+mod layout;
+
+use std::ops::Bound::{Included, Unbounded};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use calamus_disk::ids::Term;
+use calamus_engine::txn::{Batch, BatchError};
+use calamus_engine::{ReadTxn, TreeKind};
+
+use self::layout::{DUE, Place, ROOT, TIME, deadline_of, encode_time, time_in};
+use crate::layer::{Layer, LayerError, LayerTxn, LedTime};
+
+/// From a millisecond to ten years.
+pub(super) const TTL_MILLIS: RangeInclusive<u64> = 1..=3653 * 86_400_000;
+/// The most time that a change of leader loses.
+const STORE_EVERY: Duration = Duration::from_secs(10);
+/// A transaction that writes these trees anyway stores the time this often.
+const STORE_ALONG_EVERY: Duration = Duration::from_millis(250);
+/// One transaction deletes few keys, so that other writers hardly wait.
+const FEW_KEYS: usize = 48;
+/// If keys are overdue by this much, it deletes many.
+const OVERDUE: Duration = Duration::from_secs(3);
+const MANY_KEYS: usize = 1000;
+/// It stops when it has added this much to its record, which leaves space for one previous value.
+const RECORD_BYTES: usize = 4 << 20;
+
+#[derive(Default)]
+pub(super) struct Expiry {
+    term: Option<Term>,
+    clock: LedTime,
+}
+
+/// Its only request is its chore.
+impl Layer for Expiry {
+    const NAME: &str = "leases.expiry";
+    type Request = ();
+    type Response = ();
+
+    fn run(&mut self, txn: &mut LayerTxn<'_>, (): ()) -> Result<(), LayerError> {
+        txn.frees_space();
+        let now = self.store_time(txn)?;
+        let full = txn.record_bytes_bound() + RECORD_BYTES;
+        let mut last_done = None;
+        for (due_key, place) in due(txn, now)? {
+            if txn.record_bytes_bound() > full {
+                break;
+            }
+            expire(txn, &place)?;
+            last_done = Some(due_key);
+        }
+        if let Some(last) = last_done {
+            txn.delete_range(DUE, Unbounded, Included(&last))?;
+        }
+        Ok(())
+    }
+
+    fn lead(&mut self, term: Term, state: &ReadTxn, reading: Duration) -> Result<(), LayerError> {
+        if self.term != Some(term) {
+            self.clock = LedTime::resume(time_in(state.get(ROOT, TIME)?)?, reading);
+            self.term = Some(term);
+        }
+        Ok(())
+    }
+
+    fn chores(&mut self, state: &ReadTxn, reading: Duration) -> Result<Vec<()>, LayerError> {
+        let now = self.clock.now(reading);
+        let Some(mut cursor) = state.cursor(DUE)? else {
+            return Ok(Vec::new());
+        };
+        if !cursor.first()? {
+            return Ok(Vec::new());
+        }
+        let stored = time_in(state.get(ROOT, TIME)?)?;
+        let must_store = now >= stored + STORE_EVERY
+            || self
+                .clock
+                .is_worth_storing(reading, stored, STORE_ALONG_EVERY);
+        if must_store || deadline_of(cursor.key())? <= now {
+            return Ok(vec![()]);
+        }
+        Ok(Vec::new())
+    }
+}
+
+impl Expiry {
+    /// Returns the led time, and stores it unless that was done lately.
+    fn store_time(&mut self, txn: &mut LayerTxn<'_>) -> Result<Duration, LayerError> {
+        let now = self.clock.now(txn.now());
+        if now >= time_in(txn.get(ROOT, TIME)?)? + STORE_ALONG_EVERY {
+            txn.put(ROOT, TIME, &encode_time(now))?;
+        }
+        Ok(now)
+    }
+
+    /// Gives a lifetime to the version of a key that the transaction writes.
+    pub fn give(
+        &mut self,
+        txn: &mut LayerTxn<'_>,
+        tree: &str,
+        key: &[u8],
+        ttl_millis: u64,
+    ) -> Result<(), LayerError> {
+        let ttl = Duration::from_millis(ttl_millis);
+        let deadline = self.store_time(txn)? + ttl + ttl / 1000;
+        Place::create(txn, tree, key)?.write(txn, deadline)
+    }
+
+    /// `None` if the key has no lifetime.
+    pub fn remaining(
+        &mut self,
+        txn: &LayerTxn<'_>,
+        tree: &str,
+        key: &[u8],
+    ) -> Result<Option<Duration>, LayerError> {
+        let Some(place) = Place::find(txn, tree, key)? else {
+            return Ok(None);
+        };
+        let Some(deadline) = current_deadline(txn, tree, &place)? else {
+            return Ok(None);
+        };
+        let with_extra = deadline.saturating_sub(self.clock.now(txn.now()));
+        Ok(Some(with_extra - with_extra / 1001))
+    }
+}
+
+/// Whether any key has ever had a lifetime.
+pub(super) fn is_in_use(batch: &Batch) -> Result<bool, BatchError> {
+    batch.tree_exists(ROOT)
+}
+
+/// Before a write: passes the key's lifetime on to its next version. Returns whether it has one.
+pub(super) fn keep(txn: &mut LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<bool, LayerError> {
+    let Some(place) = Place::find(txn, tree, key)? else {
+        return Ok(false);
+    };
+    let deadline = current_deadline(txn, tree, &place)?;
+    match deadline {
+        Some(deadline) => place.write(txn, deadline)?,
+        None => place.clear(txn)?,
+    }
+    Ok(deadline.is_some())
+}
+
+pub(super) fn clear(txn: &mut LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<(), LayerError> {
+    match Place::find(txn, tree, key)? {
+        Some(place) => place.clear(txn),
+        None => Ok(()),
+    }
+}
+
+/// Lets the lifetimes follow a tree to its new name, or ends them if it has none.
+pub(super) fn rename(
+    txn: &mut LayerTxn<'_>,
+    tree: &str,
+    new_name: Option<&str>,
+) -> Result<(), LayerError> {
+    let number = layout::unname_tree(txn, tree)?;
+    let Some(new_name) = new_name else {
+        return Ok(());
+    };
+    // A layer or an older leader may have dropped a tree of that name.
+    layout::unname_tree(txn, new_name)?;
+    match number {
+        Some(number) => layout::name_tree(txn, number, new_name),
+        None => Ok(()),
+    }
+}
+
+fn current_deadline(
+    txn: &LayerTxn<'_>,
+    tree: &str,
+    place: &Place,
+) -> Result<Option<Duration>, LayerError> {
+    match place.read(txn)? {
+        Some(stored) if has_version(txn, tree, &place.key, stored.version)? => {
+            Ok(Some(stored.deadline))
+        }
+        _ => Ok(None),
+    }
+}
+
+fn has_version(
+    txn: &LayerTxn<'_>,
+    tree: &str,
+    key: &[u8],
+    version: u64,
+) -> Result<bool, LayerError> {
+    let is_plain = txn
+        .tree_info(tree)?
+        .is_some_and(|info| info.kind == TreeKind::Plain);
+    Ok(is_plain
+        && txn
+            .get(tree, key)?
+            .is_some_and(|entry| entry.version.0 == version))
+}
+
+/// The first entries that are due, each with its key in [`DUE`].
+fn due(txn: &LayerTxn<'_>, now: Duration) -> Result<Vec<(Vec<u8>, Place)>, LayerError> {
+    let mut found = Vec::new();
+    let Some(mut cursor) = txn.cursor(DUE)? else {
+        return Ok(found);
+    };
+    let mut at_entry = cursor.first()?;
+    while at_entry && found.len() < MANY_KEYS {
+        let deadline = deadline_of(cursor.key())?;
+        let has_few = found.len() < FEW_KEYS;
+        let wanted_from = if has_few {
+            deadline
+        } else {
+            deadline + OVERDUE
+        };
+        if now < wanted_from {
+            break;
+        }
+        if !has_few {
+            txn.may_take_long()?;
+        }
+        let place = Place::of_due(cursor.key(), cursor.value().to_vec()?)?;
+        found.push((cursor.key().to_vec(), place));
+        at_entry = cursor.next()?;
+    }
+    Ok(found)
+}
+
+fn expire(txn: &mut LayerTxn<'_>, place: &Place) -> Result<(), LayerError> {
+    if let Some(stored) = place.take(txn)?
+        && let Some(tree) = place.tree(txn)?
+        && has_version(txn, &tree, &place.key, stored.version)?
+    {
+        txn.delete(&tree, &place.key)?;
+    }
+    Ok(())
+}
