@@ -15,8 +15,10 @@ async fn claim(txn: Transaction) -> Result<Option<KeyValue>, TxnError> {
 }
 
 async fn finish(txn: Transaction, job: &KeyValue) -> Result<(), TxnError> {
-    txn.delete("jobs", &job.key);
-    txn.delete("claims", &job.key);
+    if txn.get("jobs", &job.key).await?.as_ref() == Some(job) {
+        txn.delete("jobs", &job.key);
+        txn.delete("claims", &job.key);
+    }
     Ok(())
 }
 

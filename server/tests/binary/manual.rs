@@ -164,6 +164,26 @@ fn the_tutorial_shows_its_whole_program() {
 }
 
 #[test]
+fn the_guide_shows_three_short_programs_that_work() {
+    let page = std::fs::read_to_string(project().join("docs/guide/retrying.md")).unwrap();
+    let temp = tempfile::tempdir().unwrap();
+    let place = Sandbox::new(temp.path());
+    let three_of_four = "allowed: true\n".repeat(3) + "allowed: false\n";
+    for (name, output) in [
+        ("bank_transfer", "paid: true\npaid: false\n"),
+        ("rate_limiter", &three_of_four),
+        ("job_queue", "wash\ndry\n"),
+    ] {
+        let file = project().join(format!("client/examples/{name}.rs"));
+        let source = std::fs::read_to_string(file).unwrap();
+        assert!(page.contains(&source), "{name}");
+        assert!(source.lines().count() < 40, "{name}");
+        let program = tutorial().with_file_name(name);
+        assert_eq!(place.works(program.to_str().unwrap()), output);
+    }
+}
+
+#[test]
 fn the_reference_is_what_the_program_writes() {
     let temp = tempfile::tempdir().unwrap();
     let written = run(&["manual", "--markdown", temp.path().to_str().unwrap()]);

@@ -7,7 +7,6 @@ mod api;
 mod examples {
     pub mod basics;
     pub mod mirror;
-    pub mod transfer;
 }
 mod leases;
 mod previous;
@@ -28,7 +27,6 @@ async fn start() -> Cluster {
 async fn the_examples_run() {
     let cluster = start().await;
     examples::basics::run(cluster.address(0)).await.unwrap();
-    examples::transfer::run(cluster.address(1)).await.unwrap();
     examples::mirror::run(cluster.address(2)).await.unwrap();
     cluster.close(&Ledger::default()).await;
 }

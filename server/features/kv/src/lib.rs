@@ -15,6 +15,7 @@ mod get;
 mod kv;
 mod lease_list;
 mod leases;
+mod metrics;
 mod page;
 mod permitted;
 mod ranges;
@@ -136,6 +137,7 @@ impl Feature for Kv {
         }
         running.serve(SnapshotsServer::new(service.clone()));
         running.serve(LeaseListServer::new(LeaseListService(database.clone())));
+        running.report(metrics::KvReport);
         running.serve(RangesServer::new(service.clone()));
         running.serve(ValuesServer::new(service.clone()));
         running.serve(LeasesServer::new(service).max_encoding_message_size(MAX_MESSAGE_BYTES));
