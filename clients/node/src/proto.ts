@@ -1,0 +1,9 @@
+/** The generated messages and services, under one name. */
+
+export * from "./generated/calamus/v1/auth.js";
+export * from "./generated/calamus/v1/cluster.js";
+export * from "./generated/calamus/v1/kv.js";
+export * from "./generated/calamus/v1/lease.js";
+export * from "./generated/calamus/v1/transactions.js";
+export * from "./generated/calamus/v1/values.js";
+export * from "./generated/calamus/v1/watch.js";

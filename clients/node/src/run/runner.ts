@@ -1,0 +1,117 @@
+/** Runs the attempts of `Client.run`, and commits them in one session that all runs share. */
+
+import { Session } from "../api/session.js";
+import { CLEAN_UP_MS } from "../api/writes.js";
+import type { Cluster } from "../discovery/cluster.js";
+import {
+  type CalamusError,
+  Failure,
+  hasReason,
+  ignore,
+  NotCommittedError,
+} from "../model/errors.js";
+import { extension, type Operation } from "../model/op.js";
+import type { CallOptions } from "../model/options.js";
+import { now, sleep, within } from "../model/time.js";
+import { Snapshot } from "./snapshot.js";
+import { Transaction } from "./transaction.js";
+
+const SESSION_TTL_MS = 60_000;
+/** A session that was unused for this long is replaced, so that it cannot expire during a commit. */
+const SESSION_IDLE_MS = 30_000;
+const LONGEST_PAUSE_MS = 100;
+
+type Body<T> = (txn: Transaction) => T | PromiseLike<T>;
+
+/** An attempt that has changed nothing, and may be repeated. */
+class Again {
+  constructor(readonly error: CalamusError) {}
+}
+
+export class Runner {
+  #session?: Session;
+  #opening?: Promise<Session>;
+  #usedAt = 0;
+
+  constructor(private readonly cluster: Cluster) {}
+
+  async run<T>(body: Body<T>, options: CallOptions): Promise<T> {
+    const { end, signal } = this.cluster.limit(options);
+    for (let attempts = 1; ; attempts++) {
+      if (signal?.aborted) throw Failure.aborted(signal).to(NotCommittedError);
+      const result = await this.#attempt(body, signal);
+      if (!(result instanceof Again)) return result;
+      const pauseMs = Math.random() * Math.min(2 ** attempts, LONGEST_PAUSE_MS);
+      if (now() + pauseMs >= end) throw result.error;
+      await sleep(pauseMs, signal);
+    }
+  }
+
+  async close(): Promise<void> {
+    const session = this.#session;
+    this.#session = undefined;
+    await session?.close({ timeoutMs: CLEAN_UP_MS }).catch(ignore);
+  }
+
+  async #attempt<T>(body: Body<T>, signal?: AbortSignal): Promise<T | Again> {
+    const snapshot = new Snapshot(this.cluster, signal);
+    const writes: Operation[] = [];
+    let value: T;
+    try {
+      value = await body(new Transaction(snapshot, writes));
+      // The body may have swallowed the error of a read.
+      if (snapshot.failure) throw snapshot.failure.to(NotCommittedError);
+    } catch (error) {
+      if (!snapshot.failure?.retryable) throw error;
+      this.cluster.nodes.noteFailure(snapshot.failure);
+      return new Again(snapshot.failure.to(NotCommittedError));
+    } finally {
+      snapshot.end();
+    }
+    if (writes.length === 0) return value;
+
+    const checks = snapshot.checks.map((check) => extension({ $case: "unchanged", value: check }));
+    const again = await this.#commit([...checks, ...writes], signal);
+    return again ?? value;
+  }
+
+  async #commit(operations: Operation[], signal?: AbortSignal): Promise<Again | undefined> {
+    const session = await this.#currentSession(signal);
+    const pending = await session.begin(operations, { signal });
+    try {
+      await pending.run({ signal });
+      this.#usedAt = now();
+      return undefined;
+    } catch (error) {
+      if (error instanceof NotCommittedError && error.reason === "conflict")
+        return new Again(error);
+      if (!hasReason(error, "no_such_session")) throw error;
+      if (this.#session === session) this.#session = undefined;
+      if (!pending.hasOneCopy) throw error;
+      // The only copy found no session, so nothing ran.
+      const message = "the client's session had ended before the commit; run the transaction again";
+      return new Again(new Failure("no_such_session", message).to(NotCommittedError));
+    } finally {
+      session.answered(pending.sequence);
+    }
+  }
+
+  async #currentSession(signal?: AbortSignal): Promise<Session> {
+    if (this.#session && now() < this.#usedAt + SESSION_IDLE_MS) return this.#session;
+    this.#opening ??= this.#replaceSession().finally(() => {
+      this.#opening = undefined;
+    });
+    try {
+      return await within(this.#opening, { end: Infinity, signal });
+    } catch (caught) {
+      throw Failure.from(caught).to(NotCommittedError);
+    }
+  }
+
+  /** The old session is left to expire, because a slow commit may still need it. */
+  async #replaceSession(): Promise<Session> {
+    this.#session = await Session.open(this.cluster, { ttlMs: SESSION_TTL_MS });
+    this.#usedAt = now();
+    return this.#session;
+  }
+}

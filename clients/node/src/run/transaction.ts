@@ -1,0 +1,149 @@
+import { type Bytes, keyIn, toBytes, toInt64, toWhole, treeName } from "../model/bytes.js";
+import { ignore, NotCommittedError } from "../model/errors.js";
+import {
+  type AddOptions,
+  extension,
+  type Operation,
+  op,
+  PAGE_ITEMS,
+  type PageOptions,
+  type PutOptions,
+} from "../model/op.js";
+import { type KeyRange, toRange } from "../model/range.js";
+import { type Entry, integerOf } from "../model/results.js";
+import type * as pb from "../proto.js";
+import { entryOf, Overlay, type Row } from "./overlay.js";
+import type { Snapshot } from "./snapshot.js";
+
+/**
+ * One attempt of `Client.run`, on plain trees. A missing tree is empty.
+ *
+ * A read sees one snapshot, and the writes that were made before the read was called. Reads throw
+ * `NotCommittedError`: let it pass, and `run` decides whether to try again.
+ */
+export class Transaction {
+  readonly #snapshot: Snapshot;
+  readonly #writes: Operation[];
+  readonly #overlays = new Map<string, Overlay>();
+
+  constructor(snapshot: Snapshot, writes: Operation[]) {
+    this.#snapshot = snapshot;
+    this.#writes = writes;
+  }
+
+  /** Reads a key. Returns undefined if it is missing. */
+  get(tree: string, key: Bytes): Promise<Entry | undefined> {
+    return handled(this.#get(tree, key));
+  }
+
+  /** Reads an integer. A missing key counts as 0, and another value throws `not_an_integer`. */
+  getInt(tree: string, key: Bytes): Promise<bigint> {
+    return handled(this.#get(tree, key).then((entry) => integerOf(entry, NotCommittedError)));
+  }
+
+  /** Reads a range. Any change to the part that was read conflicts, also a new key. */
+  scan(tree: string, range: KeyRange = {}, options: PageOptions = {}): Promise<Entry[]> {
+    return handled(this.#scan(tree, range, options));
+  }
+
+  /** Counts the keys of a range. Only an insert or a delete conflicts. */
+  count(tree: string, range: KeyRange = {}): Promise<number> {
+    return handled(this.#count(tree, range));
+  }
+
+  /** Writes a value at the commit. */
+  put(tree: string, key: Bytes, value: Bytes, options: PutOptions = {}): void {
+    const overlay = this.#overlay(tree);
+    this.#writes.push(op.put(tree, key, value, options));
+    overlay.set(toBytes(key), toBytes(value));
+  }
+
+  /** Adds to an integer at the commit. Unless the key is read, that conflicts with nothing. */
+  add(tree: string, key: Bytes, amount: bigint | number, options: AddOptions = {}): void {
+    const overlay = this.#overlay(tree);
+    this.#writes.push(op.add(tree, key, amount, options));
+    overlay.add(toBytes(key), toInt64(amount));
+  }
+
+  /** Deletes a key at the commit, if it exists. */
+  delete(tree: string, key: Bytes): void {
+    const value = keyIn(tree, key);
+    this.#overlay(tree).set(value.key, "deleted");
+    this.#writes.push(extension({ $case: "discard", value }));
+  }
+
+  /** Deletes a range at the commit. */
+  deleteRange(tree: string, range: KeyRange): void {
+    const value = { tree, range: toRange(range) };
+    this.#overlay(tree).clear(value.range);
+    this.#writes.push(extension({ $case: "discardRange", value }));
+  }
+
+  #overlay(tree: string): Overlay {
+    this.#snapshot.checkOpen();
+    const overlay = this.#overlays.get(treeName(tree)) ?? new Overlay();
+    this.#overlays.set(tree, overlay);
+    return overlay;
+  }
+
+  async #get(tree: string, key: Bytes): Promise<Entry | undefined> {
+    const own = this.#overlay(tree).get(toBytes(key));
+    if (own.base !== "stored") return entryOf({ own });
+    const keys = { $case: "key", value: own.key } as const;
+    const request = { tree, keys, limit: 0, reverse: false, keysOnly: false };
+    const { entries } = await this.#snapshot.read(request);
+    return entryOf({ own, stored: entries[0] });
+  }
+
+  async #scan(tree: string, range: KeyRange, options: PageOptions): Promise<Entry[]> {
+    const entries: Entry[] = [];
+    for await (const rows of this.#pages(tree, range, options)) {
+      for (const row of rows) {
+        const entry = entryOf(row);
+        if (entry) entries.push(entry);
+      }
+    }
+    return entries;
+  }
+
+  async #count(tree: string, range: KeyRange): Promise<number> {
+    let count = 0;
+    for await (const rows of this.#pages(tree, range, { keysOnly: true })) count += rows.length;
+    return count;
+  }
+
+  async *#pages(
+    tree: string,
+    range: KeyRange,
+    options: PageOptions & { keysOnly?: boolean },
+  ): AsyncGenerator<Row[]> {
+    const reverse = Boolean(options.reverse);
+    const keysOnly = Boolean(options.keysOnly);
+    let rest: pb.Range | undefined = toRange(range);
+    const overlay = this.#overlay(tree).copy(rest);
+    let wanted = toWhole("limit", options.limit ?? Infinity);
+    // Pages grow while own deletes hide their entries, so that each of those costs no round trip.
+    let hidden = 0;
+    while (rest && wanted > 0) {
+      const keys: pb.SnapshotRequest["keys"] = { $case: "range", value: rest };
+      const limit = Math.min(Math.max(wanted, hidden), PAGE_ITEMS);
+      const page = await this.#snapshot.read({ tree, keys, limit, reverse, keysOnly });
+      const covered = page.check.keys?.$case === "range" ? page.check.keys.value : rest;
+      const rows = overlay.merge(covered, page.entries);
+      if (reverse) rows.reverse();
+      yield rows.slice(0, wanted);
+      wanted -= rows.length;
+      hidden += Math.max(page.entries.length - rows.length, 0);
+      rest = page.rest;
+    }
+  }
+}
+
+/**
+ * A failover fails all running reads, and the body may await only the first of them. The others
+ * must not end the process as unhandled rejections.
+ */
+function handled<T>(read: Promise<T>): Promise<T> {
+  read.catch(ignore);
+  return read;
+}
