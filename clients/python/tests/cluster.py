@@ -6,6 +6,7 @@ import os
 import select
 import signal
 import subprocess
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -28,8 +29,8 @@ class Cluster:
     def endpoints(self) -> str:
         return ",".join(self.addresses.values())
 
-    def start(self) -> None:
-        dev = self._spawn("dev", "--dir", str(self.folder), "--first-port", "0", "--json", *self._flags)
+    def start(self, *flags: str) -> None:
+        dev = self._spawn("dev", "--dir", str(self.folder), "--first-port", "0", "--json", *self._flags, *flags)
         assert dev.stdout
         for line in dev.stdout:
             if (event := json.loads(line))["event"] == "started":
@@ -39,8 +40,24 @@ class Cluster:
         raise AssertionError("calamus dev ended before its nodes were ready")
 
     def cli(self, *arguments: str, **variables: str) -> str:
-        command = [self.binary, *arguments, "--endpoints", self.endpoints, *self._credentials]
+        return self.command(*arguments, "--endpoints", self.endpoints, **variables)
+
+    def command(self, *arguments: str, **variables: str) -> str:
+        command = [self.binary, *arguments, *self._credentials]
         return subprocess.check_output(command, env=self._env | variables, text=True, timeout=90)
+
+    def add_standby(self) -> str:
+        """Starts s1, and returns its address once the cluster has registered it."""
+        place = ["--dir", str(self.folder / "s1"), "--name", "s1", "--listen", "127.0.0.1:0"]
+        self._pids["s1"] = self._spawn("serve", *place, "--replica-of", self.endpoints, "--standby").pid
+        deadline = time.monotonic() + 60
+        while time.monotonic() < deadline:
+            if standbys := json.loads(self.cli("replica", "status", "--json"))["standbys"]:
+                return str(standbys[0]["address"])
+        raise AssertionError("the stand-by has not registered")
+
+    def send(self, name: str, how: signal.Signals) -> None:
+        os.kill(self._pids[name], how)
 
     def leader(self) -> str:
         self.cli("cluster", "wait", "--leader")

@@ -7,12 +7,13 @@ from typing import Any, NoReturn, TypeAlias
 import grpc
 
 from calamus_client.v1.cluster_pb2 import StatusResponse
-from calamus_client.v1.kv_pb2 import ErrorDetail
+from calamus_client.v1.kv_pb2 import ErrorDetail, TxnStreamResponse
 from calamus_client.v1.watch_pb2 import WatchResponse
 
 # Gets a function that passes the request to the node, and returns the answer for the client.
 Step: TypeAlias = Callable[[Callable[[], bytes]], bytes]
 Edit: TypeAlias = Callable[[Iterator[WatchResponse]], Iterator[WatchResponse]]
+StreamEdit: TypeAlias = Callable[[Iterator[TxnStreamResponse]], Iterator[TxnStreamResponse]]
 LIMITS = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
 
 
@@ -39,10 +40,12 @@ def refuse(detail: ErrorDetail | bytes) -> Step:
 
 class Relay(grpc.GenericRpcHandler):
     def __init__(self, node: str) -> None:
-        # What happens to the next transactions, statuses and watches. Later ones pass unchanged.
+        # What happens to the next transactions, statuses, watches and shared streams. Later ones pass unchanged.
         self.txns: list[Step] = []
         self.statuses: list[Step] = []
         self.watches: list[Edit] = []
+        self.streams: list[StreamEdit] = []
+        self.has_streams = True
         self.calls: list[str] = []
         self._node: Any = grpc.insecure_channel(node, LIMITS)
         self._threads = ThreadPoolExecutor(8)
@@ -55,7 +58,7 @@ class Relay(grpc.GenericRpcHandler):
         self._node.close()
         self._threads.shutdown()
 
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any]":
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
         path = handler_call_details.method
         name = path.rpartition("/")[2]
         self.calls.append(name)
@@ -88,6 +91,15 @@ class Relay(grpc.GenericRpcHandler):
             for message in self.watches.pop(0)(call) if self.watches else call:
                 yield message.SerializeToString()
 
+        def stream(requests: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+            call = self._node.stream_stream(path, None, TxnStreamResponse.FromString)(requests)
+            context.add_callback(call.cancel)
+            context.send_initial_metadata(())
+            for message in self.streams.pop(0)(call) if self.streams else call:
+                yield message.SerializeToString()
+
+        if name == "TxnStream":
+            return grpc.stream_stream_rpc_method_handler(stream) if self.has_streams else None
         if name == "Watch":
             return grpc.unary_stream_rpc_method_handler(watch)
         return grpc.unary_unary_rpc_method_handler(unary)

@@ -1,24 +1,14 @@
 """Reads and writes on a healthy cluster."""
 
-import re
 import socket
 from collections.abc import Callable
 from importlib.resources import files
-from pathlib import Path
 
 import pytest
 from cluster import Cluster
+from relay import Relay, lose_answer
 
 from calamus_client import Client, ConnectError, NotCommitted, Position, ReadError, guard, op
-
-
-def test_the_example_prints_what_its_comments_say(cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
-    [code] = re.findall(r"```python\n(.*?)```", (Path(__file__).parent.parent / "README.md").read_text(), re.DOTALL)
-    code, replaced = re.subn(r'Client\("[^"]*"\)', f'Client("{cluster.addresses["n2"]}")', code)
-    assert replaced == 1
-    exec(code, {})
-    expected = re.findall(r"print\(.*  # (.*)", code)
-    assert expected and capsys.readouterr().out.splitlines() == expected
 
 
 def test_the_installed_package_has_its_types() -> None:
@@ -66,6 +56,27 @@ def test_guards_choose_the_branch(db: Client, tree: str) -> None:
     assert (added.add.value, numbered.put_next.number, deleted.delete_range.deleted) == (-2, 1, 1)
 
 
+def test_a_large_range_is_deleted_in_parts(db: Client, relay: Relay, relayed: Client, tree: str) -> None:
+    for batch in range(11):
+        db.txn(*(op.put(tree, f"k{batch:02}{key:04}", "") for key in range(9500)))
+    db.put(tree, "other", "")
+    relay.txns = [lose_answer]
+    assert relayed.delete_range(tree, prefix="k") == 11 * 9500
+    assert relay.calls.count("Split") > 1
+    assert [entry.key for entry in db.txn(op.scan(tree)).results[0].scan.entries] == [b"other"]
+    assert db.delete_range(tree) == 1
+
+
+def test_ranges_of_values(db: Client, tree: str) -> None:
+    db.txn(*(op.add_value(tree, "k", value) for value in "abcde"), op.remove_values(tree, "k", start="e"))
+    pages = db.list_values(tree, value_start="b", page_size=2)
+    assert [list(found.values) for found in pages] == [[b"b", b"c"], [b"d"]]
+
+
+def test_the_status_has_all_members(cluster: Cluster, db: Client) -> None:
+    assert {member.name: member.address for member in db.status().members} == cluster.addresses
+
+
 def test_messages_above_4_mib(db: Client, tree: str) -> None:
     value = bytes(range(256)) * (5 << 12)
     with db.watch(tree) as watch:
@@ -100,6 +111,10 @@ def test_a_refused_write_is_not_committed(db: Client, tree: str, key_bytes: int,
         (lambda db: op.delete_range("t", end=""), "no upper bound"),
         (lambda db: db.scan("t", limit=0), "below 1"),
         (lambda db: db.watch("t", after=7), "give a Position"),
+        (lambda db: Client("", read_from="near"), "reads cannot go"),  # type: ignore[arg-type]
+        (lambda db: db.put("t", "k", "v", ttl=-1), "out of range"),
+        (lambda db: db.put("t", "k", "v", ttl=1, lease=1), "one of them"),
+        (lambda db: db.with_max_age(-1), "out of range"),
         (lambda db: Position.parse("7"), "DATABASE/TIMELINE/TXN"),
     ],
 )

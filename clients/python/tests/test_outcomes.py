@@ -3,13 +3,13 @@
 import copy
 import time
 from collections.abc import Callable
-from contextlib import closing
 
 import grpc
 import pytest
 from relay import Refusal, Relay, Step, lose_answer, lose_request, refuse
 
 from calamus_client import Client, NotCommitted, OutcomeUnknown, guard, op
+from calamus_client._io.threads import Threads, finish
 from calamus_client._nodes import GRACE_SECONDS, Nodes
 from calamus_client.v1.kv_pb2 import ErrorDetail
 
@@ -136,8 +136,11 @@ def test_a_search_waits_for_a_distant_node_if_the_near_one_has_failed(
         return forward()
 
     other_relay.statuses = [from_afar]
-    with closing(Nodes([relay.address, other_relay.address], None, None)) as nodes:
-        assert nodes.pick([relay.address], time.monotonic() + 60) == other_relay.address
+    nodes = Nodes(Threads(), [relay.address, other_relay.address], None, None)
+    try:
+        assert finish(nodes.pick([relay.address], time.monotonic() + 60)) == other_relay.address
+    finally:
+        finish(nodes.close())
 
 
 def test_a_session_that_the_cluster_has_dropped_runs_nothing(db: Client, tree: str) -> None:

@@ -1,5 +1,6 @@
 """TLS, certificates and passwords."""
 
+import asyncio
 import shutil
 import socket
 import subprocess
@@ -8,8 +9,9 @@ from pathlib import Path
 
 import pytest
 from cluster import Cluster, running
+from looped import looped
 
-from calamus_client import Client, ConnectError, NotCommitted, op
+from calamus_client import Client, ConnectError, NotCommitted, aio, op
 
 
 @pytest.fixture(scope="module")
@@ -51,6 +53,18 @@ def test_a_rejected_token_is_replaced(secure: Cluster) -> None:
         # Setting a password ends the user's tokens, even if it is the same.
         secure.cli("user", "change", "ann", "--set-password", CALAMUS_NEW_PASSWORD=password(secure))
         assert db.put("greetings", "k", "v").position
+
+
+@looped
+async def test_a_shared_stream_gets_a_new_token(secure: Cluster) -> None:
+    async with aio.Client(secure.endpoints, certs=secure.certs, user="ann", password=password(secure)) as db:
+        for _ in range(2):
+            await asyncio.gather(*(db.put("greetings", "k", "v") for _ in range(100)))
+            secure.cli("user", "change", "ann", "--set-password", CALAMUS_NEW_PASSWORD=password(secure))
+        assert await db.run(lambda txn: txn.get("greetings", "k"))
+        assert (await db.who_am_i()).name == "ann"
+    with pytest.raises(ConnectError, match="not_signed_in"):
+        await aio.Client(secure.endpoints, certs=secure.certs).connect()
 
 
 def test_refusals_name_their_reason(secure: Cluster, tmp_path: Path) -> None:

@@ -37,6 +37,17 @@ def test_a_watch_continues_a_scan_and_a_stored_position(db: Client, tree: str) -
         assert [(change.kind, change.value) for change in next(watch).changes] == [("tree_created", b""), ("put", b"")]
 
 
+def test_previous_values(db: Client, tree: str) -> None:
+    position = db.txn(op.keep_previous(tree), op.put(tree, "k", "1")).position
+    assert position
+    db.txn(op.put(tree, "k", "2"), op.put(tree, "new", "3"))
+    db.delete(tree, "k")
+    with db.watch(tree, after=position, previous=True) as watch:
+        changes = [*next(watch).changes, *next(watch).changes]
+    seen = [(change.key, change.previous and change.previous.value, change.value) for change in changes]
+    assert seen == [(b"k", b"1", b"2"), (b"new", b"", b"3"), (b"k", b"2", b"")]
+
+
 def test_progress_moves_the_position(db: Client, tree: str) -> None:
     with db.watch(tree, heartbeat=0.05) as watch:
         elsewhere = db.put(f"{tree}.other", "k", "v").position

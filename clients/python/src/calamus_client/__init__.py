@@ -1,12 +1,27 @@
-"""The client of Calamus, a replicated transactional key/value database."""
+"""The client of Calamus, a replicated transactional key/value database. `calamus_client.aio` is for asyncio."""
 
-from . import guard, op
-from ._client import Client, Scan
-from ._errors import CalamusError, ConnectError, NotCommitted, OutcomeUnknown, PositionLost, ReadError
-from ._session import Session
-from ._types import Committed, Position
-from ._watch import Change, Watch, WatchedTxn
-from .v1.kv_pb2 import Entry
+from . import aio, guard, op
+from ._blocking import (
+    Client,
+    Election,
+    Leadership,
+    Lease,
+    Lock,
+    Observer,
+    Scan,
+    Session,
+    Transaction,
+    Values,
+    Watch,
+    transactional,
+)
+from ._election import Leader
+from ._errors import CalamusError, ConnectError, LockTimeout, NotCommitted, OutcomeUnknown, PositionLost, ReadError
+from ._lease import LeaseInfo
+from ._lock import Contender
+from ._types import Committed, Lifetime, Position
+from ._watch import Change, WatchedTxn
+from .v1.kv_pb2 import Entry, KeyValues
 
 __all__ = [
     "CalamusError",
@@ -14,16 +29,31 @@ __all__ = [
     "Client",
     "Committed",
     "ConnectError",
+    "Contender",
+    "Election",
     "Entry",
+    "KeyValues",
+    "Leader",
+    "Leadership",
+    "Lease",
+    "LeaseInfo",
+    "Lifetime",
+    "Lock",
+    "LockTimeout",
     "NotCommitted",
+    "Observer",
     "OutcomeUnknown",
     "Position",
     "PositionLost",
     "ReadError",
     "Scan",
     "Session",
+    "Transaction",
+    "Values",
     "Watch",
     "WatchedTxn",
+    "aio",
     "guard",
     "op",
+    "transactional",
 ]

@@ -17,10 +17,16 @@ class CalamusError(Exception):
         super().__init__(message)
         self.reason = reason
         self.node = node
+        # Whether the call only ran out of time for its retries.
+        self._is_temporary = False
 
 
 class NotCommitted(CalamusError):
     """The write changed nothing and never will. It is safe to send it again."""
+
+
+class LockTimeout(NotCommitted):
+    """Another client held the lock for the whole timeout. This one has left the queue."""
 
 
 class OutcomeUnknown(CalamusError):
@@ -59,16 +65,30 @@ class Failure(Exception):
 
     def to(self, kind: type[E], advice: str = "") -> E:
         source = f"{self.reason}, from {self.node}" if self.node else self.reason
-        return kind(f"{self.message}{advice and '; '}{advice} [{source}]", self.reason, self.node)
+        error = kind(f"{self.message}{advice and '; '}{advice} [{source}]", self.reason, self.node)
+        error._is_temporary = self.retryable
+        return error
+
+
+def closed() -> Failure:
+    return Failure("closed", "the client is closed; create a new one", retryable=False)
+
+
+def cancelled(node: str) -> Failure:
+    return Failure("connection_lost", f"the call to {node} was cancelled", node, sent=True, unknown=True)
+
+
+def from_detail(detail: ErrorDetail, node: str) -> Failure:
+    # An outcome class of a later version counts as unknown.
+    unknown = detail.outcome != ErrorDetail.NOT_COMMITTED
+    mendable = detail.reason in ("other_cluster", "bad_token")
+    retryable = detail.retryable or mendable or (unknown and detail.reason not in GONE)
+    return Failure(detail.reason, detail.message, node, retryable, sent=True, unknown=unknown)
 
 
 def classify(error: grpc.RpcError, node: str) -> Failure:
     if (detail := _detail(error)) is not None:
-        # An outcome class of a later version counts as unknown.
-        unknown = detail.outcome != ErrorDetail.NOT_COMMITTED
-        mendable = detail.reason in ("other_cluster", "bad_token")
-        retryable = detail.retryable or mendable or (unknown and detail.reason not in GONE)
-        return Failure(detail.reason, detail.message, node, retryable, sent=True, unknown=unknown)
+        return from_detail(detail, node)
     code, text = error.code(), error.details() or ""
     if code == grpc.StatusCode.UNIMPLEMENTED:
         message = f"{node} does not know this call; check that it is a Calamus node of this version"

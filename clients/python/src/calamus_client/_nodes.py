@@ -1,25 +1,26 @@
 """The connections to one cluster: signing in, finding the leader, and single attempts."""
 
-import queue
+import itertools
 import threading
 import time
-import weakref
-from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Generic, TypeVar
+from typing import Generic, Literal, TypeAlias
 
 import grpc
 from google.protobuf.message import Message
 
-from ._errors import Failure, classify
+from ._errors import Failure, closed
+from ._io import Call, Holding, Inbox, Link, M, Metadata, Runtime, Stream, left
 from ._lookout import LOOK_AFTER_SECONDS, QUESTION_SECONDS, QUICK_ROUND_SECONDS, Lookout
 from .v1.auth_pb2 import SignInRequest, SignInResponse
 from .v1.cluster_pb2 import ROLE_LEADER, NodeStatus, StatusRequest, StatusResponse
 
-M = TypeVar("M", bound=Message)
+ReadFrom: TypeAlias = Literal["leader", "endpoints", "spread"]
 
-MAX_MESSAGE_BYTES = 17 << 20
+# A forced promotion of a stand-by begins a new era.
+TERMS_PER_ERA = 1_000_000_000
 # The time limit of a status or a sign-in.
 PROBE_SECONDS = 3.0
 # How long a search waits for the leader once another node has answered.
@@ -32,24 +33,8 @@ ALIVE_SECONDS = 1.0
 STATUS_SECONDS = 0.5
 # How often a stream that waits for a message that is not due yet checks for news of an election.
 IDLE_CHECK_SECONDS = 0.1
-
-OPTIONS = [
-    ("grpc.max_receive_message_length", MAX_MESSAGE_BYTES),
-    # Only this package knows what is safe to send again.
-    ("grpc.enable_retries", 0),
-    ("grpc.service_config_disable_resolution", 1),
-    ("grpc.enable_http_proxy", 0),
-    # A new client must not inherit the reconnect delay of another.
-    ("grpc.use_local_subchannel_pool", 1),
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 500),
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.http2.max_pings_without_data", 0),
-]
-
-
-def left(end: float) -> float:
-    return max(end - time.monotonic(), 0.0)
+# How often all slow calls together check for such news. Thousands of them must leave time for their answers.
+CHECKS_PER_SECOND = 5000
 
 
 @dataclass
@@ -64,94 +49,112 @@ class Callee:
         message = f"{self.node} has not answered, and another node leads now"
         return Failure("leader_lost", message, self.node, sent=True, unknown=True)
 
-
-class Stream(Generic[M]):
-    """A response stream that can be read with a time limit, which grpcio lacks."""
-
-    def __init__(self, callee: Callee, call: "grpc._CallIterator[M]") -> None:
-        node = callee.node
-        messages: queue.SimpleQueue[M | Failure | None] = queue.SimpleQueue()
-        # The thread reads one message ahead, so a slow reader holds the node back.
-        room = threading.Semaphore(0)
-
-        def pump() -> None:
-            try:
-                for message in call:
-                    messages.put(message)
-                    room.acquire()
-                messages.put(None)
-            except grpc.RpcError as error:
-                messages.put(classify(error, node))
-
-        def stop() -> None:
-            call.cancel()
-            room.release()
-
-        self.node, self.callee, self._messages, self._room = node, callee, messages, room
-        # `pump` and `stop` do not refer to the stream, so dropping it ends the call.
-        self.close = weakref.finalize(self, stop)
-        threading.Thread(target=pump, name="calamus-stream", daemon=True).start()
-
-    def read(self, seconds: float) -> M | None:
-        """Returns None at the end. Raises `queue.Empty` if nothing arrives in time."""
-        message = self._messages.get(timeout=seconds)
-        self._room.release()
-        if isinstance(message, Failure):
-            raise message
-        return message
-
     def silent(self, seconds: float) -> Failure:
         return Failure("timeout", f"{self.node} sent nothing for {seconds:.1f} s", self.node, sent=True, unknown=True)
+
+
+@dataclass
+class NodeStream(Callee, Generic[M]):
+    messages: Stream[M]
+
+    def close(self) -> None:
+        self.messages.close()
 
 
 class Nodes:
     """Every method raises `Failure`, and may be called from any thread."""
 
-    def __init__(self, seeds: list[str], tls: grpc.ChannelCredentials | None, account: SignInRequest | None) -> None:
+    def __init__(
+        self,
+        io: Runtime,
+        seeds: list[str],
+        tls: grpc.ChannelCredentials | None,
+        account: SignInRequest | None,
+        read_from: ReadFrom = "leader",
+    ) -> None:
+        self.io = io
+        # The highest txn id that this client has committed.
+        self.own_txn = 0
+        # What to call when the client closes.
+        self.on_close: set[Callable[[], None]] = set()
         self._seeds, self._tls, self._account = seeds, tls, account
+        self._read_from, self._turns = read_from, itertools.count()
         self._members: list[str] = []
+        self._standbys: list[str] = []
+        self._era = 0
         self._cluster_id = ""
         self._lookout = Lookout()
         # For each node, the time until which its last answer counts as a sign of life.
         self._alive: dict[str, float] = {}
-        self._channels: dict[str, grpc.Channel] = {}
+        # For each node that has failed, the time until which reads prefer others.
+        self._suspects: dict[str, float] = {}
+        self._slow_calls: set[object] = set()
+        self._links: dict[str, Link] = {}
         self._closed = False
         self._lock = threading.Lock()
         # Each of these is a value and the time until which it is used.
         self._choice = self._token = ("", 0.0)
-        self._searching, self._signing_in = threading.Lock(), threading.Lock()
+        self._searching, self._checking, self._signing_in = io.mutex(), io.mutex(), io.mutex()
 
-    def close(self) -> None:
+    async def close(self) -> None:
         with self._lock:
             self._closed = True
-        for channel in self._channels.values():
-            channel.close()
+        for callback in self.on_close.copy():
+            callback()
+        for link in self._links.values():
+            await link.close()
+        await self.io.close()
 
     def addresses(self) -> list[str]:
-        return list(dict.fromkeys(self._members + self._seeds))
+        return list(dict.fromkeys(self._members + self._seeds + self._standbys))
 
-    def call(self, node: str, method: str, request: Message, response: type[M], end: float) -> M:
+    def note_own_txn(self, txn_id: int) -> None:
+        with self._lock:
+            self.own_txn = max(self.own_txn, txn_id)
+
+    async def call(
+        self, node: str, method: str, request: Message, response: type[M], end: float, hints: Metadata = ()
+    ) -> M:
         """Stops waiting, with an unknown outcome, once the cluster has gone on without the node."""
-        callee, metadata = Callee(node, self._lookout.term), self._metadata(end)
-        with self._attempt(node) as channel:
-            call = _unary(channel, method, response).future(request, timeout=left(end), metadata=metadata)
-            try:
-                if not self._ends(call, callee):
-                    raise callee.left_behind()
-                answer = call.result()
-            finally:
-                call.cancel()
-        self._note_answer(node)
-        return answer
+        callee = Callee(node, self._lookout.term)
+        metadata = await self._metadata(end)
+        call = self._link(node).call(method, request, response, end, metadata + hints)
+        try:
+            return await self._answer(call, callee, end)
+        finally:
+            call.cancel()
 
-    def stream(self, node: str, method: str, request: Message, response: type[M], end: float) -> Stream[M]:
-        """`end` limits only the sign-in."""
-        callee, metadata = Callee(node, self._lookout.term), self._metadata(end)
-        with self._attempt(node) as channel:
-            call = channel.unary_stream(f"/calamus.v1.{method}", _encode, response.FromString)
-            return Stream(callee, call(request, metadata=metadata))
+    async def stream(
+        self,
+        node: str,
+        method: str,
+        request: Message,
+        response: type[M],
+        end: float,
+        hints: Metadata = (),
+        duplex: bool = False,
+    ) -> tuple[NodeStream[M], M]:
+        """Opens a stream, and waits until `end` for its first message."""
+        metadata = await self._metadata(end)
+        messages = self._link(node).stream(method, request, response, metadata + hints, duplex)
+        stream = NodeStream(node, self._lookout.term, messages)
+        try:
+            return stream, await self.expect(stream, left(end))
+        except BaseException:
+            stream.close()
+            raise
 
-    def read(self, stream: Stream[M], seconds: float, due: float) -> M | None:
+    async def expect(self, stream: NodeStream[M], seconds: float) -> M:
+        """Reads a message that is due now."""
+        try:
+            message = await self.read(stream, seconds, due=time.monotonic())
+        except TimeoutError:
+            raise stream.silent(seconds) from None
+        if message is None:
+            raise Failure("connection_lost", f"{stream.node} ended the stream without an answer", stream.node)
+        return message
+
+    async def read(self, stream: NodeStream[M], seconds: float, due: float) -> M | None:
         """As `Stream.read`, but fails once the cluster has gone on without the node.
 
         `due` is the time by which the node should send something. Until then, the client asks no other node.
@@ -160,13 +163,13 @@ class Nodes:
         while True:
             patience = min(max(left(ask_from), QUICK_ROUND_SECONDS), IDLE_CHECK_SECONDS)
             try:
-                return stream.read(min(patience, left(end)))
-            except queue.Empty:
+                return await stream.messages.read(min(patience, left(end)))
+            except TimeoutError:
                 if not left(ask_from):
                     self.ask_all_if_due()
-                if self._has_gone_on_without(stream.callee):
+                if self._has_gone_on_without(stream):
                     stream.close()
-                    raise stream.callee.left_behind() from None
+                    raise stream.left_behind() from None
                 if not left(end):
                     raise
 
@@ -182,44 +185,99 @@ class Nodes:
         """Makes the next attempt search again, and sign in again if the token was rejected."""
         if failure.reason == "bad_token":
             self._token = ("", 0.0)
-        elif failure.node == self._choice[0]:
+            return
+        self._suspects[failure.node] = time.monotonic() + FRESH_SECONDS
+        if failure.node == self._choice[0]:
             self._choice = (failure.node, 0.0)
 
-    def pick(self, avoid: Collection[str], end: float) -> str:
+    async def pick(self, avoid: Collection[str], end: float) -> str:
         """The leader, or else any node that answers. One of `avoid` only if no other answers."""
         if not (node := _fresh(self._choice)) or node in avoid:
-            with _holding(self._searching, end):
+            async with Holding(self._searching, end):
                 if not (node := _fresh(self._choice)) or node in avoid:
-                    node = self._search(avoid, end)
+                    node = await self._search(avoid, end)
                     self._choice = (node, time.monotonic() + FRESH_SECONDS)
         return node
 
-    def pick_alive(self, avoid: Collection[str], end: float) -> str:
+    async def pick_alive(self, avoid: Collection[str], end: float) -> str:
         """As `pick`, but the node has just answered. A write that is sent to a frozen node has an unknown outcome."""
-        node = self.pick(avoid, end)
-        if left(self._alive.get(node, 0.0)) or self._answers(node, end):
+        node = await self.pick(avoid, end)
+        if left(self._alive.get(node, 0.0)):
             return node
-        self._choice = (node, 0.0)
-        return self.pick(avoid, end)
+        # Concurrent writes share one question.
+        async with Holding(self._checking, end):
+            node = await self.pick(avoid, end)
+            if left(self._alive.get(node, 0.0)) or await self._answers(node, end):
+                return node
+            self._choice = (node, 0.0)
+            return await self.pick(avoid, end)
+
+    async def pick_reader(self, avoid: Collection[str], end: float) -> str:
+        """The node that `read_from` prefers among those that work."""
+        if not self._cluster_id:
+            await self.pick(avoid, end)
+        for node in self._readers():
+            if node in avoid or left(self._suspects.get(node, 0.0)):
+                continue
+            if node not in self._suspects:
+                return node
+            # One read tests the node, while the others still avoid it.
+            self._suspects[node] = time.monotonic() + FRESH_SECONDS
+            if await self._answers(node, end):
+                self._suspects.pop(node, None)
+                return node
+        return await self.pick(avoid, end)
+
+    def _readers(self) -> list[str]:
+        if self._read_from == "leader":
+            return []
+        if self._read_from == "endpoints":
+            return self._seeds
+        nodes = self._members or self._seeds
+        first = next(self._turns) % len(nodes)
+        return nodes[first:] + nodes[:first]
 
     def _note_answer(self, node: str) -> None:
         self._alive[node] = time.monotonic() + ALIVE_SECONDS
 
-    def _note_status(self, node: str, status: NodeStatus) -> None:
+    def _note_status(self, node: str, status: NodeStatus, standbys: str) -> None:
         self._note_answer(node)
-        is_ours = self._cluster_id in ("", status.cluster_id)
-        if is_ours and self._lookout.note_leader(status) and status.leader_address != self._choice[0]:
+        if self._cluster_id not in ("", status.cluster_id):
+            return
+        with self._lock:
+            self._era = max(self._era, status.term // TERMS_PER_ERA)
+        # A node without a leader may have an outdated list, or none.
+        if status.leader_address or not self._standbys:
+            self._standbys = standbys.replace(",", " ").split()
+        if self._lookout.note_leader(status) and status.leader_address != self._choice[0]:
             self._choice = (self._choice[0], 0.0)
 
-    def _ends(self, call: "grpc.Future[M]", callee: Callee) -> bool:
-        """Waits for a call. Returns False if the cluster goes on without its node first."""
-        patience = LOOK_AFTER_SECONDS
-        while not _ends_within(call, patience):
-            patience = QUICK_ROUND_SECONDS
-            self.ask_all_if_due()
-            if self._has_gone_on_without(callee):
-                return call.done()
-        return True
+    async def _answer(self, call: Call[M], callee: Callee, end: float) -> M:
+        if not await call.ends_within(LOOK_AFTER_SECONDS):
+            await self._wait_for_slow(call, callee, end)
+        outcome = call.outcome()
+        if isinstance(outcome, Failure):
+            raise outcome
+        self._note_answer(callee.node)
+        return outcome
+
+    async def _wait_for_slow(self, call: Call[M], callee: Callee, end: float) -> None:
+        """Fails if the cluster goes on without the node before the call ends."""
+        seconds = LOOK_AFTER_SECONDS + left(end)
+        self._slow_calls.add(call)
+        try:
+            while True:
+                self.ask_all_if_due()
+                patience = max(QUICK_ROUND_SECONDS, len(self._slow_calls) / CHECKS_PER_SECOND)
+                if await call.ends_within(patience):
+                    return
+                if self._has_gone_on_without(callee):
+                    raise callee.left_behind()
+                # gRPC has no time limit for a call inside a shared stream.
+                if not left(end):
+                    raise callee.silent(seconds)
+        finally:
+            self._slow_calls.discard(call)
 
     def _has_gone_on_without(self, callee: Callee) -> bool:
         term = self._lookout.term
@@ -232,47 +290,41 @@ class Nodes:
 
     def _ask(self, node: str) -> None:
         """Asks a node for its term in the background. It raises no `Failure`, so it cannot hide a call's outcome."""
+        if self._lookout.open_question(node):
+            self.io.spawn(self._question(node))
 
-        def note(call: "grpc.Future[StatusResponse]") -> None:
-            term = None
-            if not call.cancelled() and call.exception() is None:
-                status = call.result().node
-                self._note_status(node, status)
-                term = status.term if status.cluster_id == self._cluster_id else None
-            self._lookout.note_reply(node, term)
-
-        if not self._lookout.open_question(node):
-            return
-        call = None
+    async def _question(self, node: str) -> None:
+        term = None
         try:
             with suppress(Failure):
-                call = self._status(node, time.monotonic() + QUESTION_SECONDS)
+                call = await self._status(node, time.monotonic() + QUESTION_SECONDS)
+                if await call.ends_within(QUESTION_SECONDS):
+                    status = self._take_status(node, call)
+                    term = status.term if status.cluster_id == self._cluster_id else None
         finally:
-            if call is None:
-                self._lookout.note_reply(node, None)
-            else:
-                call.add_done_callback(note)
+            self._lookout.note_reply(node, term)
 
-    def _answers(self, node: str, end: float) -> bool:
+    def _take_status(self, node: str, call: Call[StatusResponse]) -> NodeStatus:
+        outcome = call.outcome()
+        if isinstance(outcome, Failure):
+            raise outcome
+        self._note_status(node, outcome.node, call.header("calamus-standbys"))
+        return outcome.node
+
+    async def _answers(self, node: str, end: float) -> bool:
         """Whether the node reports its status quickly, and before another node replaces it."""
         callee = Callee(node, self._lookout.term)
-        with suppress(Failure), self._attempt(node):
-            call = self._status(node, min(end, time.monotonic() + STATUS_SECONDS))
-            if self._ends(call, callee):
-                status = call.result().node
-                self._note_status(node, status)
-                return True
+        end = min(end, time.monotonic() + STATUS_SECONDS)
+        with suppress(Failure):
+            call = await self._status(node, end)
+            await self._answer(call, callee, end)
+            self._take_status(node, call)
+            return True
         return False
 
-    def _search(self, avoid: Collection[str], end: float) -> str:
+    async def _search(self, avoid: Collection[str], end: float) -> str:
         is_first = not self._cluster_id
-        found: dict[str, NodeStatus] = {}
-        for node, status in self._probe(avoid, end):
-            found[node] = status
-            # A leader that is cut off does not know that it was replaced.
-            leads = status.role == ROLE_LEADER and status.term >= self._lookout.term
-            if leads and node not in avoid and not is_first:
-                break
+        found = await self._probe(avoid, end)
         best = max(found, key=lambda node: (node not in avoid, found[node].role == ROLE_LEADER, found[node].term))
         if len({status.cluster_id for status in found.values()}) > 1:
             which = ", ".join(f"{node} to {status.cluster_id}" for node, status in found.items())
@@ -280,158 +332,123 @@ class Nodes:
             raise Failure("other_cluster", message, retryable=False)
         self._cluster_id = found[best].cluster_id
         # A hung member delays the list, so only a new client waits for it.
-        learned = threading.Event()
-        self._status(best, end, all_nodes=True).add_done_callback(lambda call: self._learn(call, learned))
-        if is_first:
-            learned.wait(left(end))
+        listing = await self._status(best, end, all_nodes=True)
+        listing.on_end(lambda: self._learn(listing))
+        if is_first and await listing.ends_within(left(end)):
+            self._learn(listing)
         return best
 
-    def _learn(self, call: "grpc.Future[StatusResponse]", learned: threading.Event) -> None:
-        if not call.cancelled() and call.exception() is None:
-            self._members = [member.address for member in call.result().members if member.address] or self._members
-        learned.set()
+    def _learn(self, listing: Call[StatusResponse]) -> None:
+        outcome = listing.outcome()
+        if not isinstance(outcome, Failure):
+            self._members = [member.address for member in outcome.members if member.address] or self._members
 
-    def _probe(self, avoid: Collection[str], end: float) -> Iterator[tuple[str, NodeStatus]]:
-        """Asks all known nodes at once, and the leaders that they name. Yields at least one answer."""
-        done: queue.SimpleQueue[str] = queue.SimpleQueue()
-        calls: dict[str, grpc.Future[StatusResponse]] = {}
+    async def _probe(self, avoid: Collection[str], end: float) -> dict[str, NodeStatus]:
+        """Asks all known nodes at once, and the leaders that they name. Returns at least one answer."""
+        done: Inbox[str] = self.io.inbox()
+        calls: dict[str, Call[StatusResponse]] = {}
+        found: dict[str, NodeStatus] = {}
         failures: list[Failure] = []
-        answers, patience = 0, None
+        patience = None
 
-        def ask(node: str) -> None:
+        async def ask(node: str) -> None:
             if node and node not in calls:
-                calls[node] = self._status(node, end)
-                calls[node].add_done_callback(lambda _: done.put(node))
+                calls[node] = await self._status(node, end)
+                calls[node].on_end(lambda: done.put(node))
 
         for node in self.addresses():
-            ask(node)
-        while answers + len(failures) < len(calls):
+            await ask(node)
+        while len(found) + len(failures) < len(calls):
             try:
-                node = done.get(timeout=patience)
-                with self._attempt(node):
-                    status = calls[node].result().node
-            except queue.Empty:
-                return
+                node = await done.get(patience)
+                found[node] = status = self._take_status(node, calls[node])
+            except TimeoutError:
+                break
             except Failure as failure:
                 failures.append(failure)
-            else:
-                answers += 1
-                self._note_status(node, status)
-                if node not in avoid:
-                    patience = GRACE_SECONDS
-                elif patience is None:
-                    # The others may be farther away. Time is kept for the call, in case they hang.
-                    patience = max(min(PROBE_SECONDS, left(end)) / 3, GRACE_SECONDS)
-                yield node, status
-                ask(status.leader_address)
-        if not answers:
+                continue
+            # A leader that is cut off does not know that it was replaced.
+            leads = status.role == ROLE_LEADER and status.term >= self._lookout.term
+            # A new client hears all nodes, in case they belong to several clusters.
+            if leads and node not in avoid and self._cluster_id:
+                break
+            if node not in avoid:
+                patience = GRACE_SECONDS
+            elif patience is None:
+                # The others may be farther away. Time is kept for the call, in case they hang.
+                patience = max(min(PROBE_SECONDS, left(end)) / 3, GRACE_SECONDS)
+            await ask(status.leader_address)
+        if not found:
             raise _none_answered(failures)
+        return found
 
-    def _status(self, node: str, end: float, all_nodes: bool = False) -> "grpc.Future[StatusResponse]":
-        metadata = (*self._metadata(end), ("calamus-routing", "1"))
+    async def _status(self, node: str, end: float, all_nodes: bool = False) -> Call[StatusResponse]:
+        metadata = await self._metadata(end)
+        metadata += (("calamus-routing", "1"),)
         lookout, began = self._lookout, time.monotonic()
+        end = min(end, began + PROBE_SECONDS)
+        request = StatusRequest(all_nodes=all_nodes)
+        call = self._link(node).call("Cluster/Status", request, StatusResponse, end, metadata)
 
-        def note_round_trip(call: "grpc.Future[StatusResponse]") -> None:
-            if not call.cancelled() and call.exception() is None:
+        def note_round_trip() -> None:
+            if not isinstance(call.outcome(), Failure):
                 lookout.note_round_trip(node, time.monotonic() - began)
 
-        with self._attempt(node) as channel:
-            status = _unary(channel, "Cluster/Status", StatusResponse)
-            call = status.future(StatusRequest(all_nodes=all_nodes), min(PROBE_SECONDS, left(end)), metadata)
-        call.add_done_callback(note_round_trip)
+        call.on_end(note_round_trip)
         return call
 
-    def _metadata(self, end: float) -> tuple[tuple[str, str], ...]:
-        metadata = (("calamus-cluster", self._cluster_id),) if self._cluster_id else ()
+    async def _metadata(self, end: float) -> Metadata:
+        metadata: Metadata = ()
+        if self._cluster_id:
+            metadata += (("calamus-cluster", self._cluster_id),)
+            if self._era:
+                metadata += (("calamus-era", str(self._era)),)
         if self._account is None:
             return metadata
         if not (token := _fresh(self._token)):
-            with _holding(self._signing_in, end):
-                token = _fresh(self._token) or self._sign_in(self._account, metadata, end)
+            async with Holding(self._signing_in, end):
+                token = _fresh(self._token) or await self._sign_in(self._account, metadata, end)
         return (*metadata, ("authorization", f"Bearer {token}"))
 
-    def _sign_in(self, account: SignInRequest, metadata: tuple[tuple[str, str], ...], end: float) -> str:
+    async def _sign_in(self, account: SignInRequest, metadata: Metadata, end: float) -> str:
         """Asks one node after the other. One that is slow may still answer while the next is asked."""
-        done: queue.SimpleQueue[str] = queue.SimpleQueue()
-        calls: dict[str, grpc.Future[SignInResponse]] = {}
+        done: Inbox[str] = self.io.inbox()
+        calls: dict[str, Call[SignInResponse]] = {}
         failures: list[Failure] = []
         began, unasked = time.monotonic(), sorted(self.addresses(), key=lambda node: node != self._choice[0])
 
         def ask(node: str) -> None:
-            with self._attempt(node) as channel:
-                call = _unary(channel, "Auth/SignIn", SignInResponse)
-                calls[node] = call.future(account, min(PROBE_SECONDS, left(end)), metadata)
-            calls[node].add_done_callback(lambda _: done.put(node))
+            limit = min(end, time.monotonic() + PROBE_SECONDS)
+            calls[node] = self._link(node).call("Auth/SignIn", account, SignInResponse, limit, metadata)
+            calls[node].on_end(lambda: done.put(node))
 
         while unasked or len(failures) < len(calls):
             if unasked:
                 ask(unasked.pop(0))
             try:
-                node = done.get(timeout=min(PROBE_SECONDS, left(end) / 3) if unasked else None)
-                with self._attempt(node):
-                    answer = calls[node].result()
-            except queue.Empty:
+                node = await done.get(min(PROBE_SECONDS, left(end) / 3) if unasked else None)
+            except TimeoutError:
                 continue
-            except Failure as failure:
-                failures.append(failure)
-                if failure.reason == "bad_credentials":
-                    break
-            else:
-                self._token = (answer.token, began + answer.lifetime_ms / 2000)
-                return answer.token
+            outcome = calls[node].outcome()
+            if not isinstance(outcome, Failure):
+                self._token = (outcome.token, began + outcome.lifetime_ms / 2000)
+                return outcome.token
+            failures.append(outcome)
+            if outcome.reason == "bad_credentials":
+                break
         raise _none_answered(failures)
 
-    @contextmanager
-    def _attempt(self, node: str) -> Iterator[grpc.Channel]:
-        closed = "the client is closed; create a new one"
+    def _link(self, node: str) -> Link:
         with self._lock:
             if self._closed:
-                raise Failure("closed", closed, retryable=False)
-            if node not in self._channels:
-                target = f"dns:///{node}"
-                self._channels[node] = (
-                    grpc.secure_channel(target, self._tls, OPTIONS)
-                    if self._tls
-                    else grpc.insecure_channel(target, OPTIONS)
-                )
-        try:
-            yield self._channels[node]
-        except grpc.RpcError as error:
-            raise classify(error, node) from None
-        except (ValueError, grpc.FutureCancelledError):
-            if not self._closed:
-                raise
-            raise Failure("closed", closed, retryable=False, sent=True, unknown=True) from None
-
-
-def _encode(message: Message) -> bytes:
-    return message.SerializeToString()
-
-
-def _unary(channel: grpc.Channel, method: str, response: type[M]) -> "grpc.UnaryUnaryMultiCallable[Any, M]":
-    return channel.unary_unary(f"/calamus.v1.{method}", _encode, response.FromString)
-
-
-def _ends_within(call: "grpc.Future[M]", seconds: float) -> bool:
-    try:
-        call.exception(timeout=seconds)
-    except grpc.FutureTimeoutError:
-        return False
-    return True
+                raise closed()
+            if node not in self._links:
+                self._links[node] = self.io.link(node, self._tls)
+            return self._links[node]
 
 
 def _fresh(held: tuple[str, float]) -> str:
     return held[0] if left(held[1]) else ""
-
-
-@contextmanager
-def _holding(lock: threading.Lock, end: float) -> Iterator[None]:
-    if not lock.acquire(timeout=left(end)):
-        raise Failure("timeout", "no node answered in time; check `calamus cluster status`")
-    try:
-        yield
-    finally:
-        lock.release()
 
 
 def _none_answered(failures: list[Failure]) -> Failure:

@@ -2,17 +2,15 @@
 
 import random
 import time
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Awaitable, Callable
 
 from google.protobuf.message import Message
 
-from ._errors import Failure, NotCommitted, OutcomeUnknown
-from ._nodes import MAX_MESSAGE_BYTES, M, Nodes, left
+from ._errors import Failure, NotCommitted, OutcomeUnknown, ReadError
+from ._io import MAX_MESSAGE_BYTES, M, Metadata, T, left
+from ._nodes import Nodes
 from ._types import Committed, Position
 from .v1 import kv_pb2 as kv
-
-T = TypeVar("T")
 
 # The time limit of a first attempt that may be repeated. It doubles after each timeout, so that slow work completes.
 ATTEMPT_SECONDS = 3.0
@@ -21,44 +19,71 @@ ATTEMPT_SECONDS = 3.0
 class Tries:
     """The attempts of one call."""
 
-    def __init__(self, nodes: Nodes, seconds: float, *, repeat_unknown: bool = True) -> None:
+    def __init__(
+        self,
+        nodes: Nodes,
+        seconds: float,
+        *,
+        repeat_unknown: bool = True,
+        is_read: bool = False,
+        attempt_seconds: float = ATTEMPT_SECONDS,
+    ) -> None:
+        self._pick = nodes.pick if repeat_unknown else nodes.pick_alive
+        if is_read:
+            self._pick = nodes.pick_reader
         self._nodes, self._repeat_unknown = nodes, repeat_unknown
         self.end = time.monotonic() + seconds
         # A last attempt with no time for its answer would turn a known outcome into an unknown one.
         self._least = min(0.25, seconds / 4)
-        self._limit = ATTEMPT_SECONDS if repeat_unknown else seconds
+        self._limit = attempt_seconds if repeat_unknown else seconds
         self._pause = 0.01
         self.avoid: set[str] = set()
-        # Whether any attempt may have reached a node, and whether any may have run or may still run.
-        self.sent = self.unknown = False
+        # How many attempts may have reached a node, and whether any may have run or may still run.
+        self.sent = 0
+        self.unknown = False
+        # When the last attempt began.
+        self.attempted_at = 0.0
 
-    def run(self, attempt: Callable[[str, float], T]) -> T:
+    async def run(self, attempt: Callable[[str, float], Awaitable[T]]) -> T:
         """Calls `attempt` with a node and a deadline until it succeeds. Raises the last `Failure`."""
-        pick = self._nodes.pick if self._repeat_unknown else self._nodes.pick_alive
         while True:
             try:
-                node = pick(self.avoid, self.end)
-                return attempt(node, min(self.end, time.monotonic() + self._limit))
+                node = await self._pick(self.avoid, self.end)
+                self.attempted_at = time.monotonic()
+                answer = await attempt(node, min(self.end, self.attempted_at + self._limit))
+                self.sent += 1
+                return answer
             except Failure as failure:
-                self.back_off(failure)
+                await self.back_off(failure)
 
-    def call(self, method: str, request: Message, response: type[M]) -> M:
+    async def call(
+        self,
+        method: str,
+        request: Message,
+        response: type[M],
+        hints: Metadata = (),
+        update: Callable[[], None] | None = None,
+    ) -> M:
+        """`hints` is further metadata. `update` may change the request before each attempt."""
         # The margin is for the fields that are set later.
         if (size := request.ByteSize()) > MAX_MESSAGE_BYTES - 64:
             message = f"the request takes {size} bytes, and a transaction may take 16 MiB; split it"
             raise Failure("txn_too_large", message, retryable=False)
 
-        def attempt(node: str, end: float) -> M:
+        def attempt(node: str, end: float) -> Awaitable[M]:
+            if update:
+                update()
             if isinstance(request, kv.TxnRequest):
                 # The node gives up just before the client does, because its error says more.
-                request.timeout_ms = max(int(max(left(end) * 0.9, left(end) - 0.1) * 1000), 1)
-            return self._nodes.call(node, method, request, response, end)
+                seconds = left(end)
+                request.timeout_ms = max(int(max(seconds * 0.9, seconds - 0.1) * 1000), 1)
+            return self._nodes.call(node, method, request, response, end, hints)
 
-        return self.run(attempt)
+        return await self.run(attempt)
 
-    def back_off(self, failure: Failure) -> None:
+    async def back_off(self, failure: Failure) -> None:
         """Waits before the next attempt. Raises `failure` if there must be none."""
-        self.sent |= failure.sent
+        self.sent += failure.sent
         self.unknown |= failure.unknown
         if not failure.retryable:
             raise failure
@@ -74,19 +99,40 @@ class Tries:
         if failure.reason == "timeout":
             self._limit *= 2
         self._pause = min(self._pause * 2, 0.5)
-        time.sleep(pause)
+        await self._nodes.io.sleep(pause)
+
+
+async def read(
+    nodes: Nodes, seconds: float, method: str, request: Message, response: type[M], hints: Metadata = ()
+) -> M:
+    """Makes a call that changes nothing. Raises `ReadError`."""
+    try:
+        return await Tries(nodes, seconds, is_read=True).call(method, request, response, hints)
+    except Failure as failure:
+        raise failure.to(ReadError) from None
+
+
+async def write_repeatable(nodes: Nodes, seconds: float, method: str, request: Message, response: type[M]) -> M:
+    """Makes a call that may run twice. Raises `NotCommitted` or `OutcomeUnknown`."""
+    tries = Tries(nodes, seconds)
+    try:
+        return await tries.call(method, request, response)
+    except Failure as failure:
+        raise failure.to(OutcomeUnknown if tries.unknown else NotCommitted) from None
 
 
 def only_reads(request: kv.TxnRequest) -> bool:
-    return all(one.WhichOneof("kind") in ("get", "scan") for one in (*request.operations, *request.otherwise))
+    return all(
+        one.WhichOneof("kind") in ("get", "scan", "get_values") for one in (*request.operations, *request.otherwise)
+    )
 
 
-def run_alone(nodes: Nodes, seconds: float, request: kv.TxnRequest) -> Committed:
+async def run_alone(nodes: Nodes, seconds: float, request: kv.TxnRequest) -> Committed:
     """Runs a transaction without a session."""
     reads = only_reads(request)
     tries = Tries(nodes, seconds, repeat_unknown=reads)
     try:
-        return to_committed(tries.call("Kv/Txn", request, kv.TxnResponse))
+        return to_committed(nodes, await tries.call("Kv/Txn", request, kv.TxnResponse))
     except Failure as failure:
         if tries.unknown and not reads:
             advice = "the write may have committed: read before you repeat it, or use a session"
@@ -94,9 +140,10 @@ def run_alone(nodes: Nodes, seconds: float, request: kv.TxnRequest) -> Committed
         raise failure.to(NotCommitted) from None
 
 
-def to_committed(response: kv.TxnResponse) -> Committed:
+def to_committed(nodes: Nodes, response: kv.TxnResponse) -> Committed:
     if response.outcome != kv.OUTCOME_COMMITTED:
         message = "the node's response does not confirm the commit; read the keys, and upgrade this client"
         raise Failure("bad_answer", message).to(OutcomeUnknown)
+    nodes.note_own_txn(response.txn_id)
     position = Position(response.txn_id, response.timeline) if response.txn_id else None
     return Committed(response.guards_held, position, tuple(response.results), response.results_dropped)

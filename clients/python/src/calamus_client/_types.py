@@ -1,11 +1,14 @@
 """Values that several parts share."""
 
+import math
 import re
+import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Self, TypeAlias
+from typing import Protocol, Self, TypeAlias
 
 from .v1 import kv_pb2 as kv
+from .v1.transactions_pb2 import Extension
 
 # A key or a value. Text is stored as UTF-8.
 Data: TypeAlias = bytes | str
@@ -24,6 +27,45 @@ def to_range(prefix: Data, start: Data, end: Data | None) -> kv.Range:
     if end is not None and not end:
         raise ValueError("`end` is empty, which a node would take as no upper bound; omit it if you mean that")
     return kv.Range(prefix=to_bytes(prefix), start=to_bytes(start), end=to_bytes(end or b""))
+
+
+def range_to_delete(prefix: Data | None, start: Data | None, end: Data | None) -> kv.Range:
+    for name, bound in (("prefix", prefix), ("start", start)):
+        if bound in ("", b""):
+            warnings.warn(f"`{name}` is empty, so it does not limit the keys to delete", stacklevel=3)
+    return to_range(b"" if prefix is None else prefix, b"" if start is None else start, end)
+
+
+def to_ttl_ms(seconds: float) -> int:
+    """Rounds up, so that nothing expires early. The node refuses a time outside its limits."""
+    if not 0 <= seconds < 1e15:
+        raise ValueError(f"the ttl {seconds} is out of range; give a positive number of seconds")
+    return math.ceil(seconds * 1000)
+
+
+def to_operation(extension: Extension) -> kv.Operation:
+    return kv.Operation(layer=kv.LayerOperation(layer="calamus.v1", request=extension.SerializeToString()))
+
+
+def check_limit(limit: int | None) -> None:
+    if limit is not None and limit < 1:
+        raise ValueError(f"the limit {limit} is below 1; omit it to read the whole range")
+
+
+class AnyLease(Protocol):
+    """A `Lease` of either form of the client."""
+
+    @property
+    def id(self) -> int: ...
+
+
+@dataclass(frozen=True)
+class Lifetime:
+    """How long a key lasts."""
+
+    exists: bool
+    remaining: float | None
+    """Seconds. None if the key is missing or has no lifetime. A lease does not count as one."""
 
 
 @dataclass(frozen=True)

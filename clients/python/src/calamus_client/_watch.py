@@ -1,16 +1,18 @@
 """A watch that moves between nodes. It checks that each message follows its position."""
 
 import math
-import queue
 import time
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Self
+from typing import Any, Self
 
 from ._errors import Failure, PositionLost, ReadError
-from ._nodes import Nodes, Stream, left
+from ._io import left
+from ._nodes import Nodes, NodeStream
 from ._retry import ATTEMPT_SECONDS, Tries
 from ._types import Position
+from ._watch_batches import unpack
 from .v1 import watch_pb2 as pb
 
 # The client looks for a new leader if the node is out of contact with a quorum for this long.
@@ -27,6 +29,8 @@ class Change:
     value: bytes
     """Empty if the change has none."""
     raw: pb.WatchChange
+    previous: pb.PreviousValue | None = None
+    """What a put or a delete replaced, if the watch asks for it and the tree keeps it: see `op.keep_previous`."""
 
 
 @dataclass(frozen=True)
@@ -40,14 +44,17 @@ class Watch:
     """Yields each committed transaction once, whole and in order. Created by `Client.watch`.
 
     Raises `PositionLost` if the changes are gone, and `ReadError` if no node serves it within the timeout. After a
-    `ReadError` it can be read again. Only `close` may be called from another thread.
+    `ReadError` it can be read again. Only `close` may be called from another thread or task.
     """
 
-    def __init__(self, nodes: Nodes, timeout: float, request: pb.WatchRequest, after: Position | None) -> None:
+    def __init__(
+        self, nodes: Nodes, timeout: float, request: pb.WatchRequest, after: Position | None, previous: bool = False
+    ) -> None:
+        self._previous = previous
         self._nodes, self._timeout, self._request, self._position = nodes, timeout, request, after
         # Two heartbeats may be late on a slow machine.
         self._silence = request.heartbeat_ms / 500 + ATTEMPT_SECONDS
-        self._stream: Stream[pb.WatchResponse] | None = None
+        self._stream: NodeStream[Any] | None = None
         # When the stream began, and when it last sent a message.
         self._begun, self._heard = math.inf, 0.0
         self._parts: list[pb.WatchTransaction] = []
@@ -55,9 +62,15 @@ class Watch:
         self._tries: Tries | None = None
         self._purged: set[str] = set()
         self._closed = False
+        # The events that have arrived, and are not read yet.
+        self._events: deque[pb.WatchResponse] = deque()
+        self._returned = time.monotonic()
+
+    async def _begin(self) -> Self:
         while self._position is None or self._stream is None:
-            self._step(math.inf)
-        self._returned: float = time.monotonic()
+            await self._step(math.inf)
+        self._returned = time.monotonic()
+        return self
 
     @property
     def position(self) -> Position:
@@ -70,7 +83,7 @@ class Watch:
         """The address of the node that serves the watch now."""
         return self._stream.node if self._stream else None
 
-    def poll(self, timeout: float | None = None) -> WatchedTxn | None:
+    async def poll(self, timeout: float | None = None) -> WatchedTxn | None:
         """Returns the next transaction, or None after `timeout` seconds or once the watch is closed.
 
         Moving to another node can take longer than `timeout`.
@@ -81,38 +94,39 @@ class Watch:
             self._tries.end += time.monotonic() - self._returned
         try:
             while not self._closed:
-                if (txn := self._step(until)) or not left(until):
+                if (txn := await self._step(until)) or not left(until):
                     return txn
             return None
         finally:
             self._returned = time.monotonic()
 
     def close(self) -> None:
+        """Ends the watch, and the iteration over it."""
         self._closed = True
         if stream := self._stream:
             stream.close()
 
-    def __iter__(self) -> Self:
+    def __aiter__(self) -> Self:
         return self
 
-    def __next__(self) -> WatchedTxn:
-        if txn := self.poll():
+    async def __anext__(self) -> WatchedTxn:
+        if txn := await self.poll():
             return txn
-        raise StopIteration
+        raise StopAsyncIteration
 
-    def __enter__(self) -> Self:
+    async def __aenter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self.close()
 
-    def _step(self, until: float) -> WatchedTxn | None:
+    async def _step(self, until: float) -> WatchedTxn | None:
         """Connects, or takes one message, or waits after a failure."""
         try:
             if self._stream is None:
-                self._connect()
+                await self._connect()
                 return None
-            return self._receive(self._stream, until)
+            return await self._receive(self._stream, until)
         except Failure as failure:
             if self._stream:
                 self._stream.close()
@@ -121,30 +135,29 @@ class Watch:
                 self._tries = None
             self._stream, self._parts, self._begun = None, [], math.inf
             if not self._closed:
-                self._back_off(failure)
+                await self._back_off(failure)
             return None
 
-    def _back_off(self, failure: Failure) -> None:
+    async def _back_off(self, failure: Failure) -> None:
         self._tries = self._tries or Tries(self._nodes, self._timeout)
         try:
-            self._tries.back_off(failure)
+            await self._tries.back_off(failure)
         except Failure:
             self._tries, self._purged = None, set()
             lost = failure.reason in ("not_held", "other_timeline")
             raise failure.to(PositionLost if lost else ReadError) from None
 
-    def _connect(self) -> None:
+    async def _connect(self) -> None:
         tries, asked = self._tries or Tries(self._nodes, self._timeout), self._position
-        node = self._nodes.pick(tries.avoid | self._purged, tries.end)
+        node = await self._nodes.pick_reader(tries.avoid | self._purged, tries.end)
         if asked:
             after = pb.WatchPosition(database_id=asked.database_id, timeline=asked.timeline, txn_id=asked.txn_id)
             self._request.after.CopyFrom(after)
-        self._stream = stream = self._nodes.stream(node, "Watch/Watch", self._request, pb.WatchResponse, tries.end)
-        seconds = min(self._silence, left(tries.end))
-        try:
-            message = self._read(stream, seconds, due=time.monotonic())
-        except queue.Empty:
-            raise stream.silent(seconds) from None
+        end = min(tries.end, time.monotonic() + self._silence)
+        stream, first = await self._open(node, end)
+        self._stream, self._heard = stream, time.monotonic()
+        self._events = deque(unpack(first, node))
+        message = self._next_event(node)
         begun = message.begin.position
         if not message.HasField("begin") or (asked and asked.txn_id != begun.txn_id):
             raise self._disorder(node, "it did not begin there")
@@ -153,20 +166,32 @@ class Watch:
         if self._closed:
             stream.close()
 
-    def _read(self, stream: Stream[pb.WatchResponse], seconds: float, due: float) -> pb.WatchResponse:
-        message = self._nodes.read(stream, seconds, due)
-        self._heard = time.monotonic()
-        if message is None:
-            raise Failure("connection_lost", f"{stream.node} ended the watch without a reason", stream.node)
-        if message.HasField("end"):
-            raise self._ended(message.end, stream.node)
-        return message
+    async def _open(self, node: str, end: float) -> tuple[NodeStream[Any], pb.WatchResponse | pb.WatchBatchesResponse]:
+        if self._previous:
+            request = pb.WatchBatchesRequest(watch=self._request, previous=True)
+            return await self._nodes.stream(node, "Watch/WatchBatches", request, pb.WatchBatchesResponse, end)
+        return await self._nodes.stream(node, "Watch/Watch", self._request, pb.WatchResponse, end)
 
-    def _receive(self, stream: Stream[pb.WatchResponse], until: float) -> WatchedTxn | None:
+    async def _read(self, stream: NodeStream[Any], seconds: float, due: float) -> pb.WatchResponse:
+        if not self._events:
+            message = await self._nodes.read(stream, seconds, due)
+            if message is None:
+                raise Failure("connection_lost", f"{stream.node} ended the watch without a reason", stream.node)
+            self._events.extend(unpack(message, stream.node))
+        self._heard = time.monotonic()
+        return self._next_event(stream.node)
+
+    def _next_event(self, node: str) -> pb.WatchResponse:
+        event = self._events.popleft()
+        if event.HasField("end"):
+            raise self._ended(event.end, node)
+        return event
+
+    async def _receive(self, stream: NodeStream[Any], until: float) -> WatchedTxn | None:
         due = self._heard + self._request.heartbeat_ms / 1000
         try:
-            message = self._read(stream, left(min(until, self._heard + self._silence)), due)
-        except queue.Empty:
+            message = await self._read(stream, left(min(until, self._heard + self._silence)), due)
+        except TimeoutError:
             if left(self._heard + self._silence):
                 return None
             raise stream.silent(self._silence) from None
@@ -194,7 +219,8 @@ class Watch:
         if part.more:
             return None
         # The last part has the names of all trees.
-        changes = tuple(_change(part.trees[raw.tree], raw) for each in self._parts for raw in each.changes)
+        raws = (raw for each in self._parts for raw in each.changes)
+        changes = tuple(_changes(part.trees, raws))
         self._position, self._parts, self._tries = replace(self.position, txn_id=part.txn_id), [], None
         return WatchedTxn(self.position, part.wall_time_micros, changes)
 
@@ -218,7 +244,14 @@ class Watch:
         return Failure("bad_answer", f"{node} ended the watch for an unknown reason; upgrade this client", node)
 
 
-def _change(tree: str, raw: pb.WatchChange) -> Change:
-    kind = raw.WhichOneof("kind")
-    body = getattr(raw, kind) if kind else None
-    return Change(tree, kind or "unknown", getattr(body, "key", b""), getattr(body, "value", b""), raw)
+def _changes(trees: Sequence[str], raws: Iterable[pb.WatchChange]) -> Iterator[Change]:
+    previous = None
+    for raw in raws:
+        kind = raw.WhichOneof("kind")
+        if kind == "previous":
+            previous = raw.previous
+            continue
+        body = getattr(raw, kind) if kind else None
+        key, value = getattr(body, "key", b""), getattr(body, "value", b"")
+        yield Change(trees[raw.tree], kind or "unknown", key, value, raw, previous)
+        previous = None

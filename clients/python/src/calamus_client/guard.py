@@ -30,3 +30,13 @@ def version(tree: str, key: Data, operator: Literal["==", "!=", "<", ">"], versi
     if operator not in _OPERATORS:
         raise ValueError(f"{operator!r} is not a comparison of versions; use one of {', '.join(_OPERATORS)}")
     return Guard(tree=tree, key=to_bytes(key), version=VersionCompare(operator=_OPERATORS[operator], version=version))
+
+
+def has_value(tree: str, key: Data, value: Data) -> Guard:
+    """Holds if the key, in a multi-value tree, has this value."""
+    return Guard(tree=tree, key=to_bytes(key), has_value=to_bytes(value))
+
+
+def lacks_value(tree: str, key: Data, value: Data) -> Guard:
+    """The opposite of `has_value`."""
+    return Guard(tree=tree, key=to_bytes(key), lacks_value=to_bytes(value))

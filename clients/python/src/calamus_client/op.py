@@ -1,14 +1,32 @@
-"""The operations of a transaction. For any other, build a `calamus_client.v1.kv_pb2.Operation`."""
+"""The operations of `Client.txn` and `Session.txn`."""
 
-import warnings
-
-from ._types import Data, to_bytes, to_range
+from ._types import AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range, to_ttl_ms
 from .v1 import kv_pb2 as kv
+from .v1.transactions_pb2 import AddExpiring, Extension, PutExpiring
 
 
-def put(tree: str, key: Data, value: Data) -> kv.Operation:
-    """Creates the tree if it is missing. Result: `put.previous_version`, 0 for a new key."""
-    return kv.Operation(put=kv.Put(tree=tree, key=to_bytes(key), value=to_bytes(value)))
+def put(
+    tree: str,
+    key: Data,
+    value: Data,
+    *,
+    ttl: float | None = None,
+    lease: AnyLease | int | None = None,
+    tree_must_exist: bool = False,
+) -> kv.Operation:
+    """Creates the tree if it is missing. Result: `put.previous_version`, 0 for a new key.
+
+    The key is deleted after `ttl` seconds (1 ms to ten years), or at the end of `lease`, which may be a lease's id.
+    """
+    if ttl is not None and lease is not None:
+        raise ValueError("a key cannot have both `ttl` and `lease`; give one of them")
+    write = kv.Put(tree=tree, key=to_bytes(key), value=to_bytes(value), tree_must_exist=tree_must_exist)
+    if ttl is not None:
+        return to_operation(Extension(put_expiring=PutExpiring(put=write, ttl_ms=to_ttl_ms(ttl))))
+    if lease is not None:
+        lease_id = lease if isinstance(lease, int) else lease.id
+        return kv.Operation(put_leased=kv.PutLeased(put=write, lease_id=lease_id))
+    return kv.Operation(put=write)
 
 
 def delete(tree: str, key: Data) -> kv.Operation:
@@ -20,10 +38,7 @@ def delete_range(
     tree: str, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
 ) -> kv.Operation:
     """Deletes the keys with `prefix`, or from `start` to before `end`. Result: `delete_range.deleted`."""
-    for name, bound in (("prefix", prefix), ("start", start)):
-        if bound in ("", b""):
-            warnings.warn(f"`{name}` is empty, so it does not limit the keys to delete", stacklevel=2)
-    keys = to_range(b"" if prefix is None else prefix, b"" if start is None else start, end)
+    keys = range_to_delete(prefix, start, end)
     return kv.Operation(delete_range=kv.DeleteRange(tree=tree, range=keys))
 
 
@@ -32,11 +47,87 @@ def get(tree: str, key: Data) -> kv.Operation:
     return kv.Operation(get=kv.GetOperation(tree=tree, key=to_bytes(key)))
 
 
-def add(tree: str, key: Data, amount: int) -> kv.Operation:
-    """Adds to a signed integer of 8 bytes, little endian. A missing key counts as 0. Result: `add.value`."""
-    return kv.Operation(add=kv.Add(tree=tree, key=to_bytes(key), amount=amount))
+def scan(
+    tree: str,
+    *,
+    prefix: Data = b"",
+    start: Data = b"",
+    end: Data | None = None,
+    limit: int = 1000,
+    reverse: bool = False,
+) -> kv.Operation:
+    """Reads at most 1,000 entries. Result: `scan.entries` and `scan.more`."""
+    check_limit(limit)
+    keys = to_range(prefix, start, end)
+    return kv.Operation(scan=kv.ScanOperation(tree=tree, range=keys, limit=limit, reverse=reverse))
+
+
+def add(tree: str, key: Data, amount: int, *, ttl: float | None = None) -> kv.Operation:
+    """Adds to a signed integer of 8 bytes, little endian. A missing key counts as 0. Result: `add.value`.
+
+    The key gets a lifetime of `ttl` seconds, unless it has one.
+    """
+    write = kv.Add(tree=tree, key=to_bytes(key), amount=amount)
+    if ttl is not None:
+        return to_operation(Extension(add_expiring=AddExpiring(add=write, ttl_ms=to_ttl_ms(ttl))))
+    return kv.Operation(add=write)
 
 
 def put_next(tree: str, prefix: Data, value: Data) -> kv.Operation:
     """Writes under `prefix` and the next number. Result: `put_next.key` and `put_next.number`."""
     return kv.Operation(put_next=kv.PutNext(tree=tree, prefix=to_bytes(prefix), value=to_bytes(value)))
+
+
+def create_tree(tree: str) -> kv.Operation:
+    """Creates an empty tree. Result: `tree.changed`."""
+    return kv.Operation(create_tree=kv.CreateTree(tree=tree))
+
+
+def drop_tree(tree: str) -> kv.Operation:
+    """Deletes a tree with all its entries. Result: `tree.changed`."""
+    return kv.Operation(drop_tree=kv.DropTree(tree=tree))
+
+
+def rename_tree(tree: str, new_name: str) -> kv.Operation:
+    """The entries keep their versions. Result: `tree.changed`."""
+    return kv.Operation(rename_tree=kv.RenameTree(tree=tree, new_name=new_name))
+
+
+def keep_previous(tree: str, keep: bool = True) -> kv.Operation:
+    """Sets whether watches can see the values that writes replace in this tree. Result: `tree.changed`."""
+    return kv.Operation(keep_previous=kv.KeepPrevious(tree=tree, keep=keep))
+
+
+def add_value(tree: str, key: Data, value: Data) -> kv.Operation:
+    """Adds 1 to 2,048 bytes to a key's set. Creates a missing multi-value tree. Result: `values_changed.count`."""
+    return kv.Operation(add_value=kv.AddValue(tree=tree, key=to_bytes(key), value=to_bytes(value)))
+
+
+def remove_value(tree: str, key: Data, value: Data) -> kv.Operation:
+    """Removes a value, and the key with its last value. Result: `values_changed.count`."""
+    return kv.Operation(remove_value=kv.RemoveValue(tree=tree, key=to_bytes(key), value=to_bytes(value)))
+
+
+def remove_values(
+    tree: str, key: Data, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
+) -> kv.Operation:
+    """Removes a range of a key's values. Result: `values_changed.count`."""
+    values = range_to_delete(prefix, start, end)
+    return kv.Operation(remove_values=kv.RemoveValues(tree=tree, key=to_bytes(key), range=values))
+
+
+def get_values(
+    tree: str,
+    key: Data,
+    *,
+    prefix: Data = b"",
+    start: Data = b"",
+    end: Data | None = None,
+    limit: int = 1000,
+    reverse: bool = False,
+) -> kv.Operation:
+    """Reads at most 1,000 of a key's values. Result: `get_values.found.values` and `get_values.more`."""
+    check_limit(limit)
+    values = to_range(prefix, start, end)
+    read = kv.GetValues(tree=tree, key=to_bytes(key), range=values, limit=limit, reverse=reverse)
+    return kv.Operation(get_values=read)

@@ -1,0 +1,5 @@
+"""Transactions that retry.
+
+`attempts` calls the program's function with a `transaction`, which reads from a `snapshot` and buffers its `writes`.
+`commits` sends the checks of those reads together with the writes, exactly once.
+"""

@@ -1,0 +1,113 @@
+"""What the function of a run reads and writes with."""
+
+from .. import op
+from .._types import AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range
+from ..v1 import kv_pb2 as kv
+from ..v1.transactions_pb2 import Extension, SnapshotRequest
+from .snapshot import Snapshot
+from .writes import Writes, to_int
+
+PAGE_ENTRIES = 1000
+
+
+class Transaction:
+    """One attempt of `Client.run`. It reads plain trees at one snapshot, and a missing tree is empty.
+
+    Writes are buffered until the commit, and reads see them, with version 0. Reads raise `NotCommitted`. Every method
+    raises `RuntimeError` after the attempt.
+    """
+
+    def __init__(self, snapshot: Snapshot, writes: Writes) -> None:
+        self._snapshot, self._writes = snapshot, writes
+
+    async def get(self, tree: str, key: Data) -> kv.Entry | None:
+        """Reads one key. Returns None if it is missing."""
+        self._snapshot.check_open()
+        key = to_bytes(key)
+        pending = self._writes.pending(tree, key)
+        if pending and pending.replaces:
+            return pending.apply(tree, key, None)
+        response = await self._snapshot.read(SnapshotRequest(tree=tree, key=key))
+        stored = response.entries[0] if response.entries else None
+        return pending.apply(tree, key, stored) if pending else stored
+
+    async def get_int(self, tree: str, key: Data) -> int:
+        """Reads an integer that `add` wrote. A missing key is 0. Another value fails with "not_an_integer"."""
+        entry = await self.get(tree, key)
+        return 0 if entry is None else to_int(tree, entry.key, entry.value)
+
+    async def scan(
+        self,
+        tree: str,
+        *,
+        prefix: Data = b"",
+        start: Data = b"",
+        end: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> list[kv.Entry]:
+        """Reads the keys with `prefix`, or from `start` to before `end`. Only the part that was read can conflict."""
+        check_limit(limit)
+        own = self._writes.so_far(tree)
+        keys = to_range(prefix, start, end)
+        found: list[kv.Entry] = []
+        hidden = 0
+        while True:
+            # Pages grow while own deletes hide their entries, so that a small limit does not take a call for each.
+            wanted = PAGE_ENTRIES if limit is None else min(limit - len(found) + hidden // 2, PAGE_ENTRIES)
+            page = await self._snapshot.read(SnapshotRequest(tree=tree, range=keys, limit=wanted, reverse=reverse))
+            stored = {entry.key: entry for entry in page.entries}
+            visible = own.visible_keys(stored, page.check.range)
+            for key in sorted(visible, reverse=reverse):
+                pending = own.keys.get(key)
+                entry = pending.apply(tree, key, stored.get(key)) if pending else stored[key]
+                assert entry is not None
+                found.append(entry)
+                if len(found) == limit:
+                    return found
+            if not page.HasField("rest"):
+                return found
+            hidden += max(len(stored) - len(visible), 0)
+            keys = page.rest
+
+    async def count(self, tree: str, *, prefix: Data = b"", start: Data = b"", end: Data | None = None) -> int:
+        """Counts the keys of a range. Only an insert or a delete conflicts with that."""
+        own = self._writes.so_far(tree)
+        keys = to_range(prefix, start, end)
+        total = 0
+        while True:
+            page = await self._snapshot.read(SnapshotRequest(tree=tree, range=keys, limit=PAGE_ENTRIES, keys_only=True))
+            stored = {entry.key: entry for entry in page.entries}
+            total += len(own.visible_keys(stored, page.check.range))
+            if not page.HasField("rest"):
+                return total
+            keys = page.rest
+
+    def put(
+        self, tree: str, key: Data, value: Data, *, ttl: float | None = None, lease: AnyLease | int | None = None
+    ) -> None:
+        """Writes one value. The key is deleted `ttl` seconds after the commit, or at the end of `lease`."""
+        self._snapshot.check_open()
+        operation = op.put(tree, key, value, ttl=ttl, lease=lease)
+        self._writes.replace(operation, tree, to_bytes(key), to_bytes(value))
+
+    def add(self, tree: str, key: Data, amount: int, *, ttl: float | None = None) -> None:
+        """As `op.add`. It conflicts with nothing, unless the transaction also reads the key."""
+        self._snapshot.check_open()
+        self._writes.add(op.add(tree, key, amount, ttl=ttl), tree, to_bytes(key), amount)
+
+    def delete(self, tree: str, key: Data) -> None:
+        """Deletes one key, if it exists."""
+        self._snapshot.check_open()
+        key = to_bytes(key)
+        operation = to_operation(Extension(discard=kv.Delete(tree=tree, key=key)))
+        self._writes.replace(operation, tree, key, None)
+
+    def delete_range(
+        self, tree: str, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
+    ) -> None:
+        """Deletes the keys with `prefix`, or from `start` to before `end`."""
+        self._snapshot.check_open()
+        keys = range_to_delete(prefix, start, end)
+        operation = to_operation(Extension(discard_range=kv.DeleteRange(tree=tree, range=keys)))
+        self._writes.delete_range(operation, tree, keys)
