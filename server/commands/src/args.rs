@@ -1,5 +1,7 @@
 //! Options that several data commands share.
 
+use std::time::Duration;
+
 use calamus_client::{Client, KeyRange, Position, Range, ReadAs, SeenTxn, Tree};
 use calamus_host::failure::{Exit, Failure};
 use clap::Args;
@@ -92,7 +94,7 @@ pub struct ReadArgs {
     /// Accept data that misses at most the commits of this time, such as `2s`. A replica then
     /// answers without asking its cluster.
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
-    max_age: Option<std::time::Duration>,
+    max_age: Option<Duration>,
 }
 
 impl ReadArgs {
@@ -132,6 +134,16 @@ impl ReadArgs {
         let timeline = self.timeline.unwrap_or(0);
         ReadAs::local().at_least(SeenTxn { txn_id, timeline })
     }
+}
+
+/// Parses the lifetime of a key or a lease. A bare number means seconds, as in `lock --ttl`.
+pub fn lifetime(text: &str) -> Result<Duration, &'static str> {
+    let time = match text.parse::<f64>() {
+        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
+        Err(_) => humantime::parse_duration(text).ok(),
+    };
+    time.filter(|time| time.as_millis() > 0)
+        .ok_or("expected a time of at least 1ms, such as 90s, 10m or 7d")
 }
 
 /// Parses a time limit.

@@ -82,11 +82,15 @@ impl FromArgMatches for ClientArgs {
 /// # Panics
 /// If the process cannot start threads.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
+    new_runtime().block_on(future)
+}
+
+pub(crate) fn new_runtime() -> tokio::runtime::Runtime {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
         .build();
-    runtime.expect("the runtime starts").block_on(future)
+    runtime.expect("the runtime starts")
 }
 
 impl ClientArgs {

@@ -60,16 +60,23 @@ pub struct CredentialFlags {
 impl CredentialFlags {
     /// Makes all calls of this process use these credentials.
     pub fn apply(&self) -> Result<(), Failure> {
-        let dialer = self.dialer()?;
-        if dialer.is_secure() {
-            let credentials = Credentials::from(dialer);
-            let credentials = match self.account()? {
-                Some((user, password)) => credentials.with_password(user, password),
-                None => credentials,
-            };
-            act_as(credentials);
-        }
+        self.apply_and_get_password()?;
         Ok(())
+    }
+
+    /// As [`Self::apply`]. Returns the password of `--user`, so that a shell asks only once.
+    pub(crate) fn apply_and_get_password(&self) -> Result<Option<String>, Failure> {
+        let dialer = self.dialer()?;
+        if !dialer.is_secure() {
+            return Ok(None);
+        }
+        let credentials = Credentials::from(dialer);
+        let Some((user, password)) = self.account()? else {
+            act_as(credentials);
+            return Ok(None);
+        };
+        act_as(credentials.with_password(user, password.clone()));
+        Ok(Some(password))
     }
 
     pub fn dialer(&self) -> Result<Dialer, Failure> {

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::args::seconds;
 use crate::common::ClientArgs;
 use crate::credentials::CredentialFlags;
+use crate::kept;
 
 /// The options of every data command.
 #[derive(Clone, Debug, Args)]
@@ -33,19 +34,36 @@ impl DataArgs {
         self.client.json
     }
 
+    /// The time limit of each call, including its retries.
+    pub fn timeout(&self) -> Duration {
+        Duration::from_secs_f64(self.timeout)
+    }
+
+    pub(crate) fn credentials(&self) -> &CredentialFlags {
+        &self.credentials
+    }
+
     /// Prints `document` to stdout if `--json` is set.
     pub fn tell(&self, document: &Value) {
         self.client.tell(document);
     }
 
     /// Connects. Reads go to the given endpoints in order, so that naming one node reads from that
-    /// node.
+    /// node. In a shell, returns the shell's client.
     ///
     /// # Errors
     /// If the credentials cannot be read, and as [`ClientArgs::connect`].
     pub async fn connect(&self) -> Result<Client, Failure> {
+        if let Some(client) = kept::client() {
+            return Ok(client);
+        }
         self.credentials.apply()?;
-        let deadline = Duration::from_secs_f64(self.timeout);
+        self.open_client().await
+    }
+
+    /// Connects with the credentials that this process has applied.
+    pub(crate) async fn open_client(&self) -> Result<Client, Failure> {
+        let deadline = self.timeout();
         let topology_file = self.topology.clone();
         let options = Options {
             deadline,
@@ -97,6 +115,8 @@ impl DataArgs {
 pub fn next_step(reason: &str) -> &'static str {
     match reason {
         "no_such_tree" => "`calamus trees` lists the trees; `calamus put` creates one",
+        "no_such_lease" => "`calamus lease list` lists the leases; `calamus lease grant` takes one",
+        "not_an_integer" => "`calamus put TREE KEY NUMBER --as int` stores a number as a counter",
         "tree_kind" => {
             "`calamus values` reads and changes a multi-value tree; get, put and scan are for \
              plain trees"

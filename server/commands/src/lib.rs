@@ -9,12 +9,15 @@
 //! | room | job |
 //! | --- | --- |
 //! | [`serve`] | `calamus serve` |
+//! | [`shell`] | `calamus shell` |
 //! | [`dev`] | `calamus dev`: a cluster of child processes on one machine |
 //! | [`drill`] | `calamus drill` |
 //! | [`pki`] | `calamus pki` |
 //! | [`offline`] | the commands that read a directory: `check`, `journal`, `page`, `salvage` |
 //! | [`replicas`] | the tree of replicas, as two commands show it |
 //! | [`data`] | the flags, the client and the failures of a command that reads or writes data |
+//! | [`kept`] | the connection that a shell keeps between its commands |
+//! | [`question`] | asking for a confirmation |
 //! | [`args`] | the flags for ranges, reads and time limits |
 //! | [`bytes`] | keys and values as text, hex and JSON |
 //! | [`bar`] | the progress of backups and restores |
@@ -34,10 +37,13 @@ pub mod data;
 pub mod dev;
 pub mod drill;
 pub mod interrupt;
+pub mod kept;
 pub mod offline;
 pub mod pki;
+pub mod question;
 pub mod replicas;
 pub mod serve;
+pub mod shell;
 pub mod table;
 pub mod unreachable;
 pub mod words;

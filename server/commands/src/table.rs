@@ -1,5 +1,7 @@
 //! Tables and value formatting for command output.
 
+use std::time::Duration;
+
 use calamus_engine::replica::LogId;
 use calamus_proto::v1::{Position, Role};
 use comfy_table::{ContentArrangement, Table, presets};
@@ -59,6 +61,12 @@ pub fn bytes(count: u64) -> String {
     } else {
         format!("{value:.*} {}", usize::from(value < 100.0), UNITS[unit])
     }
+}
+
+/// Formats a remaining time in whole seconds, rounded down: `9m 58s`.
+pub fn time_left(time: Duration) -> String {
+    let whole_seconds = Duration::from_secs(time.as_secs());
+    humantime::format_duration(whole_seconds).to_string()
 }
 
 #[cfg(test)]

@@ -1,14 +1,16 @@
 //! The command line of `calamus`: the commands of no feature, and those that the features add.
 
 mod about;
+mod groups;
 mod reference;
+mod status;
 
 use std::panic::AssertUnwindSafe;
 use std::process::ExitCode;
 
 pub use calamus_commands::common::{ClientArgs, DEFAULT_ENDPOINTS, block_on};
 use calamus_commands::offline::{check, journal, page, salvage};
-use calamus_commands::{dev, drill, pki, serve};
+use calamus_commands::{dev, drill, pki, serve, shell};
 pub use calamus_host::config::Endpoint;
 use calamus_host::config::faults::FaultGate;
 use calamus_host::config::without_empty_variables;
@@ -53,6 +55,7 @@ enum NodeCommand {
 #[derive(Subcommand)]
 enum OwnCommand {
     Dev(dev::command::DevArgs),
+    Shell(Box<shell::ShellArgs>),
     Drill(Box<drill::DrillArgs>),
     Pki(pki::PkiArgs),
     Check(check::CheckArgs),
@@ -73,7 +76,9 @@ impl Subcommand for Given {
         for feature in FEATURES.create() {
             program = feature.commands(program);
         }
-        about::AboutCommand::augment_subcommands(program)
+        program = status::add_to(program);
+        program = about::AboutCommand::augment_subcommands(program);
+        groups::arrange(program)
     }
 
     fn augment_subcommands_for_update(program: Command) -> Command {
@@ -116,8 +121,9 @@ pub fn main() -> ExitCode {
 }
 
 fn run(given: &ArgMatches) -> Result<Exit, Failure> {
-    // The flags of these two are complete only with those of the configuration file.
     match given.subcommand_name() {
+        Some("status") => return run(&status::long_form()),
+        // The flags of these two are complete only with those of the configuration file.
         Some("serve") => return serve::run(FEATURES, FaultGate::Shut),
         Some("drill-node") => return serve::run(FEATURES, FaultGate::Open),
         _ => {}
@@ -132,6 +138,7 @@ fn run(given: &ArgMatches) -> Result<Exit, Failure> {
     }
     match chosen(given).expect("a feature has added a command that it does not run") {
         OwnCommand::Dev(args) => dev::command::run(args),
+        OwnCommand::Shell(args) => shell::run(&args, Cli::command(), given, run),
         OwnCommand::Drill(args) => drill::run(&args),
         OwnCommand::Pki(args) => pki::run(args),
         OwnCommand::Check(args) => check::run(&args),

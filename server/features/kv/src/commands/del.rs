@@ -79,35 +79,15 @@ pub(super) async fn run(args: DelArgs) -> Result<Exit, Failure> {
     .await
 }
 
-/// Deletes a range part by part. Progress goes to stderr, as one updating line on a terminal; write
-/// errors there are ignored.
-async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failure> {
-    let mut reported = Instant::now();
-    let mut line_is_open = false;
-    let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
-    let ended = loop {
-        let part = tokio::select! {
-            part = delete.next_part() => part,
-            Ok(()) = &mut interrupt => break Err(None),
-        };
-        if part.is_err() || delete.next_key().is_none() {
-            break part.map_err(Some);
-        }
-        if reported.elapsed() >= PROGRESS_EVERY {
-            reported = Instant::now();
-            line_is_open = stderr().is_terminal();
-            let (before, after) = if line_is_open {
-                ("\r", "")
-            } else {
-                ("", " so far\n")
-            };
-            let _ = write!(stderr(), "{before}{} deleted{after}", delete.deleted());
-        }
+async fn in_parts(args: &DelArgs, delete: RangeDelete) -> Result<Exit, Failure> {
+    let mut parts = InParts {
+        delete,
+        command: "del",
+        data: &args.data,
+        hex: args.hex,
     };
-    if line_is_open {
-        let _ = writeln!(stderr());
-    }
-    ended.map_err(|error| stopped(args, &delete, error.as_ref()))?;
+    parts.run().await?;
+    let delete = parts.delete;
     let txn_id = delete.txn_id().unwrap_or(0);
     let line = summary(
         args,
@@ -119,52 +99,98 @@ async fn in_parts(args: &DelArgs, mut delete: RangeDelete) -> Result<Exit, Failu
     print_done(&format!("{line}\n"), txn_id, Exit::Done)
 }
 
-/// Reports a delete that ended early, because of `error` or else Ctrl+C. Committed parts stay
-/// deleted.
-fn stopped(args: &DelArgs, delete: &RangeDelete, error: Option<&TxnError>) -> Failure {
-    let deleted = delete.deleted();
-    if let Some(error) = error
-        && deleted == 0
-    {
-        return args.data.txn_failed("del", error);
+/// A range that a command deletes part by part.
+pub(super) struct InParts<'a> {
+    pub delete: RangeDelete,
+    pub command: &'static str,
+    pub data: &'a DataArgs,
+    pub hex: bool,
+}
+
+impl InParts<'_> {
+    /// Deletes all parts. Progress goes to stderr, as one updating line on a terminal; write
+    /// errors there are ignored.
+    pub async fn run(&mut self) -> Result<(), Failure> {
+        let delete = &mut self.delete;
+        let mut reported = Instant::now();
+        let mut line_is_open = false;
+        let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+        let ended = loop {
+            let part = tokio::select! {
+                part = delete.next_part() => part,
+                Ok(()) = &mut interrupt => break Err(None),
+            };
+            if part.is_err() || delete.next_key().is_none() {
+                break part.map_err(Some);
+            }
+            if reported.elapsed() >= PROGRESS_EVERY {
+                reported = Instant::now();
+                line_is_open = stderr().is_terminal();
+                let (before, after) = if line_is_open {
+                    ("\r", "")
+                } else {
+                    ("", " so far\n")
+                };
+                let _ = write!(stderr(), "{before}{} deleted{after}", delete.deleted());
+            }
+        };
+        if line_is_open {
+            let _ = writeln!(stderr());
+        }
+        ended.map_err(|error| self.stopped(error.as_ref()))?;
+        Ok(())
     }
-    let (reason, message, attempts) = match error {
-        Some(error) => (
-            &*error.failure().reason,
-            error.to_string(),
-            error.failure().attempts,
-        ),
-        None => ("interrupted", "it was interrupted".to_owned(), 0),
-    };
-    let mut document = json!({
-        "outcome": "unknown",
-        "error": reason,
-        "message": message,
-        "attempts": attempts,
-        "deleted": deleted,
-        "txn_id": delete.txn_id().unwrap_or(0),
-    });
-    if let Some(key) = delete.next_key() {
-        document = bytes::with_bytes(document, "next", key, args.hex);
+
+    /// Reports a delete that ended early, because of `error` or else Ctrl+C. Committed parts stay
+    /// deleted.
+    pub fn stopped(&self, error: Option<&TxnError>) -> Failure {
+        let InParts {
+            delete, command, ..
+        } = self;
+        let deleted = delete.deleted();
+        if let Some(error) = error
+            && deleted == 0
+        {
+            return self.data.txn_failed(command, error);
+        }
+        let (reason, message, attempts) = match error {
+            Some(error) => (
+                &*error.failure().reason,
+                error.to_string(),
+                error.failure().attempts,
+            ),
+            None => ("interrupted", "it was interrupted".to_owned(), 0),
+        };
+        let mut document = json!({
+            "outcome": "unknown",
+            "error": reason,
+            "message": message,
+            "attempts": attempts,
+            "deleted": deleted,
+            "txn_id": delete.txn_id().unwrap_or(0),
+        });
+        if let Some(key) = delete.next_key() {
+            document = bytes::with_bytes(document, "next", key, self.hex);
+        }
+        self.data.tell(&document);
+        let why = match error.map(TxnError::outcome) {
+            Some(Outcome::NotCommitted) => message,
+            _ => format!("{message}; up to 100000 more keys may be deleted"),
+        };
+        let advice = next_step(reason);
+        let also = if advice.is_empty() {
+            String::new()
+        } else {
+            format!("; {advice}")
+        };
+        let next = format!("run the same command again: it deletes the rest{also}");
+        Failure::new(
+            format!("{command}: stopped after {deleted} keys, which stay deleted"),
+            why,
+            next,
+        )
+        .with_exit(Exit::Unknown)
     }
-    args.data.tell(&document);
-    let why = match error.map(TxnError::outcome) {
-        Some(Outcome::NotCommitted) => message,
-        _ => format!("{message}; up to 100000 more keys may be deleted"),
-    };
-    let advice = next_step(reason);
-    let also = if advice.is_empty() {
-        String::new()
-    } else {
-        format!("; {advice}")
-    };
-    let next = format!("run the same command again: it deletes the rest{also}");
-    Failure::new(
-        format!("del: stopped after {deleted} keys, which stay deleted"),
-        why,
-        next,
-    )
-    .with_exit(Exit::Unknown)
 }
 
 fn report(args: &DelArgs, done: &Committed) -> (String, Exit) {

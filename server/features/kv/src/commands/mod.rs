@@ -7,9 +7,13 @@
 
 mod count;
 mod del;
+mod drop_tree;
 mod dump;
 mod get;
+mod incr;
 mod input;
+mod integer;
+mod lease;
 mod load;
 mod lock;
 mod previous;
@@ -18,6 +22,7 @@ mod scan;
 mod session;
 mod spreadsheet;
 mod trees;
+mod ttl;
 mod txn;
 mod txn_json;
 mod values;
@@ -37,6 +42,7 @@ use std::path::Path;
 use calamus_commands::common::{block_on, replace_private_file, write};
 pub use calamus_commands::data::DataArgs;
 use calamus_commands::data::next_step;
+use calamus_commands::kept;
 use calamus_host::failure::{Exit, Failure};
 use clap::Subcommand;
 use serde_json::{Value, json};
@@ -49,6 +55,14 @@ const WITHHELD: &str = "the count is withheld, because this user may not read th
 pub(crate) enum Commands {
     #[command(flatten)]
     Data(DataCommand),
+    /// Add to a counter exactly once, and print the sum.
+    Incr(incr::IncrArgs),
+    /// Print the time until a key expires, or `none`.
+    Ttl(ttl::TtlArgs),
+    /// Delete a tree with all its keys.
+    Drop(drop_tree::DropArgs),
+    /// Take, renew, show and end leases, whose keys end with them.
+    Lease(Box<lease::LeaseArgs>),
     /// List the trees.
     Trees(trees::TreesArgs),
     Dump(Box<dump::DumpArgs>),
@@ -71,11 +85,15 @@ impl Commands {
     pub(crate) fn run(self) -> Result<Exit, Failure> {
         match self {
             Commands::Data(command) => run(command),
-            Commands::Trees(args) => block_on(trees::run(args)),
+            Commands::Incr(args) => kept::run(incr::run(args)),
+            Commands::Ttl(args) => kept::run(ttl::run(args)),
+            Commands::Drop(args) => kept::run(drop_tree::run(args)),
+            Commands::Lease(args) => kept::run(lease::run(*args)),
+            Commands::Trees(args) => kept::run(trees::run(args)),
             Commands::Dump(args) => block_on(dump::run(*args)),
-            Commands::Count(args) => block_on(count::run(args)),
-            Commands::Values(args) => block_on(values::run(*args)),
-            Commands::KeepPrevious(args) => block_on(previous::run(args)),
+            Commands::Count(args) => kept::run(count::run(args)),
+            Commands::Values(args) => kept::run(values::run(*args)),
+            Commands::KeepPrevious(args) => kept::run(previous::run(args)),
             Commands::Lock(args) => block_on(lock::run(*args)),
             Commands::Elect(args) => block_on(lock::elect::run(*args)),
             Commands::LockChild(args) => lock::run_child(&args),
@@ -140,7 +158,7 @@ fn print_done(text: &str, txn_id: u64, exit: Exit) -> Result<Exit, Failure> {
 /// # Errors
 /// If the command fails. The failure carries the exit code.
 pub fn run(command: DataCommand) -> Result<Exit, Failure> {
-    block_on(execute(command))
+    kept::run(execute(command))
 }
 
 async fn execute(command: DataCommand) -> Result<Exit, Failure> {

@@ -11,6 +11,7 @@ use clap::Args;
 
 use super::DataArgs;
 use super::input::json;
+use super::integer::{self, ValueType};
 
 /// Options of `scan`.
 #[derive(Clone, Debug, Args)]
@@ -34,6 +35,9 @@ pub struct ScanArgs {
     /// Print only the values, one JSON document per line, for `calamus load`.
     #[arg(long, conflicts_with_all = ["keys", "hex", "json"])]
     jsonl: bool,
+    /// Print the values as numbers, as `incr` stores them.
+    #[arg(long = "as", value_name = "TYPE", conflicts_with_all = ["keys", "jsonl"])]
+    value_type: Option<ValueType>,
     #[command(flatten)]
     read: ReadArgs,
     #[command(flatten)]
@@ -67,6 +71,8 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
     let mut others = 0;
     let mut first_other = None;
     loop {
+        // With a slow terminal the next entry is always there, and a shell would miss Ctrl-C.
+        tokio::task::coop::consume_budget().await;
         let entry = match entries.next_entry().await {
             Ok(Some(entry)) => entry,
             Ok(None) => break,
@@ -79,7 +85,7 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
         let line = if args.jsonl {
             document(&entry.value)
         } else {
-            Some(line(args, &entry).into_bytes())
+            line(args, &entry).map(String::into_bytes)
         };
         let Some(line) = line else {
             others += 1;
@@ -98,13 +104,19 @@ pub(super) async fn scan(args: &ScanArgs, out: &mut impl Write) -> Result<u64, F
         return Ok(count);
     };
     flush(out)?;
+    let (expected, next) = match args.value_type {
+        Some(ValueType::Int) => ("integers of 8 bytes", "omit --as to see every entry"),
+        None => (
+            "JSON documents",
+            "`calamus dump` writes every entry, and `calamus load` reads that format",
+        ),
+    };
     let what =
-        format!("not all values are JSON documents: {count} were printed, {others} were left out");
+        format!("not all values are {expected}: {count} were printed, {others} were left out");
     let why = format!(
         "the first of them is under the key `{}`",
         bytes::shorten(&bytes::escape(&key))
     );
-    let next = "`calamus dump` writes every entry, and `calamus load` reads that format";
     Err(Failure::new(what, why, next))
 }
 
@@ -120,18 +132,30 @@ pub(super) fn document(value: &[u8]) -> Option<Vec<u8>> {
     Some(line)
 }
 
-fn line(args: &ScanArgs, entry: &KeyValue) -> String {
+/// The line of an entry, unless its value is not of the type that `--as` names.
+fn line(args: &ScanArgs, entry: &KeyValue) -> Option<String> {
+    let number = match args.value_type {
+        Some(ValueType::Int) => Some(integer::decode(&entry.value)?),
+        None => None,
+    };
     if args.data.json() {
-        return format!("{}\n", bytes::entry_json(entry, args.keys, args.hex));
+        let mut document = bytes::entry_json(entry, args.keys, args.hex);
+        if let Some(number) = number {
+            document["value_int"] = number.into();
+        }
+        return Some(format!("{document}\n"));
     }
     let show = if args.hex {
         bytes::to_hex
     } else {
         bytes::escape
     };
+    let key = show(&entry.key);
     if args.keys {
-        format!("{}\n", show(&entry.key))
+        Some(format!("{key}\n"))
+    } else if let Some(number) = number {
+        Some(format!("{key}\t{number}\n"))
     } else {
-        format!("{}\t{}\n", show(&entry.key), show(&entry.value))
+        Some(format!("{key}\t{}\n", show(&entry.value)))
     }
 }

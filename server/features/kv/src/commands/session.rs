@@ -35,6 +35,10 @@ const FORMAT: u32 = 1;
 /// The longest lifetime that a session can have, because the command may be repeated at any later
 /// time.
 const TTL: Duration = Duration::from_secs(30 * 86_400);
+/// How much longer than its command's time limit a session without a file lives.
+const TTL_MARGIN: Duration = Duration::from_secs(60);
+/// The wait for closing such a session. If it stays open, it expires.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The failure reason for an expired session.
 const GONE: &str = "no_such_session";
 
@@ -123,6 +127,36 @@ pub(super) async fn run(
     session.answered(pending.sequence());
     file.save(&session, None)?;
     Ok(printed)
+}
+
+/// As [`run`], but without `--session` it uses a session that ends with the command. So a lost
+/// answer or a failover does not leave the outcome unknown.
+pub(super) async fn run_once(
+    data: &DataArgs,
+    session: &SessionArgs,
+    what: &str,
+    txn: Txn,
+    report: impl Fn(&Committed) -> (String, Exit),
+) -> Result<Exit, Failure> {
+    if session.is_given() {
+        return run(data, session, what, txn, report).await;
+    }
+    let client = data.connect().await?;
+    let opened = client.session_with(data.timeout() + TTL_MARGIN).await;
+    let session = opened.map_err(|error| {
+        // Whatever became of the session, the transaction was not sent.
+        let unsent = TxnError::NotCommitted(error.failure().clone());
+        data.txn_failed(what, &unsent)
+    })?;
+    let outcome = match session.txn(txn).await {
+        Ok(done) => {
+            let (line, exit) = report(&done);
+            print_done(&(line + "\n"), done.txn_id, exit)
+        }
+        Err(error) => Err(data.txn_failed(what, &error)),
+    };
+    let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
+    outcome
 }
 
 struct SessionFile<'a> {

@@ -247,3 +247,14 @@ async fn close_removes_the_file_unless_a_transaction_is_unanswered() {
     assert_eq!(exit(close(&fake, &file, &["--abandon"]).await), Exit::Done);
     assert!(!file.exists() && fake.state.lock().unwrap().expired == 2);
 }
+
+#[tokio::test]
+async fn a_guarded_put_learns_its_outcome_after_a_lost_answer_without_a_file() {
+    let fake = Fake::start().await;
+    let lost = Some(InjectedFault::UnknownButDone);
+    fake.state.lock().unwrap().faults.extend([lost]);
+    let line = ["put", "t", "k", "v", "--if-missing"];
+    assert_eq!(exit(data_test::run(&fake, &line).await), Exit::Done);
+    assert!(fake.state.lock().unwrap().faults.is_empty());
+    assert_eq!(exit(data_test::run(&fake, &line).await), Exit::No);
+}

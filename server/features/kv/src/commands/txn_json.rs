@@ -7,6 +7,7 @@
 use std::collections::LinkedList;
 use std::marker::PhantomData;
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use calamus_client::{Committed, Compare, Guard, Op, OpResult, Range, Txn};
 use calamus_commands::bytes::{entry_json, from_json, with_bytes};
@@ -32,6 +33,7 @@ Versions compare with equal, not_equal, less or greater; a missing key has versi
 Operations: put {tree, key, value, tree_must_exist?}; delete {tree, key}; delete_range {tree, RANGE}; get {tree, key};
 scan {tree, RANGE, limit?, reverse?}; add {tree, key, amount}; put_next {tree, prefix, value}; create_tree {tree};
 drop_tree {tree}; rename_tree {tree, new_name}; put_leased {tree, key, value, lease}; keep_previous {tree, keep}.
+put and add also take ttl_ms, after which the key is deleted; add keeps a lifetime that the key already has.
 RANGE is prefix, or start and end, each optional.
 For multi-value trees: add_value and remove_value {tree, key, value}; remove_values {tree, key, RANGE};
 get_values {tree, key, RANGE, limit?, reverse?}; and the guards "has_value": "v" and "lacks_value": "v".
@@ -172,6 +174,7 @@ struct OperationFields {
     new_name: Option<String>,
     lease: Option<u64>,
     keep: Option<bool>,
+    ttl_ms: Option<u64>,
 }
 
 fn required(name: &str, text: Option<String>, hex: Option<String>) -> Result<Vec<u8>, String> {
@@ -248,14 +251,7 @@ impl Form for OperationForm {
 
     fn convert(mut self) -> Result<Op, String> {
         let (name, op, unused) = match &mut self {
-            Self::Put(f) => {
-                let put = if f.tree_must_exist.take() == Some(true) {
-                    Op::put_existing_tree
-                } else {
-                    Op::put
-                };
-                ("put", put(f.tree(), f.key()?, f.value()?), f)
-            }
+            Self::Put(f) => ("put", f.put()?, f),
             Self::Delete(f) => ("delete", Op::delete(f.tree(), f.key()?), f),
             Self::DeleteRange(f) => (
                 "delete_range",
@@ -268,15 +264,7 @@ impl Form for OperationForm {
                 let reverse = f.reverse.take() == Some(true);
                 ("scan", Op::scan(f.tree(), f.range()?, limit, reverse), f)
             }
-            Self::Add(f) => (
-                "add",
-                Op::add(
-                    f.tree(),
-                    f.key()?,
-                    f.amount.take().ok_or("`amount` is missing")?,
-                ),
-                f,
-            ),
+            Self::Add(f) => ("add", f.add()?, f),
             Self::PutNext(f) => {
                 let prefix = required("prefix", f.prefix.take(), f.prefix_hex.take())?;
                 ("put_next", Op::put_next(f.tree(), prefix, f.value()?), f)
@@ -336,6 +324,36 @@ impl Form for OperationForm {
 }
 
 impl OperationFields {
+    fn put(&mut self) -> Result<Op, String> {
+        let tree = self.tree();
+        let key = self.key()?;
+        let value = self.value()?;
+        let tree_must_exist = self.tree_must_exist.take() == Some(true);
+        match self.ttl()? {
+            Some(_) if tree_must_exist => Err("`ttl_ms` excludes `tree_must_exist`".to_owned()),
+            Some(ttl) => Ok(Op::put_expiring(tree, key, value, ttl)),
+            None if tree_must_exist => Ok(Op::put_existing_tree(tree, key, value)),
+            None => Ok(Op::put(tree, key, value)),
+        }
+    }
+
+    fn add(&mut self) -> Result<Op, String> {
+        let tree = self.tree();
+        let key = self.key()?;
+        let amount = self.amount.take().ok_or("`amount` is missing")?;
+        match self.ttl()? {
+            Some(ttl) => Ok(Op::add_expiring(tree, key, amount, ttl)),
+            None => Ok(Op::add(tree, key, amount)),
+        }
+    }
+
+    fn ttl(&mut self) -> Result<Option<Duration>, String> {
+        match self.ttl_ms.take() {
+            Some(0) => Err("`ttl_ms` is 0; omit it for a key that does not expire".to_owned()),
+            millis => Ok(millis.map(Duration::from_millis)),
+        }
+    }
+
     fn tree(&mut self) -> String {
         std::mem::take(&mut self.tree)
     }

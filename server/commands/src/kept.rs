@@ -1,0 +1,66 @@
+//! The connection that `calamus shell` keeps from one command to the next.
+
+use std::pin::pin;
+use std::sync::OnceLock;
+
+use calamus_client::Client;
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::feature::Outcome;
+use calamus_host::process::signals;
+use futures::FutureExt;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::SignalKind;
+
+use crate::common::block_on;
+
+static CONNECTION: OnceLock<Connection> = OnceLock::new();
+
+/// A client, and the runtime that drives its sockets.
+pub(crate) struct Connection {
+    pub runtime: Runtime,
+    pub client: Client,
+}
+
+impl Connection {
+    /// Makes all later data commands of this process use this connection.
+    pub fn keep(self) -> &'static Connection {
+        CONNECTION.get_or_init(|| self)
+    }
+}
+
+/// Whether this process is a shell.
+pub fn is_in_shell() -> bool {
+    CONNECTION.get().is_some()
+}
+
+/// The shell's client; `None` outside a shell.
+pub(crate) fn client() -> Option<Client> {
+    CONNECTION.get().map(|kept| kept.client.clone())
+}
+
+/// Runs a data command. In a shell, it uses the shell's connection, and Ctrl-C drops it at its next
+/// `await`.
+///
+/// # Errors
+/// If the command fails, or is interrupted in a shell.
+pub fn run(command: impl Future<Output = Outcome>) -> Outcome {
+    let Some(kept) = CONNECTION.get() else {
+        return block_on(command);
+    };
+    kept.runtime.block_on(async {
+        let mut interrupt = signals::take(SignalKind::interrupt())?;
+        let mut command = pin!(command);
+        tokio::select! {
+            biased;
+            _ = interrupt.recv() => {}
+            outcome = &mut command => return outcome,
+        }
+        // A command that listens for Ctrl-C itself reports how far it has come.
+        command.now_or_never().unwrap_or_else(|| Err(interrupted()))
+    })
+}
+
+pub(crate) fn interrupted() -> Failure {
+    let next = "if the command writes, it may have committed: read before you try again";
+    Failure::new("interrupted", "", next).with_exit(Exit::Unknown)
+}
