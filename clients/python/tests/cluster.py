@@ -12,6 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import grpc
+
 
 class Cluster:
     def __init__(self, folder: Path, tls: bool) -> None:
@@ -47,14 +49,18 @@ class Cluster:
         return subprocess.check_output(command, env=self._env | variables, text=True, timeout=90)
 
     def add_standby(self) -> str:
-        """Starts s1, and returns its address once the cluster has registered it."""
+        """Starts s1, and returns its address once n1 announces it."""
         place = ["--dir", str(self.folder / "s1"), "--name", "s1", "--listen", "127.0.0.1:0"]
         self._pids["s1"] = self._spawn("serve", *place, "--replica-of", self.endpoints, "--standby").pid
         deadline = time.monotonic() + 60
-        while time.monotonic() < deadline:
-            if standbys := json.loads(self.cli("replica", "status", "--json"))["standbys"]:
-                return str(standbys[0]["address"])
-        raise AssertionError("the stand-by has not registered")
+        with grpc.insecure_channel(self.addresses["n1"], [("grpc.enable_http_proxy", 0)]) as channel:
+            status: Any = channel.unary_unary("/calamus.v1.Cluster/Status")
+            while time.monotonic() < deadline:
+                _, call = status.with_call(b"", timeout=30)
+                if address := dict(call.initial_metadata()).get("calamus-standbys"):
+                    return str(address)
+                time.sleep(0.05)
+        raise AssertionError("n1 does not announce the stand-by")
 
     def send(self, name: str, how: signal.Signals) -> None:
         os.kill(self._pids[name], how)

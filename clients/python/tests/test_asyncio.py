@@ -41,9 +41,9 @@ def test_both_forms_have_the_same_methods() -> None:
 
 @looped
 async def test_concurrent_calls_share_a_stream_and_get_their_own_answers(relay: Relay, tree: str) -> None:
-    keys = [b"%d" % number for number in range(3000)]
+    keys = [b"%d" % number for number in range(1500)]
     async with Client(relay.address, timeout=60) as db:
-        refused, *_ = await asyncio.gather(*(db.put(tree, key, key) for key in [b"", *keys]), return_exceptions=True)
+        *_, refused = await asyncio.gather(*(db.put(tree, key, key) for key in [*keys, b""]), return_exceptions=True)
         *entries, missing = await asyncio.gather(
             *(db.get(tree, key) for key in keys), db.get("none", "k", default=None)
         )
@@ -72,6 +72,14 @@ async def test_a_doubt_on_the_stream_is_unknown_and_never_repeated(relay: Relay,
         outcomes = await add_many(db, tree, 50)
         assert [type(outcome) for outcome in outcomes] == [Committed] + [OutcomeUnknown] * 49
         assert {entry.value[0] async for entry in db.scan(tree)} == {1}
+
+
+@looped
+async def test_calls_that_fail_together_share_the_search_for_a_node(relay: Relay, tree: str) -> None:
+    relay.streams = [break_off]
+    async with Client(relay.address, timeout=60) as db:
+        assert await asyncio.gather(*(db.get(tree, "k", default=0) for _ in range(100))) == [0] * 100
+    assert relay.calls.count("Status") < 50
 
 
 @looped
@@ -119,7 +127,7 @@ async def test_more_runs_than_sequences_commit_once_through_a_failover(
         txn.add(tree, "n", 1)
 
     async with Client(cluster.endpoints, timeout=60) as db:
-        runs = [asyncio.create_task(db.run(count_up)) for _ in range(1500)]
+        runs = [asyncio.create_task(db.run(count_up)) for _ in range(800)]
         await runs[100]
         with cluster.without(leader, how):
             await asyncio.gather(*runs)

@@ -35,7 +35,7 @@ def test_the_client_follows_a_promoted_standby_and_never_returns(tmp_path: Path,
             cluster.send("s1", signal.SIGKILL)
             cluster.send("n1", signal.SIGCONT)
             db._inner._timeout = 2
-            with pytest.raises(NotCommitted):
+            with pytest.raises(NotCommitted, match="unreachable"):
                 db.txn(op.get(tree, "n"))
     finally:
         cluster.end()

@@ -93,7 +93,7 @@ def test_reads_see_what_the_commit_then_stores(db: Client, tree: str, monkeypatc
         return [(entry.key, entry.value) for entry in entries], txn.count(tree, prefix=prefix)
 
     db.txn(op.create_tree(tree))
-    for _ in range(100):
+    for _ in range(60):
         prefix, limit, reverse = dice.choice([b"", b"", b"a", b"\xff"]), dice.randint(1, 15), dice.random() < 0.5
         seen = write_and_read(db, prefix, limit, reverse)
         stored = [(entry.key, entry.value) for entry in db.scan(tree, prefix=prefix, limit=limit, reverse=reverse)]

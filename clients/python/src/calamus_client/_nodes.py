@@ -61,6 +61,17 @@ class NodeStream(Callee, Generic[M]):
         self.messages.close()
 
 
+@dataclass(frozen=True)
+class Search:
+    """The result of a search for the leader."""
+
+    found: str
+    avoided: frozenset[str]
+
+    def serves(self, avoid: Collection[str]) -> bool:
+        return self.found not in avoid or self.avoided == set(avoid)
+
+
 class Nodes:
     """Every method raises `Failure`, and may be called from any thread."""
 
@@ -94,6 +105,7 @@ class Nodes:
         self._lock = threading.Lock()
         # Each of these is a value and the time until which it is used.
         self._choice = self._token = ("", 0.0)
+        self._last_search = Search("", frozenset())
         self._searching, self._checking, self._signing_in = io.mutex(), io.mutex(), io.mutex()
 
     async def close(self) -> None:
@@ -192,12 +204,17 @@ class Nodes:
 
     async def pick(self, avoid: Collection[str], end: float) -> str:
         """The leader, or else any node that answers. One of `avoid` only if no other answers."""
-        if not (node := _fresh(self._choice)) or node in avoid:
-            async with Holding(self._searching, end):
-                if not (node := _fresh(self._choice)) or node in avoid:
-                    node = await self._search(avoid, end)
-                    self._choice = (node, time.monotonic() + FRESH_SECONDS)
-        return node
+        node = _fresh(self._choice)
+        if node and node not in avoid:
+            return node
+        earlier = self._last_search
+        async with Holding(self._searching, end):
+            # Calls that failed together share a search, even if it found only the node that they avoid.
+            search = self._last_search
+            if search is earlier or not search.serves(avoid):
+                search = self._last_search = Search(await self._search(avoid, end), frozenset(avoid))
+                self._choice = (search.found, time.monotonic() + FRESH_SECONDS)
+            return search.found
 
     async def pick_alive(self, avoid: Collection[str], end: float) -> str:
         """As `pick`, but the node has just answered. A write that is sent to a frozen node has an unknown outcome."""
