@@ -3,6 +3,7 @@
 import argparse
 import asyncio
 import shlex
+import signal
 import sys
 import time
 from collections.abc import Awaitable
@@ -63,6 +64,11 @@ def parse_arguments() -> argparse.Namespace:
 
 
 async def run_all(arguments: argparse.Namespace, commands: dict[str, list[str]], report: Report) -> None:
+    # Cancelling ends the children and removes their data.
+    this_task = asyncio.current_task()
+    assert this_task
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, this_task.cancel)
+
     chosen = [scenario for scenario in scenarios.load() if arguments.filter in scenario.name]
     async with AsyncExitStack() as stack:
         cluster = await stack.enter_async_context(running_cluster(arguments.binary))
@@ -96,7 +102,10 @@ def main() -> None:
 
     began = time.monotonic()
     report = Report(arguments.verbose)
-    asyncio.run(run_all(arguments, commands, report))
+    try:
+        asyncio.run(run_all(arguments, commands, report))
+    except (KeyboardInterrupt, asyncio.CancelledError):
+        sys.exit("the run was interrupted")
     print(f"{', '.join(commands)}: {report.passed} passed, {report.failed} failed in {time.monotonic() - began:.0f} s")
     if report.failed:
         sys.exit("to repeat a scenario, add --reuse, --client with its client, and a part of its name")

@@ -71,12 +71,9 @@ class Drivers:
             self._running[name] = Driver(process)
         return self._running[name]
 
-    async def kill(self, name: str) -> None:
-        await self._running.pop(name).kill()
-
     async def kill_all(self) -> None:
         for name in list(self._running):
-            await self.kill(name)
+            await self._running.pop(name).kill()
 
     async def __aenter__(self) -> Self:
         return self

@@ -161,11 +161,11 @@ class Relay:
         """Treats each request of the stream as a call named `Read`."""
         if self._imitate_older:
             raise Refusal(grpc.StatusCode.UNIMPLEMENTED)
-        requests = asyncio.Queue[bytes]()
+        requests = asyncio.Queue[bytes | None]()
 
         async def queued_requests() -> AsyncIterator[bytes]:
-            while True:
-                yield await requests.get()
+            while (queued := await requests.get()) is not None:
+                yield queued
 
         node = self._channels[call.node].stream_stream(call.path)(queued_requests(), metadata=call.metadata)
 
@@ -179,6 +179,7 @@ class Relay:
                 self._record(call, request)
                 await client.write(await self.faults.apply(call.rpc, partial(forward, request)))
         finally:
+            requests.put_nowait(None)
             node.cancel()
 
     async def _feed(self, call: Call, client: Context) -> None:

@@ -28,6 +28,8 @@ RANGE_CALLS = {"scan", "count", "list_values", "watch", "delete_range"}
 EVENTUALLY_S = 15
 POLL_INTERVAL_S = 0.02
 SILENCE_S = 0.2
+# A page of multi-values ends at about 1 MiB.
+FILLED_MULTI_VALUE_BYTES = 1024
 
 
 async def play(scenario: Scenario, drivers: Drivers, cluster: Cluster, older: Cluster | None) -> None:
@@ -97,10 +99,6 @@ class Player:
     async def do_eventually(self, **step: Json) -> None:
         await eventually(lambda: self.do_call(**step))
 
-    async def do_crash(self, by: str) -> None:
-        del self._connected[by]
-        await self._drivers.kill(by)
-
     async def do_fault(self, rpc: str, first: list[Json] | None = None, always: Json = "pass") -> None:
         check([], self._relay.faults.queued.get(rpc, []), "the unused faults")
         self._relay.faults.queued[rpc] = first or []
@@ -143,7 +141,8 @@ class Player:
         for number in range(count):
             name = filled_key(number).encode()
             if values_of:
-                txn.operations.add(add_value=kv.AddValue(tree=self._tree, key=values_of.encode(), value=name))
+                value = name.ljust(FILLED_MULTI_VALUE_BYTES)
+                txn.operations.add(add_value=kv.AddValue(tree=self._tree, key=values_of.encode(), value=value))
             else:
                 txn.operations.add(put=kv.Put(tree=self._tree, key=name, value=FILLED_VALUE.encode()))
         await self._cluster.call("Kv/Txn", txn)

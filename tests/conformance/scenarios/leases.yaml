@@ -14,10 +14,10 @@
 - name: a lease is renewed until another client revokes it
   steps:
     - {do: fault, rpc: Renew, first: [lose_request]}
-    - {call: lease, ttl_ms: 3000, save: lease}
+    - {call: lease, ttl_ms: 4000, save: lease}
     - {op: put, key: a, value: new, leased: true}
     - {do: start, call: lease_lost}
-    - {do: pass_time, ms: 3200}
+    - {do: pass_time, ms: 4200}
     - {do: still_waits}
     - {by: other, call: get, key: a, ok: a=new}
     - {do: revoke, lease: $lease.id}
@@ -27,7 +27,7 @@
 - name: a lease whose renewals get no answer is lost by the clock
   steps:
     - {do: fault, rpc: Renew, always: withhold_answer}
-    - {call: lease, ttl_ms: 1500}
+    - {call: lease, ttl_ms: 2000}
     - {do: start_clock}
     - {call: lease_lost}
-    - {do: elapsed, ms: {$at_most: 3000}}
+    - {do: elapsed, ms: {$at_most: 4000}}

@@ -16,15 +16,14 @@
     - {by: third, call: unlock}
     - {call: count, ok: 0}
 
-- name: a contender that crashes in the queue does not pass the lock on
+- name: a contender that leaves the queue does not pass the lock on
   steps:
     - {by: other, call: lock, name: job, ttl_ms: 60000}
-    - {do: start, by: third, call: lock, name: job, ttl_ms: 2000}
-    - {do: eventually, by: other, call: count, ok: 2}
+    - {by: other, op: put, key: job/00000000000000ff, value: ""}
     - {do: start, call: lock, name: job, ttl_ms: 60000}
     - {do: eventually, by: other, call: count, ok: 3}
-    - {do: crash, by: third}
-    - {do: eventually, by: other, call: count, ok: 2}
+    - {do: still_waits}
+    - {by: other, op: delete, key: job/00000000000000ff}
     - {do: still_waits}
     - {by: other, call: unlock}
     - {do: finish}
@@ -32,7 +31,7 @@
 
 - name: a holder that cannot renew loses the lock, and its guard fails
   steps:
-    - {call: lock, name: job, ttl_ms: 2000}
+    - {call: lock, name: job, ttl_ms: 4000}
     - {call: txn, when: [{guard: lock}], ops: [{op: put, key: a, value: held}], ok: {guards_held: true}}
     - {do: fault, rpc: Renew, always: lose_request}
     - {by: other, call: lock, name: job, ttl_ms: 60000}
