@@ -7,6 +7,7 @@
 //! counts        instructions, system calls, switches and bytes of a put and a get
 //! distance      a lone put on slow links and disks
 //! replicas      replicas and a planned switch, compared with PostgreSQL's cascading standbys
+//! transactions  transactions that retry, keys that expire, and the Python and Node clients
 //! restart       node restart time
 //! engine        the embedded engine, compared with other engines
 //! readers       opening and dropping read transactions
@@ -50,6 +51,7 @@ mod report;
 mod restart;
 mod soak;
 mod space;
+mod transactions;
 mod transfer;
 mod watchers;
 mod workload;
@@ -82,6 +84,8 @@ enum Command {
     Distance(distance::DistanceArgs),
     /// Measure the lag, cost and repair of a tree of replicas, and a planned switch of sites.
     Replicas(replicas::ReplicasArgs),
+    /// Measure transactions that retry, keys that expire, and the clients for Python and Node.
+    Transactions(transactions::TransactionsArgs),
     /// Time a clean restart with 1 GiB of data, and a restart after kill -9 with 256 MiB of journal
     /// to replay.
     Restart(restart::RestartArgs),
@@ -160,6 +164,7 @@ fn main() -> anyhow::Result<()> {
         Command::CountsClient(args) => counts::run_client(args),
         Command::Distance(args) => until_ended(distance::run(args)),
         Command::Replicas(args) => until_ended(replicas::run(args)),
+        Command::Transactions(args) => until_ended(transactions::run(args)),
         Command::Restart(args) => until_ended(restart::run(args)),
         Command::Metrics(args) => until_ended(metrics::run(args)),
         Command::Dump(args) => until_ended(dump::run(args)),

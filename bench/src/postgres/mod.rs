@@ -18,11 +18,11 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use calamus_harness::{Node, Wait};
 use rustix::process::Signal;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, MutexGuard};
 
 use crate::process::output;
 use crate::workload::Target;
-pub use wire::Backend;
+pub use wire::{Backend, is_serialization_failure};
 
 /// The buffers equal Calamus's memory for page versions. The larger log spares PostgreSQL
 /// checkpoints.
@@ -209,6 +209,11 @@ impl Postgres {
             postgres.backends.push(Mutex::new(backend));
         }
         Ok(postgres)
+    }
+
+    /// A client's connection to the primary.
+    pub async fn backend(&self, client: usize) -> MutexGuard<'_, Backend> {
+        self.backends[client].lock().await
     }
 
     /// Starts an asynchronous standby of `nodes[parent]`. Returns a connection to it, on which `get`

@@ -1,7 +1,7 @@
 //! As much of PostgreSQL's protocol as the comparison needs: prepared statements with binary
 //! parameters.
 
-use anyhow::{Result, anyhow};
+use anyhow::{Result, anyhow, ensure};
 use bytes::{Buf, BufMut};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -10,10 +10,17 @@ const PROTOCOL_3: u32 = 3 << 16;
 /// A list of format codes that selects the binary format for all columns.
 const ALL_BINARY: [u8; 4] = [0, 1, 0, 1];
 
+/// Whether a transaction has failed with SQLSTATE 40001, and should run again.
+pub fn is_serialization_failure(error: &anyhow::Error) -> bool {
+    error.to_string().contains(" C40001 ")
+}
+
 /// A connection to one server process. Statements are queued until [`Backend::commit`].
 pub struct Backend {
     socket: BufReader<TcpStream>,
     queued: Vec<u8>,
+    last_row: Vec<u8>,
+    is_in_transaction: bool,
 }
 
 impl Backend {
@@ -24,6 +31,8 @@ impl Backend {
         let mut backend = Backend {
             socket: BufReader::new(socket),
             queued: Vec::new(),
+            last_row: Vec::new(),
+            is_in_transaction: false,
         };
         backend.queue(b"", &[&PROTOCOL_3.to_be_bytes(), b"user\0postgres\0\0"]);
         backend.queue(b"p", &[password.as_bytes(), b"\0"]);
@@ -35,6 +44,21 @@ impl Backend {
     pub async fn query(&mut self, sql: &str) -> Result<Option<usize>> {
         self.queue(b"Q", &[sql.as_bytes(), b"\0"]);
         self.exchange().await
+    }
+
+    /// Prepares any statement. SQL's `PREPARE` takes neither `BEGIN` nor `COMMIT`.
+    pub async fn prepare(&mut self, name: &str, sql: &str) -> Result<()> {
+        let no_types = [0; 2];
+        self.queue(
+            b"P",
+            &[name.as_bytes(), b"\0", sql.as_bytes(), b"\0", &no_types],
+        );
+        self.commit().await.map(drop)
+    }
+
+    /// Whether a `BEGIN` still needs its `COMMIT` or `ROLLBACK`.
+    pub fn is_in_transaction(&self) -> bool {
+        self.is_in_transaction
     }
 
     /// Queues one execution of a prepared statement.
@@ -58,10 +82,25 @@ impl Backend {
     }
 
     /// Runs the queued statements as one transaction, in one round trip. Returns the length of the
-    /// first column of the last row, if there is one.
+    /// first column of the last row, if there is one. After a `BEGIN`, the transaction stays open.
     pub async fn commit(&mut self) -> Result<Option<usize>> {
         self.queue(b"S", &[]);
         self.exchange().await
+    }
+
+    /// As [`Backend::commit`], but returns the last row, which must have `N` columns of `bigint`.
+    pub async fn integers<const N: usize>(&mut self) -> Result<[i64; N]> {
+        let has_row = self.commit().await?.is_some();
+        ensure!(has_row, "PostgreSQL has returned no row");
+        let mut row = self.last_row.as_slice();
+        let columns = usize::from(row.get_u16());
+        ensure!(columns == N, "a row has {columns} columns, not {N}");
+        let mut integers = [0; N];
+        for integer in &mut integers {
+            ensure!(row.get_i32() == 8, "a column is no bigint");
+            *integer = row.get_i64();
+        }
+        Ok(integers)
     }
 
     fn queue(&mut self, kind: &[u8], parts: &[&[u8]]) {
@@ -81,14 +120,20 @@ impl Backend {
             body.resize(self.socket.read_u32().await?.saturating_sub(4) as usize, 0);
             self.socket.read_exact(&mut body).await?;
             match kind {
-                b'D' => result = Ok(usize::try_from((&body[2..]).get_i32()).ok()),
+                b'D' => {
+                    result = Ok(usize::try_from((&body[2..]).get_i32()).ok());
+                    std::mem::swap(&mut self.last_row, &mut body);
+                }
                 b'E' => {
                     result = Err(anyhow!(
                         "PostgreSQL: {}",
                         String::from_utf8_lossy(&body).replace('\0', " ")
                     ))
                 }
-                b'Z' => return result,
+                b'Z' => {
+                    self.is_in_transaction = body != b"I";
+                    return result;
+                }
                 _ => {}
             }
         }
