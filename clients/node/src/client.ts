@@ -183,7 +183,7 @@ export class Client implements AsyncDisposable {
     return Session.open(this.#cluster, options);
   }
 
-  /** Continues from `Session.state`. Throws `TypeError` if it is malformed or of another cluster. */
+  /** Continues from `Session.state`. Throws `TypeError` if it is not of this cluster. */
   resume(state: string): Session {
     return Session.resume(this.#cluster, state);
   }

@@ -157,7 +157,7 @@ test("closing ends a watch quietly, and its signal ends it with an error", async
   await assert.rejects(aborted.next(), { name: "ReadError", reason: "aborted" });
 });
 
-test("a contender that gives up leaves the queue, and a holder notices its deleted key", async () => {
+test("a contender that gives up leaves the queue, and a holder notices its loss", async () => {
   await using lock = await db.lock("locks", "l", { ttlMs, description: "holder" });
   assert.equal(await db.tryLock("locks", "l", { ttlMs }), undefined);
   const stop = new AbortController();

@@ -68,7 +68,11 @@ test("from a git URL, it builds itself, and also loads with require", async () =
   await run(origin, "git", ...author, "commit", "--no-gpg-sign", "-m", "Copy");
 
   const project = newProject("from-git");
-  await run(project, "npm", "install", `git+file://${origin}#path:clients/node`);
+  const pnpm = join(PACKAGE, "node_modules/.bin/pnpm");
+  const commit = await run(origin, "git", "rev-parse", "HEAD");
+  const url = `git+file://${origin}#${commit.trim()}&path:clients/node`;
+  const store = join(cluster.folder, "store");
+  await run(project, pnpm, "add", `--allow-build=calamus-client@${url}`, url, "--store-dir", store);
   const program = `
     require("calamus-client").Client.connect(process.env.CALAMUS_ENDPOINTS)
       .then((db) => db.add("git", "n", 7n))

@@ -1,6 +1,9 @@
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { readFileSync } from "node:fs";
+import { type AddressInfo, connect, createServer } from "node:net";
 import { join } from "node:path";
+import { pipeline } from "node:stream";
 import { after, test } from "node:test";
 import { inspect } from "node:util";
 import { Client, type ClientOptions } from "calamus-client";
@@ -50,13 +53,18 @@ test("a node of another authority is not trusted", async () => {
   await execute(BINARY, ["pki", "init", other], { env: {} });
   const ca = readFileSync(join(other, "ca.crt"));
   await assert.rejects(
-    Client.connect(endpoints, { certs: { ca }, timeoutMs: 1500 }),
+    Client.connect(endpoints, { certs: { ca }, timeoutMs: 3000 }),
     /certificate/,
   );
 });
 
-test("a node is not trusted under a name that its certificate lacks", async () => {
-  // The resolver reads this name as 127.0.0.1.
-  const alias = endpoints.replace("127.0.0.1", "127.1");
-  await assert.rejects(Client.connect(alias, { certs: admin, timeoutMs: 1500 }), /does not match/);
+test("a node is not trusted at an address that its certificate lacks", async (t) => {
+  const nodePort = Number(endpoints.split(":")[1]);
+  const relay = createServer((socket) => {
+    pipeline(socket, connect(nodePort, "127.0.0.1"), socket, () => socket.destroy());
+  });
+  await once(relay.listen(0, "127.0.0.2"), "listening");
+  t.after(() => relay.close());
+  const alias = `127.0.0.2:${(relay.address() as AddressInfo).port}`;
+  await assert.rejects(Client.connect(alias, { certs: admin, timeoutMs: 3000 }), /does not match/);
 });

@@ -281,7 +281,7 @@ export class Watch implements AsyncIterableIterator<WatchedTxn>, Disposable {
     if (why?.$case === "otherTimeline") {
       const { databaseId, timeline, forkedAtTxn } = why.value;
       const fork = forkedAtTxn === undefined ? "" : `, which forked at txn ${forkedAtTxn}`;
-      const message = `the position ${from} is not on the timeline ${databaseId}/${timeline}${fork}`;
+      const message = `the position ${from} is not on timeline ${databaseId}/${timeline}${fork}`;
       return new Failure("other_timeline", message, { node });
     }
     return unknownEvent(node);

@@ -101,6 +101,7 @@ export function noneAnswered(failures: Failure[]): Failure {
   const refusal = failures.find((failure) => !failure.retryable || failure.reason === "slow_down");
   if (refusal) return refusal;
   const why = [...new Set(failures.map((failure) => failure.message))].join("; ");
-  const message = `no node is usable: ${why}; check the addresses, \`certs\`, and that the nodes run`;
+  const advice = "check the addresses, `certs`, and that the nodes run";
+  const message = `no node is usable: ${why}; ${advice}`;
   return new Failure("unreachable", message, { retryable: true });
 }

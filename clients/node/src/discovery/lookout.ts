@@ -31,6 +31,9 @@ export interface Callee {
 }
 
 export class Lookout {
+  /** The checks of the late answers. They share one timer, because a burst makes thousands late. */
+  readonly #late = new Set<(time: number) => void>();
+  #ticker?: NodeJS.Timeout;
   #lastRoundAt = 0;
   #rounds = QUICK_ROUNDS;
 
@@ -44,17 +47,15 @@ export class Lookout {
       const wasSent = exchange.abandon();
       result.reject(wasSent ? failure.unanswered() : failure.unsent());
     };
-    const look = () => {
-      if (now() >= limit.end) {
+    const look = (time: number) => {
+      if (time >= limit.end) {
         giveUp(noAnswer("timeout", node, "the time ran out"));
       } else if (this.isLeftBehind(callee)) {
         giveUp(noAnswer("leader_lost", node, "another node leads now"));
-      } else {
-        this.askAllIfDue();
-        timer = setTimeout(look, QUICK_ROUND_MS);
       }
     };
-    let timer = setTimeout(look, Math.min(dueInMs + LOOK_AFTER_MS, leftMs(limit.end)));
+    const patienceMs = Math.min(dueInMs + LOOK_AFTER_MS, leftMs(limit.end));
+    const timer = setTimeout(() => this.#addLate(look), patienceMs);
     const detach = onAbort(limit.signal, () => giveUp(Failure.aborted(limit.signal)));
     exchange.answer.then(result.resolve, result.reject);
     try {
@@ -63,6 +64,7 @@ export class Lookout {
       return answer;
     } finally {
       clearTimeout(timer);
+      this.#late.delete(look);
       detach();
     }
   }
@@ -90,5 +92,19 @@ export class Lookout {
     if (question && now() - question.askedAt >= ANSWER_MS + 2 * roundTripMs) return true;
     // A node that refuses the question may be stopping, and still finishes its calls.
     return reply?.term !== undefined && reply.askedAt >= knowsAt;
+  }
+
+  #addLate(look: (time: number) => void): void {
+    this.#late.add(look);
+    if (!this.#ticker) this.#tick();
+  }
+
+  #tick(): void {
+    this.#ticker = undefined;
+    if (this.#late.size === 0) return;
+    this.#ticker = setTimeout(() => this.#tick(), QUICK_ROUND_MS);
+    const time = now();
+    for (const look of this.#late) look(time);
+    this.askAllIfDue();
   }
 }

@@ -19,7 +19,7 @@ export interface ClientOptions {
   timeoutMs?: number;
   /** Ends only the connecting. */
   signal?: AbortSignal;
-  /** Turns TLS on. A string names a directory with `ca.crt`, and perhaps `tls.crt` and `tls.key`. */
+  /** Turns TLS on. A string is a directory with `ca.crt`, and perhaps `tls.crt` and `tls.key`. */
   certs?: string | Certificates;
   /** The user to sign in as. It needs `password` and `certs`. */
   user?: string;
@@ -28,6 +28,6 @@ export interface ClientOptions {
   readFrom?: "leader" | "spread" | "endpoints";
   /** The default `maxAgeMs` of gets, scans, counts and lists. */
   maxAgeMs?: number;
-  /** With `false`, concurrent calls share no stream: for a proxy that limits a request's size. */
+  /** With `false`, concurrent calls share no stream: for a proxy that buffers requests. */
   streams?: boolean;
 }

@@ -108,6 +108,6 @@ export function toReadInfo(point: pb.ReadPoint | undefined): ReadInfo {
 export function integerOf(entry: Entry | undefined, kind: typeof CalamusError): bigint {
   if (!entry) return 0n;
   if (entry.value.length === INTEGER_BYTES) return decodeInt(entry.value);
-  const message = `the value of "${entry.key}" has ${entry.value.length} bytes, but an integer has 8`;
+  const message = `the key "${entry.key}" holds ${entry.value.length} bytes, but an integer has 8`;
   throw new Failure("not_an_integer", message).to(kind, "write it with `add` or `encodeInt`");
 }

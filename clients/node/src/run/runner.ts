@@ -17,7 +17,7 @@ import { Snapshot } from "./snapshot.js";
 import { Transaction } from "./transaction.js";
 
 const SESSION_TTL_MS = 60_000;
-/** A session that was unused for this long is replaced, so that it cannot expire during a commit. */
+/** A session that was unused for this long is replaced, so it cannot expire during a commit. */
 const SESSION_IDLE_MS = 30_000;
 const LONGEST_PAUSE_MS = 100;
 

@@ -7,7 +7,7 @@
 
 import type { ClientDuplexStream, Metadata, StatusObject } from "@grpc/grpc-js";
 import { Failure } from "../model/errors.js";
-import { type Deferred, deferred } from "../model/time.js";
+import { type Deferred, deferred, now } from "../model/time.js";
 import type * as pb from "../proto.js";
 import { failureOfDetail, noAnswer } from "./classify.js";
 import { rpc } from "./methods.js";
@@ -17,8 +17,10 @@ import type { Exchange } from "./stream.js";
 const MAX_CALL_BYTES = 64 << 10;
 /** With the size of a call, this keeps a message below the node's limits. */
 const MAX_MESSAGE_CALLS = 128;
-/** A stream ends if it is unused or unaccepted for this long, since it keeps the process alive. */
+/** A stream ends if it is unused for this long, since it keeps the process alive. */
 const IDLE_MS = 1000;
+/** How long calls wait for the node to accept the stream. A busy node needs the stream most. */
+const OPEN_MS = 10_000;
 
 export type StreamRequest = NonNullable<pb.StreamCall["request"]>;
 
@@ -35,6 +37,7 @@ export class TxnStream {
   readonly #unanswered = new Map<number, Call>();
   readonly #unsent = new Map<number, Buffer>();
   readonly #idle = setTimeout(() => this.#endIfIdle(), IDLE_MS);
+  readonly #openBy = now() + OPEN_MS;
   #lastNumber = 0;
   #isFlushDue = false;
 
@@ -108,7 +111,8 @@ export class TxnStream {
   }
 
   #endIfIdle(): void {
-    if (this.hasOpened && this.#unanswered.size > 0) {
+    const isNeeded = this.#unanswered.size > 0;
+    if (isNeeded && (this.hasOpened || now() < this.#openBy)) {
       this.#idle.refresh();
       return;
     }
