@@ -8,7 +8,9 @@ use bytes::Bytes;
 use calamus_disk::ids::{Term, TxnId};
 use calamus_engine::ReadTxn;
 use calamus_engine::txn::Batch;
-use calamus_proto::v1::{LayerOperation, PutLeased, SessionOperation, SessionResult, TxnResponse};
+use calamus_proto::v1::{
+    LayerOperation, Put, PutLeased, SessionOperation, SessionResult, TxnResponse,
+};
 use tokio::sync::oneshot;
 
 use super::expiry::Expiry;
@@ -31,6 +33,8 @@ pub(crate) struct Hosted {
     is_involved: bool,
     /// Whether a layer has asked for a thread of its own.
     takes_long: bool,
+    /// What the checks of reads have cost the open batch, as if they had returned their entries.
+    pub(super) checked_bytes: usize,
 }
 
 impl Hosted {
@@ -47,6 +51,7 @@ impl Hosted {
             setting,
             is_involved: false,
             takes_long: false,
+            checked_bytes: 0,
         }
     }
 
@@ -109,6 +114,7 @@ impl Hosted {
 
     /// Sets what the layers learn about the open batch.
     pub(crate) fn describe_batch(&mut self, now: Duration, wall_micros: u64, is_short: bool) {
+        self.checked_bytes = 0;
         self.setting = Setting {
             now,
             wall_micros,
@@ -163,6 +169,19 @@ impl Hosted {
     pub(crate) fn bind(&mut self, batch: &mut Batch, put: &PutLeased) -> Result<(), LayerError> {
         let result = self.leases.in_txn(batch, &mut self.setting, |_, txn| {
             super::leases::bind(txn, put)
+        });
+        self.ran(result)
+    }
+
+    /// Undoes [`Self::bind`].
+    pub(super) fn unbind(
+        &mut self,
+        batch: &mut Batch,
+        lease_id: u64,
+        put: &Put,
+    ) -> Result<(), LayerError> {
+        let result = self.leases.in_txn(batch, &mut self.setting, |_, txn| {
+            super::leases::unbind(txn, lease_id, put)
         });
         self.ran(result)
     }

@@ -20,7 +20,7 @@ use bytes::Bytes;
 use calamus_disk::ids::Term;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::Entry;
-use calamus_proto::v1::{LeaseState, LeasedKey, PutLeased, RevokeLeaseResponse};
+use calamus_proto::v1::{LeaseState, LeasedKey, Put, PutLeased, RevokeLeaseResponse};
 use prost::{Message, Oneof};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
@@ -286,8 +286,7 @@ pub(crate) fn bind(
 ) -> Result<(), LayerError> {
     let put = put.as_ref().expect("validated");
     living(txn, *id)?;
-    let hash = xxh3_128_with_seed(&put.key, xxh3_64(put.tree.as_bytes()));
-    let place = place(*id, hash);
+    let place = place_of(*id, put);
     if txn.get(KEYS, &place)?.is_none() && count(txn, *id)? >= MAX_KEYS {
         for binding in bindings(txn, *id)? {
             if !binding.holds {
@@ -308,6 +307,18 @@ pub(crate) fn bind(
         version: txn.id().0,
     };
     txn.put(KEYS, &place, &bound.encode_to_vec())
+}
+
+pub(crate) fn unbind(txn: &mut LayerTxn<'_>, id: u64, put: &Put) -> Result<(), LayerError> {
+    txn.delete(KEYS, &place_of(id, put))?;
+    Ok(())
+}
+
+fn place_of(id: u64, put: &Put) -> Vec<u8> {
+    place(
+        id,
+        xxh3_128_with_seed(&put.key, xxh3_64(put.tree.as_bytes())),
+    )
 }
 
 pub(crate) fn no_such_lease(id: u64) -> TxnError {

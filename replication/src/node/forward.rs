@@ -19,8 +19,10 @@ use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, RaftId, Term};
 use calamus_proto::ERROR_DETAIL_METADATA;
+use calamus_proto::EXTENSION_LAYER;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_client::RaftClient;
+use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{ErrorDetail, TxnRequest, TxnResponse};
 use parking_lot::Mutex;
 use prost::Message;
@@ -154,6 +156,16 @@ impl Forwarding {
     }
 }
 
+/// Whether a transaction may be forwarded only with the flag `system`.
+///
+/// The node of the client checks its rights, but cannot do so for an extension that it does not
+/// know. An older node forwards such a one unchecked. So the leader takes extensions only from a node
+/// that has validated them, and has set that flag.
+pub(super) fn needs_vouching(txn: &TxnRequest) -> bool {
+    let mut all = txn.operations.iter().chain(&txn.otherwise);
+    all.any(|one| matches!(&one.kind, Some(Kind::Layer(packed)) if packed.layer == EXTENSION_LAYER))
+}
+
 /// Runs a transaction that another node forwarded. The envelope has been checked.
 pub async fn serve(merger: &Merger, request: ForwardRequest) -> Result<TxnResponse, Status> {
     let Some(txn) = request.txn else {
@@ -162,6 +174,13 @@ pub async fn serve(merger: &Merger, request: ForwardRequest) -> Result<TxnRespon
             "the forwarded message holds no transaction",
         )));
     };
+    if !request.system && needs_vouching(&txn) {
+        return Err(to_status(&TxnError::invalid(
+            reason::BAD_OPERATION,
+            "the node that has taken this transaction does not know all its operations; upgrade it, \
+             or use another; nothing was changed",
+        )));
+    }
     merger
         .submit_as(txn, Some(Term(request.term)), request.system)
         .await

@@ -63,6 +63,7 @@ use crate::consensus::{Consensus, Leadership, StopCause};
 use crate::error::{NodeError, TxnError, reason};
 use crate::layer::feed::Feeding;
 use crate::layer::{Layers, PublicTrees};
+use crate::leader::execute;
 use crate::leader::merger::{BatchTimes, Merger, MergerStats, WallClock, consensus_stopped};
 use crate::options::NodeConfig;
 use crate::raft::core::Core;
@@ -340,9 +341,16 @@ impl Node {
                 leader: Some(leader),
                 ..
             } => {
+                let vouches = !system && forward::needs_vouching(&request);
+                if vouches {
+                    execute::validate(&request, &self.inner.config.merger.limits)?;
+                }
                 let links = &self.core().peers.links;
                 links.sent(leader.raft_id, &request);
-                let answer = self.member().forwarding.send(&leader, request, system);
+                let answer = self
+                    .member()
+                    .forwarding
+                    .send(&leader, request, system || vouches);
                 let response = unless_superseded(self.leadership(), &leader, answer).await?;
                 links.received(leader.raft_id, &response);
                 Ok(response)

@@ -252,5 +252,10 @@ async fn snapshots_checks_lifetimes_and_the_list_of_leases_respect_rights() {
     );
     assert_eq!(admin.list_leases().await.unwrap().len(), 2);
     ann.revoke_lease(of_admin.id()).await.unwrap_err();
+    let rewritten = Txn::new()
+        .put_leased("inbox", "k", "v", &of_ann)
+        .then(Op::put_expiring("inbox", "k", "v", HOUR));
+    ann.txn(rewritten).await.unwrap();
     admin.revoke_lease(of_ann.id()).await.unwrap();
+    assert!(admin.tree("inbox").get("k").await.unwrap().is_some());
 }

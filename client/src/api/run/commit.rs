@@ -13,7 +13,7 @@ use crate::api::session::Session;
 use crate::api::txn::Txn;
 use crate::model::outcome::{Failure, TxnError};
 
-/// A dropped client cannot close its session, so the session must end soon by itself.
+/// A program may end without closing its session, so the session must end soon by itself.
 const TTL: Duration = Duration::from_secs(60);
 
 /// The session, and when it was last used.
@@ -26,6 +26,16 @@ struct Sequence<'a>(&'a Session, u64);
 impl Drop for Sequence<'_> {
     fn drop(&mut self) {
         self.0.answered(self.1);
+    }
+}
+
+impl Drop for SharedSession {
+    fn drop(&mut self) {
+        if let Some((session, _)) = self.0.get_mut().take()
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(async move { session.close().await });
+        }
     }
 }
 

@@ -23,8 +23,8 @@ use crate::model::outcome::{Failure, TxnError};
 
 /// One attempt of [`Client::run`]. Clones are cheap, and stand for the same attempt.
 ///
-/// Its reads run one at a time, on plain trees. A missing tree is empty, and an entry that the
-/// attempt has written has version 0. Its writes make no call before the commit.
+/// It reads plain trees, and concurrent reads share a round trip. A missing tree is empty, and an
+/// entry that the attempt has written has version 0. Its writes make no call before the commit.
 ///
 /// # Errors
 /// A read fails if its arguments are invalid or not permitted, or if the snapshot is lost. Return
@@ -38,7 +38,7 @@ pub struct Transaction(Arc<Attempt>);
 #[derive(Debug)]
 struct Attempt {
     client: Client,
-    snapshot: tokio::sync::Mutex<Snapshot>,
+    snapshot: Snapshot,
     /// `None` once the closure has returned.
     buffer: Mutex<Option<Buffer>>,
 }
@@ -60,7 +60,7 @@ impl Transaction {
     pub(super) fn begin(client: &Client) -> Transaction {
         Transaction(Arc::new(Attempt {
             client: client.clone(),
-            snapshot: tokio::sync::Mutex::default(),
+            snapshot: Snapshot::default(),
             buffer: Mutex::new(Some(Buffer::default())),
         }))
     }
@@ -68,7 +68,7 @@ impl Transaction {
     /// Returns the checks and the writes, unless there are no writes.
     pub(super) async fn end(self) -> Result<Option<Txn>, Setback> {
         let writes = self.buffer().take().unwrap_or_default().operations;
-        let checks = self.0.snapshot.lock().await.end(&self.0.client)?;
+        let checks = self.0.snapshot.end(&self.0.client).await?;
         if writes.is_empty() {
             return Ok(None);
         }
@@ -214,11 +214,7 @@ impl Transaction {
     }
 
     async fn read(&self, request: SnapshotRequest) -> Result<SnapshotResponse, TxnError> {
-        let mut snapshot = self.0.snapshot.lock().await;
-        if self.buffer().is_none() {
-            return Err(has_ended());
-        }
-        snapshot.read(&self.0.client, request).await
+        self.0.snapshot.read(&self.0.client, request).await
     }
 
     async fn page(&self, tree: &str, request: SnapshotRequest) -> Result<Page, TxnError> {

@@ -30,6 +30,8 @@ const MOST: Work = Work {
     entries: 100_000,
     bytes: 16 << 20,
 };
+/// An entry takes about as long as this many bytes of a value.
+const ENTRY_COST_BYTES: usize = 160;
 /// More needs a thread of its own.
 const SHORT: Work = Work {
     entries: 64,
@@ -66,6 +68,7 @@ impl Work {
     fn count(&mut self, bytes: usize, layers: &mut Hosted) -> Result<(), Fault> {
         self.entries += 1;
         self.bytes += bytes;
+        layers.checked_bytes += bytes + ENTRY_COST_BYTES;
         if self.exceeds(SHORT) {
             layers.may_take_long()?;
         }

@@ -1,5 +1,8 @@
 //! Runs the operations of `transactions.proto`, and keeps lifetimes right through the others.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use calamus_engine::txn::Batch;
 use calamus_proto::v1::extension::Kind as Extension;
 use calamus_proto::v1::operation::Kind;
@@ -20,6 +23,8 @@ pub(super) struct Extensions {
     checked: checks::Work,
     /// Whether a lifetime names the version that this transaction writes.
     has_lifetimes: bool,
+    /// The leases to which it has bound each key.
+    leased: BTreeMap<(String, Bytes), Vec<u64>>,
 }
 
 impl Extensions {
@@ -40,6 +45,13 @@ impl Extensions {
             }
             Kind::Add(operation) => {
                 self.keep_lifetime(batch, operation, layers)?;
+            }
+            Kind::PutLeased(PutLeased {
+                put: Some(put),
+                lease_id,
+            }) => {
+                let key = (put.tree.clone(), put.key.clone());
+                self.leased.entry(key).or_default().push(*lease_id);
             }
             Kind::DropTree(drop) => move_lifetimes(batch, &drop.tree, None, layers)?,
             Kind::RenameTree(rename) => {
@@ -80,6 +92,10 @@ impl Extensions {
             Extension::DiscardRange(_) => Ok(ResultKind::DeleteRange(DeleteRangeResult::default())),
             Extension::PutExpiring(expiring) => {
                 let operation = expiring.put.expect("validated");
+                let key = (operation.tree.clone(), operation.key.clone());
+                for lease_id in self.leased.remove(&key).unwrap_or_default() {
+                    layers.unbind(batch, lease_id, &operation)?;
+                }
                 self.give_lifetime(
                     batch,
                     &operation.tree,

@@ -39,7 +39,7 @@ const FEW_KEYS: usize = 48;
 /// If keys are overdue by this much, it deletes many.
 const OVERDUE: Duration = Duration::from_secs(3);
 const MANY_KEYS: usize = 1000;
-/// It stops when it has added this much to its record, which leaves space for one previous value.
+/// It adds at most this much to its record, unless its first key needs more.
 const RECORD_BYTES: usize = 4 << 20;
 
 #[derive(Default)]
@@ -57,13 +57,23 @@ impl Layer for Expiry {
     fn run(&mut self, txn: &mut LayerTxn<'_>, (): ()) -> Result<(), LayerError> {
         txn.frees_space();
         let now = self.store_time(txn)?;
-        let full = txn.record_bytes_bound() + RECORD_BYTES;
+        let full = txn.record_bytes_bound() + RECORD_BYTES.min(txn.record_limit() / 2);
         let mut last_done = None;
         for (due_key, place) in due(txn, now)? {
-            if txn.record_bytes_bound() > full {
+            let tree = place.tree(txn)?;
+            let previous_bytes = match &tree {
+                Some(tree) => txn.previous_bytes(tree, &place.key)?,
+                None => 0,
+            };
+            if last_done.is_some() && txn.record_bytes_bound() + previous_bytes > full {
                 break;
             }
-            expire(txn, &place)?;
+            if let Some(stored) = place.take(txn)?
+                && let Some(tree) = tree
+                && has_version(txn, &tree, &place.key, stored.version)?
+            {
+                txn.delete(&tree, &place.key)?;
+            }
             last_done = Some(due_key);
         }
         if let Some(last) = last_done {
@@ -238,14 +248,4 @@ fn due(txn: &LayerTxn<'_>, now: Duration) -> Result<Vec<(Vec<u8>, Place)>, Layer
         at_entry = cursor.next()?;
     }
     Ok(found)
-}
-
-fn expire(txn: &mut LayerTxn<'_>, place: &Place) -> Result<(), LayerError> {
-    if let Some(stored) = place.take(txn)?
-        && let Some(tree) = place.tree(txn)?
-        && has_version(txn, &tree, &place.key, stored.version)?
-    {
-        txn.delete(&tree, &place.key)?;
-    }
-    Ok(())
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::v1::extension::Kind as Extension;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{
@@ -12,6 +13,7 @@ use calamus_proto::v1::{
 use super::session_rig_test::{SessionRig, options};
 use super::{MergerOptions, WallClock};
 use crate::error::reason;
+use crate::node::forward;
 use crate::test_requests::{add, delete, op, put, txn};
 
 struct Rig {
@@ -180,4 +182,25 @@ async fn an_extension_has_the_limits_of_its_plain_form() {
         assert_eq!(refusal.reason, expected);
     }
     assert_eq!(rig.count("e"), 0);
+}
+
+#[tokio::test]
+async fn the_leader_takes_no_extension_that_an_older_node_has_forwarded() {
+    let rig = Rig::new().await;
+    let term = rig.rig.other_leader(|_| {});
+    for (system, keys) in [(false, 0), (true, 1)] {
+        let request = ForwardRequest {
+            txn: Some(txn(vec![living(1000, put("e", "k", "v"))])),
+            term: term.0,
+            system,
+            ..ForwardRequest::default()
+        };
+        let answer = rig
+            .rig
+            .consensus
+            .pump(forward::serve(&rig.rig.merger, request))
+            .await;
+        assert_eq!(answer.is_ok(), system, "{answer:?}");
+        assert_eq!(rig.count("e"), keys);
+    }
 }

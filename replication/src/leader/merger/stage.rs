@@ -228,7 +228,7 @@ impl Worker {
     fn is_full(&self, batch: &Batch, answers: &BatchAnswers) -> bool {
         let must_run_alone = self.one_by_one > 0 && !answers.ran.is_empty();
         answers.bytes() >= self.options.batch_bytes
-            || answers.result_bytes >= self.options.limits.result_bytes
+            || answers.result_bytes + self.layers.checked_bytes >= self.options.limits.result_bytes
             || batch.record_bytes_bound() >= self.options.record_bytes / 4 * 3
             || must_run_alone
     }

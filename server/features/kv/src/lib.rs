@@ -135,7 +135,10 @@ impl Feature for Kv {
             running.serve(kv.clone());
             running.add_shortcut(kv);
         }
-        running.serve(SnapshotsServer::new(service.clone()));
+        running.serve(
+            SnapshotsServer::new(service.clone())
+                .max_decoding_message_size(snapshots::REQUEST_BYTES),
+        );
         running.serve(LeaseListServer::new(LeaseListService(database.clone())));
         running.report(metrics::KvReport);
         running.serve(RangesServer::new(service.clone()));

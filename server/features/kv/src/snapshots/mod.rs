@@ -19,11 +19,13 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use self::page::{Page, Wanted};
 use crate::kv::KvService;
 
+/// Any valid request is smaller. The memory budget does not count the requests of this stream.
+pub const REQUEST_BYTES: usize = 8 << 10;
 const LIFETIME: Duration = Duration::from_secs(30);
 /// How often a snapshot looks whether writers need its memory.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -101,7 +103,7 @@ impl Snapshot {
         mut requests: Streaming<SnapshotRequest>,
         answers: &mpsc::Sender<Answer>,
     ) -> Result<(), Status> {
-        while let Some(request) = requests.message().await? {
+        while let Some(request) = requests.message().await.map_err(explain)? {
             let Ok(place) = answers.reserve().await else {
                 break;
             };
@@ -141,4 +143,13 @@ impl Snapshot {
         self.account.queue(reservation, || answer.encoded_len());
         Ok(answer)
     }
+}
+
+/// Without a detail, a client would take the transport's refusal for a broken connection.
+fn explain(status: Status) -> Status {
+    if status.code() != Code::OutOfRange {
+        return status;
+    }
+    let text = "the key or the tree's name of a read is too long; a key has at most 2048 bytes";
+    of_txn_error(&TxnError::invalid(reason::KEY_TOO_LONG, text))
 }
