@@ -116,6 +116,7 @@ export const steps = {
     await tab.look("locks");
 
     await rowOf(tab, "Locks", "holds").getByRole("button").click();
+    await shows(tab.page.getByRole("dialog"), `locks ${SHOWN}/`);
     await tab.page.getByLabel("To confirm").fill("revoke");
     await confirmWithout(stage, ALL_DATA, "Revoke");
     assert.match(await cluster.run(["scan", "locks"]), /first/);
@@ -135,6 +136,16 @@ export const steps = {
     await shows(outcomeOf(tab), "The lease has ended, with 2 keys.");
     await tab.press("Close");
     await shows(tab.panel("Leases"), "1 lease");
+  },
+
+  async "pages through the leases"({ cluster, tab }) {
+    for (let granted = 0; granted < 21; granted++) await cluster.run(["lease", "grant", "1h"]);
+    await tab.press("Refresh");
+    await shows(tab.panel("Leases"), "20 leases");
+    await tab.press("Next");
+    await shows(tab.panel("Leases"), "2 leases");
+    await tab.press("Previous");
+    await shows(tab.panel("Leases"), "20 leases");
   },
 
   async "names no holder of a queue that it has read in part"({ cluster, tab }) {

@@ -154,6 +154,8 @@ export const steps = {
     await tab.press("Close");
     await tab.page.getByRole("link", { name: "Cluster" }).click();
     await shows(tab.panel("Summary"), "1 of 3 voters answers; the quorum lacks 1 working voter");
+    await tab.go("History");
+    await shows(tab.panel("Events"), "n1 is not ready");
     await tab.close();
   },
 };

@@ -48,7 +48,7 @@ export const steps = {
     await tab.page.getByRole("alert").waitFor({ state: "hidden" });
     await cluster.run(["cluster", "observe", leader.name]);
     await tab.page.getByLabel("Events of").selectOption("Membership");
-    await shows(events.nth(1), `${leader.name} no longer votesn1, n2, n3`);
+    await shows(events.nth(1), new RegExp(`${leader.name} no longer votes.*${first}, .*${second}`));
     assert.equal(await events.getByText("leads in term").count(), 0);
 
     await tab.page.getByLabel("Figures of").selectOption("Last week");

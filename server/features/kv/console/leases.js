@@ -2,8 +2,8 @@
 
 import { confirmAction } from "./action.js";
 import { escape } from "./bytes.js";
-import { button, empty, h, panel, small, table } from "./dom.js";
-import { NONE, count, counted, duration, treeName, visible } from "./format.js";
+import { button, empty, fill, h, panel, small, table } from "./dom.js";
+import { NONE, count, counted, duration, messageOf, treeName, visible } from "./format.js";
 import { Listing } from "./listing.js";
 import { reasonOf } from "./rpc.js";
 
@@ -82,7 +82,7 @@ class LeaseView {
   #table(leases) {
     const time = (/** @type {bigint} */ ms) => duration(Number(ms) / 1000);
     const revoke = (/** @type {Message} */ lease) =>
-      askToRevoke(this.connection, lease.lease_id, keysOf(lease), () => this.listing.load());
+      askToRevoke(this.connection, lease.lease_id, () => this.listing.load());
     return table(
       "list cards",
       [
@@ -106,11 +106,19 @@ function keysOf({ keys }) {
   return h("ul", {}, ...keys.slice(0, KEYS_SHOWN).map(item), rest);
 }
 
-/** @type {(connection: Connection, leaseId: bigint, affected: Child, onClose: () => unknown) => void} */
-export function askToRevoke(connection, leaseId, affected, onClose) {
+/**
+ * The dialog asks the node for the lease's keys, because any writer can name a key after another client's lease.
+ * @type {(connection: Connection, leaseId: bigint, onClose: () => unknown) => void}
+ */
+export function askToRevoke(connection, leaseId, onClose) {
+  const affected = h("div", {}, "Reading its keys…");
+  connection.call("Leases/Describe", { lease_id: leaseId }).then(
+    (lease) => fill(affected, keysOf(lease)),
+    (error) => fill(affected, `Its keys cannot be read: ${messageOf(error)}`),
+  );
   const effect =
     "This ends the lease and deletes all its keys. A lock that it holds passes to the next in the queue, " +
-    "and `calamus lock` ends its command.";
+    "and “calamus lock” ends its command.";
   confirmAction({
     title: `Revoke the lease ${leaseId}`,
     effect: [h("p", {}, effect), affected],

@@ -87,10 +87,7 @@ class LockView {
 
   /** @type {(contenders: Contender[], mayRevoke: (leaseId: bigint) => boolean) => HTMLElement} */
   #table(contenders, mayRevoke) {
-    const revoke = (/** @type {Contender} */ one) => {
-      const affected = h("div", {}, h("p", { class: "code" }, one.lock), placeOf(one), small(one.description));
-      askToRevoke(this.connection, one.leaseId, affected, () => this.open());
-    };
+    const revoke = (/** @type {Contender} */ one) => askToRevoke(this.connection, one.leaseId, () => this.open());
     return table(
       "list cards",
       [

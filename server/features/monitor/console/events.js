@@ -1,6 +1,6 @@
 // The events of all nodes, as one list.
 
-import { badge, button, empty, h, panel, patch, select, small, table } from "./dom.js";
+import { badge, button, empty, field, h, panel, patch, select, small, table } from "./dom.js";
 import { duration, visible } from "./format.js";
 
 /** @typedef {{age: number, kind: string, text: string, trouble: boolean, seenBy: string[]}} MergedEvent */
@@ -68,11 +68,12 @@ export class EventList {
     button("Show older events", () => this.#draw(this.#limit + PAGE_ROWS)),
   );
 
-  kind = select([["all", "All kinds"], ["trouble", "Troubles"], ...Object.entries(KINDS)]);
-  panel = panel("Events", "each node remembers what it has seen since its start", this.#rows, this.#more);
+  #kind = select([["all", "All kinds"], ["trouble", "Troubles"], ...Object.entries(KINDS)]);
+  #tools = h("div", { class: "tools toolbar" }, field("Events of", this.#kind));
+  panel = panel("Events", "each node remembers what it has seen since its start", this.#tools, this.#rows, this.#more);
 
   constructor() {
-    this.kind.addEventListener("change", () => this.#draw(PAGE_ROWS));
+    this.#kind.addEventListener("change", () => this.#draw(PAGE_ROWS));
   }
 
   /** @param {MergedEvent[]} events */
@@ -84,14 +85,17 @@ export class EventList {
 
   /** @param {MergedEvent} event */
   #isWanted(event) {
-    if (this.kind.value === "trouble") return event.trouble;
-    return this.kind.value === "all" || this.kind.value === event.kind;
+    if (this.#kind.value === "trouble") return event.trouble;
+    return this.#kind.value === "all" || this.#kind.value === event.kind;
   }
 
   /** @param {MergedEvent} event */
   #when({ age }) {
     const at = new Date(this.#receivedAt - 1000 * age);
-    return [at.toLocaleString(), small(`${duration(Math.ceil(age))} ago`)];
+    return [
+      at.toLocaleString(undefined, { dateStyle: "medium", timeStyle: "medium" }),
+      small(`${duration(Math.ceil(age))} ago`),
+    ];
   }
 
   /** @param {number} limit */

@@ -25,7 +25,7 @@ const COLORS = 7;
  * @type {Record<string, {title: string, period: number, pause: number, windows: number[]}>}
  */
 const SPANS = {
-  HISTORY_SPAN_HOUR: { title: "Last hour", period: 10, pause: 3, windows: [120, 300, 900, 1800, HOUR] },
+  HISTORY_SPAN_HOUR: { title: "Last hour", period: 10, pause: 3, windows: [30, 120, 300, 900, 1800, HOUR] },
   HISTORY_SPAN_WEEK: { title: "Last week", period: 300, pause: 60, windows: [HOUR, 6 * HOUR, DAY, 3 * DAY, 7 * DAY] },
 };
 
@@ -86,12 +86,7 @@ class HistoryView {
     this.root = root;
     this.connection = connection;
     this.#span.addEventListener("change", () => this.#read());
-    const tools = h(
-      "div",
-      { class: "toolbar" },
-      field("Figures of", this.#span),
-      field("Events of", this.#events.kind),
-    );
+    const tools = h("div", { class: "toolbar" }, field("Figures of", this.#span));
     fill(root, tools, this.#problems, this.#figures, this.#events.panel);
   }
 
@@ -134,6 +129,22 @@ class HistoryView {
 /** @param {Message} point */
 const ageOf = (point) => Number(point.age_ms) / 1000;
 
+/**
+ * Gives each period of the last `seconds` a point at both its ends, so that a lone period is visible too.
+ * @type {(periods: Message[], valueOf: (period: Message) => number | undefined, seconds: number) => Point[]}
+ */
+function steps(periods, valueOf, seconds) {
+  const points = [];
+  for (const period of periods) {
+    const endAge = ageOf(period);
+    if (endAge > seconds) continue;
+    const startAge = Math.min(seconds, endAge + Number(period.length_ms) / 1000);
+    const value = valueOf(period);
+    points.push({ age: startAge, value }, { age: endAge, value });
+  }
+  return points;
+}
+
 /** @type {(nodes: Message[], events: import("./events.js").MergedEvent[], span: string) => HTMLElement} */
 function figures(nodes, events, span) {
   const { period, windows } = SPANS[span];
@@ -144,9 +155,7 @@ function figures(nodes, events, span) {
 
   const charts = CHARTS.map(([title, name, unit]) => {
     const lines = nodes.map((node, at) => {
-      /** @type {Point[]} */
-      const all = node.points.map((/** @type {Message} */ one) => ({ age: ageOf(one), value: unit.read(one[name]) }));
-      const points = all.filter(({ age }) => age <= seconds);
+      const points = steps(node.points, (one) => unit.read(one[name]), seconds);
       const figure = points.length ? unit.summarize(points) : undefined;
       return { name: visible(node.name), color: `node-${at % COLORS}`, points, figure };
     });

@@ -45,6 +45,7 @@ struct Kept {
 pub struct Sample {
     pub at: Instant,
     pub applied_txn: u64,
+    pub generation: u64,
     pub failures: u64,
     pub txns: Distribution,
     pub gets: Distribution,
@@ -62,6 +63,7 @@ fn sample(database: &Database, engine: &EngineStatus) -> Sample {
     Sample {
         at: Instant::now(),
         applied_txn: database.node.engine().applied().txn_id.0,
+        generation: engine.generation.0,
         failures,
         txns: times_of(database, Traffic::Txns),
         gets: times_of(database, Traffic::Gets),

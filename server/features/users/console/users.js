@@ -26,11 +26,15 @@ const lines = (texts) => (texts.length ? texts.map((text) => h("div", {}, text))
 /** @param {Message} policy */
 function describe({ enabled, users, roles }) {
   const warning =
-    "Access control is off, so every identified caller has every right. `calamus auth enable` turns it on.";
+    "Access control is off, so every identified caller has every right. “calamus auth enable” turns it on.";
   return [
     !enabled && notice("warn", warning),
-    panel("Users", "`calamus user` changes them", users.length ? userTable(users) : empty("There are no users.")),
-    panel("Roles", "`calamus role` changes them", roleTable(roles, users)),
+    panel(
+      "Users",
+      "the command “calamus user” changes them",
+      users.length ? userTable(users) : empty("There are no users."),
+    ),
+    panel("Roles", "the command “calamus role” changes them", roleTable(roles, users)),
   ];
 }
 
@@ -54,7 +58,7 @@ function roleTable(roles, users) {
     "list cards",
     [
       ["Role", (role) => visible(role.name)],
-      ["Data", (role) => lines(role.grants.map(describeGrant))],
+      ["Data", (role) => lines(role.grants.map(describeGrant)), "long"],
       ["Privileges", (role) => role.privileges.map(wordOf).join(", ") || "none"],
       ["Users", (role) => lines(holders(role).map((user) => visible(user.name)))],
     ],

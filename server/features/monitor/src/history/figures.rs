@@ -94,7 +94,10 @@ fn point(start: &Sample, end: &Sample) -> HistoryPoint {
 
     let mut point = HistoryPoint::default();
     point.length_ms = length.as_millis() as u64;
-    point.commits_per_second = rate(start.applied_txn, end.applied_txn);
+    // A seeding begins a generation. It skips transactions, whose number would dwarf all real rates.
+    if start.generation == end.generation {
+        point.commits_per_second = rate(start.applied_txn, end.applied_txn);
+    }
     point.gets_per_second = rate(start.gets.count(), end.gets.count());
     point.failures_per_second = rate(start.failures, end.failures);
     point.txn_p99_seconds = p99_seconds(&start.txns, &end.txns);
@@ -115,6 +118,7 @@ mod tests {
         Sample {
             at: began + Duration::from_secs(seconds),
             applied_txn: 3 * seconds,
+            generation: 1,
             failures: 0,
             txns: Distribution::default(),
             gets: Distribution::default(),
@@ -122,6 +126,14 @@ mod tests {
             data_bytes: 0,
             free_disk_bytes: None,
         }
+    }
+
+    #[test]
+    fn a_seeding_is_no_burst_of_commits() {
+        let began = Instant::now();
+        let mut seeded = sample(began, 10);
+        seeded.generation += 1;
+        assert_eq!(point(&sample(began, 0), &seeded).commits_per_second, 0.0);
     }
 
     #[test]
