@@ -78,7 +78,7 @@ impl DataArgs {
     pub fn read_failed(&self, what: &str, error: &ReadError) -> Failure {
         self.client
             .tell(&json!({ "error": error.0.reason, "message": error.0.message }));
-        let failure = Failure::new(format!("{what} failed"), error, next_step(&error.0.reason));
+        let failure = Failure::new(format!("{what} failed"), error, advice(&error.0));
         if error.0.reason == "no_such_tree" {
             failure.with_exit(Exit::No)
         } else {
@@ -106,9 +106,19 @@ impl DataArgs {
         Failure::new(
             format!("{what}: not committed, nothing was changed"),
             failure,
-            next_step(&failure.reason),
+            advice(failure),
         )
     }
+}
+
+fn advice(failure: &calamus_client::Failure) -> &'static str {
+    // Only its message tells an older node's refusal of a lifetime from other bad operations.
+    let is_older_node = failure.reason == "bad_operation"
+        && failure.message.contains("layers are reached by calls");
+    if is_older_node {
+        return "upgrade the nodes: this version has no keys that expire";
+    }
+    next_step(&failure.reason)
 }
 
 /// The advice for a failure with this reason, or an empty text.
