@@ -86,18 +86,21 @@ class Cluster:
                 await child.wait()
 
     async def _wait(self, *conditions: str) -> None:
-        waiter = await self._spawn("cluster", "wait", *conditions, "--endpoints", ",".join(self.members))
-        if await waiter.wait() != 0:
-            raise Failed(f"`calamus cluster wait {' '.join(conditions)}` failed")
+        waiter = await self._spawn("cluster", "wait", *conditions, "--endpoints", ",".join(self.members), stderr=PIPE)
+        _, complaint = await waiter.communicate()
+        if waiter.returncode != 0:
+            raise Failed(f"`calamus cluster wait {' '.join(conditions)}` failed: {complaint.decode()}")
 
-    async def _spawn(self, *arguments: str) -> Process:
+    async def _spawn(self, *arguments: str, stderr: int | None = None) -> Process:
         env = {name: value for name, value in os.environ.items() if not name.startswith("CALAMUS_")}
         env["CALAMUS_RESERVE_MIB"] = "0"
         # The scenarios count calls, so a busy machine must not cause an election.
         env["CALAMUS_ELECTION_TIMEOUT_MS"] = "1500"
         # The child dies with the runner, even if that is killed.
         env["CALAMUS_PARENT"] = str(os.getpid())
-        child = await asyncio.create_subprocess_exec(self._binary, *arguments, env=env, stdin=DEVNULL, stdout=PIPE)
+        child = await asyncio.create_subprocess_exec(
+            self._binary, *arguments, env=env, stdin=DEVNULL, stdout=PIPE, stderr=stderr
+        )
         self._children.append(child)
         return child
 

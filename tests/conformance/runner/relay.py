@@ -110,7 +110,7 @@ class Relay:
                 node.address = self.addresses.get(node.address, "")
                 node.leader_address = self.addresses.get(node.leader_address, "")
             answer = status.SerializeToString()
-        await client.write(answer)
+        await write(client, answer)
 
     async def _ask(self, call: Call, request: bytes) -> bytes:
         self._record(call, request)
@@ -136,7 +136,7 @@ class Relay:
         async def serve(streamed: kv.StreamCall) -> None:
             answer = await self._ask_streamed(call, streamed)
             async with writing:
-                await client.write(kv.TxnStreamResponse(answers=[answer]).SerializeToString())
+                await write(client, kv.TxnStreamResponse(answers=[answer]).SerializeToString())
 
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -177,7 +177,7 @@ class Relay:
         try:
             while (request := await read(client)) is not None:
                 self._record(call, request)
-                await client.write(await self.faults.apply(call.rpc, partial(forward, request)))
+                await write(client, await self.faults.apply(call.rpc, partial(forward, request)))
         finally:
             requests.put_nowait(None)
             node.cancel()
@@ -200,7 +200,7 @@ class Relay:
         try:
             passed = 0
             async for message in node:
-                await client.write(message)
+                await write(client, message)
                 passed += 1
                 if passed == limit:
                     raise Refusal
@@ -242,6 +242,16 @@ class Port(grpc.GenericRpcHandler):
 async def read(client: Context) -> bytes | None:
     message = await client.read()
     return message if isinstance(message, bytes) else None
+
+
+async def write(client: Context, message: bytes) -> None:
+    """Finishes even if it is cancelled, because grpc.aio can lose the status that follows an interrupted write."""
+    writing = asyncio.ensure_future(client.write(message))
+    try:
+        await asyncio.shield(writing)
+    except asyncio.CancelledError:
+        await asyncio.gather(writing, return_exceptions=True)
+        raise
 
 
 def to_stream_error(refused: Refusal) -> kv.StreamError:
