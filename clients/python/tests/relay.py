@@ -40,8 +40,9 @@ def refuse(detail: ErrorDetail | bytes) -> Step:
 
 class Relay(grpc.GenericRpcHandler):
     def __init__(self, node: str) -> None:
-        # What happens to the next transactions, statuses, watches and shared streams. Later ones pass unchanged.
+        # What happens to the next calls of each kind. Later ones pass unchanged.
         self.txns: list[Step] = []
+        self.resolves: list[Step] = []
         self.statuses: list[Step] = []
         self.watches: list[Edit] = []
         self.streams: list[StreamEdit] = []
@@ -69,7 +70,7 @@ class Relay(grpc.GenericRpcHandler):
                 return answer
 
             try:
-                steps = {"Txn": self.txns, "Status": self.statuses}.get(name)
+                steps = {"Txn": self.txns, "Resolve": self.resolves, "Status": self.statuses}.get(name)
                 answer = steps.pop(0)(forward) if steps else forward()
             except Refusal as refusal:
                 if refusal.detail is not None:

@@ -3,6 +3,7 @@
 import socket
 from collections.abc import Callable
 from importlib.resources import files
+from typing import Any
 
 import pytest
 from cluster import Cluster
@@ -140,3 +141,17 @@ def test_a_closed_client_sends_nothing(db: Client, tree: str) -> None:
         db.put(tree, "k", "v")
     with pytest.raises(ReadError, match="closed"):
         next(watch)
+
+
+@pytest.mark.parametrize("bound", ["prefix", "start"])
+def test_a_bound_of_none_deletes_nothing(db: Client, tree: str, bound: str) -> None:
+    unset: dict[str, Any] = {bound: None}
+    with pytest.raises(TypeError, match="NoneType"):
+        op.delete_range(tree, **unset)
+    with pytest.raises(TypeError, match="NoneType"):
+        db.delete_range(tree, **unset)
+
+
+def test_an_empty_bound_of_a_delete_warns() -> None:
+    with pytest.warns(UserWarning, match="`prefix` is empty"):
+        assert op.delete_range("t", prefix=b"") == op.delete_range("t")

@@ -46,9 +46,10 @@ def test_a_write_whose_answer_is_lost_is_unknown_and_ran_once(relay: Relay, rela
         refuse(ErrorDetail(outcome=ErrorDetail.UNKNOWN, retryable=True)),
         refuse(b"\x08\x4d\x28\x01"),
         refuse(b"\xff\xff\xff"),
+        refuse(b""),
         lambda forward: b"",
     ],
-    ids=["unknown", "later outcome class", "damaged detail", "response without outcome"],
+    ids=["unknown", "later outcome class", "damaged detail", "empty detail", "response without outcome"],
 )
 def test_any_doubt_is_unknown(relay: Relay, relayed: Client, tree: str, step: Step) -> None:
     relay.txns = [step]
@@ -152,3 +153,18 @@ def test_a_session_that_the_cluster_has_dropped_runs_nothing(db: Client, tree: s
     with pytest.raises(NotCommitted, match="open a new one"):
         session.txn(op.add(tree, "n", 1))
     assert count(db, tree) == 0
+
+
+@pytest.mark.parametrize(("first", "ran"), [(lose_answer, 1), (BUSY, 0)])
+def test_a_run_whose_next_copy_cannot_be_sent_is_unknown(
+    relay: Relay, relayed: Client, db: Client, tree: str, first: Step, ran: int
+) -> None:
+    def then_refuse_the_search(forward: Callable[[], bytes]) -> bytes:
+        relay.statuses = [refuse(ErrorDetail(reason="bad_certificate"))]
+        return first(forward)
+
+    relay.txns = [then_refuse_the_search]
+    relay.resolves = [refuse(ErrorDetail(outcome=ErrorDetail.UNKNOWN, reason="no_such_session"))]
+    with pytest.raises(OutcomeUnknown):
+        relayed.run(lambda txn: txn.add(tree, "n", 1))
+    assert count(db, tree) == ran

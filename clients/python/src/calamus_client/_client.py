@@ -24,6 +24,7 @@ from ._run.transaction import Transaction
 from ._session import Session, open_session
 from ._settings import load_tls, parse_addresses
 from ._types import (
+    OMITTED,
     AnyLease,
     Committed,
     Data,
@@ -219,7 +220,7 @@ class Client:
         return await self.txn(op.delete(tree, key))
 
     async def delete_range(
-        self, tree: str, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
+        self, tree: str, *, prefix: Data = OMITTED, start: Data = OMITTED, end: Data | None = None
     ) -> int:
         """Deletes a range in parts, so that other writers are not blocked. Returns the number of deleted keys.
 

@@ -102,7 +102,8 @@ def classify(error: grpc.RpcError, node: str) -> Failure:
 
 def _detail(error: grpc.RpcError) -> ErrorDetail | None:
     for key, value in cast(Iterable[tuple[str, str | bytes]], error.trailing_metadata() or ()):
-        if key == "calamus-error-bin" and isinstance(value, bytes):
+        # An empty detail would read as "not committed".
+        if key == "calamus-error-bin" and isinstance(value, bytes) and value:
             try:
                 return ErrorDetail.FromString(value)
             except DecodeError:

@@ -131,8 +131,10 @@ async def send_once(
     try:
         response = await tries.call("Kv/Txn", request, kv.TxnResponse, update=update)
     except Failure as failure:
+        # A failure to send, as in a closed client, is no answer to the earlier copies.
+        gave_up = failure.retryable or not failure.sent
         # After a temporary refusal, a copy that was delivered twice between nodes may still run.
-        if failure.reason in GONE or (failure.retryable and tries.sent):
+        if failure.reason in GONE or (gave_up and tries.sent):
             raise
         if tries.unknown and (earlier := await _resolve(nodes, left(tries.end), request.session)):
             return earlier

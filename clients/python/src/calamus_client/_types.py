@@ -14,6 +14,14 @@ from .v1.transactions_pb2 import Extension
 Data: TypeAlias = bytes | str
 
 
+class _Omitted(bytes):
+    """Empty, but distinct from an empty argument."""
+
+
+# The default bound of a delete. With None as the default, a variable that is None would delete all keys.
+OMITTED = _Omitted()
+
+
 def to_bytes(data: Data) -> bytes:
     if isinstance(data, str):
         return data.encode()
@@ -29,11 +37,11 @@ def to_range(prefix: Data, start: Data, end: Data | None) -> kv.Range:
     return kv.Range(prefix=to_bytes(prefix), start=to_bytes(start), end=to_bytes(end or b""))
 
 
-def range_to_delete(prefix: Data | None, start: Data | None, end: Data | None) -> kv.Range:
+def range_to_delete(prefix: Data, start: Data, end: Data | None) -> kv.Range:
     for name, bound in (("prefix", prefix), ("start", start)):
-        if bound in ("", b""):
+        if bound is not OMITTED and bound in ("", b""):
             warnings.warn(f"`{name}` is empty, so it does not limit the keys to delete", stacklevel=3)
-    return to_range(b"" if prefix is None else prefix, b"" if start is None else start, end)
+    return to_range(prefix, start, end)
 
 
 def to_ttl_ms(seconds: float) -> int:

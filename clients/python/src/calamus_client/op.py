@@ -1,6 +1,6 @@
 """The operations of `Client.txn` and `Session.txn`."""
 
-from ._types import AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range, to_ttl_ms
+from ._types import OMITTED, AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range, to_ttl_ms
 from .v1 import kv_pb2 as kv
 from .v1.transactions_pb2 import AddExpiring, Extension, PutExpiring
 
@@ -34,9 +34,7 @@ def delete(tree: str, key: Data) -> kv.Operation:
     return kv.Operation(delete=kv.Delete(tree=tree, key=to_bytes(key)))
 
 
-def delete_range(
-    tree: str, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
-) -> kv.Operation:
+def delete_range(tree: str, *, prefix: Data = OMITTED, start: Data = OMITTED, end: Data | None = None) -> kv.Operation:
     """Deletes the keys with `prefix`, or from `start` to before `end`. Result: `delete_range.deleted`."""
     keys = range_to_delete(prefix, start, end)
     return kv.Operation(delete_range=kv.DeleteRange(tree=tree, range=keys))
@@ -109,7 +107,7 @@ def remove_value(tree: str, key: Data, value: Data) -> kv.Operation:
 
 
 def remove_values(
-    tree: str, key: Data, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
+    tree: str, key: Data, *, prefix: Data = OMITTED, start: Data = OMITTED, end: Data | None = None
 ) -> kv.Operation:
     """Removes a range of a key's values. Result: `values_changed.count`."""
     values = range_to_delete(prefix, start, end)

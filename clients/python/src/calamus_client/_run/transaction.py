@@ -1,7 +1,7 @@
 """What the function of a run reads and writes with."""
 
 from .. import op
-from .._types import AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range
+from .._types import OMITTED, AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range
 from ..v1 import kv_pb2 as kv
 from ..v1.transactions_pb2 import Extension, SnapshotRequest
 from .snapshot import Snapshot
@@ -104,7 +104,7 @@ class Transaction:
         self._writes.replace(operation, tree, key, None)
 
     def delete_range(
-        self, tree: str, *, prefix: Data | None = None, start: Data | None = None, end: Data | None = None
+        self, tree: str, *, prefix: Data = OMITTED, start: Data = OMITTED, end: Data | None = None
     ) -> None:
         """Deletes the keys with `prefix`, or from `start` to before `end`."""
         self._snapshot.check_open()
