@@ -14,7 +14,7 @@ import { type Bytes, treeName } from "./model/bytes.js";
 import { ConnectError, Failure, ignore, OutcomeUnknownError, ReadError } from "./model/errors.js";
 import { type AddOptions, type Operation, op, type PutOptions } from "./model/op.js";
 import type { CallOptions, ClientOptions } from "./model/options.js";
-import { type KeyRange, toRange } from "./model/range.js";
+import { type KeyRange, rangeToDelete } from "./model/range.js";
 import {
   type Committed,
   type Entry,
@@ -118,7 +118,7 @@ export class Client implements AsyncDisposable {
    * error, the earlier parts stay deleted.
    */
   async deleteRange(tree: string, range: KeyRange, options: CallOptions = {}): Promise<number> {
-    return deleteRange(this.#cluster, treeName(tree), toRange(range), options);
+    return deleteRange(this.#cluster, treeName(tree), rangeToDelete(range), options);
   }
 
   /** Reads a key. Returns undefined if it is missing. */

@@ -11,7 +11,7 @@ import {
   parsePosition,
   type Transaction,
 } from "calamus-client";
-import { Cluster, execute, times } from "./cluster.js";
+import { Cluster, eventually, execute, times } from "./cluster.js";
 
 const cluster = await Cluster.start("--nodes", "1");
 const db = await Client.connect(cluster.endpoints, { timeoutMs: 60_000 });
@@ -84,6 +84,18 @@ test("impossible arguments change nothing", async () => {
   assert.equal(`${(await db.get("typos", "k"))?.value}`, "v");
 });
 
+test("a bound without a value does not widen a delete", async () => {
+  await db.put("unset", "k", "v");
+  for (const range of [{ start: undefined }, { start: "a", end: null as never }]) {
+    assert.equal(await db.count("unset", range), 1);
+    assert.throws(() => op.deleteRange("unset", range), TypeError);
+    assert.throws(() => op.removeValues("unset", "k", range), TypeError);
+    await assert.rejects(db.deleteRange("unset", range), TypeError);
+    const run = db.run((txn) => txn.deleteRange("unset", range));
+    await assert.rejects(run, TypeError);
+  }
+});
+
 test("an aborted write is not committed before it is sent, and unknown afterwards", async () => {
   const early = db.put("aborted", "early", "v", { signal: AbortSignal.abort("why") });
   await assert.rejects(early, { name: "NotCommittedError", reason: "aborted", cause: "why" });
@@ -118,6 +130,16 @@ test("a resumed session does not run its transaction twice", async () => {
   assert.throws(() => db.resume("{}"), /not of this cluster/);
 });
 
+test("a resumed transaction whose sequence was reused is unknown", async () => {
+  await using session = await db.session();
+  const outdated = db.resume(session.state());
+  await session.txn([op.add("outdated", "n", 1n)]);
+  await outdated.begin([op.add("outdated", "n", 10n)]);
+  const [pending] = db.resume(outdated.state()).unanswered();
+  assert.ok(pending);
+  await assert.rejects(pending.run(), { name: "OutcomeUnknownError", reason: "sequence_reused" });
+});
+
 test("a large range is scanned in chunks, and deleted in parts", async () => {
   for (let n = 0; n < 24; n++) await db.put("parts", `a${n}`, Buffer.alloc(2 << 20));
   await db.put("parts", "b", "stays");
@@ -144,6 +166,24 @@ test("a watch continues from a scan, with previous values", async () => {
 
   const foreign = db.watch("mirror", {}, { from: { ...from, databaseId: "1".repeat(32) } });
   await assert.rejects(foreign, { name: "PositionLostError", reason: "other_timeline" });
+});
+
+test("an idle watch that is older than its timeout still resumes", async (t) => {
+  await using client = await Client.connect(cluster.endpoints);
+  const streams = t.mock.method(grpc.Client.prototype, "makeBidiStreamRequest");
+  const options = { heartbeatMs: 60_000, timeoutMs: 20_000 };
+  using watch = await client.watch("quiet", {}, options);
+  const next = watch.next();
+  streams.mock.calls[0]?.result?.cancel();
+  // A resumed watch takes a new position from its first message.
+  const first = watch.position;
+  await eventually(async () => watch.position !== first);
+
+  const clock = performance.now.bind(performance);
+  t.mock.method(performance, "now", () => clock() + options.timeoutMs);
+  streams.mock.calls.at(-1)?.result?.cancel();
+  const [seen, written] = await Promise.all([next, client.put("quiet", "k", "v")]);
+  assert.equal(seen.value?.position.txnId, written.position?.txnId);
 });
 
 test("closing ends a watch quietly, and its signal ends it with an error", async () => {
@@ -179,6 +219,17 @@ test("a lease is lost at once after the event loop was blocked beyond it", async
   Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1000);
   assert.equal(lease.remainingMs(), 0);
   assert.equal(lease.signal.reason.reason, "lease_not_renewed");
+});
+
+test("the signals of a lease and a lock follow the clock before any timer fires", async (t) => {
+  await using lease = await db.lease({ ttlMs });
+  await using lock = await db.lock("locks", "stalled", { ttlMs });
+  assert.ok(!lock.signal.aborted);
+  const later = performance.now() + ttlMs;
+  const clock = t.mock.method(performance, "now", () => later);
+  const aborted = [lease.signal.aborted, lock.signal.aborted];
+  clock.mock.restore();
+  assert.deepEqual(aborted, [true, true]);
 });
 
 test("a lease that is longer than a timer can be is listed and described", async () => {

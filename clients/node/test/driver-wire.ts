@@ -43,7 +43,8 @@ export function needed<T>(thing: T | undefined): T {
 
 export function rangeOf({ prefix, start = "", end }: Message): calamus.KeyRange {
   if (prefix !== undefined) return { prefix: bytes(prefix) };
-  return { start: bytes(start), end: end === undefined ? undefined : bytes(end) };
+  if (end === undefined) return { start: bytes(start) };
+  return { start: bytes(start), end: bytes(end) };
 }
 
 export function putOptions(message: Message, lease?: calamus.Lease): calamus.PutOptions {

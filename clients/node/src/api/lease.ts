@@ -76,18 +76,14 @@ export class Lease implements AsyncDisposable {
 
   /** Aborts once the lease has ended or may have ended. Its reason is the error of `lost`. */
   get signal(): AbortSignal {
+    this.#loseIfOverdue();
     return this.#loss.signal;
   }
 
   /** How long the lease lives at least, or 0. It is right even after a blocked event loop. */
   remainingMs(): number {
-    if (this.signal.aborted) return 0;
-    const remainingMs = this.#sentAt + this.ttlMs * SAFE_SHARE - now();
-    if (remainingMs > 0) return remainingMs;
-    const why = this.#lastFailure?.message ?? "no renewal succeeded in time";
-    const message = `the lease may have ended: ${why}; stop the work that needs it`;
-    this.#lose(new Failure("lease_not_renewed", message));
-    return 0;
+    const remainingMs = this.#safeUntil() - now();
+    return this.signal.aborted ? 0 : remainingMs;
   }
 
   /** Waits for the loss, and returns why: `no_such_lease`, `lease_not_renewed` or `closed`. */
@@ -113,6 +109,18 @@ export class Lease implements AsyncDisposable {
   /** Revokes the lease. Never throws. */
   async [Symbol.asyncDispose](): Promise<void> {
     await this.revoke().catch(ignore);
+  }
+
+  #safeUntil(): number {
+    return this.#sentAt + this.ttlMs * SAFE_SHARE;
+  }
+
+  /** Asks the clock, because no timer fires while the event loop is blocked. */
+  #loseIfOverdue(): void {
+    if (this.#loss.signal.aborted || now() < this.#safeUntil()) return;
+    const why = this.#lastFailure?.message ?? "no renewal succeeded in time";
+    const message = `the lease may have ended: ${why}; stop the work that needs it`;
+    this.#lose(new Failure("lease_not_renewed", message));
   }
 
   #lose(failure: Failure): void {

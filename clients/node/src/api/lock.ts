@@ -198,8 +198,10 @@ export class Lock implements AsyncDisposable {
 
   /** Aborts once another client may hold the lock. Its first use opens a watch. */
   get signal(): AbortSignal {
+    // Each use of the lease's signal checks the clock.
+    const leaseLoss = this.lease.signal;
     if (!this.#loss) {
-      this.#loss = childOf(this.lease.signal);
+      this.#loss = childOf(leaseLoss);
       void this.#watchKey(this.#loss);
     }
     return this.#loss.signal;

@@ -232,8 +232,9 @@ export class Pending {
     const gaveUp = answer.retryable || answer.unknown || !answer.sent;
     const wasSent = tries.sent > 0 || mayHaveOtherCopy;
     if (isSessionGone(answer.reason) || (gaveUp && wasSent)) throw unknownOutcome(answer);
-    // After `sequence_reused`, the stored response belongs to another transaction.
-    if (mayHaveOtherCopy && answer.reason !== "sequence_reused") {
+    if (mayHaveOtherCopy) {
+      // The stored response may belong to another transaction, so `resolve` cannot tell.
+      if (answer.reason === "sequence_reused") throw unknownOutcome(answer);
       const earlier = await resolve();
       if (earlier) return earlier;
     }

@@ -44,6 +44,7 @@ export interface WatchedTxn {
 interface Source {
   readonly callee: Callee;
   readonly stream: Stream<pb.WatchBatchesRequest, pb.WatchBatchesResponse>;
+  readonly openedAt: number;
   /** The rest of the last message. */
   unread?: Iterator<pb.WatchTransaction, undefined>;
   /** The parts of a large transaction that have arrived. */
@@ -154,7 +155,12 @@ export class Watch implements AsyncIterableIterator<WatchedTxn>, Disposable {
       return part && this.#join(source, part);
     } catch (caught) {
       this.#disconnect();
-      await this.#attempts().backOff(Failure.from(caught));
+      const failure = Failure.from(caught);
+      // An idle stream that lasted has worked, even if no heartbeat was due yet.
+      const hasLasted = now() > source.openedAt + ATTEMPT_MS;
+      const isStuck = failure.reason === "behind" || failure.reason === "timeout";
+      if (hasLasted && !isStuck) this.#tries = undefined;
+      await this.#attempts().backOff(failure);
       return undefined;
     }
   }
@@ -191,7 +197,7 @@ export class Watch implements AsyncIterableIterator<WatchedTxn>, Disposable {
     };
     const stream = attempt.peer.stream(rpc.watchBatches, request, attempt.metadata);
     stream.end();
-    const source = { callee: attempt, stream, parts: [] };
+    const source = { callee: attempt, stream, openedAt: now(), parts: [] };
     this.#source = source;
 
     const event = this.#eventOf(source, await attempt.wait(stream.next()));

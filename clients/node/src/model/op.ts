@@ -1,6 +1,6 @@
 import * as pb from "../proto.js";
 import { type Bytes, keyIn, toBytes, toInt64, toTtl, toWhole, treeName } from "./bytes.js";
-import { type KeyRange, toRange } from "./range.js";
+import { type KeyRange, rangeToDelete, toRange } from "./range.js";
 
 /** A step of a transaction. Build it with `op`. */
 export type Operation = pb.Operation;
@@ -74,7 +74,7 @@ export const op = {
 
   /** Deletes a range atomically. That blocks other writers for about 0.1 s per GB. */
   deleteRange(tree: string, range: KeyRange): Operation {
-    const value = { tree: treeName(tree), range: toRange(range) };
+    const value = { tree: treeName(tree), range: rangeToDelete(range) };
     return { kind: { $case: "deleteRange", value } };
   },
 
@@ -122,7 +122,7 @@ export const op = {
 
   /** Removes a range of a key's values. */
   removeValues(tree: string, key: Bytes, values: KeyRange): Operation {
-    const value = { ...keyIn(tree, key), range: toRange(values) };
+    const value = { ...keyIn(tree, key), range: rangeToDelete(values) };
     return { kind: { $case: "removeValues", value } };
   },
 

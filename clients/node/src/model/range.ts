@@ -22,6 +22,17 @@ export function toRange(range: KeyRange): pb.Range {
   return { prefix, start, end };
 }
 
+/** Also refuses a bound without a value, because an unset variable would delete too much. */
+export function rangeToDelete(range: KeyRange): pb.Range {
+  const checked = toRange(range);
+  for (const [name, bound] of Object.entries(range)) {
+    if (bound === undefined || bound === null) {
+      throw new TypeError(`the ${name} of a range to delete is ${bound}; omit it for no bound`);
+    }
+  }
+  return checked;
+}
+
 function isRange(range: KeyRange): boolean {
   if (Object.prototype.toString.call(range) !== "[object Object]") return false;
   const hasPrefix = range.prefix !== undefined && range.prefix !== null;

@@ -9,7 +9,7 @@ import {
   type PageOptions,
   type PutOptions,
 } from "../model/op.js";
-import { type KeyRange, toRange } from "../model/range.js";
+import { type KeyRange, rangeToDelete, toRange } from "../model/range.js";
 import { type Entry, integerOf } from "../model/results.js";
 import type * as pb from "../proto.js";
 import { entryOf, Overlay, type Row } from "./overlay.js";
@@ -74,7 +74,7 @@ export class Transaction {
 
   /** Deletes a range at the commit. */
   deleteRange(tree: string, range: KeyRange): void {
-    const value = { tree, range: toRange(range) };
+    const value = { tree, range: rangeToDelete(range) };
     this.#overlay(tree).clear(value.range);
     this.#writes.push(extension({ $case: "discardRange", value }));
   }
