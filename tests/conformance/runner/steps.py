@@ -127,6 +127,9 @@ class Player:
         sessions = {call["session"] for call in calls if call.get("session")}
         check(expected, {"calls": calls, "count": len(calls), "nodes": len(nodes), "sessions": len(sessions)}, rpc)
 
+    async def do_eventually_sent(self, rpc: str, **expected: Json) -> None:
+        await eventually(lambda: self.do_sent(rpc, **expected))
+
     async def do_unplug(self, nodes: str) -> None:
         cluster = self._cluster
         groups = {"members": cluster.members, "leader": [await cluster.leader()], "replica": [cluster.replica]}

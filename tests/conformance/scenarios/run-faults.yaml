@@ -117,6 +117,8 @@
     - {call: delete, key: k0000}
     - {call: return, value: second, ok: second}
     - {do: sent, rpc: Txn, sessions: 1, calls: [{sequence: 1}, {sequence: 2, lowest_unanswered: 2}]}
+    - {call: close}
+    - {do: eventually_sent, rpc: CloseSession, count: 1}
 
 - name: an expired session is replaced
   steps:
