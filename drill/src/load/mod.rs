@@ -7,9 +7,12 @@
 //!
 //! Each client has a session, so it can retry a transaction whose response was lost. Unknown
 //! outcomes are therefore rare, and a transaction that runs twice is a bug.
+//!
+//! [`Runs`] is a separate load, for transactions that retry.
 
 mod lists;
 mod registers;
+mod runs;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +32,7 @@ use crate::timeline::{CallKind, Ending, Timeline};
 pub use lists::TREE as LISTS;
 pub(crate) use lists::{Lists, decode_lists};
 pub use registers::TREE as REGISTERS;
+pub use runs::{Runs, RunsReport};
 
 #[doc(hidden)]
 #[deprecated(note = "use `CallOutcome` and `Histories`")]

@@ -4,7 +4,8 @@ use calamus_harness::Result;
 use futures::future::LocalBoxFuture;
 
 use super::{
-    Condition, Stage, calm, changes, cuts, disks, kills, lost_parent, lost_site, secure, sizes,
+    Condition, Stage, calm, changes, cuts, disks, kills, lost_parent, lost_site, retries, secure,
+    sizes,
 };
 
 /// One round of a scenario.
@@ -194,6 +195,8 @@ pub fn all() -> &'static [Scenario] {
         "lost-site", false, 1, TWO_SITES, lost_site::script,
             "all members are killed; the stand-by site is promoted, and they return as stand-by \
              nodes";
+        "retries", false, 1, PROXIED, retries::script,
+            "transactions that retry stay serializable while answers are lost and nodes are killed";
         calm:
         "busy-machine", DIRECT, BusyMachine,
             "other threads keep all processors busy, for a load average above 20";

@@ -21,7 +21,7 @@ use serde_json::Value;
 use tonic::Status;
 
 use super::Stage;
-use super::run::CLIENTS;
+use super::stage::CLIENTS;
 use crate::load;
 
 const STANDBYS: [&str; 3] = ["s1", "s2", "s3"];

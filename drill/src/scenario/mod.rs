@@ -12,6 +12,7 @@
 //! sizes     the script that grows and shrinks a cluster
 //! secure    the script that moves a cluster to TLS, and replaces its certificates
 //! lost_parent, lost_site   the scripts for replicas and for stand-by nodes
+//! retries   the script that checks transactions that retry
 //! run       runs a scenario on a scratch cluster
 //! running   drills a cluster that is in use
 //! check     compares the clients' records with the final data
@@ -28,6 +29,7 @@ mod list;
 mod lost_parent;
 mod lost_site;
 mod monitoring;
+mod retries;
 mod run;
 mod running;
 mod secure;

@@ -18,14 +18,12 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::list::Outside;
+use super::stage::CLIENTS;
 use super::watch::RolePoller;
 use super::{CALM_TIME, Calm, Monitoring, QUIET, Scenario, Stage, check, lost_parent, lost_site};
 use crate::load::{self, Histories, LISTS, Lists, Load, LoadOptions, decode_lists};
 use crate::timeline::{Gap, Timeline};
 use crate::verdict::{Judgement, Run, Verdict};
-
-/// The number of clients of each kind.
-pub(super) const CLIENTS: usize = 6;
 
 /// The parameters of a run.
 #[derive(Clone, Debug)]

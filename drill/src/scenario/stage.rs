@@ -12,6 +12,9 @@ use super::{Calm, Monitoring, SHORT_OUTAGE, STEADY};
 use crate::load::Pause;
 use crate::timeline::{MarkKind, Timeline};
 
+/// The number of clients of each kind.
+pub(super) const CLIENTS: usize = 6;
+
 /// If a quorum survives a fault, writes must resume within this time.
 const FAILOVER_LIMIT: Duration = Duration::from_secs(30);
 

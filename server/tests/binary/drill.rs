@@ -6,7 +6,7 @@ use std::path::Path;
 use calamus_harness::process::state;
 use rustix::process::Signal;
 
-use crate::common::{Node, Process, is_alive, run, stderr, voters, wait_for};
+use crate::common::{Node, Process, calamus, is_alive, run, stderr, stdout, voters, wait_for};
 
 #[test]
 fn an_interrupted_drill_resumes_a_frozen_node() {
@@ -118,6 +118,23 @@ fn the_drill_of_a_lost_site_accounts_for_every_write() {
         2,
         "{notes}"
     );
+}
+
+#[test]
+fn runs_stay_serializable_through_lost_answers_and_kills() {
+    let notes = notes_of_good_drill("retries");
+    assert_eq!(notes.matches("the patient clients").count(), 2, "{notes}");
+}
+
+#[test]
+#[cfg_attr(not(feature = "fault-door"), ignore = "needs the feature fault-door")]
+fn the_drill_of_retries_finds_a_missing_range_check() {
+    let mut drill = calamus(&["drill", "--scenario=retries", "--rate=100", "--json"]);
+    drill.env("CALAMUS_MUTANTS", "range_check_skipped");
+    let done = drill.output().unwrap();
+    let verdict = stdout(&done);
+    assert_eq!(done.status.code(), Some(4), "{verdict}{}", stderr(&done));
+    assert!(verdict.contains("of 10 seats"), "{verdict}");
 }
 
 /// Runs two rounds of a scenario under a light load.

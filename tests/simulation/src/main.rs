@@ -37,7 +37,7 @@ use tracing_subscriber::filter::Targets;
 const DEFAULT_LOG: &str = "info,openraft=error";
 
 /// The fail points that the simulation is known to find.
-const PLANTED_BUGS: [&str; 13] = [
+const PLANTED_BUGS: [&str; 14] = [
     "acknowledge_before_sync",
     "vote_not_synced",
     "enable_leader_restore",
@@ -47,6 +47,7 @@ const PLANTED_BUGS: [&str; 13] = [
     "checkpoint.pages_before_target",
     "journal.truncation_not_synced",
     "seed.no_sync_before_switch",
+    "range_check_skipped",
     "relay.ships_before_commit",
     "relay.beacon_without_quorum",
     "relay.reused_answer",

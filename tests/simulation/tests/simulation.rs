@@ -48,3 +48,10 @@ fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
     assert!(repeated.lines().any(|line| line == failure), "{repeated}");
     assert!(repeated.contains(" VIOLATION: "), "{repeated}");
 }
+
+#[test]
+fn a_missing_range_check_gives_an_eleventh_seat() {
+    let (has_passed, search) = simulate(&["--plant=range_check_skipped", "--count=20"]);
+    assert!(!has_passed, "{search}");
+    assert!(search.contains("taken 11 of 10 seats"), "{search}");
+}

@@ -340,6 +340,11 @@ async fn run_all(args: &DrillArgs, program: PathBuf, seed: u64) -> Result<Vec<Ou
     let scenarios = selected(args);
     let mut plan = Plan::new(program, &["drill-node"]);
     plan.within.clone_from(&args.within);
+    // Tests plant bugs, to see that a drill finds them. The nodes of other builds ignore this.
+    let fail_points = "CALAMUS_MUTANTS";
+    if let Ok(names) = std::env::var(fail_points) {
+        plan.environment.push((fail_points.to_owned(), names));
+    }
     let mut extras = Extras::default();
     extras.monitoring.targets = args.targets.clone();
     extras.monitoring.hold = Duration::from_secs(args.hold.into());

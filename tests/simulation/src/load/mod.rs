@@ -3,14 +3,17 @@
 //! | file | promise |
 //! | --- | --- |
 //! | here, with the drills' load | histories are linearizable, and a session's write runs once |
+//! | here, with the drills' runs | transactions that retry are serializable, and commit once |
 //! | `watch` | a watch delivers every change, once and in order |
 //! | `leases` | a lease ends, but never early |
+//! | `expiry` | a key expires, but never early, and not after it was overwritten |
 //! | `replicas` | no read is older than it claims, and a promotion loses no write without a trace |
 //! | `etcd` | revisions count the writes in their real order, for reads and watches alike |
 //!
-//! Together they make about 50 calls a second.
+//! Together they make about 60 calls a second.
 
 mod etcd;
+mod expiry;
 mod leases;
 pub mod replicas;
 mod watch;
@@ -20,7 +23,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use calamus_client::{Client, Entry, Options, ReadError, ScanOptions};
-use calamus_drill::load::{LISTS, Load, LoadOptions};
+use calamus_drill::load::{LISTS, Load, LoadOptions, Runs};
 use calamus_drill::timeline::Timeline;
 use futures::TryStreamExt;
 use futures::future::join_all;
@@ -33,6 +36,8 @@ use crate::trace::{self, require};
 
 /// How long a check may wait for a healthy cluster.
 const PATIENCE: Duration = Duration::from_secs(30);
+/// The pause after each pair of transactions that retry.
+const RUNS_PAUSE: Duration = Duration::from_secs(1);
 
 fn is_ending() -> bool {
     cluster().is_ending.load(Ordering::Relaxed)
@@ -50,6 +55,7 @@ pub async fn connect_to(addresses: Vec<String>) -> Client {
 
 pub struct Loads {
     histories: Load,
+    runs: Runs,
     others: JoinSet<()>,
 }
 
@@ -63,13 +69,17 @@ impl Loads {
         let timeline = Arc::new(Timeline::default());
         let histories = Load::begin(&cluster().addresses(), &options, timeline).await;
         let client = connect().await;
+        let clients = std::slice::from_ref(&client);
+        let runs = Runs::begin(clients, "runs", RUNS_PAUSE, rand::random()).await;
         let mut others = JoinSet::new();
         others.spawn(churn(client.clone()));
         others.spawn(leases::run(client.clone()));
+        others.spawn(expiry::run(client.clone()));
         others.spawn(watch::run(client));
         others.spawn(etcd::run());
         Loads {
             histories: histories.unwrap_or_else(|error| trace::fail(error)),
+            runs: runs.unwrap_or_else(|error| trace::fail(error)),
             others,
         }
     }
@@ -79,6 +89,7 @@ impl Loads {
         cluster().is_ending.store(true, Ordering::Relaxed);
         let (histories, errors) = self.histories.stop().await;
         require!(errors.is_empty(), "malformed responses: {errors:?}");
+        check_runs(self.runs, client).await;
         self.others.join_all().await;
 
         let calls = histories.registers.history().operations().len()
@@ -88,6 +99,17 @@ impl Loads {
         let violations = calamus_drill::scenario::violations(histories, &lists).await;
         require!(violations.is_empty(), "{}", violations.join("\n"));
     }
+}
+
+async fn check_runs(runs: Runs, client: &Client) {
+    let report = runs.end(client).await;
+    let report = report.unwrap_or_else(|error| trace::fail(error));
+    let violations = report.violations;
+    require!(violations.is_empty(), "{}", violations.join("\n"));
+    trace::count("closures that committed", report.acknowledged);
+    trace::count("closures that failed", report.refused + report.unknown);
+    trace::count("closures that only read", report.audits);
+    trace::count("attempts of closures that write", report.attempts);
 }
 
 async fn read_lists(client: &Client) -> Vec<Entry> {
