@@ -6,6 +6,8 @@ import { Client } from "calamus-client";
 import { Etcd3 } from "etcd3";
 
 const DISTINCT_VALUES = 64;
+/** Each round is a new process, whose code is slow until Node has optimised it. */
+const COMPILER_WARM_UP_MS = 2000;
 
 type Put = (key: string, value: Buffer) => Promise<unknown>;
 
@@ -21,7 +23,9 @@ interface Task {
 
 async function countPuts(task: Task, put: Put): Promise<number> {
   const values = Array.from({ length: DISTINCT_VALUES }, () => randomBytes(task.value_bytes));
-  const begin = performance.now() + task.warm_up_seconds * 1000;
+  // A client may connect only when it is first used.
+  await put("first", values[0]);
+  const begin = performance.now() + task.warm_up_seconds * 1000 + COMPILER_WARM_UP_MS;
   const end = begin + task.seconds * 1000;
   let puts = 0;
 

@@ -34,6 +34,8 @@ class Task:
 
 async def count_puts(task: Task, put: Put) -> int:
     values = [random.randbytes(task.value_bytes) for _ in range(DISTINCT_VALUES)]
+    # A client may connect only when it is first used.
+    await put(b"first", values[0])
     begin = time.monotonic() + task.warm_up_seconds
     end = begin + task.seconds
 
