@@ -12,6 +12,7 @@ use calamus_host::feature::Outcome;
 use clap::{Arg, ArgMatches, Command};
 
 use super::{Innermost, is_script};
+use crate::kept;
 
 /// These commands pass their environment on to another program, so they get no password in it.
 const START_PROGRAMS: [&str; 2] = ["lock", "elect"];
@@ -20,6 +21,7 @@ pub(super) struct Children {
     /// The variable of each flag of the connection, with the value that the shell was given.
     variables: BTreeMap<OsString, Option<OsString>>,
     password: Option<String>,
+    has_topology: bool,
 }
 
 impl Children {
@@ -37,6 +39,7 @@ impl Children {
         Children {
             variables,
             password,
+            has_topology: shell.given.get_raw("topology").is_some(),
         }
     }
 
@@ -71,6 +74,14 @@ impl Children {
             if let Some(value) = value {
                 child.env(variable, value);
             }
+        }
+        // Not every command reads a topology file, and its default endpoints may be another cluster's.
+        if self.has_topology
+            && let Some(client) = kept::client()
+        {
+            let nodes = client.topology().nodes;
+            let addresses: Vec<_> = nodes.into_iter().map(|node| node.address).collect();
+            child.env("CALAMUS_ENDPOINTS", addresses.join(","));
         }
         if let Some(password) = &self.password
             && !START_PROGRAMS.contains(&name)

@@ -138,13 +138,16 @@ impl Innermost<'_> {
     }
 
     fn reads_stdin(&self) -> bool {
-        let input = match self.declared.get_name() {
-            "put" => "value",
-            "txn" | "load" => "file",
-            _ => return false,
+        let is_one_of = |argument, names: &[&str]| {
+            let mut values = self.given.get_raw(argument).unwrap_or_default();
+            values.any(|value| names.iter().any(|name| value == *name))
         };
-        let mut values = self.given.get_raw(input).unwrap_or_default();
-        values.any(|value| value == "-")
+        let files = ["-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"];
+        match self.declared.get_name() {
+            "put" => is_one_of("value", &["-"]) || is_one_of("value_file", &files),
+            "txn" | "load" => is_one_of("file", &files),
+            _ => false,
+        }
     }
 }
 

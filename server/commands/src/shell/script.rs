@@ -32,7 +32,13 @@ pub(super) fn run(
         let Some(line) = connection.runtime.block_on(next_line)? else {
             break;
         };
-        let line = line.trim_start_matches(BYTE_ORDER_MARK);
+        let line = line
+            .trim_start_matches(BYTE_ORDER_MARK)
+            .trim_end_matches('\r');
+        if line.contains(['\r', '\0']) {
+            let why = "it is UTF-16, or has a carriage return without a line feed";
+            return Err(unreadable(number, &io::Error::other(why)));
+        }
         if is_exit(line) {
             break;
         }

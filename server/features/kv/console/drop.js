@@ -22,6 +22,7 @@ export function askToDrop(connection, tree, figures, onClose) {
     effect: [
       h("p", {}, "This deletes the tree with all its entries, on every node. It cannot be undone."),
       figures && h("p", {}, `${held} in ${size(figures.bytes)}.`),
+      h("p", {}, "Other writers wait for the drop. For a large tree, use the command calamus drop."),
     ],
     verb: "Drop",
     typed: treeName(tree),

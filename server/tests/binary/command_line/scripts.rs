@@ -56,6 +56,7 @@ fn a_script_stops_at_the_first_line_that_fails() {
         (2, "nonsense"),
         (2, "put t k 'open"),
         (2, "put t k -"),
+        (2, "put t k --value-file /dev/stdin"),
         (2, "txn"),
         (2, "load --tree t --key id"),
         (2, "drop t"),
@@ -67,6 +68,7 @@ fn a_script_stops_at_the_first_line_that_fails() {
         assert_eq!(checked(code, &output), "");
         assert!(stderr(&output).contains("line 2 ended"), "{output:?}");
     }
+    checked(1, &feed(bed.command("shell"), "# old line ends\rincr t n"));
     checked(1, &feed(bed.command("shell"), b"put t k \xff\nincr t n"));
 
     let script = "get t missing\nnonsense\nget t missing\nincr t n";
@@ -104,4 +106,15 @@ async fn the_commands_share_a_connection() {
     // A client may probe a node over a connection of its own.
     let connections = proxy.counters().connections;
     assert!((1..=3).contains(&connections), "{connections}");
+}
+
+#[test]
+fn a_command_without_a_topology_file_reaches_the_cluster_of_the_shell() {
+    let bed = Bed::new();
+    let file = bed.temp.path().join("topology.json");
+    bed.works(&format!("put t k v --topology {}", text(&file)));
+    let mut shell = clean_command(BINARY);
+    let nowhere = crate::common::free_address();
+    shell.args(["shell", "--topology", text(&file), "--endpoints", &nowhere]);
+    assert!(checked(0, &feed(shell, "status")).contains(&bed.node.address));
 }
