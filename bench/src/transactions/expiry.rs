@@ -1,7 +1,7 @@
 //! Many keys expire at an even rate and in random order, while other writers put at a fixed rate.
 //!
 //! The writers never wait for an answer, so a stall counts for every put in it. They also run alone
-//! before the keys exist and after they are gone, so that a drift of the machine cancels out.
+//! before the keys exist and after they are gone, and the better of the two counts as usual.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -59,7 +59,7 @@ pub async fn run(args: &TransactionsArgs, calamus: &Calamus) -> Result<Vec<Mark>
          the load, at most {peak_mib:.0} MiB during the expiry, {:.0} MiB at the end",
         memory_mib(calamus)?
     );
-    let usual_p99 = before.quantile(0.99).midpoint(after.quantile(0.99));
+    let usual_p99 = before.quantile(0.99).min(after.quantile(0.99));
     let slowdown = during.quantile(0.99) / usual_p99;
     let growth = peak_mib / loaded_mib;
     let what = |figure| format!("{} keys expire, {figure}", args.keys);

@@ -32,7 +32,7 @@ fn millis(ttl: Duration) -> u64 {
 
 impl Op {
     /// Writes a value that is deleted after `ttl`, which is 1 ms to ten years. That happens never
-    /// earlier, and usually within a second. A later put ends the lifetime, and an add keeps it.
+    /// earlier, and usually within seconds. A later put ends the lifetime, and an add keeps it.
     pub fn put_expiring(
         tree: impl Into<String>,
         key: impl AsRef<[u8]>,

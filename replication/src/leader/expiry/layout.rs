@@ -7,8 +7,8 @@
 //! | | `last` | the last number given to a tree |
 //! | | `N`, the name of a tree | its number |
 //! | | `#`, its number | its name |
-//! | `$leases.expiry.keys` | a *place* | the deadline, and the version of the key |
-//! | `$leases.expiry.due` | the deadline, and the place | the key if it is long, else empty |
+//! | `$leases.expiry.keys` | a *place* | the deadline, the sweep, and the key's version |
+//! | `$leases.expiry.due` | the sweep, and the place | the key if it is long, else empty |
 //!
 //! A place is a tree's number and a key. It has only the start of a long key, and then its hash.
 //! The last two trees always have the same places. A rename changes only the first.
@@ -51,8 +51,8 @@ pub(super) fn encode_time(time: Duration) -> [u8; NUMBER_BYTES] {
     (time.as_micros() as u64).to_be_bytes()
 }
 
-/// The deadline in a key of [`DUE`].
-pub(super) fn deadline_of(due_key: &[u8]) -> Result<Duration, LayerError> {
+/// The time of the sweep in a key of [`DUE`].
+pub(super) fn sweep_of(due_key: &[u8]) -> Result<Duration, LayerError> {
     let (micros, _) = split_number(due_key)?;
     Ok(Duration::from_micros(micros))
 }
@@ -80,10 +80,18 @@ pub(super) fn unname_tree(txn: &mut LayerTxn<'_>, tree: &str) -> Result<Option<u
     Ok(number)
 }
 
+/// When a key goes.
+#[derive(Clone, Copy)]
+pub(super) struct End {
+    pub deadline: Duration,
+    /// When the leader begins to delete it, together with other keys. This is never earlier.
+    pub sweep: Duration,
+}
+
 /// The lifetime of one version of a key.
 #[derive(Clone, Copy)]
 pub(super) struct Stored {
-    pub deadline: Duration,
+    pub end: End,
     pub version: u64,
 }
 
@@ -151,8 +159,8 @@ impl Place {
         [&number[..], &self.key[..SHORT_KEY_BYTES], &hash].concat()
     }
 
-    fn due_key(&self, deadline: Duration) -> Vec<u8> {
-        [&encode_time(deadline)[..], &self.encode()].concat()
+    fn due_key(&self, sweep: Duration) -> Vec<u8> {
+        [&encode_time(sweep)[..], &self.encode()].concat()
     }
 
     pub fn read(&self, txn: &LayerTxn<'_>) -> Result<Option<Stored>, LayerError> {
@@ -160,25 +168,32 @@ impl Place {
             return Ok(None);
         };
         let value = entry.value.to_vec()?;
-        let (micros, rest) = split_number(&value)?;
+        let (deadline, rest) = split_number(&value)?;
+        let (sweep, rest) = split_number(rest)?;
         let (version, _) = split_number(rest)?;
-        Ok(Some(Stored {
-            deadline: Duration::from_micros(micros),
-            version,
-        }))
+        let end = End {
+            deadline: Duration::from_micros(deadline),
+            sweep: Duration::from_micros(sweep),
+        };
+        Ok(Some(Stored { end, version }))
     }
 
-    /// Gives this deadline to the version that the transaction writes.
-    pub fn write(&self, txn: &mut LayerTxn<'_>, deadline: Duration) -> Result<(), LayerError> {
-        let earlier = self.read(txn)?.map(|stored| stored.deadline);
-        if earlier != Some(deadline) {
+    /// Gives this end to the version that the transaction writes.
+    pub fn write(&self, txn: &mut LayerTxn<'_>, end: End) -> Result<(), LayerError> {
+        let earlier = self.read(txn)?.map(|stored| stored.end.sweep);
+        if earlier != Some(end.sweep) {
             if let Some(earlier) = earlier {
                 txn.delete(DUE, &self.due_key(earlier))?;
             }
             let long_key: &[u8] = if self.is_long() { &self.key } else { &[] };
-            txn.put(DUE, &self.due_key(deadline), long_key)?;
+            txn.put(DUE, &self.due_key(end.sweep), long_key)?;
         }
-        let value = [encode_time(deadline), txn.id().0.to_be_bytes()].concat();
+        let value = [
+            encode_time(end.deadline),
+            encode_time(end.sweep),
+            txn.id().0.to_be_bytes(),
+        ]
+        .concat();
         txn.put(KEYS, &self.encode(), &value)
     }
 
@@ -193,7 +208,7 @@ impl Place {
 
     pub fn clear(&self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
         if let Some(stored) = self.take(txn)? {
-            txn.delete(DUE, &self.due_key(stored.deadline))?;
+            txn.delete(DUE, &self.due_key(stored.end.sweep))?;
         }
         Ok(())
     }

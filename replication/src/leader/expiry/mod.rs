@@ -3,6 +3,9 @@
 //! A lifetime names the version that it was given to. So a later put or delete ends it without
 //! knowing of it, and its entries are removed when they are due.
 //!
+//! Keys with similar deadlines share a *sweep*, which deletes them in the order of their keys. In the
+//! order of their deadlines, each delete would change two pages of its own.
+//!
 //! # Why no key expires early
 //!
 //! A deadline is a [led time](LedTime), which uses no wall clock.
@@ -25,7 +28,7 @@ use calamus_disk::ids::Term;
 use calamus_engine::txn::{Batch, BatchError};
 use calamus_engine::{ReadTxn, TreeKind};
 
-use self::layout::{DUE, Place, ROOT, TIME, deadline_of, encode_time, time_in};
+use self::layout::{DUE, End, Place, ROOT, TIME, encode_time, sweep_of, time_in};
 use crate::layer::{Layer, LayerError, LayerTxn, LedTime};
 
 /// From a millisecond to ten years.
@@ -34,10 +37,13 @@ pub(super) const TTL_MILLIS: RangeInclusive<u64> = 1..=3653 * 86_400_000;
 const STORE_EVERY: Duration = Duration::from_secs(10);
 /// A transaction that writes these trees anyway stores the time this often.
 const STORE_ALONG_EVERY: Duration = Duration::from_millis(250);
+/// A key waits for its sweep for at most one of this many parts of its lifetime, and 4.2 s.
+const SWEEPS_PER_LIFETIME: u32 = 16;
+const LONGEST_SWEEP_MICROS: u128 = 1 << 22;
 /// One transaction deletes few keys, so that other writers hardly wait.
-const FEW_KEYS: usize = 48;
-/// If keys are overdue by this much, it deletes many.
-const OVERDUE: Duration = Duration::from_secs(3);
+const FEW_KEYS: usize = 64;
+/// If a sweep has lasted this long, it deletes many.
+const OVERDUE: Duration = Duration::from_secs(4);
 const MANY_KEYS: usize = 1000;
 /// It adds at most this much to its record, unless its first key needs more.
 const RECORD_BYTES: usize = 4 << 20;
@@ -103,7 +109,7 @@ impl Layer for Expiry {
             || self
                 .clock
                 .is_worth_storing(reading, stored, STORE_ALONG_EVERY);
-        if must_store || deadline_of(cursor.key())? <= now {
+        if must_store || sweep_of(cursor.key())? <= now {
             return Ok(vec![()]);
         }
         Ok(Vec::new())
@@ -130,7 +136,15 @@ impl Expiry {
     ) -> Result<(), LayerError> {
         let ttl = Duration::from_millis(ttl_millis);
         let deadline = self.store_time(txn)? + ttl + ttl / 1000;
-        Place::create(txn, tree, key)?.write(txn, deadline)
+        // With powers of two, keys of different lifetimes share sweeps.
+        let allowed_micros = (ttl / SWEEPS_PER_LIFETIME)
+            .as_micros()
+            .clamp(1, LONGEST_SWEEP_MICROS);
+        let sweep_micros = deadline
+            .as_micros()
+            .next_multiple_of(1 << allowed_micros.ilog2());
+        let sweep = Duration::from_micros(sweep_micros as u64);
+        Place::create(txn, tree, key)?.write(txn, End { deadline, sweep })
     }
 
     /// `None` if the key has no lifetime.
@@ -143,10 +157,10 @@ impl Expiry {
         let Some(place) = Place::find(txn, tree, key)? else {
             return Ok(None);
         };
-        let Some(deadline) = current_deadline(txn, tree, &place)? else {
+        let Some(end) = current_end(txn, tree, &place)? else {
             return Ok(None);
         };
-        let with_extra = deadline.saturating_sub(self.clock.now(txn.now()));
+        let with_extra = end.deadline.saturating_sub(self.clock.now(txn.now()));
         Ok(Some(with_extra - with_extra / 1001))
     }
 }
@@ -161,12 +175,12 @@ pub(super) fn keep(txn: &mut LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<boo
     let Some(place) = Place::find(txn, tree, key)? else {
         return Ok(false);
     };
-    let deadline = current_deadline(txn, tree, &place)?;
-    match deadline {
-        Some(deadline) => place.write(txn, deadline)?,
+    let end = current_end(txn, tree, &place)?;
+    match end {
+        Some(end) => place.write(txn, end)?,
         None => place.clear(txn)?,
     }
-    Ok(deadline.is_some())
+    Ok(end.is_some())
 }
 
 pub(super) fn clear(txn: &mut LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<(), LayerError> {
@@ -194,15 +208,9 @@ pub(super) fn rename(
     }
 }
 
-fn current_deadline(
-    txn: &LayerTxn<'_>,
-    tree: &str,
-    place: &Place,
-) -> Result<Option<Duration>, LayerError> {
+fn current_end(txn: &LayerTxn<'_>, tree: &str, place: &Place) -> Result<Option<End>, LayerError> {
     match place.read(txn)? {
-        Some(stored) if has_version(txn, tree, &place.key, stored.version)? => {
-            Ok(Some(stored.deadline))
-        }
+        Some(stored) if has_version(txn, tree, &place.key, stored.version)? => Ok(Some(stored.end)),
         _ => Ok(None),
     }
 }
@@ -230,13 +238,9 @@ fn due(txn: &LayerTxn<'_>, now: Duration) -> Result<Vec<(Vec<u8>, Place)>, Layer
     };
     let mut at_entry = cursor.first()?;
     while at_entry && found.len() < MANY_KEYS {
-        let deadline = deadline_of(cursor.key())?;
+        let sweep = sweep_of(cursor.key())?;
         let has_few = found.len() < FEW_KEYS;
-        let wanted_from = if has_few {
-            deadline
-        } else {
-            deadline + OVERDUE
-        };
+        let wanted_from = if has_few { sweep } else { sweep + OVERDUE };
         if now < wanted_from {
             break;
         }
