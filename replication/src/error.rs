@@ -111,6 +111,24 @@ pub mod reason {
         LEASE_FULL = "lease_full";
         /// Data that the transaction has read has changed since.
         CONFLICT = "conflict";
+        /// The definition of an index, or a setting of a collection, is invalid.
+        BAD_DEFINITION = "bad_definition";
+        /// An index of the tree cannot hold the value.
+        BAD_DOCUMENT = "bad_document";
+        /// A query of an index or of series is invalid, or too costly.
+        BAD_QUERY = "bad_query";
+        /// Another document has the same values in a unique index.
+        DUPLICATE = "duplicate";
+        /// The tree has no index of that name.
+        NO_SUCH_INDEX = "no_such_index";
+        /// The tree has a different index of that name.
+        INDEX_EXISTS = "index_exists";
+        /// The index is still being built, or its build has failed.
+        INDEX_NOT_READY = "index_not_ready";
+        /// The limit of indexes, collections, series or sites was reached.
+        LIMIT_REACHED = "limit_reached";
+        /// The first index needs consent to a new format, and members that know it.
+        UPGRADE_NEEDED = "upgrade_needed";
         /// The limit of leases was reached.
         TOO_MANY_LEASES = "too_many_leases";
         /// A layer refused its request.

@@ -75,6 +75,7 @@ impl<L: Layer> Erased for L {
 pub(crate) struct Slot<L: ?Sized = dyn Erased> {
     pub(crate) name: &'static str,
     pub(crate) public_trees: &'static [super::PublicTree],
+    pub(crate) hook: Option<super::Hook>,
     /// The term for which [`Layer::lead`] has yet to succeed.
     pub(crate) must_lead: Option<Term>,
     /// The term before that one in the log.
@@ -93,6 +94,7 @@ impl<L: Layer> Slot<L> {
         Self {
             name: L::NAME,
             public_trees: L::PUBLIC_TREES,
+            hook: L::HOOK,
             must_lead: None,
             previous_term: None,
             has_written: false,
@@ -111,11 +113,7 @@ impl<L: Erased + ?Sized> Slot<L> {
     ) -> Result<T, LayerError> {
         catch_unwind(AssertUnwindSafe(|| call(&mut self.layer))).unwrap_or_else(|_| {
             self.forget();
-            let text = format!(
-                "the layer {} panicked, which is a bug: see the leader's log; nothing was changed",
-                self.name
-            );
-            Err(TxnError::invalid(reason::LAYER_PANICKED, text).into())
+            Err(super::txn::panicked(self.name))
         })
     }
 

@@ -84,9 +84,11 @@ mod call;
 mod clock;
 pub(crate) mod erased;
 pub(crate) mod feed;
+mod hook;
 mod idle;
 mod led_time;
 mod public;
+mod state;
 mod txn;
 
 #[cfg(test)]
@@ -106,10 +108,12 @@ pub use self::call::CallOptions;
 pub use self::clock::LeaseClock;
 use self::erased::Slot;
 pub use self::feed::FeedReader;
+pub use self::hook::{Hook, INDEXED_TREES, TreeChange, index_count};
 pub use self::idle::IdleTimes;
 pub(crate) use self::idle::time_left;
 pub use self::led_time::LedTime;
 pub use self::public::{PublicTree, PublicTrees};
+pub use self::state::State;
 pub use self::txn::LayerTxn;
 use crate::error::{TxnError, reason};
 
@@ -122,6 +126,10 @@ pub trait Layer: Send + 'static {
     const NAME: &str;
     /// Those of its trees that clients may read and watch, and that grants may name.
     const PUBLIC_TREES: &[PublicTree] = &[];
+    /// Called after each change of a tree for which it has [declared](LayerTxn::set_index_count) an
+    /// index, in the same transaction. An error refuses that transaction. A hook should write only
+    /// trees of which the layer has no cache, because [`Layer::forget`] does not follow its rollback.
+    const HOOK: Option<Hook> = None;
     /// What a caller asks for.
     type Request: Message + Default;
     /// What it gets.
@@ -207,6 +215,11 @@ impl LayerError {
         TxnError::invalid(reason::LAYER_REFUSED, message).into()
     }
 
+    /// A final refusal with one of the words of [`reason`].
+    pub fn invalid(reason: &'static str, message: impl Into<String>) -> Self {
+        TxnError::invalid(reason, message).into()
+    }
+
     /// An entry of `tree` is not what the layer writes.
     pub fn unreadable(tree: &str, what: impl std::fmt::Display) -> Self {
         let text =
@@ -240,7 +253,8 @@ impl From<LayerError> for TxnError {
 pub struct Layers(pub(crate) Vec<Box<Slot>>);
 
 /// The names of the system's own trees.
-const RESERVED: [&str; 11] = [
+const RESERVED: [&str; 12] = [
+    "indexed",
     "sessions",
     "leases",
     "previous",
@@ -300,4 +314,6 @@ pub struct Called<R> {
     pub response: R,
     /// 0 if the request changed nothing.
     pub txn_id: u64,
+    /// The timeline of that id.
+    pub timeline: u64,
 }

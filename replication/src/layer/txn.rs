@@ -4,9 +4,10 @@ use std::ops::{Bound, Deref};
 use std::time::Duration;
 
 use calamus_disk::ids::TxnId;
-use calamus_engine::txn::Batch;
+use calamus_engine::txn::{Batch, DropProgress};
 
 use super::LayerError;
+use super::hook::{Hook, Unindexed};
 use crate::error::{TxnError, reason};
 use crate::leader::previous::Keepers;
 
@@ -18,7 +19,12 @@ pub(crate) struct Setting {
     /// The batch shares its thread with other tasks.
     pub(crate) is_short: bool,
     pub(crate) frees_space: bool,
+    /// A layer has asked for a thread of its own.
+    pub(crate) takes_long: bool,
     pub(crate) keepers: Keepers,
+    pub(crate) unindexed: Unindexed,
+    /// The hooks, by the names of their layers.
+    pub(crate) hooks: Vec<(&'static str, Hook)>,
 }
 
 /// An open transaction. It reads every tree, as a [`Batch`]. It writes the layer's own trees and
@@ -89,7 +95,7 @@ impl<'a> LayerTxn<'a> {
     /// Writes a value. Creates the tree if it is missing.
     pub fn put(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<(), LayerError> {
         self.write(tree)?.create_tree(tree)?;
-        self.setting.keepers.put(self.batch, tree, key, value)?;
+        self.setting.put(self.batch, tree, key, value)?;
         Ok(())
     }
 
@@ -98,7 +104,7 @@ impl<'a> LayerTxn<'a> {
         if !self.write(tree)?.tree_exists(tree)? {
             return Ok(false);
         }
-        let previous = self.setting.keepers.delete(self.batch, tree, key)?;
+        let previous = self.setting.delete(self.batch, tree, key)?;
         Ok(previous.is_some())
     }
 
@@ -115,16 +121,47 @@ impl<'a> LayerTxn<'a> {
         start: Bound<&[u8]>,
         end: Bound<&[u8]>,
     ) -> Result<u64, LayerError> {
-        let batch = self.write(tree)?;
-        if !batch.tree_exists(tree)? {
+        if !self.write(tree)?.tree_exists(tree)? {
             return Ok(0);
         }
-        Ok(batch.delete_range(tree, start, end)?)
+        self.setting.delete_range(self.batch, tree, start, end)
     }
 
     /// Drops a tree, and returns whether it existed.
     pub fn drop_tree(&mut self, tree: &str) -> Result<bool, LayerError> {
-        Ok(self.write(tree)?.drop_tree(tree)?)
+        self.write(tree)?;
+        self.setting.drop_tree(self.batch, tree)
+    }
+
+    /// Drops about `pages` pages of one of the layer's own trees, and returns whether it is gone.
+    ///
+    /// # Panics
+    /// If it is a client's tree.
+    pub fn drop_tree_part(&mut self, tree: &str, pages: u64) -> Result<bool, LayerError> {
+        assert!(tree.starts_with('$'), "{tree} is a client's tree");
+        let progress = self.write(tree)?.drop_tree_part(tree, pages)?;
+        Ok(progress != DropProgress::More)
+    }
+
+    /// Creates an empty tree, and returns whether it was missing.
+    pub fn create_tree(&mut self, tree: &str) -> Result<bool, LayerError> {
+        Ok(self.write(tree)?.create_tree(tree)?)
+    }
+
+    /// Declares how many indexes the layer keeps on a client's plain tree. While it keeps any, each
+    /// change of that tree calls its [`HOOK`](super::Layer::HOOK).
+    ///
+    /// The first call in a database raises its format, so that no older program can open it.
+    pub fn set_index_count(&mut self, tree: &str, count: usize) -> Result<(), LayerError> {
+        self.write(tree)?;
+        self.setting
+            .set_index_count(self.batch, tree, self.layer, count)
+    }
+
+    /// What the transaction sees, as a [`State`](super::State).
+    #[must_use]
+    pub fn state(&self) -> &Batch {
+        self.batch
     }
 
     /// The batch, for a write to `tree`.
@@ -160,4 +197,11 @@ pub(crate) fn no_such_layer(name: &str) -> LayerError {
         "the leader has no layer named {name:?}; start every node with it; nothing was changed"
     );
     TxnError::invalid(reason::BAD_OPERATION, text).into()
+}
+
+pub(super) fn panicked(name: &str) -> LayerError {
+    let text = format!(
+        "the layer {name} panicked, which is a bug: see the leader's log; nothing was changed"
+    );
+    TxnError::invalid(reason::LAYER_PANICKED, text).into()
 }

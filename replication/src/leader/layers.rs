@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 use super::expiry::Expiry;
 use super::leases::Leases;
-use super::previous::Keepers;
+
 use super::sessions::Sessions;
 use crate::error::{Outcome, TxnError, reason};
 use crate::layer::erased::{Setting, Slot, no_such_layer};
@@ -31,8 +31,7 @@ pub(crate) struct Hosted {
     setting: Setting,
     /// Whether a layer has run in the open transaction.
     is_involved: bool,
-    /// Whether a layer has asked for a thread of its own.
-    takes_long: bool,
+
     /// What the checks of reads have cost the open batch, as if they had returned their entries.
     pub(super) checked_bytes: usize,
 }
@@ -41,7 +40,12 @@ impl Hosted {
     pub(crate) fn new(sessions: Sessions, others: Layers) -> Self {
         let sessions = Slot::new(sessions);
         let leases = Slot::new(Leases::default());
-        let setting = Setting::default();
+        let mut setting = Setting::default();
+        for slot in &others.0 {
+            if let Some(hook) = slot.hook {
+                setting.hooks.push((slot.name, hook));
+            }
+        }
         Self {
             sessions,
             leases,
@@ -50,7 +54,7 @@ impl Hosted {
             builds_on: None,
             setting,
             is_involved: false,
-            takes_long: false,
+
             checked_bytes: 0,
         }
     }
@@ -119,14 +123,14 @@ impl Hosted {
             now,
             wall_micros,
             is_short,
-            frees_space: false,
-            keepers: Keepers::default(),
+            hooks: std::mem::take(&mut self.setting.hooks),
+            ..Setting::default()
         };
     }
 
-    /// The open batch's cache of the trees that keep previous values.
-    pub(crate) fn keepers(&mut self) -> &mut Keepers {
-        &mut self.setting.keepers
+    /// What the writes to clients' trees pass through.
+    pub(crate) fn setting(&mut self) -> &mut Setting {
+        &mut self.setting
     }
 
     /// Records the last transaction of the batch that is being staged.
@@ -206,13 +210,13 @@ impl Hosted {
 
     fn ran<T>(&mut self, result: Result<T, LayerError>) -> Result<T, LayerError> {
         self.is_involved = true;
-        self.takes_long = matches!(result, Err(LayerError::TakesLong));
+        self.setting.takes_long = matches!(result, Err(LayerError::TakesLong));
         result
     }
 
     /// Whether the open transaction failed only because it needs a thread of its own.
     pub(crate) fn takes_long(&self) -> bool {
-        self.takes_long
+        self.setting.takes_long
     }
 
     /// Whether the open transaction counts as a delete on a short disk.
@@ -222,11 +226,12 @@ impl Hosted {
 
     /// Must follow every transaction. Does nothing if it is called again.
     pub(crate) fn end_txn(&mut self, is_kept: bool) {
+        self.setting.takes_long = false;
         if !self.is_involved {
             return;
         }
         self.is_involved = false;
-        self.takes_long = false;
+
         self.setting.frees_space = false;
         for slot in self.all() {
             let has_written = std::mem::take(&mut slot.has_written);

@@ -16,4 +16,6 @@ mod layers;
 pub(crate) mod leases;
 pub mod merger;
 pub mod previous;
+#[doc(hidden)]
+pub mod rig;
 pub mod sessions;

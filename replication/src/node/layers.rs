@@ -234,7 +234,11 @@ fn decode_answer<R: Message + Default>(mut answer: TxnResponse) -> Result<Called
     if let Some(ResultKind::Layer(result)) = result
         && let Ok(response) = R::decode(result.response)
     {
-        return Ok(Called { response, txn_id });
+        return Ok(Called {
+            response,
+            txn_id,
+            timeline: answer.timeline,
+        });
     }
     Err(TxnError::unknown(
         reason::OTHER,

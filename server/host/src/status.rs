@@ -165,10 +165,13 @@ fn code_of(error: &TxnError) -> Code {
         };
     }
     match error.reason {
-        reason::NO_SUCH_TREE | reason::NO_SUCH_LEASE => Code::NotFound,
-        reason::LEASE_FULL | reason::TOO_MANY_LEASES => Code::ResourceExhausted,
+        reason::NO_SUCH_TREE | reason::NO_SUCH_LEASE | reason::NO_SUCH_INDEX => Code::NotFound,
+        reason::INDEX_NOT_READY | reason::UPGRADE_NEEDED => Code::FailedPrecondition,
+        reason::LEASE_FULL | reason::TOO_MANY_LEASES | reason::LIMIT_REACHED => {
+            Code::ResourceExhausted
+        }
         reason::OTHER_TIMELINE | reason::NO_SUCH_TXN | reason::CONFLICT => Code::FailedPrecondition,
-        reason::TREE_EXISTS => Code::AlreadyExists,
+        reason::TREE_EXISTS | reason::INDEX_EXISTS | reason::DUPLICATE => Code::AlreadyExists,
         reason::NOT_AN_INTEGER | reason::TREE_KIND => Code::FailedPrecondition,
         reason::OVERFLOW | reason::RESULT_TOO_LARGE => Code::OutOfRange,
         reason::SYSTEM_TREE | reason::PERMISSION_DENIED | reason::NOT_A_NODE => {

@@ -15,9 +15,11 @@ use calamus_engine::replica::FailPoints;
 use calamus_engine::tree::btree::{ReadError, Value};
 use calamus_engine::txn::{Batch, BatchError};
 use calamus_proto::v1::read_check::Keys;
-use calamus_proto::v1::{Entry, ReadCheck};
+use calamus_proto::v1::{Entry, Extension, IndexPage, IndexQuery, ReadCheck, extension};
+use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
 
+use super::extensions::run_in_layer;
 use super::fault::Fault;
 use super::range::KeyRange;
 use super::text::key_text;
@@ -44,6 +46,17 @@ pub fn digest_of(entries: &[Entry]) -> Bytes {
     let mut digest = 0_u128;
     for entry in entries {
         digest = digest.wrapping_add(hash(&entry.key, entry.version, &entry.value));
+    }
+    Bytes::copy_from_slice(&digest.to_le_bytes())
+}
+
+/// The digest of a query that has returned this page. The order of its entries counts.
+#[must_use]
+pub fn digest_of_page(page: &IndexPage) -> Bytes {
+    let mut digest = hash(&page.next_page, 0, &[]);
+    for entry in &page.entries {
+        let of_entry = hash(&entry.key, entry.version, &entry.value);
+        digest = hash(&digest.to_le_bytes(), 0, &of_entry.to_le_bytes());
     }
     Bytes::copy_from_slice(&digest.to_le_bytes())
 }
@@ -85,11 +98,14 @@ impl Work {
 
 /// Fails with [`reason::CONFLICT`] unless the read would see the same now.
 pub(super) fn verify(
-    batch: &Batch,
+    batch: &mut Batch,
     check: &ReadCheck,
     work: &mut Work,
     layers: &mut Hosted,
 ) -> Result<(), Fault> {
+    if let Some(Keys::Query(query)) = &check.keys {
+        return verify_query(batch, check, query, work, layers);
+    }
     let mut digest = 0_u128;
     let mut newer_key = None;
     let mut see = |key: &[u8], version: u64, value: Value<'_>| -> Result<(), Fault> {
@@ -137,6 +153,30 @@ pub(super) fn verify(
             }
         }
         _ => unreachable!("validated"),
+    }
+    Ok(())
+}
+
+fn verify_query(
+    batch: &mut Batch,
+    check: &ReadCheck,
+    query: &IndexQuery,
+    work: &mut Work,
+    layers: &mut Hosted,
+) -> Result<(), Fault> {
+    let kind = extension::Kind::QueryIndex(query.clone());
+    let (layer, _) = kind.layer_and_name().expect("a layer answers queries");
+    let mut request = Extension::default();
+    request.kind = Some(kind);
+    let response = run_in_layer(batch, layer, request.encode_to_vec().into(), layers)?;
+    let page = IndexPage::decode(response)
+        .map_err(|error| Fault::new(reason::OTHER, error.to_string()))?;
+    for entry in &page.entries {
+        work.count(entry.key.len() + entry.value.len(), layers)?;
+    }
+    if check.digest != digest_of_page(&page) {
+        let what = format!("changed what a query finds in the index {:?}", query.index);
+        return Err(conflict(check, &what));
     }
     Ok(())
 }

@@ -8,7 +8,8 @@ use calamus_proto::v1::extension::Kind as Extension;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::{
-    Add, DeleteRangeResult, DeleteResult, GetOperation, LayerResult, Lifetime, Operation, PutLeased,
+    Add, DeleteRangeResult, DeleteResult, GetOperation, LayerOperation, LayerResult, Lifetime,
+    Operation, PutLeased,
 };
 use prost::Message;
 
@@ -38,8 +39,13 @@ impl Extensions {
     ) -> Result<ResultKind, Fault> {
         let kind = operation.kind.as_ref().expect("validated");
         match kind {
-            Kind::Layer(_) => {
+            Kind::Layer(packed) => {
                 if let Some(extension) = operation.extension() {
+                    if let Some((layer, _)) = extension.layer_and_name() {
+                        let response = run_in_layer(batch, layer, packed.request.clone(), layers)?;
+                        budget.take(response.len())?;
+                        return Ok(ResultKind::Layer(LayerResult { response }));
+                    }
                     return self.run_extension(batch, extension, budget, layers);
                 }
             }
@@ -82,12 +88,12 @@ impl Extensions {
                 Ok(ResultKind::Layer(LayerResult::default()))
             }
             Extension::Discard(operation) if batch.tree_exists(&operation.tree)? => {
-                delete(batch, layers.keepers(), &operation)
+                delete(batch, layers.setting(), &operation)
             }
             Extension::Discard(_) => Ok(ResultKind::Delete(DeleteResult::default())),
             Extension::DiscardRange(operation) if batch.tree_exists(&operation.tree)? => {
                 layers.may_take_long()?;
-                delete_range(batch, &operation)
+                delete_range(batch, layers.setting(), &operation)
             }
             Extension::DiscardRange(_) => Ok(ResultKind::DeleteRange(DeleteRangeResult::default())),
             Extension::PutExpiring(expiring) => {
@@ -103,7 +109,7 @@ impl Extensions {
                     expiring.ttl_ms,
                     layers,
                 )?;
-                put(batch, layers.keepers(), &operation)
+                put(batch, layers.setting(), &operation)
             }
             Extension::AddExpiring(expiring) => {
                 let operation = expiring.add.expect("validated");
@@ -116,7 +122,7 @@ impl Extensions {
                         layers,
                     )?;
                 }
-                add(batch, layers.keepers(), &operation)
+                add(batch, layers.setting(), &operation)
             }
             Extension::GetLifetime(get) => {
                 let response = lifetime(batch, &get, layers)?.encode_to_vec();
@@ -155,6 +161,17 @@ impl Extensions {
         self.has_lifetimes |= has_one;
         Ok(has_one)
     }
+}
+
+/// Passes an encoded `Extension` to its layer, whose request has that operation under the same tag.
+pub(super) fn run_in_layer(
+    batch: &mut Batch,
+    layer: &str,
+    request: Bytes,
+    layers: &mut Hosted,
+) -> Result<Bytes, Fault> {
+    let layer = layer.to_owned();
+    Ok(layers.run(batch, &LayerOperation { layer, request })?)
 }
 
 fn move_lifetimes(

@@ -43,10 +43,10 @@ use self::range::KeyRange;
 use self::text::{key_text, kind_name};
 use self::validate::{MAX_SCAN_ENTRIES, NUMBER_BYTES};
 use super::layers::Hosted;
-use super::previous::Keepers;
 use crate::error::{TxnError, reason};
+use crate::layer::erased::Setting;
 
-pub use checks::digest_of;
+pub use checks::{digest_of, digest_of_page};
 pub(crate) use fault::{batch_fault, batch_run_error};
 pub use validate::{Limits, validate};
 
@@ -89,6 +89,28 @@ pub fn is_short(request: &TxnRequest) -> bool {
     };
     let mut operations = request.operations.iter().chain(&request.otherwise);
     steps(request) <= MOST && operations.all(touches_one_key)
+}
+
+/// Whether the branch that ran asked only for deletes and reads. An index may have written for them.
+pub(super) fn only_deletes(request: &TxnRequest, guards_held: bool) -> bool {
+    let operations = if guards_held {
+        &request.operations
+    } else {
+        &request.otherwise
+    };
+    operations.iter().all(|operation| {
+        let plain = operation.plain_form();
+        matches!(
+            plain.as_ref().unwrap_or(operation).kind,
+            Some(
+                Kind::Delete(_)
+                    | Kind::DeleteRange(_)
+                    | Kind::DropTree(_)
+                    | Kind::Get(_)
+                    | Kind::Scan(_)
+            )
+        )
+    })
 }
 
 /// Why a transaction was rolled back.
@@ -315,27 +337,31 @@ fn run_operation(
     budget: &mut ResultBudget,
     mut layers: Option<&mut Hosted>,
 ) -> Result<ResultKind, Fault> {
-    let mut uncached = Keepers::default();
-    let keepers = layers.as_deref_mut().map_or(&mut uncached, Hosted::keepers);
+    let setting = match layers.as_deref_mut() {
+        Some(layers) => layers.setting(),
+        None => &mut Setting::default(),
+    };
     match operation.kind.as_ref().expect("validated") {
-        Kind::Put(operation) => put(batch, keepers, operation),
-        Kind::Delete(operation) => delete(batch, keepers, operation),
-        Kind::DeleteRange(operation) => delete_range(batch, operation),
+        Kind::Put(operation) => put(batch, setting, operation),
+        Kind::Delete(operation) => delete(batch, setting, operation),
+        Kind::DeleteRange(operation) => delete_range(batch, setting, operation),
         Kind::Get(operation) => get(batch, operation, budget),
         Kind::Scan(operation) => scan(batch, operation, budget),
-        Kind::Add(operation) => add(batch, keepers, operation),
-        Kind::PutNext(operation) => put_next(batch, keepers, operation, budget),
+        Kind::Add(operation) => add(batch, setting, operation),
+        Kind::PutNext(operation) => put_next(batch, setting, operation, budget),
         Kind::AddValue(operation) => values::add(batch, operation),
         Kind::RemoveValue(operation) => values::remove(batch, operation),
         Kind::RemoveValues(operation) => values::remove_range(batch, operation),
         Kind::GetValues(operation) => values::get(batch, operation, budget),
         Kind::KeepPrevious(operation) => {
-            let changed = keepers.set(batch, &operation.tree, operation.keep)?;
+            let changed = setting
+                .keepers
+                .set(batch, &operation.tree, operation.keep)?;
             Ok(tree_result(changed))
         }
         Kind::CreateTree(operation) => Ok(tree_result(batch.create_tree(&operation.tree)?)),
-        Kind::DropTree(operation) => Ok(tree_result(batch.drop_tree(&operation.tree)?)),
-        Kind::RenameTree(operation) => rename_tree(batch, operation),
+        Kind::DropTree(operation) => Ok(tree_result(setting.drop_tree(batch, &operation.tree)?)),
+        Kind::RenameTree(operation) => rename_tree(batch, setting, operation),
         Kind::Session(operation) => {
             let result = hosted(layers)?.run_session(batch, operation)?;
             Ok(ResultKind::Session(result))
@@ -346,7 +372,7 @@ fn run_operation(
             Ok(ResultKind::Layer(LayerResult { response }))
         }
         Kind::PutLeased(operation) => {
-            let result = put(batch, keepers, operation.put.as_ref().expect("validated"))?;
+            let result = put(batch, setting, operation.put.as_ref().expect("validated"))?;
             hosted(layers)?.bind(batch, operation)?;
             Ok(result)
         }
@@ -381,34 +407,38 @@ fn need_tree(batch: &Batch, tree: &str) -> Result<(), Fault> {
     }
 }
 
-fn put(batch: &mut Batch, keepers: &mut Keepers, put: &Put) -> Result<ResultKind, Fault> {
+fn put(batch: &mut Batch, setting: &mut Setting, put: &Put) -> Result<ResultKind, Fault> {
     if put.tree_must_exist {
         need_tree(batch, &put.tree)?;
     } else {
         batch.create_tree(&put.tree)?;
     }
-    let previous = keepers.put(batch, &put.tree, &put.key, &put.value)?;
+    let previous = setting.put(batch, &put.tree, &put.key, &put.value)?;
     Ok(ResultKind::Put(PutResult {
         previous_version: previous.map_or(0, |version| version.0),
     }))
 }
 
-fn delete(batch: &mut Batch, keepers: &mut Keepers, delete: &Delete) -> Result<ResultKind, Fault> {
+fn delete(batch: &mut Batch, setting: &mut Setting, delete: &Delete) -> Result<ResultKind, Fault> {
     need_tree(batch, &delete.tree)?;
-    let previous = keepers.delete(batch, &delete.tree, &delete.key)?;
+    let previous = setting.delete(batch, &delete.tree, &delete.key)?;
     Ok(ResultKind::Delete(DeleteResult {
         previous_version: previous.map_or(0, |version| version.0),
     }))
 }
 
-fn delete_range(batch: &mut Batch, delete: &DeleteRange) -> Result<ResultKind, Fault> {
+fn delete_range(
+    batch: &mut Batch,
+    setting: &mut Setting,
+    delete: &DeleteRange,
+) -> Result<ResultKind, Fault> {
     need_tree(batch, &delete.tree)?;
     let range = KeyRange::from_message(delete.range.as_ref()).expect("validated");
     if range.is_empty() {
         return Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted: 0 }));
     }
     let (start, end) = range.bounds();
-    let deleted = batch.delete_range(&delete.tree, start, end)?;
+    let deleted = setting.delete_range(batch, &delete.tree, start, end)?;
     Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted }))
 }
 
@@ -486,7 +516,7 @@ fn scan(
     Ok(ResultKind::Scan(ScanResult { entries, more }))
 }
 
-fn add(batch: &mut Batch, keepers: &mut Keepers, add: &Add) -> Result<ResultKind, Fault> {
+fn add(batch: &mut Batch, setting: &mut Setting, add: &Add) -> Result<ResultKind, Fault> {
     batch.create_tree(&add.tree)?;
     let current = match batch.get(&add.tree, &add.key)? {
         None => 0,
@@ -515,13 +545,13 @@ fn add(batch: &mut Batch, keepers: &mut Keepers, add: &Add) -> Result<ResultKind
         );
         return Err(Fault::new(reason::OVERFLOW, text));
     };
-    keepers.put(batch, &add.tree, &add.key, &value.to_le_bytes())?;
+    setting.put(batch, &add.tree, &add.key, &value.to_le_bytes())?;
     Ok(ResultKind::Add(AddResult { value }))
 }
 
 fn put_next(
     batch: &mut Batch,
-    keepers: &mut Keepers,
+    setting: &mut Setting,
     put: &PutNext,
     budget: &mut ResultBudget,
 ) -> Result<ResultKind, Fault> {
@@ -535,7 +565,7 @@ fn put_next(
         return Err(Fault::new(reason::OVERFLOW, text));
     };
     let key = numbered(&put.prefix, number);
-    keepers.put(batch, &put.tree, &key, &put.value)?;
+    setting.put(batch, &put.tree, &key, &put.value)?;
     Ok(ResultKind::PutNext(PutNextResult { key, number }))
 }
 
@@ -571,8 +601,12 @@ fn last_number(batch: &Batch, put: &PutNext, budget: &mut ResultBudget) -> Resul
     Ok(0)
 }
 
-fn rename_tree(batch: &mut Batch, rename: &RenameTree) -> Result<ResultKind, Fault> {
-    if batch.rename_tree(&rename.tree, &rename.new_name)? {
+fn rename_tree(
+    batch: &mut Batch,
+    setting: &mut Setting,
+    rename: &RenameTree,
+) -> Result<ResultKind, Fault> {
+    if setting.rename_tree(batch, &rename.tree, &rename.new_name)? {
         return Ok(tree_result(true));
     }
     Err(no_such_tree(&rename.tree))

@@ -38,7 +38,12 @@ pub fn kind_name(operation: &Operation) -> &'static str {
         Some(Kind::DropTree(_)) => "drop_tree",
         Some(Kind::RenameTree(_)) => "rename_tree",
         Some(Kind::Session(_)) => "session",
-        Some(Kind::Layer(_)) => operation.plain_form().as_ref().map_or("layer", kind_name),
+        Some(Kind::Layer(_)) => {
+            match operation.extension().and_then(|kind| kind.layer_and_name()) {
+                Some((_, name)) => name,
+                None => operation.plain_form().as_ref().map_or("layer", kind_name),
+            }
+        }
         Some(Kind::PutLeased(_)) => "put_leased",
     }
 }

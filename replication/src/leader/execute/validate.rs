@@ -17,7 +17,7 @@ use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
 use calamus_proto::v1::{
     AddValue, Guard, Operation, PutLeased, Range, RemoveValue, SessionOperation, TxnRequest, guard,
-    version_compare,
+    read_check, version_compare,
 };
 
 use super::range::KeyRange;
@@ -31,6 +31,8 @@ pub const MAX_TREE_NAME_BYTES: usize = 255;
 pub const MAX_SCAN_ENTRIES: u32 = 1000;
 /// The size of the number that `put_next` appends to its prefix, in bytes.
 pub const NUMBER_BYTES: usize = 8;
+/// The most queries and searches of one transaction.
+const MAX_QUERIES: usize = 64;
 /// The fixed overhead counted for each guard and operation, in bytes.
 const OVERHEAD_BYTES: usize = 64;
 
@@ -87,6 +89,7 @@ pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError
             })?;
         }
     }
+    check_queries(request)?;
     if limits.system_trees && !sessions::is_session_operation(request) {
         let mut all = request.operations.iter().chain(&request.otherwise);
         if all.any(|operation| matches!(operation.kind, Some(Kind::Session(_)))) {
@@ -110,6 +113,26 @@ pub fn validate(request: &TxnRequest, limits: &Limits) -> Result<usize, TxnError
         ));
     }
     Ok(bytes)
+}
+
+/// Other writers wait while the leader answers a query.
+fn check_queries(request: &TxnRequest) -> Result<(), TxnError> {
+    if request.operations.len() + request.otherwise.len() <= MAX_QUERIES {
+        return Ok(());
+    }
+    let is_query = |operation: &&Operation| match operation.extension() {
+        Some(Extension::QueryIndex(_) | Extension::SearchText(_)) => true,
+        Some(Extension::Unchanged(check)) => matches!(check.keys, Some(read_check::Keys::Query(_))),
+        _ => false,
+    };
+    let operations = request.operations.iter().chain(&request.otherwise);
+    if operations.filter(is_query).count() > MAX_QUERIES {
+        let text = format!(
+            "a transaction may have {MAX_QUERIES} queries of indexes; split it; nothing was changed"
+        );
+        return Err(TxnError::invalid(reason::TXN_TOO_LARGE, text));
+    }
+    Ok(())
 }
 
 fn check_guard(guard: &Guard, limits: &Limits) -> Result<usize, Rejection> {

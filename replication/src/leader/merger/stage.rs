@@ -325,7 +325,9 @@ impl Worker {
         // Check before storing the outcome, so that a delete in a session still counts as a delete.
         let footprint = batch.footprint();
         let changes = footprint != Footprint::Nothing;
-        let footprint = if changes && self.layers.frees_space() {
+        let only_deletes = self.shortage.is_some()
+            && execute::only_deletes(&waiting.request, executed.guards_held);
+        let footprint = if changes && (only_deletes || self.layers.frees_space()) {
             Footprint::Deletes
         } else {
             footprint

@@ -3,6 +3,7 @@
 
 use calamus_host::access::Caller;
 use calamus_host::access::rights::{Action, Rights};
+use calamus_host::service::layers::WriteRecord;
 use calamus_host::service::owners::{Owned, check_owner, owner_id};
 use calamus_host::service::{Reply, reply};
 use calamus_proto::v1::leases_server::Leases;
@@ -11,7 +12,6 @@ use calamus_replication::error::{TxnError, reason};
 use tonic::Request;
 
 use crate::kv::KvService;
-use crate::permitted::WriteRecord;
 
 #[tonic::async_trait]
 impl Leases for KvService {

@@ -136,7 +136,7 @@ impl Feature for Kv {
             running.add_shortcut(kv);
         }
         running.serve(
-            SnapshotsServer::new(service.clone())
+            SnapshotsServer::new(snapshots::SnapshotService(database.clone()))
                 .max_decoding_message_size(snapshots::REQUEST_BYTES),
         );
         running.serve(LeaseListServer::new(LeaseListService(database.clone())));

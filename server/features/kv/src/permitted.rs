@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use calamus_host::access::Caller;
 use calamus_host::access::rights::{Rights, quote};
+use calamus_host::service::layers::WriteRecord;
 use calamus_host::service::owners::{Owned, check_owner, owner_id};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{
@@ -118,21 +119,6 @@ fn owned_things(request: &TxnRequest) -> BTreeSet<Owned> {
         .collect()
 }
 
-/// Records a write whose caller has gone before its outcome was known.
-pub struct WriteRecord<'a> {
-    pub caller: &'a Caller,
-    pub what: Option<String>,
-}
-
-impl Drop for WriteRecord<'_> {
-    fn drop(&mut self) {
-        if let Some(what) = &self.what {
-            self.caller
-                .record(what, Err(&TxnError::unknown("cancelled", "")));
-        }
-    }
-}
-
 /// The writes of a transaction without their values; `None` if it only reads.
 fn describe_writes(request: &TxnRequest) -> Option<String> {
     let operations = request.operations.iter().map(|one| ("", one));
@@ -140,22 +126,25 @@ fn describe_writes(request: &TxnRequest) -> Option<String> {
     let plain = all.map(|(branch, one)| {
         (
             branch,
+            one.extension().and_then(|kind| kind.layer_and_name()),
             one.plain_form().map_or(Cow::Borrowed(one), Cow::Owned),
         )
     });
-    let mut writes = plain.filter(|(_, operation)| write_of(operation).is_some());
-    let describe = |(branch, operation): (&str, Cow<'_, Operation>)| {
-        let (verb, tree, keys) = write_of(&operation).expect("it is a write");
-        let keys = keys
-            .iter()
-            .filter(|key| !key.is_empty())
-            .map(|key| format!(" {}", quote(key)));
-        format!(
-            "{branch}{verb} {}{}",
-            quote(tree.as_bytes()),
-            keys.collect::<String>()
-        )
-    };
+    let mut writes = plain.filter(|(_, _, operation)| write_of(operation).is_some());
+    let describe =
+        |(branch, of_layer, operation): (&str, Option<(&str, &str)>, Cow<'_, Operation>)| {
+            let (verb, tree, keys) = write_of(&operation).expect("it is a write");
+            let verb = of_layer.map_or(verb, |(_, name)| name);
+            let keys = keys
+                .iter()
+                .filter(|key| !key.is_empty())
+                .map(|key| format!(" {}", quote(key)));
+            format!(
+                "{branch}{verb} {}{}",
+                quote(tree.as_bytes()),
+                keys.collect::<String>()
+            )
+        };
     let mut parts: Vec<String> = writes.by_ref().take(AUDITED_WRITES).map(describe).collect();
     let more = writes.count();
     if more > 0 {

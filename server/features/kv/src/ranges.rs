@@ -10,6 +10,7 @@ use calamus_proto::v1::{
     Consistency, CountRequest, CountResponse, Range, RemoveValues, SplitRequest, SplitResponse,
 };
 use calamus_replication::error::TxnError;
+use calamus_replication::layer::index_count;
 use calamus_replication::leader::execute::range::KeyRange;
 use tonic::Request;
 
@@ -19,6 +20,9 @@ use crate::scan;
 /// A key with more values than this, or more bytes of them, is deleted in parts of its own.
 const PART_VALUES: usize = 100_000;
 const PART_BYTES: usize = 32 << 20;
+/// A part of an indexed tree removes about so many entries of indexes, each perhaps on its own page.
+const INDEXED_PART_ENTRIES: usize = 1000;
+const INDEXED_PART_BYTES: usize = 2 << 20;
 
 #[tonic::async_trait]
 impl Ranges for KvService {
@@ -41,8 +45,9 @@ impl KvService {
         scan::check_tree_name(&self.node, &request.tree)?;
         let whole = scan::check_range(request.range.as_ref(), "the range is malformed")?;
         let (txn, _) = self.node.read(Consistency::Linearizable).await?;
+        let indexes = index_count(&txn, &request.tree)?;
         self.reads
-            .run(move || split(&txn, request, &whole))
+            .run(move || split(&txn, request, &whole, indexes))
             .await?
             .map_err(scan::read_failed)
     }
@@ -72,9 +77,15 @@ fn split(
     txn: &ReadTxn,
     request: SplitRequest,
     whole: &KeyRange,
+    indexes: usize,
 ) -> Result<SplitResponse, ReadError> {
     let SplitRequest { tree, range } = request;
-    let (_, next) = txn.read_part_ahead(&tree, whole.start(), whole.end(), false)?;
+    let next = if indexes > 0 {
+        end_of_indexed_part(txn, &tree, whole, indexes)?
+    } else {
+        txn.read_part_ahead(&tree, whole.start(), whole.end(), false)?
+            .1
+    };
     let mut next = next.map(Bytes::from);
     let mut values = None;
     // The part ends with the key that fills it, so only that key can be of any size.
@@ -101,6 +112,44 @@ fn split(
         rest,
         values,
     })
+}
+
+/// The first key that does not fit into one part, if there is one.
+fn end_of_indexed_part(
+    txn: &ReadTxn,
+    tree: &str,
+    whole: &KeyRange,
+    indexes: usize,
+) -> Result<Option<Vec<u8>>, ReadError> {
+    let Some(mut cursor) = txn.cursor(tree)? else {
+        return Ok(None);
+    };
+    let mut entries = 0;
+    let mut bytes = 0;
+    let mut at_entry = cursor.seek(whole.start())?;
+    while at_entry && whole.contains(cursor.key()) {
+        if entries >= INDEXED_PART_ENTRIES || bytes >= INDEXED_PART_BYTES {
+            return Ok(Some(cursor.key().to_vec()));
+        }
+        let document = cursor.value().to_vec()?;
+        entries += indexes * most_array_elements(&document);
+        bytes += document.len();
+        at_entry = cursor.next()?;
+    }
+    Ok(None)
+}
+
+/// An upper bound for the number of values that a field of a JSON document has.
+fn most_array_elements(document: &[u8]) -> usize {
+    match (
+        memchr::memchr(b'[', document),
+        memchr::memrchr(b']', document),
+    ) {
+        (Some(first), Some(last)) if first < last => {
+            1 + memchr::memchr_iter(b',', &document[first..last]).count()
+        }
+        _ => 1,
+    }
 }
 
 /// The last key from `start` to before `end`, and whether it is the only one. `None` unless the

@@ -2,8 +2,10 @@
 
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::ReadError;
+use calamus_host::service::layers::PAGE_BYTES;
 use calamus_host::service::memory::{error_of, memory_of};
 use calamus_memory::{Account, Reservation};
+use calamus_proto::v1::extension::Kind as Extension;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Operation, ScanOperation, TxnRequest};
 use calamus_replication::Node;
@@ -29,13 +31,20 @@ pub async fn reserve_for_txn(
         matches!(
             operation.kind,
             Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_))
-        )
+        ) || is_query(operation)
     };
     if !account.is_limited() || !txn.operations.iter().chain(&txn.otherwise).any(reads) {
         return Ok(Reservation::default());
     }
     let bytes = estimate(&node.engine().read(), txn);
     account.reserve_at_most(bytes).await.map_err(error_of)
+}
+
+fn is_query(operation: &Operation) -> bool {
+    matches!(
+        operation.extension(),
+        Some(Extension::QueryIndex(_) | Extension::SearchText(_))
+    )
 }
 
 fn estimate(snapshot: &ReadTxn, txn: &TxnRequest) -> usize {
@@ -72,6 +81,9 @@ impl Estimate<'_> {
                 Some(Kind::Scan(scan)) => bytes += all_written + self.of_scan(scan).unwrap_or(0),
                 Some(Kind::GetValues(get)) => {
                     bytes += all_written + self.of_values(&get.tree, &get.key, get.limit)
+                }
+                _ if is_query(operation) => {
+                    bytes += largest_written.max(memory_of(MAX_SCAN_ENTRIES as usize, PAGE_BYTES));
                 }
                 _ => {
                     let written = memory_of(1, operation.encoded_len());

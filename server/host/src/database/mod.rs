@@ -23,9 +23,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use calamus_proto::v1::Setting;
+use calamus_engine::ReadTxn;
+use calamus_proto::v1::{IndexPage, IndexQuery, Setting};
 use calamus_relay::follow::Follower;
 use calamus_relay::serve::Relay;
+use calamus_replication::layer::LayerError;
 use calamus_replication::{Leadership, Node};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
@@ -41,6 +43,7 @@ use crate::config::ServeConfig;
 use crate::metrics::calls::Calls;
 use crate::places::targets::CurrentTargets;
 use crate::seeding::SeedPreference;
+use crate::service::layers::LayerCalls;
 
 /// One node of one replicated database, as its features see it.
 pub struct Database {
@@ -79,7 +82,11 @@ pub struct Database {
 pub(crate) struct OfFeatures {
     pub reports: Vec<Box<dyn Report>>,
     pub dialect: Option<Arc<dyn Dialect>>,
+    pub index_reader: Option<IndexReader>,
 }
+
+/// Answers the query of an index from a snapshot. It may block.
+pub type IndexReader = fn(&ReadTxn, &IndexQuery) -> Result<IndexPage, LayerError>;
 
 impl Database {
     pub fn new(
@@ -123,6 +130,19 @@ impl Database {
             self.of_features.set(of_features).is_ok(),
             "the features start once"
         );
+    }
+
+    /// What the service of a layer needs.
+    pub fn layer_calls(&self) -> LayerCalls {
+        LayerCalls {
+            node: self.node.clone(),
+            reads: self.host.reads.clone(),
+        }
+    }
+
+    /// What answers the queries of transactions that retry, if a feature does.
+    pub fn index_reader(&self) -> Option<IndexReader> {
+        self.of_features.get()?.index_reader
     }
 
     pub(crate) fn set_relay(&self, relay: Arc<Relay>) {

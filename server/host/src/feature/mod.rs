@@ -9,8 +9,9 @@ mod running;
 
 use std::sync::Arc;
 
+use calamus_engine::ReadTxn;
 use calamus_engine::replica::Engine;
-use calamus_replication::layer::Layers;
+use calamus_replication::layer::{LayerError, Layers};
 use clap::{ArgMatches, Command, Subcommand};
 
 pub use self::running::{Assembled, Running};
@@ -24,6 +25,15 @@ use crate::places::targets::Targets;
 
 /// How a command has ended.
 pub type Outcome = Result<Exit, Failure>;
+
+/// One result of [`Feature::verify`].
+#[derive(Debug)]
+pub struct Verified {
+    /// Such as `the index "by_name" of the tree "cities"`.
+    pub what: String,
+    /// What is wrong, and what to do. Empty if all is well.
+    pub faults: Vec<String>,
+}
 
 /// One capability of the program. Each method has a default that adds nothing.
 ///
@@ -60,6 +70,11 @@ pub trait Feature {
     /// Its page of the console.
     fn console_page(&self) -> Option<ConsolePage> {
         None
+    }
+
+    /// For `calamus check`: compares what it has derived, such as an index, with its source.
+    fn verify(&self, _state: &ReadTxn) -> Result<Vec<Verified>, LayerError> {
+        Ok(Vec::new())
     }
 
     /// May refuse the start, before the node's directory is touched.

@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use tonic::service::Routes;
 
 use super::{Feature, reflection};
-use crate::database::{Database, Dialect, OfFeatures, Report};
+use crate::database::{Database, Dialect, IndexReader, OfFeatures, Report};
 use crate::failure::Failure;
 use crate::port::health::Health;
 use crate::port::router::{GrpcServer, Shortcut};
@@ -53,6 +53,11 @@ impl Running {
     /// Runs `work` at the beginning of an orderly shutdown, which waits for it.
     pub fn before_stop(&mut self, work: impl Future<Output = ()> + Send + 'static) {
         self.last_work.push(work.boxed());
+    }
+
+    /// Lets the snapshots of transactions that retry answer queries of indexes.
+    pub fn read_indexes(&mut self, reader: IndexReader) {
+        self.of_features.index_reader = Some(reader);
     }
 
     /// Turns the feature's foreign API on.

@@ -4,14 +4,18 @@
 //! connection. The task watches the snapshot's limits also while its client neither asks nor reads.
 
 mod page;
+mod query;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_engine::ReadTxn;
 use calamus_host::access::Caller;
+use calamus_host::database::Database;
 use calamus_host::service::{Reply, memory};
 use calamus_host::status::of_txn_error;
 use calamus_memory::{Account, FREE_BYTES};
+use calamus_proto::v1::snapshot_request::Keys;
 use calamus_proto::v1::snapshots_server::Snapshots;
 use calamus_proto::v1::{Consistency, SnapshotRequest, SnapshotResponse};
 use calamus_replication::error::{TxnError, reason};
@@ -22,7 +26,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
 use self::page::{Page, Wanted};
-use crate::kv::KvService;
 
 /// Any valid request is smaller. The memory budget does not count the requests of this stream.
 pub const REQUEST_BYTES: usize = 8 << 10;
@@ -36,18 +39,20 @@ const SMALL_BYTES: usize = FREE_BYTES / 2;
 
 type Answer = Result<SnapshotResponse, Status>;
 
+pub struct SnapshotService(pub Arc<Database>);
+
 #[tonic::async_trait]
-impl Snapshots for KvService {
+impl Snapshots for SnapshotService {
     type ReadStream = ReceiverStream<Answer>;
 
     async fn read(&self, request: Request<Streaming<SnapshotRequest>>) -> Reply<Self::ReadStream> {
         let account = Account::of(&request);
         let caller = Caller::of(&request);
         let requests = request.into_inner();
-        let opened = self.node.read(Consistency::Linearizable).await;
+        let opened = self.0.node.read(Consistency::Linearizable).await;
         let (state, _) = opened.map_err(|error| of_txn_error(&error))?;
         let snapshot = Snapshot {
-            service: self.clone(),
+            database: self.0.clone(),
             caller,
             account: account.clone(),
             state,
@@ -59,7 +64,7 @@ impl Snapshots for KvService {
 }
 
 struct Snapshot {
-    service: KvService,
+    database: Arc<Database>,
     caller: Caller,
     account: Account,
     state: ReadTxn,
@@ -117,8 +122,11 @@ impl Snapshot {
     }
 
     async fn answer(&self, request: SnapshotRequest) -> Result<SnapshotResponse, TxnError> {
-        let wanted = Wanted::of(request)?;
         self.caller.check_token_time()?;
+        if let Some(Keys::Query(query)) = request.keys {
+            return Box::pin(self.answer_query(query)).await;
+        }
+        let wanted = Wanted::of(request)?;
         self.caller.require(|rights| wanted.is_allowed_by(rights))?;
         self.account.taken().await;
         match wanted.copy(&self.state, SMALL_BYTES)? {
@@ -137,7 +145,9 @@ impl Snapshot {
         let reservation = self.account.wait_for(2 * max_bytes).await;
         let state = self.state.clone();
         let copy = move || wanted.copy(&state, max_bytes);
-        let (Page::Whole(answer) | Page::Cut(answer)) = self.service.reads.run(copy).await?? else {
+        let (Page::Whole(answer) | Page::Cut(answer)) =
+            self.database.host.reads.run(copy).await??
+        else {
             unreachable!("a snapshot does not change");
         };
         self.account.queue(reservation, || answer.encoded_len());

@@ -1,0 +1,83 @@
+//! Secondary indexes on the fields of JSON documents. `calamus-indexing` has their catalog and their
+//! build, which text indexes share.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `encoding` | a value as bytes that sort like it |
+//! | `entries` | the entries of a document |
+//! | `secondary` | writes and checks those entries |
+//! | `span`, `query` | the entries that a query asks for, and a page of their documents |
+//! | `service`, `commands` | the service `Indexes`, and `calamus index` |
+
+mod encoding;
+mod entries;
+mod query;
+mod secondary;
+mod service;
+mod span;
+
+use std::sync::Arc;
+
+use calamus_engine::ReadTxn;
+use calamus_host::access::calls::Need::Data;
+use calamus_host::access::calls::{Call, call};
+use calamus_host::config::ServeConfig;
+use calamus_host::database::{Database, Report};
+use calamus_host::failure::Failure;
+use calamus_host::feature::{Feature, Running, Verified};
+use calamus_host::metrics::exposition::Page;
+use calamus_indexing::{IndexLayer, report};
+use calamus_proto::v1::indexes_server::IndexesServer;
+use calamus_replication::layer::{LayerError, Layers};
+
+use self::secondary::Secondary;
+use self::service::IndexService;
+
+/// Creates the feature.
+pub fn feature() -> Box<dyn Feature> {
+    Box::new(Indexes)
+}
+
+static CALLS: &[Call] = &[
+    call("/calamus.v1.Indexes/Create", Data).passed_on(),
+    call("/calamus.v1.Indexes/Drop", Data).passed_on(),
+    call("/calamus.v1.Indexes/List", Data).reads(),
+    call("/calamus.v1.Indexes/Query", Data).reads(),
+];
+
+/// Any valid request is smaller.
+const REQUEST_BYTES: usize = 64 << 10;
+
+struct Indexes;
+
+impl Feature for Indexes {
+    fn calls(&self) -> &'static [Call] {
+        CALLS
+    }
+
+    fn verify(&self, state: &ReadTxn) -> Result<Vec<Verified>, LayerError> {
+        report::verify::<Secondary>(state)
+    }
+
+    fn layers(&self, layers: Layers, _: &ServeConfig) -> Layers {
+        layers.with(IndexLayer::<Secondary>::default())
+    }
+
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        running: &mut Running,
+    ) -> Result<(), Failure> {
+        let server = IndexesServer::new(IndexService(database.clone()));
+        running.serve(server.max_decoding_message_size(REQUEST_BYTES));
+        running.read_indexes(query::page);
+        running.report(Indexes);
+        Ok(())
+    }
+}
+
+impl Report for Indexes {
+    fn add_metrics(&self, database: &Database, page: &mut Page) {
+        report::add_metrics::<Secondary>(&database.node.engine().read(), "calamus_index", page);
+    }
+}

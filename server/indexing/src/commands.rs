@@ -1,0 +1,1 @@
+//! What the commands of all kinds of index share.

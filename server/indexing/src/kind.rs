@@ -1,0 +1,135 @@
+//! What a kind of index supplies.
+
+use std::time::Duration;
+
+use calamus_engine::ReadTxn;
+use calamus_proto::v1::{IndexDefinition, TextIndexDefinition};
+use calamus_replication::layer::{LayerError, LayerTxn};
+use prost::Message;
+
+use crate::Index;
+
+/// A kind of index. Only [`Kind::needs_upkeep`] has a memory, which lasts as long as the process.
+pub trait Kind: Default + Send + 'static {
+    /// The name of its layer.
+    const NAME: &'static str;
+    /// Its name in messages, such as "text index".
+    const NOUN: &'static str;
+    /// Changes whenever the same document would be stored differently. An index of another version
+    /// is built again.
+    const VERSION: u32;
+    /// The suffixes of an index's trees beside its [home](Index::home), such as ".docs". All its trees
+    /// exist from its creation.
+    const PARTS: &'static [&'static str] = &[];
+    /// A step of the build ends when its documents have this [weight](Kind::weight).
+    const STEP_WEIGHT: usize;
+
+    /// What the user says about an index.
+    type Definition: Definition;
+    /// What an index takes from a value.
+    type Document;
+    /// A query inside a transaction.
+    type Query: Message + Default;
+    /// Its result.
+    type Answer: Message + Default;
+
+    /// Checks a new definition, but for its tree and name. The error says what is wrong, and what to do.
+    fn validate(definition: &Self::Definition) -> Result<(), String>;
+
+    /// Analyses the value of a key.
+    fn parse(
+        definition: &Self::Definition,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Self::Document, Flaw>;
+
+    /// The work of adding a document, in any unit.
+    fn weight(document: &Self::Document) -> usize;
+
+    /// Replaces the document of a key. `old` is the value that the index holds for it, if any.
+    ///
+    /// The reasons `duplicate` and `bad_document` make a build fail. It tries again after other errors.
+    fn update(
+        txn: &mut LayerTxn<'_>,
+        index: &Index<Self>,
+        key: &[u8],
+        old: Option<&[u8]>,
+        new: Option<Self::Document>,
+    ) -> Result<(), LayerError>;
+
+    /// Adds the documents of one step of the build, with their keys.
+    fn add_all(
+        txn: &mut LayerTxn<'_>,
+        index: &Index<Self>,
+        documents: Vec<(Vec<u8>, Self::Document)>,
+    ) -> Result<(), LayerError> {
+        for (key, document) in documents {
+            Self::update(txn, index, &key, None, Some(document))?;
+        }
+        Ok(())
+    }
+
+    /// Answers a query inside a transaction.
+    fn answer(txn: &LayerTxn<'_>, query: &Self::Query) -> Result<Self::Answer, LayerError>;
+
+    /// Whether [`Kind::upkeep`] should run. A build pauses meanwhile. `now` is the monotonic clock.
+    fn needs_upkeep(
+        &mut self,
+        _state: &ReadTxn,
+        _index: &Index<Self>,
+        _now: Duration,
+    ) -> Result<bool, LayerError> {
+        Ok(false)
+    }
+
+    /// One bounded step of its own work in the background. It must check that there is any.
+    fn upkeep(_txn: &mut LayerTxn<'_>, _index: &Index<Self>) -> Result<(), LayerError> {
+        Ok(())
+    }
+
+    /// Compares an index with its [documents](Index::visit_documents), and describes each kind of
+    /// difference.
+    fn verify(state: &ReadTxn, index: &Index<Self>) -> Result<Vec<String>, LayerError>;
+}
+
+/// Why an index cannot hold a value.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Flaw {
+    /// It is no document at all, so `skip_other_values` applies. The text begins like "it is not".
+    OtherValue(String),
+    /// The text names the field, what is wrong with it, and what to do.
+    Field(String),
+}
+
+/// What the definitions of all kinds have.
+pub trait Definition: Message + Default + Clone + PartialEq + 'static {
+    fn tree(&self) -> &str;
+    fn set_tree(&mut self, tree: &str);
+    fn name(&self) -> &str;
+    fn skips_other_values(&self) -> bool;
+}
+
+macro_rules! implement {
+    ($message:ty) => {
+        impl Definition for $message {
+            fn tree(&self) -> &str {
+                &self.tree
+            }
+
+            fn set_tree(&mut self, tree: &str) {
+                tree.clone_into(&mut self.tree);
+            }
+
+            fn name(&self) -> &str {
+                &self.name
+            }
+
+            fn skips_other_values(&self) -> bool {
+                self.skip_other_values
+            }
+        }
+    };
+}
+
+implement!(IndexDefinition);
+implement!(TextIndexDefinition);

@@ -1,0 +1,40 @@
+//! What secondary and text indexes share: their catalog, their online build, and the fields of JSON
+//! documents. A feature supplies a [`Kind`], and [`IndexLayer`] makes a layer of it.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `kind` | what a kind of index supplies |
+//! | `catalog` | the stored definitions and states |
+//! | `layer` | creating and dropping an index, and which chore is due |
+//! | `hook` | keeps the indexes of a tree through its changes |
+//! | `build` | one step of a build |
+//! | `json` | finds the values of fields |
+//! | `service`, `members` | the calls that all kinds have, and the check before the first index |
+//! | `report` | metrics, and `calamus check` |
+//! | `commands` | what the commands of all kinds share |
+//!
+//! # Why an index equals its tree
+//!
+//! An index *covers* the keys before the cursor of its build, and all keys once it is ready. After
+//! each transaction, it holds exactly the documents of the keys that it covers:
+//!
+//! - The hook updates it in the transaction of each change to a covered key.
+//! - A step of the build adds the next documents and moves the cursor, in one transaction.
+//! - Neither remembers anything. So a new leader continues from whatever was committed.
+//! - An index that fails, is dropped or starts again gives up its id, and with it its trees. No id is
+//!   used twice, so a chore can remove those trees at leisure.
+
+mod build;
+mod catalog;
+pub mod commands;
+mod hook;
+pub mod json;
+mod kind;
+mod layer;
+mod members;
+pub mod report;
+pub mod service;
+
+pub use self::catalog::Index;
+pub use self::kind::{Definition, Flaw, Kind};
+pub use self::layer::{IndexLayer, Request};
