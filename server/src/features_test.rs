@@ -37,7 +37,8 @@ fn the_table_has_exactly_the_calls_of_the_descriptors() {
             count += 1;
         }
     }
-    assert_eq!(count, table.iter().count());
+    let described = table.iter().filter(|call| call.post.is_none());
+    assert_eq!(count, described.count());
 }
 
 #[test]

@@ -15,7 +15,7 @@
 use calamus_memory::Shortage;
 use calamus_proto::v1::Privilege;
 use calamus_replication::error::TxnError;
-use hyper::Uri;
+use hyper::{HeaderMap, StatusCode, Uri};
 use tonic::Status;
 
 /// What a caller must present, on a node that requires TLS.
@@ -55,6 +55,28 @@ pub struct ForeignApi {
     pub is_probe: fn(&Uri) -> bool,
 }
 
+/// How a program without gRPC makes a call: as a plain HTTP POST.
+#[derive(Debug)]
+pub struct Post {
+    /// The path. Its `*` is any name, which the handler gets.
+    pub path: &'static str,
+    pub max_body_bytes: usize,
+    /// Says why the headers announce a body that the call cannot read, if so.
+    pub check_format: fn(&HeaderMap) -> Result<(), String>,
+    /// The headers of a successful answer, with their names in lower case.
+    pub answer_headers: &'static [(&'static str, &'static str)],
+    /// The HTTP status for an error.
+    pub status_of: fn(&Status) -> StatusCode,
+}
+
+impl Post {
+    /// The name in a request's path, if the path is this call's.
+    pub fn name_in<'a>(&self, path: &'a str) -> Option<&'a str> {
+        let (prefix, suffix) = self.path.split_once('*')?;
+        path.strip_prefix(prefix)?.strip_suffix(suffix)
+    }
+}
+
 /// How the messages of a request nest, so that admission can estimate their memory.
 #[derive(Debug)]
 pub struct Shape {
@@ -67,6 +89,12 @@ pub struct Shape {
 /// A message whose entries hold no further lists.
 pub static FLAT: Shape = Shape {
     has_entries: true,
+    of_field: |_| None,
+};
+
+/// A message that only its handler can read.
+static OPAQUE: Shape = Shape {
+    has_entries: false,
     of_field: |_| None,
 };
 
@@ -84,6 +112,7 @@ pub struct Call {
     pub path: &'static str,
     pub need: Need,
     pub api: Option<&'static ForeignApi>,
+    pub post: Option<&'static Post>,
     pub shape: &'static Shape,
     pub traffic: Option<Traffic>,
     pub is_stream: bool,
@@ -106,6 +135,7 @@ pub const fn call(path: &'static str, need: Need) -> Call {
         path,
         need,
         api: None,
+        post: None,
         shape: &FLAT,
         traffic: None,
         is_stream: false,
@@ -228,6 +258,14 @@ impl Call {
         }
     }
 
+    /// It comes as a plain HTTP POST. Its handler reserves the memory of what it decodes.
+    pub const fn posted(self, post: &'static Post) -> Call {
+        Call {
+            post: Some(post),
+            ..self.shaped(&OPAQUE)
+        }
+    }
+
     /// Its requests have lists within their lists.
     pub const fn shaped(self, shape: &'static Shape) -> Call {
         Call { shape, ..self }
@@ -346,6 +384,12 @@ impl CallTable {
             .by_path
             .binary_search_by_key(&search_key(path), |call| search_key(call.path));
         Some(self.by_path[place.ok()?])
+    }
+
+    /// The call that a POST to this path makes.
+    pub fn posted_at(&self, path: &str) -> Option<(&'static Call, &'static Post)> {
+        let mut posted = self.iter().filter_map(|call| Some((call, call.post?)));
+        posted.find(|(_, post)| post.name_in(path).is_some())
     }
 
     /// All calls, in the order of their numbers.

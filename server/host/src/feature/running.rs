@@ -3,15 +3,19 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tonic::service::Routes;
 
 use super::{Feature, reflection};
+use crate::access::calls::Call;
 use crate::database::{Database, Dialect, IndexReader, OfFeatures, Report};
 use crate::failure::Failure;
 use crate::port::health::Health;
+use crate::port::post::{self, Posted};
 use crate::port::router::{GrpcServer, Shortcut};
+use crate::service::Reply;
 
 /// What the features add to a database as they start.
 #[derive(Default)]
@@ -32,6 +36,23 @@ impl Running {
     /// Serves the gRPC services that `add` adds.
     pub fn serve_routes(&mut self, add: impl FnOnce(Routes) -> Routes) {
         self.routes = add(std::mem::take(&mut self.routes));
+    }
+
+    /// Serves a call that comes as a plain HTTP POST. The handler returns the body of the answer.
+    ///
+    /// # Panics
+    /// Unless the call is declared as [`Call::posted`].
+    pub fn serve_posted<H, F>(&mut self, call: &Call, handler: H)
+    where
+        H: Fn(tonic::Request<Posted>) -> F + Clone + Send + Sync + 'static,
+        F: Future<Output = Reply<Bytes>> + Send + 'static,
+    {
+        let post = call.post.expect("the call is declared as posted");
+        let service = tower::service_fn(move |request| post::serve(post, request, handler.clone()));
+        self.serve_routes(|routes| {
+            let router = routes.into_axum_router();
+            router.route_service(call.path, service).into()
+        });
     }
 
     /// Lets the calls of a service, which is served already, bypass the router. Each shortcut costs

@@ -1,4 +1,4 @@
-//! Tells gRPC, gRPC-Web, the pages of a foreign API and the node's own pages apart.
+//! Tells gRPC, gRPC-Web, posted calls, the pages of a foreign API and the node's own pages apart.
 //!
 //! The console has no API of its own. Its calls pass the same admission as any client's, so rights,
 //! limits and the audit log apply to it alike.
@@ -12,6 +12,7 @@
 //!   node's certificate does not fit that name. Without TLS, a gRPC-Web call must name an IP
 //!   address, `localhost` or the node's own host.
 //! - A browser speaks HTTP/2 only over TLS, and plain gRPC needs HTTP/2.
+//! - [`post`] refuses every request of a browser.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -32,7 +33,7 @@ use tower::{Layer, Service};
 use super::admission::origin_of;
 use super::bodies::ResponseBody;
 use super::gateway::Gateway;
-use super::pages;
+use super::{pages, post};
 use crate::access::caller::Proof;
 use crate::database::Database;
 
@@ -53,7 +54,9 @@ where
             Response = Response<ResponseBody>,
             Error = Infallible,
             Future: Send + 'static,
-        > + Clone,
+        > + Clone
+        + Send
+        + 'static,
 {
     type Response = Response<ResponseBody>;
     type Error = Infallible;
@@ -76,6 +79,11 @@ where
 
         let answer = if let Proof::Barred(refusal) = &origin_of(&request).1.proof {
             forbidden(&refusal.message)
+        } else if let Some((call, post)) = self.database.calls.table.posted_at(request.uri().path())
+        {
+            post::answer(call, post, request, self.grpc.clone())
+                .map(Ok)
+                .boxed()
         } else if let Some(gateway) = &self.gateway
             && gateway.serves(request.uri().path())
         {

@@ -4,7 +4,7 @@
 //! connections   accepts a connection, within the limit of open files
 //! handshake     TLS, and the greeting of HTTP/2; `authority` and `hpack` mend its headers
 //! drain         serves the connection, until a shutdown ends it
-//! front         tells gRPC from pages: `pages`, `probes`, `gateway`
+//! front         tells gRPC from pages: `pages`, `probes`, `gateway`, `post`
 //! resume        ends a call so that its client resumes it
 //! admission     checks the call, its caller and its `limits`; `bodies` count its bytes
 //! router        hands it to its service, or on a replica to a member: `pass_on`
@@ -30,6 +30,7 @@ pub mod listeners;
 pub mod metrics_listener;
 mod pages;
 pub mod pass_on;
+pub mod post;
 mod probes;
 mod resume;
 pub mod router;
