@@ -15,10 +15,13 @@
 //! | [`pki`] | `calamus pki` |
 //! | [`offline`] | the commands that read a directory: `check`, `journal`, `page`, `salvage` |
 //! | [`replicas`] | the tree of replicas, as two commands show it |
+//! | [`session`] | runs the transaction of a command at most once |
 //! | [`data`] | the flags, the client and the failures of a command that reads or writes data |
 //! | [`kept`] | the connection that a shell keeps between its commands |
 //! | [`question`] | asking for a confirmation |
 //! | [`args`] | the flags for ranges, reads and time limits |
+//! | [`input`] | reading JSON and CSV as people and programs save them |
+//! | [`spreadsheet`] | writing cells of CSV, which stay text in a spreadsheet |
 //! | [`bytes`] | keys and values as text, hex and JSON |
 //! | [`bar`] | the progress of backups and restores |
 //! | [`words`] | backups and restores in words |
@@ -36,6 +39,7 @@ pub mod credentials;
 pub mod data;
 pub mod dev;
 pub mod drill;
+pub mod input;
 pub mod interrupt;
 pub mod kept;
 pub mod offline;
@@ -43,7 +47,9 @@ pub mod pki;
 pub mod question;
 pub mod replicas;
 pub mod serve;
+pub mod session;
 pub mod shell;
+pub mod spreadsheet;
 pub mod table;
 pub mod unreachable;
 pub mod words;

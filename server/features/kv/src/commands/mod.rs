@@ -11,7 +11,6 @@ mod drop_tree;
 mod dump;
 mod get;
 mod incr;
-mod input;
 mod integer;
 mod lease;
 mod load;
@@ -19,8 +18,6 @@ mod lock;
 mod previous;
 mod put;
 mod scan;
-mod session;
-mod spreadsheet;
 mod trees;
 mod ttl;
 mod txn;
@@ -36,16 +33,12 @@ mod fake_test;
 #[cfg(test)]
 mod session_test;
 
-use std::io;
-use std::path::Path;
-
-use calamus_commands::common::{block_on, replace_private_file, write};
+use calamus_commands::common::{block_on, replace_file};
 pub use calamus_commands::data::DataArgs;
-use calamus_commands::data::next_step;
-use calamus_commands::kept;
+use calamus_commands::data::{committed_json, next_step, print_done};
+use calamus_commands::{kept, session};
 use calamus_host::failure::{Exit, Failure};
 use clap::Subcommand;
-use serde_json::{Value, json};
 
 /// Stands for the count in the answer to a write, if the node withholds it.
 const WITHHELD: &str = "the count is withheld, because this user may not read there";
@@ -119,38 +112,6 @@ pub enum DataCommand {
     Load(load::LoadArgs),
     /// Close a session that --session opened.
     Session(session::SessionCommandArgs),
-}
-
-/// The JSON fields that all committed writes share.
-fn committed_json(txn_id: u64, (attempts, unknown_attempts): (u32, u32)) -> Value {
-    json!({
-        "outcome": "committed",
-        "txn_id": txn_id,
-        "attempts": attempts,
-        "unknown_attempts": unknown_attempts,
-    })
-}
-
-/// Replaces a JSON file atomically and durably.
-fn replace_file(path: &Path, content: &impl serde::Serialize) -> io::Result<()> {
-    let bytes = serde_json::to_vec_pretty(content)?;
-    replace_private_file(path, &bytes)
-}
-
-/// Prints the result of a committed transaction. If stdout fails, the error still reports the
-/// commit.
-fn print_done(text: &str, txn_id: u64, exit: Exit) -> Result<Exit, Failure> {
-    write(text.as_bytes()).map(|()| exit).map_err(|error| {
-        let what = match txn_id {
-            0 => "done, nothing had to be changed; but the answer cannot be written to stdout"
-                .to_owned(),
-            txn_id => {
-                format!("committed as txn {txn_id}; but the answer cannot be written to stdout")
-            }
-        };
-        Failure::new(what, error, "do not run it again only because of this")
-            .with_exit(Exit::Unknown)
-    })
 }
 
 /// Runs a data command.

@@ -6,11 +6,11 @@ use calamus_client::KeyValue;
 use calamus_commands::args::{RangeArgs, ReadArgs};
 use calamus_commands::bytes;
 use calamus_commands::common::{stdout_failed, unless_gone};
+use calamus_commands::input::json;
 use calamus_host::failure::{Exit, Failure};
 use clap::Args;
 
 use super::DataArgs;
-use super::input::json;
 use super::integer::{self, ValueType};
 
 /// Options of `scan`.

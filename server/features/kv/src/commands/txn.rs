@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use calamus_client::Txn;
+use calamus_commands::input::{Buffer, Documents, Input, InputError, InputSource};
 use calamus_host::failure::{Exit, Failure};
 use clap::Args;
 
 use super::DataArgs;
-use super::input::{Buffer, Documents, Input, InputError, InputSource};
 use super::put::read_all;
 use super::session::{self, SessionArgs};
 use super::txn_json::{self, Description};

@@ -15,18 +15,15 @@
 
 use calamus_client::Position;
 use calamus_commands::bytes::{push_hex, push_json_string};
+use calamus_commands::spreadsheet::{MULTI_VALUE_COLUMN, PLAIN_COLUMN, needs_quotes, push_cell};
 use calamus_engine::tree::btree::TreeKind;
-use memchr::{memchr, memchr_iter, memchr3};
 use serde_json::json;
 
-use crate::commands::{scan, spreadsheet};
+use crate::commands::scan;
 
 /// The number of the lossless format, for a plain tree and for a multi-value tree.
 pub(in crate::commands) const PLAIN_FORMAT: u32 = 1;
 pub(in crate::commands) const MULTI_VALUE_FORMAT: u32 = 2;
-/// The name of the second column of CSV, for a plain tree and for a multi-value tree.
-pub(in crate::commands) const PLAIN_COLUMN: &str = "value";
-pub(in crate::commands) const MULTI_VALUE_COLUMN: &str = "multi_value";
 
 /// How entries are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -124,37 +121,6 @@ fn push_field(out: &mut Vec<u8>, opening: &[u8], bytes: &[u8]) {
     } else {
         out.extend_from_slice(b"_hex\":\"");
         push_hex(out, bytes);
-        out.push(b'"');
-    }
-}
-
-/// Whether a reader could split or trim the cell. Every usual separator counts, because a
-/// spreadsheet may assume any.
-fn needs_quotes(cell: &[u8]) -> bool {
-    let [comma, semicolon, tab, bar] = spreadsheet::SEPARATORS;
-    let edges = [cell.first(), cell.last()];
-    let has_blank_edge = edges.into_iter().flatten().any(|edge| *edge <= b' ');
-    has_blank_edge
-        || memchr3(comma, semicolon, tab, cell).is_some()
-        || memchr3(b'"', b'\n', b'\r', cell).is_some()
-        || memchr(bar, cell).is_some()
-}
-
-fn push_cell(out: &mut Vec<u8>, cell: &[u8], for_spreadsheet: bool, is_quoted: bool) {
-    if is_quoted {
-        out.push(b'"');
-    }
-    if for_spreadsheet && spreadsheet::needs_guard(cell) {
-        out.push(b'\'');
-    }
-    let mut start = 0;
-    for quote in memchr_iter(b'"', cell) {
-        // The quote ends this piece and begins the next, so it is written twice.
-        out.extend_from_slice(&cell[start..=quote]);
-        start = quote;
-    }
-    out.extend_from_slice(&cell[start..]);
-    if is_quoted {
         out.push(b'"');
     }
 }

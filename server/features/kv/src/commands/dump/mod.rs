@@ -25,6 +25,7 @@ use calamus_client::{Client, Range, ReadAs};
 use calamus_commands::args::RangeArgs;
 use calamus_commands::bytes::{escape, shorten};
 use calamus_commands::common::print;
+use calamus_commands::spreadsheet;
 use calamus_host::failure::{Exit, Failure};
 use calamus_replication::leader::execute::range::KeyRange;
 use clap::{Args, ValueEnum};
@@ -35,7 +36,7 @@ use self::copy::{Dump, DumpError, Dumped, MAX_RESCANS};
 use self::format::Format;
 use self::output::{Output, is_stdout};
 use self::position::{Job, Progress};
-use super::{DataArgs, next_step, spreadsheet};
+use super::{DataArgs, next_step};
 
 /// Write a tree to a file or stdout, as it is at one transaction.
 #[derive(Clone, Debug, Args)]

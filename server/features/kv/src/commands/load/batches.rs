@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
+use calamus_commands::input::{InputError, TextOffset};
 use calamus_engine::tree::btree::TreeKind;
 
 use super::keys::{Keys, LastSeen};
 use super::reader::Reader;
 use super::spill::{Merge, Runs};
 use super::window::{self, Window};
-use crate::commands::input::{InputError, TextOffset};
 
 /// The size limits of a batch.
 #[derive(Clone, Copy, Debug)]
@@ -294,8 +294,8 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::commands::input::{Buffer, InputSource};
     use crate::commands::load::reader::Reading;
+    use calamus_commands::input::{Buffer, InputSource};
 
     fn open(text: &[u8], documents: usize, bytes: usize) -> Batches {
         let source = InputSource::new("in".to_owned(), "load");

@@ -1,6 +1,6 @@
 //! Tells by its first bytes whether the input is a dump, and of which kind of tree.
 
-use crate::commands::input::{Buffer, InputError};
+use calamus_commands::input::{Buffer, InputError};
 
 /// How far the input is searched. Only an input that begins with this much padding is not
 /// recognised.

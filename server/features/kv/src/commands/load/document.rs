@@ -1,9 +1,8 @@
 //! Extracts the key and value of a document, and suggests a fix if it has no usable key.
 
 use calamus_commands::bytes::shorten;
+use calamus_commands::input::{Diagnosis, RawDocument, json};
 use serde_json::{Map, Value};
-
-use crate::commands::input::{Diagnosis, RawDocument, json};
 
 /// A byte-order mark. Some converters mistake it for part of the first field name.
 const BOM: char = '\u{feff}';

@@ -1,11 +1,11 @@
 //! Reads entries as `dump` and `scan --json` write them, and checks that a dump is whole.
 
 use calamus_commands::bytes::from_json;
+use calamus_commands::input::Diagnosis;
 use calamus_engine::tree::btree::TreeKind;
 use serde::Deserialize;
 
 use crate::commands::dump::format::{MULTI_VALUE_FORMAT, PLAIN_FORMAT};
-use crate::commands::input::Diagnosis;
 
 const FORM: &str = "with --entries, lines are as `calamus dump` or `calamus scan --json` write \
                     them; load documents with --key FIELD";

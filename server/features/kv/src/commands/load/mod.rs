@@ -30,6 +30,8 @@ use std::path::{Path, PathBuf};
 
 use calamus_client::{Client, Outcome, TxnError};
 use calamus_commands::common::print;
+use calamus_commands::input::{Input, InputError, TextOffset};
+use calamus_commands::spreadsheet;
 use calamus_engine::tree::btree::TreeKind;
 use calamus_host::failure::{Exit, Failure};
 use clap::Args;
@@ -40,8 +42,7 @@ use self::keys::Keys;
 use self::position::{Position, PrefixHash};
 use self::reader::{Reader, Reading};
 use self::summary::Summary;
-use super::input::{Input, InputError, TextOffset};
-use super::{DataArgs, next_step, spreadsheet};
+use super::{DataArgs, next_step};
 
 /// A resumed load rereads the part that is already loaded, to detect duplicate keys, unless that
 /// part is larger than this.

@@ -5,10 +5,10 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use calamus_commands::input::TextOffset;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::commands::input::TextOffset;
 use crate::commands::replace_file;
 
 /// The version of the file format.

@@ -1,16 +1,15 @@
 //! Turns the input into keys and values, whatever its format.
 
 use calamus_commands::bytes::push_json_string;
+use calamus_commands::input::csv::{Columns, Recognised, Row, Table};
+use calamus_commands::input::{Buffer, Diagnosis, Documents, InputError, InputSource, TextOffset};
+use calamus_commands::spreadsheet::{MULTI_VALUE_COLUMN, PLAIN_COLUMN, unguard};
 use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, TreeKind};
 
 use super::batches::Document;
 use super::beginning::Beginning;
 use super::document;
 use super::entries::{self, Line};
-use crate::commands::dump::format::{MULTI_VALUE_COLUMN, PLAIN_COLUMN};
-use crate::commands::input::csv::{Columns, Recognised, Row, Table};
-use crate::commands::input::{Buffer, Diagnosis, Documents, InputError, InputSource, TextOffset};
-use crate::commands::spreadsheet::unguard;
 
 /// What the user has said about the input.
 #[derive(Clone, Copy, Debug, Default)]
@@ -238,7 +237,7 @@ impl Layout {
             (column, before)
         };
         let value = match columns {
-            Columns::Including(_) => {
+            Columns::Including(_) | Columns::Named { .. } => {
                 Value::Object(table.columns().enumerate().map(member).collect())
             }
             Columns::KeyAndValue => Value::Cell(table.column(PLAIN_COLUMN)),
@@ -347,7 +346,7 @@ mod tests {
     use std::io::Write;
 
     use super::*;
-    use crate::commands::input::Input;
+    use calamus_commands::input::Input;
 
     /// Reads the entries after `place`, each as its key, its line and the point after it.
     fn read(content: &[u8], place: TextOffset) -> Vec<(bytes::Bytes, u64, TextOffset)> {

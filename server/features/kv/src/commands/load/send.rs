@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use calamus_client::FailureKind::{Timeout, Unavailable};
 use calamus_client::{Client, Committed, Op, OpResult, Session, Txn, TxnError};
 use calamus_commands::bytes::escape;
+use calamus_commands::input::{InputError, TextOffset};
 use calamus_engine::tree::btree::TreeKind;
 use indicatif::ProgressBar;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
@@ -28,7 +29,6 @@ use super::keys::Keys;
 use super::position::{Position, PrefixHash};
 use super::summary::SameKey;
 use super::{LoadArgs, LoadError, Summary};
-use crate::commands::input::{InputError, TextOffset};
 
 /// How often the position is saved during the load. It is also saved at the end.
 const SAVE_EVERY: Duration = Duration::from_millis(250);

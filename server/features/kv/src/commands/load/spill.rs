@@ -11,10 +11,10 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
 use bytes::Bytes;
+use calamus_commands::input::TextOffset;
 
 use super::batches::Document;
 use super::window::Window;
-use crate::commands::input::TextOffset;
 
 /// The most runs in one merge. With windows of 128 MiB, their files take at most 2 GiB.
 const MAX_RUNS: usize = 16;

@@ -4,8 +4,9 @@
 //! for this one document. In key order, a leaf is written once per window. Documents with the same
 //! key keep their order.
 
+use calamus_commands::input::TextOffset;
+
 use super::batches::{Batch, Document, Limits};
-use crate::commands::input::TextOffset;
 
 /// The start of a file is sent as it is: a small file gains nothing, and a large one shows progress
 /// at once.

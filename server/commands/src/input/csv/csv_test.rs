@@ -7,8 +7,8 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 
 use super::*;
-use crate::commands::input::Text;
-use crate::commands::spreadsheet::SEPARATORS;
+use crate::input::Text;
+use crate::spreadsheet::SEPARATORS;
 
 /// Returns a few bytes per read.
 struct Few(Cursor<Vec<u8>>, usize);

@@ -7,8 +7,8 @@ use std::ops::Range;
 
 use memchr::{memchr, memchr3};
 
-use crate::commands::input::Diagnosis;
-use crate::commands::input::json::ScanError;
+use crate::input::Diagnosis;
+use crate::input::json::ScanError;
 
 /// How a file separates its cells.
 #[derive(Clone, Copy, Debug)]

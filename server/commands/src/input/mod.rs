@@ -1,4 +1,4 @@
-//! The input of `load` and `txn`: JSON or CSV from a file or stdin, in the encodings and layouts
+//! The input of a command: JSON or CSV from a file or stdin, in the encodings and layouts
 //! that common tools produce.
 //!
 //! | file | role |
@@ -14,11 +14,11 @@
 //! | `formats` | recognises other file formats, and suggests a conversion |
 
 mod buffer;
-pub(super) mod csv;
+pub mod csv;
 mod diagnosis;
 mod documents;
 mod formats;
-pub(super) mod json;
+pub mod json;
 mod pipe;
 mod utf16;
 
@@ -29,10 +29,10 @@ use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
 
-pub(super) use buffer::{Buffer, InputError, TextOffset};
-pub(super) use diagnosis::Diagnosis;
-pub(super) use documents::{Documents, RawDocument};
-pub(super) use pipe::Text;
+pub use buffer::{Buffer, InputError, TextOffset};
+pub use diagnosis::Diagnosis;
+pub use documents::{Documents, RawDocument};
+pub use pipe::Text;
 
 use calamus_host::failure::{Exit, Failure};
 
@@ -48,7 +48,7 @@ const BINARY_HEAD_BYTES: usize = 4096;
 const JQ_NOTE: &str = "\n        (jq 1.6 and older round integers of 16 digits or more)";
 
 /// An open input.
-pub(super) struct Input {
+pub struct Input {
     pub source: InputSource,
     pub file: File,
     /// The length, if the input is a named regular file.
@@ -59,7 +59,7 @@ pub(super) struct Input {
 }
 
 impl Input {
-    /// Opens a file, or stdin for `-`. `command` (`load` or `txn`) appears in advice.
+    /// Opens a file, or stdin for `-`. `command`, such as `load`, appears in advice.
     ///
     /// # Errors
     /// If the input is unreadable or binary. The failure names its format.
@@ -150,10 +150,10 @@ fn unreadable(name: &str, error: io::Error) -> Failure {
 
 /// The failure for an input in a format that the command does not read.
 fn unsupported(name: &str, command: &'static str, format: &Diagnosis) -> Failure {
-    let (takes, exit) = if command == "txn" {
-        ("JSON", Exit::Usage)
-    } else {
-        ("JSON or CSV", Exit::Failed)
+    let (takes, exit) = match command {
+        "txn" => ("JSON", Exit::Usage),
+        "load" => ("JSON or CSV", Exit::Failed),
+        _ => ("its input", Exit::Failed),
     };
     let why = format!("`calamus {command}` takes {takes} as text; nothing was written");
     let next = InputSource::new(name.to_owned(), command).advice(format);
@@ -162,10 +162,10 @@ fn unsupported(name: &str, command: &'static str, format: &Diagnosis) -> Failure
 
 /// Describes the input, for error messages.
 #[derive(Clone, Debug)]
-pub(super) struct InputSource {
+pub struct InputSource {
     /// The path, or "stdin".
     pub name: String,
-    /// `load` or `txn`.
+    /// The command that reads it, such as `load`.
     pub command: &'static str,
     /// The encoding, as `iconv` names it.
     encoding: &'static str,
@@ -181,6 +181,19 @@ impl InputSource {
             encoding: UTF_8,
             is_gzip: false,
         }
+    }
+
+    /// The failure of a command that stops at this error. `effect` says what it has changed.
+    pub fn failure(&self, error: InputError, effect: &str) -> Failure {
+        let (line, what, next) = match error {
+            InputError::Line { line, what, next } => (line, what, next),
+            InputError::Io { line, error } => {
+                let next = "check the file, or write it again".to_owned();
+                (line, error.to_string(), next)
+            }
+        };
+        let place = format!("cannot read line {line} of {}", self.name);
+        Failure::new(place, format!("{what}; {effect}"), next)
     }
 
     /// Whether the name ends as that of a table does.

@@ -8,7 +8,6 @@ mod row;
 
 use std::borrow::Cow;
 
-use calamus_commands::bytes::{escape, shorten};
 use calamus_engine::tree::btree::MAX_VALUE_BYTES;
 
 use self::header::{Header, Search};
@@ -16,7 +15,8 @@ use self::row::Cell;
 use super::documents::{BOM, END_OF_FILE, invalid_utf8};
 use super::json::ScanError;
 use super::{Buffer, Diagnosis, InputError, InputSource, TextOffset, formats};
-use crate::commands::dump::format::{MULTI_VALUE_COLUMN, PLAIN_COLUMN};
+use crate::bytes::{escape, shorten};
+use crate::spreadsheet::{MULTI_VALUE_COLUMN, PLAIN_COLUMN};
 
 /// The header must end within this many bytes.
 const SEARCH_BYTES: usize = 256 << 10;
@@ -28,6 +28,11 @@ const MAX_ROW_BYTES: usize = 4 * MAX_VALUE_BYTES;
 pub enum Columns<'a> {
     /// This one, and any others.
     Including(&'a str),
+    /// These, which must be at least one, and any others. `advice` is for a table that lacks one.
+    Named {
+        names: &'a [&'a str],
+        advice: &'a str,
+    },
     /// `key` and `value`, and no others.
     KeyAndValue,
     /// `key` and `multi_value`, and no others.
@@ -38,6 +43,7 @@ impl Columns<'_> {
     fn names(&self) -> &[&str] {
         match self {
             Columns::Including(name) => std::slice::from_ref(name),
+            Columns::Named { names, .. } => names,
             Columns::KeyAndValue => &["key", PLAIN_COLUMN],
             Columns::KeyAndMultiValue => &["key", MULTI_VALUE_COLUMN],
         }
@@ -51,9 +57,16 @@ impl Columns<'_> {
             .iter()
             .all(|name| header.column(name).is_some());
         let has_two = header.named().count() == 2;
-        let has = |name| header.column(name).is_some();
+        let has = |name: &str| header.column(name).is_some();
         let is_of_dump = has_two && has("key") && (has(PLAIN_COLUMN) || has(MULTI_VALUE_COLUMN));
         let (what, next) = match self {
+            Columns::Named { names, advice } => {
+                let missing = names.iter().find(|name| !has(name))?;
+                (
+                    format!("there is no column `{missing}`"),
+                    format!("{advice}; this row has: {list}"),
+                )
+            }
             Columns::Including(_) if has_all => return None,
             Columns::Including(key) if is_of_dump => (
                 format!("there is no column `{key}`"),
@@ -225,6 +238,16 @@ impl Table {
             .map(String::as_str)
             .enumerate()
             .filter(|(_, name)| !name.is_empty())
+    }
+
+    /// The character between its cells.
+    pub fn separator(&self) -> u8 {
+        self.header.dialect.separator
+    }
+
+    /// The number of the column with this name; failing that, of one that differs only in case.
+    pub fn find_column(&self, name: &str) -> Option<usize> {
+        self.header.column(name)
     }
 
     /// The number of a column that [`Table::recognise`] has required.

@@ -4,12 +4,11 @@
 //! columns which the command needs, under any of the usual separators. Titles, notes and empty rows
 //! may come before it.
 
-use calamus_commands::bytes::{escape, shorten};
-
 use super::row::{self, Cell, Dialect};
-use crate::commands::input::Diagnosis;
-use crate::commands::input::json::ScanError;
-use crate::commands::spreadsheet::SEPARATORS;
+use crate::bytes::{escape, shorten};
+use crate::input::Diagnosis;
+use crate::input::json::ScanError;
+use crate::spreadsheet::SEPARATORS;
 
 /// How many rows with content are searched.
 const MAX_ROWS: usize = 100;
