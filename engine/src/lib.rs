@@ -47,8 +47,7 @@
 //! # Using it
 //!
 //! Most programs need only the names on this page. A [`Database`] runs transactions ([`Txn`]) and
-//! opens snapshots ([`Snapshot`]); both read through a [`Tree`]. `engine/examples` has counters, a
-//! time series and a search index.
+//! opens snapshots ([`Snapshot`]); both read through a [`Tree`].
 //!
 //! - Keys have 1 to [`MAX_KEY_BYTES`] bytes and sort bytewise. Values have up to
 //!   [`MAX_VALUE_BYTES`] bytes, and tree names up to [`MAX_NAME_BYTES`]. Each entry records the

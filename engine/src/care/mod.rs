@@ -3,6 +3,7 @@
 //! - [`check_directory`] lists all damage.
 //! - [`OfflineState`] builds in memory the state that recovery would build. It can replay further,
 //!   so that two crashed directories can be compared at a common index.
+//! - [`read_directory`] gives such a state as an ordinary snapshot.
 //! - [`inspect_page`] decodes one page. [`crate::journal::survey`] describes the journal.
 //! - [`salvage()`] copies the readable data into a new database.
 //!
@@ -34,4 +35,4 @@ pub use check::{DirectoryReport, check_directory};
 pub use finding::{Finding, FindingKind};
 pub use page::{LeafEntry, PageContent, PageReport, inspect_page};
 pub use salvage::{Lost, SalvageError, SalvageReport, Salvaged, salvage, salvage_until};
-pub use state::OfflineState;
+pub use state::{OfflineState, read_directory};

@@ -12,16 +12,19 @@ use super::verify::page_damage;
 use crate::engine::recovery::DirectoryDamage;
 use crate::engine::recovery::in_place::{PutError, put_in_place};
 use crate::engine::recovery::replay::{advance, timeline_of, verify_replayed};
-use crate::engine::{Engine, OpenError, Paths, read_meta, take_read_lock};
+use crate::engine::{Engine, EngineOptions, OpenError, Paths, read_meta, take_read_lock};
+use crate::journal::Journal;
+use crate::store::backlog;
 use crate::store::damage::FoundBy;
 use crate::store::meta::NodeMeta;
 use crate::store::patch::Patch;
 use crate::store::record::{PageDiff, Record};
 use crate::store::versions::Image;
-use crate::store::{AppliedState, DataFile};
+use crate::store::{AppliedState, DataFile, Home, Store, StoreLimits, View};
 use crate::tree::btree::{PageRef, PageSource, ReadError, TreeState};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page};
+use crate::txn::ReadTxn;
 
 /// The address space for mapping the data file, in bytes.
 pub(super) const MAP_BYTES: u64 = 1 << 40;
@@ -62,7 +65,7 @@ pub struct OfflineState {
     pub(super) superblock: Result<Superblock, String>,
     pub(super) applied: AppliedState,
     file: PathBuf,
-    _lock: Arc<dyn Send + Sync>,
+    lock: Arc<dyn Send + Sync>,
 }
 
 /// Why replay ended early.
@@ -133,7 +136,7 @@ impl OfflineState {
             superblock,
             applied: from,
             file,
-            _lock: lock,
+            lock,
         };
         let stop = state.replay(disk, home, until)?;
         state.superblock = match state.page(PageNumber(0)) {
@@ -267,6 +270,67 @@ impl OfflineState {
     pub fn trees(&self) -> Result<Vec<(String, TreeState)>, ReadError> {
         crate::txn::list_trees(self, &self.known_superblock()?.trees)
     }
+}
+
+/// Reads a closed directory like an open one, and changes nothing in it. The state and the errors
+/// are those of [`OfflineState::open`]. No node can open the directory while the reader exists.
+pub fn read_directory(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    upto: Option<LogIndex>,
+) -> Result<ReadTxn, OpenError> {
+    let mut state = OfflineState::open(disk, directory, upto)?;
+    let txn_id = state.applied.txn_id;
+    let mut backlogs = Vec::new();
+    for (number, patches) in std::mem::take(&mut state.patches) {
+        if !state.images.contains_key(&number) {
+            let checksum = state.patched(number, &patches)?.checksum();
+            let patch = Patch::joined(&patches);
+            backlogs.push((
+                number,
+                backlog::Entry {
+                    txn_id,
+                    checksum,
+                    patch,
+                },
+            ));
+        }
+    }
+
+    let generation = read_meta(&**disk, directory)?.generation;
+    let home = Home {
+        generation,
+        directory: Paths::generation(directory, generation),
+        lock: state.lock,
+    };
+    let journal = Journal::closed(disk.clone(), &Paths::journal(&home.directory))?;
+    let view = View {
+        applied: state.applied,
+        superblock: state.superblock.expect("opening has checked it"),
+    };
+    let limits = StoreLimits {
+        version_bytes: usize::MAX,
+        split_policy: EngineOptions::default().split_policy(),
+    };
+    let store = Store::new(
+        home,
+        state.data,
+        journal,
+        view,
+        Arc::default(),
+        limits,
+        txn_id,
+    );
+    for (number, image) in state.images {
+        if let Image::Page(page) = &image {
+            verify_replayed(&store.data, number, page)?;
+        }
+        store.versions.push(number, txn_id, image);
+    }
+    for (number, entry) in backlogs {
+        store.versions.defer(number, entry);
+    }
+    Ok(ReadTxn::open(Arc::new(Arc::new(store))))
 }
 
 impl PageSource for OfflineState {

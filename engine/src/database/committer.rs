@@ -60,7 +60,7 @@ use super::{Durability, WriteError};
 use crate::engine::Engine;
 use crate::journal::completion;
 use crate::journal::{Frame, FrameKind};
-use crate::txn::{Batch, BatchError};
+use crate::txn::{Batch, BatchError, has_indexed_format};
 
 type Outcome = Result<(), WriteError>;
 
@@ -99,8 +99,11 @@ impl Entered<'_> {
     }
 
     /// Checks that the disk has space for the staged batches and this group, including this
-    /// transaction.
+    /// transaction, and that the transaction leaves indexed trees alone.
     pub(super) fn admit(&self) -> Result<(), BatchError> {
+        if self.committer.guards_indexes {
+            self.batch.check_indexes_untouched()?;
+        }
         let engine = &self.committer.engine;
         let bytes = self.batch.record_bytes_bound() + engine.staged().bytes;
         Ok(engine.admit(self.batch.footprint(), bytes as u64)?)
@@ -180,6 +183,8 @@ struct LeaderState {
 /// The state that all handles of a database share. `open` is locked before `state`.
 pub(super) struct Committer {
     engine: Engine,
+    /// Only a node creates indexes, so this is settled when the database opens.
+    guards_indexes: bool,
     pub(super) open: Mutex<Option<OpenCommitGroup>>,
     /// [`this_thread`] of the thread that runs a transaction, or 0.
     entered_by: AtomicUsize,
@@ -205,8 +210,10 @@ struct Joined<T, E> {
 
 impl Committer {
     pub(super) fn new(engine: Engine) -> Self {
+        let guards_indexes = has_indexed_format(&engine.read()).unwrap_or(true);
         Self {
             engine,
+            guards_indexes,
             open: Mutex::default(),
             entered_by: AtomicUsize::new(0),
             state: Mutex::default(),

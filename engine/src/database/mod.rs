@@ -145,31 +145,28 @@ impl Database {
             Engine::create(disk, directory, &identity, random_database_id(), options)?
         };
         engine.set_standalone();
+        Self::apply_journal_tail(&engine)?;
         let committer = Arc::new(Committer::new(engine.clone()));
-        let database = Self {
+        Ok(Self {
             engine,
             committer,
             durability: Durability::EachCommit,
-        };
-        database.apply_journal_tail()?;
-        Ok(database)
+        })
     }
 
     /// Applies the frames after the last known commit index. Without consensus, every durable frame
     /// is committed.
-    fn apply_journal_tail(&self) -> Result<(), OpenError> {
-        let last = self.engine.log_state().last;
+    fn apply_journal_tail(engine: &Engine) -> Result<(), OpenError> {
+        let last = engine.log_state().last;
         let end = last.map_or(0, |last| last.index.0 + 1);
         loop {
-            let next = self.engine.applied().log_end().next_index().0;
+            let next = engine.applied().log_end().next_index().0;
             if next >= end {
                 return Ok(());
             }
-            let frames = self
-                .engine
-                .read_frames(LogIndex(next), LogIndex(end), 4 << 20)?;
+            let frames = engine.read_frames(LogIndex(next), LogIndex(end), 4 << 20)?;
             for frame in frames {
-                self.engine.apply(&frame)?;
+                engine.apply(&frame)?;
             }
         }
     }

@@ -22,7 +22,7 @@ use crate::journal::spare::{self, Zeroing, make_spare};
 use crate::journal::state::{Index, IndexEntry, JournalState, Segment, TruncationPoint};
 use crate::journal::walk::{JournalDamage, Walker};
 use crate::journal::writer::SegmentWriter;
-use crate::journal::{Journal, JournalOptions};
+use crate::journal::{Journal, JournalMode, JournalOptions};
 
 /// What opening a journal found.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -190,6 +190,28 @@ impl Journal {
         state.end_offset = writer.offset;
         let journal = Self::start(disk, directory, options, state, writer)?;
         Ok((journal, scan))
+    }
+
+    /// A handle that is closed from the start, for a store that only serves pages. It yields no
+    /// frames, and opens no file for writing.
+    pub(crate) fn closed(disk: Arc<dyn Disk>, directory: &Path) -> Result<Self, StorageError> {
+        let walker = Walker::new(disk.clone(), directory)?;
+        let (segment, offset) = walker.tail;
+        let end = TruncationPoint {
+            segment,
+            offset,
+            last: walker.last,
+        };
+        let read_only = disk.open(&segment_path(directory, segment), OpenMode::Read)?;
+        let writer = SegmentWriter::new(read_only, walker.geometry, &end);
+        let index = Index::new(end.last);
+        let mut state = JournalState::new(walker.geometry, index, walker.segments, 0);
+        state.closing = true;
+        let options = JournalOptions {
+            mode: JournalMode::Inline,
+            ..JournalOptions::default()
+        };
+        Self::start(disk, directory, options, state, writer)
     }
 }
 

@@ -349,14 +349,19 @@ impl SegmentWriter {
         geometry: Geometry,
         end: &TruncationPoint,
     ) -> Result<Self, StorageError> {
+        let file = disk.open(&segment_path(directory, end.segment), OpenMode::WriteBlocks)?;
+        Ok(Self::new(file, geometry, end))
+    }
+
+    /// Continues at `end`, which lies in `file`.
+    pub fn new(file: Arc<dyn DiskFile>, geometry: Geometry, end: &TruncationPoint) -> Self {
         let TruncationPoint {
             segment,
             offset,
             last,
         } = *end;
-        let file = disk.open(&segment_path(directory, segment), OpenMode::WriteBlocks)?;
         let attested = geometry.position(segment, offset);
-        Ok(Self {
+        Self {
             geometry,
             segment,
             file,
@@ -369,7 +374,7 @@ impl SegmentWriter {
             tail: None,
             retrier: Arc::default(),
             taken: None,
-        })
+        }
     }
 
     /// The position up to which the journal is written and synced.

@@ -35,6 +35,11 @@ impl Patch {
         Self(encoded.into())
     }
 
+    /// A patch with the effect of all these, in this order. Its ranges may overlap.
+    pub(crate) fn joined(patches: &[Patch]) -> Self {
+        Self(patches.iter().flat_map(|patch| &patch.0).copied().collect())
+    }
+
     /// The size of the encoded ranges, in bytes.
     pub(crate) fn len(&self) -> usize {
         self.0.len()

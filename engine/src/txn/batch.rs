@@ -261,6 +261,12 @@ impl Batch {
         Some(self.last_txn)
     }
 
+    /// What the open transaction has done, and not undone.
+    pub(super) fn operations_of_txn(&self) -> &[Pending] {
+        let open = self.open.as_ref().expect("a transaction is open");
+        &self.operations[open.begin.operations..]
+    }
+
     /// The effect of the open transaction on the size of the database.
     ///
     /// # Panics
@@ -268,7 +274,7 @@ impl Batch {
     #[must_use]
     pub fn footprint(&self) -> Footprint {
         let open = self.open.as_ref().expect("a transaction is open");
-        let done = &self.operations[open.begin.operations..];
+        let done = self.operations_of_txn();
         let only_deletes = done.iter().all(|operation| operation.kind.only_frees());
         if !open.changed {
             Footprint::Nothing

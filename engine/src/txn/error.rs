@@ -102,6 +102,13 @@ pub enum BatchError {
         /// How long ago, in seconds.
         age_seconds: u64,
     },
+    /// A transaction of a [`Database`](crate::Database) changed a tree that has an index, or is part
+    /// of one. Its commit fails with this error.
+    #[error(
+        "the tree {0:?} has an index or is part of one, and an embedded database cannot keep \
+         indexes, so the transaction was rolled back; write through a node, or drop the index there"
+    )]
+    Indexed(String),
 }
 
 impl BatchError {

@@ -9,6 +9,7 @@
 //! | `trees` | the tree of trees, and the trees that a batch has opened |
 //! | `operations` | the operations that the record will list |
 //! | `seal` | turning a batch into a record and staged page versions |
+//! | `indexed` | keeps programs that maintain no indexes away from indexed trees |
 //! | `diff` | finding the bytes of a page that changed |
 //! | `read` | snapshots, and all read operations |
 
@@ -17,6 +18,7 @@ mod diff;
 mod dirty;
 mod error;
 mod in_place;
+mod indexed;
 mod operations;
 mod pages;
 mod read;
@@ -44,6 +46,8 @@ pub use crate::store::{ops, record};
 pub use batch::{Batch, PAGES_PER_RECORD, Savepoint};
 pub use error::BatchError;
 pub use in_place::{Reserved, WriteCursor};
+pub use indexed::INDEXED_TREES;
+pub(crate) use indexed::{has_indexed_format, is_derived};
 pub use pages::{BatchPages, MAX_FREED_PAGES};
 pub(crate) use read::byte_bounds;
 pub use read::{ReadTxn, Snapshot, Tree, TreeView};

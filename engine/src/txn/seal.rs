@@ -40,7 +40,7 @@ use super::operations::{Pending, PendingValue};
 use crate::journal::Payload;
 use crate::store::patch::{self, Patch, Preview};
 use crate::store::record::{
-    Counts, DIFF_HEADER_BYTES, RECORD_HEADER_BYTES, RecordHeader, RecordWriter,
+    Counts, DIFF_HEADER_BYTES, RECORD_HEADER_BYTES, Record, RecordHeader, RecordWriter,
 };
 use crate::store::record::{OperationKind, ValueRef, write_operation};
 use crate::store::versions::{Image, next_group};
@@ -163,13 +163,17 @@ impl Batch {
         // in a batch.
         self.pages.limit_memory(usize::MAX);
         self.compact();
+        let raises_format = self.trees.adds_first_index();
         self.trees.store(&mut self.pages, self.last_txn)?;
         self.pages.trim_tail()?;
-        self.write_superblock(wall_time_micros)?;
+        self.write_superblock(wall_time_micros, raises_format)?;
 
         let locations = self.locate_values()?;
         let plan = self.plan(&self.value_parts(&locations))?;
-        let bytes = self.write_record(&plan, locations);
+        let mut bytes = self.write_record(&plan, locations);
+        if raises_format {
+            bytes = Record::as_first_index(&bytes);
+        }
         if bytes.len() > self.record_limit {
             return Err(BatchError::TooLarge {
                 bytes: bytes.len(),
@@ -179,7 +183,11 @@ impl Batch {
         Ok(Some(self.stage(plan, Payload::new(bytes))))
     }
 
-    fn write_superblock(&mut self, wall_time_micros: u64) -> Result<(), BatchError> {
+    fn write_superblock(
+        &mut self,
+        wall_time_micros: u64,
+        raises_format: bool,
+    ) -> Result<(), BatchError> {
         self.superblock.txn_id = self.last_txn;
         self.superblock.page_count = self.pages.page_count;
         self.superblock.trees = self.trees.root;
@@ -190,6 +198,9 @@ impl Batch {
         }
         let fields = self.pages.part_mut(PageNumber(0), Superblock::USED)?;
         self.superblock.encode_fields(fields);
+        if raises_format {
+            Superblock::raise_to_indexed_format(fields);
+        }
         Ok(())
     }
 

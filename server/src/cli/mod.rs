@@ -141,7 +141,7 @@ fn run(given: &ArgMatches) -> Result<Exit, Failure> {
         OwnCommand::Shell(args) => shell::run(&args, Cli::command(), given, run),
         OwnCommand::Drill(args) => drill::run(&args),
         OwnCommand::Pki(args) => pki::run(args),
-        OwnCommand::Check(args) => check::run(&args),
+        OwnCommand::Check(args) => check::run(&args, FEATURES),
         OwnCommand::Journal(args) => journal::run(&args),
         OwnCommand::Page(args) => page::run(&args),
         OwnCommand::Salvage(args) => salvage::run(&args),

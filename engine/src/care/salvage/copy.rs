@@ -10,6 +10,7 @@ use crate::database::Database;
 use crate::engine::EngineOptions;
 use crate::tree::btree::multi::check_value;
 use crate::tree::btree::{TreeKind, check_entry};
+use crate::txn::{DropProgress, is_derived};
 
 use super::walk::FoundItem;
 use super::{Lost, SalvageError, SalvageReport};
@@ -17,6 +18,8 @@ use super::{Lost, SalvageError, SalvageReport};
 /// The size at which a transaction is committed: bytes of keys and values, or number of entries.
 const TXN_BYTES: usize = 2 << 20;
 const TXN_ENTRIES: usize = 4096;
+/// The pages that one transaction frees.
+const TXN_FREED_PAGES: u64 = 10_000;
 
 struct PendingEntry {
     tree: String,
@@ -158,9 +161,31 @@ impl Copier {
         Ok(())
     }
 
+    /// Removes the trees of all indexes. Only the end of the walk shows that this is needed.
+    fn drop_derived(&self, report: &mut SalvageReport) -> Result<(), SalvageError> {
+        for tree in self.copied.keys().filter(|tree| is_derived(tree)) {
+            let mut progress = DropProgress::More;
+            while progress == DropProgress::More {
+                let dropped = self
+                    .database
+                    .write(|txn| txn.drop_tree_part(tree, TXN_FREED_PAGES))?;
+                progress = dropped.value;
+            }
+            report.trees.remove(tree);
+            let reason =
+                "left out, because this index may differ from its tree; a node builds it again";
+            report.lose(Some(tree), None, reason);
+        }
+        Ok(())
+    }
+
     /// Flushes the remaining entries, runs a checkpoint, and closes the database.
     pub fn finish(mut self, report: &mut SalvageReport) -> Result<(), SalvageError> {
         self.flush()?;
+        report.lost.append(&mut self.invalid);
+        if !report.is_complete() {
+            self.drop_derived(report)?;
+        }
         for info in self.database.read().list_trees()? {
             let all = report.trees.entry(info.name.clone()).or_default();
             all.kind = info.kind;
@@ -168,7 +193,6 @@ impl Copier {
             all.values = info.values;
             all.bytes = self.copied.get(&info.name).copied().unwrap_or(0);
         }
-        report.lost.append(&mut self.invalid);
         self.database
             .engine()
             .checkpoint()

@@ -18,6 +18,12 @@
 //!   entry then existed at some time, but not all at the same time. [`SalvageReport::is_mixture`]
 //!   reports this.
 //!
+//! # Indexes
+//!
+//! After any loss, the trees of all indexes are left out, and listed as lost. No query uses an index
+//! without its trees. A leader builds it again, and the transaction that begins the build also
+//! writes its entry of `$indexed`. So a lost entry there lets no write pass an index by.
+//!
 //! # Crash by crash
 //!
 //! The new database is built next to the destination with the suffix `.salvage`, closed, and
@@ -55,6 +61,7 @@ use crate::journal::{Survey, survey};
 use crate::store::meta::{NodeMeta, SLOT_BYTES};
 use crate::store::slots::SlotFile;
 use crate::tree::btree::{ReadError, TreeKind};
+use crate::txn::{INDEXED_TREES, has_indexed_format};
 use copy::Copier;
 use place::Hole;
 use walk::SalvageWalk;
@@ -396,6 +403,10 @@ fn fill(
                 progress(Progress::Trees(report.trees.len() as u64));
                 copy.tree(name, tree.kind, report)?;
                 walk.tree(name, tree, &mut copy, report)?;
+            }
+            // The format stays raised even if the name of this tree is lost.
+            if has_indexed_format(state)? && !report.trees.contains_key(INDEXED_TREES) {
+                copy.tree(INDEXED_TREES, TreeKind::Plain, report)?;
             }
         }
         Err(what) => {

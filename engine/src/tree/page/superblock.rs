@@ -4,7 +4,7 @@
 //! offset  size  field (little endian)
 //!      0    16  the header of every page; kind 1
 //!     16     8  magic "CALAMUS\0"
-//!     24     4  format version (3)
+//!     24     4  format version: 3, or 4 from the first index on (see `txn/indexed.rs`)
 //!     28     4  page count: the length of the data file in pages
 //!     32     8  txn id: the last transaction of this state
 //!     40     8  timeline
@@ -26,6 +26,8 @@ use super::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 
 const MAGIC: [u8; 8] = *b"CALAMUS\0";
 const FORMAT_VERSION: u32 = 3;
+/// The version of a database that has, or has had, an index. The layout is the same.
+const INDEXED_VERSION: u32 = 4;
 const TREES_OFFSET: usize = 72;
 const END_OFFSET: usize = TREES_OFFSET + TreeState::ENCODED_BYTES;
 const _: () = assert!(PAGE_HEADER_BYTES == 16 && END_OFFSET == 104);
@@ -62,7 +64,7 @@ impl Superblock {
         if bytes[16..24] != MAGIC {
             return Err("the superblock has a wrong magic");
         }
-        if u32_at(bytes, 24) != FORMAT_VERSION {
+        if !has_known_version(bytes) {
             return Err("the superblock has an unknown format version");
         }
         let page_count = u32_at(bytes, 28);
@@ -92,7 +94,7 @@ impl Superblock {
     pub(crate) fn decode_from(file: &Path, page: &Page) -> Result<Self, StorageError> {
         Self::decode(page).map_err(|what| {
             let bytes = page.bytes();
-            if bytes[16..24] == MAGIC && u32_at(bytes, 24) != FORMAT_VERSION {
+            if bytes[16..24] == MAGIC && !has_known_version(bytes) {
                 StorageError::unknown_format(file, 0, what)
             } else {
                 StorageError::corrupted(file, 0, what)
@@ -107,19 +109,32 @@ impl Superblock {
             return None;
         }
         let version = u32_at(bytes, 24);
-        (version > FORMAT_VERSION).then_some(version)
+        (version > INDEXED_VERSION).then_some(version)
     }
 
-    /// Encodes page 0. Does not update the checksum.
+    /// Whether page 0 has the format version of a database with indexes.
+    pub(crate) fn has_indexed_format(page: &Page) -> bool {
+        u32_at(page.bytes(), 24) == INDEXED_VERSION
+    }
+
+    /// Writes that version into the first bytes of page 0.
+    pub(crate) fn raise_to_indexed_format(bytes: &mut [u8]) {
+        bytes[24..28].copy_from_slice(&INDEXED_VERSION.to_le_bytes());
+    }
+
+    /// Encodes page 0. Does not update the checksum, and keeps a format version that was raised.
     pub fn encode(&self, page: &mut Page) {
         page.set_kind(PageKind::Superblock);
+        if !Self::has_indexed_format(page) {
+            page.bytes_mut()[24..28].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        }
         self.encode_fields(page.bytes_mut());
     }
 
     /// The part of page 0 that [`Self::encode_fields`] needs.
     pub(crate) const USED: std::ops::Range<usize> = 0..END_OFFSET;
 
-    /// Encodes the fields into the first bytes of page 0, and leaves its header alone.
+    /// Encodes the fields into the first bytes of page 0. Leaves its header and version alone.
     pub(crate) fn encode_fields(&self, bytes: &mut [u8]) {
         assert!(
             self.page_count >= MIN_PAGE_COUNT,
@@ -127,7 +142,6 @@ impl Superblock {
             self.page_count
         );
         bytes[16..24].copy_from_slice(&MAGIC);
-        bytes[24..28].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
         bytes[28..32].copy_from_slice(&self.page_count.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.txn_id.0.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.timeline.0.to_le_bytes());
@@ -135,6 +149,10 @@ impl Superblock {
         bytes[56..72].copy_from_slice(&self.database_id.0.to_le_bytes());
         bytes[TREES_OFFSET..END_OFFSET].copy_from_slice(&self.trees.encode());
     }
+}
+
+fn has_known_version(bytes: &[u8]) -> bool {
+    matches!(u32_at(bytes, 24), FORMAT_VERSION | INDEXED_VERSION)
 }
 
 #[cfg(test)]

@@ -1,9 +1,13 @@
 //! `calamus check DIR`: verifies every file in a stopped node's directory.
 
-use std::path::PathBuf;
+use std::error::Error;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use calamus_engine::care::{DirectoryReport, Finding, check_directory};
+use calamus_disk::Disk;
+use calamus_engine::care::{DirectoryReport, Finding, check_directory, read_directory};
 use calamus_host::failure::{Exit, Failure};
+use calamus_host::feature::{Features, Verified};
 use clap::Args;
 use serde_json::json;
 
@@ -12,9 +16,9 @@ use crate::table::{log_id_json, or_dash};
 
 /// Checks a stopped node's directory for damage.
 ///
-/// Verifies node.meta, the vote, every frame, page and tree, and the digest. Continues after the
-/// first finding and changes nothing. Exit code 0: no damage; 4: damage found; 1: the check could
-/// not run.
+/// Verifies node.meta, the vote, every frame, page and tree, and the digest. If they are sound, it
+/// compares each index with its tree. Continues after the first finding and changes nothing. Exit
+/// code 0: no damage; 4: damage or a wrong index found; 1: the check could not run.
 #[derive(Debug, Args)]
 pub struct CheckArgs {
     /// The directory of a node.
@@ -24,7 +28,11 @@ pub struct CheckArgs {
     json: bool,
 }
 
-pub fn run(args: &CheckArgs) -> Result<Exit, Failure> {
+const FAULT_ADVICE: &str = "fault: the files are intact, so this is not disk damage; all nodes have the same \
+                            fault, and a refill does not help\n  \
+                            next: keep a copy of this directory for a bug report, and do what the line says";
+
+pub fn run(args: &CheckArgs, features: Features) -> Result<Exit, Failure> {
     let what = format!("cannot check {}", args.dir.display());
     let disk = node_disk(&args.dir, &what)?;
     let report = check_directory(
@@ -32,18 +40,52 @@ pub fn run(args: &CheckArgs) -> Result<Exit, Failure> {
         &args.dir,
         &mut progress_bar(!args.json, "walking trees", "checking pages"),
     )
-    .map_err(|error| Failure::new(what, &error, open_advice(&error)))?;
-    print_report(
-        if args.json {
-            format!("{:#}", to_json(&report))
-        } else {
-            to_text(&report)
-        },
-        report.is_clean(),
-    )
+    .map_err(|error| Failure::new(&what, &error, open_advice(&error)))?;
+    let verified = verify(&disk, &args.dir, &report, features).map_err(|error| {
+        let why = format!("its files are intact, but its indexes cannot be verified: {error}");
+        Failure::new(
+            &what,
+            why,
+            "keep the node stopped, and use the version of Calamus that wrote the directory",
+        )
+    })?;
+    let text = if args.json {
+        format!("{:#}", to_json(&report, &verified))
+    } else {
+        to_text(&report, &verified)
+    };
+    print_report(text, is_clean(&report, &verified))
 }
 
-fn to_text(report: &DirectoryReport) -> String {
+/// Lets each feature verify the last state that is known to be committed. Damaged files would prove
+/// nothing.
+fn verify(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    report: &DirectoryReport,
+    features: Features,
+) -> Result<Vec<Verified>, Box<dyn Error>> {
+    if !report.is_clean() {
+        return Ok(Vec::new());
+    }
+    let committed = report.journal.as_ref().and_then(|journal| journal.commit);
+    let state = read_directory(disk, dir, committed)?;
+    let mut verified = Vec::new();
+    for feature in features.create() {
+        verified.extend(feature.verify(&state)?);
+    }
+    Ok(verified)
+}
+
+fn has_faults(verified: &[Verified]) -> bool {
+    verified.iter().any(|result| !result.faults.is_empty())
+}
+
+fn is_clean(report: &DirectoryReport, verified: &[Verified]) -> bool {
+    report.is_clean() && !has_faults(verified)
+}
+
+fn to_text(report: &DirectoryReport, verified: &[Verified]) -> String {
     let mut lines = Vec::new();
     if let Some(meta) = &report.meta {
         let identity = &meta.identity;
@@ -97,13 +139,30 @@ fn to_text(report: &DirectoryReport) -> String {
             ));
         }
     }
-    let verdict = if report.is_clean() {
+    lines.extend(verified_lines(verified));
+    let verdict = if is_clean(report, verified) {
         "clean"
     } else {
         "NOT clean"
     };
     lines.push(verdict.to_owned());
     lines.join("\n")
+}
+
+fn verified_lines(verified: &[Verified]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for Verified { what, faults } in verified {
+        if faults.is_empty() {
+            lines.push(format!("verified: {what} agrees with its data"));
+        }
+        for fault in faults {
+            lines.push(format!("FAULT {what}: {fault}"));
+        }
+    }
+    if has_faults(verified) {
+        lines.push(FAULT_ADVICE.to_owned());
+    }
+    lines
 }
 
 fn finding_json(finding: &Finding) -> serde_json::Value {
@@ -118,7 +177,7 @@ fn finding_json(finding: &Finding) -> serde_json::Value {
     })
 }
 
-fn to_json(report: &DirectoryReport) -> serde_json::Value {
+fn to_json(report: &DirectoryReport, verified: &[Verified]) -> serde_json::Value {
     let identity = report.meta.as_ref().map(|meta| &meta.identity);
     let findings: Vec<_> = report.findings.iter().map(finding_json).collect();
     let vote = report
@@ -134,8 +193,12 @@ fn to_json(report: &DirectoryReport) -> serde_json::Value {
             "digest": pages.digest.to_string(),
         })
     });
+    let results: Vec<_> = verified
+        .iter()
+        .map(|result| json!({ "what": result.what, "faults": result.faults }))
+        .collect();
     json!({
-        "clean": report.is_clean(),
+        "clean": is_clean(report, verified),
         "findings": findings,
         "unlisted_findings": report.unlisted,
         "name": identity.map(|identity| identity.name.as_str()),
@@ -149,5 +212,6 @@ fn to_json(report: &DirectoryReport) -> serde_json::Value {
         "target": report.meta.as_ref().map(|meta| log_id_json(meta.target.log_id)),
         "vote": vote,
         "state": state,
+        "verified": results,
     })
 }
