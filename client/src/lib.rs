@@ -19,7 +19,7 @@
 //!
 //! | room | job |
 //! | --- | --- |
-//! | `api` | what applications call: trees, transactions, scans, sessions, watches, leases |
+//! | `api` | what applications call: trees, transactions, scans, sessions, watches, leases, layers |
 //! | `retries` | turns attempts into a call: the retry loop, hedged reads, deadlines |
 //! | `discovery` | finds the members and the leader, picks a node, and diagnoses slow calls |
 //! | `transport` | one attempt on one node: credentials, connections, streams, what a failure means |
@@ -44,6 +44,12 @@ pub use api::admin::Cluster;
 pub use api::client::Client;
 pub use api::delete::RangeDelete;
 pub use api::expiry::Lifetime;
+pub use api::layers::{
+    Appended, Counter, CounterCell, CounterPage, Counters, Index, IndexDefinition, IndexField,
+    IndexInfo, IndexPage, IndexQuery, IndexState, IndexStatus, IndexValue, Resolution, Retention,
+    Rollup, Selection, Series, SeriesCollection, SeriesCollectionInfo, SeriesPage, SeriesQuery,
+    TextDefinition, TextIndex, TextIndexInfo, TextMatch, TextMatches, TextQuery,
+};
 pub use api::lease::{Contender, Election, Leader, Leadership, Lease, LeaseInfo, Lock, Observer};
 pub use api::run::{Transaction, TransactionScan};
 pub use api::scan::{Entries, Scan};

@@ -26,7 +26,7 @@ pub enum Lifetime {
 }
 
 /// Rounds up, so that a key is never early.
-fn millis(ttl: Duration) -> u64 {
+pub(crate) fn millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

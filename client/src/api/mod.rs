@@ -6,6 +6,7 @@ pub(crate) mod client;
 mod compat;
 pub(crate) mod delete;
 pub(crate) mod expiry;
+pub(crate) mod layers;
 pub(crate) mod lease;
 mod lease_list;
 mod raw;

@@ -1,6 +1,6 @@
 //! Reads and single writes on one tree.
 
-use calamus_proto::v1::{CountRequest, SeenTxn, TreeInfo};
+use calamus_proto::v1::{CountRequest, TreeInfo};
 
 use crate::api::client::Client;
 use crate::api::delete::RangeDelete;
@@ -69,12 +69,8 @@ impl Tree {
     /// never see older data than before.
     #[must_use]
     pub fn local(&self, at_least: Option<Position>) -> Tree {
-        let seen = at_least.map(|position| SeenTxn {
-            txn_id: position.txn_id,
-            timeline: position.timeline,
-        });
         Tree {
-            read: ReadAs::local().at_least(seen.unwrap_or_default()),
+            read: ReadAs::local_from(at_least),
             ..self.clone()
         }
     }

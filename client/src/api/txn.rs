@@ -3,6 +3,7 @@
 use std::num::NonZeroU32;
 use std::time::Duration;
 
+use calamus_proto::v1::extension::Kind as Extension;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{self, Operation, TxnRequest, guard::Condition, version_compare::Operator};
 
@@ -257,11 +258,13 @@ impl Txn {
     }
 
     pub(crate) fn only_reads(&self) -> bool {
-        let reads = |operation: &Operation| {
-            matches!(
-                operation.kind,
-                Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_))
-            )
+        let reads = |operation: &Operation| match operation.kind {
+            Some(Kind::Get(_) | Kind::Scan(_) | Kind::GetValues(_)) => true,
+            Some(Kind::Layer(_)) => matches!(
+                operation.extension(),
+                Some(Extension::QueryIndex(_) | Extension::SearchText(_))
+            ),
+            _ => false,
         };
         self.request.operations.iter().all(reads) && self.request.otherwise.iter().all(reads)
     }

@@ -65,7 +65,8 @@ impl Committed {
     }
 
     /// The result at this index among the operations that ran; `None` past the end, or if the
-    /// results were dropped.
+    /// results were dropped. The operations of layers have methods of their own, such as
+    /// [`Committed::index_page`].
     pub fn result(&self, operation: usize) -> Option<OpResult> {
         Some(match self.raw_result(operation)?.clone() {
             Kind::Put(put) => OpResult::Put {
@@ -97,7 +98,7 @@ impl Committed {
             Kind::Tree(tree) => OpResult::Tree {
                 changed: tree.changed,
             },
-            // Internal to the nodes.
+            // The first is internal to the nodes, and the second does not name its type.
             Kind::Session(_) | Kind::Layer(_) => return None,
         })
     }

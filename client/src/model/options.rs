@@ -6,6 +6,7 @@ use std::time::Duration;
 use calamus_proto::v1::{Consistency, SeenTxn};
 
 use crate::model::backoff::Backoff;
+use crate::model::position::Position;
 
 /// Which node receives a read first. Every node serves linearizable reads, so this affects only
 /// load and latency.
@@ -69,6 +70,15 @@ pub struct ReadAs {
 }
 
 impl ReadAs {
+    /// A local read that waits for this position.
+    pub(crate) fn local_from(at_least: Option<Position>) -> ReadAs {
+        let seen = at_least.map(|position| SeenTxn {
+            txn_id: position.txn_id,
+            timeline: position.timeline,
+        });
+        ReadAs::local().at_least(seen.unwrap_or_default())
+    }
+
     #[must_use]
     pub fn linearizable() -> ReadAs {
         ReadAs::default()

@@ -9,11 +9,15 @@ use std::time::Duration;
 use calamus_proto::v1::StatusRequest;
 use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::cluster_client::ClusterClient;
+use calamus_proto::v1::counters_client::CountersClient;
+use calamus_proto::v1::indexes_client::IndexesClient;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::lease_list_client::LeaseListClient;
 use calamus_proto::v1::leases_client::LeasesClient;
 use calamus_proto::v1::ranges_client::RangesClient;
 use calamus_proto::v1::snapshots_client::SnapshotsClient;
+use calamus_proto::v1::text_indexes_client::TextIndexesClient;
+use calamus_proto::v1::time_series_client::TimeSeriesClient;
 use calamus_proto::v1::values_client::ValuesClient;
 use calamus_proto::v1::watch_client::WatchClient;
 use calamus_proto::{
@@ -143,6 +147,22 @@ impl Connection {
 
     pub fn snapshots(&self) -> SnapshotsClient<Channel> {
         SnapshotsClient::new(self.0.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub fn indexes(&self) -> IndexesClient<Channel> {
+        IndexesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub fn text_indexes(&self) -> TextIndexesClient<Channel> {
+        TextIndexesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub fn counters(&self) -> CountersClient<Channel> {
+        CountersClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub fn time_series(&self) -> TimeSeriesClient<Channel> {
+        TimeSeriesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     pub fn lease_list(&self) -> LeaseListClient<Channel> {

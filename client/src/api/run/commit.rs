@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::Mutex;
+use tokio::sync::RwLock;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
@@ -11,14 +11,17 @@ use super::Setback;
 use crate::api::client::Client;
 use crate::api::session::Session;
 use crate::api::txn::Txn;
+use crate::model::committed::Committed;
 use crate::model::outcome::{Failure, TxnError};
 
 /// A program may end without closing its session, so the session must end soon by itself.
 const TTL: Duration = Duration::from_secs(60);
+/// The time of the last use is only this exact, so that concurrent commits do not queue to set it.
+const JUST_USED: Duration = Duration::from_secs(1);
 
 /// The session, and when it was last used.
 #[derive(Debug, Default)]
-pub(crate) struct SharedSession(Mutex<Option<(Session, Instant)>>);
+pub(crate) struct SharedSession(RwLock<Option<(Session, Instant)>>);
 
 /// Frees a sequence also if its run is dropped. The cluster then refuses its late copies.
 struct Sequence<'a>(&'a Session, u64);
@@ -39,20 +42,34 @@ impl Drop for SharedSession {
     }
 }
 
+impl Client {
+    /// Runs a transaction without checks exactly once.
+    pub(crate) async fn txn_once(&self, txn: Txn) -> Result<Committed, TxnError> {
+        let end = Instant::now() + self.options().deadline;
+        loop {
+            match self.shared_session.commit(self, txn.clone()).await {
+                // The session had expired. The next attempt opens another.
+                Err(Setback::Again(_)) if Instant::now() < end => {}
+                result => return result.map_err(Setback::into_error),
+            }
+        }
+    }
+}
+
 impl SharedSession {
-    pub(super) async fn commit(&self, client: &Client, txn: Txn) -> Result<(), Setback> {
+    pub(super) async fn commit(&self, client: &Client, txn: Txn) -> Result<Committed, Setback> {
         let unsent = |failure| Setback::Final(TxnError::NotCommitted(failure));
         let session = self.get(client).await.map_err(unsent)?;
         let pending = session.begin(txn).await.map_err(Setback::Final)?;
         let _sequence = Sequence(&session, pending.sequence());
         match pending.run().await {
-            Ok(_) => Ok(()),
+            Ok(done) => Ok(done),
             Err(TxnError::NotCommitted(failure)) if failure.reason == "conflict" => {
                 Err(Setback::Again(failure))
             }
             Err(TxnError::Unknown(failure)) if failure.reason == "no_such_session" => {
                 self.0
-                    .lock()
+                    .write()
                     .await
                     .take_if(|(kept, _)| kept.id() == session.id());
                 if pending.has_sent_one_copy() {
@@ -65,7 +82,13 @@ impl SharedSession {
     }
 
     async fn get(&self, client: &Client) -> Result<Session, Failure> {
-        let Ok(mut kept) = timeout(client.options().deadline, self.0.lock()).await else {
+        if let Ok(kept) = self.0.try_read()
+            && let Some((session, used_at)) = &*kept
+            && used_at.elapsed() < JUST_USED
+        {
+            return Ok(session.clone());
+        }
+        let Ok(mut kept) = timeout(client.options().deadline, self.0.write()).await else {
             let text = "no node has opened a session in time; nothing was changed";
             return Err(Failure::new("timeout", text, Code::DeadlineExceeded));
         };

@@ -103,7 +103,7 @@ impl Client {
                 (Err(setback), _) => setback,
                 (Ok(None), Ok(value)) => return Ok(value),
                 (Ok(Some(txn)), Ok(value)) => match self.shared_session.commit(self, txn).await {
-                    Ok(()) => return Ok(value),
+                    Ok(_) => return Ok(value),
                     Err(setback) => setback,
                 },
             };

@@ -15,11 +15,14 @@ use super::Setback;
 use super::snapshot::{Snapshot, has_ended};
 use super::writes::{Writes, integer};
 use crate::api::client::Client;
+use crate::api::layers::{IndexPage, IndexQuery, Series};
 use crate::api::lease::Lease;
 use crate::api::txn::{Op, Txn};
 use crate::model::entries::KeyValue;
 use crate::model::key_range::{KeyRange, copy};
 use crate::model::outcome::{Failure, TxnError};
+
+const LATE_WRITE: &str = "a transaction takes no write after its closure has returned";
 
 /// One attempt of [`Client::run`]. Clones are cheap, and stand for the same attempt.
 ///
@@ -125,6 +128,41 @@ impl Transaction {
         Ok(count)
     }
 
+    /// As [`crate::Index::query`]. A document that enters, leaves or changes the answer conflicts
+    /// with it.
+    ///
+    /// An index cannot show the attempt's own writes. So after a write to the same tree, the query
+    /// fails with the reason `query_after_write`.
+    pub async fn query(
+        &self,
+        tree: &str,
+        index: &str,
+        query: IndexQuery,
+    ) -> Result<Vec<KeyValue>, TxnError> {
+        query
+            .read_all(|query| self.query_page(tree, index, query))
+            .await
+    }
+
+    async fn query_page(
+        &self,
+        tree: &str,
+        index: &str,
+        query: IndexQuery,
+    ) -> Result<IndexPage, TxnError> {
+        if !self.with_writes(tree, Writes::is_empty)? {
+            let text = format!(
+                "the index {index:?} cannot show what this transaction has written to the tree \
+                 {tree:?}; query before the first write to that tree"
+            );
+            let failure = Failure::new("query_after_write", text, Code::FailedPrecondition);
+            return Err(TxnError::NotCommitted(failure));
+        }
+        let keys = Keys::Query(query.message(tree, index));
+        let answer = self.read(request(tree, keys)).await?;
+        Ok(IndexPage::new(answer.entries, answer.next_page))
+    }
+
     /// As [`Op::put`].
     pub fn put(&self, tree: &str, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         let operation = Op::put(tree, &key, &value);
@@ -194,17 +232,32 @@ impl Transaction {
         self.write(tree, operation, |writes| writes.add(key.as_ref(), amount));
     }
 
+    /// As [`Op::add_to_counter`]. It conflicts with nothing.
+    pub fn add_to_counter(&self, collection: &str, name: impl Into<String>, amount: i64) {
+        self.write_unseen(Op::add_to_counter(collection, name, amount));
+    }
+
+    /// As [`Op::append_samples`]. It conflicts with nothing.
+    pub fn append_samples(&self, collection: &str, series: impl IntoIterator<Item = Series>) {
+        self.write_unseen(Op::append_samples(collection, series));
+    }
+
     fn buffer(&self) -> MutexGuard<'_, Option<Buffer>> {
         self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn write(&self, tree: &str, operation: Op, note: impl FnOnce(&mut Writes)) {
         let mut buffer = self.buffer();
-        let buffer = buffer
-            .as_mut()
-            .expect("a transaction takes no write after its closure has returned");
+        let buffer = buffer.as_mut().expect(LATE_WRITE);
         buffer.operations.push(operation);
         note(buffer.trees.entry(tree.to_owned()).or_default());
+    }
+
+    /// Buffers a write that no read of the attempt can see.
+    fn write_unseen(&self, operation: Op) {
+        let mut buffer = self.buffer();
+        let buffer = buffer.as_mut().expect(LATE_WRITE);
+        buffer.operations.push(operation);
     }
 
     fn with_writes<T>(&self, tree: &str, look: impl FnOnce(&Writes) -> T) -> Result<T, TxnError> {

@@ -31,6 +31,10 @@ enum Base {
 }
 
 impl Writes {
+    pub fn is_empty(&self) -> bool {
+        self.keys.is_empty() && self.deleted.is_empty()
+    }
+
     pub fn put(&mut self, key: &[u8], value: &[u8]) {
         self.replace(key, Base::Value(copy(value)));
     }

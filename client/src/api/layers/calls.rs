@@ -1,0 +1,77 @@
+//! How the reads and changes of layers reach a node.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use calamus_proto::v1::{ReadPoint, SeenTxn, operation_result};
+use prost::Message;
+use tonic::Code;
+
+use crate::api::client::Client;
+use crate::model::committed::Committed;
+use crate::model::outcome::{Failure, ReadError, TxnError};
+use crate::retries::call::{Attempt, IfUnknown};
+use crate::transport::connections::Connection;
+
+impl Client {
+    /// Runs a read that may take long, as [`crate::Tree::count`] does.
+    pub(super) async fn layer_read<T, F: Attempt<T>>(
+        &self,
+        call: impl Fn(Connection, Duration) -> F,
+    ) -> Result<T, ReadError> {
+        let result = Box::pin(self.retrier.read_unhedged(call)).await;
+        result.map_err(|error| ReadError(advise_upgrade(error.0)))
+    }
+
+    /// Runs a change that has a call of its own.
+    pub(super) async fn layer_change<T, F: Attempt<T>>(
+        &self,
+        if_unknown: IfUnknown,
+        call: impl Fn(Connection, Duration) -> F,
+    ) -> Result<T, TxnError> {
+        match Box::pin(self.retrier.write(if_unknown, call)).await {
+            Err(TxnError::NotCommitted(failure)) => {
+                Err(TxnError::NotCommitted(advise_upgrade(failure)))
+            }
+            result => result,
+        }
+    }
+
+    /// Makes later reads with a limit of age include this change.
+    pub(super) fn note_change(&self, txn: Option<SeenTxn>) {
+        let txn_id = txn.unwrap_or_default().txn_id;
+        self.discovery().pool.note_own_txn(txn_id);
+    }
+
+    /// Makes later reads with a limit of age include all that this read has seen.
+    pub(super) fn note_read(&self, point: Option<&ReadPoint>) {
+        self.note_change(point.map(SeenTxn::from));
+    }
+}
+
+fn advise_upgrade(mut failure: Failure) -> Failure {
+    if failure.code == Code::Unimplemented {
+        failure.message =
+            "the node is too old for indexes, counters and time series; upgrade it".to_owned();
+    }
+    failure
+}
+
+pub(super) fn bad_answer(missing: &str) -> Failure {
+    let text = format!("the node's response has no valid {missing}");
+    Failure::new("bad_answer", text, Code::Unknown)
+}
+
+/// The protocol uses an empty token for "no further page".
+pub(super) fn next_page(token: Bytes) -> Option<Bytes> {
+    if token.is_empty() { None } else { Some(token) }
+}
+
+impl Committed {
+    pub(super) fn layer_result<M: Message + Default>(&self, operation: usize) -> Option<M> {
+        let operation_result::Kind::Layer(result) = self.raw_result(operation)? else {
+            return None;
+        };
+        M::decode(result.response.clone()).ok()
+    }
+}
