@@ -198,7 +198,7 @@ fn create<K: Kind>(
     build::step(txn, index)
 }
 
-fn validate<K: Kind>(definition: &K::Definition) -> Result<(), LayerError> {
+pub(crate) fn validate<K: Kind>(definition: &K::Definition) -> Result<(), LayerError> {
     check_tree(definition.tree()).map_err(|(word, text)| LayerError::invalid(word, text))?;
     let name = definition.name();
     if name.is_empty() || name.len() > MAX_NAME_BYTES {

@@ -9,6 +9,7 @@
 //! | `span`, `query` | the entries that a query asks for, and a page of their documents |
 //! | `service`, `commands` | the service `Indexes`, and `calamus index` |
 
+mod commands;
 mod encoding;
 mod entries;
 mod query;
@@ -16,20 +17,32 @@ mod secondary;
 mod service;
 mod span;
 
+#[cfg(test)]
+mod model_test;
+#[cfg(test)]
+mod rig_test;
+#[cfg(test)]
+mod rules_test;
+
 use std::sync::Arc;
 
+use calamus_commands::common::block_on;
 use calamus_engine::ReadTxn;
 use calamus_host::access::calls::Need::Data;
 use calamus_host::access::calls::{Call, call};
 use calamus_host::config::ServeConfig;
+use calamus_host::console_page;
+use calamus_host::database::console::ConsolePage;
 use calamus_host::database::{Database, Report};
 use calamus_host::failure::Failure;
-use calamus_host::feature::{Feature, Running, Verified};
+use calamus_host::feature::{Feature, Features, Outcome, Running, Verified, chosen};
 use calamus_host::metrics::exposition::Page;
 use calamus_indexing::{IndexLayer, report};
 use calamus_proto::v1::indexes_server::IndexesServer;
 use calamus_replication::layer::{LayerError, Layers};
+use clap::{ArgMatches, Command, Subcommand};
 
+use self::commands::Commands;
 use self::secondary::Secondary;
 use self::service::IndexService;
 
@@ -55,12 +68,25 @@ impl Feature for Indexes {
         CALLS
     }
 
+    fn commands(&self, program: Command) -> Command {
+        Commands::augment_subcommands(program)
+    }
+
+    fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
+        let command: Commands = chosen(given)?;
+        Some(block_on(command.run()))
+    }
+
     fn verify(&self, state: &ReadTxn) -> Result<Vec<Verified>, LayerError> {
         report::verify::<Secondary>(state)
     }
 
     fn layers(&self, layers: Layers, _: &ServeConfig) -> Layers {
         layers.with(IndexLayer::<Secondary>::default())
+    }
+
+    fn console_page(&self) -> Option<ConsolePage> {
+        Some(console_page!["indexes"])
     }
 
     fn start(
