@@ -7,20 +7,16 @@ Each call is the method `call_NAME`. With the blocking client, these coroutines 
 
 import argparse
 import asyncio
-import inspect
 import json
 import sys
 from typing import Any
 
+import driver_layers as layers
 import driver_wire as wire
-from driver_wire import Json
+from driver_wire import Json, settled
 
 from calamus_client import Client, aio, guard, op
 from calamus_client._io.threads import finish
-
-
-async def settled(result: Any) -> Any:
-    return await result if inspect.isawaitable(result) else result
 
 
 def reply(**fields: object) -> None:
@@ -37,11 +33,16 @@ class Driver:
     async def serve(self) -> None:
         while request := await self.receive():
             try:
-                method = getattr(self, f"call_{request['call']}")
-                reply(ok=await method(**self.arguments(request)))
+                reply(ok=await self.dispatch(request))
             except Exception as error:
                 reply(error=wire.error(error))
         await self.call_close()
+
+    async def dispatch(self, request: Json) -> object:
+        if request["call"].startswith(layers.PREFIXES):
+            return await layers.call(self.db, request)
+        method = getattr(self, f"call_{request['call']}")
+        return await method(**self.arguments(request))
 
     async def receive(self) -> Json:
         """Empty at the end of the input."""
@@ -95,12 +96,17 @@ class Driver:
     async def call_txn(self, ops: Any, when: Any = (), otherwise: Any = (), session: bool = False) -> object:
         target = self.held["session"] if session else self.db
         guards = [self.condition(fields) for fields in when]
-        done = await settled(target.txn(*self.operations(ops), when=guards, otherwise=self.operations(otherwise)))
-        results = None if done.results_dropped else [wire.result(result) for result in done.results]
-        return {"guards_held": done.guards_held, "results": results}
+        done = await settled(
+            target.txn(*map(self.operation, ops), when=guards, otherwise=map(self.operation, otherwise))
+        )
+        ran = ops if done.guards_held else otherwise
+        results = [layers.result(ran[number]["op"], done, number) for number in range(len(done.results))]
+        return {"guards_held": done.guards_held, "results": None if done.results_dropped else results}
 
-    def operations(self, listed: list[Json]) -> list[Any]:
-        return [getattr(op, fields["op"])(**self.arguments(fields)) for fields in listed]
+    def operation(self, fields: Json) -> object:
+        if fields["op"].startswith(layers.PREFIXES):
+            return layers.operation(fields)
+        return getattr(op, fields["op"])(**self.arguments(fields))
 
     def condition(self, fields: Json) -> object:
         named = self.arguments(fields)
@@ -189,12 +195,16 @@ class Driver:
                 case "raise":
                     raise LookupError("the function's own error")
             try:
-                reply(ok=await self.inside_run(txn, request["call"], self.arguments(request)))
+                reply(ok=await self.inside_run(txn, request))
             except Exception as error:
                 last_error = error
                 reply(error=wire.error(error))
 
-    async def inside_run(self, txn: Any, call: str, named: Json) -> object:
+    async def inside_run(self, txn: Any, request: Json) -> object:
+        call = request["call"]
+        if call.startswith(layers.PREFIXES):
+            return await layers.inside_run(txn, request)
+        named = self.arguments(request)
         if call == "get_many":
             reads = [txn.get(named["tree"], key.encode("latin-1")) for key in named["keys"]]
             entries = await asyncio.gather(*reads) if self.is_async else reads

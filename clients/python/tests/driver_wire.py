@@ -1,5 +1,6 @@
 """Converts between the JSON of the conformance suite and the client's values."""
 
+import inspect
 from typing import Any, TypeAlias
 
 from calamus_client import Change, ConnectError, Entry, NotCommitted, OutcomeUnknown, ReadError
@@ -9,6 +10,10 @@ Json: TypeAlias = dict[str, Any]
 
 BYTES = ("key", "value", "name", "prefix", "start", "end")
 KINDS = {NotCommitted: "not_committed", OutcomeUnknown: "unknown", ReadError: "read", ConnectError: "connect"}
+
+
+async def settled(result: Any) -> Any:  # noqa: ANN401
+    return await result if inspect.isawaitable(result) else result
 
 
 def text(data: bytes) -> str:

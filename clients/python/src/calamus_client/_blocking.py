@@ -176,16 +176,63 @@ class Election(_Wrapper[aio.Election]):
         return Observer(self._inner.observe())
 
 
+class Index(_Wrapper[aio.Index]):
+    __doc__ = aio.Index.__doc__
+    create = _blocking(aio.Index.create)
+    status = _blocking(aio.Index.status)
+    wait_until_ready = _blocking(aio.Index.wait_until_ready)
+    drop = _blocking(aio.Index.drop)
+    query = _blocking(aio.Index.query)
+    query_page = _blocking(aio.Index.query_page)
+
+
+class TextIndex(_Wrapper[aio.TextIndex]):
+    __doc__ = aio.TextIndex.__doc__
+    create = _blocking(aio.TextIndex.create)
+    status = _blocking(aio.TextIndex.status)
+    wait_until_ready = _blocking(aio.TextIndex.wait_until_ready)
+    drop = _blocking(aio.TextIndex.drop)
+    search = _blocking(aio.TextIndex.search)
+
+
+class Counters(_Wrapper[aio.Counters]):
+    __doc__ = aio.Counters.__doc__
+    add = _blocking(aio.Counters.add)
+    reset = _blocking(aio.Counters.reset)
+    get = _blocking(aio.Counters.get)
+    list = _blocking(aio.Counters.list)
+    list_page = _blocking(aio.Counters.list_page)
+    merge = _blocking(aio.Counters.merge)
+    drop = _blocking(aio.Counters.drop)
+
+    def merge_from(self, other: Self) -> int:
+        """Merges the whole collection of another cluster into this one. Raises as `list` and `merge`."""
+        return finish(self._inner.merge_from(other._inner))
+
+
+class SeriesCollection(_Wrapper[aio.SeriesCollection]):
+    __doc__ = aio.SeriesCollection.__doc__
+    append = _blocking(aio.SeriesCollection.append)
+    query = _blocking(aio.SeriesCollection.query)
+    query_page = _blocking(aio.SeriesCollection.query_page)
+    delete = _blocking(aio.SeriesCollection.delete)
+    set_retention = _blocking(aio.SeriesCollection.set_retention)
+    drop = _blocking(aio.SeriesCollection.drop)
+
+
 class Transaction(_Wrapper[aio.Transaction]):
     __doc__ = aio.Transaction.__doc__
     get = _blocking(aio.Transaction.get)
     get_int = _blocking(aio.Transaction.get_int)
     scan = _blocking(aio.Transaction.scan)
     count = _blocking(aio.Transaction.count)
+    query = _blocking(aio.Transaction.query)
     put = _plain(aio.Transaction.put)
     add = _plain(aio.Transaction.add)
     delete = _plain(aio.Transaction.delete)
     delete_range = _plain(aio.Transaction.delete_range)
+    add_to_counter = _plain(aio.Transaction.add_to_counter)
+    append_samples = _plain(aio.Transaction.append_samples)
 
 
 class _ClientOnThreads(aio.Client):
@@ -233,6 +280,10 @@ class Client(_Wrapper[aio.Client]):
     list_leases = _blocking(aio.Client.list_leases)
     lock = _opening(aio.Client.lock, Lock)
     contenders = _blocking(aio.Client.contenders)
+    list_indexes = _blocking(aio.Client.list_indexes)
+    list_text_indexes = _blocking(aio.Client.list_text_indexes)
+    list_counter_collections = _blocking(aio.Client.list_counter_collections)
+    list_series_collections = _blocking(aio.Client.list_series_collections)
     status = _blocking(aio.Client.status)
     who_am_i = _blocking(aio.Client.who_am_i)
     close = _blocking(aio.Client.close)
@@ -267,6 +318,22 @@ class Client(_Wrapper[aio.Client]):
     def election(self, tree: str, name: Data) -> Election:
         """The election `name`, whose keys are in `tree`. This makes no call."""
         return Election(self._inner.election(tree, name))
+
+    def index(self, tree: str, name: str) -> Index:
+        """The secondary index `name` of `tree`. This makes no call."""
+        return Index(self._inner.index(tree, name))
+
+    def text_index(self, tree: str, name: str) -> TextIndex:
+        """The text index `name` of `tree`. This makes no call."""
+        return TextIndex(self._inner.text_index(tree, name))
+
+    def counters(self, collection: str) -> Counters:
+        """A collection of counters, which its first add creates. This makes no call."""
+        return Counters(self._inner.counters(collection))
+
+    def series(self, collection: str) -> SeriesCollection:
+        """A collection of time series, which its first append creates. This makes no call."""
+        return SeriesCollection(self._inner.series(collection))
 
     def with_max_age(self, seconds: float) -> Self:
         """A view whose gets, scans, counts and lists may miss the commits of the last `seconds`, except this client's.

@@ -12,6 +12,9 @@ from ._election import Election
 from ._errors import ConnectError, Failure, ReadError
 from ._io import Runtime, T
 from ._io.tasks import Tasks
+from ._layers.counters import Counters
+from ._layers.indexes import Index, TextIndex, list_indexes, list_text_indexes
+from ._layers.series import SeriesCollection
 from ._lease import Lease, LeaseInfo, describe_lease, grant_lease, list_leases, revoke_lease
 from ._lock import Contender, Lock, OnWait, Queue
 from ._nodes import Nodes, ReadFrom
@@ -37,8 +40,8 @@ from ._types import (
     to_range,
 )
 from ._watch import Watch
+from .v1 import counters_pb2, indexes_pb2, series_pb2, text_pb2, transactions_pb2, watch_pb2
 from .v1 import kv_pb2 as kv
-from .v1 import transactions_pb2, watch_pb2
 from .v1.auth_pb2 import SignInRequest, WhoAmIRequest, WhoAmIResponse
 from .v1.cluster_pb2 import StatusRequest, StatusResponse
 from .v1.lease_pb2 import ListedLease
@@ -323,6 +326,46 @@ class Client:
     def election(self, tree: str, name: Data) -> Election:
         """The election `name`, whose keys are in `tree`. This makes no call."""
         return Election(Queue(self._nodes, self._timeout, tree, name))
+
+    def index(self, tree: str, name: str) -> Index:
+        """The secondary index `name` of `tree`. This makes no call."""
+        return Index(self._reader, tree, name)
+
+    def text_index(self, tree: str, name: str) -> TextIndex:
+        """The text index `name` of `tree`. This makes no call."""
+        return TextIndex(self._reader, tree, name)
+
+    def counters(self, collection: str) -> Counters:
+        """A collection of counters, which its first add creates. This makes no call."""
+        return Counters(self._reader, self._commits, collection)
+
+    def series(self, collection: str) -> SeriesCollection:
+        """A collection of time series, which its first append creates. This makes no call."""
+        return SeriesCollection(self._reader, collection)
+
+    async def list_indexes(self, tree: str = "") -> list[indexes_pb2.Index]:
+        """Lists the secondary indexes of one tree or of all, with `definition` and `status`. Raises `ReadError`."""
+        return await list_indexes(self._reader, tree)
+
+    async def list_text_indexes(self, tree: str = "") -> list[text_pb2.TextIndex]:
+        """As `list_indexes`, for text indexes."""
+        return await list_text_indexes(self._reader, tree)
+
+    async def list_counter_collections(self) -> list[str]:
+        """Lists the names of the collections of counters. Raises `ReadError`."""
+        request = counters_pb2.ListCounterCollectionsRequest()
+        listed = await self._reader.call(
+            "Counters/ListCollections", request, counters_pb2.ListCounterCollectionsResponse
+        )
+        return list(listed.collections)
+
+    async def list_series_collections(self) -> list[series_pb2.SeriesCollection]:
+        """Lists the collections of time series, with `name`, `retention`, `series` and `bytes`. Raises `ReadError`."""
+        request = series_pb2.ListSeriesCollectionsRequest()
+        listed = await self._reader.call(
+            "TimeSeries/ListCollections", request, series_pb2.ListSeriesCollectionsResponse
+        )
+        return list(listed.collections)
 
     async def status(self, *, all_nodes: bool = True) -> StatusResponse:
         """The status of one node, and with `all_nodes` of every member. Raises `ReadError`."""

@@ -10,10 +10,25 @@ from ._io import MAX_AGE_KEY, M, Metadata
 from ._nodes import Nodes, NodeStream
 from ._retry import Tries, read
 from ._types import Position
+from .v1 import counters_pb2, indexes_pb2, series_pb2, text_pb2
 from .v1 import kv_pb2 as kv
 from .v1.values_pb2 import ListValuesRequest, ListValuesResponse
 
-ReadRequest: TypeAlias = kv.GetRequest | kv.ScanRequest | kv.CountRequest | kv.ListTreesRequest | ListValuesRequest
+ReadRequest: TypeAlias = (
+    kv.GetRequest
+    | kv.ScanRequest
+    | kv.CountRequest
+    | kv.ListTreesRequest
+    | ListValuesRequest
+    | indexes_pb2.ListIndexesRequest
+    | indexes_pb2.QueryIndexRequest
+    | text_pb2.SearchTextRequest
+    | counters_pb2.GetCounterRequest
+    | counters_pb2.ListCountersRequest
+    | counters_pb2.ListCounterCollectionsRequest
+    | series_pb2.QuerySeriesRequest
+    | series_pb2.ListSeriesCollectionsRequest
+)
 
 
 @dataclass(frozen=True)

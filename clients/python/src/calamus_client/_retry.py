@@ -9,8 +9,9 @@ from google.protobuf.message import Message
 from ._errors import Failure, NotCommitted, OutcomeUnknown, ReadError
 from ._io import MAX_MESSAGE_BYTES, M, Metadata, T, left
 from ._nodes import Nodes
-from ._types import Committed, Position
+from ._types import EXTENSION_LAYER, Committed, Position
 from .v1 import kv_pb2 as kv
+from .v1.transactions_pb2 import Extension
 
 # The time limit of a first attempt that may be repeated. It doubles after each timeout, so that slow work completes.
 ATTEMPT_SECONDS = 3.0
@@ -114,7 +115,15 @@ async def read(
 
 async def write_repeatable(nodes: Nodes, seconds: float, method: str, request: Message, response: type[M]) -> M:
     """Makes a call that may run twice. Raises `NotCommitted` or `OutcomeUnknown`."""
-    tries = Tries(nodes, seconds)
+    return await _write(Tries(nodes, seconds), method, request, response)
+
+
+async def write_once(nodes: Nodes, seconds: float, method: str, request: Message, response: type[M]) -> M:
+    """As `write_repeatable`, but the call is not sent again after an unknown outcome."""
+    return await _write(Tries(nodes, seconds, repeat_unknown=False), method, request, response)
+
+
+async def _write(tries: Tries, method: str, request: Message, response: type[M]) -> M:
     try:
         return await tries.call(method, request, response)
     except Failure as failure:
@@ -122,9 +131,14 @@ async def write_repeatable(nodes: Nodes, seconds: float, method: str, request: M
 
 
 def only_reads(request: kv.TxnRequest) -> bool:
-    return all(
-        one.WhichOneof("kind") in ("get", "scan", "get_values") for one in (*request.operations, *request.otherwise)
-    )
+    return all(_is_read(one) for one in (*request.operations, *request.otherwise))
+
+
+def _is_read(operation: kv.Operation) -> bool:
+    kind = operation.WhichOneof("kind")
+    if kind == "layer" and operation.layer.layer == EXTENSION_LAYER:
+        kind = Extension.FromString(operation.layer.request).WhichOneof("kind")
+    return kind in ("get", "scan", "get_values", "query_index", "search_text")
 
 
 async def run_alone(nodes: Nodes, seconds: float, request: kv.TxnRequest) -> Committed:

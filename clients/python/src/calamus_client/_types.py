@@ -8,7 +8,14 @@ from dataclasses import dataclass
 from typing import Protocol, Self, TypeAlias
 
 from .v1 import kv_pb2 as kv
+from .v1.counters_pb2 import Counter
+from .v1.indexes_pb2 import IndexPage
+from .v1.series_pb2 import AppendSamplesResponse
+from .v1.text_pb2 import TextMatches
 from .v1.transactions_pb2 import Extension
+
+# The `layer` of an operation that holds an `Extension`.
+EXTENSION_LAYER = "calamus.v1"
 
 # A key or a value. Text is stored as UTF-8.
 Data: TypeAlias = bytes | str
@@ -52,7 +59,7 @@ def to_ttl_ms(seconds: float) -> int:
 
 
 def to_operation(extension: Extension) -> kv.Operation:
-    return kv.Operation(layer=kv.LayerOperation(layer="calamus.v1", request=extension.SerializeToString()))
+    return kv.Operation(layer=kv.LayerOperation(layer=EXTENSION_LAYER, request=extension.SerializeToString()))
 
 
 def check_limit(limit: int | None) -> None:
@@ -109,3 +116,25 @@ class Committed:
     """One for each operation that ran, such as `results[0].add.value`."""
     results_dropped: bool
     """A retry in a session returned no results, because they were too large to store."""
+
+    def index_page(self, operation: int) -> IndexPage:
+        """The result of the `op.query_index` at this index."""
+        return IndexPage.FromString(self._of_layer(operation))
+
+    def text_matches(self, operation: int) -> TextMatches:
+        """The result of the `op.search_text` at this index."""
+        return TextMatches.FromString(self._of_layer(operation))
+
+    def counter_value(self, operation: int) -> int:
+        """The value after the `op.add_to_counter` at this index, or before the `op.reset_counter`."""
+        return int(Counter.FromString(self._of_layer(operation)).value)
+
+    def samples_too_old(self, operation: int) -> int:
+        """How many samples the `op.append_samples` at this index left out as older than the retention."""
+        return AppendSamplesResponse.FromString(self._of_layer(operation)).too_old
+
+    def _of_layer(self, operation: int) -> bytes:
+        result = self.results[operation]
+        if not result.HasField("layer"):
+            raise ValueError(f"operation {operation} is not one of a layer; read `results[{operation}]`")
+        return result.layer.response

@@ -6,6 +6,9 @@ from typing import Any, Concatenate
 
 from ._client import Client
 from ._election import Election, Leadership, Observer
+from ._layers.counters import Counters
+from ._layers.indexes import Index, TextIndex
+from ._layers.series import SeriesCollection
 from ._lease import Lease
 from ._lock import Lock
 from ._opening import P, T
@@ -16,13 +19,17 @@ from ._watch import Watch
 
 __all__ = [
     "Client",
+    "Counters",
     "Election",
+    "Index",
     "Leadership",
     "Lease",
     "Lock",
     "Observer",
     "Scan",
+    "SeriesCollection",
     "Session",
+    "TextIndex",
     "Transaction",
     "Values",
     "Watch",

@@ -1,7 +1,14 @@
 """The operations of `Client.txn` and `Session.txn`."""
 
+from typing import Unpack
+
+from ._layers.queries import IndexValue, QueryOptions, to_query
+from ._layers.samples import Series, to_message
 from ._types import OMITTED, AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range, to_ttl_ms
 from .v1 import kv_pb2 as kv
+from .v1.counters_pb2 import CounterAdd, CounterName
+from .v1.series_pb2 import AppendSamplesRequest
+from .v1.text_pb2 import TextQuery
 from .v1.transactions_pb2 import AddExpiring, Extension, PutExpiring
 
 
@@ -129,3 +136,33 @@ def get_values(
     values = to_range(prefix, start, end)
     read = kv.GetValues(tree=tree, key=to_bytes(key), range=values, limit=limit, reverse=reverse)
     return kv.Operation(get_values=read)
+
+
+def query_index(tree: str, index: str, *equal: IndexValue, **options: Unpack[QueryOptions]) -> kv.Operation:
+    """As `Index.query_page`. Result: `Committed.index_page`."""
+    return to_operation(Extension(query_index=to_query(tree, index, equal, **options)))
+
+
+def search_text(
+    tree: str, index: str, query: str, *, limit: int = 10, offset: int = 0, keys_only: bool = False
+) -> kv.Operation:
+    """As `TextIndex.search`. Result: `Committed.text_matches`."""
+    check_limit(limit)
+    search = TextQuery(tree=tree, index=index, query=query, limit=limit, offset=offset, keys_only=keys_only)
+    return to_operation(Extension(search_text=search))
+
+
+def add_to_counter(collection: str, name: str, amount: int = 1) -> kv.Operation:
+    """Adds a signed integer of 64 bits. Result: `Committed.counter_value`, after the add."""
+    return to_operation(Extension(add_to_counter=CounterAdd(collection=collection, name=name, amount=amount)))
+
+
+def reset_counter(collection: str, name: str) -> kv.Operation:
+    """Cancels what this site has seen. Result: `Committed.counter_value`, before the reset."""
+    return to_operation(Extension(reset_counter=CounterName(collection=collection, name=name)))
+
+
+def append_samples(collection: str, *series: Series) -> kv.Operation:
+    """Writes up to 100,000 samples of up to 10,000 series. Result: `Committed.samples_too_old`."""
+    request = AppendSamplesRequest(collection=collection, series=[to_message(one) for one in series])
+    return to_operation(Extension(append_samples=request))

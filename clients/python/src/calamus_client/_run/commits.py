@@ -1,4 +1,4 @@
-"""The session that all runs of a client share."""
+"""The session that all runs and counters of a client share."""
 
 import threading
 import time
@@ -9,6 +9,7 @@ from .._io import Event, Holding, left
 from .._nodes import Nodes
 from .._retry import Tries
 from .._session import close_session, open_session, send_once
+from .._types import Committed
 from ..v1 import kv_pb2 as kv
 
 TTL_SECONDS = 60.0
@@ -55,7 +56,7 @@ class Commits:
         self._current: _Sequences | None = None
         self._admitting = nodes.io.mutex()
 
-    async def commit(self, operations: list[kv.Operation]) -> None:
+    async def commit(self, operations: list[kv.Operation]) -> Committed:
         """Raises `OutcomeUnknown` or `NotCommitted`. After "no_such_session", the next commit takes a new session."""
         request = kv.TxnRequest(operations=operations)
         try:
@@ -71,8 +72,9 @@ class Commits:
 
         tries = Tries(self._nodes, self._timeout)
         try:
-            await send_once(self._nodes, tries, request, tag)
+            committed = await send_once(self._nodes, tries, request, tag)
             sequences.usable_until = tries.attempted_at + IDLE_SECONDS
+            return committed
         except Failure as failure:
             if failure.reason == "no_such_session":
                 sequences.usable_until = 0.0

@@ -1,9 +1,15 @@
 """What the function of a run reads and writes with."""
 
+from typing import Unpack
+
 from .. import op
+from .._errors import Failure, NotCommitted
+from .._layers.queries import IndexValue, QueryOptions, read_all, to_query
+from .._layers.samples import Series
 from .._types import OMITTED, AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range
 from ..v1 import kv_pb2 as kv
-from ..v1.transactions_pb2 import Extension, SnapshotRequest
+from ..v1.indexes_pb2 import IndexQuery
+from ..v1.transactions_pb2 import Extension, SnapshotRequest, SnapshotResponse
 from .snapshot import Snapshot
 from .writes import Writes, to_int
 
@@ -83,6 +89,21 @@ class Transaction:
                 return total
             keys = page.rest
 
+    async def query(self, tree: str, index: str, *equal: IndexValue, **options: Unpack[QueryOptions]) -> list[kv.Entry]:
+        """As `Index.query`. A document that enters, leaves or changes the answer conflicts with it.
+
+        An index cannot show the attempt's own writes. So after a write to that tree, it fails with "query_after_write".
+        """
+        self._snapshot.check_open()
+        if self._writes.has_written(tree):
+            message = f"the index {index!r} cannot show what this transaction has written to the tree {tree!r}"
+            raise Failure("query_after_write", message).to(NotCommitted, "query before the first write to that tree")
+
+        async def read_page(query: IndexQuery) -> SnapshotResponse:
+            return await self._snapshot.read(SnapshotRequest(tree=tree, query=query))
+
+        return await read_all(to_query(tree, index, equal, **options), options.get("limit"), read_page)
+
     def put(
         self, tree: str, key: Data, value: Data, *, ttl: float | None = None, lease: AnyLease | int | None = None
     ) -> None:
@@ -111,3 +132,13 @@ class Transaction:
         keys = range_to_delete(prefix, start, end)
         operation = to_operation(Extension(discard_range=kv.DeleteRange(tree=tree, range=keys)))
         self._writes.delete_range(operation, tree, keys)
+
+    def add_to_counter(self, collection: str, name: str, amount: int = 1) -> None:
+        """As `op.add_to_counter`. It conflicts with nothing."""
+        self._snapshot.check_open()
+        self._writes.add_unseen(op.add_to_counter(collection, name, amount))
+
+    def append_samples(self, collection: str, *series: Series) -> None:
+        """As `op.append_samples`. It conflicts with nothing."""
+        self._snapshot.check_open()
+        self._writes.add_unseen(op.append_samples(collection, *series))

@@ -96,6 +96,16 @@ class Writes:
             writes.keys = {key: pending for key, pending in writes.keys.items() if not contains(keys, key)}
             writes.deleted.append(keys)
 
+    def add_unseen(self, operation: kv.Operation) -> None:
+        """Buffers a write that no read of the attempt can see."""
+        with self._lock:
+            self.operations.append(operation)
+
+    def has_written(self, tree: str) -> bool:
+        with self._lock:
+            writes = self._of(tree)
+            return bool(writes.keys or writes.deleted)
+
     def pending(self, tree: str, key: bytes) -> Pending | None:
         with self._lock:
             return self._of(tree).pending(key)
