@@ -3,7 +3,7 @@
 //   pages      the page of each feature, from that feature's folder `console`; the node writes this module
 //   sign-in    who the user is; rights says what follows from that
 //   rpc        gRPC-Web, over protobuf
-//   action     the dialog that confirms an action; listing and charts are other parts that pages share
+//   action     the dialog that confirms an action; pages also share answer, listing, catalog, indexing and charts
 //   the rest   dom, format, bytes and spans are used everywhere
 
 import { badge, button, byId, consoleLink, fill, h, notice, patch } from "./dom.js";
@@ -13,6 +13,7 @@ import { Rights } from "./rights.js";
 import { CallError, Connection, NO_ANSWER, reasonOf } from "./rpc.js";
 import { identify, signOut } from "./sign-in.js";
 
+/** @typedef {import("./pages.js").Page} Page */
 /** @typedef {import("./pages.js").View} View */
 /** @typedef {import("./protobuf.js").Message} Message */
 
@@ -77,7 +78,7 @@ async function identifyWhenPossible() {
   }
 }
 
-/** @type {(views: Map<string, View>) => Promise<void>} */
+/** @type {(views: Map<Page, View>) => Promise<void>} */
 async function poll(views) {
   const asked = connection.call("Cluster/Status", { all_nodes: true }, STATUS_OPTIONS);
   const refreshing = [...views.values()].map((view) => view.refresh?.(asked, POLL_OPTIONS));
@@ -89,35 +90,48 @@ async function poll(views) {
 }
 
 /**
- * Gives each page its tab and its place, and creates the views that this user may see.
+ * Creates the views that this user may see, in the order of their tabs.
  * @param {Rights} rights
  */
 function createViews(rights) {
-  /** @type {Map<string, View>} */
+  /** @type {Map<Page, View>} */
   const views = new Map();
   for (const page of pages.toSorted((a, b) => (a.order ?? LAST) - (b.order ?? LAST))) {
-    const tab = h("a", { id: `${page.name}-tab`, href: `#${page.name}` }, page.title);
-    const root = h("div", { id: `${page.name}-view`, class: "view" });
-    tab.hidden = !page.isAllowed(rights);
-    root.hidden = true;
-    byId("tabs").append(tab);
+    const root = h("div", { id: `${page.name}-view`, class: "view", hidden: true });
     byId("views").append(root);
-    if (!tab.hidden) views.set(page.name, page.create(root, connection, rights));
+    if (page.isAllowed(rights)) views.set(page, page.create(root, connection, rights));
   }
   return views;
 }
 
 /**
+ * The tab of a group leads to its first page.
+ * @type {(allowed: Page[], current: Page) => void}
+ */
+function showTabs(allowed, current) {
+  /** @type {(page: Page, text: string, isCurrent: boolean) => HTMLElement} */
+  const tab = (page, text, isCurrent) => h("a", { href: `#${page.name}`, "aria-current": isCurrent && "page" }, text);
+  /** @type {(page: Page) => Page[]} */
+  const groupOf = (page) => (page.group ? allowed.filter(({ group }) => group === page.group) : [page]);
+
+  const group = groupOf(current);
+  const firstRow = allowed.filter((page) => page === groupOf(page)[0]);
+  const secondRow = group.length > 1 ? group : [];
+  patch(byId("tabs"), ...firstRow.map((page) => tab(page, page.group ?? page.title, group.includes(page))));
+  patch(byId("group-tabs"), ...secondRow.map((page) => tab(page, page.title, page === current)));
+}
+
+/**
  * The address names the page, as in `#cluster` or `#data?tree=NAME`. The default is the first one.
- * @param {Map<string, View>} views
+ * @param {Map<Page, View>} views
  */
 function route(views) {
   const [wanted, query] = location.hash.slice(1).split("?");
-  const current = views.has(wanted) ? wanted : [...views.keys()][0];
-  for (const name of views.keys()) {
-    byId(`${name}-view`).hidden = name !== current;
-    byId(`${name}-tab`).ariaCurrent = name === current ? "page" : null;
-  }
+  const allowed = [...views.keys()];
+  const current = allowed.find(({ name }) => name === wanted) ?? allowed[0];
+  if (!current) return;
+  for (const page of allowed) byId(`${page.name}-view`).hidden = page !== current;
+  showTabs(allowed, current);
   views.get(current)?.open?.(new URLSearchParams(query));
 }
 

@@ -11,6 +11,8 @@ export interface Page {
   name: string;
   /** The text of its tab. */
   title: string;
+  /** The pages of a group share one tab with this text. Their own tabs are in a second row. */
+  group?: string;
   /** Tabs are sorted by it. The default is 100, after all built-in pages. */
   order?: number;
   isAllowed(rights: Rights): boolean;

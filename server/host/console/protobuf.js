@@ -130,6 +130,10 @@ const SCALARS = {
     (raw) => Number((raw >> 1n) ^ -(raw & 1n)),
     (value) => ((value << 1) ^ (value >> 31)) >>> 0,
   ),
+  /* sint64  */ 18: integer(
+    (raw) => (raw >> 1n) ^ -(raw & 1n),
+    (value) => (value << 1n) ^ (value >> 63n),
+  ),
 };
 
 /** @type {(name: string, number: number, type: number) => Field} */

@@ -1,6 +1,7 @@
 // The view of the data: the trees, and a page of one tree's entries.
 
 import { escape, unescape } from "./bytes.js";
+import { localOption } from "./catalog.js";
 import { VERBATIM, button, empty, field, fill, form, h, notice, panel, patch, small, table } from "./dom.js";
 import { askToDrop } from "./drop.js";
 import { EntryDialog } from "./entry.js";
@@ -36,7 +37,8 @@ async function readEitherKind(connection, query, cursor) {
 /** @type {import("./pages.js").Page} */
 const consolePage = {
   name: "data",
-  title: "Data",
+  title: "Trees",
+  group: "Data",
   order: 30,
   isAllowed: () => true,
   create(root, connection, rights) {
@@ -110,14 +112,7 @@ class DataBrowser {
       button("Refresh", () => this.#refresh()),
       this.#add,
     );
-    const local = h(
-      "label",
-      { class: "option" },
-      this.#local,
-      "Read this node's copy",
-      small("It needs no quorum, and may be old."),
-    );
-    fill(root, panel("Trees", undefined, tools, this.#treeList, local), this.#entries);
+    fill(root, panel("Trees", undefined, tools, this.#treeList, localOption(this.#local)), this.#entries);
   }
 
   /** @param {string | undefined} tree */
