@@ -263,6 +263,12 @@ pub fn replace_private_file(path: &Path, content: &[u8]) -> io::Result<()> {
     file.commit()
 }
 
+/// Replaces a JSON file atomically and durably.
+pub fn replace_file(path: &Path, content: &impl serde::Serialize) -> io::Result<()> {
+    let bytes = serde_json::to_vec_pretty(content)?;
+    replace_private_file(path, &bytes)
+}
+
 /// The failure for a write error on stdout.
 pub fn stdout_failed(error: &io::Error) -> Failure {
     Failure::new("cannot write to stdout", error, "check where stdout goes")

@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use crate::args::seconds;
-use crate::common::ClientArgs;
+use crate::common::{ClientArgs, write};
 use crate::credentials::CredentialFlags;
 use crate::kept;
 
@@ -109,6 +109,32 @@ impl DataArgs {
             advice(failure),
         )
     }
+}
+
+/// The JSON fields that all committed writes share.
+pub fn committed_json(txn_id: u64, (attempts, unknown_attempts): (u32, u32)) -> Value {
+    json!({
+        "outcome": "committed",
+        "txn_id": txn_id,
+        "attempts": attempts,
+        "unknown_attempts": unknown_attempts,
+    })
+}
+
+/// Prints the result of a committed transaction. If stdout fails, the error still reports the
+/// commit.
+pub fn print_done(text: &str, txn_id: u64, exit: Exit) -> Result<Exit, Failure> {
+    write(text.as_bytes()).map(|()| exit).map_err(|error| {
+        let what = match txn_id {
+            0 => "done, nothing had to be changed; but the answer cannot be written to stdout"
+                .to_owned(),
+            txn_id => {
+                format!("committed as txn {txn_id}; but the answer cannot be written to stdout")
+            }
+        };
+        Failure::new(what, error, "do not run it again only because of this")
+            .with_exit(Exit::Unknown)
+    })
 }
 
 fn advice(failure: &calamus_client::Failure) -> &'static str {

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::data_test::{exit, parse};
 use super::fake_test::{Fake, InjectedFault};

@@ -22,13 +22,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use calamus_client::{Client, Committed, Pending, Session, SessionState, Txn, TxnError};
-use calamus_commands::common::write;
 use calamus_host::failure::{Exit, Failure};
 use clap::{Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::{DataArgs, print_done, replace_file};
+use crate::common::{replace_file, write};
+use crate::data::{DataArgs, print_done};
 
 /// The version of the file format.
 const FORMAT: u32 = 1;
@@ -52,7 +52,7 @@ pub struct SessionArgs {
 }
 
 impl SessionArgs {
-    pub(super) fn is_given(&self) -> bool {
+    pub fn is_given(&self) -> bool {
         self.session.is_some()
     }
 }
@@ -74,7 +74,7 @@ struct SavedAnswer {
 
 /// Connects, runs a transaction (in a session, with `--session`), and prints the line that `report`
 /// derives from its result.
-pub(super) async fn run(
+pub async fn run(
     data: &DataArgs,
     session: &SessionArgs,
     what: &str,
@@ -131,7 +131,7 @@ pub(super) async fn run(
 
 /// As [`run`], but without `--session` it uses a session that ends with the command. So a lost
 /// answer or a failover does not leave the outcome unknown.
-pub(super) async fn run_once(
+pub async fn run_once(
     data: &DataArgs,
     session: &SessionArgs,
     what: &str,
@@ -330,7 +330,7 @@ pub struct CloseArgs {
 
 /// Closes the session, then removes the file. After a crash in between, closing again is not an
 /// error.
-pub(super) async fn close(args: SessionCommandArgs) -> Result<Exit, Failure> {
+pub async fn close(args: SessionCommandArgs) -> Result<Exit, Failure> {
     let SessionCommand::Close(CloseArgs {
         file: path,
         abandon,
