@@ -27,13 +27,15 @@ def brief(value: Json) -> str:
 
 
 def expand(value: Json, variables: dict[str, Json]) -> Json:
-    """Replaces variables, sized values and spans of filled keys."""
+    """Replaces variables, sized values, repeated items and spans of filled keys."""
     match value:
         case str() if value.startswith("$"):
             name, _, field = value[1:].partition(".")
             return variables[name][field] if field else variables[name]
         case {"$bytes": int(length)}:
             return "x" * length
+        case {"$repeat": int(count), "item": item}:
+            return [expand(item, {**variables, "n": number, "key": filled_key(number)}) for number in range(count)]
         case dict():
             return {name: expand(field, variables) for name, field in value.items()}
         case list():
@@ -94,6 +96,9 @@ def check(pattern: Json, found: Json, place: str = "reply") -> None:
             require(len(pattern) == len(found))
         case str(), {"key": key, "value": value}:
             require(pattern == f"{key}={value}")
+        case float(), int() if not isinstance(found, bool):
+            # JavaScript writes 2.0 as 2.
+            require(pattern == found)
         case _:
             # Python takes True and 1 as equal.
             require(type(pattern) is type(found) and pattern == found)

@@ -17,6 +17,7 @@ from .faults import Faults, Refusal, refusal
 from .patterns import Json
 
 DETAIL_KEY = "calamus-error-bin"
+LAYER_SERVICES = tuple(f"/calamus.v1.{name}/" for name in ("Indexes", "TextIndexes", "Counters", "TimeSeries"))
 Context: TypeAlias = grpc.aio.ServicerContext[bytes, bytes]
 
 
@@ -114,6 +115,8 @@ class Relay:
 
     async def _ask(self, call: Call, request: bytes) -> bytes:
         self._record(call, request)
+        if self._imitate_older and call.path.startswith(LAYER_SERVICES):
+            raise Refusal(grpc.StatusCode.UNIMPLEMENTED)
         if self._imitate_older and call.rpc == "Txn":
             request = with_unknown_layers(request)
 

@@ -21,7 +21,7 @@ class Scenario:
     via: Literal["relay", "replica", "leader"] = "relay"
     timeout_ms: int = DEFAULT_TIMEOUT_MS
     max_age_ms: int | None = None
-    # The nodes know neither snapshots nor extensions.
+    # The nodes know no snapshots, extensions or layers.
     older: bool = False
     # The relay accepts `Kv.TxnStream`.
     streams: bool = True

@@ -1,6 +1,7 @@
 """Plays one scenario against one client."""
 
 import asyncio
+import json
 import time
 import uuid
 from collections.abc import Awaitable, Callable
@@ -22,6 +23,10 @@ EXPECTATIONS = {"ok", "error", "attempt"}
 FIELDS = {
     *("call", "op", "tree", "key", "keys", "value", "amount", "name", "new_name", "ttl_ms", "leased"),
     *("prefix", "start", "end", "limit", "reverse", "ops", "when", "otherwise", "session"),
+    *("index", "fields", "unique", "skip_other_values", "upgrade_format", "language"),
+    *("equal", "lower", "upper", "keys_only", "page", "query", "offset"),
+    *("collection", "counter", "counters", "source"),
+    *("series", "matchers", "start_ms", "end_ms", "resolution", "samples_ms", "rollups_ms"),
 }
 RANGE_CALLS = {"scan", "count", "list_values", "watch", "delete_range"}
 # This is shorter than the life of a snapshot, so that only the client can have ended one.
@@ -139,7 +144,7 @@ class Player:
     async def do_kill_leader(self) -> None:
         await self._cluster.kill_leader()
 
-    async def do_fill(self, count: int, values_of: str = "") -> None:
+    async def do_fill(self, count: int, values_of: str = "", documents: bool = False) -> None:
         txn = kv.TxnRequest()
         for number in range(count):
             name = filled_key(number).encode()
@@ -147,8 +152,13 @@ class Player:
                 value = name.ljust(FILLED_MULTI_VALUE_BYTES)
                 txn.operations.add(add_value=kv.AddValue(tree=self._tree, key=values_of.encode(), value=value))
             else:
-                txn.operations.add(put=kv.Put(tree=self._tree, key=name, value=FILLED_VALUE.encode()))
+                text = json.dumps({"n": number}) if documents else FILLED_VALUE
+                txn.operations.add(put=kv.Put(tree=self._tree, key=name, value=text.encode()))
         await self._cluster.call("Kv/Txn", txn)
+
+    async def do_index(self, index: str, kind: str = "index", **definition: Json) -> None:
+        await self.do_call("other", call=f"{kind}_create", index=index, upgrade_format=True, **definition)
+        await self.do_call("other", call=f"{kind}_wait", index=index)
 
     async def do_end_session(self) -> None:
         sessions = [call["session"] for call in self._relay.sent if call.get("session")]
@@ -195,15 +205,17 @@ class Player:
 
 
 def to_call(fields: dict[str, Json], tree: str) -> dict[str, Json]:
-    """Wraps a lone operation in a `txn`, and adds the scenario's tree where one is needed."""
+    """Wraps a lone operation in a `txn`, and adds the scenario's tree or collection where one is needed."""
     check([], sorted(fields.keys() - FIELDS), "unknown fields")
     call = dict(fields)
     if "op" in call:
         of_txn = {name: call.pop(name) for name in {"session", "when"} & call.keys()}
         call = {"call": "txn", "ops": [call], **of_txn}
     for part in [call, *call.get("ops", []), *call.get("when", []), *call.get("otherwise", [])]:
-        if part.keys() & {"op", "key", "keys", "name"} or part.get("call") in RANGE_CALLS:
+        if part.keys() & {"op", "key", "keys", "name", "index"} or part.get("call") in RANGE_CALLS:
             part.setdefault("tree", tree)
+        if part.get("op", part.get("call", "")).startswith(("counter_", "series_")):
+            part.setdefault("collection", tree)
     return call
 
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::replies::{Error, Reply, change, entry, latin1, optional_entry};
 use crate::requests::Request;
-use crate::{closure, txn};
+use crate::{closure, layers, txn};
 
 /// What earlier calls have created.
 #[derive(Default)]
@@ -25,6 +25,9 @@ pub struct Driver {
 
 impl Driver {
     pub async fn call(&mut self, call: Request) -> Reply {
+        if let Some(reply) = layers::call(self.client.as_ref(), &call) {
+            return reply.await;
+        }
         Ok(match call.text("call") {
             "get" => optional_entry(self.tree(&call).get(call.key()).await?),
             "scan" => self.scan(&call).await?,
@@ -116,7 +119,7 @@ impl Driver {
         } else {
             self.client().txn(request).await?
         };
-        Ok(txn::reply(&done))
+        Ok(txn::reply(call, &done))
     }
 
     async fn scan(&self, call: &Request) -> Reply {

@@ -1,10 +1,12 @@
 //! The call `run`, whose closure continues the dialogue.
 
 use calamus_client::{Client, Lease, Transaction};
+use futures::FutureExt;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use crate::layers::{indexes, series};
 use crate::replies::{self, Error, Reply, entry, optional_entry};
 use crate::requests::{self, Request, from_latin1};
 
@@ -34,6 +36,18 @@ async fn attempt(txn: &Transaction, lease: Option<&Lease>) -> Reply {
                 write(txn, &call, lease);
                 Ok(Value::Null)
             }
+            "counter_add" => {
+                txn.add_to_counter(
+                    call.collection(),
+                    call.text("counter"),
+                    call.decimal("amount"),
+                );
+                Ok(Value::Null)
+            }
+            "series_append" => {
+                txn.append_samples(call.collection(), series::samples(&call));
+                Ok(Value::Null)
+            }
             _ => read(txn, &call).await,
         };
         replies::write(&reply);
@@ -55,6 +69,10 @@ async fn read(txn: &Transaction, call: &Request) -> Reply {
                 .map(|key| txn.get(tree, from_latin1(key)));
             let found = try_join_all(gets).await?;
             found.into_iter().map(optional_entry).collect()
+        }
+        "index_query" => {
+            let found = txn.query(tree, call.text("index"), indexes::query(call));
+            found.boxed().await?.into_iter().map(entry).collect()
         }
         "count" => txn.count(tree, call.range()).await?.into(),
         "scan" => {

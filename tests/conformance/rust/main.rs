@@ -2,6 +2,7 @@
 
 mod calls;
 mod closure;
+mod layers;
 mod replies;
 mod requests;
 mod txn;

@@ -34,6 +34,15 @@ impl Request {
         self.list(field).cloned().map(Request)
     }
 
+    pub fn optional_text(&self, field: &str) -> Option<&str> {
+        self.0[field].as_str()
+    }
+
+    /// A field of any shape. It is null if it is absent.
+    pub fn field(&self, field: &str) -> &Value {
+        &self.0[field]
+    }
+
     pub fn bytes(&self, field: &str) -> Vec<u8> {
         from_latin1(self.text(field))
     }
@@ -59,6 +68,10 @@ impl Request {
         self.text("tree")
     }
 
+    pub fn collection(&self) -> &str {
+        self.text("collection")
+    }
+
     pub fn key(&self) -> Vec<u8> {
         self.bytes("key")
     }
@@ -81,7 +94,7 @@ impl Request {
         (start, end).into()
     }
 
-    fn list(&self, field: &str) -> impl Iterator<Item = &Value> {
+    pub fn list(&self, field: &str) -> impl Iterator<Item = &Value> {
         self.0[field].as_array().into_iter().flatten()
     }
 }

@@ -3,6 +3,7 @@
 use calamus_client::{Committed, Compare, Guard, Lease, Lock, Op, OpResult, Txn};
 use serde_json::{Value, json};
 
+use crate::layers;
 use crate::replies::{latin1, optional_entry};
 use crate::requests::Request;
 
@@ -20,13 +21,18 @@ pub fn build(call: &Request, lease: Option<&Lease>, lock: Option<&Lock>) -> Txn 
     txn
 }
 
-pub fn reply(done: &Committed) -> Value {
+pub fn reply(call: &Request, done: &Committed) -> Value {
+    let ran = if done.guards_held { "ops" } else { "otherwise" };
+    let result_of = |(index, op)| match done.result(index) {
+        Some(plain) => Some(result(plain)),
+        None => layers::result(&op, done, index),
+    };
     let results = if done.results_dropped {
         Value::Null
     } else {
-        (0..)
-            .map_while(|index| done.result(index))
-            .map(result)
+        call.requests(ran)
+            .enumerate()
+            .map_while(result_of)
             .collect()
     };
     json!({ "guards_held": done.guards_held, "results": results })
@@ -75,7 +81,7 @@ fn operation(op: &Request, lease: Option<&Lease>) -> Op {
         "add_value" => Op::add_value(tree, op.key(), op.value()),
         "remove_value" => Op::remove_value(tree, op.key(), op.value()),
         "get_values" => Op::get_values(tree, op.key(), .., None, false),
-        other => panic!("the protocol has no operation `{other}`"),
+        _ => layers::operation(op),
     }
 }
 

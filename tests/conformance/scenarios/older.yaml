@@ -36,3 +36,13 @@
     - {op: add, key: a, amount: "1", ttl_ms: 60000, error: {kind: not_committed, reason: bad_operation}}
     - {call: lifetime, key: a, error: {kind: read, reason: bad_operation}}
     - {call: get, key: a, ok: null}
+
+- name: the calls of layers are refused at once
+  older: true
+  steps:
+    - {call: index_create, index: i, fields: [{path: n}], error: {kind: not_committed, reason: unimplemented}}
+    - {call: text_search, index: t, query: wren, error: {kind: read, reason: unimplemented}}
+    - {call: counter_add, counter: c, amount: "1", error: {kind: not_committed, reason: bad_operation}}
+    - {call: series_query, error: {kind: read, reason: unimplemented}}
+    - {do: sent, rpc: Create, count: 1}
+    - {do: sent, rpc: Query, count: 1}
