@@ -1,0 +1,178 @@
+//! Retention, and the sweep that carries it out.
+//!
+//! Data expires when the collection's [`Horizon`] passes it. From then on queries hide it, and
+//! appends leave out such times. A *sweep* later visits each series: it folds what is unfolded,
+//! adds the expired samples to the stored rollups of their hours, and removes what is empty.
+//!
+//! No sample may count twice in a rollup. A sweep uses the horizon of its beginning, and first folds
+//! all that was appended until then. Later appends have no earlier times, because the horizon never
+//! moves back over a sample, whatever the clock of a leader says.
+
+use calamus_proto::v1::{SeriesCollection, SeriesRetention, SetRetentionRequest};
+use calamus_replication::error::reason;
+use calamus_replication::layer::{LayerError, LayerTxn, State};
+use prost::Message;
+
+use super::step::Step;
+use crate::budget::cost;
+use crate::store::block::Block;
+use crate::store::collection::{Collection, Horizon, Sweep, Tree, wall_ms};
+use crate::store::summary::{self, Summary};
+use crate::store::{SeriesId, read_number, split_at_time, time_key, within};
+use crate::time::{self, ALL_TIMES, DAY_MS, HOUR_MS, MINUTE_MS, round_down};
+
+/// While samples arrive, sweeps are half of the retention apart, within these bounds.
+const MIN_SWEEP_INTERVAL_MS: u64 = MINUTE_MS as u64;
+const MAX_SWEEP_INTERVAL_MS: u64 = 2 * HOUR_MS as u64;
+/// One unit stores at most so many rollups. They fit any record.
+const UNIT_ROLLUPS: usize = 100;
+
+pub fn set(
+    txn: &mut LayerTxn<'_>,
+    request: &SetRetentionRequest,
+) -> Result<SeriesCollection, LayerError> {
+    let retention = request.retention.unwrap_or_default();
+    check(retention)?;
+    let mut collection = match Collection::find(txn.state(), &request.collection)? {
+        Some(collection) => {
+            txn.frees_space();
+            collection
+        }
+        None => Collection::create(txn)?,
+    };
+    let horizon = collection.horizon.samples_ms;
+    let has_expired_any = collection.oldest_ms.is_some_and(|oldest| oldest < horizon);
+    if !has_expired_any {
+        collection.horizon = Horizon::KEEPS_ALL;
+    }
+    collection.retention = retention;
+    collection.sweep = Some(new_sweep(&mut collection, wall_ms(txn)));
+    collection.save(txn, &request.collection)?;
+    collection.describe(txn.state(), &request.collection)
+}
+
+fn check(retention: SeriesRetention) -> Result<(), LayerError> {
+    if length(retention.rollups_ms) >= length(retention.samples_ms) {
+        return Ok(());
+    }
+    let text = "retention.rollups_ms: the rollups would expire before their samples; keep them at \
+                least as long, or give 0 to keep them for ever";
+    Err(LayerError::invalid(reason::BAD_DEFINITION, text))
+}
+
+/// A retention of 0 is the longest.
+fn length(retention_ms: u64) -> u64 {
+    if retention_ms == 0 {
+        u64::MAX
+    } else {
+        retention_ms
+    }
+}
+
+/// Moves the horizon. Neither a wrong clock nor a sample from the future can move it alone.
+pub fn advance(collection: &mut Collection, wall_ms: i64) {
+    let Some(newest) = collection.newest_ms else {
+        return;
+    };
+    let present = newest.min(wall_ms);
+    let back = |retention_ms| time::clamp(present.saturating_sub_unsigned(length(retention_ms)));
+    let samples_ms = back(collection.retention.samples_ms);
+    let rollups_ms = round_down(back(collection.retention.rollups_ms), DAY_MS);
+    let horizon = &mut collection.horizon;
+    horizon.samples_ms = horizon.samples_ms.max(samples_ms);
+    horizon.rollups_ms = horizon.rollups_ms.max(rollups_ms);
+}
+
+/// Whether the clock can expire more than the last sweep has, even without an append.
+pub fn ages_by_clock(collection: &Collection) -> bool {
+    collection.retention.samples_ms > 0 && collection.newest_ms > Some(collection.swept_ms)
+}
+
+pub fn begin_sweep_if_due(collection: &mut Collection, wall_ms: i64) {
+    let half = length(collection.retention.samples_ms) / 2;
+    let interval = half.clamp(MIN_SWEEP_INTERVAL_MS, MAX_SWEEP_INTERVAL_MS);
+    if collection.sweep.is_none() && wall_ms.abs_diff(collection.swept_ms) >= interval {
+        collection.sweep = Some(new_sweep(collection, wall_ms));
+    }
+}
+
+fn new_sweep(collection: &mut Collection, wall_ms: i64) -> Sweep {
+    advance(collection, wall_ms);
+    collection.swept_ms = wall_ms;
+    Sweep {
+        inbox_end: collection.inbox_end,
+        horizon: collection.horizon,
+        next_series: 0,
+    }
+}
+
+impl Step<'_, '_> {
+    /// Begins or continues a sweep.
+    pub fn sweep(&mut self) -> Result<(), LayerError> {
+        let mut sweep = match self.collection.sweep.take() {
+            Some(sweep) => sweep,
+            None => new_sweep(&mut self.collection, wall_ms(self.txn)),
+        };
+        while !self.is_over() {
+            let Some((series, labels)) = self.series_from(sweep.next_series)? else {
+                return Ok(());
+            };
+            if self.settle(series, sweep.inbox_end)? && self.expire(series, sweep.horizon)? {
+                self.remove_if_empty(series, &labels)?;
+                sweep.next_series = series + 1;
+            }
+        }
+        self.collection.sweep = Some(sweep);
+        Ok(())
+    }
+
+    /// The first series with this id or a higher one, and its stored labels.
+    fn series_from(&self, from: SeriesId) -> Result<Option<(SeriesId, Vec<u8>)>, LayerError> {
+        if let Some(mut cursor) = self.txn.cursor(&self.collection.tree(Tree::Labels))?
+            && cursor.seek(&from.to_be_bytes())?
+        {
+            return Ok(Some((read_number(cursor.key())?, cursor.value().to_vec()?)));
+        }
+        Ok(None)
+    }
+
+    /// Removes what has expired, oldest first. Returns `false` if the step is over first.
+    fn expire(&mut self, series: SeriesId, horizon: Horizon) -> Result<bool, LayerError> {
+        let expired = ALL_TIMES.start..horizon.samples_ms;
+        while let Some(block) = self.blocks(series).first_in(&expired)? {
+            self.roll_up(series, &block, horizon)?;
+            if self.is_over() {
+                return Ok(false);
+            }
+        }
+        self.delete_rollups(series, &(ALL_TIMES.start..horizon.rollups_ms))
+    }
+
+    /// Moves the oldest samples of a block into stored rollups, unless those have expired too.
+    fn roll_up(
+        &mut self,
+        series: SeriesId,
+        block: &Block,
+        horizon: Horizon,
+    ) -> Result<(), LayerError> {
+        if block.last < horizon.rollups_ms {
+            return self.replace_block(series, block, &[]);
+        }
+        let samples = self.decompress(block)?;
+        let expired = within(&samples, &(horizon.rollups_ms..horizon.samples_ms));
+        let mut hours =
+            summary::by_period(expired, HOUR_MS).filter(|(_, summary)| summary.count > 0);
+        let tree = self.collection.tree(Tree::Rollups);
+        for (hour, mut summary) in hours.by_ref().take(UNIT_ROLLUPS) {
+            let key = time_key(series, hour);
+            if let Some(stored) = self.txn.state().value(&tree, &key)? {
+                summary.add(Summary::read(&stored)?);
+            }
+            self.budget.spend(cost::WRITE);
+            self.txn.put(&tree, &key, &summary.encode_to_vec())?;
+        }
+        let done_until = hours.next().map_or(horizon.samples_ms, |(hour, _)| hour);
+        let (_, rest) = split_at_time(&samples, done_until);
+        self.replace_block(series, block, rest)
+    }
+}

@@ -1,0 +1,106 @@
+//! Decides which chores are due. Its timers begin again with each leader, which only delays the
+//! sweep of an idle collection.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use calamus_engine::ReadTxn;
+use calamus_replication::layer::LayerError;
+
+use super::{Task, retention, spread};
+use crate::store::collection::{Collection, DROPPED, entries};
+
+/// A collection without an append for so long is idle. Scrapes are usually 15 s apart.
+const IDLE: Duration = Duration::from_secs(20);
+/// A sweep that would rewrite many blocks for few samples waits so long after the previous one.
+const PAUSE: Duration = Duration::from_secs(15 * 60);
+const FEW_SERIES: u64 = 256;
+const MANY_SAMPLES_PER_SERIES: u64 = 16;
+/// Writers add a request each for every round of chores. To keep up, a round has more steps the
+/// further a collection is behind, up to this number.
+const MAX_ROUND_STEPS: u64 = 32;
+/// Sweeps are not urgent, so a round has few of their steps.
+const MAX_ROUND_SWEEPS: usize = 2;
+
+#[derive(Default)]
+pub struct Schedule {
+    /// By the id of the collection.
+    timers: BTreeMap<u64, Timer>,
+    round: usize,
+}
+
+impl Schedule {
+    pub fn due(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Task>, LayerError> {
+        let mut collections = Collection::all(state)?;
+        // The collections take turns at being first.
+        self.round = (self.round + 1) % collections.len().max(1);
+        collections.rotate_left(self.round);
+
+        let mut earlier_timers = std::mem::take(&mut self.timers);
+        let mut tasks = Vec::new();
+        let mut sweeps = Vec::new();
+        for (name, collection) in collections {
+            let steps = spread::steps_due(&collection).min(MAX_ROUND_STEPS - tasks.len() as u64);
+            tasks.extend((0..steps).map(|_| Task::Drain(name.clone())));
+
+            let mut timer = earlier_timers.remove(&collection.id).unwrap_or_default();
+            timer.observe(&collection, now);
+            if sweeps.len() < MAX_ROUND_SWEEPS && timer.is_sweep_due(state, &collection, now)? {
+                timer.note_sweep(&collection, now);
+                sweeps.push(Task::Sweep(name));
+            }
+            self.timers.insert(collection.id, timer);
+        }
+        tasks.append(&mut sweeps);
+        if entries(state, DROPPED)? > 0 {
+            tasks.push(Task::RemoveDropped(()));
+        }
+        Ok(tasks)
+    }
+}
+
+#[derive(Default)]
+struct Timer {
+    inbox_end: u64,
+    /// When this leader last saw an append, or began a sweep because there was none.
+    active_at: Duration,
+    paused_until: Duration,
+}
+
+impl Timer {
+    fn observe(&mut self, collection: &Collection, now: Duration) {
+        if self.inbox_end != collection.inbox_end {
+            self.inbox_end = collection.inbox_end;
+            self.active_at = now;
+        }
+    }
+
+    fn note_sweep(&mut self, collection: &Collection, now: Duration) {
+        let is_new = collection.sweep.is_none();
+        if is_new {
+            self.active_at = now;
+            self.paused_until = now + PAUSE;
+        }
+    }
+
+    fn is_sweep_due(
+        &self,
+        state: &ReadTxn,
+        collection: &Collection,
+        now: Duration,
+    ) -> Result<bool, LayerError> {
+        if collection.sweep.is_some() {
+            return Ok(true);
+        }
+        if now < self.active_at + IDLE {
+            return Ok(false);
+        }
+        let has_paused = now >= self.paused_until;
+        let unfolded = collection.unfolded_samples;
+        if unfolded == 0 {
+            return Ok(has_paused && retention::ages_by_clock(collection));
+        }
+        let series = collection.series_count(state)?;
+        Ok(has_paused || series <= FEW_SERIES || unfolded >= series * MANY_SAMPLES_PER_SERIES)
+    }
+}

@@ -1,0 +1,160 @@
+//! `calamus.v1.TimeSeries`. A collection is granted like a whole tree of the same name.
+
+use calamus_engine::ReadTxn;
+use calamus_host::access::Caller;
+use calamus_host::access::rights::{Action, Rights, quote};
+use calamus_host::service::layers::LayerCalls;
+use calamus_host::service::{Reply, reply, require, require_range};
+use calamus_proto::v1::time_series_server::TimeSeries;
+use calamus_proto::v1::{
+    AppendSamplesRequest, AppendSamplesResponse, DeleteSamplesRequest, DeleteSamplesResponse,
+    DropSeriesCollectionRequest, DropSeriesCollectionResponse, ListSeriesCollectionsRequest,
+    ListSeriesCollectionsResponse, QuerySeriesRequest, QuerySeriesResponse, SeenTxn,
+    SeriesCollection, SeriesSelection, SetRetentionRequest,
+};
+use calamus_replication::error::TxnError;
+use tonic::Request;
+
+use crate::layer::{self, SeriesLayer, Task};
+use crate::query;
+use crate::store::collection::Collection;
+
+pub struct SeriesService(pub LayerCalls);
+
+impl SeriesService {
+    /// Runs a request that writes `collection`. `what` names it in the audit log.
+    async fn change(
+        &self,
+        caller: &Caller,
+        what: &str,
+        collection: &str,
+        request: layer::Request,
+    ) -> Result<(layer::Response, SeenTxn), TxnError> {
+        let is_allowed = |rights: &Rights| rights.range(Action::Write, collection, None);
+        let line = || format!("{what} {}", quote(collection.as_bytes()));
+        self.0
+            .change::<SeriesLayer>(caller, &request, None, is_allowed, line)
+            .await
+    }
+}
+
+#[tonic::async_trait]
+impl TimeSeries for SeriesService {
+    async fn append(&self, request: Request<AppendSamplesRequest>) -> Reply<AppendSamplesResponse> {
+        let caller = Caller::of(&request);
+        let name = request.get_ref().collection.clone();
+        let append = layer::Request::append(request.into_inner());
+        let changed = self.change(&caller, "append_samples", &name, append).await;
+        reply(changed.map(|(done, txn)| {
+            let mut response = AppendSamplesResponse::default();
+            response.too_old = done.too_old;
+            response.txn = Some(txn);
+            response
+        }))
+    }
+
+    async fn query(&self, request: Request<QuerySeriesRequest>) -> Reply<QuerySeriesResponse> {
+        let name = collection_of(request.get_ref().selection.as_ref());
+        require_range(&request, &name, None)?;
+        let answer = |request: &QuerySeriesRequest, state: &ReadTxn, point| {
+            let mut response = query::page(state, request)?;
+            response.read_point = Some(point);
+            Ok(response)
+        };
+        let answered = self
+            .0
+            .query(request, |read| (read.consistency, read.at_least), answer);
+        reply(answered.await)
+    }
+
+    async fn delete(&self, request: Request<DeleteSamplesRequest>) -> Reply<DeleteSamplesResponse> {
+        let caller = Caller::of(&request);
+        let name = collection_of(request.get_ref().selection.as_ref());
+        let task = Task::Delete(request.into_inner());
+        let changed = self
+            .change(&caller, "delete_samples", &name, task.into())
+            .await;
+        reply(changed.map(|(done, txn)| {
+            let mut response = done.deleted.unwrap_or_default();
+            response.txn = Some(txn);
+            if !may_read(&caller, &name) {
+                response.deleted = 0;
+            }
+            response
+        }))
+    }
+
+    async fn set_retention(
+        &self,
+        request: Request<SetRetentionRequest>,
+    ) -> Reply<SeriesCollection> {
+        let caller = Caller::of(&request);
+        let name = request.get_ref().collection.clone();
+        let task = Task::SetRetention(request.into_inner());
+        let changed = self
+            .change(&caller, "set_retention", &name, task.into())
+            .await;
+        reply(changed.map(|(done, _)| {
+            let described = done.collection.unwrap_or_default();
+            if may_read(&caller, &name) {
+                return described;
+            }
+            let mut without_sizes = SeriesCollection::default();
+            without_sizes.name = described.name;
+            without_sizes.retention = described.retention;
+            without_sizes
+        }))
+    }
+
+    async fn drop_collection(
+        &self,
+        request: Request<DropSeriesCollectionRequest>,
+    ) -> Reply<DropSeriesCollectionResponse> {
+        let caller = Caller::of(&request);
+        let name = request.into_inner().collection;
+        let task = Task::Drop(name.clone());
+        let changed = self
+            .change(&caller, "drop_series", &name, task.into())
+            .await;
+        reply(changed.map(|(done, _)| {
+            let mut response = DropSeriesCollectionResponse::default();
+            response.dropped = done.dropped;
+            response
+        }))
+    }
+
+    async fn list_collections(
+        &self,
+        request: Request<ListSeriesCollectionsRequest>,
+    ) -> Reply<ListSeriesCollectionsResponse> {
+        require(&request, || |_: &Rights| Ok(()))?;
+        let caller = Caller::of(&request);
+        let answer = move |_: &ListSeriesCollectionsRequest, state: &ReadTxn, point| {
+            let mut response = ListSeriesCollectionsResponse::default();
+            for (name, collection) in Collection::all(state)? {
+                if may_read(&caller, &name) {
+                    response
+                        .collections
+                        .push(collection.describe(state, &name)?);
+                }
+            }
+            response.read_point = Some(point);
+            Ok(response)
+        };
+        let answered = self
+            .0
+            .query(request, |list| (list.consistency, list.at_least), answer);
+        reply(answered.await)
+    }
+}
+
+fn collection_of(selection: Option<&SeriesSelection>) -> String {
+    selection.map_or_else(String::new, |selection| selection.collection.clone())
+}
+
+fn may_read(caller: &Caller, collection: &str) -> bool {
+    let verdict = caller.with_user(|user| {
+        user.is_none_or(|(_, rights)| rights.range(Action::Read, collection, None).is_ok())
+    });
+    verdict.unwrap_or(false)
+}
