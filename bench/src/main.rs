@@ -8,6 +8,7 @@
 //! distance      a lone put on slow links and disks
 //! replicas      replicas and a planned switch, compared with PostgreSQL's cascading standbys
 //! transactions  transactions that retry, keys that expire, and the Python and Node clients
+//! layers        indexes, counters, time series and full text, each compared with a rival
 //! restart       node restart time
 //! engine        the embedded engine, compared with other engines
 //! readers       opening and dropping read transactions
@@ -41,6 +42,7 @@ mod engine;
 mod etcd;
 mod etcd_api;
 mod growth;
+mod layers;
 mod metrics;
 mod pacing;
 mod postgres;
@@ -86,6 +88,9 @@ enum Command {
     Replicas(replicas::ReplicasArgs),
     /// Measure transactions that retry, keys that expire, and the clients for Python and Node.
     Transactions(transactions::TransactionsArgs),
+    /// Compare indexes, counters, time series and full text with PostgreSQL, InfluxDB, Prometheus and
+    /// SQLite. Run bench/drivers/layers_data.py first.
+    Layers(layers::LayersArgs),
     /// Time a clean restart with 1 GiB of data, and a restart after kill -9 with 256 MiB of journal
     /// to replay.
     Restart(restart::RestartArgs),
@@ -165,6 +170,7 @@ fn main() -> anyhow::Result<()> {
         Command::Distance(args) => until_ended(distance::run(args)),
         Command::Replicas(args) => until_ended(replicas::run(args)),
         Command::Transactions(args) => until_ended(transactions::run(args)),
+        Command::Layers(args) => until_ended(layers::run(args)),
         Command::Restart(args) => until_ended(restart::run(args)),
         Command::Metrics(args) => until_ended(metrics::run(args)),
         Command::Dump(args) => until_ended(dump::run(args)),

@@ -22,6 +22,11 @@ pub struct Peak {
 impl Peak {
     /// Starts sampling the process `pid`.
     pub fn of(pid: u32) -> Result<Peak> {
+        Peak::every(SAMPLE_INTERVAL, pid)
+    }
+
+    /// As [`Peak::of`], with another time between two samples.
+    pub fn every(interval: Duration, pid: u32) -> Result<Peak> {
         let before = rss_anon(pid)?;
         let most = Arc::new(AtomicU64::new(before));
         let ended = Arc::new(AtomicBool::new(false));
@@ -32,7 +37,7 @@ impl Peak {
                 // The caller detects and reports a process exit.
                 let Ok(now) = rss_anon(pid) else { return };
                 noted.fetch_max(now, Ordering::Relaxed);
-                std::thread::sleep(SAMPLE_INTERVAL);
+                std::thread::sleep(interval);
             }
         });
         Ok(Peak {

@@ -10,6 +10,7 @@ use anyhow::{Context, Result};
 use calamus_callgrind::{CALLGRIND, sum_in_dump};
 use tokio::io::AsyncReadExt;
 
+use crate::calamus::{self, Calamus};
 use crate::process::{output, usage};
 
 pub const INSTRUCTIONS: &str = "instructions";
@@ -33,6 +34,16 @@ pub enum Method {
 }
 
 impl Method {
+    /// Starts three nodes under `dir` that run in this way.
+    pub async fn start_cluster(self, binary: &Path, dir: &Path) -> Result<Calamus> {
+        let mut plan = calamus::plan(&self.wrap(binary, dir, "node").await?, dir);
+        if self == Method::Callgrind {
+            // The nodes are much slower, so their heartbeats should be too.
+            plan.flags.push("--election-timeout-ms=5000".to_owned());
+        }
+        Calamus::form(plan).await
+    }
+
     /// Writes the script `dir/name`, which runs `program` in this way.
     pub async fn wrap(self, program: &Path, dir: &Path, name: &str) -> Result<PathBuf> {
         let script = dir.join(name);

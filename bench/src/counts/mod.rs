@@ -13,7 +13,7 @@
 //! ```
 
 mod client;
-mod meters;
+pub mod meters;
 // Declared for rustfmt. `meters` compiles it.
 #[cfg(false)]
 mod preload;
@@ -25,7 +25,7 @@ use anyhow::{Result, ensure};
 use serde_json::json;
 
 use crate::Common;
-use crate::calamus::{self, Calamus};
+use crate::calamus;
 use crate::report::{Mark, print_line, print_marks};
 use crate::workload::PUTS;
 pub use client::{ClientArgs, run_client};
@@ -82,12 +82,7 @@ pub async fn run(args: CountsArgs) -> Result<()> {
 async fn measure(method: Method, binary: &Path, common: &Common) -> Result<Counts> {
     let home = common.temp_dir()?;
     let dir = &home.path().canonicalize()?;
-    let mut plan = calamus::plan(&method.wrap(binary, dir, "node").await?, dir);
-    if method == Method::Callgrind {
-        // The nodes are much slower, so their heartbeats should be too.
-        plan.flags.push("--election-timeout-ms=5000".to_owned());
-    }
-    let calamus = Calamus::form(plan).await?;
+    let calamus = method.start_cluster(binary, dir).await?;
     calamus::fill(&calamus.client, &PUTS).await?;
     let program = method
         .wrap(&std::env::current_exe()?, dir, "client")

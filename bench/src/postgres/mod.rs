@@ -216,6 +216,14 @@ impl Postgres {
         self.backends[client].lock().await
     }
 
+    /// Runs SQL on the connection of each client.
+    pub async fn query_on_each(&self, sql: &str) -> Result<()> {
+        for backend in &self.backends {
+            backend.lock().await.query(sql).await?;
+        }
+        Ok(())
+    }
+
     /// Starts an asynchronous standby of `nodes[parent]`. Returns a connection to it, on which `get`
     /// is prepared.
     pub async fn add_standby(&mut self, parent: usize) -> Result<Backend> {

@@ -103,6 +103,23 @@ impl Backend {
         Ok(integers)
     }
 
+    /// As [`Backend::commit`], but shows the first `N` columns of each row to `visit`. A null is
+    /// empty. Panics if a row has fewer columns.
+    pub async fn for_each_row<const N: usize>(
+        &mut self,
+        mut visit: impl FnMut([&[u8]; N]),
+    ) -> Result<()> {
+        let split = |mut row: &[u8]| {
+            let _columns = row.get_u16();
+            visit(std::array::from_fn(|_| {
+                let length = usize::try_from(row.get_i32()).unwrap_or(0);
+                row.split_off(..length).expect("the row holds its columns")
+            }));
+        };
+        self.queue(b"S", &[]);
+        self.exchange_with(split).await.map(drop)
+    }
+
     fn queue(&mut self, kind: &[u8], parts: &[&[u8]]) {
         self.queued.put_slice(kind);
         self.queued
@@ -112,6 +129,10 @@ impl Backend {
 
     /// Sends the queue, and reads until the server is ready for more.
     async fn exchange(&mut self) -> Result<Option<usize>> {
+        self.exchange_with(|_| {}).await
+    }
+
+    async fn exchange_with(&mut self, mut on_row: impl FnMut(&[u8])) -> Result<Option<usize>> {
         self.socket.write_all(&self.queued).await?;
         self.queued.clear();
         let mut result = Ok(None);
@@ -121,6 +142,7 @@ impl Backend {
             self.socket.read_exact(&mut body).await?;
             match kind {
                 b'D' => {
+                    on_row(&body);
                     result = Ok(usize::try_from((&body[2..]).get_i32()).ok());
                     std::mem::swap(&mut self.last_row, &mut body);
                 }

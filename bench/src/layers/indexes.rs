@@ -1,0 +1,189 @@
+//! Puts of flights with indexes, and an online build. A put replaces a document, so it removes one
+//! entry from each index and adds another.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use calamus_client::{Index, IndexDefinition, IndexQuery};
+use calamus_harness::process::processor_time;
+
+use super::data::{FLIGHTS, Flight, Lines};
+use super::documents::{Documents, Store, start_postgres};
+use super::load::{Contender, ENDLESS, Load, WARM_UP, median_ratio};
+use super::options::{LayersArgs, Rival};
+use crate::calamus::Calamus;
+use crate::report::{Mark, median};
+
+const TREE: &str = "flights";
+const PUT_DOCUMENTS: u64 = 100_000;
+const BUILD_DOCUMENTS: u64 = 1_000_000;
+const BUILD_MARK_SECONDS: u64 = 30;
+const BUILD_LIMIT: Duration = Duration::from_secs(3600);
+
+/// The fields of a [`Flight`].
+pub const MAIN_INDEX: &[&str] = &["dest", "dep_delay"];
+const FURTHER_INDEXES: [&[&str]; 2] = [&["tailnum"], &["carrier", "flight"]];
+const POSTGRES_INDEX: &str =
+    "CREATE INDEX ON documents ((value->>'dest'), ((value->>'dep_delay')::int))";
+
+pub async fn puts(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
+    let flights = fill_flights(args, calamus, PUT_DOCUMENTS).await?;
+    let index = create_index(calamus, MAIN_INDEX).await?;
+    let plain = flights.on(Store::Calamus(calamus.client.clone(), "plain"));
+    plain.fill_all(args).await?;
+    let mut plain = Contender::new("calamus, no index", plain);
+    let mut rival = None;
+    if args.vs.contains(&Rival::Postgres) {
+        let postgres = start_postgres(args, dir, "jsonb", POSTGRES_INDEX).await?;
+        let table = flights.on(Store::Postgres(postgres));
+        table.fill_all(args).await?;
+        rival = Some(Contender::new("postgres", table));
+    }
+
+    let mut ours = Contender::new("calamus", flights);
+    for _ in 0..args.rounds {
+        ours.take_turn(args).await?;
+        plain.take_turn(args).await?;
+        if let Some(rival) = &mut rival {
+            rival.take_turn(args).await?;
+        }
+    }
+    let share = median_ratio(&ours.rates, &plain.rates);
+    println!("the index leaves {share:.2} of the rate");
+    verify(&index, ours.work.count).await?;
+    let Some(rival) = rival else {
+        return Ok(Vec::new());
+    };
+    rival.work.verify_count().await?;
+    let ratio = median_ratio(&ours.rates, &rival.rates);
+    Ok(vec![Mark::at_least("against PostgreSQL", ratio, 1.5)])
+}
+
+pub async fn follower(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Vec<Mark>> {
+    let flights = Arc::new(fill_flights(args, calamus, PUT_DOCUMENTS).await?);
+    let index = create_index(calamus, MAIN_INDEX).await?;
+    for fields in FURTHER_INDEXES {
+        create_index(calamus, fields).await?;
+    }
+    let pids = pids_from_leader(calamus).await?;
+    let mut load = Load::start(&flights, args.clients, ENDLESS);
+    load.rate_for(WARM_UP).await?;
+    let mut shares = Vec::new();
+    for _ in 0..args.rounds {
+        let before: Vec<_> = pids.iter().map(|&pid| processor_time(pid)).collect();
+        let rate = load.rate_for(args.round_length()).await?;
+        let puts = rate * args.round_length().as_secs_f64();
+        let mut micros = Vec::new();
+        for (&pid, before) in pids.iter().zip(before) {
+            let used = processor_time(pid)? - before?;
+            micros.push(used.as_micros() as f64 / puts);
+        }
+        let leader = micros[0];
+        let follower = micros[1].max(micros[2]);
+        println!(
+            "{rate:>8.0} puts a second; each takes the leader {leader:.1} µs, \
+             and the busier follower {follower:.1} µs"
+        );
+        shares.push(follower / leader);
+    }
+    load.stop().await?;
+    verify(&index, flights.count).await?;
+    Ok(vec![Mark::at_most(
+        "share of the leader's time",
+        median(shares),
+        0.5,
+    )])
+}
+
+pub async fn build(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Vec<Mark>> {
+    let flights = Arc::new(fill_flights(args, calamus, BUILD_DOCUMENTS).await?);
+    let mut writers = Load::start(&flights, args.clients, ENDLESS);
+    writers.rate_for(WARM_UP).await?;
+    let before = writers.rate_for(args.round_length()).await?;
+    println!("{before:>8.0} puts a second before the build");
+
+    let began = Instant::now();
+    let during = writers
+        .rate_during(create_index(calamus, MAIN_INDEX))
+        .await?;
+    let seconds = began.elapsed().as_secs_f64();
+    println!("{during:>8.0} during its {seconds:.1} s");
+    let after = writers.rate_for(args.round_length()).await?;
+    println!("{after:>8.0} after it");
+    writers.stop().await?;
+
+    verify(&index_on(calamus, MAIN_INDEX), flights.count).await?;
+    Ok(vec![
+        Mark::at_most("seconds", seconds, args.scaled(BUILD_MARK_SECONDS) as f64),
+        Mark::at_least("share of the writers' rate", during / before, 0.5),
+    ])
+}
+
+/// Stores `count` flights, times the scale.
+pub async fn fill_flights(args: &LayersArgs, calamus: &Calamus, count: u64) -> Result<Documents> {
+    let flights = Documents {
+        store: Store::Calamus(calamus.client.clone(), TREE),
+        lines: Lines::read(args, FLIGHTS)?,
+        count: args.scaled(count),
+    };
+    let began = Instant::now();
+    flights.fill_all(args).await?;
+    println!(
+        "stored {} flights in {:.1?}",
+        flights.count,
+        began.elapsed()
+    );
+    Ok(flights)
+}
+
+fn index_on(calamus: &Calamus, fields: &[&str]) -> Index {
+    calamus.client.tree(TREE).index(fields.join("_"))
+}
+
+/// Creates an index on the tree of flights, and waits until it is ready.
+pub async fn create_index(calamus: &Calamus, fields: &[&str]) -> Result<Index> {
+    let mut definition = IndexDefinition::new();
+    for &field in fields {
+        definition = definition.field(field);
+    }
+    let index = index_on(calamus, fields);
+    index.create_with_upgrade(definition).await?;
+    index.wait_until_ready(BUILD_LIMIT).await?;
+    Ok(index)
+}
+
+/// The ids of the nodes' processes. The leader comes first.
+pub async fn pids_from_leader(calamus: &Calamus) -> Result<Vec<u32>> {
+    let leader = calamus.leader().await?.name;
+    let mut nodes = calamus.cluster.members();
+    nodes.sort_by_key(|node| node.name() != leader);
+    nodes.iter().map(|node| Ok(node.running()?.id())).collect()
+}
+
+/// The main index must return each document once, in the order of its present fields.
+async fn verify(index: &Index, documents: u64) -> Result<()> {
+    let mut found = 0;
+    let mut previous = None;
+    let mut next_query = Some(IndexQuery::new());
+    while let Some(query) = next_query {
+        let page = index.query_page(query).await?;
+        for entry in page.entries {
+            let flight: Flight = serde_json::from_slice(&entry.value)?;
+            let place = Some((flight, entry.key));
+            ensure!(
+                previous < place,
+                "the index has {place:?} after {previous:?}"
+            );
+            previous = place;
+            found += 1;
+        }
+        next_query = page.next_page.map(|next| IndexQuery::new().page(next));
+    }
+    ensure!(
+        found == documents,
+        "the index has {found} documents, not {documents}"
+    );
+    Ok(())
+}

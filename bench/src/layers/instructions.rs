@@ -1,0 +1,166 @@
+//! Counts the instructions for a put on a tree without an index, with the meters of `counts`. Each
+//! variant gets a new cluster and the same puts.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use bytes::Bytes;
+use calamus_client::{Client, Txn};
+use calamus_harness::LIMIT;
+use futures::future::try_join_all;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::indexes::{MAIN_INDEX, create_index, pids_from_leader};
+use super::load::{Load, Work};
+use super::options::LayersArgs;
+use crate::calamus::{self, Calamus, TREE};
+use crate::counts::meters::{Meter, Method};
+use crate::report::Mark;
+use crate::workload::{PUTS, Workload, key, values};
+
+const KEYS: u64 = 5000;
+/// "As before" allows for this many percent more.
+const TOLERANCE_PERCENT: f64 = 1.0;
+
+struct Shape {
+    name: &'static str,
+    clients: u16,
+    transactions: u64,
+    puts_each: u64,
+}
+
+/// The first is the most exact, because its batches do not depend on timing and its heartbeats are
+/// shared by many puts. It is also the warm-up.
+const SHAPES: [Shape; 3] = [
+    Shape {
+        name: "100 puts a transaction",
+        clients: 1,
+        transactions: 100,
+        puts_each: 100,
+    },
+    Shape {
+        name: "lone put",
+        clients: 1,
+        transactions: 500,
+        puts_each: 1,
+    },
+    Shape {
+        name: "put, 256 by stream",
+        clients: 256,
+        transactions: 10_000,
+        puts_each: 1,
+    },
+];
+
+#[derive(Clone, Copy, PartialEq)]
+enum Variant {
+    Before,
+    NoIndex,
+    IndexElsewhere,
+}
+
+impl Variant {
+    fn name(self) -> &'static str {
+        match self {
+            Variant::Before => "before",
+            Variant::NoIndex => "no index",
+            Variant::IndexElsewhere => "index elsewhere",
+        }
+    }
+}
+
+pub async fn run(args: &LayersArgs, binary: &Path) -> Result<Vec<Mark>> {
+    let mut before = Vec::new();
+    if let Some(earlier) = &args.before {
+        before = count(args, &calamus::binary(Some(earlier))?, Variant::Before).await?;
+    }
+    let mut marks = Vec::new();
+    for variant in [Variant::NoIndex, Variant::IndexElsewhere] {
+        let now = count(args, binary, variant).await?;
+        for ((shape, now), before) in SHAPES.iter().zip(now).zip(&before) {
+            let what = format!("{}, {}, % more on the leader", variant.name(), shape.name);
+            let percent = (now / before - 1.0) * 100.0;
+            marks.push(Mark::at_most(what, percent, TOLERANCE_PERCENT));
+        }
+    }
+    Ok(marks)
+}
+
+/// Returns the leader's instructions for one put of each shape.
+async fn count(args: &LayersArgs, binary: &Path, variant: Variant) -> Result<Vec<f64>> {
+    let home = args.common.temp_dir()?;
+    let dir = &home.path().canonicalize()?;
+    let calamus = Method::Callgrind.start_cluster(binary, dir).await?;
+    let workload = Workload {
+        keys: args.scaled(KEYS),
+        ..PUTS
+    };
+    calamus::fill(&calamus.client, &workload).await?;
+    if variant == Variant::IndexElsewhere {
+        create_index(&calamus, MAIN_INDEX).await?;
+    }
+    send(args, &calamus, &SHAPES[0], 0).await?;
+
+    let term = calamus.leader().await?.term;
+    let pids = pids_from_leader(&calamus).await?;
+    let mut counts = Vec::new();
+    for (nth, shape) in (1..).zip(&SHAPES) {
+        let starts = pids.iter().map(|&pid| Meter::start(Method::Callgrind, pid));
+        let meters = try_join_all(starts).await?;
+        let puts = send(args, &calamus, shape, nth).await?;
+        let stops = meters.into_iter().map(|meter| meter.stop(dir, nth));
+        let totals = try_join_all(stops).await?.concat();
+        let [leader, one, other] = [0, 1, 2].map(|node| totals[node].1 as f64 / puts as f64);
+        println!(
+            "{:<16} {:<23} leader {leader:>7.0}, follower {:>7.0}",
+            variant.name(),
+            shape.name,
+            one.midpoint(other),
+        );
+        counts.push(leader);
+    }
+    let is_undisturbed = calamus.leader().await?.term == term;
+    ensure!(
+        is_undisturbed,
+        "an election disturbed the count; run it again"
+    );
+    Ok(counts)
+}
+
+/// Returns the number of puts.
+async fn send(args: &LayersArgs, calamus: &Calamus, shape: &Shape, seed: u8) -> Result<u64> {
+    let puts = Arc::new(Puts {
+        client: calamus.client.clone(),
+        values: values(PUTS.value_bytes),
+        keys: args.scaled(KEYS),
+        puts_each: shape.puts_each,
+    });
+    let first = u64::from(seed) << 32;
+    let numbers = first..first + args.scaled(shape.transactions);
+    let transactions = Load::start(&puts, shape.clients, numbers).join().await?;
+    Ok(transactions * shape.puts_each)
+}
+
+struct Puts {
+    client: Client,
+    values: Arc<Vec<Bytes>>,
+    keys: u64,
+    puts_each: u64,
+}
+
+impl Work for Puts {
+    async fn call(&self, _: usize, number: u64) -> Result<()> {
+        let mut rng = SmallRng::seed_from_u64(number);
+        let prefix = PUTS.prefix();
+        let mut txn = Txn::new().deadline(LIMIT);
+        for _ in 0..self.puts_each {
+            let key = key(&prefix, rng.random_range(0..self.keys));
+            let value = &self.values[rng.random_range(0..self.values.len())];
+            txn = txn.put(TREE, key, value.clone());
+        }
+        self.client.txn(txn).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,113 @@
+//! Writes dictionary entries under a text index. Each round adds the next part of them, and lasts
+//! until the system has also done the work that it defers.
+
+use std::path::Path;
+use std::time::Instant;
+
+use anyhow::{Context, Result};
+use calamus_client::{Client, TextDefinition, TextIndexInfo};
+use calamus_harness::{LIMIT, Wait};
+
+use super::data::{Lines, TEXTS};
+use super::documents::{Documents, Store, start_postgres};
+use super::load::median_ratio;
+use super::options::{LayersArgs, Rival};
+use super::search;
+use crate::calamus::Calamus;
+use crate::report::{Mark, mib};
+
+const TREE: &str = "texts";
+const INDEX: &str = "words";
+const POSTGRES_INDEX: &str =
+    "CREATE INDEX words ON documents USING gin (to_tsvector('english', value))";
+
+pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
+    let lines = Lines::read(args, TEXTS)?;
+    let texts = Documents {
+        store: Store::Calamus(calamus.client.clone(), TREE),
+        count: args.scaled(lines.count()),
+        lines,
+    };
+    let tree = calamus.client.tree(TREE);
+    let index = tree.text_index(INDEX);
+    let definition = TextDefinition::new().language("english");
+    index.create_with_upgrade(definition).await?;
+    index.wait_until_ready(LIMIT).await?;
+
+    let mut marks = Vec::from_iter(index_in_turns(args, &texts, dir).await?);
+    let bytes = describe(&calamus.client).await?.status.bytes;
+    println!(
+        "calamus  has an index of {:.1} MiB for {} texts",
+        mib(bytes),
+        texts.count
+    );
+    let local = tree.local(None).text_index(INDEX);
+    marks.extend(search::run(args, &texts, [index, local], dir).await?);
+    Ok(marks)
+}
+
+async fn index_in_turns(args: &LayersArgs, texts: &Documents, dir: &Path) -> Result<Option<Mark>> {
+    let mut rival = None;
+    if args.vs.contains(&Rival::Postgres) {
+        let postgres = start_postgres(args, dir, "text", POSTGRES_INDEX).await?;
+        rival = Some(texts.on(Store::Postgres(postgres)));
+    }
+    let mut ours = Vec::new();
+    let mut theirs = Vec::new();
+    for round in 0..args.rounds {
+        ours.push(add_part("calamus", args, texts, round).await?);
+        if let Some(rival) = &rival {
+            theirs.push(add_part("postgres", args, rival, round).await?);
+        }
+    }
+    texts.verify_count().await?;
+    let Some(rival) = rival else {
+        return Ok(None);
+    };
+    rival.verify_count().await?;
+    let ratio = median_ratio(&ours, &theirs);
+    Ok(Some(Mark::at_least(
+        "indexing against PostgreSQL's GIN",
+        ratio,
+        1.0,
+    )))
+}
+
+/// Returns the texts a second.
+async fn add_part(system: &str, args: &LayersArgs, texts: &Documents, round: u64) -> Result<f64> {
+    let [first, end] = [round, round + 1].map(|nth| texts.count * nth / args.rounds);
+    let began = Instant::now();
+    texts.fill(args, first..end).await?;
+    let written = began.elapsed();
+    finish_deferred_work(&texts.store).await?;
+    let finished = began.elapsed();
+    let rate = (end - first) as f64 / finished.as_secs_f64();
+    println!(
+        "{system:<8} {rate:>7.0} texts a second: searchable after {written:.2?}, \
+         in the postings after {finished:.2?}"
+    );
+    Ok(rate)
+}
+
+async fn finish_deferred_work(store: &Store) -> Result<()> {
+    match store {
+        Store::Calamus(client, _) => {
+            let wait = Wait::until("all texts are folded");
+            while describe(client).await?.unfolded > 0 {
+                wait.pause().await?;
+            }
+        }
+        Store::Postgres(postgres) => {
+            let mut backend = postgres.backend(0).await;
+            backend
+                .query("SELECT gin_clean_pending_list('words')")
+                .await?;
+        }
+    }
+    Ok(())
+}
+
+async fn describe(client: &Client) -> Result<TextIndexInfo> {
+    let mut indexes = client.list_text_indexes().await?;
+    indexes.pop().context("the text index is missing")
+}
