@@ -84,7 +84,7 @@ impl Model {
         let document = json!({"title": title, "body": body, "other": "the"});
         let value = document.to_string() + &" ".repeat(padding_bytes);
         if expires {
-            return Op::put_expiring("t", format!("{key:03}"), value, Duration::from_secs(3600));
+            return Op::put_expiring("t", format!("{key:03}"), value, Duration::from_secs(60));
         }
         Op::put("t", format!("{key:03}"), value)
     }
@@ -210,7 +210,8 @@ impl Model {
         let scores: BTreeMap<_, _> = keys(found).into_iter().zip(scores).collect();
         assert!(scores.keys().eq(expected.keys()), "{ours}");
         self.matches += scores.len();
-        if self.has_arrays || depth > MAX_SCORED {
+        // In nested queries, FTS5 may also score the phrases of an alternative that does not match.
+        if self.has_arrays || depth > 1 {
             return;
         }
         for (key, score) in scores {
@@ -232,8 +233,10 @@ impl Model {
     }
 
     fn expire(&mut self) {
-        self.leader.settle(7200);
-        self.leader.settle(1);
+        // Lifetimes count at most half a second between two chores.
+        for _ in 0..150 {
+            self.leader.settle(1);
+        }
         self.sqlite
             .execute_batch("DELETE FROM t WHERE expires")
             .unwrap();
@@ -256,7 +259,6 @@ impl Model {
         }
     }
 }
-const MAX_SCORED: u32 = 2;
 
 fn agrees_with_fts5(has_arrays: bool) {
     let sqlite = Connection::open_in_memory().unwrap();
