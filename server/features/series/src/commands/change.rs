@@ -1,0 +1,82 @@
+//! `calamus series add` and `delete`.
+
+use calamus_client::{FailureKind, Selection, Series};
+use calamus_commands::data::DataArgs;
+use calamus_host::failure::{Exit, Failure};
+use calamus_host::feature::Outcome;
+use clap::Args;
+use serde_json::json;
+
+use super::selector::{self, Labels};
+use super::{SpanArgs, counted, report, time, value};
+
+#[derive(Args)]
+pub struct AddArgs {
+    /// The collection. It is created if it is missing.
+    collection: String,
+    /// The series, such as 'temp{city="Oslo"}'.
+    #[arg(value_parser = selector::parse_labels)]
+    series: Labels,
+    /// A number, NaN, Inf or -Inf.
+    #[arg(value_parser = value::parse, allow_hyphen_values = true)]
+    value: f64,
+    /// The time of the sample, such as '2024-01-31 18:00' (UTC) or now-2h.
+    #[arg(long, default_value = "now", value_parser = time::parse_argument)]
+    #[arg(value_name = "TIME", allow_hyphen_values = true)]
+    at: i64,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+#[derive(Args)]
+pub struct DeleteArgs {
+    /// The collection.
+    collection: String,
+    /// The series, such as 'temp{city="Oslo"}', or '{}' for all.
+    #[arg(value_parser = selector::parse)]
+    selector: Selection,
+    #[command(flatten)]
+    span: SpanArgs,
+    #[command(flatten)]
+    data: DataArgs,
+}
+
+pub async fn add(args: AddArgs) -> Outcome {
+    let collection = args.data.connect().await?.series(&args.collection);
+    let series = Series::new(args.series).sample(args.at, args.value);
+    let appended = collection.append([series]).await;
+    let appended = appended.map_err(|error| args.data.txn_failed("series add", &error))?;
+    let time = time::format(args.at);
+    if appended.too_old > 0 {
+        let why = format!("{time} is older than the collection's retention");
+        args.data
+            .tell(&json!({ "outcome": "not_committed", "error": "too_old", "message": why }));
+        let next = "check --at, or see `calamus series retention`";
+        return Err(Failure::new("the sample was not added", why, next).with_exit(Exit::No));
+    }
+    let document = json!({ "outcome": "committed", "time_ms": args.at });
+    report(&args.data, &document, &format!("added at {time}"))
+}
+
+pub async fn delete(args: DeleteArgs) -> Outcome {
+    let selection = args.span.narrow(args.selector)?;
+    let collection = args.data.connect().await?.series(&args.collection);
+    let error = match collection.delete(selection).await {
+        Ok(deleted) => {
+            let document = json!({ "outcome": "committed", "deleted": deleted });
+            let text = format!("deleted {}", counted(deleted, "sample"));
+            return report(&args.data, &document, &text);
+        }
+        Err(error) => error,
+    };
+    // A wrong request is refused at its first part. Any other error may come between two parts.
+    let failure = error.failure();
+    if failure.kind() == FailureKind::InvalidRequest {
+        return Err(args.data.txn_failed("series delete", &error));
+    }
+    args.data.tell(
+        &json!({ "outcome": "unknown", "error": failure.reason, "message": failure.message }),
+    );
+    let what = "series delete: a part of the samples may be deleted";
+    Err(Failure::new(what, failure, "run it again").with_exit(Exit::Unknown))
+}
