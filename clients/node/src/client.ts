@@ -10,6 +10,15 @@ import { Watch, type WatchOptions } from "./api/watch.js";
 import { type TxnOptions, txn } from "./api/writes.js";
 import { Cluster } from "./discovery/cluster.js";
 import { Tries } from "./discovery/tries.js";
+import { LayerCalls } from "./layers/calls.js";
+import { Counters, listCounterCollections } from "./layers/counters.js";
+import { Index, type IndexInfo, listIndexes } from "./layers/indexes.js";
+import {
+  listSeriesCollections,
+  SeriesCollection,
+  type SeriesCollectionInfo,
+} from "./layers/series.js";
+import { listTextIndexes, TextIndex, type TextIndexInfo } from "./layers/text.js";
 import { type Bytes, treeName } from "./model/bytes.js";
 import { ConnectError, Failure, ignore, OutcomeUnknownError, ReadError } from "./model/errors.js";
 import { type AddOptions, type Operation, op, type PutOptions } from "./model/op.js";
@@ -37,11 +46,13 @@ import { parseEndpoints } from "./transport/channel.js";
 export class Client implements AsyncDisposable {
   readonly #cluster: Cluster;
   readonly #runner: Runner;
+  readonly #layers: LayerCalls;
   readonly #maxAgeMs?: number;
 
   private constructor(cluster: Cluster, maxAgeMs?: number) {
     this.#cluster = cluster;
     this.#runner = new Runner(cluster);
+    this.#layers = new LayerCalls(cluster, this.#runner, maxAgeMs);
     this.#maxAgeMs = maxAgeMs;
   }
 
@@ -171,6 +182,46 @@ export class Client implements AsyncDisposable {
     options: ListValuesOptions = {},
   ): AsyncGenerator<KeyValues, void> {
     return reads.listValues(this.#cluster, tree, keys, this.#withMaxAge(options));
+  }
+
+  /** Returns a handle to a secondary index of a tree. It makes no call. */
+  index(tree: string, name: string): Index {
+    return new Index(this.#layers, tree, name);
+  }
+
+  /** Lists the secondary indexes of a tree, or of all trees that this user may read. */
+  listIndexes(tree = "", options: ReadOptions = {}): Promise<IndexInfo[]> {
+    return listIndexes(this.#layers, tree, options);
+  }
+
+  /** Returns a handle to a text index of a tree. It makes no call. */
+  textIndex(tree: string, name: string): TextIndex {
+    return new TextIndex(this.#layers, tree, name);
+  }
+
+  /** Lists the text indexes of a tree, or of all trees that this user may read. */
+  listTextIndexes(tree = "", options: ReadOptions = {}): Promise<TextIndexInfo[]> {
+    return listTextIndexes(this.#layers, tree, options);
+  }
+
+  /** Returns a handle to a collection of counters. It makes no call. */
+  counters(collection: string): Counters {
+    return new Counters(this.#layers, collection);
+  }
+
+  /** Lists the names of the collections of counters. */
+  listCounterCollections(options: ReadOptions = {}): Promise<string[]> {
+    return listCounterCollections(this.#layers, options);
+  }
+
+  /** Returns a handle to a collection of time series. It makes no call. */
+  series(collection: string): SeriesCollection {
+    return new SeriesCollection(this.#layers, collection);
+  }
+
+  /** Lists the collections of time series that this user may read. */
+  listSeriesCollections(options: ReadOptions = {}): Promise<SeriesCollectionInfo[]> {
+    return listSeriesCollections(this.#layers, options);
   }
 
   /** Watches a range, or all trees if `tree` is empty. It includes each commit after it returns. */

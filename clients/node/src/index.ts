@@ -8,6 +8,7 @@
  * - `discovery` finds the leader, signs in, and retries.
  * - `api` has reads, writes, sessions, watches, leases and locks.
  * - `run` has the transactions that retry.
+ * - `layers` has secondary indexes, text indexes, counters and time series.
  */
 
 export type { Election, Leader, Leadership } from "./api/election.js";
@@ -19,6 +20,17 @@ export type { Pending, Session, SessionOptions } from "./api/session.js";
 export type { Watch, WatchedTxn, WatchOptions } from "./api/watch.js";
 export type { TxnOptions } from "./api/writes.js";
 export { Client } from "./client.js";
+export type { CreateIndexOptions, IndexStatus } from "./layers/build.js";
+export type { Counter, CounterCell, Counters, ListCountersOptions } from "./layers/counters.js";
+export type { Index, IndexDefinition, IndexField, IndexInfo } from "./layers/indexes.js";
+export type { LabelCondition, Selection, SeriesQuery } from "./layers/selection.js";
+export type {
+  Retention,
+  SeriesCollection,
+  SeriesCollectionInfo,
+  SeriesPage,
+} from "./layers/series.js";
+export type { TextDefinition, TextIndex, TextIndexInfo } from "./layers/text.js";
 export { type Bytes, decodeInt, encodeInt } from "./model/bytes.js";
 export type { Bounds, Change } from "./model/change.js";
 export {
@@ -38,7 +50,17 @@ export {
   type PutOptions,
 } from "./model/op.js";
 export type { CallOptions, Certificates, ClientOptions } from "./model/options.js";
+export type { Paged } from "./model/paged.js";
 export { formatPosition, type Position, parsePosition } from "./model/position.js";
+export type {
+  IndexPage,
+  IndexQuery,
+  IndexValue,
+  SearchOptions,
+  TextMatch,
+  TextMatches,
+} from "./model/queries.js";
 export type { KeyRange } from "./model/range.js";
 export type { Committed, Entry, KeyValues, Lifetime, OpResult, ReadInfo } from "./model/results.js";
+export type { Appended, Labels, Rollup, Sample, Series, SeriesSamples } from "./model/samples.js";
 export type { Transaction } from "./run/transaction.js";

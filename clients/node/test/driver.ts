@@ -3,9 +3,16 @@
 import { createInterface } from "node:readline";
 import * as calamus from "calamus-client";
 import {
+  type Calls,
+  LAYER_OPERATIONS,
+  layerCalls,
+  layerCallsInRun,
+  type LayerMessage as Message,
+  showLayerResult,
+} from "./driver-layers.js";
+import {
   bytes,
   guardOf,
-  type Message,
   needed,
   operationOf,
   putOptions,
@@ -28,8 +35,6 @@ interface Held {
   txn?: calamus.Transaction;
 }
 
-type Calls = Record<string, (message: Message) => unknown>;
-
 const lines = createInterface({ input: process.stdin })[Symbol.asyncIterator]();
 let held: Held = {};
 let lastError: unknown;
@@ -38,8 +43,11 @@ const db = () => needed(held.client);
 const txn = () => needed(held.txn);
 const election = (m: Message) => db().election(m.tree, bytes(m.name));
 const getInRun = async (tree: string, key: string) => showEntry(await txn().get(tree, bytes(key)));
+const operation = (m: Message) => LAYER_OPERATIONS[m.op]?.(m) ?? operationOf(m, held.lease);
+const show = (result: calamus.OpResult) => showLayerResult(result) ?? showResult(result);
 
 const CALLS: Calls = {
+  ...layerCalls(db),
   async connect(m) {
     const readFrom = m.max_age_ms === undefined ? "leader" : "endpoints";
     const options = { timeoutMs: m.timeout_ms, maxAgeMs: m.max_age_ms, readFrom } as const;
@@ -62,12 +70,12 @@ const CALLS: Calls = {
     return lifetime.kind === "remaining" ? lifetime.remainingMs : lifetime.kind;
   },
   async txn(m) {
-    const operations = m.ops.map((each) => operationOf(each, held.lease));
-    const otherwise = m.otherwise?.map((each) => operationOf(each, held.lease));
+    const operations = m.ops.map(operation);
+    const otherwise = m.otherwise?.map(operation);
     const when = m.when?.map((each) => guardOf(each, held.lock));
     const sender = m.session ? needed(held.session) : db();
     const done = await sender.txn(operations, { when, otherwise });
-    const results = done.resultsDropped ? null : done.results.map(showResult);
+    const results = done.resultsDropped ? null : done.results.map(show);
     return { guards_held: done.guardsHeld, results };
   },
   async session_open(m) {
@@ -120,6 +128,7 @@ const CALLS: Calls = {
 };
 
 const CALLS_IN_RUN: Calls = {
+  ...layerCallsInRun(txn),
   get: (m) => getInRun(m.tree, m.key),
   get_int: async (m) => `${await txn().getInt(m.tree, bytes(m.key))}`,
   get_many: (m) => Promise.all(m.keys.map((key) => getInRun(m.tree, key))),

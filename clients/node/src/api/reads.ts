@@ -5,7 +5,7 @@ import type { Cluster } from "../discovery/cluster.js";
 import { type Attempt, Tries } from "../discovery/tries.js";
 import { type Bytes, keyIn, toWhole, treeName } from "../model/bytes.js";
 import { Failure, ReadError } from "../model/errors.js";
-import { extension } from "../model/op.js";
+import { extension } from "../model/extension.js";
 import type { CallOptions } from "../model/options.js";
 import type { Position } from "../model/position.js";
 import { type KeyRange, toRange } from "../model/range.js";

@@ -226,7 +226,7 @@ export class Pending {
     if (!(answer instanceof Failure)) {
       // If this copy changed nothing, another could still find other data and change it.
       const earlier = answer.txnId === 0n && mayHaveOtherCopy ? await resolve() : undefined;
-      return earlier ?? accept(this.#cluster, answer);
+      return earlier ?? accept(this.#cluster, this.request, answer);
     }
 
     const gaveUp = answer.retryable || answer.unknown || !answer.sent;
@@ -250,7 +250,7 @@ export class Pending {
     const request = { transaction: this.#tag() };
     try {
       const { committed } = await tries.run((attempt) => attempt.call(rpc.resolve, request));
-      return committed && accept(this.#cluster, committed);
+      return committed && accept(this.#cluster, this.request, committed);
     } catch (caught) {
       throw unknownOutcome(Failure.from(caught));
     }

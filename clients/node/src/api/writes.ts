@@ -3,6 +3,7 @@
 import type { Cluster } from "../discovery/cluster.js";
 import { type Attempt, Tries } from "../discovery/tries.js";
 import { Failure, NotCommittedError, OutcomeUnknownError } from "../model/errors.js";
+import { TAG, tagOf } from "../model/extension.js";
 import type { Guard } from "../model/guard.js";
 import type { Operation } from "../model/op.js";
 import type { CallOptions } from "../model/options.js";
@@ -43,7 +44,10 @@ export function onlyReads({ operations, otherwise }: pb.TxnRequest): boolean {
   return operations.every(isRead) && otherwise.every(isRead);
 }
 
-function isRead({ kind }: Operation): boolean {
+function isRead(operation: Operation): boolean {
+  const tag = tagOf(operation);
+  if (tag === TAG.queryIndex || tag === TAG.searchText) return true;
+  const { kind } = operation;
   return kind?.$case === "get" || kind?.$case === "scan" || kind?.$case === "getValues";
 }
 
@@ -59,9 +63,13 @@ export async function sendTxn(attempt: Attempt, request: pb.TxnRequest): Promise
 }
 
 /** Converts a response, and makes later reads include its transaction. */
-export function accept(cluster: Cluster, response: pb.TxnResponse): Committed {
-  if (response.txnId > cluster.ownTxnId) cluster.ownTxnId = response.txnId;
-  return toCommitted(response);
+export function accept(
+  cluster: Cluster,
+  request: pb.TxnRequest,
+  response: pb.TxnResponse,
+): Committed {
+  cluster.noteTxn(response);
+  return toCommitted(request, response);
 }
 
 export async function txn(
@@ -75,7 +83,7 @@ export async function txn(
   const tries = new Tries(cluster, kind, cluster.limit(options));
   try {
     const response = await tries.run((attempt) => sendTxn(attempt, request));
-    const committed = accept(cluster, response);
+    const committed = accept(cluster, request, response);
     if (writes && tries.unknown && !committed.guardsHeld) {
       const message = "the guards failed, perhaps because an earlier attempt committed";
       throw new Failure("guards_after_unknown", message);
@@ -90,12 +98,22 @@ export async function txn(
 }
 
 /** Makes a call that is safe to repeat after an unknown outcome. */
-export async function repeatable<T>(
+export function repeatable<T>(
   cluster: Cluster,
   options: CallOptions,
   send: (attempt: Attempt) => Promise<T>,
 ): Promise<T> {
-  const tries = new Tries(cluster, "repeatable", cluster.limit(options));
+  return changing(cluster, "repeatable", options, send);
+}
+
+/** Makes a call that changes something. Throws `NotCommittedError` or `OutcomeUnknownError`. */
+export async function changing<T>(
+  cluster: Cluster,
+  kind: "repeatable" | "once",
+  options: CallOptions,
+  send: (attempt: Attempt) => Promise<T>,
+): Promise<T> {
+  const tries = new Tries(cluster, kind, cluster.limit(options));
   try {
     return await tries.run(send);
   } catch (caught) {

@@ -23,6 +23,11 @@ export class Cluster {
     this.timeoutMs = options.timeoutMs ?? DEFAULT_TIMEOUT_MS;
   }
 
+  /** Makes later reads with a maximum age include this transaction. */
+  noteTxn(txn: { txnId: bigint } | undefined): void {
+    if (txn && txn.txnId > this.ownTxnId) this.ownTxnId = txn.txnId;
+  }
+
   /** The limit of a call that begins now. */
   limit({ timeoutMs = this.timeoutMs, signal }: CallOptions = {}): Limit {
     return { end: now() + toWhole("timeoutMs", timeoutMs), signal };

@@ -14,9 +14,41 @@ export function toBytes(bytes: Bytes): Buffer {
   throw new TypeError(`a key or value has the type ${typeof bytes}; pass a string or a Uint8Array`);
 }
 
+export function toText(what: string, text: unknown): string {
+  if (typeof text === "string") return text;
+  throw new TypeError(`${what} has the type ${typeof text}; pass a string`);
+}
+
 export function treeName(name: string): string {
-  if (typeof name === "string") return name;
-  throw new TypeError(`a tree's name has the type ${typeof name}; pass a string`);
+  return toText("a tree's name", name);
+}
+
+export function collectionName(name: string): string {
+  return toText("a collection's name", name);
+}
+
+/** The fields by which a message names a counter. */
+export function counterIn(collection: string, name: string): { collection: string; name: string } {
+  return { collection: collectionName(collection), name: toText("a counter's name", name) };
+}
+
+/** As `Object.entries`, which would take a `Map` or a number for an empty object. */
+export function entriesOf<T>(what: string, object: Readonly<Record<string, T>>): [string, T][] {
+  checkObject(what, object);
+  return Object.entries(object);
+}
+
+/** Refuses a misspelt field, which would otherwise select or allow more than the caller meant. */
+export function checkFields(what: string, object: object, allowed: readonly string[]): void {
+  checkObject(what, object);
+  const unknown = Object.keys(object).find((field) => !allowed.includes(field));
+  if (unknown === undefined) return;
+  throw new TypeError(`${what} has the unknown field "${unknown}"; use ${allowed.join(", ")}`);
+}
+
+function checkObject(what: string, object: object): void {
+  const type = Object.prototype.toString.call(object);
+  if (type !== "[object Object]") throw new TypeError(`${what} is ${type}; pass a plain object`);
 }
 
 /** The fields by which a message names a key. */
@@ -40,6 +72,10 @@ export function toWhole(name: string, value: number): number {
     throw new RangeError(`${name} is ${value}; pass a number that is not negative`);
   }
   return Math.min(Math.ceil(value), Number.MAX_SAFE_INTEGER);
+}
+
+export function toUint32(name: string, value: number): number {
+  return Math.min(toWhole(name, value), 2 ** 32 - 1);
 }
 
 export function toTtl(ttlMs: number): bigint {

@@ -1,6 +1,20 @@
-import * as pb from "../proto.js";
-import { type Bytes, keyIn, toBytes, toInt64, toTtl, toWhole, treeName } from "./bytes.js";
+import type * as pb from "../proto.js";
+import {
+  type Bytes,
+  collectionName,
+  counterIn,
+  keyIn,
+  toBytes,
+  toInt64,
+  toTtl,
+  toWhole,
+  treeName,
+} from "./bytes.js";
+import { extension } from "./extension.js";
+import { PAGE_ITEMS } from "./paged.js";
+import { type IndexQuery, type SearchOptions, toIndexQuery, toTextQuery } from "./queries.js";
 import { type KeyRange, rangeToDelete, toRange } from "./range.js";
+import { type SeriesSamples, toSeriesMessage } from "./samples.js";
 
 /** A step of a transaction. Build it with `op`. */
 export type Operation = pb.Operation;
@@ -24,15 +38,6 @@ export interface PageOptions {
   limit?: number;
   /** Starts at the end of the range. */
   reverse?: boolean;
-}
-
-/** The most items that a node returns for one operation or one read of a snapshot. */
-export const PAGE_ITEMS = 1000;
-
-/** Wraps an operation in such a way that an older node refuses it. */
-export function extension(kind: pb.Extension["kind"]): Operation {
-  const request = Buffer.from(pb.Extension.encode({ kind }).finish());
-  return { kind: { $case: "layer", value: { layer: "calamus.v1", request } } };
 }
 
 function page(range: KeyRange, { limit = PAGE_ITEMS, reverse = false }: PageOptions) {
@@ -130,5 +135,35 @@ export const op = {
   getValues(tree: string, key: Bytes, values: KeyRange = {}, options: PageOptions = {}): Operation {
     const value = { ...keyIn(tree, key), ...page(values, options) };
     return { kind: { $case: "getValues", value } };
+  },
+
+  /** Reads one page of a secondary index, as the operations before it have left it. */
+  queryIndex(tree: string, index: string, query: IndexQuery = {}): Operation {
+    return extension({ $case: "queryIndex", value: toIndexQuery(tree, index, query) });
+  },
+
+  /** Searches a text index, as the operations before it have left it. */
+  searchText(tree: string, index: string, query: string, options: SearchOptions = {}): Operation {
+    return extension({ $case: "searchText", value: toTextQuery(tree, index, query, options) });
+  },
+
+  /** Adds to a counter. The result has its new value. */
+  addToCounter(collection: string, name: string, amount: bigint | number): Operation {
+    const value = { ...counterIn(collection, name), amount: toInt64(amount) };
+    return extension({ $case: "addToCounter", value });
+  },
+
+  /** Sets a counter to 0. The result has its value before. */
+  resetCounter(collection: string, name: string): Operation {
+    return extension({ $case: "resetCounter", value: counterIn(collection, name) });
+  },
+
+  /** Appends up to 100,000 samples to up to 10,000 series. */
+  appendSamples(collection: string, series: Iterable<SeriesSamples>): Operation {
+    const value = {
+      collection: collectionName(collection),
+      series: [...series].map(toSeriesMessage),
+    };
+    return extension({ $case: "appendSamples", value });
   },
 };

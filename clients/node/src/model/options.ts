@@ -26,7 +26,7 @@ export interface ClientOptions {
   password?: string;
   /** Where reads go first: the leader (default), each member in turn, or the given addresses. */
   readFrom?: "leader" | "spread" | "endpoints";
-  /** The default `maxAgeMs` of gets, scans, counts and lists. */
+  /** The default `maxAgeMs` of gets, scans, counts, lists and queries. */
   maxAgeMs?: number;
   /** With `false`, concurrent calls share no stream: for a proxy that buffers requests. */
   streams?: boolean;

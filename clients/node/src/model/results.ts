@@ -1,9 +1,12 @@
 /** What reads and transactions return. */
 
-import type * as pb from "../proto.js";
+import * as pb from "../proto.js";
 import { decodeInt, INTEGER_BYTES } from "./bytes.js";
 import { type CalamusError, Failure } from "./errors.js";
+import { TAG, tagOf } from "./extension.js";
 import type { Position } from "./position.js";
+import { type IndexPage, type TextMatches, toIndexPage, toTextMatches } from "./queries.js";
+import type { Appended } from "./samples.js";
 
 export interface Entry {
   readonly key: Buffer;
@@ -45,6 +48,10 @@ export type OpResult =
   | { kind: "tree"; changed: boolean }
   | { kind: "valuesChanged"; count: number }
   | ({ kind: "getValues"; more: boolean } & KeyValues)
+  | ({ kind: "queryIndex" } & IndexPage)
+  | ({ kind: "searchText" } & TextMatches)
+  | { kind: "counter"; value: bigint }
+  | ({ kind: "appendSamples" } & Appended)
   | { kind: "layer"; response: Buffer }
   | { kind: "unknown" };
 
@@ -60,13 +67,15 @@ export interface Committed {
   readonly resultsDropped: boolean;
 }
 
-export function toCommitted(response: pb.TxnResponse): Committed {
+export function toCommitted(request: pb.TxnRequest, response: pb.TxnResponse): Committed {
   const { guardsHeld, txnId, timeline, resultsDropped } = response;
   const position = txnId ? { txnId, timeline, databaseId: "" } : undefined;
-  return { guardsHeld, position, results: response.results.map(toResult), resultsDropped };
+  const operations = guardsHeld ? request.operations : request.otherwise;
+  const results = response.results.map((result, at) => toResult(result, operations[at]));
+  return { guardsHeld, position, results, resultsDropped };
 }
 
-function toResult({ kind }: pb.OperationResult): OpResult {
+function toResult({ kind }: pb.OperationResult, operation?: pb.Operation): OpResult {
   switch (kind?.$case) {
     case "put":
     case "delete":
@@ -89,9 +98,29 @@ function toResult({ kind }: pb.OperationResult): OpResult {
       if (!kind.value.found) return { kind: "unknown" };
       return { kind: "getValues", ...toKeyValues(kind.value.found), more: kind.value.more };
     case "layer":
-      return { kind: "layer", ...kind.value };
+      return toLayerResult(kind.value.response, operation);
     default:
       return { kind: "unknown" };
+  }
+}
+
+/** Only the operation tells which message its result is. */
+function toLayerResult(response: Buffer, operation?: pb.Operation): OpResult {
+  switch (tagOf(operation)) {
+    case TAG.queryIndex:
+      return { kind: "queryIndex", ...toIndexPage(pb.IndexPage.decode(response)) };
+    case TAG.searchText:
+      return { kind: "searchText", ...toTextMatches(pb.TextMatches.decode(response)) };
+    case TAG.addToCounter:
+    case TAG.resetCounter:
+      return { kind: "counter", value: BigInt(pb.Counter.decode(response).value) };
+    case TAG.appendSamples:
+      return {
+        kind: "appendSamples",
+        tooOld: Number(pb.AppendSamplesResponse.decode(response).tooOld),
+      };
+    default:
+      return { kind: "layer", response };
   }
 }
 

@@ -33,6 +33,10 @@ export class Overlay {
     private readonly cleared: pb.Range[] = [],
   ) {}
 
+  get isEmpty(): boolean {
+    return this.keys.size === 0 && this.cleared.length === 0;
+  }
+
   get(key: Buffer): Own {
     const written = this.keys.get(idOf(key));
     if (written) return written;

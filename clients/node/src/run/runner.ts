@@ -10,9 +10,11 @@ import {
   ignore,
   NotCommittedError,
 } from "../model/errors.js";
-import { extension, type Operation } from "../model/op.js";
+import { extension } from "../model/extension.js";
+import type { Operation } from "../model/op.js";
 import type { CallOptions } from "../model/options.js";
-import { now, sleep, within } from "../model/time.js";
+import type { Committed } from "../model/results.js";
+import { type Limit, leftMs, now, sleep, within } from "../model/time.js";
 import { Snapshot } from "./snapshot.js";
 import { Transaction } from "./transaction.js";
 
@@ -47,6 +49,17 @@ export class Runner {
     }
   }
 
+  /** Runs operations exactly once, in the shared session. */
+  async commitOnce(operations: Operation[], options: CallOptions): Promise<Committed> {
+    const { end, signal } = this.cluster.limit(options);
+    for (;;) {
+      const result = await this.#commit(operations, signal, end);
+      if (!(result instanceof Again)) return result;
+      // The session had expired. The next attempt opens another.
+      if (now() >= end) throw result.error;
+    }
+  }
+
   async close(): Promise<void> {
     const session = this.#session;
     this.#session = undefined;
@@ -71,17 +84,23 @@ export class Runner {
     if (writes.length === 0) return value;
 
     const checks = snapshot.checks.map((check) => extension({ $case: "unchanged", value: check }));
-    const again = await this.#commit([...checks, ...writes], signal);
-    return again ?? value;
+    const result = await this.#commit([...checks, ...writes], signal);
+    return result instanceof Again ? result : value;
   }
 
-  async #commit(operations: Operation[], signal?: AbortSignal): Promise<Again | undefined> {
-    const session = await this.#currentSession(signal);
-    const pending = await session.begin(operations, { signal });
+  /** Without an `end`, each step has the client's timeout. */
+  async #commit(
+    operations: Operation[],
+    signal?: AbortSignal,
+    end?: number,
+  ): Promise<Committed | Again> {
+    const rest = () => ({ signal, timeoutMs: end === undefined ? undefined : leftMs(end) });
+    const session = await this.#currentSession({ end: end ?? Infinity, signal });
+    const pending = await session.begin(operations, rest());
     try {
-      await pending.run({ signal });
+      const committed = await pending.run(rest());
       this.#usedAt = now();
-      return undefined;
+      return committed;
     } catch (error) {
       if (error instanceof NotCommittedError && error.reason === "conflict")
         return new Again(error);
@@ -96,13 +115,13 @@ export class Runner {
     }
   }
 
-  async #currentSession(signal?: AbortSignal): Promise<Session> {
+  async #currentSession(limit: Limit): Promise<Session> {
     if (this.#session && now() < this.#usedAt + SESSION_IDLE_MS) return this.#session;
     this.#opening ??= this.#replaceSession().finally(() => {
       this.#opening = undefined;
     });
     try {
-      return await within(this.#opening, { end: Infinity, signal });
+      return await within(this.#opening, limit);
     } catch (caught) {
       throw Failure.from(caught).to(NotCommittedError);
     }

@@ -1,16 +1,18 @@
 import { type Bytes, keyIn, toBytes, toInt64, toWhole, treeName } from "../model/bytes.js";
-import { ignore, NotCommittedError } from "../model/errors.js";
+import { Failure, ignore, NotCommittedError } from "../model/errors.js";
+import { extension } from "../model/extension.js";
 import {
   type AddOptions,
-  extension,
   type Operation,
   op,
-  PAGE_ITEMS,
   type PageOptions,
   type PutOptions,
 } from "../model/op.js";
+import { PAGE_ITEMS } from "../model/paged.js";
+import { documentsOf, type IndexQuery, toIndexPage, toIndexQuery } from "../model/queries.js";
 import { type KeyRange, rangeToDelete, toRange } from "../model/range.js";
 import { type Entry, integerOf } from "../model/results.js";
+import type { SeriesSamples } from "../model/samples.js";
 import type * as pb from "../proto.js";
 import { entryOf, Overlay, type Row } from "./overlay.js";
 import type { Snapshot } from "./snapshot.js";
@@ -51,6 +53,14 @@ export class Transaction {
     return handled(this.#count(tree, range));
   }
 
+  /**
+   * As `Index.query`. A document that enters, leaves or changes the answer conflicts. An index cannot
+   * show own writes, so after a write to the same tree it fails with `query_after_write`.
+   */
+  query(tree: string, index: string, query: IndexQuery = {}): Promise<Entry[]> {
+    return handled(this.#query(tree, index, query));
+  }
+
   /** Writes a value at the commit. */
   put(tree: string, key: Bytes, value: Bytes, options: PutOptions = {}): void {
     const overlay = this.#overlay(tree);
@@ -77,6 +87,18 @@ export class Transaction {
     const value = { tree, range: rangeToDelete(range) };
     this.#overlay(tree).clear(value.range);
     this.#writes.push(extension({ $case: "discardRange", value }));
+  }
+
+  /** Adds to a counter at the commit. That conflicts with nothing. */
+  addToCounter(collection: string, name: string, amount: bigint | number): void {
+    this.#snapshot.checkOpen();
+    this.#writes.push(op.addToCounter(collection, name, amount));
+  }
+
+  /** Appends samples at the commit. That conflicts with nothing. */
+  appendSamples(collection: string, series: Iterable<SeriesSamples>): void {
+    this.#snapshot.checkOpen();
+    this.#writes.push(op.appendSamples(collection, series));
   }
 
   #overlay(tree: string): Overlay {
@@ -110,6 +132,20 @@ export class Transaction {
     let count = 0;
     for await (const rows of this.#pages(tree, range, { keysOnly: true })) count += rows.length;
     return count;
+  }
+
+  async #query(tree: string, index: string, query: IndexQuery): Promise<Entry[]> {
+    if (!this.#overlay(tree).isEmpty) {
+      const message = `the index "${index}" cannot show this transaction's writes to "${tree}"`;
+      const advice = "query before the first write to that tree";
+      throw new Failure("query_after_write", message).to(NotCommittedError, advice);
+    }
+    const documents = documentsOf(query, async (part) => {
+      const keys = { $case: "query", value: toIndexQuery(tree, index, part) } as const;
+      const request = { tree, keys, limit: 0, reverse: false, keysOnly: false };
+      return toIndexPage(await this.#snapshot.read(request));
+    });
+    return documents.toArray();
   }
 
   async *#pages(
