@@ -1,0 +1,210 @@
+"""One Prometheus writes through a killed leader, and others with empty storage read. All calls use TLS and rights.
+
+The writer fills two collections: one through a follower by HTTP/2, and one through the leader by HTTP/1.1.
+"""
+
+import itertools
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+from rig import fetch, free_address, wait_for
+
+NODES = ["n1", "n2", "n3"]
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CALAMUS_")}
+EXPRESSIONS = [
+    "blinking",
+    "odd",
+    "rate(ticks_total[2s])",
+    'sum by (city) (temp{city=~"Troms.|Os"})',
+    'temp{city!~"T.*",room=""}',
+    'max_over_time(temp{city!="Oslo"}[3s] offset 1s)',
+    'count by (job) ({__name__=~".+"})',
+]
+
+
+class Exporter(BaseHTTPRequestHandler):
+    """Has special values, and a series that comes and goes, so that Prometheus writes stale markers."""
+
+    ticks = itertools.count()
+
+    def do_GET(self) -> None:
+        tick = next(self.ticks)
+        lines = [f"ticks_total {tick}", f'temp{{city="Oslo"}} {tick / 7}', f'temp{{city="Tromsø"}} {1 - tick / 3}']
+        lines.append(f"odd {['NaN', '+Inf', '-Inf', '5e-324'][tick % 4]}")
+        if tick % 6 < 3:
+            lines.append(f"blinking {tick}")
+        self.send_response(200)
+        self.send_header("Content-Type", "text/plain; version=0.0.4")
+        self.end_headers()
+        self.wfile.write("".join(f"{line}\n" for line in lines).encode())
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+
+class Trial:
+    def __init__(self, binary: str, home: Path, stack: ExitStack) -> None:
+        self.binary = binary
+        self.home = home
+        self.stack = stack
+        self.addresses = {name: free_address() for name in NODES}
+        self.nodes: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self, name: str, *command: str) -> "subprocess.Popen[bytes]":
+        """Starts a process, which ends with the trial."""
+        log = self.stack.enter_context((self.home / f"{name}.log").open("a"))
+        process = subprocess.Popen(command, cwd=self.home, env=ENVIRONMENT, stdout=log, stderr=log)
+        self.stack.enter_context(process)
+        self.stack.callback(process.kill)
+        return process
+
+    def calamus(self, line: str, check: bool = True) -> bytes:
+        command = [self.binary, *line.split()]
+        return subprocess.run(command, cwd=self.home, env=ENVIRONMENT, stdout=subprocess.PIPE, check=check).stdout
+
+    def as_admin(self, line: str, check: bool = True) -> bytes:
+        return self.calamus(f"{line} --certs certs/admin --endpoints {','.join(self.addresses.values())}", check)
+
+    def statuses(self) -> list[dict[str, Any]]:
+        return list(json.loads(self.as_admin("cluster status --json", check=False))["nodes"])
+
+    def start_node(self, name: str, flags: str = "") -> None:
+        address = self.addresses[name]
+        line = f"serve --dir {name} --name {name} --listen {address} --certs certs/{name} --reserve-mib 8 {flags}"
+        self.nodes[name] = self.start(name, self.binary, *line.split())
+        wait_for(f"{name} starts", lambda: fetch(f"http://{address}/readyz").read())
+
+    def start_cluster(self) -> None:
+        hosts = " ".join(f"--node {name}=127.0.0.1" for name in NODES)
+        self.calamus(f"pki init certs {hosts} --user admin --user write --user read")
+        self.start_node("n1", "--bootstrap")
+        for name in NODES[1:]:
+            self.start_node(name, f"--join {self.addresses['n1']}")
+        wait_for("all nodes vote", lambda: len(self.having("follower")) == 2)
+        self.as_admin("auth enable")
+        for right in ["write", "read"]:
+            self.as_admin(f"role grant {right} --{right} --tree-prefix through-")
+            self.as_admin(f"user add {right} --role {right}")
+
+    def having(self, role: str) -> list[str]:
+        return [node["name"] for node in self.statuses() if node.get("role") == role]
+
+    def remote(self, call: str, node: str, collection: str) -> dict[str, Any]:
+        user = f"certs/{call}"
+        return {
+            "url": f"https://{self.addresses[node]}/prometheus/{collection}/{call}",
+            "tls_config": {"ca_file": f"{user}/ca.crt", "cert_file": f"{user}/tls.crt", "key_file": f"{user}/tls.key"},
+            "enable_http2": collection == "through-follower",
+        }
+
+    def start_prometheus(self, name: str, address: str, config: dict[str, Any]) -> "subprocess.Popen[bytes]":
+        (self.home / f"{name}.yml").write_text(json.dumps(config))
+        flags = [f"--config.file={name}.yml", f"--storage.tsdb.path={name}", f"--web.listen-address={address}"]
+        process = self.start(name, "prometheus", *flags)
+        wait_for(f"{name} starts", lambda: fetch(f"http://{address}/-/ready").read())
+        return process
+
+    def start_writer(self, address: str, routes: dict[str, str]) -> "subprocess.Popen[bytes]":
+        exporter = self.stack.enter_context(HTTPServer(("127.0.0.1", 0), Exporter))
+        threading.Thread(target=exporter.serve_forever).start()
+        self.stack.callback(exporter.shutdown)
+        jobs = [("exporter", f"127.0.0.1:{exporter.server_port}", "250ms"), ("itself", address, "2s")]
+        # One shard sends all samples in the order in which Prometheus has stored them.
+        queue = {"batch_send_deadline": "200ms", "max_backoff": "500ms", "max_shards": 1}
+        options = {"queue_config": queue, "metadata_config": {"send_interval": "2s"}}
+        config = {
+            "scrape_configs": [
+                {"job_name": job, "scrape_interval": interval, "static_configs": [{"targets": [target]}]}
+                for job, target, interval in jobs
+            ],
+            "remote_write": [self.remote("write", node, name) | options for name, node in routes.items()],
+        }
+        return self.start_prometheus("writer", address, config)
+
+    def start_reader(self, node: str, collection: str) -> str:
+        address = free_address()
+        remote = self.remote("read", node, collection) | {"read_recent": True}
+        self.start_prometheus(collection, address, {"remote_read": [remote]})
+        return address
+
+    def have_equal_states(self) -> bool:
+        digests = [node.get("digest") for node in self.statuses()]
+        return bool(digests[0]) and digests == [digests[0]] * len(NODES)
+
+
+def ask(prometheus: str, call: str, **parameters: str | float) -> list[dict[str, Any]]:
+    with fetch(f"http://{prometheus}/api/v1/{call}?{urlencode(parameters)}") as answer:
+        result = json.load(answer)["data"]["result"]
+    return sorted(result, key=lambda series: sorted(series["metric"].items()))
+
+
+def wait_for_samples(reader: str, after: float) -> None:
+    """Waits until the reader sees a later scrape of both jobs."""
+    wait_for("samples arrive", lambda: len(ask(reader, "query", query=f"timestamp(up) > {after}")) == 2)
+
+
+def compare(writer: str, reader: str, start: float, end: float) -> None:
+    for expression in EXPRESSIONS:
+        expected = ask(writer, "query_range", query=expression, start=start, end=end, step=0.1)
+        found = ask(reader, "query_range", query=expression, start=start, end=end, step=0.1)
+        assert expected and found == expected, f"{expression}:\n{found}\ninstead of\n{expected}"
+    everything = '{__name__=~".+"}[1h]'
+    expected = ask(writer, "query", query=everything, time=end)
+    assert ask(reader, "query", query=everything, time=end) == expected, "the raw samples differ"
+    samples = sum(len(series["values"]) for series in expected)
+    print(f"{len(EXPRESSIONS)} expressions agree, and so do {samples} samples of {len(expected)} series")
+
+
+def run(trial: Trial) -> None:
+    trial.start_cluster()
+    leader = trial.having("leader")[0]
+    follower, other = (name for name in NODES if name != leader)
+    routes = {"through-follower": follower, "through-leader": leader}
+    writer = free_address()
+    writing = trial.start_writer(writer, routes)
+    readers = [trial.start_reader(other, collection) for collection in routes]
+    start = time.time()
+    for reader in readers:
+        wait_for_samples(reader, start)
+
+    if trial.having("leader") != [leader]:
+        trial.as_admin(f"cluster transfer {leader}")
+    trial.nodes[leader].kill()
+    trial.nodes[leader].wait()
+    wait_for_samples(readers[0], time.time() + 2)
+    trial.start_node(leader)
+    end = time.time() + 1
+    for reader in readers:
+        wait_for_samples(reader, end)
+        compare(writer, reader, start, end)
+    assert ask(writer, "query", query="prometheus_remote_storage_samples_retried_total > 0"), "nothing was repeated"
+    dropped = ask(writer, "query", query='{__name__=~"prometheus_remote_storage_.*_failed_total"} > 0')
+    assert not dropped, dropped
+
+    writing.kill()
+    wait_for("all nodes have the same digest", trial.have_equal_states)
+    print("all nodes have the same digest")
+
+
+def main() -> None:
+    with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
+        try:
+            run(Trial(sys.argv[1], Path(home), stack))
+        except Exception:
+            for log in sorted(Path(home).glob("*.log")):
+                print(f"--- {log.name}", *log.read_text().splitlines()[-10:], sep="\n", file=sys.stderr)
+            raise
+
+
+if __name__ == "__main__":
+    main()
