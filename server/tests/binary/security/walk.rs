@@ -150,6 +150,26 @@ fn request(path: &str, sessions: [u64; 2], leases: [u64; 2], peer: &NodeStatus) 
             read.keys = Some(v1::snapshot_request::Keys::Key(key));
             read.encode_to_vec()
         }
+        // Field 1 of these requests is the collection, or a message that begins with it and a name.
+        "Counters/List" | "Counters/Merge" | "Counters/Drop" => tree.encode_to_vec(),
+        "Counters/Add" | "Counters/Reset" | "Counters/Get" => {
+            let mut get = v1::GetCounterRequest::default();
+            let counter = get.counter.insert(v1::CounterName::default());
+            counter.collection = tree;
+            counter.name = "k".to_owned();
+            get.encode_to_vec()
+        }
+        "TimeSeries/Query" | "TimeSeries/Delete" => {
+            let mut delete = v1::DeleteSamplesRequest::default();
+            delete.selection.insert(Default::default()).collection = tree;
+            delete.encode_to_vec()
+        }
+        call if call.starts_with("TimeSeries/") && !call.ends_with("/ListCollections") => {
+            tree.encode_to_vec()
+        }
+        // Field 1 of these is the tree, or a message that begins with it.
+        "TextIndexes/List" | "TextIndexes/Drop" => tree.encode_to_vec(),
+        "TextIndexes/Create" | "TextIndexes/Search" => tree.encode_to_vec().encode_to_vec(),
         "Ranges/Split" => v1::SplitRequest { tree, range: None }.encode_to_vec(),
         "Ranges/Count" => v1::CountRequest {
             tree,
@@ -210,6 +230,11 @@ fn needs(path: &str) -> &'static str {
         ("ServerReflection", _) | ("Kv", "ListTrees" | "DescribeTrees") | ("Auth", "WhoAmI") => {
             "any user"
         }
+        ("Counters", "ListCollections") => "any user",
+        ("Counters", _) => "data",
+        ("TimeSeries", "ListCollections") => "any user",
+        ("TimeSeries", _) => "data",
+        ("TextIndexes", _) => "data",
         ("LeaseList", "List") => "any user",
         ("Kv" | "Ranges" | "Values" | "Snapshots" | "Leases" | "Watch", _) => "data",
         ("Cluster", "Status") | ("Monitor", "Activity") | ("History", "Read") => "status",
