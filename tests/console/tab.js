@@ -19,6 +19,10 @@ const PHONE = { width: 360, height: 740 };
 /** Only a failure waits this long. */
 const PATIENCE_MS = 60_000;
 
+/** This name has markup, a slash, and a character that reverses the text after it. */
+export const HOSTILE = "<img src=x onerror=alert(1)>/&\u202egnp";
+export const SHOWN = "<img src=x onerror=alert(1)>/&\\xe2\\x80\\xaegnp";
+
 export class Tab {
   /** @type {string[]} */
   #faults = [];
@@ -48,6 +52,7 @@ export class Tab {
   constructor(setup, origin, page) {
     this.setup = setup;
     this.page = page;
+    this.views = page.getByRole("navigation", { name: "Views", exact: true }).getByRole("link");
     this.entry = page.getByRole("dialog", { name: "Entry" });
     page.on("pageerror", (error) => this.#faults.push(`uncaught: ${error.stack}`));
     page.on("dialog", (dialog) => this.#faults.push(`a script ran: ${dialog.message()}`) && dialog.dismiss());
@@ -81,6 +86,15 @@ export class Tab {
     await scope.getByRole("textbox", { name, exact: true }).fill(text);
   }
 
+  /**
+   * Fills in fields of a form, and presses Enter.
+   * @param {Record<string, string>} fields
+   */
+  async submit(fields) {
+    for (const [name, text] of Object.entries(fields)) await this.type(name, text);
+    await this.page.keyboard.press("Enter");
+  }
+
   /** @param {string} view the text of its tab */
   async go(view) {
     const link = this.page.getByRole("navigation").getByRole("link", { name: view, exact: true });
@@ -97,11 +111,40 @@ export class Tab {
   }
 
   /**
+   * Opens a view of the group "Data", and an index or a collection in it.
+   * @type {(view: string, name?: string) => Promise<void>}
+   */
+  async openItem(view, name) {
+    await this.go("Data");
+    for (const text of name ? [view, name] : [view]) {
+      // Each click reads the list again, and then the first page of the chosen item.
+      const listed = this.page.waitForResponse(/(Indexes\/List|ListCollections)$/);
+      const link = this.page.getByRole("link", { name: text, exact: true });
+      await link.click();
+      await listed;
+      await link.and(this.page.locator("[aria-current]")).waitFor();
+      await this.page.locator("[aria-busy]:visible").waitFor({ state: "detached" });
+    }
+  }
+
+  /**
+   * Makes a call from the page, to prepare data that no view writes.
+   * @type {(method: string, request: object) => Promise<void>}
+   */
+  async call(method, request) {
+    const call = { module: "/console/rpc.js", method, request };
+    await this.page.evaluate(async ({ module, method, request }) => {
+      const { Connection } = await import(module);
+      await new Connection().call(method, request);
+    }, call);
+  }
+
+  /**
    * Waits for a page of entries, and checks that it has exactly these keys.
    * @param {string[]} keys
    */
-  async lists(keys) {
-    const cells = this.panel("Entries").getByRole("rowheader");
+  async lists(keys, panel = "Entries") {
+    const cells = this.panel(panel).getByRole("rowheader");
     for (const at of [0, keys.length - 1]) await cells.nth(at).getByText(keys[at], { exact: true }).waitFor();
     await cells.nth(keys.length).waitFor({ state: "detached" });
     assert.deepEqual(await cells.allTextContents(), keys);

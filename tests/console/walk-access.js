@@ -32,7 +32,7 @@ export const steps = {
     await tab.look("sign-in");
     await enterPassword(tab, "the first password");
     await shows(tab.page.getByRole("banner"), /Connected\s*rita/);
-    assert.deepEqual(await tab.page.getByRole("navigation").getByRole("link").allTextContents(), ["Data", "Locks"]);
+    assert.deepEqual(await tab.views.allTextContents(), ["Data", "Locks"]);
     assert.deepEqual(await tab.page.context().storageState(), { cookies: [], origins: [] });
 
     await tab.openTree("orders");

@@ -5,20 +5,17 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { writeFile } from "node:fs/promises";
 import { join } from "node:path";
-import { Tab, shows } from "./tab.js";
+import { HOSTILE, SHOWN, Tab, shows } from "./tab.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./tab.js").Setup} Setup */
 /** @typedef {{setup: Setup, cluster: Cluster, tab: Tab}} Stage */
 
 const PASSWORD = "a long password";
-/** It has markup, a slash, and a character that reverses the text after it. */
-const HOSTILE = "<img src=x onerror=alert(1)>/&\u202egnp";
-const SHOWN = "<img src=x onerror=alert(1)>/&\\xe2\\x80\\xaegnp";
 const ALL_DATA = ["--read", "--write", "--all-trees"];
 
 /** @type {(setup: Setup, cluster: Cluster, user: string, role: string) => Promise<Tab>} */
-async function openAsNewUser(setup, cluster, user, role) {
+export async function openAsNewUser(setup, cluster, user, role) {
   const file = join(cluster.dir, "password");
   await writeFile(file, PASSWORD);
   await cluster.run(["user", "add", user, "--role", role, "--new-password-file", file]);
@@ -165,7 +162,7 @@ export const steps = {
     await cluster.run(["role", "grant", "viewer", "--status", "--read", "--all-trees"]);
     await cluster.run(["role", "grant", "viewer", "--write", "--tree", "locks", "--prefix", "own/"]);
     const tab = await openAsNewUser(setup, cluster, "vera", "viewer");
-    const views = await tab.page.getByRole("navigation").getByRole("link").allTextContents();
+    const views = await tab.views.allTextContents();
     assert.deepEqual(views, ["Cluster", "History", "Data", "Locks", "Leases", "Replicas"]);
     const actions = tab.page.getByRole("button", { name: /Transfer|Revoke|Drop/ });
     for (const [view, panel, text] of [

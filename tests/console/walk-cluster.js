@@ -148,7 +148,7 @@ export const steps = {
     await tab.openTree("busy");
     for (const { name } of cluster.members.slice(1)) await cluster.kill(name);
     await shows(tab.page.getByRole("banner"), "No quorum");
-    await tab.page.getByLabel("Read this node's copy").check();
+    await tab.page.getByRole("checkbox", { name: "Read this node's copy" }).check();
     await tab.press("key");
     await shows(tab.entry.getByRole("group", { name: "Value" }), "value");
     await tab.press("Close");

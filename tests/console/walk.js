@@ -4,12 +4,15 @@ import { resolve } from "node:path";
 import { parseArgs } from "node:util";
 import { chromium } from "playwright-core";
 import { Cluster } from "./cluster.js";
+import { Tab } from "./tab.js";
 import * as access from "./walk-access.js";
 import * as actions from "./walk-actions.js";
 import * as cluster from "./walk-cluster.js";
 import * as data from "./walk-data.js";
 import * as history from "./walk-history.js";
+import * as layers from "./walk-layers.js";
 import * as replicas from "./walk-replicas.js";
+import * as series from "./walk-series.js";
 
 const { values: options, positionals } = parseArgs({
   allowPositionals: true,
@@ -36,7 +39,7 @@ async function walk(steps, stage) {
 }
 
 /**
- * Each part has a cluster of its own.
+ * Each part has clusters of its own.
  * @type {Record<string, (setup: import("./tab.js").Setup) => Promise<void>>}
  */
 const PARTS = {
@@ -55,6 +58,19 @@ const PARTS = {
     const stage = await actions.prepare(setup, secure);
     await walk(actions.steps, stage);
     await stage.tab.close();
+    await secure.stop();
+  },
+
+  async layers(setup) {
+    const plain = await new Cluster(binary, { tls: false }).start("--nodes", "1");
+    const tab = await Tab.open(setup, plain.origin(plain.members[0]));
+    await walk(layers.steps, { setup, cluster: plain, tab });
+    await walk(series.steps, { tab });
+    await tab.close();
+    await plain.stop();
+
+    const secure = await new Cluster(binary, { tls: true }).start("--nodes", "1");
+    await walk(layers.accessSteps, { setup, cluster: secure });
     await secure.stop();
   },
 
