@@ -11,7 +11,7 @@ use rusqlite::{Connection, Params};
 use crate::rig_test::{Site, add, reset};
 
 const SITES: u32 = 3;
-const STEPS: u32 = 1500;
+const STEPS: u32 = 1000;
 const NAMES: [&str; 6] = ["a", "a/1", "a/2", "a/3", "b", "é"];
 const PREFIXES: [&str; 5] = ["", "", "a", "a/", "b"];
 

@@ -127,7 +127,9 @@ fn sites_merges_and_collections_are_limited() {
 #[test]
 fn large_counters_are_paged_by_size_and_new_leaders_free_their_pages_after_a_drop() {
     let mut site = Site::new();
-    let large: Vec<_> = (0..200).map(|name| foreign(name, MAX_SITES)).collect();
+    // A chore frees whole leaves, and long names give several of those.
+    let names = (0..200).map(|number| format!("{number:x<200}"));
+    let large: Vec<_> = names.map(|name| foreign(name, MAX_SITES)).collect();
     for part in large.chunks(50) {
         site.merge(part).unwrap();
     }
