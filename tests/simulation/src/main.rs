@@ -35,9 +35,11 @@ use clap::builder::PossibleValuesParser;
 use tracing_subscriber::filter::Targets;
 
 const DEFAULT_LOG: &str = "info,openraft=error";
+/// The multiples of this seed have the loads of the layers, which take much processor time.
+const SEED_WITH_LAYERS: u64 = 10;
 
 /// The fail points that the simulation is known to find.
-const PLANTED_BUGS: [&str; 14] = [
+const PLANTED_BUGS: [&str; 15] = [
     "acknowledge_before_sync",
     "vote_not_synced",
     "enable_leader_restore",
@@ -48,6 +50,7 @@ const PLANTED_BUGS: [&str; 14] = [
     "journal.truncation_not_synced",
     "seed.no_sync_before_switch",
     "range_check_skipped",
+    "index_hook_skipped",
     "relay.ships_before_commit",
     "relay.beacon_without_quorum",
     "relay.reused_answer",
@@ -87,6 +90,9 @@ struct Arguments {
     /// Add replicas and a stand-by site, which the operator switches to or promotes.
     #[arg(long, conflicts_with = "voters")]
     replicas: bool,
+    /// Use indexes, text, counters and series in each run. By default, every tenth seed does.
+    #[arg(long)]
+    layers: bool,
     /// Give all nodes a deliberate bug, which some seed should then find.
     #[arg(long, value_parser = PossibleValuesParser::new(PLANTED_BUGS), value_name = "BUG")]
     plant: Option<String>,
@@ -119,6 +125,9 @@ impl Arguments {
         if self.replicas {
             flags.push("--replicas".to_owned());
         }
+        if self.layers {
+            flags.push("--layers".to_owned());
+        }
         if self.log != DEFAULT_LOG {
             flags.push(format!("--log={}", self.log));
         }
@@ -141,13 +150,12 @@ fn main() -> ExitCode {
     if arguments.in_this_process {
         let log = arguments.log.parse().expect("clap has checked it");
         let planted = arguments.plant.unwrap_or_default();
-        run::simulate(
-            arguments.seed,
-            arguments.voters,
-            arguments.replicas,
-            planted,
-            log,
-        );
+        let given = plan::Given {
+            voters: arguments.voters,
+            has_replicas: arguments.replicas,
+            uses_layers: arguments.layers || arguments.seed.is_multiple_of(SEED_WITH_LAYERS),
+        };
+        run::simulate(arguments.seed, given, planted, log);
     }
     search::search(&arguments)
 }

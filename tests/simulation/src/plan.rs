@@ -34,6 +34,16 @@ pub struct Plan {
     pub takes_backups: bool,
     pub upgrades_layers: bool,
     pub has_replicas: bool,
+    /// Whether clients use indexes, text, counters and series.
+    pub uses_layers: bool,
+}
+
+/// The parts of a plan that are not drawn.
+#[derive(Clone, Copy)]
+pub struct Given {
+    pub voters: Option<u8>,
+    pub has_replicas: bool,
+    pub uses_layers: bool,
 }
 
 /// A kind of fault. `faults` gives each its effect.
@@ -153,6 +163,7 @@ impl Plan {
             takes_backups: rand::random_bool(0.4),
             upgrades_layers: rand::random_bool(0.3),
             has_replicas: false,
+            uses_layers: false,
         }
     }
 

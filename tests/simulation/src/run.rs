@@ -22,7 +22,7 @@ use tracing_subscriber::filter::Targets;
 use crate::cluster::{Cluster, Member, cluster, directory, machine_names, wait_until};
 use crate::faults::Faults;
 use crate::load::{self, Loads};
-use crate::plan::Plan;
+use crate::plan::{Given, Plan};
 use crate::trace::{self, require};
 use crate::{kernel, operator, sites};
 
@@ -34,19 +34,12 @@ const STEP_LIMIT: Duration = Duration::from_secs(100);
 const RUN_LIMIT: Duration = Duration::from_secs(300);
 
 /// Simulates one seed, prints its trace and its report, and ends the program.
-pub fn simulate(
-    seed: u64,
-    voters: Option<u8>,
-    has_replicas: bool,
-    planted: String,
-    log: Targets,
-) -> ! {
+pub fn simulate(seed: u64, given: Given, planted: String, log: Targets) -> ! {
     trace::capture(log);
     kernel::run(seed, &machine_names(), move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().expect("a runtime can start");
-        let ended = runtime
-            .block_on(async { timeout(RUN_LIMIT, direct(voters, has_replicas, planted)).await });
+        let ended = runtime.block_on(async { timeout(RUN_LIMIT, direct(given, planted)).await });
         require!(
             ended.is_ok(),
             "the run does not end{}",
@@ -57,17 +50,18 @@ pub fn simulate(
     trace::fail("all threads wait for ever")
 }
 
-async fn direct(voters: Option<u8>, has_replicas: bool, planted: String) {
+async fn direct(given: Given, planted: String) {
     let mut plan = Plan::draw();
-    if let Some(voters) = voters {
+    plan.uses_layers = given.uses_layers;
+    if let Some(voters) = given.voters {
         plan.voters = voters.into();
     }
-    if has_replicas {
+    if given.has_replicas {
         plan = plan.with_replicas();
     }
     trace::note(format_args!("{plan:?}"));
     Cluster::found(plan, planted).await;
-    if has_replicas {
+    if given.has_replicas {
         sites::run().await;
         return stop_and_compare().await;
     }

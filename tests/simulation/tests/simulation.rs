@@ -21,7 +21,7 @@ fn trace_of(output: &str) -> Vec<&str> {
 
 #[test]
 fn a_seed_gives_one_trace_and_another_seed_another() {
-    let (has_passed, first) = simulate(&["--seed=3", "--twice", "--trace"]);
+    let (has_passed, first) = simulate(&["--seed=3", "--layers", "--twice", "--trace"]);
     assert!(has_passed, "{first}");
     assert!(first.contains("pairs of equal data files"), "{first}");
 
@@ -54,4 +54,11 @@ fn a_missing_range_check_gives_an_eleventh_seat() {
     let (has_passed, search) = simulate(&["--plant=range_check_skipped", "--count=20"]);
     assert!(!has_passed, "{search}");
     assert!(search.contains("taken 11 of 10 seats"), "{search}");
+}
+
+#[test]
+fn a_skipped_hook_makes_an_index_differ_from_its_tree() {
+    let (has_passed, search) = simulate(&["--plant=index_hook_skipped", "--layers", "--count=5"]);
+    assert!(!has_passed, "{search}");
+    assert!(search.contains("differs from its tree"), "{search}");
 }

@@ -14,7 +14,7 @@ use calamus_engine::store::damage::DamagedPart;
 use calamus_host::config::ServeConfig;
 use calamus_host::database::Database;
 use calamus_host::failure::Failure;
-use calamus_host::feature::{Feature, Running};
+use calamus_host::feature::{Feature, Running, Verified};
 use calamus_proto::era_of;
 use calamus_proto::v1::{self, NodeStatus};
 use calamus_replication::layer::Layers;
@@ -123,9 +123,29 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> Infal
 
         let is_asked_to_stop = std::mem::take(&mut member.state().is_asked_to_stop);
         if is_asked_to_stop {
+            if cluster().is_ending.load(Ordering::Relaxed) {
+                verify_layers(member, node.engine());
+            }
             database.config.overrides.stop.notify_one();
         }
         node.next_tick(POLL).await;
+    }
+}
+
+/// Compares what the layers have derived with its source, as `calamus check` does.
+fn verify_layers(member: &Member, engine: &Engine) {
+    let name = &member.name;
+    let state = engine.read();
+    for feature in calamus_server::features().create() {
+        let results = feature.verify(&state);
+        let results = results.unwrap_or_else(|error| trace::fail(format!("{name}: {error}")));
+        for Verified { what, faults } in results {
+            require!(
+                faults.is_empty(),
+                "{what} fails its check on {name}: {faults:?}"
+            );
+            trace::count("checks of what a layer has derived", 1);
+        }
     }
 }
 

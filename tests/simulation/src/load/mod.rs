@@ -9,11 +9,13 @@
 //! | `expiry` | a key expires, but never early, and not after it was overwritten |
 //! | `replicas` | no read is older than it claims, and a promotion loses no write without a trace |
 //! | `etcd` | revisions count the writes in their real order, for reads and watches alike |
+//! | `layers` | indexes agree with their tree; counters and series have what was acknowledged |
 //!
-//! Together they make about 60 calls a second.
+//! Without `layers`, they make about 60 calls a second.
 
 mod etcd;
 mod expiry;
+mod layers;
 mod leases;
 pub mod replicas;
 mod watch;
@@ -72,6 +74,9 @@ impl Loads {
         let clients = std::slice::from_ref(&client);
         let runs = Runs::begin(clients, "runs", RUNS_PAUSE, rand::random()).await;
         let mut others = JoinSet::new();
+        if cluster().plan.uses_layers {
+            layers::begin(&client, &mut others);
+        }
         others.spawn(churn(client.clone()));
         others.spawn(leases::run(client.clone()));
         others.spawn(expiry::run(client.clone()));
