@@ -1,5 +1,5 @@
 //! The size of a recording of prometheus-node-exporter. Calamus gets it in the order of time, and
-//! Prometheus by `promtool`'s backfill. Neither size includes a log or free space outside its pages.
+//! Prometheus by `promtool`'s backfill. Neither size includes a log or free pages.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

@@ -31,8 +31,8 @@ struct Shape {
     puts_each: u64,
 }
 
-/// The first is the most exact, because its batches do not depend on timing and its heartbeats are
-/// shared by many puts. It is also the warm-up.
+/// The first depends least on timing, because its batches are fixed and many puts share each
+/// heartbeat. It is also the warm-up.
 const SHAPES: [Shape; 3] = [
     Shape {
         name: "100 puts a transaction",

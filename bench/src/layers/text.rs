@@ -2,7 +2,7 @@
 //! until the system has also done the work that it defers.
 
 use std::path::Path;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use calamus_client::{Client, TextDefinition, TextIndexInfo};
@@ -18,6 +18,9 @@ use crate::report::{Mark, mib};
 
 const TREE: &str = "texts";
 const INDEX: &str = "words";
+/// A leader that writes nothing for this long has no chores left.
+const QUIET: Duration = Duration::from_millis(500);
+const MERGE_LIMIT: Duration = Duration::from_secs(600);
 const POSTGRES_INDEX: &str =
     "CREATE INDEX words ON documents USING gin (to_tsvector('english', value))";
 
@@ -79,32 +82,54 @@ async fn add_part(system: &str, args: &LayersArgs, texts: &Documents, round: u64
     let began = Instant::now();
     texts.fill(args, first..end).await?;
     let written = began.elapsed();
-    finish_deferred_work(&texts.store).await?;
-    let finished = began.elapsed();
+    let finished = finish_deferred_work(&texts.store).await? - began;
     let rate = (end - first) as f64 / finished.as_secs_f64();
     println!(
         "{system:<8} {rate:>7.0} texts a second: searchable after {written:.2?}, \
-         in the postings after {finished:.2?}"
+         all work done after {finished:.2?}"
     );
     Ok(rate)
 }
 
-async fn finish_deferred_work(store: &Store) -> Result<()> {
+/// Returns the time at which that work ended.
+async fn finish_deferred_work(store: &Store) -> Result<Instant> {
     match store {
         Store::Calamus(client, _) => {
             let wait = Wait::until("all texts are folded");
             while describe(client).await?.unfolded > 0 {
                 wait.pause().await?;
             }
+            await_last_write(client).await
         }
         Store::Postgres(postgres) => {
             let mut backend = postgres.backend(0).await;
             backend
                 .query("SELECT gin_clean_pending_list('words')")
                 .await?;
+            Ok(Instant::now())
         }
     }
-    Ok(())
+}
+
+/// Waits until the log stops growing, and returns when it last grew. Merges of postings show in no
+/// other way.
+async fn await_last_write(client: &Client) -> Result<Instant> {
+    let wait = Wait::until("the merges have ended")
+        .at_most(MERGE_LIMIT)
+        .every_ms(25);
+    let mut known_end = None;
+    let mut grown_at = Instant::now();
+    while grown_at.elapsed() < QUIET {
+        let members = client.cluster().status(true).await?.members;
+        let ends = members.iter().filter_map(|member| member.last_log);
+        let end = ends.map(|end| end.index).max();
+        if end != known_end {
+            known_end = end;
+            grown_at = Instant::now();
+        }
+        wait.pause().await?;
+    }
+    Ok(grown_at)
 }
 
 async fn describe(client: &Client) -> Result<TextIndexInfo> {
