@@ -21,7 +21,7 @@ fn entries(folder: &Path) -> Vec<PathBuf> {
 fn no_crate_of_the_server_knows_a_feature_but_the_server_itself() {
     let features = entries(&server().join("features"));
     assert!(features.len() >= 7, "{features:?}");
-    let others = ["host", "commands", "memory"].map(|name| server().join(name));
+    let others = ["host", "commands", "indexing", "memory"].map(|name| server().join(name));
     for folder in features.iter().chain(&others) {
         let manifest = fs::read_to_string(folder.join("Cargo.toml")).unwrap();
         let (_, dependencies) = manifest.split_once("[dependencies]").unwrap();

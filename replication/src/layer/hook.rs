@@ -232,6 +232,7 @@ impl Setting {
         key: &[u8],
         old: &[u8],
     ) -> Result<(), LayerError> {
+        self.hooked_bytes += old.len();
         if FailPoints::from_environment().is_set("index_hook_skipped") {
             return Ok(());
         }

@@ -23,6 +23,8 @@ pub(crate) struct Setting {
     pub(crate) takes_long: bool,
     pub(crate) keepers: Keepers,
     pub(crate) unindexed: Unindexed,
+    /// The indexed documents that the open transaction has deleted, and that hooks have analysed.
+    pub(crate) hooked_bytes: usize,
     /// The hooks, by the names of their layers.
     pub(crate) hooks: Vec<(&'static str, Hook)>,
 }
@@ -106,6 +108,11 @@ impl<'a> LayerTxn<'a> {
         }
         let previous = self.setting.delete(self.batch, tree, key)?;
         Ok(previous.is_some())
+    }
+
+    /// The size of the indexed documents that this transaction has deleted.
+    pub(crate) fn hooked_bytes(&self) -> usize {
+        self.setting.hooked_bytes
     }
 
     /// The bytes that a delete of this key adds to the record as its previous value.

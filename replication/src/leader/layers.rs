@@ -227,6 +227,7 @@ impl Hosted {
     /// Must follow every transaction. Does nothing if it is called again.
     pub(crate) fn end_txn(&mut self, is_kept: bool) {
         self.setting.takes_long = false;
+        self.setting.hooked_bytes = 0;
         if !self.is_involved {
             return;
         }

@@ -253,7 +253,8 @@ impl Leases {
             } else {
                 0
             };
-            if deleted_keys > 0 && txn.record_bytes_bound() + previous_bytes > full {
+            let work_bytes = txn.record_bytes_bound() + txn.hooked_bytes() + previous_bytes;
+            if deleted_keys > 0 && work_bytes > full {
                 let ending = Stored {
                     ttl_millis: 0,
                     ..lease

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// A command that no group names is listed under [`OTHER`].
-const GROUPS: [(&str, &[&str]); 8] = [
+const GROUPS: [(&str, &[&str]); 9] = [
     ("Start", &["dev", "shell", "status"]),
     (
         "Keys",
@@ -12,6 +12,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
         ],
     ),
     ("Trees", &["trees", "drop", "load", "dump", "keep-previous"]),
+    ("Layers", &["index", "text", "counter", "series"]),
     ("Coordination", &["lock", "elect", "lease", "session"]),
     (
         "Cluster",

@@ -19,7 +19,7 @@ use calamus_proto::v1::{Entry, Extension, IndexPage, IndexQuery, ReadCheck, exte
 use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
 
-use super::extensions::run_in_layer;
+use super::extensions::{QUERY_COST_BYTES, run_in_layer};
 use super::fault::Fault;
 use super::range::KeyRange;
 use super::text::key_text;
@@ -168,6 +168,7 @@ fn verify_query(
     let (layer, _) = kind.layer_and_name().expect("a layer answers queries");
     let mut request = Extension::default();
     request.kind = Some(kind);
+    layers.checked_bytes += QUERY_COST_BYTES;
     let response = run_in_layer(batch, layer, request.encode_to_vec().into(), layers)?;
     let page = IndexPage::decode(response)
         .map_err(|error| Fault::new(reason::OTHER, error.to_string()))?;

@@ -18,6 +18,9 @@ use super::{ResultBudget, add, checks, delete, delete_range, put, run_operation}
 use crate::leader::expiry;
 use crate::leader::layers::Hosted;
 
+/// A query may do much work for a small result, so it fills a batch like a whole page.
+pub(super) const QUERY_COST_BYTES: usize = 1 << 20;
+
 /// What the operations of one transaction share.
 #[derive(Default)]
 pub(super) struct Extensions {
@@ -42,6 +45,9 @@ impl Extensions {
             Kind::Layer(packed) => {
                 if let Some(extension) = operation.extension() {
                     if let Some((layer, _)) = extension.layer_and_name() {
+                        if let Extension::QueryIndex(_) | Extension::SearchText(_) = extension {
+                            layers.checked_bytes += QUERY_COST_BYTES;
+                        }
                         let response = run_in_layer(batch, layer, packed.request.clone(), layers)?;
                         budget.take(response.len())?;
                         return Ok(ResultKind::Layer(LayerResult { response }));

@@ -421,6 +421,7 @@ fn put(batch: &mut Batch, setting: &mut Setting, put: &Put) -> Result<ResultKind
 
 fn delete(batch: &mut Batch, setting: &mut Setting, delete: &Delete) -> Result<ResultKind, Fault> {
     need_tree(batch, &delete.tree)?;
+    limit_indexed_deletes(setting)?;
     let previous = setting.delete(batch, &delete.tree, &delete.key)?;
     Ok(ResultKind::Delete(DeleteResult {
         previous_version: previous.map_or(0, |version| version.0),
@@ -433,6 +434,7 @@ fn delete_range(
     delete: &DeleteRange,
 ) -> Result<ResultKind, Fault> {
     need_tree(batch, &delete.tree)?;
+    limit_indexed_deletes(setting)?;
     let range = KeyRange::from_message(delete.range.as_ref()).expect("validated");
     if range.is_empty() {
         return Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted: 0 }));
@@ -440,6 +442,15 @@ fn delete_range(
     let (start, end) = range.bounds();
     let deleted = setting.delete_range(batch, &delete.tree, start, end)?;
     Ok(ResultKind::DeleteRange(DeleteRangeResult { deleted }))
+}
+
+/// A small request can delete large documents, and other writers wait while their indexes parse them.
+fn limit_indexed_deletes(setting: &Setting) -> Result<(), Fault> {
+    if setting.hooked_bytes > 32 << 20 {
+        let text = "the transaction deletes more than 32 MiB of indexed documents; split it";
+        return Err(Fault::new(reason::TXN_TOO_LARGE, text));
+    }
+    Ok(())
 }
 
 fn to_bytes(value: &Value<'_>) -> Result<Bytes, Fault> {

@@ -71,7 +71,8 @@ impl Layer for Expiry {
                 Some(tree) => txn.previous_bytes(tree, &place.key)?,
                 None => 0,
             };
-            if last_done.is_some() && txn.record_bytes_bound() + previous_bytes > full {
+            let work_bytes = txn.record_bytes_bound() + txn.hooked_bytes() + previous_bytes;
+            if last_done.is_some() && work_bytes > full {
                 break;
             }
             if let Some(stored) = place.take(txn)?

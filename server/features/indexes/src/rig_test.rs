@@ -65,10 +65,13 @@ impl Leader {
         self.rig.txn(txn.request()).map(drop)
     }
 
-    /// Lets a minute pass, and does all chores.
+    /// Lets ten seconds pass, and does all chores.
     pub fn settle(&mut self) {
-        self.rig.now += Duration::from_secs(60);
-        while self.rig.chores() {}
+        // Lifetimes ignore larger jumps of the clock.
+        for _ in 0..25 {
+            self.rig.now += Duration::from_millis(400);
+            while self.rig.chores() {}
+        }
     }
 
     /// The keys of all pages.

@@ -240,3 +240,16 @@ fn a_query_cannot_carry_another_request_of_the_layer() {
     leader.rig.call::<Layer>(&drop).unwrap();
     leader.run([Op::put("t", "x", "plain")]).unwrap();
 }
+
+#[test]
+fn a_transaction_deletes_a_limited_size_of_documents() {
+    let mut leader = indexed();
+    let large = format!(r#"{{"text": "{}"}}"#, "x".repeat(7 << 20));
+    let keys = ["1", "2", "3", "4", "5", "6"];
+    for key in keys {
+        leader.run([Op::put("t", key, &large)]).unwrap();
+    }
+    let deletes = keys.map(|key| Op::delete("t", key));
+    assert_refused(leader.run(deletes), reason::TXN_TOO_LARGE, "32 MiB");
+    leader.run([Op::delete("t", "1")]).unwrap();
+}

@@ -1,8 +1,7 @@
 //! Estimates and reserves the memory of a transaction's answer.
 
 use calamus_engine::ReadTxn;
-use calamus_engine::tree::btree::ReadError;
-use calamus_host::service::layers::PAGE_BYTES;
+use calamus_engine::tree::btree::{MAX_VALUE_BYTES, ReadError};
 use calamus_host::service::memory::{error_of, memory_of};
 use calamus_memory::{Account, Reservation};
 use calamus_proto::v1::extension::Kind as Extension;
@@ -83,7 +82,8 @@ impl Estimate<'_> {
                     bytes += all_written + self.of_values(&get.tree, &get.key, get.limit)
                 }
                 _ if is_query(operation) => {
-                    bytes += largest_written.max(memory_of(MAX_SCAN_ENTRIES as usize, PAGE_BYTES));
+                    // A page holds its first document, however large that is.
+                    bytes += memory_of(1, MAX_VALUE_BYTES);
                 }
                 _ => {
                     let written = memory_of(1, operation.encoded_len());

@@ -226,6 +226,12 @@ fn is_regex(matcher: &LabelMatcher) -> bool {
 }
 
 fn whole_value_regex(pattern: &str, max_bytes: usize) -> Result<Regex, regex::Error> {
+    // To ignore case, the library visits each character of each class before it checks the size.
+    let classes = ["[", r"\p", r"\P"].map(|start| pattern.matches(start).count());
+    let may_have_flags = pattern.replace("(?:", "").contains("(?");
+    if may_have_flags && classes.iter().sum::<usize>() * FOLDED_CLASS_BYTES > max_bytes {
+        return Err(regex::Error::CompiledTooBig(max_bytes));
+    }
     let build = |pattern: &str| {
         RegexBuilder::new(pattern)
             .dot_matches_new_line(true)
@@ -238,6 +244,9 @@ fn whole_value_regex(pattern: &str, max_bytes: usize) -> Result<Regex, regex::Er
     build(pattern)?;
     build(&format!("^(?:{pattern})$"))
 }
+
+/// What a class counts towards the size of an expression that has flags.
+const FOLDED_CLASS_BYTES: usize = MAX_REGEX_BYTES / 32;
 
 fn explain(error: &regex::Error) -> String {
     // The earlier lines repeat the pattern, which may be long.

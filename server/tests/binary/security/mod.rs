@@ -6,6 +6,7 @@ mod commands;
 mod etcd;
 mod etcd_flags;
 mod files;
+mod indexes;
 mod leases;
 mod limits;
 mod pages;

@@ -10,6 +10,7 @@ use calamus_host::service::layers::PAGE_BYTES;
 use calamus_host::service::memory::error_of;
 use calamus_host::service::{Reply, reply, require_range};
 use calamus_memory::{Account, Meter};
+use calamus_proto::v1::label_matcher::Operator;
 use calamus_proto::v1::{Consistency, LabelMatcher, QuerySeriesRequest, Series, SeriesSelection};
 use calamus_replication::error::{TxnError, reason};
 use prost::Message;
@@ -99,12 +100,40 @@ fn translate(collection: &str, query: wire::Query) -> QuerySeriesRequest {
         let mut matcher = LabelMatcher::default();
         matcher.name = given.name;
         matcher.operator = given.operator;
-        matcher.value = given.value;
+        matcher.value = match matcher.operator() {
+            Operator::Matches | Operator::NotMatches => with_ascii_classes(&given.value),
+            _ => given.value,
+        };
         selection.matchers.push(matcher);
     }
     let mut request = QuerySeriesRequest::default();
     request.selection = Some(selection);
     request
+}
+
+/// In Prometheus' expressions, `\w`, `\d` and `\s` know only ASCII. In ours they know Unicode.
+fn with_ascii_classes(pattern: &str) -> String {
+    let mut translated = String::new();
+    let mut letters = pattern.chars();
+    while let Some(letter) = letters.next() {
+        if letter != '\\' {
+            translated.push(letter);
+            continue;
+        }
+        match letters.next() {
+            Some('w') => translated += "[0-9A-Za-z_]",
+            Some('W') => translated += "[^0-9A-Za-z_]",
+            Some('d') => translated += "[0-9]",
+            Some('D') => translated += "[^0-9]",
+            Some('s') => translated += r"[\t\n\f\r ]",
+            Some('S') => translated += r"[^\t\n\f\r ]",
+            escaped => {
+                translated.push(letter);
+                translated.extend(escaped);
+            }
+        }
+    }
+    translated
 }
 
 /// Builds an answer within the limits.
@@ -199,5 +228,15 @@ fn join(all: &mut Vec<wire::Series>, series: Series) {
             labels: series.labels,
             samples: samples.collect(),
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn classes_know_only_ascii() {
+        let regex = regex::Regex::new(&super::with_ascii_classes(r"^[\w.]+\\d$")).unwrap();
+        assert!(regex.is_match(r"St.Olav\d"));
+        assert!(!regex.is_match(r"Tromsø\d"));
     }
 }

@@ -17,6 +17,8 @@ use crate::time::ALL_TIMES;
 /// An append ends with the series that reaches one of these. Other writers wait for it, and new
 /// series are costly.
 const PART_SERIES: usize = 2_000;
+/// Each label of a new series may change a page of its own, and a transaction may change 8,192.
+const PART_LABELS: usize = 5_000;
 const PART_MEMORY_BYTES: usize = 2 << 20;
 
 /// Says why a valid series cannot be stored, if so. Its labels are sorted.
@@ -42,6 +44,7 @@ impl Received {
         let mut received = Received::default();
         let mut part = Vec::new();
         let mut part_bytes = 0;
+        let mut part_labels = 0;
         while let Some((field, entry)) = next_entry(&mut request)? {
             received.tally.metadata += u64::from(field == wire::METADATA);
             if field != wire::SERIES {
@@ -51,9 +54,14 @@ impl Received {
                 continue;
             };
             part_bytes += entry.len() + size_of_val(&series.labels[..]);
+            part_labels += series.labels.len() + 1;
             part.push(series);
-            if part.len() == PART_SERIES || part_bytes >= PART_MEMORY_BYTES {
+            if part.len() == PART_SERIES
+                || part_bytes >= PART_MEMORY_BYTES
+                || part_labels >= PART_LABELS
+            {
                 received.add_append(collection, std::mem::take(&mut part));
+                part_labels = 0;
                 part_bytes = 0;
             }
         }

@@ -13,6 +13,9 @@ const MAX_QUERY_BYTES: usize = 1024;
 const MAX_DEPTH: usize = 5;
 const QUOTES: [char; 4] = ['"', '“', '”', '„'];
 
+/// They may stand between a minus and its word, as in `-#tag`.
+const SIGILS: [char; 7] = ['#', '@', '.', '_', '$', '/', '\''];
+
 pub const MALFORMED: &str = "is incomplete; close each parenthesis, and put words on both sides of AND and OR, and after NOT and a field";
 
 /// Replaces the name of a field with its place in `fields`. An error continues "the query ...".
@@ -58,7 +61,7 @@ impl Tidied {
                 .split_once(QUOTES)
                 .ok_or("has an open quote; close it")?;
             let after_star = rest.strip_prefix('*');
-            self.phrase(phrase, after_star.is_some() || phrase.ends_with('*'));
+            self.phrase(phrase, after_star.is_some() || phrase.ends_with('*'))?;
             return Ok(after_star.unwrap_or(rest));
         }
         if let Some((place, rest)) = strip_field(input, fields) {
@@ -69,7 +72,8 @@ impl Tidied {
             return Ok(rest);
         }
         if let Some(rest) = input.strip_prefix('-')
-            && (begins_operand(rest) || strip_field(rest, fields).is_some())
+            && (begins_operand(rest.trim_start_matches(SIGILS))
+                || strip_field(rest, fields).is_some())
         {
             self.negate()?;
             return Ok(rest);
@@ -106,27 +110,30 @@ impl Tidied {
             ));
         }
         let Some((prefix, after_star)) = word.split_once('*') else {
-            self.phrase(word, false);
-            return Ok(());
+            return self.phrase(word, false);
         };
         if !after_star.is_empty() || words(prefix).next().is_none() {
             return Err(format!(
                 "has {word:?}; put a star only at the end of a word, as in osl*"
             ));
         }
-        self.phrase(prefix, true);
-        Ok(())
+        self.phrase(prefix, true)
     }
 
     /// Leaves out mere punctuation, as a document does.
-    fn phrase(&mut self, text: &str, is_prefix: bool) {
+    fn phrase(&mut self, text: &str, is_prefix: bool) -> Result<(), String> {
         if words(text).next().is_none() {
-            return;
+            // A NOT or a field must not move on to the next word.
+            if self.text.ends_with("NOT ") || self.text.ends_with(':') {
+                return Err(MALFORMED.to_owned());
+            }
+            return Ok(());
         }
         let text = text.replace('\\', " ");
         let star = if is_prefix { "*" } else { "" };
         self.begin_operand(&format!("\"{text}\"{star}"));
         self.ends_with_operand = true;
+        Ok(())
     }
 
     fn open(&mut self) -> Result<(), String> {
@@ -170,4 +177,15 @@ fn strip_field<'a>(input: &'a str, fields: &[String]) -> Option<(usize, &'a str)
         Some((place, rest))
     });
     named.min_by_key(|(_, rest)| rest.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_exclusion_stays_with_its_word() {
+        assert_eq!(tidy("jobs -.net", &[]).unwrap(), r#""jobs" AND NOT ".net""#);
+        assert_eq!(tidy("cats NOT ?! food", &[]).unwrap_err(), MALFORMED);
+    }
 }
