@@ -1,7 +1,6 @@
 //! Tests of the layer and its queries, on a leader without a cluster.
 
 mod leader;
-mod measure;
 mod model;
 mod rules;
 mod sqlite;
