@@ -81,7 +81,7 @@ impl<K: Kind> Index<K> {
         let command = K::NAME;
         let Some(index) = Self::find(state, tree, name)? else {
             let text = format!(
-                "the tree {} has no {} {}; `calamus {command} list` shows those that it has",
+                "the tree {} has no {} {}; `calamus {command} list` shows those of all trees",
                 key_text(tree.as_bytes()),
                 K::NOUN,
                 key_text(name.as_bytes()),

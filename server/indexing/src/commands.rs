@@ -134,7 +134,7 @@ pub async fn create<S: Spec>(specs: &[S], args: &BuildArgs) -> Result<Exit, Fail
                 Ok(ready) => status = ready,
                 Err(ReadError(why)) if why.reason == reason::TIMEOUT => {
                     waits_for(
-                        why.message,
+                        why.message.trim_end_matches("; wait longer"),
                         "the build continues if you interrupt this command",
                     );
                 }

@@ -145,7 +145,7 @@ impl Innermost<'_> {
         let files = ["-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"];
         match self.declared.get_name() {
             "put" => is_one_of("value", &["-"]) || is_one_of("value_file", &files),
-            "txn" | "load" | "merge" => is_one_of("file", &files),
+            "txn" | "load" | "merge" | "import" => is_one_of("file", &files),
             _ => false,
         }
     }

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::ops::Bound;
 
-use calamus_client::{IndexQuery, IndexValue, KeyValue};
+use calamus_client::{IndexField, IndexQuery, IndexValue, KeyValue};
 use calamus_commands::args::ReadArgs;
 use calamus_commands::bytes::{entry_json, escape};
 use calamus_commands::common::stdout_failed;
@@ -79,13 +79,19 @@ pub async fn run(args: QueryArgs) -> Outcome {
         };
         query = query.page(next_page);
     }
-    if printed == 0
-        && !args.data.json()
-        && let Some(number) = args.first_number()
-    {
-        eprintln!(
-            "calamus: no document matches; {number} was taken as a number, so write '\"{number}\"' if the field has strings"
-        );
+    if printed == 0 && !args.data.json() {
+        // A value for the wrong field, or of the wrong type, is the usual cause.
+        let indexes = client
+            .tree(&args.tree)
+            .list_indexes()
+            .await
+            .unwrap_or_default();
+        if let Some(index) = indexes.iter().find(|index| index.name == args.name) {
+            eprintln!(
+                "calamus: no document matches{}",
+                args.conditions(&index.definition.fields)
+            );
+        }
     }
     Ok(Exit::Done)
 }
@@ -105,10 +111,27 @@ impl QueryArgs {
         query.range((bound(&self.min, &self.above), bound(&self.max, &self.below)))
     }
 
-    fn first_number(&self) -> Option<&String> {
-        let bounds = [&self.min, &self.above, &self.max, &self.below];
-        let mut values = self.equal.iter().chain(bounds.into_iter().flatten());
-        values.find(|text| serde_json::from_str::<f64>(text).is_ok())
+    /// The query as it was understood.
+    fn conditions(&self, fields: &[IndexField]) -> String {
+        let condition = |field: &IndexField, sign: &str, text: &str| {
+            escape(format!(" {} {sign} {}", field.path, json_of(text)).as_bytes())
+        };
+        let mut conditions = Vec::new();
+        for (field, text) in fields.iter().zip(&self.equal) {
+            conditions.push(condition(field, "=", text));
+        }
+        let bounds = [
+            (">=", &self.min),
+            (">", &self.above),
+            ("<=", &self.max),
+            ("<", &self.below),
+        ];
+        for (sign, text) in bounds {
+            if let (Some(field), Some(text)) = (fields.get(self.equal.len()), text) {
+                conditions.push(condition(field, sign, text));
+            }
+        }
+        conditions.join(" and")
     }
 
     fn line(&self, entry: &KeyValue) -> String {
@@ -131,8 +154,12 @@ fn bound(inclusive: &Option<String>, exclusive: &Option<String>) -> Bound<IndexV
 }
 
 fn value_of(text: &str) -> IndexValue {
+    IndexValue::json(json_of(text))
+}
+
+fn json_of(text: &str) -> String {
     match serde_json::from_str::<&RawValue>(text) {
-        Ok(_) => IndexValue::json(text),
-        Err(_) => text.into(),
+        Ok(_) => text.to_owned(),
+        Err(_) => serde_json::Value::from(text).to_string(),
     }
 }
