@@ -17,13 +17,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use calamus_disk::ids::TxnId;
 use calamus_engine::replica::FailPoints;
 use calamus_engine::txn::Batch;
+pub use calamus_engine::txn::INDEXED_TREES;
 
 use super::txn::{LayerTxn, Setting, no_such_layer, panicked};
 use super::{LayerError, State};
 use crate::error::{TxnError, reason};
-
-/// The system tree that names the indexed trees.
-pub const INDEXED_TREES: &str = "$indexed";
 
 /// Other writers wait while a range delete visits its keys, so it is limited.
 const MAX_RANGE_KEYS: usize = 10_000;

@@ -255,11 +255,27 @@ impl<K: Kind> Index<K> {
     fn next_id(txn: &mut LayerTxn<'_>) -> Result<u64, LayerError> {
         let ids = ["$", K::NAME, ".ids"].concat();
         let stored = txn.state().value(&ids, LAST_ID)?.unwrap_or_default();
-        let last = u64::decode(&stored[..]).map_err(|error| LayerError::unreadable(&ids, error))?;
-        // A salvage may have lost the last id. The txn id is higher than the ids before it.
+        let mut last =
+            u64::decode(&stored[..]).map_err(|error| LayerError::unreadable(&ids, error))?;
+        if last == 0 {
+            // A salvage may have lost the last id, and kept indexes.
+            last = Self::highest_id_in_use(txn.state())?;
+        }
         let id = txn.id().0.max(last + 1);
         txn.put(&ids, LAST_ID, &id.encode_to_vec())?;
         Ok(id)
+    }
+
+    fn highest_id_in_use(state: &impl State) -> Result<u64, LayerError> {
+        let mut highest = Self::all(state)?.iter().map(Self::id).max();
+        if let Some(mut retired) = state.cursor(&retired_tree::<K>())? {
+            while retired.next()? {
+                let name = String::from_utf8_lossy(retired.key());
+                let id = name.split('.').find_map(|part| part.parse().ok());
+                highest = highest.max(id);
+            }
+        }
+        Ok(highest.unwrap_or(0))
     }
 
     /// Gives up what was built, and begins with an empty index.

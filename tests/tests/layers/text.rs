@@ -244,7 +244,6 @@ async fn reader(cluster: &Cluster, name: &str, range: Option<Range>) -> Client {
 async fn a_search_needs_to_read_the_whole_tree_and_a_definition_to_write_it() {
     let cluster =
         Cluster::start_with(Setup::new(BINARY), |cluster| cluster.secure().unwrap()).await;
-    cluster.enable_access_control().await.unwrap();
     let admin = cluster.client().await;
     let index = |client: &Client| client.tree("t").text_index("i");
     let search = || Op::search_text("t", "i", "wren");

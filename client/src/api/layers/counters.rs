@@ -293,20 +293,14 @@ impl Counters {
     /// Removes the collection from this site, and returns the number of its counters.
     ///
     /// # Errors
-    /// As [`Client::txn`]. It is removed in parts, and the earlier parts stay removed.
+    /// As [`Client::txn`].
     pub async fn drop(&self) -> Result<u64, TxnError> {
         let mut request = v1::DropCountersRequest::default();
         request.collection = self.collection.clone();
-        let mut dropped = 0;
-        loop {
-            let call = rpc!(counters.drop, request.clone());
-            let part = self.client.layer_change(IfUnknown::Stop, call).await?;
-            self.client.note_change(part.txn);
-            dropped += part.dropped;
-            if !part.more {
-                return Ok(dropped);
-            }
-        }
+        let call = rpc!(counters.drop, request.clone());
+        let response = self.client.layer_change(IfUnknown::Stop, call).await?;
+        self.client.note_change(response.txn);
+        Ok(response.dropped)
     }
 }
 

@@ -106,19 +106,12 @@ export class Counters {
     return changed;
   }
 
-  /**
-   * Removes the collection from this site, and returns the number of its counters. It runs in
-   * parts, each with its own timeout. After an error, the earlier parts stay removed.
-   */
+  /** Removes the collection from this site, and returns the number of its counters. */
   async drop(options: CallOptions = {}): Promise<number> {
     const request = { collection: this.collection };
-    let dropped = 0;
-    for (;;) {
-      const part = await this.#calls.once(rpc.dropCounters, request, options);
-      this.#calls.cluster.noteTxn(part.txn);
-      dropped += Number(part.dropped);
-      if (!part.more) return dropped;
-    }
+    const response = await this.#calls.once(rpc.dropCounters, request, options);
+    this.#calls.cluster.noteTxn(response.txn);
+    return Number(response.dropped);
   }
 
   async #change(operation: Operation, options: CallOptions): Promise<bigint> {

@@ -200,6 +200,9 @@ fn describe(event: &Event) -> String {
             "stopping writes and waiting for the nodes to catch up (Ctrl-C again kills them)"
                 .to_owned()
         }
+        Event::Equal { index, nodes: 1 } => {
+            format!("the node has applied the log up to index {index}")
+        }
         Event::Equal { index, nodes } => {
             format!("{nodes} nodes have applied the log up to index {index}")
         }

@@ -9,9 +9,9 @@ use super::{Secure, role};
 async fn an_index_needs_its_whole_tree_and_the_first_one_needs_an_operator() {
     let mut secure = Secure::start(3, &[]).await;
     let ann = secure
-        .client(secure.add(role("ann", Some("t"), &[])).await)
+        .client(secure.add(role("ann", Some("docs"), &[])).await)
         .await;
-    let mut partial = role("ben", Some("t"), &[]);
+    let mut partial = role("ben", Some("docs"), &[]);
     partial.grants[0].range = Some(Range {
         prefix: "ben/".into(),
         ..Range::default()
@@ -19,7 +19,11 @@ async fn an_index_needs_its_whole_tree_and_the_first_one_needs_an_operator() {
     let ben = secure.client(secure.add(partial).await).await;
     let unique = || IndexDefinition::new().field("a").unique();
 
-    let upgrade = ann.tree("t").index("i").create_with_upgrade(unique()).await;
+    let upgrade = ann
+        .tree("docs")
+        .index("i")
+        .create_with_upgrade(unique())
+        .await;
     assert_eq!(upgrade.unwrap_err().failure().reason, "permission_denied");
     secure
         .admin
@@ -28,15 +32,15 @@ async fn an_index_needs_its_whole_tree_and_the_first_one_needs_an_operator() {
         .create_with_upgrade(unique())
         .await
         .unwrap();
-    ann.tree("t")
+    ann.tree("docs")
         .index("i")
         .create_with_upgrade(unique())
         .await
         .unwrap();
-    ann.tree("t").put("secret", r#"{"a": 1}"#).await.unwrap();
+    ann.tree("docs").put("secret", r#"{"a": 1}"#).await.unwrap();
     assert_eq!(ann.list_indexes().await.unwrap().len(), 1);
     assert_eq!(
-        ann.tree("t")
+        ann.tree("docs")
             .index("i")
             .query(IndexQuery::new())
             .await
@@ -45,9 +49,9 @@ async fn an_index_needs_its_whole_tree_and_the_first_one_needs_an_operator() {
         1
     );
 
-    let index = ben.tree("t").index("i");
-    let in_txn = Txn::new().or_else(Op::query_index("t", "i", IndexQuery::new()));
-    let in_run = ben.run(|txn| async move { txn.query("t", "i", IndexQuery::new()).await });
+    let index = ben.tree("docs").index("i");
+    let in_txn = Txn::new().or_else(Op::query_index("docs", "i", IndexQuery::new()));
+    let in_run = ben.run(|txn| async move { txn.query("docs", "i", IndexQuery::new()).await });
     for refused in [
         index.create(unique()).await.unwrap_err().failure(),
         index.drop().await.unwrap_err().failure(),
@@ -59,7 +63,11 @@ async fn an_index_needs_its_whole_tree_and_the_first_one_needs_an_operator() {
         assert_eq!(refused.reason, "permission_denied", "{refused}");
     }
     assert!(ben.list_indexes().await.unwrap().is_empty());
-    let duplicate = ben.tree("t").put("ben/1", r#"{"a": 1}"#).await.unwrap_err();
+    let duplicate = ben
+        .tree("docs")
+        .put("ben/1", r#"{"a": 1}"#)
+        .await
+        .unwrap_err();
     assert_eq!(duplicate.failure().reason, "duplicate");
     assert!(!duplicate.to_string().contains("secret"));
     secure.end().await;

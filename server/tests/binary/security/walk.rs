@@ -270,7 +270,7 @@ fn expected(caller: &str, path: &str) -> Option<(&'static str, &'static str)> {
         ("n1", "node") if !path.ends_with("/Fence") => {
             ("", "\"n1\" does not speak for the node \"n2\"")
         }
-        ("n1", _) if path.ends_with("/Add") => ("permission_denied", "does not speak for"),
+        ("n1", _) if path.ends_with(".Cluster/Add") => ("permission_denied", "does not speak for"),
         ("n1", _) | (_, "tls") => return None,
         (_, "node" | "relay") => ("not_a_node", "only a node"),
         ("anonymous", _) => ("not_signed_in", "certificate or a token"),

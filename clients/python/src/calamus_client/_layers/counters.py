@@ -116,16 +116,12 @@ class Counters:
     async def drop(self) -> int:
         """Removes the collection from this site, and returns the number of its counters.
 
-        Raises as `Client.txn`, and earlier parts then stay removed.
+        Raises as `Client.txn`.
         """
         request = pb.DropCountersRequest(collection=self._collection)
-        dropped = 0
-        while True:
-            part = await write_once(self._nodes, self._timeout, "Counters/Drop", request, pb.DropCountersResponse)
-            self._nodes.note_own_txn(part.txn.txn_id)
-            dropped += part.dropped
-            if not part.more:
-                return dropped
+        response = await write_once(self._nodes, self._timeout, "Counters/Drop", request, pb.DropCountersResponse)
+        self._nodes.note_own_txn(response.txn.txn_id)
+        return response.dropped
 
     async def _change(self, operation: Operation) -> int:
         end = time.monotonic() + self._timeout
