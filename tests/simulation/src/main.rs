@@ -69,9 +69,6 @@ struct Arguments {
     /// The number of seeds.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
-    /// Begin no further seed after so many seconds of real time.
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    seconds: Option<u64>,
     /// The number of seeds that run at once. The default is the number of processors.
     #[arg(long, default_value_t = processors(), hide_default_value = true)]
     jobs: NonZeroUsize,

@@ -41,16 +41,11 @@ pub fn search(arguments: &Arguments) -> ExitCode {
     let end = arguments.seed.saturating_add(arguments.count);
     let next = AtomicU64::new(arguments.seed);
     let totals = Mutex::new(Totals::default());
-    let began = Instant::now();
-    let time_limit = arguments.seconds.map_or(Duration::MAX, Duration::from_secs);
     let work = || {
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             let has_failed = !totals.lock().failed_seeds.is_empty();
             if seed >= end || (has_failed && !arguments.keep_going) {
-                return;
-            }
-            if seed > arguments.seed && began.elapsed() >= time_limit {
                 return;
             }
             let run = try_seed(arguments, seed);
@@ -67,9 +62,6 @@ pub fn search(arguments: &Arguments) -> ExitCode {
 
     let mut totals = totals.into_inner();
     totals.print();
-    if totals.seeds < arguments.count {
-        println!("seeds that did not run: {}", arguments.count - totals.seeds);
-    }
     if totals.failed_seeds.is_empty() {
         ExitCode::SUCCESS
     } else {

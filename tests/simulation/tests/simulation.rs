@@ -62,10 +62,3 @@ fn a_skipped_hook_makes_an_index_differ_from_its_tree() {
     assert!(!has_passed, "{search}");
     assert!(search.contains("differs from its tree"), "{search}");
 }
-
-#[test]
-fn a_search_that_runs_out_of_time_says_so() {
-    let (has_passed, search) = simulate(&["--count=100000", "--seconds=1"]);
-    assert!(has_passed, "{search}");
-    assert!(search.contains("seeds that did not run: 99"), "{search}");
-}
