@@ -9,6 +9,7 @@
 //! replicas      replicas and a planned switch, compared with PostgreSQL's cascading standbys
 //! transactions  transactions that retry, keys that expire, and the Python and Node clients
 //! layers        indexes, counters, time series and full text, each compared with a rival
+//! databases     many databases on three nodes, compared with a cluster of etcd for each
 //! restart       node restart time
 //! engine        the embedded engine, compared with other engines
 //! readers       opening and dropping read transactions
@@ -27,15 +28,18 @@
 //! etcd          an etcd cluster and its client
 //! postgres      a PostgreSQL primary with two standbys, and its client
 //! process       resource usage and output of a process
+//! cases         runs the cases of `layers` and `databases`
 //! report        prints results and marks
 //! ```
 
 mod allocations;
 mod backup;
 mod calamus;
+mod cases;
 mod cluster;
 mod costs;
 mod counts;
+mod databases;
 mod distance;
 mod dump;
 mod engine;
@@ -91,6 +95,8 @@ enum Command {
     /// Compare indexes, counters, time series and full text with PostgreSQL, InfluxDB, Prometheus and
     /// SQLite. Run bench/drivers/layers_data.py first.
     Layers(layers::LayersArgs),
+    /// Measure many databases on three nodes: idle, busy, overloaded and with a node killed.
+    Databases(databases::DatabasesArgs),
     /// Time a clean restart with 1 GiB of data, and a restart after kill -9 with 256 MiB of journal
     /// to replay.
     Restart(restart::RestartArgs),
@@ -171,6 +177,7 @@ fn main() -> anyhow::Result<()> {
         Command::Replicas(args) => until_ended(replicas::run(args)),
         Command::Transactions(args) => until_ended(transactions::run(args)),
         Command::Layers(args) => until_ended(layers::run(args)),
+        Command::Databases(args) => until_ended(databases::run(args)),
         Command::Restart(args) => until_ended(restart::run(args)),
         Command::Metrics(args) => until_ended(metrics::run(args)),
         Command::Dump(args) => until_ended(dump::run(args)),

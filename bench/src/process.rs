@@ -135,11 +135,24 @@ pub fn rss(pid: u32) -> anyhow::Result<u64> {
     memory(pid, "VmRSS:")
 }
 
+/// As [`rss`], but a page that several processes share counts for each in part. So the sum over
+/// processes counts their program once.
+pub fn pss(pid: u32) -> anyhow::Result<u64> {
+    Ok(read_field(pid, "smaps_rollup", "Pss:")? << 10)
+}
+
+pub fn thread_count(pid: u32) -> anyhow::Result<u64> {
+    read_field(pid, "status", "Threads:")
+}
+
 fn memory(pid: u32, field: &str) -> anyhow::Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let kib = parse_field(&status, field)
-        .with_context(|| format!("/proc/{pid}/status has no {field}"))?;
-    Ok(kib << 10)
+    Ok(read_field(pid, "status", field)? << 10)
+}
+
+fn read_field(pid: u32, file: &str, field: &str) -> anyhow::Result<u64> {
+    let path = format!("/proc/{pid}/{file}");
+    let text = fs::read_to_string(&path)?;
+    parse_field(&text, field).with_context(|| format!("{path} has no {field}"))
 }
 
 fn parse_field(text: &str, name: &str) -> Option<u64> {

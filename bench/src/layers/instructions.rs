@@ -14,8 +14,9 @@ use rand::{Rng, SeedableRng};
 
 use super::indexes::{MAIN_INDEX, create_index, pids_from_leader};
 use super::load::{Load, Work};
-use super::options::LayersArgs;
+use crate::Common;
 use crate::calamus::{self, Calamus, TREE};
+use crate::cases::Scale;
 use crate::counts::meters::{Meter, Method};
 use crate::report::Mark;
 use crate::workload::{PUTS, Workload, key, values};
@@ -54,11 +55,19 @@ const SHAPES: [Shape; 3] = [
     },
 ];
 
+pub struct Setup<'a> {
+    pub common: &'a Common,
+    pub scale: Scale,
+    /// The earlier program. Without it there are no marks.
+    pub before: Option<&'a Path>,
+}
+
 #[derive(Clone, Copy, PartialEq)]
-enum Variant {
+pub enum Variant {
     Before,
     NoIndex,
     IndexElsewhere,
+    OneDatabase,
 }
 
 impl Variant {
@@ -67,18 +76,19 @@ impl Variant {
             Variant::Before => "before",
             Variant::NoIndex => "no index",
             Variant::IndexElsewhere => "index elsewhere",
+            Variant::OneDatabase => "one database",
         }
     }
 }
 
-pub async fn run(args: &LayersArgs, binary: &Path) -> Result<Vec<Mark>> {
+pub async fn run(setup: &Setup<'_>, binary: &Path, variants: &[Variant]) -> Result<Vec<Mark>> {
     let mut before = Vec::new();
-    if let Some(earlier) = &args.before {
-        before = count(args, &calamus::binary(Some(earlier))?, Variant::Before).await?;
+    if let Some(earlier) = setup.before {
+        before = count(setup, &calamus::binary(Some(earlier))?, Variant::Before).await?;
     }
     let mut marks = Vec::new();
-    for variant in [Variant::NoIndex, Variant::IndexElsewhere] {
-        let now = count(args, binary, variant).await?;
+    for &variant in variants {
+        let now = count(setup, binary, variant).await?;
         for ((shape, now), before) in SHAPES.iter().zip(now).zip(&before) {
             let what = format!("{}, {}, % more on the leader", variant.name(), shape.name);
             let percent = (now / before - 1.0) * 100.0;
@@ -89,19 +99,19 @@ pub async fn run(args: &LayersArgs, binary: &Path) -> Result<Vec<Mark>> {
 }
 
 /// Returns the leader's instructions for one put of each shape.
-async fn count(args: &LayersArgs, binary: &Path, variant: Variant) -> Result<Vec<f64>> {
-    let home = args.common.temp_dir()?;
+async fn count(setup: &Setup<'_>, binary: &Path, variant: Variant) -> Result<Vec<f64>> {
+    let home = setup.common.temp_dir()?;
     let dir = &home.path().canonicalize()?;
     let calamus = Method::Callgrind.start_cluster(binary, dir).await?;
     let workload = Workload {
-        keys: args.scaled(KEYS),
+        keys: setup.scale.of(KEYS),
         ..PUTS
     };
     calamus::fill(&calamus.client, &workload).await?;
     if variant == Variant::IndexElsewhere {
         create_index(&calamus, MAIN_INDEX).await?;
     }
-    send(args, &calamus, &SHAPES[0], 0).await?;
+    send(setup, &calamus, &SHAPES[0], 0).await?;
 
     let term = calamus.leader().await?.term;
     let pids = pids_from_leader(&calamus).await?;
@@ -109,7 +119,7 @@ async fn count(args: &LayersArgs, binary: &Path, variant: Variant) -> Result<Vec
     for (nth, shape) in (1..).zip(&SHAPES) {
         let starts = pids.iter().map(|&pid| Meter::start(Method::Callgrind, pid));
         let meters = try_join_all(starts).await?;
-        let puts = send(args, &calamus, shape, nth).await?;
+        let puts = send(setup, &calamus, shape, nth).await?;
         let stops = meters.into_iter().map(|meter| meter.stop(dir, nth));
         let totals = try_join_all(stops).await?.concat();
         let [leader, one, other] = [0, 1, 2].map(|node| totals[node].1 as f64 / puts as f64);
@@ -130,15 +140,15 @@ async fn count(args: &LayersArgs, binary: &Path, variant: Variant) -> Result<Vec
 }
 
 /// Returns the number of puts.
-async fn send(args: &LayersArgs, calamus: &Calamus, shape: &Shape, seed: u8) -> Result<u64> {
+async fn send(setup: &Setup<'_>, calamus: &Calamus, shape: &Shape, seed: u8) -> Result<u64> {
     let puts = Arc::new(Puts {
         client: calamus.client.clone(),
         values: values(PUTS.value_bytes),
-        keys: args.scaled(KEYS),
+        keys: setup.scale.of(KEYS),
         puts_each: shape.puts_each,
     });
     let first = u64::from(seed) << 32;
-    let numbers = first..first + args.scaled(shape.transactions);
+    let numbers = first..first + setup.scale.of(shape.transactions);
     let transactions = Load::start(&puts, shape.clients, numbers).join().await?;
     Ok(transactions * shape.puts_each)
 }

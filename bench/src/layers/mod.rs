@@ -25,8 +25,8 @@ mod data;
 mod documents;
 mod indexes;
 mod influx;
-mod instructions;
-mod load;
+pub mod instructions;
+pub mod load;
 mod options;
 mod range;
 mod samples;
@@ -35,51 +35,39 @@ mod sensors;
 mod text;
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use clap::ValueEnum;
+use anyhow::Result;
 
 use crate::backup::memory::Peak;
 use crate::calamus::{self, Calamus};
-use crate::report::{Mark, mib, print_marks};
+use crate::cases::run_cases;
+use crate::report::{Mark, mib};
+use instructions::{Setup, Variant};
 use options::Case;
 pub use options::LayersArgs;
 
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// A case that fails does not keep the others from running.
 pub async fn run(args: LayersArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
-    let mut marks = Vec::new();
-    let mut failed = Vec::new();
-    for &case in args.cases() {
-        let value = case.to_possible_value().expect("no case is hidden");
-        println!("\n{}", value.get_help().expect("each case has a help text"));
-        let began = Instant::now();
-        match run_case(case, &args, &binary).await {
-            Ok(found) => {
-                for mut mark in found {
-                    mark.what = format!("{}, {}", value.get_name(), mark.what);
-                    println!("  {}", mark.text());
-                    marks.push(mark);
-                }
-            }
-            Err(error) => {
-                eprintln!("FAILED: {error:#}");
-                failed.push(value.get_name().to_owned());
-            }
-        }
-        println!("the case took {:.0?}", began.elapsed());
-    }
-    print_marks(false, &marks);
-    ensure!(failed.is_empty(), "failed cases: {}", failed.join(", "));
-    Ok(())
+    run_cases(&args.only, async |case, marks| {
+        marks.add_all(run_case(case, &args, &binary).await?);
+        Ok(())
+    })
+    .await
 }
 
 async fn run_case(case: Case, args: &LayersArgs, binary: &Path) -> Result<Vec<Mark>> {
     match case {
-        Case::Instructions => instructions::run(args, binary).await,
+        Case::Instructions => {
+            let setup = Setup {
+                common: &args.common,
+                scale: args.scale,
+                before: args.before.as_deref(),
+            };
+            instructions::run(&setup, binary, &[Variant::NoIndex, Variant::IndexElsewhere]).await
+        }
         Case::Puts => on_cluster(args, binary, indexes::puts).await,
         Case::Follower => on_cluster(args, binary, indexes::follower).await,
         Case::Build => on_cluster(args, binary, indexes::build).await,

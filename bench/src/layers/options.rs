@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{ValueEnum, value_parser};
 
 use crate::Common;
+use crate::cases::Scale;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Case {
@@ -47,7 +48,7 @@ pub enum Rival {
 pub struct LayersArgs {
     /// Run only these cases, separated by commas. By default all run.
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Case>,
+    pub(super) only: Vec<Case>,
     /// Also run on these systems, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub(super) vs: Vec<Rival>,
@@ -59,8 +60,8 @@ pub struct LayersArgs {
     #[arg(long)]
     pub(super) data: Option<PathBuf>,
     /// Multiplies the numbers of documents and series, by 0.01 to 100.
-    #[arg(long, default_value_t = 1.0, value_parser = parse_scale)]
-    scale: f64,
+    #[arg(long, default_value = "1")]
+    pub(super) scale: Scale,
     /// The memory budget of each node. The default is the least that shrinks no other setting.
     #[arg(long, default_value_t = 2048)]
     pub(super) memory_mib: u32,
@@ -90,27 +91,12 @@ pub struct LayersArgs {
 }
 
 impl LayersArgs {
-    pub(super) fn cases(&self) -> &[Case] {
-        if self.only.is_empty() {
-            Case::value_variants()
-        } else {
-            &self.only
-        }
-    }
-
     pub(super) fn round_length(&self) -> Duration {
         Duration::from_secs(self.seconds)
     }
 
     /// A count times the scale, rounded up.
     pub(super) fn scaled(&self, count: u64) -> u64 {
-        (count as f64 * self.scale).ceil() as u64
-    }
-}
-
-fn parse_scale(text: &str) -> Result<f64, &'static str> {
-    match text.parse() {
-        Ok(scale @ 0.01..=100.0) => Ok(scale),
-        _ => Err("it must be a number from 0.01 to 100"),
+        self.scale.of(count)
     }
 }

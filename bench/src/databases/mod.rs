@@ -1,0 +1,101 @@
+//! Benchmarks of many databases on three nodes. Each case gets new nodes, and reads back what they
+//! have acknowledged.
+//!
+//! ```text
+//! idle      what closed databases cost, and the time to create and to open one
+//! ten       ten busy databases against ten clusters of etcd
+//! hundred   a hundred busy databases, undisturbed and with a node killed
+//! overload  the latency of a database beside an overloaded one
+//!
+//! nodes     the cluster, its databases and their leaders
+//! writers   the load on one database, and its verification
+//! store     a database behind either API
+//! options   the flags
+//! ```
+
+mod hundred;
+mod idle;
+mod nodes;
+mod options;
+mod overload;
+mod store;
+mod ten;
+mod writers;
+
+use std::path::Path;
+
+use anyhow::Result;
+
+use crate::calamus;
+use crate::cases::{Marks, run_cases};
+use crate::layers::instructions::{self, Setup, Variant};
+use nodes::{Mode, with_nodes};
+use options::Case;
+pub use options::DatabasesArgs;
+
+pub async fn run(args: DatabasesArgs) -> Result<()> {
+    let binary = calamus::binary(args.common.binary.as_deref())?;
+    run_cases(&args.only, async |case, marks| {
+        run_case(case, &args, &binary, marks).await
+    })
+    .await
+}
+
+async fn run_case(
+    case: Case,
+    args: &DatabasesArgs,
+    binary: &Path,
+    marks: &mut Marks,
+) -> Result<()> {
+    match case {
+        Case::Idle => {
+            with_nodes(args, binary, Mode::Closing, async |nodes| {
+                idle::costs(args, nodes, marks).await
+            })
+            .await
+        }
+        Case::Create => {
+            with_nodes(args, binary, Mode::Closing, async |nodes| {
+                idle::create_and_open(args, nodes, marks).await
+            })
+            .await
+        }
+        Case::Ten => ten::run(args, binary, Mode::Open, marks).await,
+        Case::TenEtcdApi => ten::run(args, binary, Mode::OpenToEtcd, marks).await,
+        Case::Hundred => {
+            with_nodes(args, binary, Mode::Open, async |nodes| {
+                hundred::steady(args, nodes, marks).await
+            })
+            .await
+        }
+        Case::Kill => {
+            with_nodes(args, binary, Mode::Open, async |nodes| {
+                hundred::kill(args, nodes, marks).await
+            })
+            .await
+        }
+        Case::Overload => {
+            with_nodes(args, binary, Mode::Open, async |nodes| {
+                overload::run(args, nodes, marks).await
+            })
+            .await
+        }
+        Case::Instructions => {
+            let setup = Setup {
+                common: &args.common,
+                scale: args.scale,
+                before: args.before.as_deref(),
+            };
+            marks.add_all(instructions::run(&setup, binary, &[Variant::OneDatabase]).await?);
+            Ok(())
+        }
+    }
+}
+
+/// Panics if there are no values.
+fn largest(values: impl IntoIterator<Item = f64>) -> f64 {
+    values
+        .into_iter()
+        .reduce(f64::max)
+        .expect("there are values")
+}

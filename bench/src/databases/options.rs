@@ -1,0 +1,89 @@
+//! The flags of `calamus-bench databases`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ValueEnum, value_parser};
+
+use crate::Common;
+use crate::cases::Scale;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Case {
+    /// 1,000 idle databases
+    Idle,
+    /// Creating a database, and the first write to a closed one
+    Create,
+    /// Ten busy databases, through the Rust client
+    Ten,
+    /// Ten busy databases, through etcd's API
+    TenEtcdApi,
+    /// A hundred busy databases
+    Hundred,
+    /// A node killed under a hundred busy databases
+    Kill,
+    /// A database beside an overloaded one
+    Overload,
+    /// Instructions for a put on a cluster with one database, under Valgrind
+    Instructions,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Rival {
+    /// A cluster of etcd 3.6 for each database, in `ten` and `ten-etcd-api`
+    Etcd,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct DatabasesArgs {
+    /// Run only these cases, separated by commas. By default all run.
+    #[arg(long, value_enum, value_delimiter = ',')]
+    pub(super) only: Vec<Case>,
+    /// Also run on this system.
+    #[arg(long, value_enum)]
+    pub(super) vs: Option<Rival>,
+    /// An earlier `calamus` of the same profile, with which `instructions` compares.
+    #[arg(long, value_name = "BINARY")]
+    pub(super) before: Option<PathBuf>,
+    /// Multiplies the numbers of databases, and the puts of `instructions`, by 0.01 to 100.
+    #[arg(long, default_value = "1")]
+    pub(super) scale: Scale,
+    /// The memory budget of each node. The default is the least that shrinks no other setting.
+    #[arg(long, default_value_t = 2048)]
+    pub(super) memory_mib: u32,
+    /// Seconds per round, and for which `idle` observes the nodes.
+    #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..=86_400))]
+    pub(super) seconds: u64,
+    /// Number of rounds, and of kills.
+    #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..=100))]
+    pub(super) rounds: u64,
+    /// Seconds of `hundred`.
+    #[arg(long, default_value_t = 600, value_parser = value_parser!(u64).range(1..=86_400))]
+    pub(super) hundred_seconds: u64,
+    /// Callers of each database in `ten` and `ten-etcd-api`.
+    #[arg(long, default_value_t = 16, value_parser = value_parser!(u16).range(1..))]
+    pub(super) ten_clients: u16,
+    /// Callers of each database in `hundred` and `kill`.
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
+    pub(super) hundred_clients: u16,
+    /// Callers of the overloaded database.
+    #[arg(long, default_value_t = 1024, value_parser = value_parser!(u16).range(1..))]
+    pub(super) overload_clients: u16,
+    /// The overloaded database's quota of writes a second. 0 means none.
+    #[arg(long, default_value_t = 0)]
+    pub(super) overload_quota: u32,
+    #[command(flatten)]
+    pub(super) common: Common,
+}
+
+impl DatabasesArgs {
+    pub(super) fn round_length(&self) -> Duration {
+        Duration::from_secs(self.seconds)
+    }
+
+    /// Names for `count` databases, times the scale.
+    pub(super) fn names(&self, count: u64) -> Vec<String> {
+        let numbers = 0..self.scale.of(count);
+        numbers.map(|number| format!("db-{number:04}")).collect()
+    }
+}
