@@ -93,6 +93,7 @@
 //! | --- | --- |
 //! | crate `calamus-disk` | the [`Disk`] trait, real and simulated disks, ids, storage errors |
 //! | `small_file` | the files that a server or a replica keeps beside the engine's |
+//! | `pool` | threads that many engines share |
 //! | [`space`] | free disk space and the reserve |
 //! | [`tree`] | the bytes of one state: pages, allocation bitmaps, B+trees |
 //! | [`journal`] | frames on disk, in order |
@@ -128,6 +129,7 @@ mod compat;
 pub mod database;
 pub mod engine;
 pub mod journal;
+mod pool;
 pub mod replica;
 #[doc(hidden)]
 pub mod small_file;

@@ -208,6 +208,12 @@ pub trait DiskFile: Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Whether the file is known to be a hole from `offset` to its end, and so reads as zeros.
+    fn is_hole_from(&self, offset: u64) -> bool {
+        let _ = offset;
+        false
+    }
+
     /// The descriptor for a [`WriteQueue`], if the file has one. From then on, the file has a shared
     /// [lock](Disk::lock_file) until it is closed and its last queued write has ended.
     fn queue_descriptor(&self) -> Option<BorrowedFd<'_>> {

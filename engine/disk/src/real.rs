@@ -22,7 +22,7 @@ use std::io::{self, Error, ErrorKind, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use memmap2::{Advice, MmapMut};
@@ -405,6 +405,11 @@ impl DiskFile for RealFile {
         Ok(Some(self.metadata()?.blocks() * STAT_BLOCK_BYTES))
     }
 
+    fn is_hole_from(&self, offset: u64) -> bool {
+        // A file system that knows no holes reports data everywhere (`man 2 lseek`).
+        rustix::fs::seek(&self.file, rustix::fs::SeekFrom::Data(offset)) == Err(Errno::NXIO)
+    }
+
     fn set_len(&self, length: u64) -> Result<(), StorageError> {
         self.file
             .set_len(length)
@@ -508,6 +513,12 @@ const BLOCK: usize = BLOCK_BYTES as usize;
 /// is slow.
 static BUFFERS: Mutex<Vec<MmapMut>> = Mutex::new(Vec::new());
 
+/// How often [`BUFFERS`] was empty.
+static BUFFER_MISSES: AtomicUsize = AtomicUsize::new(0);
+/// Buffers are never freed, and a node with many databases has many writes at once. Further writes use
+/// the heap.
+const MAX_BUFFERS: usize = 4;
+
 /// Maps a zeroed buffer of twice [`CALL_BYTES`], which contains one aligned huge page.
 fn map_buffer() -> Option<MmapMut> {
     let buffer = MmapMut::map_anon(2 * CALL_BYTES).ok()?;
@@ -597,6 +608,12 @@ impl DirectFile {
             return Ok(false);
         }
         let idle = BUFFERS.lock().pop();
+        if idle.is_none() && BUFFER_MISSES.fetch_add(1, Ordering::Relaxed) >= MAX_BUFFERS {
+            let capacity = length.min(CALL_BYTES);
+            let mut memory = vec![0_u8; capacity + BLOCK];
+            let start = memory.as_ptr().align_offset(BLOCK);
+            return self.write_through(&mut memory[start..start + capacity], parts, offset);
+        }
         let Some(mut buffer) = idle.or_else(map_buffer) else {
             return Ok(false);
         };

@@ -105,6 +105,7 @@ impl<F: FileInFront> DiskFile for F {
     forward! { inner;
         fn path() -> &Path;
         fn len() -> Result<u64>;
+        fn is_hole_from(offset: u64) -> bool;
         fn map(length: u64) -> Result<Option<FileMap>>;
     }
     forward! { via FileInFront;

@@ -1,5 +1,5 @@
 //! The engine's background threads, and the loop that runs checkpoints and purges when they are
-//! due.
+//! due. A guest has tasks on a pool instead of threads.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use parking_lot::{Condvar, Mutex};
 use super::checkpoint::Speed;
 use super::log::journal_distance;
 use super::{Core, scrub};
+use crate::pool::{Pool, TaskSlot};
 use crate::space::retry::Shortage;
 use crate::space::sizes::LEAST_CHECKPOINT_BYTES;
 use crate::store::Store;
@@ -23,13 +24,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// How often the thread polls for events that do not wake it: space becomes free, or a blocking
 /// reader closes.
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Wakes the checkpoint thread.
 #[derive(Default)]
 pub(crate) struct Bell {
     state: Mutex<BellState>,
     changed: Condvar,
+    pub(super) task: TaskSlot,
 }
 
 #[derive(Default)]
@@ -53,6 +55,7 @@ impl Bell {
     pub(super) fn ring(&self) {
         self.state.lock().rung = true;
         self.changed.notify_all();
+        self.task.wake();
     }
 
     pub(super) fn stop(&self) {
@@ -124,7 +127,14 @@ impl BackgroundThreads {
             checkpoint: None,
             scrub: None,
         };
-        if core.options.background {
+        if !core.options.background {
+            return Ok(threads);
+        }
+        if let Some(pool) = core.pool() {
+            start_tasks(core, pool).map_err(|error| {
+                StorageError::io(&core.directory, 0, "start a thread for", &error)
+            })?;
+        } else {
             threads.checkpoint = Some(spawn("checkpoint", run)?);
             if core.options.scrub_bytes_per_second > 0 {
                 threads.scrub = Some(spawn("scrub", scrub::run)?);
@@ -134,14 +144,23 @@ impl BackgroundThreads {
     }
 }
 
+fn start_tasks(core: &Arc<Core>, pool: &Arc<Pool>) -> std::io::Result<()> {
+    core.scrub.task.set(pool.add(core, scrub::hurried_step)?);
+    core.bell.task.set(pool.add(core, step)?);
+    core.bell.ring();
+    Ok(())
+}
+
 impl Drop for BackgroundThreads {
     fn drop(&mut self) {
         self.core.bell.stop();
         join("checkpoint", self.checkpoint.take());
+        self.core.bell.task.stop();
         // Readers may keep the store and its journal alive for much longer.
         self.core.store().journal.close();
         self.core.scrub.stop();
         join("scrub", self.scrub.take());
+        self.core.leave_commons();
     }
 }
 
@@ -159,7 +178,24 @@ fn join(name: &str, thread: Option<JoinHandle<()>>) {
 /// Runs until the engine closes or fails. After a failure, the engine rejects writers and reports
 /// it in its status.
 fn run(core: &Core) {
-    if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(|| checkpoint_when_due(core))) {
+    fail_on_panic(core, || checkpoint_when_due(core));
+}
+
+/// One round of [`run`], for a guest.
+fn step(core: &Core) -> Option<Duration> {
+    let is_stopped = core.bell.state.lock().stopped;
+    if is_stopped || core.failed.lock().is_some() {
+        return None;
+    }
+    let mut polls = false;
+    fail_on_panic(core, || {
+        polls = run_round(core, &mut false) && core.needs_polling();
+    });
+    polls.then_some(POLL_INTERVAL)
+}
+
+fn fail_on_panic(core: &Core, work: impl FnOnce()) {
+    if let Err(panic) = std::panic::catch_unwind(AssertUnwindSafe(work)) {
         let text = panic.downcast_ref::<&str>().map(ToString::to_string);
         let text = text
             .or_else(|| panic.downcast_ref::<String>().cloned())
@@ -174,58 +210,75 @@ fn checkpoint_when_due(core: &Core) {
     tend_space(core);
     let mut short = false;
     while core.bell.wait(core.longest_sleep()) {
-        tend_space(core);
-        while core.checkpoint_due(&core.store()) {
-            let speed = if core.wants_room(&core.store()) {
-                Speed::Full
-            } else {
-                Speed::Spread
-            };
-            match core.checkpoint_at(speed) {
-                Ok(_) => {
-                    if short {
-                        tracing::warn!("there is space again: the checkpoint is finished");
-                    }
-                    short = false;
-                    break;
+        if !run_round(core, &mut short) {
+            return;
+        }
+    }
+}
+
+/// Tends the space, and runs a checkpoint if one is due. `short` says whether a shortage is logged
+/// already. Returns `false` if the engine has closed or failed.
+fn run_round(core: &Core, short: &mut bool) -> bool {
+    tend_space(core);
+    while core.checkpoint_due(&core.store()) {
+        let speed = if core.wants_room(&core.store()) {
+            Speed::Full
+        } else {
+            Speed::Spread
+        };
+        match core.checkpoint_at(speed) {
+            Ok(_) => {
+                if *short {
+                    tracing::warn!("there is space again: the checkpoint is finished");
                 }
-                Err(error) if core.failed.lock().is_some() => {
-                    tracing::error!(%error, "a checkpoint failed");
-                    return;
+                *short = false;
+                break;
+            }
+            Err(error) if core.failed.lock().is_some() => {
+                tracing::error!(%error, "a checkpoint failed");
+                return false;
+            }
+            Err(error) => {
+                // Log only the first attempt. Damage is logged where it is found.
+                let is_shortage = Shortage::of(&error).is_some();
+                if is_shortage && !*short {
+                    tracing::warn!(
+                        %error,
+                        "a checkpoint finds no space; retrying until space is free"
+                    );
                 }
-                Err(error) => {
-                    // Log only the first attempt. Damage is logged where it is found.
-                    let is_shortage = Shortage::of(&error).is_some();
-                    if is_shortage && !short {
-                        tracing::warn!(
-                            %error,
-                            "a checkpoint finds no space; retrying until space is free"
-                        );
-                    }
-                    short |= is_shortage;
-                    if !core.bell.pause(RETRY_DELAY) {
-                        return;
-                    }
-                    tend_space(core);
+                *short |= is_shortage;
+                if !core.bell.pause(RETRY_DELAY) {
+                    return false;
                 }
+                tend_space(core);
             }
         }
     }
+    true
 }
 
 impl Core {
     /// See [`super::Engine::tend_space`].
     pub(crate) fn tend_space(&self, store: &Store) -> Result<(), StorageError> {
+        self.report_use();
         self.fit_sizes(store);
         let space = self.space(store);
         let sizes = self.sizes();
         let wants_room = self.wants_room(store);
+        if let Some(member) = self.member.get() {
+            member.note_space(space.level, wants_room);
+        }
         store.journal.set_short_of_space(wants_room)?;
         // On a large disk, the purge after the next checkpoint is soon enough.
         if wants_room || sizes.retention_bytes < self.options.retention_bytes {
             let _maintenance = self.maintenance.lock();
             self.purge_journal(store)?;
             store.notify_memory();
+        }
+        if self.guest.is_some() {
+            // The default engine fills the reserve.
+            return Ok(());
         }
         let waits = store.journal.waits_for() == Some(Shortage::Space);
         if waits || self.checkpoint_found_no_space.load(Ordering::Relaxed) {
@@ -261,7 +314,7 @@ impl Core {
         if target <= checkpointed.previous {
             return false;
         }
-        let is_short_of_memory = store.versions.bytes() >= self.options.version_bytes_limit / 2;
+        let is_short_of_memory = store.charged_bytes() >= self.options.version_bytes_limit / 2;
         if is_short_of_memory || self.is_short_of_space(store) {
             return true;
         }
@@ -281,7 +334,8 @@ impl Core {
     /// readers. Closing a reader must be cheap, so it does not ring the bell.
     fn needs_polling(&self) -> bool {
         let store = self.store();
-        if self.reserve.wanted() > 0 || self.wants_room(&store) {
+        let watches_disk = self.guest.is_none();
+        if watches_disk && (self.reserve.wanted() > 0 || self.wants_room(&store)) {
             return true;
         }
         let applied = store.head.lock().view.applied.log_id;

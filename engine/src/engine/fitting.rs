@@ -13,12 +13,12 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use super::commons::Guest;
 use super::log::journal_distance;
 use super::{Core, Engine};
 use crate::space::sizes::{LEAST_CHECKPOINT_BYTES, Sizes, Usage};
 use crate::space::{Space, SpaceLevel};
 use crate::store::Store;
-use crate::tree::page::PAGE_BYTES;
 
 /// The longest time that writers wait for one checkpoint and its purge. A follower must answer its
 /// leader sooner.
@@ -81,18 +81,23 @@ impl Core {
     }
 
     fn usage(&self, store: &Store) -> Usage {
-        let page_count = store.readers.newest().superblock.page_count;
         Usage {
             free: self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX),
             reserve: self.reserve.held(),
             journal: store.journal.allocated_bytes(),
-            data: u64::from(page_count) * PAGE_BYTES as u64,
+            data: store.data_bytes(),
         }
     }
 
     /// The sizes of the options, fitted to a disk with this usage.
-    fn sizes_for(&self, usage: Usage) -> Sizes {
-        self.options.sizes().fit(self.options.fitted_sizes(), usage)
+    fn sizes_for(&self, mut usage: Usage) -> Sizes {
+        usage.data += self.use_of_others().file_bytes;
+        let fitted = self.options.fitted_sizes();
+        let mut sizes = self.options.sizes().fit(fitted, usage);
+        if self.guest.is_some() {
+            Guest::limit(&mut sizes, fitted);
+        }
+        sizes
     }
 
     /// Measures the disk, and fits the sizes to it.
@@ -100,7 +105,9 @@ impl Core {
         let _fitting = self.fitting.lock();
         let sizes = self.sizes_for(self.usage(store));
         *self.sizes.lock() = sizes;
-        self.reserve.set_wanted(sizes.space.reserve_bytes);
+        if self.guest.is_none() {
+            self.reserve.set_wanted(sizes.space.reserve_bytes);
+        }
         store.journal.limit_room(sizes.segment_bytes);
     }
 

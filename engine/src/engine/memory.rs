@@ -21,7 +21,7 @@ impl Engine {
         }
         store.relieve();
         let held = match &*self.core.brake.lock() {
-            Some(brake) => brake.holds(store.versions.bytes(), Instant::now()),
+            Some(brake) => brake.holds(store.charged_bytes(), Instant::now()),
             None => false,
         };
         Ok(!held && store.has_memory() && !self.core.is_making_room(store))

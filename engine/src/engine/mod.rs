@@ -14,10 +14,12 @@
 //! | `purge` | recycle the journal before the checkpoint, unless it is pinned |
 //! | `fitting` | keep the journal within its share of a small disk |
 //! | `background` | run checkpoints when they are due |
+//! | `commons` | let many engines share threads, memory and disk space |
 //! | [`scrub`] | find and repair damage on disk |
 
 mod background;
 pub(crate) mod checkpoint;
+mod commons;
 mod driver;
 mod fitting;
 mod log;
@@ -57,8 +59,8 @@ mod space_test;
 mod tail_test;
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use calamus_disk::error::StorageError;
@@ -68,6 +70,7 @@ use calamus_disk::{Disk, WriteQueue};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 pub use checkpoint::CheckpointReport;
+pub use commons::Commons;
 pub use driver::JournalDriver;
 pub(crate) use log::VOTE_SLOT_BYTES;
 pub use log::{LogState, Vote};
@@ -182,7 +185,7 @@ pub(crate) struct Core {
     purge_allowed: Mutex<Option<LogId>>,
     /// Set if there is no consensus layer. Then `purge_allowed` is ignored.
     standalone: AtomicBool,
-    pub(crate) bell: background::Bell,
+    pub(crate) bell: Arc<background::Bell>,
     /// The queue of the [`JournalDriver`], while there is one.
     write_queue: RwLock<Option<Arc<dyn WriteQueue>>>,
     space_budget: Mutex<write::SpaceBudget>,
@@ -197,6 +200,9 @@ pub(crate) struct Core {
     /// The first permanent failure. Nothing is written to the data file after it.
     pub(crate) failed: Mutex<Option<StorageError>>,
     scrub: scrub::Scrub,
+    guest: Option<commons::Guest>,
+    /// Set in a guest, and in a default engine from its first guest on.
+    member: OnceLock<commons::Member>,
     /// The directory lock, shared with the stores. It is the last field, so that it outlives every
     /// open file.
     pub(crate) lock: Arc<dyn Send + Sync>,
@@ -370,6 +376,22 @@ impl Engine {
         self.core.bell.stop();
         self.core.scrub.stop();
         self.core.store().journal.close();
+        self.core.leave_commons();
+    }
+
+    /// After [`Self::close`], frees the disk space that the journal has prepared for later frames.
+    ///
+    /// # Errors
+    /// If the engine is open, its journal has failed, or the disk fails. The directory stays valid.
+    pub fn shrink_closed(&self) -> Result<(), StorageError> {
+        self.core.store().journal.shrink_closed()
+    }
+
+    /// The bytes of the pages in use, with those of staged batches. A follower reads the allocation
+    /// bitmaps for it. If one is damaged, all pages count as used.
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.core.store().used_bytes()
     }
 }
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
@@ -11,7 +11,8 @@ use calamus_disk::ids::{DatabaseId, Digest, Generation, LogId, PageNumber, Timel
 use calamus_disk::{Disk, OpenMode, create_dir_durable};
 use parking_lot::Mutex;
 
-use super::background::{BackgroundThreads, Bell};
+use super::background::BackgroundThreads;
+use super::commons::{Guest, Member};
 use super::log::{VOTE_SLOT_BYTES, Vote};
 use super::purge::Pins;
 use super::recovery::decide::LogLength;
@@ -20,7 +21,8 @@ use super::recovery::{Decision, DirectoryDamage, Observed, decide};
 use super::scrub::{Scrub, note_repaired_slot};
 use super::{Core, CurrentStore, Engine, EngineOptions, MetaFile};
 use crate::journal::CHAIN_START;
-use crate::journal::{Journal, JournalOptions, LogEnd};
+use crate::journal::{Journal, JournalMode, JournalOptions, LogEnd};
+use crate::pool::Pool;
 use crate::space::Reserve;
 use crate::store::damage::FoundBy;
 use crate::store::meta::{NodeIdentity, NodeMeta, SLOT_BYTES};
@@ -227,6 +229,18 @@ impl Engine {
         database_id: DatabaseId,
         options: EngineOptions,
     ) -> Result<Self, OpenError> {
+        let (engine, _) = Self::create_as(None, disk, directory, identity, database_id, options)?;
+        Ok(engine)
+    }
+
+    pub(super) fn create_as(
+        guest: Option<Guest>,
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        identity: &NodeIdentity,
+        database_id: DatabaseId,
+        options: EngineOptions,
+    ) -> Result<(Self, RecoveryReport), OpenError> {
         let started = Instant::now();
         create_dir_durable(&*disk, directory)?;
         // The open engine keeps this lock, so no other process can use the directory in between.
@@ -249,7 +263,11 @@ impl Engine {
         let (pages, state) = first_pages(database_id);
         DataFile::create(&*disk, &Paths::data(&home), &pages)?;
         let journal_path = Paths::journal(&home);
-        Journal::create(disk.clone(), &journal_path, LogEnd::EMPTY, options.journal)?.close();
+        let mut journal_options = options.journal;
+        if guest.is_some() {
+            journal_options.mode = JournalMode::Inline;
+        }
+        Journal::create(disk.clone(), &journal_path, LogEnd::EMPTY, journal_options)?.close();
         disk.sync_dir(&home)?;
 
         SlotFile::create(&*disk, &vote, VOTE_SLOT_BYTES, &[])?;
@@ -263,12 +281,20 @@ impl Engine {
         };
         SlotFile::create(&*disk, &Paths::meta(directory), SLOT_BYTES, &meta.encode())?;
 
-        let (engine, _) = Self::open_locked(disk, directory, options, lock, started)?;
-        Ok(engine)
+        Self::open_locked(guest, disk, directory, options, lock, started)
     }
 
     /// Opens a database, recovers from a crash if there was one, and reports what recovery did.
     pub fn open(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        options: EngineOptions,
+    ) -> Result<(Self, RecoveryReport), OpenError> {
+        Self::open_as(None, disk, directory, options)
+    }
+
+    pub(super) fn open_as(
+        guest: Option<Guest>,
         disk: Arc<dyn Disk>,
         directory: &Path,
         options: EngineOptions,
@@ -281,10 +307,11 @@ impl Engine {
         // The previous process may have been killed before it synced a new directory or a new
         // generation.
         disk.sync_dir(directory)?;
-        Self::open_locked(disk, directory, options, lock, started)
+        Self::open_locked(guest, disk, directory, options, lock, started)
     }
 
     fn open_locked(
+        guest: Option<Guest>,
         disk: Arc<dyn Disk>,
         directory: &Path,
         options: EngineOptions,
@@ -311,6 +338,7 @@ impl Engine {
             &options,
             counters.clone(),
             lock.clone(),
+            guest.as_ref().map(Guest::pool),
         )?;
         if matches!(opened.decision, Decision::Clean { .. }) {
             let page_count = opened.store.readers.newest().superblock.page_count;
@@ -319,8 +347,11 @@ impl Engine {
         // Not earlier: if this generation cannot be opened, another one may hold the only copy of
         // the data.
         remove_other_generations(&*disk, directory, value.generation)?;
-        let reserve = Reserve::open(disk.clone(), directory, options.space.reserve_bytes)?;
-        let reserve = Arc::new(reserve);
+        let reserve_bytes = options.space.reserve_bytes;
+        let reserve = match &guest {
+            Some(guest) => guest.reserve.clone(),
+            None => Arc::new(Reserve::open(disk.clone(), directory, reserve_bytes)?),
+        };
         opened.store.journal.enable_retries(reserve.clone());
 
         let checkpointed = LogLength::after(value.checkpoint.log_id);
@@ -347,7 +378,7 @@ impl Engine {
             standalone: AtomicBool::new(false),
             checkpoint_observers: Mutex::default(),
             applied_bytes: 0.into(),
-            bell: Bell::default(),
+            bell: Arc::default(),
             write_queue: None.into(),
             space_budget: Mutex::default(),
             sizes: Mutex::new(options.sizes()),
@@ -356,10 +387,17 @@ impl Engine {
             reserve,
             failed: Mutex::default(),
             scrub: Scrub::default(),
+            guest,
+            member: OnceLock::new(),
             lock,
         });
 
-        core.trim_reserve(&core.store());
+        if let Some(guest) = &core.guest {
+            let join = || Member::join(guest.means.clone(), &core);
+            core.member.get_or_init(join);
+        } else {
+            core.trim_reserve(&core.store());
+        }
         core.fit_sizes(&core.store());
         for slot in &mended_slots {
             note_repaired_slot(&core.store(), slot, FoundBy::Recovery);
@@ -501,6 +539,7 @@ pub(crate) fn open_store(
     options: &EngineOptions,
     counters: Arc<Counters>,
     lock: Arc<dyn Send + Sync>,
+    pool: Option<&Arc<Pool>>,
 ) -> Result<OpenedStore, OpenError> {
     let home = Paths::generation(directory, meta.generation);
     let journal_options = JournalOptions {
@@ -508,7 +547,8 @@ pub(crate) fn open_store(
         fail_points: options.fail_points,
         ..options.journal
     };
-    let (journal, scan) = Journal::open(disk.clone(), &Paths::journal(&home), journal_options)?;
+    let (journal, scan) =
+        Journal::open_on(pool, disk.clone(), &Paths::journal(&home), journal_options)?;
     if let Some(damage) = &scan.damage {
         if let Err(error) = damage.check_format(&**disk)
             && error.is_unknown_format()
@@ -625,7 +665,8 @@ fn apply_committed(core: &Core, commit: LogLength) -> Result<(), OpenError> {
     let from = LogLength::after(core.meta.lock().value.target.log_id);
     for_each_frame(&store.journal, from.0, commit.0, |frame| {
         store.apply(frame)?;
-        if store.versions.bytes() >= core.options.version_bytes_limit {
+        core.report_use();
+        if store.charged_bytes() >= core.options.version_bytes_limit {
             core.checkpoint()?;
         }
         Ok(())

@@ -86,6 +86,7 @@ impl Engine {
             Some(queue) => journal.advance(queue),
             None => journal.dispatch(Drainer::Thread),
         }
+        self.core.report_write();
         Ok(())
     }
 
@@ -165,6 +166,7 @@ impl Engine {
         let store = self.core.store();
         let applied = store.apply(frame)?;
         store.journal.note_committed(frame.log_id().index);
+        self.core.report_write();
 
         // Deciding whether a checkpoint is due takes locks, so wake its thread only eight times per
         // interval.
@@ -177,7 +179,7 @@ impl Engine {
         let bytes = frame.frame_bytes() as u64;
         let since_ring = applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let journal_has_grown = since_ring >= self.core.sizes().checkpoint_bytes / 8;
-        if journal_has_grown || store.versions.bytes() >= options.version_bytes_limit / 2 {
+        if journal_has_grown || store.charged_bytes() >= options.version_bytes_limit / 2 {
             applied_bytes.store(0, Ordering::Relaxed);
             bell.ring();
         }
@@ -288,7 +290,8 @@ impl Core {
     fn renew_budget(&self, store: &Store, space: &Space) {
         if self.options.background && space.level == SpaceLevel::Normal {
             let segments = 2 * store.journal.next_room_bytes();
-            let budget = SpaceBudget::new(space, &self.sizes().space, segments);
+            let mut budget = SpaceBudget::new(space, &self.sizes().space, segments);
+            budget.left /= self.engines_on_disk();
             *self.space_budget.lock() = budget;
         }
     }
@@ -303,7 +306,8 @@ impl Core {
     fn needed(&self, store: &Store, bytes: u64) -> u64 {
         let checkpointed = self.meta.checkpoint_id();
         let bytes = bytes + CONSENSUS_BYTES.min(store.journal.next_room_bytes() / 16);
-        store.journal.space_needed(bytes) + store.journal.bytes_after(checkpointed) + bytes
+        let own = store.journal.space_needed(bytes) + store.journal.bytes_after(checkpointed);
+        own + bytes + self.use_of_others().needed_bytes
     }
 
     /// Whether `bytes` of new frames fit, if need be in the smaller segments of a disk that has just

@@ -13,9 +13,11 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::format::{FRAME_HEADER_BYTES, Frame, LogEnd, MAX_PAYLOAD_BYTES, span};
+use crate::journal::pooled::{self, Signal};
 use crate::journal::state::{Done, InOrder, Job, JournalState, JournalStats};
 use crate::journal::writer::{self, SegmentWriter, Shared};
 use crate::journal::{JournalMode, JournalOptions, reader, spare};
+use crate::pool::Pool;
 use crate::space::Reserve;
 use crate::space::retry::{Retrier, Shortage};
 
@@ -38,13 +40,14 @@ struct JournalOwner {
 }
 
 impl Journal {
-    /// Starts the threads of a journal that was just created or opened.
+    /// Starts the threads of a journal that was just created or opened, or its tasks on `pool`.
     pub(super) fn start(
         disk: Arc<dyn Disk>,
         directory: &Path,
         options: JournalOptions,
         state: JournalState,
         writer: SegmentWriter,
+        pool: Option<&Arc<Pool>>,
     ) -> Result<Self, StorageError> {
         let retrier = writer.retrier.clone();
         let shared = Arc::new(Shared {
@@ -54,8 +57,8 @@ impl Journal {
             geometry: writer.geometry,
             state: Mutex::new(state),
             writer: Mutex::new(writer),
-            wake: Condvar::new(),
-            spare_wake: Condvar::new(),
+            wake: Signal::default(),
+            spare_wake: Signal::default(),
             progress: Condvar::new(),
             retrier,
         });
@@ -66,7 +69,13 @@ impl Journal {
         let journal = Self {
             inner: Arc::new(owner),
         };
-        if options.mode == JournalMode::Threaded {
+        if options.mode == JournalMode::Inline {
+            return Ok(journal);
+        }
+        if let Some(pool) = pool {
+            pooled::start(journal.shared(), pool)
+                .map_err(|error| StorageError::io(directory, 0, "start a thread for", &error))?;
+        } else {
             // On error, dropping `journal` stops the thread that already runs.
             journal.spawn("journal", writer::run)?;
             journal.spawn("journal-spare", writer::run_spares)?;
@@ -439,6 +448,15 @@ impl JournalOwner {
         shared.progress.notify_all();
         if shared.options.mode == JournalMode::Inline {
             shared.drain();
+        }
+
+        if shared.is_pooled() {
+            // Within a callback, the running drain empties the queue.
+            if !within_callback {
+                let _one_at_a_time = self.threads.lock();
+                pooled::finish(shared);
+            }
+            return;
         }
 
         let mut threads = self.threads.lock();

@@ -27,6 +27,8 @@
 //! | `queued` | does the same for small groups on a thread that must not wait |
 //! | `spare` | prepares and recycles segment files |
 //! | `room` | how much of a segment takes space on the disk |
+//! | `pooled` | runs the writer and the spares on shared threads |
+//! | `shrink` | returns the unused space of a closed journal |
 //! | `reader` | reads frames by index, and waits for new ones |
 //! | `open`, `walk` | create a journal, or find its end after a crash |
 //! | `scrub`, `rebuild` | find and repair damage in an open journal |
@@ -124,11 +126,13 @@
 pub mod format;
 mod handle;
 mod open;
+mod pooled;
 mod queued;
 mod reader;
 mod rebuild;
 mod room;
 mod scrub;
+mod shrink;
 mod spare;
 mod state;
 mod survey;
@@ -156,7 +160,7 @@ mod queued_test;
 #[cfg(test)]
 mod rig_test;
 #[cfg(test)]
-mod room_test;
+pub(crate) mod room_test;
 #[cfg(test)]
 mod stall_test;
 #[cfg(test)]

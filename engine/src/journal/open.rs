@@ -23,6 +23,7 @@ use crate::journal::state::{Index, IndexEntry, JournalState, Segment, Truncation
 use crate::journal::walk::{JournalDamage, Walker};
 use crate::journal::writer::SegmentWriter;
 use crate::journal::{Journal, JournalMode, JournalOptions};
+use crate::pool::Pool;
 
 /// What opening a journal found.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -113,7 +114,7 @@ impl Journal {
             options.cache_bytes,
         );
         state.spares.rooms = rooms;
-        Self::start(disk, directory, options, state, writer)
+        Self::start(disk, directory, options, state, writer, None)
     }
 
     /// Opens the journal in `directory`: verifies every frame, finds the end and makes it durable
@@ -126,6 +127,16 @@ impl Journal {
     /// I/O errors, a bad header in the first segment, or an epoch or group number that no journal
     /// reaches.
     pub fn open(
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        options: JournalOptions,
+    ) -> Result<(Self, Scan), StorageError> {
+        Self::open_on(None, disk, directory, options)
+    }
+
+    /// Like [`Self::open`]. With a pool, the journal has no threads of its own.
+    pub(crate) fn open_on(
+        pool: Option<&Arc<Pool>>,
         disk: Arc<dyn Disk>,
         directory: &Path,
         options: JournalOptions,
@@ -188,7 +199,7 @@ impl Journal {
 
         state.spares = spare::tidy(&*disk, directory, state.spares.rooms, &strays)?;
         state.end_offset = writer.offset;
-        let journal = Self::start(disk, directory, options, state, writer)?;
+        let journal = Self::start(disk, directory, options, state, writer, pool)?;
         Ok((journal, scan))
     }
 
@@ -211,7 +222,7 @@ impl Journal {
             mode: JournalMode::Inline,
             ..JournalOptions::default()
         };
-        Self::start(disk, directory, options, state, writer)
+        Self::start(disk, directory, options, state, writer, None)
     }
 }
 

@@ -104,7 +104,7 @@ fn a_segment_that_is_full_to_its_last_byte_is_measured() {
 }
 
 /// Has sparse files, and reports the same space for each.
-struct Sparse(SimDisk, u64);
+pub(crate) struct Sparse(pub SimDisk, pub u64);
 struct SparseFile(Arc<dyn DiskFile>, u64);
 
 impl DiskInFront for Sparse {

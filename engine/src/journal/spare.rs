@@ -478,14 +478,19 @@ pub(super) fn run(shared: &Shared) {
                 return;
             }
         }
-        let Err(error) = housekeep(shared, Runner::SpareThread) else {
-            continue;
-        };
-        // Retried every second, but logged only once.
-        let was_logged = std::mem::replace(&mut shared.state.lock().spares.failure_logged, true);
-        if !was_logged {
-            tracing::warn!(%error, "no spare journal segment could be prepared");
-        }
+        run_task(shared);
+    }
+}
+
+/// Runs one task in the background, if one is due.
+pub(super) fn run_task(shared: &Shared) {
+    let Err(error) = housekeep(shared, Runner::SpareThread) else {
+        return;
+    };
+    // Retried every second, but logged only once.
+    let was_logged = std::mem::replace(&mut shared.state.lock().spares.failure_logged, true);
+    if !was_logged {
+        tracing::warn!(%error, "no spare journal segment could be prepared");
     }
 }
 

@@ -550,6 +550,12 @@ impl JournalState {
             && self.stats.groups == groups
     }
 
+    /// Whether the journal is idle, and has finished its last job at least `time` ago.
+    pub fn is_idle_for(&self, time: Duration) -> bool {
+        let has_rested = self.last_progress.is_none_or(|last| last.elapsed() >= time);
+        has_rested && self.is_idle_since(self.stats.groups)
+    }
+
     /// Bytes of frames that are not durable yet.
     pub fn pending_bytes(&self) -> usize {
         let in_flight = self.in_flight.as_ref().map_or(0, |work| work.bytes);
@@ -867,7 +873,12 @@ impl Cache {
 
     /// Evicts the oldest frames up to `durable` until the cache fits its bound.
     pub fn evict(&mut self, durable: Option<LogIndex>) {
-        while self.bytes > self.bound_bytes {
+        self.evict_to(self.bound_bytes, durable);
+    }
+
+    /// Like [`Self::evict`], with another bound.
+    pub fn evict_to(&mut self, bound_bytes: usize, durable: Option<LogIndex>) {
+        while self.bytes > bound_bytes {
             let Some(frame) = self
                 .frames
                 .pop_front_if(|frame| Some(frame.log_id().index) <= durable)

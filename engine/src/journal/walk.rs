@@ -615,9 +615,12 @@ impl Walker {
     ) -> Result<(), StorageError> {
         let path = segment_path(&self.directory, segment);
         let file = self.disk.open(&path, OpenMode::Read)?;
-        let mut window = Window::new(file, self.geometry, WINDOW_BYTES);
+        let mut window = Window::new(file.clone(), self.geometry, WINDOW_BYTES);
         let mut offset = SECOND_ATTEST_OFFSET;
         loop {
+            if offset > begin && offset.is_multiple_of(WINDOW_BYTES) && file.is_hole_from(offset) {
+                return Ok(());
+            }
             let in_header = offset == SECOND_ATTEST_OFFSET;
             let at_start_of_search = segment == self.segment && offset == begin;
             let bytes = match window.bytes(offset, GROUP_BLOCK_BYTES as u64) {

@@ -44,6 +44,7 @@ use crate::journal::format::{
     SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_path,
     span,
 };
+use crate::journal::pooled::Signal;
 use crate::journal::queued::TakenGroup;
 use crate::journal::state::{
     Completions, JournalState, Segment, TruncationPoint, Work, Written, panicked,
@@ -52,7 +53,7 @@ use crate::journal::{JournalOptions, spare};
 use crate::space::retry::Retrier;
 
 /// After this long without work, the writer thread attests the end.
-const IDLE: Duration = Duration::from_millis(50);
+pub(super) const IDLE: Duration = Duration::from_millis(50);
 
 /// The data that the journal's handles and threads share.
 pub(super) struct Shared {
@@ -64,9 +65,9 @@ pub(super) struct Shared {
     /// Locked before `state`, never after it.
     pub writer: Mutex<SegmentWriter>,
     /// The writer thread waits here for work.
-    pub wake: Condvar,
+    pub wake: Signal,
     /// The spare thread waits here for work, and the writer for a spare.
-    pub spare_wake: Condvar,
+    pub spare_wake: Signal,
     /// Tails wait here for committed, durable frames.
     pub progress: Condvar,
     /// Retries I/O during a shortage of space, file handles or memory. Shared with `writer`.
@@ -123,8 +124,11 @@ impl Shared {
         if state.waiting_tails > 0 {
             self.progress.notify_all();
         }
-        // Prepare the next segment before this one fills up.
-        state.spares.want();
+        // Prepare the next segment before this one fills up. Many pooled journals close after a few
+        // groups, so they wait until it is half full.
+        if !self.is_pooled() || state.end_offset >= state.spares.rooms.current / 2 {
+            state.spares.want();
+        }
         if state.spares.has_task() {
             self.spare_wake.notify_all();
         }

@@ -14,7 +14,8 @@ pub use {
     crate::engine::recovery::DirectoryDamage,
     crate::engine::scrub::{RepairError, ScrubReport, ScrubStatus},
     crate::engine::{
-        CheckpointReport, Engine, EngineStatus, JournalDriver, LogState, RecoveryReport, Vote,
+        CheckpointReport, Commons, Engine, EngineStatus, JournalDriver, LogState, RecoveryReport,
+        Vote,
     },
     crate::engine::{JournalTail, Pin, PinError, PinInfo, TailCloser, TailError, TailNext},
     crate::journal::{

@@ -573,6 +573,11 @@ impl DataFile {
         Ok(())
     }
 
+    /// Makes the next read of each page a first read.
+    pub(crate) fn forget_verified(&self) {
+        self.verified.clear();
+    }
+
     /// Stops reads of these pages through the map.
     fn clear_verified(&self, pages: std::ops::Range<u32>) {
         for number in pages {

@@ -88,7 +88,7 @@ mod versions_test;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use calamus_disk::Disk;
@@ -124,6 +124,8 @@ pub struct Counters {
     pub published_records: AtomicU64,
     /// Records decoded from their bytes.
     pub decoded_records: AtomicU64,
+    /// The page versions of other engines that count against this one's limit.
+    pub(crate) charged_for_others_bytes: AtomicUsize,
 }
 
 impl Counters {
@@ -362,6 +364,29 @@ pub struct View {
 }
 
 impl Store {
+    /// The bytes that count against the memory limit: the page versions, and a part of those of the
+    /// engines that share the limit.
+    #[inline]
+    pub(crate) fn charged_bytes(&self) -> usize {
+        let others = &self.counters.charged_for_others_bytes;
+        self.versions.bytes() + others.load(Ordering::Relaxed)
+    }
+
+    /// The length of the data file as of the applied state, in bytes.
+    pub(crate) fn data_bytes(&self) -> u64 {
+        offset_of(PageNumber(self.readers.newest().superblock.page_count))
+    }
+
+    /// See [`crate::Engine::used_bytes`].
+    pub(crate) fn used_bytes(&self) -> u64 {
+        let staged = self.head.lock().allocator.clone();
+        let load = || self.load_allocator(self.readers.open().state()).ok();
+        match staged.or_else(load) {
+            Some(pages) => offset_of(PageNumber(pages.page_count() - pages.free_pages())),
+            None => self.data_bytes(),
+        }
+    }
+
     fn expiry_bytes(&self) -> usize {
         self.limits
             .version_bytes
@@ -370,7 +395,7 @@ impl Store {
 
     /// Whether a batch may begin.
     pub(crate) fn has_memory(&self) -> bool {
-        let bytes = self.versions.bytes();
+        let bytes = self.charged_bytes();
         if bytes <= self.limits.version_bytes {
             return true;
         }
@@ -389,13 +414,13 @@ impl Store {
     /// Whether a reader of this snapshot blocks a checkpoint that is overdue. One is due at half the
     /// limit.
     pub(crate) fn is_held_back_by(&self, snapshot: TxnId) -> bool {
-        self.versions.bytes() > self.limits.version_bytes / 8 * 5
+        self.charged_bytes() > self.limits.version_bytes / 8 * 5
             && snapshot.0 <= self.checkpointed.load(Ordering::Acquire)
     }
 
     /// Expires blocking readers if versions use too much memory.
     pub(crate) fn relieve(&self) {
-        if self.versions.bytes() <= self.expiry_bytes() {
+        if self.charged_bytes() <= self.expiry_bytes() {
             return;
         }
         let checkpointed = TxnId(self.checkpointed.load(Ordering::Acquire));

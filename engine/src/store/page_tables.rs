@@ -169,6 +169,15 @@ impl PageBits {
         words[word].fetch_or(mask, Ordering::Release);
     }
 
+    /// Removes all pages.
+    pub(crate) fn clear(&self) {
+        for words in self.chunks.iter().filter_map(OnceLock::get) {
+            for word in words.iter() {
+                word.store(0, Ordering::Release);
+            }
+        }
+    }
+
     /// Removes the page from the set.
     pub fn remove(&self, number: PageNumber) {
         let (chunk, word, mask) = Self::place(number);

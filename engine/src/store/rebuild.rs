@@ -75,7 +75,7 @@ impl Store {
         if diff_bytes > MAX_PATCH_BYTES || number == PageNumber(0) {
             return false;
         }
-        let is_short_of_memory = self.versions.bytes() >= self.defer_from_bytes;
+        let is_short_of_memory = self.charged_bytes() >= self.defer_from_bytes;
         is_short_of_memory && self.versions.can_defer(number)
     }
 

@@ -322,6 +322,12 @@ impl DiskFile for LosingFile {
         self.real.sync_data()
     }
 
+    fn is_hole_from(&self, offset: u64) -> bool {
+        let overlay = self.overlay.lock();
+        let mut changed = overlay.blocks.keys().chain(overlay.abandoned.keys());
+        changed.all(|block| *block < offset / BLOCK_BYTES) && self.real.is_hole_from(offset)
+    }
+
     fn len(&self) -> Result<u64, StorageError> {
         Ok(self.overlay.lock().length())
     }

@@ -131,7 +131,7 @@ pub(super) fn fork(
         segment_bytes,
     };
     let lock = destination.lock.clone();
-    let store = open_store(disk, directory, &meta, options, Arc::default(), lock)?.store;
+    let store = open_store(disk, directory, &meta, options, Arc::default(), lock, None)?.store;
     let store = Arc::new(store);
 
     let is_node = node.membership.is_some();

@@ -234,6 +234,7 @@ impl Core {
         for (number, _) in pages.sound.iter().chain(&pages.damaged) {
             store.versions.drop_up_to(*number, target.txn_id);
         }
+        self.report_use();
         store.note_checkpoint(target.txn_id);
         Counters::add(&self.counters.checkpoints, 1);
         let report = CheckpointReport {

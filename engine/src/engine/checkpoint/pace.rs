@@ -185,7 +185,7 @@ impl<'a> WriteThrottle<'a> {
         core.checkpointing.store(true, Ordering::Relaxed);
         if core.options.background {
             *core.brake.lock() =
-                Brake::new(store.versions.bytes(), limits.version_bytes, throttle.began);
+                Brake::new(store.charged_bytes(), limits.version_bytes, throttle.began);
         }
         throttle
     }
@@ -196,7 +196,7 @@ impl<'a> WriteThrottle<'a> {
             time: self.began.elapsed(),
             journal_bytes: journal.bytes_written,
             sync: journal.recent_sync,
-            version_bytes: self.store.versions.bytes(),
+            version_bytes: self.store.charged_bytes(),
             urgent: self.core.bell.is_awaited() || self.core.wants_room(self.store),
         }
     }

@@ -89,6 +89,7 @@ use calamus_disk::error::StorageError;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Core, Engine};
+use crate::pool::TaskSlot;
 use pace::{ScrubPace, ScrubSample};
 use pass::PassError;
 pub(super) use pass::note_repaired_slot;
@@ -137,6 +138,12 @@ pub struct ScrubStatus {
     pub expected_pass: Option<Duration>,
 }
 
+#[derive(PartialEq)]
+enum PassEnd {
+    Over,
+    Failed,
+}
+
 #[derive(Default)]
 struct ScrubState {
     stopped: bool,
@@ -156,6 +163,8 @@ pub(crate) struct Scrub {
     manual: Mutex<()>,
     /// Held while the scrub has a reader open.
     piece: Mutex<()>,
+    /// Runs the hurried passes of a guest.
+    pub(super) task: TaskSlot,
 }
 
 impl Scrub {
@@ -230,13 +239,38 @@ impl Scrub {
         !state.stopped
     }
 
-    fn background_pass(&self, core: &Core) -> Result<ScrubReport, PassError> {
+    /// Runs a paced pass that aims at the duration `target`, and records its result.
+    fn recorded_pass(&self, core: &Core, target: Duration) -> PassEnd {
+        match std::panic::catch_unwind(AssertUnwindSafe(|| self.background_pass(core, target))) {
+            Ok(Ok(report)) => self.finished(&report),
+            Ok(Err(PassError::Cancelled)) => self.progress(None),
+            Ok(Err(PassError::Failed(error))) => {
+                self.progress(None);
+                tracing::warn!(%error, "a scrub pass failed");
+                return PassEnd::Failed;
+            }
+            // A bug in the scrub need not stop the node: reads verify pages independently.
+            Err(_) => {
+                self.progress(None);
+                tracing::error!("the scrub panicked, and is disabled until the next start");
+                self.stop();
+            }
+        }
+        PassEnd::Over
+    }
+
+    /// See [`Engine::scrub_once`].
+    fn single_pass(&self, core: &Core) {
+        if core.options.scrub_bytes_per_second > 0 && self.wait_for_manual_passes() {
+            self.recorded_pass(core, Duration::ZERO);
+        }
+    }
+
+    fn background_pass(&self, core: &Core, target: Duration) -> Result<ScrubReport, PassError> {
         let store = core.store();
         let started = Instant::now();
         let done = Cell::new(0);
         let total = pass::total_bytes(&store);
-        let passes = self.state.lock().status.passes;
-        let target = pace::target_after(passes, core.options.scrub_pass);
         let pace = ScrubPace::new(total, target, core.options.scrub_bytes_per_second);
         let throttle = |bytes: u64| {
             done.set(done.get() + bytes);
@@ -273,22 +307,21 @@ impl Scrub {
 pub(super) fn run(core: &Core) {
     let scrub = &core.scrub;
     while scrub.wait_for_manual_passes() {
-        match std::panic::catch_unwind(AssertUnwindSafe(|| scrub.background_pass(core))) {
-            Ok(Ok(report)) => scrub.finished(&report),
-            Ok(Err(PassError::Cancelled)) => scrub.progress(None),
-            Ok(Err(PassError::Failed(error))) => {
-                scrub.progress(None);
-                tracing::warn!(%error, "a scrub pass failed");
-                scrub.pause(RETRY_DELAY);
-            }
-            // A bug in the scrub need not stop the node: reads verify pages independently.
-            Err(_) => {
-                scrub.progress(None);
-                tracing::error!("the scrub panicked, and is disabled until the next start");
-                return;
-            }
+        let passes = scrub.state.lock().status.passes;
+        let target = pace::target_after(passes, core.options.scrub_pass);
+        if scrub.recorded_pass(core, target) == PassEnd::Failed {
+            scrub.pause(RETRY_DELAY);
         }
     }
+}
+
+/// The step of a guest's scrub task.
+pub(super) fn hurried_step(core: &Core) -> Option<Duration> {
+    let is_hurried = core.scrub.state.lock().hurried;
+    if is_hurried {
+        core.scrub.single_pass(core);
+    }
+    None
 }
 
 impl Engine {
@@ -300,9 +333,17 @@ impl Engine {
         self.core.scrub.manual_pass(&self.core)
     }
 
-    /// Makes the current background pass finish at full speed.
+    /// Runs one pass on this thread, at the rate of `scrub_bytes_per_second`, unless that is 0. It
+    /// ends early if the engine closes. [`Self::damaged`] then lists the damage, and a failure is
+    /// logged.
+    pub fn scrub_once(&self) {
+        self.core.scrub.single_pass(&self.core);
+    }
+
+    /// Makes the current background pass finish at full speed. A guest starts one for that.
     pub fn hurry_scrub(&self) {
         self.core.scrub.update(|state| state.hurried = true);
+        self.core.scrub.task.wake();
     }
 
     /// The progress of the scrub.

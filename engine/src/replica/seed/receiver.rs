@@ -367,6 +367,7 @@ impl SeedReceiver {
             options,
             counters.clone(),
             lock.clone(),
+            self.core.pool(),
         )?;
         verify(&*self.core.disk, &self.home, &opened.store, &self.progress)?;
         Ok(VerifiedSeed {
@@ -484,6 +485,7 @@ impl SeedReceiver {
         drop(current);
         old.journal.note_replaced();
         old.retire(&self.core.disk);
+        self.core.report_write();
         Ok(applied)
     }
 }

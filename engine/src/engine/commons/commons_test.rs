@@ -1,0 +1,281 @@
+//! Guests beside a default engine.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use calamus_disk::ids::{DatabaseId, RaftId};
+use calamus_disk::sim::Call;
+use calamus_disk::{CrashChoice, Disk, RealDisk, SimDisk};
+
+use super::Commons;
+use crate::engine::rig_test::{catch_up, check, commit, commit_later, contents, identity, options};
+use crate::engine::{Engine, EngineOptions, OpenError};
+use crate::journal::JournalMode;
+use crate::journal::room_test::Sparse;
+use crate::space::Footprint;
+use crate::tree::page::PAGE_BYTES;
+
+const KIB: usize = 1 << 10;
+const MIB: usize = 1 << 20;
+
+fn threaded() -> EngineOptions {
+    let mut options = options();
+    options.background = true;
+    options.journal.mode = JournalMode::Threaded;
+    options
+}
+
+fn start(disk: impl Disk, root: impl AsRef<Path>, options: EngineOptions) -> (Engine, Commons) {
+    let directory = root.as_ref().join("default");
+    let default = Engine::create(
+        Arc::new(disk),
+        &directory,
+        &identity(1),
+        DatabaseId(1),
+        options,
+    );
+    let default = default.unwrap();
+    let commons = Commons::of(&default);
+    (default, commons)
+}
+
+fn guest(commons: &Commons, directory: impl AsRef<Path>) -> Engine {
+    let created = commons.create(directory.as_ref(), &identity(1), DatabaseId(2));
+    created.unwrap()
+}
+
+/// Puts a value of 50 KiB at each key.
+fn fill(engine: &Engine, keys: std::ops::Range<u32>) {
+    for key in keys {
+        commit(engine, |batch| {
+            batch.create_tree("t").unwrap();
+            batch.put("t", &key.to_be_bytes(), &[7; 50 * KIB]).unwrap();
+        });
+    }
+}
+
+fn assert_keys(engine: &Engine, count: usize) {
+    catch_up(engine);
+    check(engine);
+    assert_eq!(contents(engine, "t").len(), count);
+}
+
+fn eventually(what: &str, holds: impl Fn() -> bool) {
+    let began = Instant::now();
+    while !holds() {
+        assert!(began.elapsed() < Duration::from_secs(60), "never: {what}");
+        std::thread::sleep(Duration::from_millis(2));
+    }
+}
+
+fn disk_bytes(path: &Path) -> u64 {
+    let mut bytes = path.metadata().unwrap().blocks() * 512;
+    if path.is_dir() {
+        for entry in path.read_dir().unwrap() {
+            bytes += disk_bytes(&entry.unwrap().path());
+        }
+    }
+    bytes
+}
+
+#[test]
+fn hung_guests_delay_no_other_and_idle_guests_have_no_threads() {
+    let disk = SimDisk::new(1);
+    let (default, commons) = start(disk.clone(), "/", threaded());
+    assert!(default.core.member.get().is_none());
+    let hung: Vec<Engine> = (0..8)
+        .map(|number| guest(&commons, format!("/hung/{number}")))
+        .collect();
+
+    let stall = disk.stall(Call::Sync, "hung");
+    let (done, synced) = mpsc::channel();
+    for engine in &hung {
+        let frame = commit_later(engine, |batch| assert!(batch.create_tree("t").unwrap()));
+        let done = done.clone();
+        let report = Box::new(move |result| done.send(result).unwrap());
+        engine.append(vec![frame.unwrap()], report).unwrap();
+    }
+    stall.wait_for_arrival();
+    let working = guest(&commons, "/working");
+    fill(&working, 0..50);
+    working.checkpoint().unwrap();
+    assert_keys(&working, 50);
+    assert!(synced.try_recv().is_err());
+    drop(stall);
+    for engine in &hung {
+        synced.recv().unwrap().unwrap();
+        eventually("an attest", || {
+            engine.core.store().journal.stats().attests == 1
+        });
+    }
+
+    let pool = working.core.pool().unwrap().clone();
+    eventually("only the keeper", || pool.threads() == 1);
+    drop(hung);
+    working.close();
+    eventually("no thread", || pool.threads() == 0);
+    let (working, _) = commons.open(Path::new("/working")).unwrap();
+    fill(&working, 50..51);
+}
+
+#[test]
+fn the_largest_user_of_memory_checkpoints_even_if_it_is_idle() {
+    let mut options = threaded();
+    options.version_bytes_limit = 4 * MIB;
+    let (default, commons) = start(SimDisk::new(2), "/", options);
+    let large = guest(&commons, "/large");
+    let small = guest(&commons, "/small");
+    fill(&large, 0..28);
+    assert_eq!(large.status().checkpoints, 0);
+
+    fill(&small, 0..6);
+    fill(&default, 0..6);
+    eventually("a checkpoint", || large.status().version_bytes == 0);
+    assert_eq!(small.status().checkpoints + default.status().checkpoints, 0);
+}
+
+#[test]
+fn only_a_large_user_waits_for_memory() {
+    let mut options = options();
+    options.version_bytes_limit = 2 * MIB;
+    let (default, commons) = start(SimDisk::new(3), "/", options);
+    let small = guest(&commons, "/small");
+    fill(&default, 0..28);
+    fill(&small, 0..12);
+    assert!(default.try_begin_batch().unwrap().is_none());
+    assert!(small.try_begin_batch().unwrap().is_some());
+    small.close();
+    assert!(default.try_begin_batch().unwrap().is_some());
+}
+
+#[test]
+fn all_engines_count_the_same_space_and_use_one_reserve() {
+    let disk = SimDisk::new(4);
+    let mut options = options();
+    options.space.reserve_bytes = 8 * MIB as u64;
+    let (default, commons) = start(disk.clone(), "/", options);
+    let writer = guest(&commons, "/writer");
+    let idle = guest(&commons, "/idle");
+    assert!(!disk.exists(Path::new("/idle/reserve")).unwrap());
+    fill(&writer, 0..60);
+
+    // Less is free than the writer's checkpoint needs.
+    disk.set_space_limit(Some(1 << 30));
+    let used = (1 << 30) - disk.free_bytes(Path::new("/")).unwrap();
+    disk.set_space_limit(Some(used + 2 * MIB as u64));
+    for engine in [&default, &idle] {
+        assert!(engine.admit(Footprint::Grows, 100).is_err());
+        assert!(engine.admit(Footprint::Deletes, 100).is_ok());
+    }
+
+    writer.checkpoint().unwrap();
+    assert!(default.space().reserve_bytes < options.space.reserve_bytes);
+    assert!(idle.space().needed_bytes < MIB as u64);
+    assert_keys(&writer, 60);
+}
+
+#[test]
+fn a_power_cut_while_shrinking_loses_nothing() {
+    let directory = Path::new("/guest");
+    for operations in 0.. {
+        let disk = SimDisk::new(operations);
+        let mut options = options();
+        options.retention_bytes = 0;
+        options.journal.segment_bytes = 256 << 10;
+        options.journal.first_segment_bytes = 64 << 10;
+        let (_default, commons) = start(Sparse(disk.clone(), 0), "/", options);
+        let engine = guest(&commons, directory);
+        engine.set_standalone();
+        fill(&engine, 0..20);
+        engine.checkpoint().unwrap();
+        // The last segment is a recycled one, with old groups after its end.
+        let journal = engine.core.store().journal.clone();
+        let segments = journal.stats().segments;
+        let mut keys = 20;
+        while journal.stats().segments == segments {
+            fill(&engine, keys..keys + 1);
+            keys += 1;
+        }
+        assert!(engine.shrink_closed().is_err(), "it is open");
+        engine.close();
+
+        disk.crash_after(operations);
+        let shrunk = engine.shrink_closed();
+        let fixed = [CrashChoice::LoseAll, CrashChoice::KeepAll];
+        for choice in (0..3).map(CrashChoice::Seeded).chain(fixed) {
+            println!("seed {operations}, {choice:?}");
+            let after = Arc::new(Sparse(disk.crash(choice), 0));
+            let (engine, _) = Engine::open(after, directory, commons.options()).unwrap();
+            catch_up(&engine);
+            fill(&engine, keys..keys + 5);
+            assert_keys(&engine, keys as usize + 5);
+        }
+        if shrunk.is_ok() {
+            assert!(operations >= 2, "a spare is removed, and an end is punched");
+            break;
+        }
+        assert!(operations < 10, "{shrunk:?}");
+    }
+}
+
+#[test]
+fn a_closed_guest_is_small_and_its_stray_handle_loses_the_directory() {
+    let root = tempfile::tempdir().unwrap();
+    let directory = root.path().join("guest");
+    let (_default, commons) = start(RealDisk::new(), root.path(), EngineOptions::default());
+    let stray = guest(&commons, &directory);
+    fill(&stray, 0..5);
+    stray.checkpoint().unwrap();
+    assert_keys(&stray, 5);
+    eventually("a spare", || stray.core.store().journal.stats().spares > 0);
+    let used_bytes = stray.used_bytes();
+    assert!((250 << 10..400 << 10).contains(&used_bytes), "{used_bytes}");
+    assert!(matches!(
+        commons.open(&directory),
+        Err(OpenError::Locked(_))
+    ));
+
+    let reader = stray.read();
+    stray.close();
+    let before = disk_bytes(&directory);
+    stray.shrink_closed().unwrap();
+    assert!(disk_bytes(&directory) < before.min(MIB as u64));
+    assert!(matches!(
+        commons.open(&directory),
+        Err(OpenError::Locked(_))
+    ));
+
+    drop(reader);
+    let (engine, _) = commons.open(&directory).unwrap();
+    assert_eq!(engine.used_bytes(), used_bytes);
+    assert!(stray.read().cursor("t").is_err());
+    assert!(stray.set_raft_id(RaftId(9)).is_err());
+    assert!(stray.shrink_closed().is_err());
+    drop(stray);
+    fill(&engine, 5..10);
+    assert_keys(&engine, 10);
+}
+
+#[test]
+fn a_failed_guest_opens_again_and_its_scrub_finds_damage() {
+    let disk = SimDisk::new(5);
+    let (_default, commons) = start(disk.clone(), "/", threaded());
+    let failed = guest(&commons, "/guest");
+    fill(&failed, 0..3);
+    let data = Path::new("/guest/g1/data");
+    disk.fail_next_sync_of(data);
+    assert!(failed.checkpoint().is_err());
+    failed.close();
+
+    let (engine, _) = commons.open(Path::new("/guest")).unwrap();
+    assert_keys(&engine, 3);
+    engine.checkpoint().unwrap();
+    disk.flip_bit(data, 5 * PAGE_BYTES as u64 + 100, 1);
+    engine.scrub_once();
+    assert_eq!(engine.damaged().len(), 1);
+    disk.flip_bit(data, 6 * PAGE_BYTES as u64 + 100, 1);
+    engine.hurry_scrub();
+    eventually("a hurried pass", || engine.damaged().len() == 2);
+}
