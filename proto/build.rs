@@ -15,8 +15,8 @@ const ETCD_FILES: [&str; 6] = [
     "etcd/import.proto",
 ];
 
-/// Its module is hidden and not part of the crate's API, so its types may grow without a mark.
-const INTERNAL_PACKAGE: &str = "calamus.relay.v1";
+/// Their modules are hidden and not part of the crate's API, so their types may grow without a mark.
+const INTERNAL_PACKAGES: [&str; 2] = ["calamus.relay.v1", "calamus.copies.v1"];
 
 /// The messages that hold a secret. `lib.rs` gives them a `Debug` that omits it.
 const SECRETS: [&str; 3] = [
@@ -39,6 +39,11 @@ const ADDED_CALLS: &[(&str, &str, &str)] = &[
         "calamus.raft.v1.rs",
         "Pulse",
         "tonic::Streaming<super::PulseRequest>",
+    ),
+    (
+        "calamus.raft.v1.rs",
+        "Beat",
+        "tonic::Streaming<super::BeatRequest>",
     ),
     ("calamus.raft.v1.rs", "Meet", "super::MeetRequest"),
     (
@@ -106,6 +111,7 @@ fn own_files() -> std::io::Result<Vec<PathBuf>> {
     files.sort();
     files.push("calamus/raft/v1/raft.proto".into());
     files.push("calamus/relay/v1/relay.proto".into());
+    files.push("calamus/copies/v1/copies.proto".into());
     Ok(files)
 }
 
@@ -121,7 +127,7 @@ fn generator(descriptors: &FileDescriptorSet) -> Builder {
         let enums = file.enum_type.iter().map(|enumeration| enumeration.name());
         for name in messages.chain(enums) {
             let path = format!(".{}.{name}", file.package());
-            if !frozen.contains(&path.as_str()) && file.package() != INTERNAL_PACKAGE {
+            if !frozen.contains(&path.as_str()) && !INTERNAL_PACKAGES.contains(&file.package()) {
                 builder = builder.type_attribute(path, "#[non_exhaustive]");
             }
         }

@@ -15,8 +15,12 @@
 //! ```
 
 mod codec;
+mod database;
 mod extension;
 
+pub use self::database::{
+    DATABASE_PATH_PREFIX, DEFAULT_DATABASE, check_database_name, is_database_id,
+};
 pub use self::extension::EXTENSION_LAYER;
 
 /// The services for clients: `Kv`, `Ranges`, `Values`, `Snapshots`, `Leases`, `LeaseList`,
@@ -102,6 +106,16 @@ pub mod relay {
     #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
     pub mod v1 {
         tonic::include_proto!("calamus.relay.v1");
+    }
+}
+
+/// The catalog of databases, and the protocol about their copies. Its Rust types may change in any
+/// release.
+#[doc(hidden)]
+pub mod copies {
+    #[allow(clippy::all, clippy::pedantic, missing_docs, rust_2018_idioms)]
+    pub mod v1 {
+        tonic::include_proto!("calamus.copies.v1");
     }
 }
 

@@ -41,6 +41,7 @@ pub type ServerCheck = Arc<dyn Fn(&Certificate) -> Result<(), String> + Send + S
 pub struct Dialer {
     source: Option<Source>,
     falls_back: bool,
+    database: Option<Arc<str>>,
 }
 
 #[derive(Clone, Debug)]
@@ -57,7 +58,7 @@ impl PartialEq for Dialer {
             (Some(Source::Fixed(one)), Some(Source::Fixed(other))) => Arc::ptr_eq(one, other),
             _ => false,
         };
-        same_source && self.falls_back == other.falls_back
+        same_source && self.falls_back == other.falls_back && self.database == other.database
     }
 }
 
@@ -70,7 +71,7 @@ impl Dialer {
     pub fn new(tls: Tls) -> Dialer {
         Dialer {
             source: Some(Source::Files(tls)),
-            falls_back: false,
+            ..Dialer::default()
         }
     }
 
@@ -79,7 +80,7 @@ impl Dialer {
     pub fn with_config(config: Arc<ClientConfig>) -> Dialer {
         Dialer {
             source: Some(Source::Fixed(config)),
-            falls_back: false,
+            ..Dialer::default()
         }
     }
 
@@ -91,6 +92,31 @@ impl Dialer {
             falls_back: true,
             ..self
         }
+    }
+
+    /// Makes every call on this dialer's channels go to the database with this name. Connecting
+    /// fails if a node is too old to serve several databases.
+    #[must_use]
+    pub fn for_database(self, name: &str) -> Dialer {
+        Dialer {
+            database: Some(name.into()),
+            ..self
+        }
+    }
+
+    /// Undoes [`Self::for_database`].
+    #[must_use]
+    pub fn for_default_database(self) -> Dialer {
+        Dialer {
+            database: None,
+            ..self
+        }
+    }
+
+    /// The name that [`Self::for_database`] has set.
+    #[must_use]
+    pub fn database(&self) -> Option<&str> {
+        self.database.as_deref()
     }
 
     /// Whether every connection has TLS.
@@ -116,24 +142,21 @@ impl Dialer {
         endpoint: Endpoint,
         check: Option<ServerCheck>,
     ) -> Result<Channel, tonic::transport::Error> {
-        match &self.source {
-            None => endpoint.connect().await,
-            Some(source) => {
-                let endpoint = self.with_origin(endpoint);
-                Box::pin(endpoint.connect_with_connector(self.connector(source, check))).await
-            }
+        if *self == Dialer::default() {
+            return endpoint.connect().await;
         }
+        let endpoint = self.with_origin(endpoint);
+        Box::pin(endpoint.connect_with_connector(self.connector(check))).await
     }
 
     /// As [`Self::connect`], but the channel connects on first use.
     #[must_use]
     pub fn connect_lazy(&self, endpoint: Endpoint) -> Channel {
-        match &self.source {
-            None => endpoint.connect_lazy(),
-            Some(source) => self
-                .with_origin(endpoint)
-                .connect_with_connector_lazy(self.connector(source, None)),
+        if *self == Dialer::default() {
+            return endpoint.connect_lazy();
         }
+        self.with_origin(endpoint)
+            .connect_with_connector_lazy(self.connector(None))
     }
 
     /// Makes requests name the scheme `https`. With it in the endpoint's own URI, tonic might add
@@ -150,7 +173,6 @@ impl Dialer {
 
     fn connector(
         &self,
-        source: &Source,
         check: Option<ServerCheck>,
     ) -> impl Service<
         Uri,
@@ -158,16 +180,26 @@ impl Dialer {
         Error = BoxError,
         Future = BoxFuture<Connected, BoxError>,
     > + use<> {
-        let source = source.clone();
-        let falls_back = self.falls_back;
+        let dialer = self.clone();
         tower::service_fn(move |uri| {
-            Box::pin(dial(uri, source.clone(), falls_back, check.clone())) as BoxFuture<_, _>
+            Box::pin(dialer.clone().dial(uri, check.clone())) as BoxFuture<_, _>
         })
+    }
+
+    async fn dial(self, uri: Uri, check: Option<ServerCheck>) -> Result<Connected, BoxError> {
+        let mut connection = match self.source {
+            Some(source) => dial_tls(uri, source, self.falls_back, check).await?,
+            None => Box::new(tcp(address_in(&uri)).await?),
+        };
+        if let Some(name) = &self.database {
+            crate::choice::choose(&mut connection, name).await?;
+        }
+        Ok(TokioIo::new(connection))
     }
 }
 
 type Connected = TokioIo<Box<dyn Transport>>;
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 impl Source {
     async fn config(self) -> Arc<ClientConfig> {
@@ -198,13 +230,17 @@ fn certificate_of(connection: &rustls::ClientConnection) -> Result<Certificate, 
     parsed.ok_or_else(|| Rejected("its certificate is malformed".to_owned()))
 }
 
-async fn dial(
+fn address_in(uri: &Uri) -> &str {
+    uri.authority().map_or("", |address| address.as_str())
+}
+
+async fn dial_tls(
     uri: Uri,
     source: Source,
     falls_back: bool,
     check: Option<ServerCheck>,
-) -> Result<Connected, BoxError> {
-    let address = uri.authority().map_or("", |address| address.as_str());
+) -> Result<Box<dyn Transport>, BoxError> {
+    let address = address_in(&uri);
     let name = uri.host().and_then(server_name);
     let name =
         name.ok_or_else(|| Rejected(format!("no certificate can name the host of {address}")))?;
@@ -216,7 +252,7 @@ async fn dial(
                 let (_, connection) = stream.get_ref();
                 check(&certificate_of(connection)?).map_err(Rejected)?;
             }
-            return Ok(TokioIo::new(Box::new(stream)));
+            return Ok(Box::new(stream));
         }
         Err(error) => error,
     };
@@ -225,7 +261,7 @@ async fn dial(
     let why = match tls_error {
         Some(rustls::Error::InvalidMessage(_)) | None if falls_back => {
             let plain = tcp(address).await?;
-            return Ok(TokioIo::new(Box::new(plain)));
+            return Ok(Box::new(plain));
         }
         Some(rustls::Error::InvalidMessage(_)) => {
             "it does not speak TLS; start that node with --certs, or connect without TLS".to_owned()

@@ -20,6 +20,8 @@
 #![warn(missing_docs)]
 
 mod certificate;
+#[doc(hidden)]
+pub mod choice;
 mod der;
 mod dial;
 pub mod files;

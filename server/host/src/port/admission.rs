@@ -62,6 +62,8 @@ pub enum Port {
     Own,
     /// The address of `--etcd-listen`: only the foreign API, and health checks.
     Foreign,
+    /// An address of `--etcd-databases-listen`: the same, for the databases besides `default`.
+    ForNamed,
 }
 
 impl<S> Admission<S> {
@@ -102,8 +104,21 @@ impl Gate {
             let text = format!("this node of Calamus serves {name}'s API only with {flag}");
             return Err(Status::unimplemented(text));
         }
+        if call.is_only_for_default
+            && let Some(named) = &self.database.config.named
+        {
+            let text = format!(
+                "{} concerns the whole cluster, and this is the database {:?}; nothing was changed; call the default database, or see `calamus database move`",
+                call.name(),
+                named.name
+            );
+            return Err(of_txn_error(&TxnError::invalid(
+                reason::PERMISSION_DENIED,
+                text,
+            )));
+        }
         let is_for_every_port = matches!(call.need, Need::Foreign | Need::Nothing);
-        if self.port == Port::Foreign && !is_for_every_port {
+        if self.port != Port::Own && !is_for_every_port {
             let api = self.database.calls.table.foreign_api();
             let name = api.map_or("another system", |api| api.name);
             let text = format!("this port serves only {name}'s API; use the node's own");

@@ -67,6 +67,7 @@ impl Admitted {
             outflow,
             admitted: Some(self),
             changed: None,
+            _held: None,
         })
     }
 
@@ -244,6 +245,7 @@ pub struct ResponseBody {
     outflow: Outflow,
     admitted: Option<Admitted>,
     changed: Option<Pin<Box<OwnedNotified>>>,
+    _held: Option<Arc<dyn Send + Sync>>,
 }
 
 impl From<Body> for ResponseBody {
@@ -256,6 +258,14 @@ impl From<Body> for ResponseBody {
 }
 
 impl ResponseBody {
+    /// Keeps `value` until the answer has ended.
+    pub fn holding(self, value: Arc<dyn Send + Sync>) -> ResponseBody {
+        ResponseBody {
+            _held: Some(value),
+            ..self
+        }
+    }
+
     /// The body of an answer in JSON.
     pub fn of_json(body: Body, account: Account) -> ResponseBody {
         ResponseBody {
@@ -279,6 +289,7 @@ impl HttpBody for ResponseBody {
             outflow,
             admitted,
             changed,
+            ..
         } = self.get_mut();
         if let Some(slice) = outflow.next_slice() {
             return Poll::Ready(Some(Ok(Frame::data(slice))));

@@ -92,7 +92,7 @@ where
             let database = self.database.clone();
             let request = request.map(drop);
             async move { Ok(pages::on_own_port(&database, &request).await.map(full)) }.boxed()
-        } else if self.is_called_by_own_name(&request) {
+        } else if is_called_by_own_name(&self.database, &request) {
             GrpcWebLayer::new()
                 .layer(self.grpc.clone())
                 .call(request)
@@ -116,29 +116,31 @@ fn full(content: Bytes) -> Body {
     Body::new(Full::new(content))
 }
 
-impl<S> Front<S> {
-    fn is_called_by_own_name(&self, request: &Request<Body>) -> bool {
-        if origin_of(request).1.proof.has_tls() {
-            return true;
-        }
+pub(crate) fn text_page(status: StatusCode, line: &str) -> Response<ResponseBody> {
+    pages::text(status, line).map(|content| full(content).into())
+}
 
-        let address = match request.headers().get(HOST) {
-            Some(host) => Some(host.as_bytes()),
-            None => request
-                .uri()
-                .authority()
-                .map(|authority| authority.as_str().as_bytes()),
-        };
-        let Some(host) = address.and_then(host_of) else {
-            return false;
-        };
-        let is_ip_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
-
-        let identity = self.database.node.engine().identity();
-        let own = [identity.advertise.as_str(), &identity.listen, "localhost"]
-            .map(|address| host_of(address.as_bytes()));
-        is_ip_address || own.contains(&Some(host))
+pub(crate) fn is_called_by_own_name(database: &Database, request: &Request<Body>) -> bool {
+    if origin_of(request).1.proof.has_tls() {
+        return true;
     }
+
+    let address = match request.headers().get(HOST) {
+        Some(host) => Some(host.as_bytes()),
+        None => request
+            .uri()
+            .authority()
+            .map(|authority| authority.as_str().as_bytes()),
+    };
+    let Some(host) = address.and_then(host_of) else {
+        return false;
+    };
+    let is_ip_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+
+    let identity = database.node.engine().identity();
+    let own = [identity.advertise.as_str(), &identity.listen, "localhost"]
+        .map(|address| host_of(address.as_bytes()));
+    is_ip_address || own.contains(&Some(host))
 }
 
 /// The host of an address, in lower case.

@@ -13,17 +13,19 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use calamus_tls::{Certificate, Tls, Transport};
+use calamus_tls::{Certificate, Tls, Transport, choice};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
-use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::JoinSet;
 use tokio::time::timeout_at;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
+use super::admission::Port;
 use super::connections::{Connection, Connections, Socket};
+use super::entrance::{self, Entrance};
 use super::failed_handshakes;
 use super::limits::{Limits, Place, Usage};
 use crate::access::caller::client_address;
@@ -46,10 +48,19 @@ pub struct Origin {
     pub usage: Arc<Usage>,
     /// It came beyond the limit of its address.
     pub is_surplus: bool,
+    pub entrance: Entrance,
+}
+
+/// What a caller has shown in the TLS handshake; nothing without TLS.
+#[derive(Default)]
+struct Shown {
+    chain: Option<Chain>,
+    server_name: Option<String>,
 }
 
 pub struct Handshakes {
     access: Arc<Access>,
+    port: Port,
     door: Arc<Door>,
     limits: Arc<Limits>,
     /// When each user's expiring certificate was last reported.
@@ -57,9 +68,15 @@ pub struct Handshakes {
 }
 
 impl Handshakes {
-    pub fn new(access: Arc<Access>, door: Arc<Door>, limits: Arc<Limits>) -> Arc<Handshakes> {
+    pub fn new(
+        access: Arc<Access>,
+        port: Port,
+        door: Arc<Door>,
+        limits: Arc<Limits>,
+    ) -> Arc<Handshakes> {
         Arc::new(Handshakes {
             access,
+            port,
             door,
             limits,
             warned: Mutex::default(),
@@ -105,7 +122,7 @@ impl Handshakes {
         let connection = socket.connect_info();
         let port = socket.tcp().local_addr()?;
         let report = |why: &str| failed_handshakes::report(address, port, why);
-        let place = self
+        let mut place = self
             .limits
             .connect(client_address(address))
             .ok_or(io::ErrorKind::ConnectionRefused)?;
@@ -115,19 +132,20 @@ impl Handshakes {
             });
         }
 
-        let (mut transport, chain) = self.secure(socket, (address, port), deadline).await?;
-        let proof = match timeout_at(deadline, Proof::at(&self.door, chain, address.ip())).await {
-            Ok(proof) => proof,
-            Err(elapsed) => {
-                report("the host names of the caller's certificate do not resolve in time");
-                return Err(elapsed.into());
-            }
-        };
+        let (mut transport, shown) = self.secure(socket, (address, port), deadline).await?;
+        let proof =
+            match timeout_at(deadline, Proof::at(&self.door, shown.chain, address.ip())).await {
+                Ok(proof) => proof,
+                Err(elapsed) => {
+                    report("the host names of the caller's certificate do not resolve in time");
+                    return Err(elapsed.into());
+                }
+            };
         if let Some(why) = proof.refusal() {
             report(why);
         }
 
-        let greeting = timeout_at(deadline, read_greeting(&mut transport)).await??;
+        let mut greeting = timeout_at(deadline, read_greeting(&mut transport)).await??;
         if !proof.has_tls() && greeting.first() == Some(&TLS_HANDSHAKE) {
             report("the caller speaks TLS, and this port has no certificate");
         }
@@ -136,12 +154,29 @@ impl Handshakes {
         }
 
         self.record(&proof, address);
-        let _ = connection.origin.set(Origin {
+        let entrance = Entrance {
+            port: self.port,
+            port_number: port.port(),
+            server_name: shown.server_name,
+            database: None,
+            is_forwarded: false,
+            ways: Default::default(),
+        };
+        let mut origin = Origin {
             address,
             proof,
             usage: place.usage.clone(),
             is_surplus: place.is_surplus,
-        });
+            entrance,
+        };
+        if greeting.first() == Some(&choice::MARK) {
+            let choosing = self.take_choice(&mut transport, greeting, &mut origin, &mut place);
+            timeout_at(deadline, choosing)
+                .await?
+                .inspect_err(|error| report(&error.to_string()))?;
+            greeting = timeout_at(deadline, read_greeting(&mut transport)).await??;
+        }
+        let _ = connection.origin.set(origin);
         // The files may have changed on another thread since the check.
         cut_if_distrusted(&connection);
         Ok(Greeted {
@@ -152,27 +187,64 @@ impl Handshakes {
         })
     }
 
-    /// Returns the connection and, if it has TLS, the certificates that the client has presented.
+    /// Takes the line that chooses a database. A client that a node forwards becomes the origin.
+    async fn take_choice(
+        &self,
+        transport: &mut Box<dyn Transport>,
+        begun: Vec<u8>,
+        origin: &mut Origin,
+        place: &mut Place,
+    ) -> io::Result<()> {
+        if self.port != Port::Own {
+            return Err(io::Error::other(
+                "the caller names a database at an address for etcd",
+            ));
+        }
+        let ports = self.access.ports();
+        let may_vouch = entrance::may_vouch(&origin.proof, ports);
+        let (database, voucher) = entrance::read_line(transport, begun, may_vouch).await?;
+        origin.entrance.database = Some(database);
+        if let Some(voucher) = voucher {
+            *place = self
+                .limits
+                .connect(client_address(voucher.from))
+                .ok_or(io::ErrorKind::ConnectionRefused)?;
+            origin.usage = place.usage.clone();
+            origin.is_surplus = place.is_surplus;
+            origin.address = voucher.from;
+            origin.proof = voucher.proof(ports).await?;
+            origin.entrance.port = voucher.port();
+            origin.entrance.is_forwarded = true;
+        }
+        transport.write_all(&choice::ACCEPTED).await?;
+        transport.flush().await
+    }
+
+    /// Runs the TLS handshake, if the caller begins one.
     async fn secure(
         &self,
         socket: Socket,
         ends: (SocketAddr, SocketAddr),
         deadline: tokio::time::Instant,
-    ) -> io::Result<(Box<dyn Transport>, Option<Chain>)> {
+    ) -> io::Result<(Box<dyn Transport>, Shown)> {
         let Some(tls) = self.door.tls() else {
-            return Ok((Box::new(socket), None));
+            return Ok((Box::new(socket), Shown::default()));
         };
         let mut socket = calamus_tls::buffered(socket);
         match timeout_at(deadline, socket.fill_buf()).await??.first() {
             // A probe that only connects has begun no handshake.
             None => return Err(io::ErrorKind::UnexpectedEof.into()),
             Some(&TLS_HANDSHAKE) => {}
-            Some(_) => return Ok((Box::new(socket), None)),
+            Some(_) => return Ok((Box::new(socket), Shown::default())),
         }
         let stream = accept_tls(tls, socket, Http::OneAndTwo, ends, deadline).await?;
         let (_, session) = stream.get_ref();
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        Ok((Box::new(stream), Some(chain)))
+        let shown = Shown {
+            chain: Some(chain),
+            server_name: session.server_name().map(str::to_ascii_lowercase),
+        };
+        Ok((Box::new(stream), shown))
     }
 
     /// Records that a user has connected with a certificate.

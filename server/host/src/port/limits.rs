@@ -118,7 +118,7 @@ pub struct Limits {
     budget: Arc<Budget>,
     /// The memory of the whole node, of which `budget` is the part for calls.
     budget_bytes: u64,
-    addresses: Clients<IpAddr>,
+    addresses: Arc<Clients<IpAddr>>,
     users: Clients<String>,
 }
 
@@ -157,7 +157,7 @@ impl Limits {
             client_mib = limits.client_mib,
             "memory budget"
         );
-        let addresses = Clients(Mutex::default());
+        let addresses = Arc::new(Clients(Mutex::default()));
         let users = Clients(Mutex::default());
         Arc::new(Limits {
             config: limits,
@@ -165,6 +165,17 @@ impl Limits {
             budget_bytes: u64::from(memory_mib) << 20,
             addresses,
             users,
+        })
+    }
+
+    /// The limits for another database of the node. Its users are not those of the same names here.
+    pub fn with_other_users(&self) -> Arc<Limits> {
+        Arc::new(Limits {
+            config: self.config,
+            budget: self.budget.clone(),
+            budget_bytes: self.budget_bytes,
+            addresses: self.addresses.clone(),
+            users: Clients(Mutex::default()),
         })
     }
 

@@ -12,7 +12,12 @@ pub fn listen(ports: &Ports) -> Result<Vec<(TcpListener, ForeignPort)>, Failure>
     for port in &ports.etcd {
         let unusable = |error| {
             let what = format!("cannot listen on {} for etcd's clients", port.address);
-            let next = "give --etcd-listen a free port on an address of this machine";
+            let flag = if port.is_for_named {
+                "--etcd-databases-listen"
+            } else {
+                "--etcd-listen"
+            };
+            let next = format!("give {flag} a free port on an address of this machine");
             Failure::new(what, error, next)
         };
         let socket = TcpListener::bind(port.address.as_str()).map_err(unusable)?;

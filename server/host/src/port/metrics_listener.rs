@@ -37,6 +37,27 @@ pub struct Probed {
 }
 
 impl Probed {
+    /// The database of `/databases/NAME/metrics`, if it is open on this node.
+    fn scraped(&self, path: &str) -> Option<Arc<Database>> {
+        let name = path
+            .strip_prefix(calamus_proto::DATABASE_PATH_PREFIX)?
+            .strip_suffix("/metrics")?;
+        let mut open = self
+            .database
+            .get()?
+            .host
+            .named()?
+            .open_databases()
+            .into_iter();
+        open.find(|database| {
+            database
+                .config
+                .named
+                .as_ref()
+                .is_some_and(|named| named.name == name)
+        })
+    }
+
     fn stage(&self) -> Stage<'_> {
         match self.database.get() {
             Some(database) => Stage::Running(database),
@@ -108,7 +129,10 @@ async fn serve(socket: TcpStream, tls: Option<Tls>, probed: Arc<Probed>) {
     let probed = &probed;
     let answer = |request: Request<body::Incoming>| async move {
         let request = request.map(drop);
-        let page = pages::for_machines(probed.stage(), &request).await;
+        let page = match probed.scraped(request.uri().path()) {
+            Some(database) => pages::metrics(&database, &request).await,
+            None => pages::for_machines(probed.stage(), &request).await,
+        };
         Ok::<_, Infallible>(page.map(Full::new))
     };
     // An error concerns only this client.

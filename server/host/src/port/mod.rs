@@ -3,6 +3,7 @@
 //! ```text
 //! connections   accepts a connection, within the limit of open files
 //! handshake     TLS, and the greeting of HTTP/2; `authority` and `hpack` mend its headers
+//! entrance      what the connection says about its database; `copies/switch.rs` decides
 //! drain         serves the connection, until a shutdown ends it
 //! front         tells gRPC from pages: `pages`, `probes`, `gateway`, `post`
 //! resume        ends a call so that its client resumes it
@@ -18,6 +19,7 @@ mod authority;
 mod bodies;
 pub mod connections;
 pub mod drain;
+pub mod entrance;
 mod failed_handshakes;
 mod front;
 mod gateway;
@@ -35,19 +37,22 @@ mod probes;
 mod resume;
 pub mod router;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Response;
+use hyper::{Request, Response};
 use tokio::task::JoinHandle;
 use tonic::body::Body;
 use tonic::transport::Server;
-use tower::ServiceExt;
+use tower::{Service, ServiceExt};
 
 use self::admission::{Admission, Port};
+pub use self::bodies::ResponseBody;
 use self::connections::Connections;
 use self::drain::Drain;
 use self::front::Front;
+pub(crate) use self::front::{is_called_by_own_name, text_page};
 use self::gateway::Gateway;
 use self::handshake::Handshakes;
 use self::limits::Limits;
@@ -69,6 +74,29 @@ const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 /// batches into many frames, each with its own overhead.
 const FRAME_BYTES: u32 = 256 << 10;
 
+/// The way from one kind of port to the services of one database.
+pub type Stack = Front<Resumable<Admission<Router>>>;
+
+pub(crate) fn stack(
+    database: &Arc<Database>,
+    router: &Router,
+    limits: &Arc<Limits>,
+    drain: &Drain,
+    port: Port,
+) -> Stack {
+    let grpc = Admission::new(database, limits.clone(), port, router.clone());
+    let grpc = Resumable::new(grpc, drain.clone(), database.clone());
+    let for_pages = grpc
+        .clone()
+        .map_response(|response: Response<_>| response.map(Body::new));
+    let gateway = Gateway::new(database, Grpc::new(for_pages), limits.clone());
+    Front {
+        database: database.clone(),
+        grpc,
+        gateway,
+    }
+}
+
 /// What all ports of a node share.
 pub struct Servers {
     pub database: Arc<Database>,
@@ -79,13 +107,24 @@ pub struct Servers {
 }
 
 impl Servers {
-    /// Serves a port until the drain ends it.
-    pub fn start(
+    /// Serves a port until the drain ends it. `switch` puts the other databases beside this one.
+    pub fn start<S>(
         &self,
         socket: std::net::TcpListener,
         port: Port,
         door: Arc<Door>,
-    ) -> Result<JoinHandle<()>, Failure> {
+        switch: impl FnOnce(Stack) -> S,
+    ) -> Result<JoinHandle<()>, Failure>
+    where
+        S: Service<
+                Request<Body>,
+                Response = Response<ResponseBody>,
+                Error = Infallible,
+                Future: Send,
+            > + Clone
+            + Send
+            + 'static,
+    {
         let Servers {
             database,
             limits,
@@ -96,20 +135,10 @@ impl Servers {
         socket.set_nonblocking(true).map_err(unusable)?;
         let socket = tokio::net::TcpListener::from_std(socket).map_err(unusable)?;
         let accepted = self.connections.clone().accept(socket);
-        let incoming = Handshakes::new(database.access.clone(), door, limits.clone()).run(accepted);
+        let incoming =
+            Handshakes::new(database.access.clone(), port, door, limits.clone()).run(accepted);
 
-        let grpc = Admission::new(database, limits.clone(), port, self.router.clone());
-        let grpc = Resumable::new(grpc, drain.clone(), database.clone());
-        let for_pages = grpc
-            .clone()
-            .map_response(|response: Response<_>| response.map(Body::new));
-        let gateway = Gateway::new(database, Grpc::new(for_pages), limits.clone());
-        let front = Front {
-            database: database.clone(),
-            grpc,
-            gateway,
-        };
-
+        let front = switch(stack(database, &self.router, limits, drain, port));
         let server = Server::builder()
             .accept_http1(true)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)

@@ -113,7 +113,7 @@ fn only_reads(request: &Request<()>) -> bool {
     matches!(*request.method(), Method::GET | Method::HEAD)
 }
 
-async fn metrics(database: &Arc<Database>, request: &Request<()>) -> Page {
+pub async fn metrics(database: &Arc<Database>, request: &Request<()>) -> Page {
     if database.calls.now().is_none() {
         return text(StatusCode::NOT_FOUND, "this node runs with --no-metrics");
     }

@@ -8,7 +8,8 @@
 //! 5. Announce a changed address ([`crate::peer::address`]) while waiting to become ready.
 //!
 //! Shutdown, on a signal (`process/signals.rs`):
-//! 1. The features finish their work. For example, a running backup saves its progress.
+//! 1. The features finish their work. For example, a running backup saves its progress. The
+//!    databases besides `default` close (`copies/`).
 //! 2. Health changes to NOT_SERVING.
 //! 3. A leader transfers leadership if the signal asks for it. That needs the listener, for the
 //!    successor's calls.
@@ -208,6 +209,9 @@ async fn run_until_shutdown(
     info!(hand_over, "shutting down");
     log::expect_shutdown();
     join_all(std::mem::take(&mut started.last_work)).await;
+    if let Some(copies) = &started.copies {
+        copies.stop(hand_over).await;
+    }
     shut_down(&started.servers, &started.health, hand_over, signals).await
 }
 

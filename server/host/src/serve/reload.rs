@@ -4,7 +4,6 @@
 //! `access/certificates.rs`.
 
 use std::convert::Infallible;
-use std::time::Duration;
 
 use calamus_disk::RealDisk;
 use calamus_proto::v1::Setting;
@@ -12,9 +11,9 @@ use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
 
 use crate::access::protections::Protections;
+use crate::config::ServeConfig;
 use crate::config::file::ConfigFile;
 use crate::config::flags::{self, Variables};
-use crate::config::{MonitoringConfig, ServeConfig};
 use crate::database::Database;
 use crate::failure::Failure;
 use crate::feature::Features;
@@ -29,7 +28,7 @@ fn is_reloadable(setting: &Setting) -> bool {
 /// Puts the settings of a starting node into force.
 pub fn apply_at_start(database: &Database) {
     let config = &database.config;
-    apply(database, &config.monitoring);
+    database.set_monitoring(&config.monitoring);
 
     let identity = database.node.engine().identity();
     for (name, stored) in [
@@ -42,17 +41,6 @@ pub fn apply_at_start(database: &Database) {
             database.note_setting(name, &stored, "the node's directory");
         }
     }
-}
-
-fn apply(database: &Database, config: &MonitoringConfig) {
-    let slow = Duration::from_millis(config.slow_ms.into());
-    database.calls.slow.set_limit(slow);
-    database.node.batch_times().slow.set_limit(slow);
-    database
-        .calls
-        .is_on
-        .store(!config.no_metrics, std::sync::atomic::Ordering::Relaxed);
-    database.node.set_tracing(!config.no_metrics);
 }
 
 /// The background task that reloads on each signal.
@@ -120,11 +108,16 @@ fn take_up(
     database: &Database,
     targets: &watch::Sender<Targets>,
 ) {
-    apply(database, &config.monitoring);
+    database.set_monitoring(&config.monitoring);
+    if let Some(named) = database.host.named() {
+        for open in named.open_databases() {
+            open.set_monitoring(&config.monitoring);
+        }
+    }
     if let Ok(filter) = log::parse_filter(&config.log) {
         log::replace_filter(filter);
     }
-    let new_targets = targets_of(config);
+    let new_targets = started.replica.own_targets(targets_of(config));
     if *targets.borrow() != new_targets {
         targets.send_replace(new_targets);
     }

@@ -7,10 +7,8 @@ use calamus_disk::{Disk, file_system_limits};
 use calamus_engine::replica::Engine;
 use calamus_engine::small_file;
 use calamus_relay::follow::Follower;
-use calamus_relay::serve::{Relay, SeedLimits};
 use calamus_replication::layer::Layers;
-use calamus_replication::leader::merger::MergerOptions;
-use calamus_replication::{Node, NodeConfig as ReplicationConfig, NodeError};
+use calamus_replication::{Node, NodeError};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -23,6 +21,7 @@ use crate::access::{Access, Audit, certificates};
 use crate::config::ServeConfig;
 use crate::config::faults::{self, FaultGate};
 use crate::config::file::ConfigFile;
+use crate::copies::{Copies, Switch};
 use crate::database::{Database, ForeignPort, Host};
 use crate::failure::Failure;
 use crate::feature::{Assembled, Feature, Features, calls_of, console_of};
@@ -40,13 +39,15 @@ use crate::port::{Servers, listeners};
 use crate::process::{huge_pages, output};
 use crate::seeding::SeedPreference;
 use crate::startup::first_start::FirstStart;
-use crate::startup::{self, Opened, PID_FILE};
+use crate::startup::{self, Opened, PID_FILE, consensus};
 
 /// A node whose settings are checked, and whose directory is still untouched.
 pub(super) struct Prepared {
     pub config: ServeConfig,
     pub disk: Arc<dyn Disk>,
     features: Vec<Box<dyn Feature>>,
+    /// Each further database gets its own features from these.
+    program: Features,
     targets: Targets,
     ports: Ports,
     audit: Audit,
@@ -59,6 +60,8 @@ pub(super) struct Prepared {
 /// A node that takes calls.
 pub(super) struct Started {
     pub servers: Servers,
+    /// `None` on a replica.
+    pub copies: Option<Arc<Copies>>,
     /// The task of each port.
     pub serving: Vec<JoinHandle<()>>,
     pub disk: Arc<dyn Disk>,
@@ -94,12 +97,15 @@ pub(super) async fn prepare(
     };
     startup::replica::decide(&mut config, &disk)?;
     startup::replica::check_certificate(&config, &ports)?;
+    Box::pin(startup::replica::turn_to_database(&mut config, &targets)).await?;
+    let targets = config.replica.own_targets(targets);
     if config.replica.is_plain() {
         huge_pages::avoid();
     }
     let protections = Protections::check(&*disk, &config, &ports, &targets)?;
 
-    let features = features.create();
+    let program = features;
+    let features = program.create();
     let foreign_api = calls_of(&features).foreign_api();
     let probed = metrics_listener::start(&ports.metrics, foreign_api).await?;
     let foreign_sockets = listeners::listen(&ports)?;
@@ -110,6 +116,7 @@ pub(super) async fn prepare(
         config,
         disk,
         features,
+        program,
         targets,
         ports,
         audit,
@@ -145,7 +152,7 @@ impl Prepared {
         let has_new_role = replica::change_role(&mut config, &disk, &engine, &layers)?;
         let follower = replica::follow(&config, &disk, &engine, &layers, &self.targets)?;
         let node = start_node(engine, &config, &clock, layers, follower.clone()).await?;
-        let relay = relay_of(&node, follower, &config, &disk);
+        let relay = consensus::relay_of(&node, follower, &config, &disk);
 
         let bound = listening.socket.local_addr();
         let beyond_loopback = bound.is_ok_and(|bound| !bound.ip().to_canonical().is_loopback());
@@ -198,7 +205,13 @@ impl Prepared {
         );
         database.set_relay(relay);
         reload::apply_at_start(&database);
-        let assembled = Assembled::start(&database, self.features).await?;
+        let copies = (!node.is_replica())
+            .then(|| Copies::new(&database, self.program, disk.clone(), limits.clone()));
+        let mut assembled = Assembled::start(&database, self.features).await?;
+        if let Some(copies) = &copies {
+            assembled.routes = assembled.routes.add_service(copies.server());
+            assembled.tasks.push(Box::pin(copies.clone().run()));
+        }
         self.probed.database.get_or_init(|| database.clone());
 
         let own_door = database.access.ports().own.clone();
@@ -209,9 +222,15 @@ impl Prepared {
             limits,
             drain: Drain::default(),
         };
-        let mut serving = vec![servers.start(listening.socket, Port::Own, own_door)?];
+        let switch = |root| Switch::new(root, copies.clone());
+        let mut serving = vec![servers.start(listening.socket, Port::Own, own_door, switch)?];
         for (socket, foreign) in self.foreign_sockets {
-            serving.push(servers.start(socket, Port::Foreign, foreign.port.door)?);
+            let port = if foreign.port.is_for_named {
+                Port::ForNamed
+            } else {
+                Port::Foreign
+            };
+            serving.push(servers.start(socket, port, foreign.port.door, switch)?);
         }
         info!(
             name,
@@ -223,6 +242,7 @@ impl Prepared {
 
         Ok(Started {
             servers,
+            copies,
             serving,
             disk,
             clock,
@@ -260,24 +280,6 @@ fn write_pid(disk: &dyn Disk, config: &ServeConfig) -> Result<(), Failure> {
     })
 }
 
-fn relay_of(
-    node: &Node,
-    follower: Option<Arc<Follower>>,
-    config: &ServeConfig,
-    disk: &Arc<dyn Disk>,
-) -> Arc<Relay> {
-    let limits = SeedLimits {
-        bytes_per_second: u64::from(config.seed_mib_s) << 20,
-        hold_bytes: u64::from(config.seed_hold_mib) << 20,
-    };
-    Relay::new(
-        node,
-        follower,
-        startup::replica::directory_of(config, disk),
-        limits,
-    )
-}
-
 async fn start_node(
     engine: Engine,
     config: &ServeConfig,
@@ -285,21 +287,7 @@ async fn start_node(
     layers: Layers,
     follower: Option<Arc<Follower>>,
 ) -> Result<Node, Failure> {
-    let replication = ReplicationConfig {
-        election_timeout: config.election_timeout(),
-        heartbeat_interval: config.heartbeat_interval(),
-        seed_bytes_per_second: u64::from(config.seed_mib_s) << 20,
-        seed_hold_bytes: u64::from(config.seed_hold_mib) << 20,
-        reach: config
-            .reach()?
-            .with_members_at(config.hosts())
-            .with_dialer(config.peers.credentials().dialer().clone()),
-        merger: MergerOptions {
-            clock: clock.wall_clock(),
-            ..MergerOptions::default()
-        },
-        ..ReplicationConfig::default()
-    };
+    let replication = consensus::options(config, clock.wall_clock(), config.hosts())?;
     let started = match follower {
         Some(follower) => Node::start_outside(engine, replication, layers, follower),
         None => Node::start_with_layers(engine, replication, layers).await,

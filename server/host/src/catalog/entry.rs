@@ -1,0 +1,164 @@
+//! What an entry of the catalog means.
+//!
+//! ```text
+//! creating --> ready --> dropping --> dropped --> deleting --> (no entry)
+//!    |           ^----------+-----------+            ^
+//!    +--> failed ------------------------------------+
+//! ```
+
+use std::fmt;
+
+use super::{Entry, Holder, Stage, State};
+
+/// Something by which callers find a database. At most one entry has it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Claim {
+    Name(String),
+    ClusterId(String),
+    Port(u32),
+    ServerName(String),
+    Certificate(String),
+}
+
+impl fmt::Display for Claim {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Claim::Name(name) => write!(f, "the name {name:?}"),
+            Claim::ClusterId(id) => write!(f, "the cluster id {id}"),
+            Claim::Port(port) => write!(f, "the port {port}"),
+            Claim::ServerName(name) => write!(f, "the server name {name:?}"),
+            Claim::Certificate(name) => write!(f, "the certificate of {name:?}"),
+        }
+    }
+}
+
+/// The methods of the generated [`Entry`].
+pub trait EntryRules {
+    /// Its name and routes, for as long as it may commit a write.
+    fn claims(&self) -> Vec<Claim>;
+
+    fn holder(&self, node: &str) -> Option<&Holder>;
+
+    fn holder_mut(&mut self, node: &str) -> Option<&mut Holder>;
+
+    /// The holders that shall stay.
+    fn wanted(&self) -> impl Iterator<Item = &Holder>;
+
+    /// Whether the copy on `node` takes part in the group.
+    fn runs_on(&self, node: &str) -> bool;
+
+    /// Changes *dropping* to *dropped* if the copies that may still run are no quorum. A node
+    /// that has left the cluster counts as stopped.
+    fn complete_drop(&mut self, is_member: impl Fn(&str) -> bool);
+
+    /// Gives up a creation. The entry stays for a while, so that its creator learns why.
+    fn fail(&mut self, why: String, now_micros: u64);
+
+    /// The folder of its backups, below `databases/` in each target.
+    fn backup_folder(&self) -> String;
+}
+
+/// How long the entry of a failed creation stays.
+const FAILURE_MICROS: u64 = 60_000_000;
+
+impl EntryRules for Entry {
+    fn claims(&self) -> Vec<Claim> {
+        if !matches!(
+            self.state(),
+            State::Creating | State::Ready | State::Dropping
+        ) {
+            return Vec::new();
+        }
+        let mut claims = vec![Claim::Name(self.name.clone())];
+        if let Some(founding) = &self.founding {
+            claims.push(Claim::ClusterId(founding.cluster_id.clone()));
+        }
+        if let Some(etcd) = &self.etcd {
+            claims.extend(etcd.ports.iter().copied().map(Claim::Port));
+            claims.extend(etcd.server_names.iter().cloned().map(Claim::ServerName));
+            claims.extend(etcd.certificates.iter().cloned().map(Claim::Certificate));
+        }
+        claims
+    }
+
+    fn holder(&self, node: &str) -> Option<&Holder> {
+        self.holders.iter().find(|holder| holder.node == node)
+    }
+
+    fn holder_mut(&mut self, node: &str) -> Option<&mut Holder> {
+        self.holders.iter_mut().find(|holder| holder.node == node)
+    }
+
+    fn wanted(&self) -> impl Iterator<Item = &Holder> {
+        self.holders
+            .iter()
+            .filter(|holder| holder.stage() == Stage::Wanted)
+    }
+
+    fn runs_on(&self, node: &str) -> bool {
+        let Some(holder) = self.holder(node) else {
+            return false;
+        };
+        let is_live = matches!(self.state(), State::Creating | State::Ready);
+        is_live && holder.raft_id != 0 && holder.stage() != Stage::Removed
+    }
+
+    fn complete_drop(&mut self, is_member: impl Fn(&str) -> bool) {
+        let may_run = |holder: &&Holder| {
+            holder.stage() != Stage::Removed
+                && holder.confirmed_drops < self.drops
+                && is_member(&holder.node)
+        };
+        let running = self.holders.iter().filter(may_run).count();
+        // During a move, the catalog does not know which holders vote.
+        let quorum = if self.is_settled {
+            self.wanted().count() / 2 + 1
+        } else {
+            1
+        };
+        if self.state() == State::Dropping && running < quorum {
+            self.set_state(State::Dropped);
+        }
+    }
+
+    fn fail(&mut self, why: String, now_micros: u64) {
+        if self.state() == State::Creating {
+            self.set_state(State::Failed);
+            self.failure = why;
+            self.delete_at_micros = now_micros + FAILURE_MICROS;
+        }
+    }
+
+    fn backup_folder(&self) -> String {
+        format!("{}.{}", self.name, self.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn after_drop(confirmed: [u64; 3], is_settled: bool) -> Entry {
+        let holder = |confirmed_drops| Holder {
+            confirmed_drops,
+            ..Holder::default()
+        };
+        let mut entry = Entry {
+            state: State::Dropping.into(),
+            holders: confirmed.map(holder).into(),
+            drops: 2,
+            is_settled,
+            ..Entry::default()
+        };
+        entry.complete_drop(|_| true);
+        entry
+    }
+
+    #[test]
+    fn a_name_is_free_only_when_no_quorum_can_run() {
+        assert!(!after_drop([2, 1, 1], true).claims().is_empty());
+        assert!(after_drop([2, 2, 1], true).claims().is_empty());
+        assert!(!after_drop([2, 2, 1], false).claims().is_empty());
+        assert!(after_drop([2, 2, 2], false).claims().is_empty());
+    }
+}

@@ -1,0 +1,125 @@
+//! The catalog: which databases exist besides `default`, and which nodes hold them.
+//!
+//! It is the tree `$databases` of `default`, so every member has it. Each node works towards the
+//! version that it has applied, and needs the catalog's quorum only to change something.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `mod` | one version of the catalog, in memory |
+//! | `entry` | what an entry means |
+//! | `store` | reading and changing the tree |
+//! | `neighbours` | the other members, and whether they answer |
+//! | `draining` | moving the databases off a node before it leaves |
+
+mod draining;
+mod entry;
+mod neighbours;
+mod store;
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+pub use calamus_proto::copies::v1::{CopyReport, Entry, Founding, Holder, Stage};
+pub use calamus_proto::v1::DatabaseState as State;
+use calamus_replication::error::{TxnError, reason};
+
+pub use self::draining::{Departure, has_majority};
+pub use self::entry::{Claim, EntryRules};
+pub use self::neighbours::Neighbours;
+pub use self::store::{Change, Store, TREE};
+
+/// One version of the catalog.
+#[derive(Default)]
+pub struct Catalog {
+    /// The txn id of the last change; 0 if there was none.
+    version: u64,
+    /// The txn id of the last change that gave a claim to an entry, or began to drain a node.
+    claims_version: u64,
+    /// Each entry by its id, with the txn id that wrote it.
+    entries: BTreeMap<String, (u64, Arc<Entry>)>,
+    claims: HashMap<Claim, Arc<Entry>>,
+    /// Until when each node gives up its copies, in microseconds since 1970.
+    draining: BTreeMap<String, u64>,
+}
+
+impl FromIterator<Entry> for Catalog {
+    fn from_iter<I: IntoIterator<Item = Entry>>(entries: I) -> Catalog {
+        let mut catalog = Catalog::default();
+        for entry in entries {
+            catalog.insert(0, Arc::new(entry));
+        }
+        catalog
+    }
+}
+
+impl Catalog {
+    fn insert(&mut self, version: u64, entry: Arc<Entry>) {
+        for claim in entry.claims() {
+            self.claims.insert(claim, entry.clone());
+        }
+        self.entries.insert(entry.id.clone(), (version, entry));
+    }
+
+    /// The txn id of the last change; 0 if there was none.
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// All entries, in the order of their ids.
+    pub fn entries(&self) -> impl ExactSizeIterator<Item = &Arc<Entry>> {
+        self.entries.values().map(|(_, entry)| entry)
+    }
+
+    pub fn get(&self, id: &str) -> Option<&Arc<Entry>> {
+        self.entries.get(id).map(|(_, entry)| entry)
+    }
+
+    /// The one database that has this name or route.
+    pub fn owner_of(&self, claim: &Claim) -> Option<&Arc<Entry>> {
+        self.claims.get(claim)
+    }
+
+    /// Whether `node` is about to be removed, and so gives up its copies and gets no others.
+    pub fn is_draining(&self, node: &str, now_micros: u64) -> bool {
+        self.draining
+            .get(node)
+            .is_some_and(|until| now_micros < *until)
+    }
+
+    /// Fails if another database has the name of `entry`, or one of its routes.
+    pub fn check_claims(&self, entry: &Entry) -> Result<(), TxnError> {
+        for claim in entry.claims() {
+            let Some(owner) = self.owner_of(&claim) else {
+                continue;
+            };
+            if owner.id == entry.id {
+                continue;
+            }
+            let next = if owner.state() == State::Dropping {
+                "it is free once the nodes of that database have confirmed its drop"
+            } else {
+                "choose another"
+            };
+            let text = format!(
+                "{claim} belongs to the database {:?}; nothing was changed; {next}",
+                owner.name
+            );
+            return Err(TxnError::invalid(reason::DATABASE_EXISTS, text));
+        }
+        Ok(())
+    }
+}
+
+/// The error for a caller who asks for a database that no entry has.
+pub fn no_such_database(name: &str) -> TxnError {
+    let name = &name[..name.floor_char_boundary(80)];
+    let text = format!(
+        "there is no database {name:?}; nothing was changed; `calamus database list` shows the \
+         databases"
+    );
+    TxnError::invalid(reason::NO_SUCH_DATABASE, text)
+}

@@ -1,0 +1,114 @@
+//! The members of `default` as holders of databases: how to ask them, and whether they answer.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::copies::v1::copies_client::CopiesClient;
+use calamus_proto::copies::v1::{ExchangeRequest, ExchangeResponse};
+use calamus_proto::v1::Member;
+use calamus_replication::Node;
+use parking_lot::Mutex;
+use tonic::Status;
+use tonic::transport::Channel;
+
+use crate::peer::Peers;
+
+/// The time for one exchange, including its connection.
+const EXCHANGE_LIMIT: Duration = Duration::from_secs(2);
+
+/// A member whose last exchange has succeeded.
+struct Answering {
+    raft_id: u64,
+    channel: Channel,
+    leaders: u32,
+}
+
+pub struct Neighbours {
+    /// The node of `default`.
+    node: Node,
+    own_name: String,
+    answering: Mutex<BTreeMap<String, Answering>>,
+}
+
+impl Neighbours {
+    pub fn new(node: Node) -> Neighbours {
+        Neighbours {
+            own_name: node.engine().identity().name,
+            node,
+            answering: Mutex::default(),
+        }
+    }
+
+    /// Whether `name` is this node, or has answered the last exchange. Exchanges are regular only
+    /// while the catalog has an entry.
+    pub fn is_live(&self, name: &str) -> bool {
+        name == self.own_name || self.answering.lock().contains_key(name)
+    }
+
+    /// The number of databases that another node has last reported to lead.
+    pub fn leaders_on(&self, name: &str) -> Option<u32> {
+        Some(self.answering.lock().get(name)?.leaders)
+    }
+
+    /// Asks a member, which may be this node. An older release answers with `UNIMPLEMENTED`.
+    pub async fn exchange(
+        &self,
+        member: &Member,
+        request: ExchangeRequest,
+    ) -> Result<ExchangeResponse, Status> {
+        let in_time = tokio::time::timeout(EXCHANGE_LIMIT, self.ask(member, request)).await;
+        let answer =
+            in_time.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer")));
+        if answer.is_err() {
+            self.answering
+                .lock()
+                .retain(|_, known| known.raft_id != member.raft_id);
+        }
+        answer
+    }
+
+    async fn ask(
+        &self,
+        member: &Member,
+        request: ExchangeRequest,
+    ) -> Result<ExchangeResponse, Status> {
+        let channel = match self.channel_to(member) {
+            Some(channel) => channel,
+            None => {
+                Peers::of(&self.node)
+                    .channel(&self.node.way_to(member), EXCHANGE_LIMIT)
+                    .await?
+            }
+        };
+        let mut client =
+            CopiesClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let response = client.exchange(request).await?.into_inner();
+        if response.raft_id != member.raft_id {
+            return Err(Status::unavailable("another node answers at its address"));
+        }
+        let answering = Answering {
+            raft_id: member.raft_id,
+            channel,
+            leaders: response.leaders,
+        };
+        self.answering.lock().insert(member.name.clone(), answering);
+        Ok(response)
+    }
+
+    fn channel_to(&self, member: &Member) -> Option<Channel> {
+        let answering = self.answering.lock();
+        let known = answering
+            .values()
+            .find(|known| known.raft_id == member.raft_id)?;
+        Some(known.channel.clone())
+    }
+
+    /// Forgets the nodes that are not among `members`.
+    pub(crate) fn keep_only(&self, members: &[Member]) {
+        let is_member = |raft_id| members.iter().any(|member| member.raft_id == raft_id);
+        self.answering
+            .lock()
+            .retain(|_, known| is_member(known.raft_id));
+    }
+}

@@ -1,0 +1,267 @@
+//! Reads and changes the tree of the catalog.
+//!
+//! | key | value | written by |
+//! | --- | --- | --- |
+//! | `entry/ID` | an [`Entry`] | a change of that database |
+//! | `draining/NODE` | microseconds since 1970, as a protobuf value | the removal of a node |
+//! | `changed` | empty | every change |
+//! | `claims` | empty | a change that gives a name or a route to an entry, or drains a node |
+//!
+//! A change is computed from a linearizable read, and is guarded by the version of its entry. One
+//! that gains a claim or a holder is also guarded by the version of `claims`. So no two databases
+//! get one name, and no copy goes to a node that has begun to leave. A change whose outcome was
+//! unknown may commit late, but only if nothing has changed its entry meanwhile.
+
+use std::sync::Arc;
+
+use calamus_engine::ReadTxn;
+use calamus_proto::v1::guard::Condition;
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::version_compare::Operator;
+use calamus_proto::v1::{Consistency, Delete, Guard, Operation, Put, TxnRequest, VersionCompare};
+use calamus_replication::Node;
+use calamus_replication::error::{TxnError, reason};
+use calamus_replication::layer::LayerError;
+use parking_lot::Mutex;
+use prost::Message;
+use tokio::sync::watch;
+
+use super::{Catalog, Entry, EntryRules, Holder};
+
+pub const TREE: &str = "$databases";
+const ENTRY: &str = "entry/";
+const DRAINING: &str = "draining/";
+const CHANGED: &str = "changed";
+const CLAIMS: &str = "claims";
+
+/// How often a change is computed again because another came first.
+const ATTEMPTS: usize = 100;
+
+/// What to do with the catalog.
+#[derive(Debug, PartialEq)]
+pub enum Change {
+    Nothing,
+    /// Adds or replaces an entry.
+    Put(Box<Entry>),
+    /// Removes the entry with this id.
+    Remove(String),
+    /// Drains a node until a time in microseconds since 1970. The time 0 ends that.
+    Drain {
+        node: String,
+        until_micros: u64,
+    },
+}
+
+/// The catalog of one node.
+pub struct Store {
+    /// The node of `default`.
+    node: Node,
+    applied: watch::Sender<Arc<Catalog>>,
+    /// Held while the tree is read, so that `applied` never goes back.
+    reading: Mutex<()>,
+}
+
+impl Store {
+    /// It is empty until the first [`Self::refresh`].
+    pub fn new(node: Node) -> Store {
+        Store {
+            node,
+            applied: watch::Sender::default(),
+            reading: Mutex::default(),
+        }
+    }
+
+    /// The node of `default`.
+    pub fn node(&self) -> &Node {
+        &self.node
+    }
+
+    /// The catalog as it was last read.
+    pub fn applied(&self) -> Arc<Catalog> {
+        self.applied.borrow().clone()
+    }
+
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Catalog>> {
+        self.applied.subscribe()
+    }
+
+    /// Reads what this node has applied. It fails if the tree is damaged.
+    pub fn refresh(&self) -> Result<Arc<Catalog>, TxnError> {
+        let _reading = self.reading.lock();
+        if let Some(newer) = read_if_changed(&self.node.engine().read(), &self.applied())? {
+            self.applied.send_replace(Arc::new(newer));
+        }
+        Ok(self.applied())
+    }
+
+    /// The catalog with every change that was acknowledged before this call. It needs a quorum.
+    pub async fn current(&self) -> Result<Arc<Catalog>, TxnError> {
+        self.node.read(Consistency::Linearizable).await?;
+        self.refresh()
+    }
+
+    /// Commits what `decide` makes of the current catalog, and returns a catalog that includes it.
+    ///
+    /// # Errors
+    ///
+    /// If `decide` fails, if a claim is taken, or as any transaction.
+    pub async fn change(
+        &self,
+        mut decide: impl FnMut(&Catalog) -> Result<Change, TxnError>,
+    ) -> Result<Arc<Catalog>, TxnError> {
+        for _ in 0..ATTEMPTS {
+            let catalog = self.current().await?;
+            let Some(request) = transaction(&catalog, decide(&catalog)?)? else {
+                return Ok(catalog);
+            };
+            if self.node.system_txn(request).await?.guards_held {
+                return self.current().await.map_err(|error| {
+                    let text = "the catalog was changed, but cannot be read now; see `calamus \
+                                database list`";
+                    TxnError::unknown(error.reason, text)
+                });
+            }
+        }
+        let text =
+            "other changes of the catalog keep coming first; nothing was changed, send it again";
+        Err(TxnError::not_committed(reason::OVERLOADED, text))
+    }
+
+    /// As [`Self::change`], for one entry if it still exists.
+    pub async fn amend(
+        &self,
+        id: &str,
+        amend: impl Fn(&mut Entry),
+    ) -> Result<Arc<Catalog>, TxnError> {
+        let decide = move |catalog: &Catalog| {
+            let Some(entry) = catalog.get(id) else {
+                return Ok(Change::Nothing);
+            };
+            let mut entry = Entry::clone(entry);
+            amend(&mut entry);
+            Ok(Change::Put(Box::new(entry)))
+        };
+        self.change(decide).await
+    }
+}
+
+fn read_if_changed(state: &ReadTxn, known: &Catalog) -> Result<Option<Catalog>, LayerError> {
+    let changed = state.get(TREE, CHANGED.as_bytes())?;
+    let version = changed.map_or(0, |entry| entry.version.0);
+    if version == known.version {
+        return Ok(None);
+    }
+
+    let unreadable = |error| LayerError::unreadable(TREE, error);
+    let mut catalog = Catalog {
+        version,
+        ..Catalog::default()
+    };
+    let Some(mut stored) = state.prefix(TREE, b"")? else {
+        return Ok(Some(catalog));
+    };
+    while stored.next()? {
+        let key = String::from_utf8_lossy(stored.key());
+        let version = stored.version().0;
+        if let Some(id) = key.strip_prefix(ENTRY) {
+            let entry = match known.entries.get(id) {
+                Some((known_version, entry)) if *known_version == version => entry.clone(),
+                _ => Arc::new(Entry::decode(&stored.value().to_vec()?[..]).map_err(unreadable)?),
+            };
+            catalog.insert(version, entry);
+        } else if let Some(node) = key.strip_prefix(DRAINING) {
+            let until = u64::decode(&stored.value().to_vec()?[..]).map_err(unreadable)?;
+            catalog.draining.insert(node.to_owned(), until);
+        } else if key == CLAIMS {
+            catalog.claims_version = version;
+        }
+    }
+    Ok(Some(catalog))
+}
+
+/// The transaction for a change; `None` if the catalog would stay as it is.
+fn transaction(catalog: &Catalog, change: Change) -> Result<Option<TxnRequest>, TxnError> {
+    let entry_guard = |id: &str| {
+        let version = catalog.entries.get(id).map_or(0, |(version, _)| *version);
+        guard(&format!("{ENTRY}{id}"), version)
+    };
+    let mut guards = Vec::new();
+    let mut operations = vec![put(CHANGED, Vec::new())];
+    match change {
+        Change::Nothing => return Ok(None),
+        Change::Put(entry) => {
+            let before = catalog.get(&entry.id).cloned().unwrap_or_default();
+            if *before == *entry {
+                return Ok(None);
+            }
+            catalog.check_claims(&entry)?;
+            let gains_claim = entry
+                .claims()
+                .iter()
+                .any(|claim| catalog.owner_of(claim).is_none());
+            let is_new = |holder: &Holder| before.holder(&holder.node).is_none();
+            if gains_claim || entry.holders.iter().any(is_new) {
+                guards.push(guard(CLAIMS, catalog.claims_version));
+            }
+            if gains_claim {
+                operations.push(put(CLAIMS, Vec::new()));
+            }
+            guards.push(entry_guard(&entry.id));
+            operations.push(put(&format!("{ENTRY}{}", entry.id), entry.encode_to_vec()));
+        }
+        Change::Remove(id) => {
+            guards.push(entry_guard(&id));
+            operations.push(delete(&format!("{ENTRY}{id}")));
+        }
+        Change::Drain {
+            node,
+            until_micros: 0,
+        } => operations.push(delete(&format!("{DRAINING}{node}"))),
+        Change::Drain { node, until_micros } => {
+            operations.push(put(CLAIMS, Vec::new()));
+            operations.push(put(
+                &format!("{DRAINING}{node}"),
+                until_micros.encode_to_vec(),
+            ));
+        }
+    }
+    Ok(Some(TxnRequest {
+        guards,
+        operations,
+        ..TxnRequest::default()
+    }))
+}
+
+fn guard(key: &str, version: u64) -> Guard {
+    let unchanged = VersionCompare {
+        operator: Operator::Equal.into(),
+        version,
+    };
+    Guard {
+        tree: TREE.to_owned(),
+        key: key.to_owned().into(),
+        condition: Some(Condition::Version(unchanged)),
+    }
+}
+
+fn put(key: &str, value: Vec<u8>) -> Operation {
+    let put = Put {
+        tree: TREE.to_owned(),
+        key: key.to_owned().into(),
+        value: value.into(),
+        tree_must_exist: false,
+    };
+    Operation {
+        kind: Some(Kind::Put(put)),
+    }
+}
+
+fn delete(key: &str) -> Operation {
+    let delete = Delete {
+        tree: TREE.to_owned(),
+        key: key.to_owned().into(),
+    };
+    Operation {
+        kind: Some(Kind::Delete(delete)),
+    }
+}

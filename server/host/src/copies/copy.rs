@@ -1,0 +1,196 @@
+//! The state of one copy, and the next job for it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_engine::replica::NodeIdentity;
+use calamus_replication::error::TxnError;
+use calamus_replication::groups::Group;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::folder::{Folder, Note};
+use crate::catalog::{CopyReport, Entry, EntryRules, Stage, State};
+use crate::database::Database;
+use crate::port::Stack;
+
+/// A copy stays open this long after the last wish has ended. So the news of a last call reaches
+/// the other nodes before they close.
+pub(super) const GRACE: Duration = Duration::from_millis(1500);
+
+pub(super) struct LocalCopy {
+    pub id: String,
+    pub folder: Folder,
+    pub group: Group,
+    /// Only the copy's task changes it.
+    pub phase: watch::Sender<Phase>,
+    pub facts: Mutex<Facts>,
+}
+
+/// What a request finds.
+#[derive(Clone)]
+pub(super) enum Phase {
+    /// It is closed, or closing.
+    Closed,
+    Opening,
+    Open(Arc<Open>),
+    /// Its last job has failed, and will be repeated.
+    Failed(TxnError),
+}
+
+/// A copy that takes calls.
+pub(super) struct Open {
+    pub database: Arc<Database>,
+    /// The way of requests from the node's own port, and from the addresses for etcd.
+    pub own: Stack,
+    pub foreign: Stack,
+    pub since: Instant,
+    /// Whether it has caught up with a leader.
+    pub is_ready: watch::Sender<bool>,
+    /// Each call of a client holds a clone until its answer ends.
+    pub calls: Arc<()>,
+}
+
+/// What this node knows about the files of a copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) enum Files {
+    #[default]
+    Unknown,
+    Present,
+    /// There are none, or the catalog does not list their raft id.
+    Unlisted,
+    /// They cannot serve again, for this reason.
+    Damaged(String),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Job {
+    Inspect,
+    Prepare,
+    Run,
+    ConfirmDrop,
+    Delete,
+}
+
+#[derive(Default)]
+pub(super) struct Facts {
+    pub has_task: bool,
+    pub files: Files,
+    pub note: Note,
+    /// Until when this node needs the database, and until when any node does.
+    wished_here: Option<Instant>,
+    wished_anywhere: Option<Instant>,
+    /// The job that has failed, and when it is repeated.
+    pub retry: Option<(Job, Instant)>,
+    pub failures: u32,
+    /// When this node last opened it for work of its own, and the entry of that time.
+    pub last_visit: Option<(Instant, Arc<Entry>)>,
+}
+
+impl Facts {
+    /// Records this node's wish. Returns whether it had none.
+    pub fn wish(&mut self, time: Duration) -> bool {
+        let now = Instant::now();
+        let is_new = self.wished_here <= Some(now);
+        self.wished_here = self.wished_here.max(Some(now + time));
+        self.wished_anywhere = self.wished_anywhere.max(self.wished_here);
+        is_new
+    }
+
+    /// Records another node's wish. It is never passed on, or wishes would feed each other.
+    pub fn hear_wish(&mut self, time: Duration) {
+        self.wished_anywhere = self.wished_anywhere.max(Some(Instant::now() + time));
+    }
+
+    /// What is left of this node's wish.
+    pub fn own_wish(&self, now: Instant) -> Option<Duration> {
+        self.wished_here?.checked_duration_since(now)
+    }
+
+    /// The time until the copy closes; zero if it should be closed.
+    pub fn time_left(&self) -> Duration {
+        let Some(until) = self.wished_anywhere else {
+            return Duration::ZERO;
+        };
+        (until + GRACE).saturating_duration_since(Instant::now())
+    }
+
+    /// What the node `this` must do next to follow `entry`.
+    pub fn next_job(&self, entry: &Entry, this: &NodeIdentity) -> Option<Job> {
+        let holder = entry.holder(&this.name)?;
+        if entry.state() == State::Deleting || holder.stage() == Stage::Removed {
+            return Some(Job::Delete);
+        }
+        let is_dropped = matches!(entry.state(), State::Dropping | State::Dropped);
+        if is_dropped && holder.confirmed_drops < entry.drops {
+            return Some(Job::ConfirmDrop);
+        }
+        if self.files == Files::Unknown {
+            return Some(Job::Inspect);
+        }
+        if !matches!(entry.state(), State::Creating | State::Ready) {
+            return None;
+        }
+
+        let can_run = holder.raft_id != 0 && self.files == Files::Present;
+        if can_run {
+            return (!self.time_left().is_zero()).then_some(Job::Run);
+        }
+        let has_turn = entry.founding.is_some() || entry.holders[0].node == this.name;
+        // A leaving copy is not replaced. But its files may only have met an outdated catalog.
+        let is_needed = holder.stage() == Stage::Wanted || holder.raft_id != 0;
+        (has_turn && is_needed).then_some(Job::Prepare)
+    }
+}
+
+impl LocalCopy {
+    pub fn new(id: &str, folder: Folder, group: Group) -> LocalCopy {
+        LocalCopy {
+            id: id.to_owned(),
+            folder,
+            group,
+            phase: watch::Sender::new(Phase::Closed),
+            facts: Mutex::default(),
+        }
+    }
+
+    pub fn open(&self) -> Option<Arc<Open>> {
+        match &*self.phase.borrow() {
+            Phase::Open(open) => Some(open.clone()),
+            _ => None,
+        }
+    }
+
+    pub fn leads(&self) -> bool {
+        self.open().is_some_and(|open| open.database.node.leads())
+    }
+
+    /// Waits until the phase is as `is_final` wants it, but at most for `limit`, and returns it.
+    pub async fn phase_within(&self, limit: Duration, is_final: fn(&Phase) -> bool) -> Phase {
+        if !is_final(&self.phase.borrow()) {
+            let mut phases = self.phase.subscribe();
+            let _ = tokio::time::timeout(limit, phases.wait_for(is_final)).await;
+        }
+        self.phase.borrow().clone()
+    }
+
+    pub fn report(&self) -> CopyReport {
+        let mut report = CopyReport {
+            id: self.id.clone(),
+            bytes: self.facts.lock().note.bytes,
+            ..CopyReport::default()
+        };
+        let phase = self.phase.borrow().clone();
+        match phase {
+            Phase::Open(open) => {
+                report.is_open = true;
+                report.leads = open.database.node.leads();
+                report.bytes = open.database.node.engine().used_bytes();
+            }
+            Phase::Failed(error) => report.problem = error.message,
+            Phase::Closed | Phase::Opening => {}
+        }
+        report
+    }
+}

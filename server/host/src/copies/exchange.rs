@@ -1,0 +1,125 @@
+//! Tells the other nodes which databases shall be open, and that the catalog has changed.
+//!
+//! Each exchange repeats all wishes with the time that they have left. So a lost one does no harm,
+//! a restarted node soon opens what is in use, and the copies of a database close together.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_proto::copies::v1::copies_server::{self, CopiesServer};
+use calamus_proto::copies::v1::{ExchangeRequest, ExchangeResponse, Wish};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::{Copies, TICK};
+use crate::catalog::{Catalog, EntryRules};
+
+/// How long a call waits for a catalog that may have no quorum.
+const CATALOG_LIMIT: Duration = Duration::from_millis(500);
+
+pub(crate) struct Service(Arc<Copies>);
+
+impl Copies {
+    pub(crate) fn server(self: &Arc<Self>) -> CopiesServer<Service> {
+        CopiesServer::new(Service(self.clone()))
+    }
+
+    /// Exchanges with one member, for as long as it is one and there are databases.
+    pub(super) async fn keep_exchanging(self: Arc<Self>, raft_id: u64) {
+        let node = &self.default.node;
+        let mut news = self.news.subscribe();
+        while let Some(member) = node
+            .members()
+            .into_iter()
+            .find(|member| member.raft_id == raft_id)
+        {
+            let catalog = self.store.applied();
+            let request = ExchangeRequest {
+                catalog_version: catalog.version(),
+                wishes: self.wishes_for(&member.name, &catalog),
+                ..ExchangeRequest::default()
+            };
+            let has_answered = self.neighbours.exchange(&member, request).await.is_ok();
+            if catalog.is_empty() {
+                return;
+            }
+            tokio::select! {
+                () = node.next_tick(TICK) => {}
+                _ = news.changed(), if has_answered => {}
+            }
+        }
+    }
+
+    fn wishes_for(&self, node: &str, catalog: &Catalog) -> Vec<Wish> {
+        let now = Instant::now();
+        let mut wishes = Vec::new();
+        for copy in self.all() {
+            if let Some(time) = copy.facts.lock().own_wish(now)
+                && let Some(entry) = catalog.get(&copy.id)
+                && entry.holder(node).is_some()
+            {
+                let millis = time.as_millis().try_into().unwrap_or(u32::MAX);
+                wishes.push(Wish {
+                    id: copy.id.clone(),
+                    millis,
+                });
+            }
+        }
+        wishes
+    }
+
+    fn hear(self: &Arc<Self>, wishes: &[Wish]) {
+        let catalog = self.store.applied();
+        for wish in wishes {
+            if let Some(entry) = catalog.get(&wish.id)
+                && entry.holder(&self.this.name).is_some()
+            {
+                let copy = self.copy_of(entry);
+                copy.facts
+                    .lock()
+                    .hear_wish(Duration::from_millis(wish.millis.into()));
+                self.tend(&copy);
+            }
+        }
+    }
+
+    /// The current catalog, if a quorum confirms it soon.
+    pub(super) async fn catch_up(&self) -> Option<Arc<Catalog>> {
+        tokio::time::timeout(CATALOG_LIMIT, self.store.current())
+            .await
+            .ok()?
+            .ok()
+    }
+}
+
+#[tonic::async_trait]
+impl copies_server::Copies for Service {
+    async fn exchange(
+        &self,
+        request: Request<ExchangeRequest>,
+    ) -> Result<Response<ExchangeResponse>, Status> {
+        let copies = &self.0;
+        if copies.is_stopping() {
+            return Err(Status::unavailable("this node is shutting down"));
+        }
+        let request = request.into_inner();
+        copies.hear(&request.wishes);
+        if copies.store.applied().version() < request.catalog_version {
+            copies.catch_up().await;
+        }
+
+        let mut response = ExchangeResponse {
+            raft_id: copies.this.raft_id.0,
+            ..ExchangeResponse::default()
+        };
+        for copy in copies.all() {
+            response.leaders += u32::from(copy.leads());
+            let is_named =
+                request.describe_ids.is_empty() || request.describe_ids.contains(&copy.id);
+            if request.describe && is_named {
+                response.copies.push(copy.report());
+            }
+        }
+        Ok(Response::new(response))
+    }
+}

@@ -1,0 +1,111 @@
+//! Forwards a client's request to a node that holds its database.
+//!
+//! Calamus' own clients then learn the holders, and go there. etcd's clients and browsers cannot,
+//! so any member must serve any database. Each client's connection gets one of its own to the
+//! holder, which therefore applies its rights, limits and flow control as to a direct client.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_replication::error::{TxnError, reason};
+use hyper::header::{CONTENT_TYPE, HOST};
+use hyper::{Request, Response, Version};
+use tonic::body::Body;
+use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt;
+
+use super::Copies;
+use crate::catalog::{Entry, EntryRules};
+use crate::peer::innermost;
+use crate::port::connections::{Connection, InFlight};
+use crate::port::entrance::Voucher;
+use crate::port::handshake::Origin;
+use crate::port::{ResponseBody, is_called_by_own_name};
+
+const CONNECT_LIMIT: Duration = Duration::from_secs(1);
+/// The interval and the timeout of the pings that end the calls to a frozen holder.
+const KEEP_ALIVE: Duration = Duration::from_secs(3);
+/// The most idle connections that one client's connection keeps.
+const KEPT_WAYS: usize = 8;
+
+impl Copies {
+    /// `local` says why this node cannot answer. It is the error if no holder can be reached.
+    pub(super) async fn forward(
+        &self,
+        entry: &Entry,
+        connection: &Arc<Connection>,
+        mut request: Request<Body>,
+        local: TxnError,
+    ) -> Result<Response<ResponseBody>, TxnError> {
+        // The holder sees HTTP/2 and its own host. So the checks of `port/front.rs` against the
+        // pages of other sites must hold here.
+        if request.version() != Version::HTTP_2 {
+            let content_type = request.headers().get(CONTENT_TYPE);
+            let is_call =
+                content_type.is_some_and(|given| given.as_bytes().starts_with(b"application/grpc"));
+            if is_call && !is_called_by_own_name(&self.default, &request) {
+                let text = "without TLS, a browser must name this node by its IP address, its advertised host or localhost";
+                return Err(TxnError::invalid(reason::PERMISSION_DENIED, text));
+            }
+        }
+        *request.version_mut() = Version::HTTP_2;
+        request.headers_mut().remove(HOST);
+        request.extensions_mut().clear();
+
+        let origin = connection.origin.get().expect("the handshake is over");
+        let channel = self.way_to_holder(entry, origin).await.ok_or(local)?;
+        let error = match channel.oneshot(request).await {
+            Ok(response) => {
+                let in_flight = Arc::new(InFlight::begin(connection));
+                return Ok(response.map(|body| ResponseBody::from(body).holding(in_flight)));
+            }
+            Err(error) => innermost(&error),
+        };
+        origin.entrance.ways.lock().await.remove(&entry.id);
+        let text = format!(
+            "this node has forwarded the call, and got no answer: {error}; read to see its effect"
+        );
+        Err(TxnError::unknown(reason::LEADER_LOST, text))
+    }
+
+    async fn way_to_holder(&self, entry: &Entry, origin: &Origin) -> Option<Channel> {
+        let mut ways = origin.entrance.ways.lock().await;
+        if let Some((holder, channel)) = ways.get(&entry.id)
+            && entry.runs_on(holder)
+            && self.neighbours.is_live(holder)
+        {
+            return Some(channel.clone());
+        }
+
+        let mut holders: Vec<_> = entry.holders.iter().map(|holder| &holder.node).collect();
+        holders.retain(|node| **node != self.this.name && entry.runs_on(node));
+        holders.sort_by_key(|node| !self.neighbours.is_live(node));
+        for holder in holders {
+            if let Some(channel) = self.connect(holder, entry, origin).await {
+                if ways.len() >= KEPT_WAYS {
+                    ways.pop_first();
+                }
+                ways.insert(entry.id.clone(), (holder.clone(), channel.clone()));
+                return Some(channel);
+            }
+        }
+        None
+    }
+
+    async fn connect(&self, holder: &str, entry: &Entry, origin: &Origin) -> Option<Channel> {
+        let endpoint = Endpoint::from_shared(format!("http://{}", self.address_of(holder)?))
+            .ok()?
+            .connect_timeout(CONNECT_LIMIT)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
+            .http2_max_local_error_reset_streams(usize::MAX);
+        let voucher = Voucher::new(origin.address, origin.entrance.port, &origin.proof);
+        let dialer = self
+            .default
+            .node
+            .dialer()
+            .clone()
+            .for_database(&voucher.line_for(&entry.id));
+        dialer.connect(endpoint).await.ok()
+    }
+}

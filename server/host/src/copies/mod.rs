@@ -1,0 +1,228 @@
+//! This node's copies of the databases besides `default`.
+//!
+//! `docs/internals/databases.md` argues why no database appears twice, comes back or loses a write.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `switch`, `forward` | give each request to its database, here or on another node |
+//! | `copy` | the state of one copy, and the next job for it |
+//! | `jobs` | the task that does those jobs, one after the other |
+//! | `prepare` | makes the directory of a new or lost copy, and records it in the catalog |
+//! | `open` | opens a copy, runs it, and closes it |
+//! | `settle` | on a group's leader: makes the members those of the catalog |
+//! | `folder` | the files |
+//! | `exchange` | tells the other nodes which databases shall be open |
+//! | `rounds` | follows the catalog, and opens closed copies that have work |
+//! | `leaders` | spreads the leaders |
+
+mod copy;
+mod exchange;
+mod folder;
+mod forward;
+mod jobs;
+mod leaders;
+mod open;
+mod prepare;
+mod rounds;
+mod settle;
+mod switch;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use calamus_disk::Disk;
+use calamus_engine::replica::{Commons, NodeIdentity};
+use calamus_replication::groups::Groups;
+use parking_lot::Mutex;
+use tokio::sync::{Semaphore, watch};
+
+use self::copy::LocalCopy;
+use self::folder::Folder;
+use self::jobs::Turns;
+pub(crate) use self::switch::Switch;
+use crate::catalog::{CopyReport, Entry, Neighbours, Store};
+use crate::config::overrides::CopyStep;
+use crate::database::{Database, NamedDatabases};
+use crate::feature::Features;
+use crate::port::limits::Limits;
+
+/// How often nodes exchange their wishes, and look after their copies.
+const TICK: Duration = Duration::from_millis(500);
+/// How long work other than a client's keeps a copy open. It is renewed at each tick.
+const BRIEFLY: Duration = Duration::from_secs(1);
+/// How long a stopping node waits for its copies. One that hangs recovers at its next opening.
+const STOP_LIMIT: Duration = Duration::from_secs(10);
+
+/// How a node stops.
+#[derive(Clone, Copy)]
+struct Stop {
+    hand_over: bool,
+}
+
+/// All copies on one member, and what they share.
+pub(crate) struct Copies {
+    default: Arc<Database>,
+    /// The identity of this node in `default`.
+    this: NodeIdentity,
+    features: Features,
+    disk: Arc<dyn Disk>,
+    limits: Arc<Limits>,
+    commons: Commons,
+    groups: Groups,
+    store: Store,
+    neighbours: Neighbours,
+    by_id: Mutex<BTreeMap<String, Arc<LocalCopy>>>,
+    /// Whether the catalog has an entry. Each call of `default` reads this.
+    has_entries: AtomicBool,
+    /// One permit for each copy that may be open.
+    places: Semaphore,
+    openings: Turns,
+    inspections: Turns,
+    chores: Turns,
+    /// Makes the next exchange begin at once.
+    news: watch::Sender<()>,
+    stop: watch::Sender<Option<Stop>>,
+}
+
+impl Copies {
+    /// Reads the catalog, and makes it known to the features. It opens no copy.
+    pub fn new(
+        default: &Arc<Database>,
+        features: Features,
+        disk: Arc<dyn Disk>,
+        limits: Arc<Limits>,
+    ) -> Arc<Copies> {
+        let node = &default.node;
+        let copies = Arc::new(Copies {
+            default: default.clone(),
+            this: node.engine().identity(),
+            features,
+            disk,
+            limits,
+            commons: Commons::of(node.engine()),
+            groups: Groups::of(node),
+            store: Store::new(node.clone()),
+            neighbours: Neighbours::new(node.clone()),
+            by_id: Mutex::default(),
+            has_entries: AtomicBool::new(false),
+            places: Semaphore::new(default.config.databases.open_databases as usize),
+            openings: Turns::new(8),
+            inspections: Turns::new(2),
+            chores: Turns::new(4),
+            news: watch::Sender::default(),
+            stop: watch::Sender::default(),
+        });
+        default
+            .host
+            .named
+            .get_or_init(|| Arc::<Copies>::downgrade(&copies));
+        if let Err(error) = copies.store.refresh() {
+            tracing::error!(%error, "cannot read the catalog of databases");
+        }
+        copies
+    }
+
+    /// Closes all copies. With `hand_over`, those that lead transfer their leadership first.
+    pub async fn stop(&self, hand_over: bool) {
+        self.stop.send_replace(Some(Stop { hand_over }));
+        let all_places = self
+            .places
+            .acquire_many(self.default.config.databases.open_databases);
+        if tokio::time::timeout(STOP_LIMIT, all_places).await.is_err() {
+            tracing::warn!("some databases have not closed; the node stops without them");
+        }
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.stop.borrow().is_some()
+    }
+
+    /// The copy of an entry that lists this node.
+    fn copy_of(&self, entry: &Entry) -> Arc<LocalCopy> {
+        let mut by_id = self.by_id.lock();
+        if let Some(copy) = by_id.get(&entry.id) {
+            return copy.clone();
+        }
+        let folder = Folder::new(self.disk.clone(), &self.default.config.dir, &entry.id);
+        let copy = Arc::new(LocalCopy::new(
+            &entry.id,
+            folder,
+            self.groups.group(&entry.id),
+        ));
+        by_id.insert(entry.id.clone(), copy.clone());
+        copy
+    }
+
+    fn all(&self) -> Vec<Arc<LocalCopy>> {
+        self.by_id.lock().values().cloned().collect()
+    }
+
+    fn entry_of(&self, copy: &LocalCopy) -> Option<Arc<Entry>> {
+        self.store.applied().get(&copy.id).cloned()
+    }
+
+    /// Opens a database on all its nodes, and keeps it open for at least `time`.
+    fn wish(self: &Arc<Self>, copy: &Arc<LocalCopy>, time: Duration) {
+        let is_new = copy.facts.lock().wish(time);
+        if is_new {
+            self.news.send_replace(());
+        }
+        self.tend(copy);
+    }
+
+    /// The share of the places that open copies take, from 0 to 1.
+    fn occupancy(&self) -> f64 {
+        let all = f64::from(self.default.config.databases.open_databases);
+        1.0 - self.places.available_permits() as f64 / all
+    }
+
+    /// How long a client's call keeps its database open.
+    fn idle_time(&self) -> Duration {
+        if self.occupancy() > 0.5 {
+            return BRIEFLY;
+        }
+        Duration::from_secs(self.default.config.databases.database_idle_s.into())
+    }
+
+    fn now_micros(&self) -> u64 {
+        self.default.node.wall_clock().micros()
+    }
+
+    /// The address of a member, as `default` knows it.
+    fn address_of(&self, name: &str) -> Option<String> {
+        let node = &self.default.node;
+        let member = node
+            .members()
+            .into_iter()
+            .find(|member| member.name == name)?;
+        Some(node.way_to(&member))
+    }
+
+    /// Lets the simulation crash this node here.
+    fn passed(&self, step: CopyStep) {
+        if let Some(on_step) = &self.default.config.overrides.on_step {
+            on_step(step);
+        }
+    }
+}
+
+impl NamedDatabases for Copies {
+    fn store(&self) -> &Store {
+        &self.store
+    }
+
+    fn neighbours(&self) -> &Neighbours {
+        &self.neighbours
+    }
+
+    fn reports(&self) -> Vec<CopyReport> {
+        self.all().iter().map(|copy| copy.report()).collect()
+    }
+
+    fn open_databases(&self) -> Vec<Arc<Database>> {
+        let open = self.all().into_iter().filter_map(|copy| copy.open());
+        open.map(|open| open.database.clone()).collect()
+    }
+}

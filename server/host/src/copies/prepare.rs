@@ -1,0 +1,248 @@
+//! Makes the directory of a new or lost copy, and records its raft id in the catalog.
+//!
+//! The directory comes first, and runs only once the catalog lists it. After a crash in between it
+//! has neither voted nor acknowledged, so it is listed then.
+//!
+//! | the directory | the catalog | decision |
+//! | --- | --- | --- |
+//! | has the listed raft id | | it is the copy |
+//! | any | has no founding | it founds the group, after a creation or a restore |
+//! | is missing, or has an empty log | lists no raft id | it joins |
+//! | any other, or is damaged | | a new one joins, if the others work without this node |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
+use calamus_engine::replica::{Engine, NodeIdentity};
+use calamus_proto::v1::DatabaseSource;
+use futures::future::join_all;
+use tracing::warn;
+
+use super::copy::{Files, Job, LocalCopy};
+use super::jobs::{Problem, blocking};
+use super::{BRIEFLY, Copies};
+use crate::catalog::{Entry, EntryRules, Founding, Holder, Stage, State};
+use crate::config::overrides::CopyStep;
+use crate::places::restore;
+use crate::startup::new_raft_id;
+
+/// How often the other holders are asked for their leader, and the pause before each question.
+const QUESTIONS: usize = 8;
+const PAUSE: Duration = Duration::from_millis(200);
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+
+/// What a directory holds.
+struct Found {
+    ids: Founding,
+    has_log: bool,
+}
+
+impl Found {
+    /// Closes the engine.
+    fn of(engine: Engine) -> Found {
+        let identity = engine.identity();
+        let ids = Founding {
+            cluster_id: identity.cluster_id.to_string(),
+            database_id: engine.database_id().to_string(),
+            raft_id: identity.raft_id.0,
+        };
+        let has_log = engine.log_state().last.is_some() || engine.vote().is_some();
+        engine.close();
+        Found { ids, has_log }
+    }
+}
+
+impl Copies {
+    pub(super) async fn prepare(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Result<(), Problem> {
+        let Some(entry) = self.confirmed(copy, Job::Prepare).await? else {
+            return Ok(());
+        };
+        let holder = entry.holder(&self.this.name).expect("it has a job");
+        let found = self.find(copy).await?;
+        let ids = match (found, &entry.founding) {
+            (Some(found), _) if found.ids.raft_id == holder.raft_id => found.ids,
+            (Some(found), None) => found.ids,
+            (None, None) => self.found(copy, &entry).await?,
+            (Some(found), Some(founding))
+                if holder.raft_id == 0
+                    && !found.has_log
+                    && found.ids.cluster_id == founding.cluster_id =>
+            {
+                found.ids
+            }
+            (_, Some(founding)) => {
+                self.make_way(copy, &entry, holder).await?;
+                let cluster = u128::from_str_radix(&founding.cluster_id, 16)?;
+                let database = u128::from_str_radix(&founding.database_id, 16)?;
+                self.create(copy, ClusterId(cluster), DatabaseId(database))
+                    .await?
+            }
+        };
+        let folder = copy.folder.clone();
+        blocking(move || folder.sync_names()).await?;
+        self.passed(CopyStep::DirectoryMade);
+
+        self.store
+            .amend(&copy.id, |entry| list(entry, &self.this, &ids))
+            .await?;
+        copy.facts.lock().files = Files::Present;
+        self.passed(CopyStep::Listed);
+        self.wish(copy, BRIEFLY);
+        Ok(())
+    }
+
+    /// `None` if there is no directory that can serve.
+    async fn find(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Result<Option<Found>, Problem> {
+        if matches!(copy.facts.lock().files, Files::Damaged(_)) {
+            return Ok(None);
+        }
+        let copies = self.clone();
+        let copy = copy.clone();
+        blocking(move || {
+            copies
+                .open_engine(&copy)
+                .map(|engine| engine.map(Found::of))
+        })
+        .await
+    }
+
+    /// Makes the first directory of a database.
+    async fn found(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Entry,
+    ) -> Result<Founding, Problem> {
+        let folder = copy.folder.clone();
+        blocking(move || folder.set_aside()).await?;
+        copy.facts.lock().files = Files::Unlisted;
+        let Some(source) = entry.source.clone() else {
+            return self
+                .create(copy, ClusterId(rand::random()), DatabaseId(rand::random()))
+                .await;
+        };
+
+        let copies = self.clone();
+        let restored = copy.clone();
+        if let Err(problem) = blocking(move || copies.restore(&restored, &source)).await {
+            // The next start begins the restore again.
+            if !self.is_stopping() {
+                let fail = |entry: &mut Entry| entry.fail(problem.to_string(), self.now_micros());
+                self.store.amend(&copy.id, fail).await?;
+            }
+            return Err(problem);
+        }
+        Ok(self
+            .find(copy)
+            .await?
+            .ok_or("the restored files are gone")?
+            .ids)
+    }
+
+    fn restore(&self, copy: &LocalCopy, source: &DatabaseSource) -> Result<(), String> {
+        let is_wanted = || {
+            let state = self.entry_of(copy).map(|entry| entry.state());
+            state == Some(State::Creating) && !self.is_stopping()
+        };
+        let targets = self.default.targets.borrow().clone();
+        let options = self.commons.options();
+        restore::into_directory(
+            source,
+            &targets,
+            &self.disk,
+            &copy.folder.path,
+            &self.this,
+            options,
+            &is_wanted,
+        )
+        .map_err(|failure| format!("{}: {}; {}", failure.what, failure.why, failure.next))
+    }
+
+    async fn create(
+        &self,
+        copy: &LocalCopy,
+        cluster_id: ClusterId,
+        database_id: DatabaseId,
+    ) -> Result<Founding, Problem> {
+        let identity = NodeIdentity {
+            cluster_id,
+            raft_id: RaftId(new_raft_id()),
+            ..self.this.clone()
+        };
+        let commons = self.commons.clone();
+        let path = copy.folder.path.clone();
+        let create = move || commons.create(&path, &identity, database_id).map(Found::of);
+        Ok(blocking(create).await?.ids)
+    }
+
+    /// Sets aside whatever is in the place of a new directory. A listed copy may be the last with
+    /// some write, so it is given up only while the others are a quorum.
+    async fn make_way(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Entry,
+        holder: &Holder,
+    ) -> Result<(), Problem> {
+        if holder.raft_id != 0 {
+            let why = match &copy.facts.lock().files {
+                Files::Damaged(why) => why.clone(),
+                _ => "its files are missing, or are those of another copy".to_owned(),
+            };
+            self.refuse_calls(copy, entry, &why.as_str().into());
+            if holder.stage() != Stage::Wanted {
+                return Err(why.into());
+            }
+            if !self.works_elsewhere(copy, entry).await {
+                let next = "start their nodes, or restore the database from its backups";
+                return Err(format!("{why}, and the other copies are no quorum; {next}").into());
+            }
+            warn!(
+                why,
+                "this node replaces its copy with one from the other holders"
+            );
+        }
+        let folder = copy.folder.clone();
+        blocking(move || folder.set_aside()).await?;
+        copy.facts.lock().files = Files::Unlisted;
+        Ok(())
+    }
+
+    async fn works_elsewhere(self: &Arc<Self>, copy: &Arc<LocalCopy>, entry: &Entry) -> bool {
+        let peers = self.peers_of(entry);
+        let addresses = self.other_addresses(entry);
+        for _ in 0..QUESTIONS {
+            self.wish(copy, BRIEFLY + ANSWER_LIMIT);
+            tokio::time::sleep(PAUSE).await;
+            let questions = addresses
+                .iter()
+                .map(|address| peers.status(address, true, ANSWER_LIMIT));
+            for status in join_all(questions).await.into_iter().flatten() {
+                let leader = status.node.unwrap_or_default().leader;
+                let is_led = !leader.is_empty() && leader != self.this.name;
+                if is_led && status.quorum.is_some_and(|quorum| quorum.tolerates >= 0) {
+                    return true;
+                }
+            }
+        }
+        false
+    }
+}
+
+/// Records a directory in its entry. The first one founds the group, and all others must be of it.
+fn list(entry: &mut Entry, this: &NodeIdentity, ids: &Founding) {
+    let is_live = matches!(entry.state(), State::Creating | State::Ready);
+    let is_news = entry
+        .wanted()
+        .any(|holder| holder.node == this.name && holder.raft_id != ids.raft_id);
+    if !is_live || !is_news {
+        return;
+    }
+    let founding = entry.founding.get_or_insert_with(|| ids.clone());
+    if founding.cluster_id != ids.cluster_id {
+        return;
+    }
+    let holder = entry.holder_mut(&this.name).expect("it is wanted");
+    holder.raft_id = ids.raft_id;
+    holder.address.clone_from(&this.advertise);
+    entry.is_settled = false;
+}

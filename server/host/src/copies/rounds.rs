@@ -1,0 +1,266 @@
+//! The node's rounds: it follows the catalog, and opens closed copies that have work. While the
+//! catalog is empty, it only looks at one key each second.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::Instant;
+use tracing::warn;
+
+use super::copy::{Facts, Files, LocalCopy, Phase};
+use super::jobs::blocking;
+use super::{BRIEFLY, Copies, TICK, folder};
+use crate::catalog::{Catalog, Entry, EntryRules, State};
+
+/// How many closed copies are opened for their own work in one tick.
+const VISITS_PER_TICK: usize = 4;
+/// Those openings leave the other places to clients.
+const VISIT_OCCUPANCY: f64 = 0.75;
+/// The pause between two visits of a copy whose entry has not changed.
+const VISIT_PAUSE: Duration = Duration::from_secs(10);
+/// How often a node looks for copies that are due for a scrub.
+const SCRUB_TICK: Duration = Duration::from_secs(5);
+
+impl Copies {
+    /// The background task.
+    pub(crate) async fn run(self: Arc<Self>) -> Infallible {
+        while self.store.applied().is_empty() {
+            self.next_catalog(2 * TICK).await;
+        }
+        tokio::join!(
+            self.follow_catalog(),
+            self.keep_visiting(),
+            self.keep_scrubbing(),
+            self.keep_leaders_even(),
+            self.announce_address(),
+            self.report_strangers(),
+        )
+        .0
+    }
+
+    /// Waits for a change of the catalog, but at most until the next multiple of `period`.
+    async fn next_catalog(&self, period: Duration) {
+        let mut catalogs = self.store.subscribe();
+        tokio::select! {
+            _ = catalogs.changed() => {}
+            // The engine reports damage, and has it repaired. The last catalog holds until then.
+            () = self.default.node.next_tick(period) => drop(self.store.refresh()),
+        }
+    }
+
+    async fn follow_catalog(self: &Arc<Self>) -> Infallible {
+        let mut tasks = JoinSet::new();
+        let mut exchanges: BTreeMap<u64, AbortHandle> = BTreeMap::new();
+        let mut version = 0;
+        loop {
+            let catalog = self.store.applied();
+            if catalog.version() != version {
+                version = catalog.version();
+                self.take_up(&catalog);
+            }
+
+            while tasks.try_join_next().is_some() {}
+            exchanges.retain(|_, task| !task.is_finished());
+            let members = self.default.node.members();
+            self.neighbours.keep_only(&members);
+            for member in members {
+                if member.name != self.this.name && !catalog.is_empty() {
+                    let begin = || tasks.spawn(self.clone().keep_exchanging(member.raft_id));
+                    exchanges.entry(member.raft_id).or_insert_with(begin);
+                }
+            }
+            if self.store.applied().version() == version {
+                self.next_catalog(TICK).await;
+            }
+        }
+    }
+
+    fn take_up(self: &Arc<Self>, catalog: &Catalog) {
+        self.has_entries
+            .store(!catalog.is_empty(), Ordering::Relaxed);
+        self.news.send_replace(());
+        let is_here = |entry: &&Arc<Entry>| entry.holder(&self.this.name).is_some();
+        for entry in catalog.entries().filter(is_here) {
+            self.tend(&self.copy_of(entry));
+        }
+        // A copy that anything still holds must stay, or its id could get a second task.
+        self.by_id.lock().retain(|id, copy| {
+            Arc::strong_count(copy) > 1 || catalog.get(id).as_ref().is_some_and(is_here)
+        });
+    }
+
+    /// Repeats failed jobs, and opens the copies that have waited longest for their work.
+    async fn keep_visiting(self: &Arc<Self>) {
+        loop {
+            self.default.node.next_tick(TICK).await;
+            let catalog = self.store.applied();
+            let schedules = self.schedules();
+            let now_micros = self.now_micros();
+            let mut due = Vec::new();
+            for copy in self.all() {
+                self.tend(&copy);
+                let facts = copy.facts.lock();
+                if let Some(entry) = catalog.get(&copy.id)
+                    && self.needs_visit(entry, &facts, &schedules, now_micros)
+                {
+                    due.push((
+                        facts.last_visit.as_ref().map(|(at, _)| *at),
+                        copy.clone(),
+                        entry,
+                    ));
+                }
+            }
+            if self.occupancy() > VISIT_OCCUPANCY {
+                continue;
+            }
+            due.sort_by_key(|(visited, _, entry)| (entry.state() != State::Creating, *visited));
+            for (_, copy, entry) in due.into_iter().take(VISITS_PER_TICK) {
+                copy.facts.lock().last_visit = Some((Instant::now(), entry.clone()));
+                self.wish(&copy, BRIEFLY);
+            }
+        }
+    }
+
+    fn needs_visit(
+        &self,
+        entry: &Arc<Entry>,
+        facts: &Facts,
+        schedules: &str,
+        now_micros: u64,
+    ) -> bool {
+        if facts.has_task || facts.files != Files::Present || !entry.runs_on(&self.this.name) {
+            return false;
+        }
+        let note = &facts.note;
+        let has_work = !entry.is_settled
+            || facts.failures > 0
+            || note.due_micros <= now_micros
+            || note.schedules != schedules
+            || note
+                .lagging
+                .iter()
+                .any(|name| self.neighbours.is_live(name));
+        let is_recent = |(at, seen): &(Instant, Arc<Entry>)| {
+            Arc::ptr_eq(seen, entry) && at.elapsed() < VISIT_PAUSE
+        };
+        has_work && !facts.last_visit.as_ref().is_some_and(is_recent)
+    }
+
+    /// Describes the node's backup schedules. If they change, each copy must look at them again.
+    pub(super) fn schedules(&self) -> String {
+        let targets = self.default.targets.borrow();
+        let mut text = String::new();
+        for (name, plan) in targets.scheduled() {
+            let place = targets.place(name).expect("it is listed");
+            text += &format!("{name} at {place} every {} s;", plan.interval().as_secs());
+        }
+        text
+    }
+
+    /// Scrubs one copy at a time, so that all together read at the node's rate.
+    async fn keep_scrubbing(self: &Arc<Self>) {
+        let config = &self.default.config;
+        let pass_micros = u64::from(config.scrub_pass_s) * 1_000_000;
+        if config.scrub_mib_s == 0 {
+            return;
+        }
+        loop {
+            self.default.node.next_tick(SCRUB_TICK).await;
+            for copy in self.all() {
+                let is_due = {
+                    let facts = copy.facts.lock();
+                    facts.files == Files::Present
+                        && self.now_micros().abs_diff(facts.note.scrubbed_micros) > pass_micros
+                };
+                if is_due
+                    && self
+                        .entry_of(&copy)
+                        .is_some_and(|entry| entry.runs_on(&self.this.name))
+                {
+                    self.scrub(&copy).await;
+                    self.default.node.next_tick(TICK).await;
+                }
+            }
+        }
+    }
+
+    async fn scrub(self: &Arc<Self>, copy: &Arc<LocalCopy>) {
+        self.wish(copy, BRIEFLY);
+        let Phase::Open(open) = copy
+            .phase_within(BRIEFLY, |phase| matches!(phase, Phase::Open(_)))
+            .await
+        else {
+            return;
+        };
+        let engine = open.database.node.engine().clone();
+        let mut pass = tokio::task::spawn_blocking(move || engine.scrub_once());
+        loop {
+            let has_ended = tokio::time::timeout(TICK, &mut pass).await.is_ok();
+            if !copy.open().is_some_and(|now| Arc::ptr_eq(&now, &open)) {
+                return;
+            }
+            if has_ended {
+                copy.facts.lock().note.scrubbed_micros = self.now_micros();
+                return;
+            }
+            self.wish(copy, BRIEFLY);
+        }
+    }
+
+    /// Records this node's address in each entry that has another. The group's leader takes it
+    /// from there.
+    async fn announce_address(&self) {
+        let is_outdated = |entry: &Entry| {
+            let own = entry.wanted().find(|holder| holder.node == self.this.name);
+            entry.runs_on(&self.this.name)
+                && own.is_some_and(|own| own.address != self.this.advertise)
+        };
+        let announce = |entry: &mut Entry| {
+            if is_outdated(entry)
+                && let Some(own) = entry.holder_mut(&self.this.name)
+            {
+                own.address.clone_from(&self.this.advertise);
+                entry.is_settled = false;
+            }
+        };
+        let mut catalogs = self.store.subscribe();
+        loop {
+            let catalog = self.store.applied();
+            let Some(entry) = catalog.entries().find(|entry| is_outdated(entry)) else {
+                let _ = catalogs.changed().await;
+                continue;
+            };
+            if self.store.amend(&entry.id, announce).await.is_err() {
+                tokio::time::sleep(TICK).await;
+            }
+        }
+    }
+
+    /// A catalog that was restored may lack a database, so its files are only reported.
+    async fn report_strangers(&self) {
+        let disk = self.disk.clone();
+        let parent = self.default.config.dir.join(folder::PARENT);
+        let names = blocking(move || disk.list_dir(&parent))
+            .await
+            .unwrap_or_default();
+        while self.catch_up().await.is_none() {
+            tokio::time::sleep(TICK).await;
+        }
+        let catalog = self.store.applied();
+        for folder in names {
+            if catalog
+                .get(&folder)
+                .is_none_or(|entry| entry.holder(&self.this.name).is_none())
+            {
+                warn!(
+                    folder,
+                    "a folder in `databases` is not in use; remove it if its data is not needed"
+                );
+            }
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! On a group's leader: makes the members those that the catalog wants, and reports that.
+//!
+//! Each step is an ordinary change of the membership, and follows from the entry and the members
+//! alone. So the next leader continues where this one has stopped. No member leaves before all
+//! wanted ones vote, and no copy is deleted before its member has left.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use calamus_proto::v1::{AddRequest, Aim, Consistency, Member, RemoveRequest, TransferRequest};
+use calamus_replication::Node;
+use tokio::time::Instant;
+
+use super::copy::LocalCopy;
+use super::jobs::Problem;
+use super::{Copies, TICK};
+use crate::access::first_user;
+use crate::catalog::{Entry, EntryRules, Holder, Stage, State};
+use crate::config::overrides::CopyStep;
+
+/// The pause between two looks at the members is this part of the time that the change has taken.
+const PAUSE_DIVISOR: u32 = 16;
+const SHORTEST_PAUSE: Duration = Duration::from_millis(4);
+/// Failures are ordinary for this long, because the other copies may still be opening.
+const WARN_AFTER: Duration = Duration::from_secs(4);
+
+#[derive(Debug, PartialEq)]
+enum Step {
+    /// Also changes an address, or replaces a lost copy on the same node.
+    Add(Holder),
+    Remove(String),
+    /// The leader itself must leave.
+    HandOver,
+    Report,
+}
+
+/// `None` while a node has yet to make its directory, or to catch up.
+fn next_step(entry: &Entry, members: &[Member], leader: &str) -> Option<Step> {
+    let mut all_vote = entry.wanted().count() > 0;
+    for holder in entry.wanted() {
+        let member = members
+            .iter()
+            .find(|member| member.raft_id == holder.raft_id);
+        if holder.raft_id != 0 && member.is_none_or(|member| member.address != holder.address) {
+            return Some(Step::Add(holder.clone()));
+        }
+        all_vote &= member.is_some_and(|member| member.voter);
+    }
+    if !all_vote {
+        return None;
+    }
+
+    let is_wanted = |name: &str| entry.wanted().any(|holder| holder.node == name);
+    if !is_wanted(leader) {
+        return Some(Step::HandOver);
+    }
+    if let Some(member) = members.iter().find(|member| !is_wanted(&member.name)) {
+        return Some(Step::Remove(member.name.clone()));
+    }
+    (members.len() == entry.wanted().count()).then_some(Step::Report)
+}
+
+/// Records that the voters are the wanted holders of `seen`, unless the entry has other plans now.
+fn report(entry: &mut Entry, seen: &Entry) {
+    if entry.holders != seen.holders || !matches!(entry.state(), State::Creating | State::Ready) {
+        return;
+    }
+    for holder in &mut entry.holders {
+        if holder.stage() == Stage::Leaving {
+            holder.set_stage(Stage::Removed);
+        }
+    }
+    entry.set_state(State::Ready);
+    entry.is_settled = true;
+    entry.first_policy.clear();
+    entry.source = None;
+}
+
+impl Copies {
+    pub(super) async fn keep_settled(&self, copy: &LocalCopy, node: &Node) -> Infallible {
+        let mut catalogs = self.store.subscribe();
+        let mut leadership = node.leadership();
+        loop {
+            self.settle(copy, node).await;
+            tokio::select! {
+                _ = catalogs.changed() => {}
+                Ok(()) = leadership.changed() => {}
+            }
+        }
+    }
+
+    /// Returns once the entry is settled, or this node does not lead.
+    async fn settle(&self, copy: &LocalCopy, node: &Node) {
+        let began = Instant::now();
+        let mut has_begun = false;
+        let mut warn_after = WARN_AFTER;
+        while let Some(entry) = self.entry_of(copy) {
+            let leads = node.leadership().borrow().leading().is_some();
+            if entry.is_settled || !leads {
+                return;
+            }
+            let advanced = if entry.state() == State::Creating && !has_begun {
+                let begun = self.begin(node, &entry).await;
+                has_begun = begun.is_ok();
+                begun
+            } else {
+                self.advance(node, &entry).await
+            };
+            if let Err(problem) = advanced
+                && began.elapsed() > warn_after
+            {
+                tracing::warn!(%problem, "the members are not yet those of the catalog");
+                warn_after *= 2;
+            }
+            tokio::time::sleep((began.elapsed() / PAUSE_DIVISOR).clamp(SHORTEST_PAUSE, TICK)).await;
+        }
+    }
+
+    /// The first writes precede the first addition. So a copy that has caught up knows the users.
+    async fn begin(&self, node: &Node, entry: &Entry) -> Result<(), Problem> {
+        // An outdated entry must not bring back a user whom the database has removed since.
+        let catalog = self.store.current().await?;
+        if catalog
+            .get(&entry.id)
+            .is_some_and(|entry| entry.state() == State::Creating)
+        {
+            node.begin_named_database().await?;
+            first_user::install(node, &entry.first_policy).await?;
+            self.passed(CopyStep::Begun);
+        }
+        Ok(())
+    }
+
+    async fn advance(&self, node: &Node, applied: &Entry) -> Result<(), Problem> {
+        if next_step(applied, &node.members(), &self.this.name).is_none() {
+            return Ok(());
+        }
+        let catalog = self.store.current().await?;
+        let entry = catalog.get(&applied.id).ok_or("its entry is gone")?;
+        node.read(Consistency::Linearizable).await?;
+        let mut members = node.members();
+        // Without a live member, the quorum might depend on a dead one.
+        members.sort_by_key(|member| self.neighbours.is_live(&member.name));
+        match next_step(entry, &members, &self.this.name) {
+            Some(Step::Add(holder)) => {
+                let request = AddRequest {
+                    name: holder.node,
+                    raft_id: holder.raft_id,
+                    address: holder.address,
+                    aim: Aim::Voter.into(),
+                    replace: true,
+                    cluster_id: String::new(),
+                };
+                node.add(request).await?;
+                self.passed(CopyStep::MemberAdded);
+            }
+            Some(Step::Remove(name)) => {
+                node.remove(RemoveRequest {
+                    name,
+                    ..RemoveRequest::default()
+                })
+                .await?;
+                self.passed(CopyStep::MemberRemoved);
+            }
+            Some(Step::HandOver) => {
+                let successor = entry
+                    .wanted()
+                    .find(|holder| self.neighbours.is_live(&holder.node));
+                let to = successor.ok_or("no wanted holder answers")?.node.clone();
+                node.transfer(TransferRequest { to }).await?;
+            }
+            Some(Step::Report) => {
+                self.store
+                    .amend(&entry.id, |stored| report(stored, entry))
+                    .await?;
+                self.passed(CopyStep::Settled);
+            }
+            None => {}
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn holder(raft_id: u64, stage: Stage) -> Holder {
+        Holder {
+            node: format!("n{raft_id}"),
+            raft_id,
+            stage: stage.into(),
+            ..Holder::default()
+        }
+    }
+
+    fn member(raft_id: u64, voter: bool) -> Member {
+        Member {
+            name: format!("n{raft_id}"),
+            raft_id,
+            voter,
+            ..Member::default()
+        }
+    }
+
+    fn moving() -> Entry {
+        let holders = vec![holder(1, Stage::Leaving), holder(2, Stage::Wanted)];
+        Entry {
+            state: State::Ready.into(),
+            holders,
+            ..Entry::default()
+        }
+    }
+
+    #[test]
+    fn a_member_leaves_only_when_its_successor_votes() {
+        let step = |members: &[Member], leader| next_step(&moving(), members, leader);
+        assert_eq!(
+            step(&[member(1, true)], "n1"),
+            Some(Step::Add(holder(2, Stage::Wanted)))
+        );
+        assert_eq!(step(&[member(1, true), member(2, false)], "n1"), None);
+        let both = [member(1, true), member(2, true)];
+        assert_eq!(step(&both, "n1"), Some(Step::HandOver));
+        assert_eq!(step(&both, "n2"), Some(Step::Remove("n1".into())));
+        assert_eq!(step(&[member(2, true)], "n2"), Some(Step::Report));
+    }
+
+    #[test]
+    fn a_late_report_neither_deletes_a_voter_nor_undoes_a_drop() {
+        let mut moved_on = moving();
+        moved_on.holders[1].set_stage(Stage::Leaving);
+        moved_on.holders.push(holder(3, Stage::Wanted));
+        let dropping = Entry {
+            state: State::Dropping.into(),
+            ..moving()
+        };
+        for before in [moved_on, dropping] {
+            let mut after = before.clone();
+            report(&mut after, &moving());
+            assert_eq!(after, before);
+        }
+
+        let mut in_time = moving();
+        report(&mut in_time, &moving());
+        assert_eq!(in_time.holders[0].stage(), Stage::Removed);
+    }
+}

@@ -1,0 +1,474 @@
+//! Gives each request to its database.
+//!
+//! | the request comes through | its database is |
+//! | --- | --- |
+//! | the own port | that of its path's prefix or its connection's line, or else that of its cluster id, or else `default` |
+//! | `--etcd-listen` | `default` |
+//! | `--etcd-databases-listen` | the one with a route for its port, server name or certificate |
+//!
+//! A request that has chosen a database never reaches another. Clients choose by name. The copies
+//! of one database choose by id, and their calls open nothing, or no database would ever close.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use calamus_proto::{CLUSTER_METADATA, DATABASE_PATH_PREFIX, DEFAULT_DATABASE, is_database_id};
+use calamus_replication::error::{TxnError, reason};
+use futures::FutureExt;
+use futures::future::Either;
+use hyper::header::{CONTENT_TYPE, LOCATION};
+use hyper::{Request, Response, StatusCode, Uri};
+use tonic::body::Body;
+use tower::Service;
+
+use super::Copies;
+use super::copy::{Open, Phase};
+use crate::access::Caller;
+use crate::access::caller::Who;
+use crate::access::proof::Proof;
+use crate::catalog::{Catalog, Claim, Entry, EntryRules, State, no_such_database};
+use crate::port::admission::{Port, origin_of};
+use crate::port::connections::InFlight;
+use crate::port::drain::shutting_down;
+use crate::port::handshake::Origin;
+use crate::port::{ResponseBody, Stack, text_page};
+use crate::status::of_txn_error;
+
+/// How long a call waits for its copy to open.
+const OPEN_LIMIT: Duration = Duration::from_secs(5);
+/// For this long after an opening, calls wait for a leader instead of hearing that there is none.
+const LEADER_LIMIT: Duration = Duration::from_millis(700);
+const RAFT_CALLS: &str = "/calamus.raft.";
+
+type Answer = Result<Response<ResponseBody>, TxnError>;
+
+/// The first layer of a port.
+#[derive(Clone)]
+pub(crate) struct Switch {
+    /// The database in the node's directory itself.
+    root: Stack,
+    rules: Arc<Rules>,
+}
+
+struct Rules {
+    /// `default`, unless this is the replica of another database.
+    root_name: String,
+    root_cluster: String,
+    /// `None` on a replica.
+    copies: Option<Arc<Copies>>,
+}
+
+/// How a request names a database of the catalog.
+enum Choice {
+    Name(String),
+    Id(String),
+    Route,
+}
+
+impl Switch {
+    pub fn new(root: Stack, copies: Option<Arc<Copies>>) -> Switch {
+        let followed = root.database.config.replica.replica_database.as_deref();
+        let rules = Rules {
+            root_name: followed.unwrap_or(DEFAULT_DATABASE).to_owned(),
+            root_cluster: root
+                .database
+                .node
+                .engine()
+                .identity()
+                .cluster_id
+                .to_string(),
+            copies,
+        };
+        Switch {
+            root,
+            rules: Arc::new(rules),
+        }
+    }
+}
+
+impl Service<Request<Body>> for Switch {
+    type Response = Response<ResponseBody>;
+    type Error = Infallible;
+    type Future = <Stack as Service<Request<Body>>>::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        self.root.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(page) = redirect_to_console(request.uri()) {
+            return Either::Right(std::future::ready(Ok(page)).boxed());
+        }
+        let Some(choice) = self.rules.choice_of(&mut request).transpose() else {
+            return self.root.call(request);
+        };
+        let rules = self.rules.clone();
+        let content_type = request.headers().get(CONTENT_TYPE);
+        let is_call =
+            content_type.is_some_and(|given| given.as_bytes().starts_with(b"application/grpc"));
+        let answer = async move {
+            let copies = rules.copies.as_ref().ok_or_else(|| rules.only_root())?;
+            copies.answer(choice?, request).await
+        };
+        let response =
+            answer.map(move |answer| Ok(answer.unwrap_or_else(|error| refusal(&error, is_call))));
+        Either::Right(response.boxed())
+    }
+}
+
+impl Rules {
+    /// Takes the prefix off the request's path. `None` means the root.
+    fn choice_of(&self, request: &mut Request<Body>) -> Result<Option<Choice>, TxnError> {
+        let in_path = take_prefix(request.uri_mut());
+        let entrance = &origin_of(request).1.entrance;
+        let name = match (in_path, &entrance.database) {
+            (Some(_), _) if entrance.port != Port::Own => {
+                return Err(invalid(
+                    "at an address for etcd, a path chooses no database; use the node's own port",
+                ));
+            }
+            (Some(one), Some(other)) if one != *other => {
+                return Err(invalid(
+                    "the path and the connection name different databases; name one",
+                ));
+            }
+            (Some(name), _) => name,
+            (None, Some(name)) => name.clone(),
+            (None, None) => {
+                return match entrance.port {
+                    Port::Own => self.choice_without_name(request),
+                    Port::Foreign => Ok(None),
+                    Port::ForNamed => Ok(Some(Choice::Route)),
+                };
+            }
+        };
+        if name == self.root_name && !entrance.is_forwarded {
+            return Ok(None);
+        }
+        Ok(Some(if is_database_id(&name) {
+            Choice::Id(name)
+        } else {
+            Choice::Name(name)
+        }))
+    }
+
+    /// The root refuses a cluster id that no entry has.
+    fn choice_without_name(&self, request: &Request<Body>) -> Result<Option<Choice>, TxnError> {
+        let Some(copies) = &self.copies else {
+            let means_default = request.uri().path().starts_with("/calamus.v1.");
+            if means_default && self.root_name != DEFAULT_DATABASE {
+                return Err(self.only_root());
+            }
+            return Ok(None);
+        };
+        if copies.has_entries.load(Ordering::Relaxed)
+            && let Some(named) = request.headers().get(CLUSTER_METADATA)
+            && *named != self.root_cluster
+            && let Ok(id) = named.to_str()
+            && let Some(entry) = copies
+                .store
+                .applied()
+                .owner_of(&Claim::ClusterId(id.to_ascii_lowercase()))
+        {
+            return Ok(Some(Choice::Name(entry.name.clone())));
+        }
+        Ok(None)
+    }
+
+    fn only_root(&self) -> TxnError {
+        let text = format!(
+            "this replica has only the database {:?}; nothing was changed; choose that one, or use a member",
+            self.root_name
+        );
+        TxnError::not_committed(reason::OTHER_CLUSTER, text)
+    }
+}
+
+impl Copies {
+    async fn answer(self: &Arc<Self>, choice: Choice, request: Request<Body>) -> Answer {
+        let connection = origin_of(&request).0.clone();
+        let origin = connection.origin.get().expect("the handshake is over");
+        let _in_flight = InFlight::begin(&connection);
+        self.check_proof(&origin.proof)?;
+        if request.uri().path().starts_with(RAFT_CALLS) {
+            return self.answer_raft(&choice, origin, request).await;
+        }
+
+        let entry = match find(&self.store.applied(), &choice, origin) {
+            Ok(entry) => entry,
+            // The database may be newer than this node's catalog.
+            Err(_) => find(
+                &*self.catch_up().await.ok_or_else(catalog_unknown)?,
+                &choice,
+                origin,
+            )?,
+        };
+        let is_from_copy = matches!(choice, Choice::Id(_)) && !origin.entrance.is_forwarded;
+        let is_scrape = request.uri().path() == "/metrics";
+        if is_from_copy || is_scrape {
+            let copy = self.by_id.lock().get(&entry.id).cloned();
+            let open = copy
+                .and_then(|copy| copy.open())
+                .ok_or_else(|| not_open(&entry.name))?;
+            return Ok(hand_to(&open, origin, request).await);
+        }
+
+        match self.open_for_client(&entry).await {
+            Ok(open) => {
+                let call = open.calls.clone();
+                Ok(hand_to(&open, origin, request)
+                    .await
+                    .map(|body| body.holding(call)))
+            }
+            Err(error) if origin.entrance.is_forwarded || self.is_stopping() => Err(error),
+            Err(error) => Box::pin(self.forward(&entry, &connection, request, error)).await,
+        }
+    }
+
+    /// A caller whom no database would let in opens none, and learns no name.
+    fn check_proof(&self, proof: &Proof) -> Result<(), TxnError> {
+        match proof {
+            Proof::Barred(error) => Err(error.clone()),
+            Proof::BadCertificate(why) => {
+                let text = format!(
+                    "{why}; get a current one from this cluster's authority: `calamus pki`"
+                );
+                Err(TxnError::invalid(reason::BAD_CERTIFICATE, text))
+            }
+            Proof::Plain if !self.default.access.allows_plain() => {
+                let text = "this node requires TLS: pass --certs DIR, or give the client the cluster's ca.crt";
+                Err(TxnError::invalid(reason::TLS_REQUIRED, text))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn open_for_client(self: &Arc<Self>, entry: &Entry) -> Result<Arc<Open>, TxnError> {
+        if self.is_stopping() {
+            return Err(shutting_down());
+        }
+        if !entry.runs_on(&self.this.name) {
+            return Err(not_open(&entry.name));
+        }
+        let copy = self.copy_of(entry);
+        self.wish(&copy, self.idle_time());
+        let is_final = |phase: &Phase| matches!(phase, Phase::Open(_) | Phase::Failed(_));
+        let open = match copy.phase_within(OPEN_LIMIT, is_final).await {
+            Phase::Open(open) => open,
+            Phase::Failed(error) => return Err(error),
+            Phase::Closed | Phase::Opening => return Err(not_open(&entry.name)),
+        };
+        if !*open.is_ready.borrow() {
+            let mut readiness = open.is_ready.subscribe();
+            let ready = readiness.wait_for(|is_ready| *is_ready);
+            let is_ready = tokio::time::timeout_at(open.since + LEADER_LIMIT, ready)
+                .await
+                .is_ok();
+            // A copy that still joins has no data to show.
+            if !is_ready && open.database.node.own_entry().is_none() {
+                return Err(not_open(&entry.name));
+            }
+        }
+        Ok(open)
+    }
+
+    async fn answer_raft(
+        &self,
+        choice: &Choice,
+        origin: &Origin,
+        request: Request<Body>,
+    ) -> Answer {
+        let (Choice::Id(id), false) = (choice, origin.entrance.is_forwarded) else {
+            return Err(invalid("a node must choose a database by its id"));
+        };
+        let copy = self
+            .by_id
+            .lock()
+            .get(id)
+            .cloned()
+            .ok_or_else(|| not_open(id))?;
+        // Copies ask these of each other while they open.
+        let path = request.uri().path();
+        let cannot_wait = path.ends_with("/Introduce") || path.ends_with("/Meet");
+        if !cannot_wait {
+            copy.phase_within(OPEN_LIMIT, |phase| !matches!(phase, Phase::Opening))
+                .await;
+        }
+        if let Some(open) = copy.open() {
+            return Ok(hand_to(&open, origin, request).await);
+        }
+
+        let call = self
+            .default
+            .calls
+            .table
+            .find(request.uri().path())
+            .ok_or_else(|| not_open(id))?;
+        Caller::admit(
+            &self.default.access,
+            (origin.address, &origin.proof),
+            call,
+            request.headers(),
+        )?;
+        Ok(copy
+            .group
+            .answer_closed(request)
+            .await
+            .map(ResponseBody::from))
+    }
+}
+
+async fn hand_to(open: &Open, origin: &Origin, request: Request<Body>) -> Response<ResponseBody> {
+    let stack = if origin.entrance.port == Port::Own {
+        &open.own
+    } else {
+        &open.foreign
+    };
+    let Ok(response) = stack.clone().call(request).await;
+    response
+}
+
+/// The database that takes this caller's requests.
+fn find(catalog: &Catalog, choice: &Choice, origin: &Origin) -> Result<Arc<Entry>, TxnError> {
+    let certificate = origin
+        .proof
+        .checked()
+        .map(|checked| checked.certificate.holder.name());
+    let entry = match choice {
+        Choice::Name(name) => catalog
+            .owner_of(&Claim::Name(name.clone()))
+            .ok_or_else(|| no_such_database(name))?,
+        Choice::Id(id) => catalog.get(id).ok_or_else(|| no_such_database(id))?,
+        Choice::Route => by_route(catalog, origin, certificate)?,
+    };
+    if entry.state() == State::Creating {
+        let text = format!(
+            "the database {:?} is still being created; try again",
+            entry.name
+        );
+        return Err(TxnError::not_committed(reason::RECOVERING, text));
+    }
+    if entry.state() != State::Ready {
+        return Err(no_such_database(&entry.name));
+    }
+
+    // Another database's client must not get in by way of the own port.
+    let is_of_etcd = match &origin.proof {
+        Proof::Certificate {
+            who: Who::Node(_) | Who::Replica(_),
+            ..
+        } => false,
+        Proof::Client { .. } => true,
+        _ => {
+            let has_route = |name: &str| {
+                catalog
+                    .owner_of(&Claim::Certificate(name.to_owned()))
+                    .is_some()
+            };
+            origin.entrance.port == Port::ForNamed || certificate.is_some_and(has_route)
+        }
+    };
+    let allowed = entry
+        .etcd
+        .as_ref()
+        .map_or(&[][..], |routes| &routes.certificates);
+    if is_of_etcd && !allowed.is_empty() && !allowed.iter().any(|name| Some(&**name) == certificate)
+    {
+        let text = "this database takes only the client certificates in its routes; `calamus database set --etcd-certificate` changes them";
+        return Err(TxnError::invalid(reason::PERMISSION_DENIED, text));
+    }
+    Ok(entry.clone())
+}
+
+fn by_route<'a>(
+    catalog: &'a Catalog,
+    origin: &Origin,
+    certificate: Option<&str>,
+) -> Result<&'a Arc<Entry>, TxnError> {
+    let mut claims = vec![Claim::Port(origin.entrance.port_number.into())];
+    claims.extend(origin.entrance.server_name.clone().map(Claim::ServerName));
+    claims.extend(certificate.map(|name| Claim::Certificate(name.to_owned())));
+    let list = |word| {
+        claims
+            .iter()
+            .map(Claim::to_string)
+            .collect::<Vec<_>>()
+            .join(word)
+    };
+
+    let mut owners = claims.iter().filter_map(|claim| catalog.owner_of(claim));
+    let Some(first) = owners.next() else {
+        let text = format!(
+            "no database has a route for {}; `calamus database set` adds one",
+            list(" or ")
+        );
+        return Err(TxnError::invalid(reason::NO_SUCH_DATABASE, text));
+    };
+    if owners.any(|other| other.id != first.id) {
+        let text = format!(
+            "{} lead to different databases; `calamus database list` shows the routes",
+            list(" and ")
+        );
+        return Err(TxnError::invalid(reason::PERMISSION_DENIED, text));
+    }
+    Ok(first)
+}
+
+/// Removes `/databases/NAME` from the path, and returns the name.
+fn take_prefix(uri: &mut Uri) -> Option<String> {
+    let (name, _) = uri
+        .path()
+        .strip_prefix(DATABASE_PATH_PREFIX)?
+        .split_once('/')?;
+    let name = name.to_owned();
+    let rest = &uri.path_and_query()?.as_str()[DATABASE_PATH_PREFIX.len() + name.len()..];
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = Some(rest.parse().ok()?);
+    *uri = Uri::from_parts(parts).ok()?;
+    Some(name)
+}
+
+/// The console's relative links need a slash after the name.
+fn redirect_to_console(uri: &Uri) -> Option<Response<ResponseBody>> {
+    let name = uri.path().strip_prefix(DATABASE_PATH_PREFIX)?;
+    if name.contains('/') {
+        return None;
+    }
+    calamus_proto::check_database_name(name).ok()?;
+    let location = format!("{name}/");
+    let mut page = text_page(StatusCode::PERMANENT_REDIRECT, &location);
+    page.headers_mut().insert(LOCATION, location.parse().ok()?);
+    Some(page)
+}
+
+fn refusal(error: &TxnError, is_call: bool) -> Response<ResponseBody> {
+    if is_call {
+        return of_txn_error(error).into_http();
+    }
+    let status = match error.reason {
+        reason::NO_SUCH_DATABASE => StatusCode::NOT_FOUND,
+        reason::LEADER_LOST => StatusCode::BAD_GATEWAY,
+        _ if error.retryable => StatusCode::SERVICE_UNAVAILABLE,
+        _ => StatusCode::FORBIDDEN,
+    };
+    text_page(status, &error.message)
+}
+
+fn invalid(text: &str) -> TxnError {
+    TxnError::invalid(reason::INVALID, text)
+}
+
+fn not_open(database: &str) -> TxnError {
+    let text = format!(
+        "the database {database:?} is not open on this node; nothing was changed; try again, or use another node"
+    );
+    TxnError::not_committed(reason::RECOVERING, text)
+}
+
+fn catalog_unknown() -> TxnError {
+    let text = "this node knows no such database, and reaches no quorum of the catalog to make sure; nothing was changed; check the name, or use another node";
+    TxnError::not_committed(reason::NO_LEADER, text)
+}

@@ -1,0 +1,186 @@
+//! How a connection has come in, which decides the database of its calls.
+//!
+//! A connection may begin with a line that names a database (`calamus_tls::choice`). A member that
+//! forwards a client adds a [`Voucher`] to that line. The voucher has what the client has shown,
+//! and no verdict: this node judges it by its own files and the database's own users. Only a node
+//! may vouch, and a node can do anything anyway.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use calamus_tls::Transport;
+use serde::{Deserialize, Serialize};
+use tokio::io::AsyncReadExt;
+use tonic::transport::Channel;
+
+use super::admission::Port;
+use crate::access::caller::Who;
+use crate::access::ports::{Door, Ports};
+use crate::access::proof::{Chain, Proof};
+
+/// The longest line of a client, and of a node, which may send a chain of certificates.
+const LINE_BYTES: usize = 256;
+const VOUCHED_LINE_BYTES: usize = 256 << 10;
+
+pub struct Entrance {
+    pub port: Port,
+    /// The number of the port that has accepted the connection.
+    pub port_number: u16,
+    /// The name that the caller has asked for in the TLS handshake.
+    pub server_name: Option<String>,
+    /// The name or id in the connection's line.
+    pub database: Option<String>,
+    /// Another member has opened it for a client, so its calls are not forwarded again.
+    pub is_forwarded: bool,
+    /// For the id of each database that is elsewhere: the holder, and the connection to it.
+    pub(crate) ways: tokio::sync::Mutex<BTreeMap<String, (String, Channel)>>,
+}
+
+/// What a forwarded client has shown to the member that it has reached.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Voucher {
+    pub from: SocketAddr,
+    /// It came through an address of `--etcd-databases-listen`.
+    is_foreign: bool,
+    /// Its certificates in hex; `None` without TLS.
+    chain: Option<Vec<String>>,
+}
+
+impl Voucher {
+    pub fn new(from: SocketAddr, port: Port, proof: &Proof) -> Voucher {
+        let shown = proof
+            .checked()
+            .map(|checked| checked.chain())
+            .unwrap_or_default();
+        Voucher {
+            from,
+            is_foreign: port != Port::Own,
+            chain: proof
+                .has_tls()
+                .then(|| shown.iter().map(hex::encode).collect()),
+        }
+    }
+
+    /// The content of the line for the database with this id.
+    pub fn line_for(&self, id: &str) -> String {
+        let voucher = serde_json::to_string(self).expect("strings are always JSON");
+        format!("{id} {voucher}")
+    }
+
+    pub fn port(&self) -> Port {
+        if self.is_foreign {
+            Port::ForNamed
+        } else {
+            Port::Own
+        }
+    }
+
+    /// Judges the client as if it had connected to this node.
+    pub async fn proof(&self, ports: &Ports) -> io::Result<Proof> {
+        let door = self.door(ports).ok_or_else(|| {
+            io::Error::other("a member forwards a client of etcd, and this node has no such address of --etcd-databases-listen")
+        })?;
+        Ok(Proof::at(door, self.chain()?, self.from.ip()).await)
+    }
+
+    fn door<'a>(&self, ports: &'a Ports) -> Option<&'a Arc<Door>> {
+        if !self.is_foreign {
+            return Some(&ports.own);
+        }
+        let mut for_named = ports.etcd.iter().filter(|port| port.is_for_named);
+        let alike = match self.chain {
+            Some(_) => for_named.find(|port| port.door.tls().is_some()),
+            None => for_named.find(|port| port.allows_plain),
+        };
+        Some(&alike?.door)
+    }
+
+    fn chain(&self) -> io::Result<Option<Chain>> {
+        let Some(shown) = &self.chain else {
+            return Ok(None);
+        };
+        let mut chain = Chain::new();
+        for certificate in shown {
+            chain.push(
+                hex::decode(certificate)
+                    .or(Err(io::ErrorKind::InvalidData))?
+                    .into(),
+            );
+        }
+        Ok(Some(chain))
+    }
+}
+
+/// Whether a caller at the own port counts as a node.
+pub(super) fn may_vouch(proof: &Proof, ports: &Ports) -> bool {
+    match proof {
+        Proof::Certificate { who, .. } => matches!(who, Who::Node(_)),
+        Proof::Plain | Proof::Encrypted => ports.identifying_tls().is_none(),
+        _ => false,
+    }
+}
+
+/// Reads the rest of a line, and returns its database and its voucher. The caller sends nothing
+/// more until it has the answer.
+pub(super) async fn read_line(
+    transport: &mut impl Transport,
+    mut line: Vec<u8>,
+    may_vouch: bool,
+) -> io::Result<(String, Option<Voucher>)> {
+    let limit = if may_vouch {
+        VOUCHED_LINE_BYTES
+    } else {
+        LINE_BYTES
+    };
+    while line.last() != Some(&b'\n') {
+        if line.len() > limit {
+            return Err(io::Error::other(
+                "the line that chooses a database is too long",
+            ));
+        }
+        if transport.read_buf(&mut line).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    let text = String::from_utf8_lossy(&line[1..line.len() - 1]);
+    match text.split_once(' ') {
+        None => Ok((text.into_owned(), None)),
+        Some((id, voucher)) if may_vouch => {
+            Ok((id.to_owned(), Some(serde_json::from_str(voucher)?)))
+        }
+        Some(_) => Err(io::Error::other("only a node may forward a client")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    async fn read(rest: &str, may_vouch: bool) -> io::Result<(String, Option<Voucher>)> {
+        let (mut caller, mut node) = tokio::io::duplex(1 << 16);
+        caller.write_all(rest.as_bytes()).await.unwrap();
+        drop(caller);
+        read_line(&mut node, b"@".to_vec(), may_vouch).await
+    }
+
+    #[tokio::test]
+    async fn only_a_node_may_vouch() {
+        let from = "127.0.0.1:5".parse().unwrap();
+        let line = Voucher::new(from, Port::ForNamed, &Proof::Plain).line_for("id") + "\n";
+        let (id, voucher) = read(&line, true).await.unwrap();
+        assert_eq!((&*id, voucher.unwrap().from), ("id", from));
+        assert!(read(&line, false).await.is_err());
+        assert!(!may_vouch(&Proof::NoCertificate, &Ports::default()));
+    }
+
+    #[tokio::test]
+    async fn a_line_must_be_whole_and_short() {
+        assert_eq!(read("shop\n", false).await.unwrap().0, "shop");
+        assert!(read("shop", false).await.is_err());
+        assert!(read(&("x".repeat(5000) + "\n"), false).await.is_err());
+    }
+}
