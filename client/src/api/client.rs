@@ -120,11 +120,11 @@ impl Client {
         Client::connect_as(endpoints, options, Credentials::default()).await
     }
 
-    /// Like [`Client::connect`], with TLS and a certificate or password.
+    /// Like [`Client::connect`], with TLS and a certificate or password, or to a named database.
     ///
     /// # Errors
-    /// As [`Client::connect`], and at once if the credentials are refused: see
-    /// [`ConnectError::is_refusal`].
+    /// As [`Client::connect`], and at once if the credentials are refused or their database does
+    /// not exist: see [`ConnectError::is_refusal`] and [`ConnectError::is_no_such_database`].
     ///
     /// # Panics
     /// As [`Client::connect`].

@@ -4,6 +4,7 @@ mod access;
 pub(crate) mod admin;
 pub(crate) mod client;
 mod compat;
+mod databases;
 pub(crate) mod delete;
 pub(crate) mod expiry;
 pub(crate) mod layers;
@@ -25,6 +26,8 @@ pub(crate) mod watch;
 mod client_test;
 #[cfg(test)]
 mod conditions_test;
+#[cfg(test)]
+mod databases_test;
 #[cfg(test)]
 mod services_test;
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::discovery::topology::TopologyError;
-use crate::transport::cause::REFUSED;
+use crate::transport::cause::{NO_DATABASE, REFUSED};
 use crate::transport::endpoint::EndpointError;
 
 /// Why a client could not start.
@@ -23,8 +23,8 @@ pub enum ConnectError {
     /// The topology file belongs to another cluster, or it is damaged and no address was given.
     #[error(transparent)]
     Topology(#[from] TopologyError),
-    /// None of the nodes answered in time, or the credentials do not fit: see
-    /// [`ConnectError::is_refusal`].
+    /// None of the nodes answered in time, the credentials do not fit, or their database does not
+    /// exist: see [`ConnectError::is_refusal`] and [`ConnectError::is_no_such_database`].
     #[error("{}", describe_failures(*waited, tried))]
     Unreachable {
         /// How long the client tried.
@@ -41,6 +41,28 @@ impl ConnectError {
     pub fn is_refusal(&self) -> bool {
         matches!(self, ConnectError::Unreachable { tried, .. } if refusal(tried).is_some())
     }
+
+    /// Whether the name given to [`crate::Credentials::for_database`] is malformed, or no database
+    /// has it.
+    #[must_use]
+    pub fn is_no_such_database(&self) -> bool {
+        matches!(self, ConnectError::Unreachable { tried, .. } if missing_database(tried).is_some())
+    }
+
+    pub(super) fn bad_database_name(why: &str) -> ConnectError {
+        ConnectError::Unreachable {
+            waited: Duration::ZERO,
+            tried: vec![format!("{NO_DATABASE}{why}")],
+        }
+    }
+}
+
+/// Why the database cannot be used, if that is the failure. It reads text as [`refusal`] does.
+fn missing_database(tried: &[String]) -> Option<&str> {
+    let (_, why) = tried
+        .iter()
+        .find_map(|failure| failure.split_once(NO_DATABASE))?;
+    Some(why)
 }
 
 /// The address and the cause of the first refusal among failed probes.
@@ -56,6 +78,9 @@ fn refusal(tried: &[String]) -> Option<(&str, &str)> {
 }
 
 fn describe_failures(waited: Duration, tried: &[String]) -> String {
+    if let Some(why) = missing_database(tried) {
+        return why.to_owned();
+    }
     match refusal(tried) {
         Some((address, why)) => format!("{address}: {why}"),
         None => format!(

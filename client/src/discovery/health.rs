@@ -21,6 +21,9 @@ const IDLE_FRESH_FOR: Duration = Duration::from_secs(60);
 
 impl Discovery {
     /// Avoids a node until a background probe succeeds.
+    ///
+    /// A probe keeps a named database open. So its client probes only while it makes calls, and
+    /// forgets the failure after some idle seconds.
     pub fn avoid(self: &Arc<Self>, address: &str, scope: Avoided) {
         if !self.routing().avoid(address, scope) {
             return;
@@ -28,6 +31,7 @@ impl Discovery {
         tracing::debug!(address, ?scope, "avoiding a node");
         let discovery = Arc::downgrade(self);
         let address = address.to_owned();
+        let mut calls_before = self.routing().calls;
         tokio::spawn(async move {
             let (mut wait, most) = PROBE_DELAYS;
             loop {
@@ -37,6 +41,15 @@ impl Discovery {
                 let Some(discovery) = discovery.upgrade() else {
                     return;
                 };
+                let calls = discovery.routing().calls;
+                if calls == calls_before && discovery.is_of_named_database() {
+                    if wait < most {
+                        continue;
+                    }
+                    discovery.routing().stop_avoiding(&address);
+                    return;
+                }
+                calls_before = calls;
                 if discovery.has_recovered(&address).await {
                     tracing::debug!(address, "a node has recovered");
                     discovery.routing().stop_avoiding(&address);

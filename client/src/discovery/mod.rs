@@ -3,6 +3,9 @@
 //! A node's response overrides the topology file, and a higher term overrides a lower one. The
 //! exception is the cluster id, for which the file is authoritative. Calls that lose the leader at
 //! the same time share one round of probes.
+//!
+//! A named database looks like a cluster whose members are its holders. Any other node forwards to
+//! a holder, so the client finds the database after any move, and needs no probes while it is idle.
 
 pub(crate) mod connect_error;
 mod diagnosis;
@@ -86,6 +89,10 @@ impl Discovery {
         self.routing.lock().expect("no panic while held")
     }
 
+    pub fn is_of_named_database(&self) -> bool {
+        self.pool.credentials().database().is_some()
+    }
+
     pub fn topology(&self) -> Topology {
         self.routing().topology.clone()
     }
@@ -101,9 +108,12 @@ impl Discovery {
         purpose: Purpose,
     ) -> Result<String, AttemptError> {
         let mut routing = self.routing();
-        routing
-            .pick(from, failed, purpose)
-            .ok_or_else(|| AttemptError::only_foreign(routing.only_foreign_message()))
+        if let Some(address) = routing.pick(from, failed, purpose) {
+            return Ok(address);
+        }
+        let mut error = AttemptError::only_foreign(routing.only_foreign_message());
+        error.retryable = routing.reused_name().is_none();
+        Err(error)
     }
 
     /// Records a failure. Reads avoid the node until it recovers; if it is unreachable, writes do
@@ -126,9 +136,10 @@ impl Discovery {
         }
     }
 
-    /// Starts a background refresh if the last one is old.
+    /// Counts a call, and starts a background refresh if the last one is old.
     pub fn keep_fresh(self: &Arc<Self>) {
         let mut routing = self.routing();
+        routing.calls += 1;
         if routing.refreshed_at.elapsed() >= FRESH_FOR {
             routing.refreshed_at = Instant::now();
             drop(routing);

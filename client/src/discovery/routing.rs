@@ -46,6 +46,8 @@ pub(crate) struct Routing {
     /// The addresses of seeds that resolve to several nodes. Looked up when no node responds.
     pub resolved: Vec<String>,
     pub topology: Topology,
+    /// The name of the database, unless it is `default`.
+    pub database: Option<String>,
     /// The stand-by nodes. They get no calls, but are asked for a leader that is missing.
     pub standbys: Vec<String>,
     /// Whether a node, not just the topology file, has confirmed the cluster id.
@@ -62,6 +64,8 @@ pub(crate) struct Routing {
     turn: usize,
     /// The number of completed refresh rounds.
     pub rounds: u64,
+    /// The number of calls that have begun.
+    pub calls: u64,
     /// When the last round began.
     pub refreshed_at: Instant,
 }
@@ -76,12 +80,14 @@ impl Routing {
             members_known: !topology.nodes.is_empty(),
             members_asked_at: None,
             topology,
+            database: None,
             term: 0,
             suspects: HashMap::new(),
             avoided: HashMap::new(),
             foreign: BTreeMap::new(),
             turn: 0,
             rounds: 0,
+            calls: 0,
             refreshed_at: Instant::now(),
         }
     }
@@ -296,8 +302,24 @@ impl Routing {
         Some(parts.collect::<Vec<_>>().join(", "))
     }
 
+    /// What another cluster id means to a client of a named database. After a stand-by has taken
+    /// over, a foreign node may merely be late.
+    pub fn reused_name(&self) -> Option<String> {
+        let name = self.database.as_ref()?;
+        if self.era() > 0 {
+            return None;
+        }
+        Some(format!(
+            "the name {name:?} belongs to another database now: this client's database was \
+             dropped, or another cluster has taken over its addresses"
+        ))
+    }
+
     /// The error message for a client whose addresses all belong to other clusters.
     pub fn only_foreign_message(&self) -> String {
+        if let Some(why) = self.reused_name() {
+            return format!("{why}; nothing was sent; connect again if you mean the new database");
+        }
         format!(
             "this client belongs to cluster {}, but {}: nothing was sent there; restart that \
              cluster's nodes, or restart this program if you mean the other cluster",
@@ -316,7 +338,7 @@ impl Routing {
         if !its.is_empty() && !ours.is_empty() && ours != its {
             let why = format!("it belongs to cluster {its}, not to {ours}");
             self.mark_foreign(address, &status.cluster_id);
-            return Err(why);
+            return Err(self.reused_name().unwrap_or(why));
         }
         if era_of(status.term) < self.era() {
             self.mark_foreign(address, "");

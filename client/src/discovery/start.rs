@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use calamus_proto::check_database_name;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rand::SeedableRng;
@@ -34,6 +35,9 @@ impl Discovery {
         credentials: Credentials,
         diagnostics: Diagnostics,
     ) -> Result<Arc<Discovery>, ConnectError> {
+        if let Some(name) = credentials.database() {
+            check_database_name(name).map_err(|why| ConnectError::bad_database_name(&why))?;
+        }
         let lists = seeds
             .iter()
             .map(|seed| Endpoint::list(seed))
@@ -44,6 +48,8 @@ impl Discovery {
             return Err(ConnectError::NoEndpoints);
         }
 
+        let mut routing = Routing::new(seeds, topology);
+        routing.database = credentials.database().map(str::to_owned);
         let discovery = Arc::new(Discovery {
             pool: Pool::new(
                 options.connect_timeout,
@@ -54,12 +60,14 @@ impl Discovery {
             elections: Elections::default(),
             questions: Questions::default(),
             file: options.topology_file.clone(),
-            routing: Mutex::new(Routing::new(seeds, topology)),
+            routing: Mutex::new(routing),
             refreshing: tokio::sync::Mutex::new(()),
             saving: tokio::sync::Mutex::new(()),
         });
         discovery.with_diagnosis(discovery.find(options)).await?;
-        discovery.refresh_while_idle();
+        if !discovery.is_of_named_database() {
+            discovery.refresh_while_idle();
+        }
         Ok(discovery)
     }
 
@@ -135,8 +143,9 @@ impl Discovery {
         });
         for (address, status) in answers {
             let works = status.working != Some(false) && !status.leader_address.is_empty();
+            let may_be_opening = status.leader_address.is_empty() && self.is_of_named_database();
             match self.learn(&address, status) {
-                Ok(_) if works => {}
+                Ok(_) if works || may_be_opening => {}
                 Ok(_) => self.avoid(&address, Avoided::ByReads),
                 Err(why) => tracing::warn!(address, why, "ignoring an address"),
             }
@@ -152,7 +161,8 @@ impl Discovery {
         }
         let what = format!(
             "it belongs to cluster {}, which does not answer, and {foreign}; nothing was sent \
-             there; remove the file if you mean that cluster",
+             there; remove the file if you mean that cluster; each database counts as a cluster, \
+             and needs its own file",
             routing.topology.cluster_id
         );
         Some(TopologyError::Malformed {

@@ -25,6 +25,9 @@ const MIN_ATTEMPT: Duration = Duration::from_millis(250);
 /// The connect timeout when the client is already connected to another node, which can forward the
 /// call.
 const SHORT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// A named database that a call has opened elects its leader within this time. Until then, the
+/// delay between attempts does not grow.
+const OPENING_TIME: Duration = Duration::from_millis(250);
 
 /// The routing and retry policy of one call.
 #[derive(Clone, Debug)]
@@ -135,7 +138,11 @@ impl Retrier {
                 continue;
             }
             redirects = 0;
-            failures += 1;
+            failures = if self.may_be_opening(&error, begun) {
+                1
+            } else {
+                failures + 1
+            };
             let wait = self.options.backoff.wait(failures, &mut rand::rng());
             if Instant::now() + wait + least >= end {
                 return Err((error, tries));
@@ -145,6 +152,12 @@ impl Retrier {
                 return Err((error, tries));
             }
         }
+    }
+
+    fn may_be_opening(&self, error: &AttemptError, begun: Instant) -> bool {
+        self.discovery.is_of_named_database()
+            && error.failure.reason == "no_leader"
+            && begun.elapsed() < OPENING_TIME
     }
 
     /// Records what a failed attempt shows about the node at `address`.

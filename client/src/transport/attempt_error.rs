@@ -19,7 +19,10 @@ pub(crate) const TIMEOUT: &str = "timeout";
 const UNREACHABLE: &str = "unreachable";
 
 /// Failure reason: the node belongs to another cluster and did nothing.
-const OTHER_CLUSTER: &str = "other_cluster";
+pub(crate) const OTHER_CLUSTER: &str = "other_cluster";
+
+/// Failure reason: the chosen database has never existed, or was dropped.
+pub(crate) const NO_SUCH_DATABASE: &str = "no_such_database";
 
 /// Failure reason: the token has expired or was ended. A new one may work.
 pub(crate) const BAD_TOKEN: &str = "bad_token";

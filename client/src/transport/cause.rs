@@ -8,6 +8,8 @@ use tonic::Status;
 /// Begins the cause of a failure that only other credentials can mend. Only the released
 /// `ConnectError`, which holds nothing but text, reads it back.
 pub(crate) const REFUSED: &str = "refused: ";
+/// As [`REFUSED`], for a database that does not exist.
+pub(crate) const NO_DATABASE: &str = "unknown database: ";
 
 /// Whether the peer does not speak HTTP/2. It may be a web server, another database or a TLS port.
 ///

@@ -10,6 +10,7 @@ use calamus_proto::v1::StatusRequest;
 use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::counters_client::CountersClient;
+use calamus_proto::v1::databases_client::DatabasesClient;
 use calamus_proto::v1::indexes_client::IndexesClient;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::lease_list_client::LeaseListClient;
@@ -181,6 +182,10 @@ impl Connection {
         ClusterClient::new(self.0.channel.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub fn databases(&self) -> DatabasesClient<Channel> {
+        DatabasesClient::new(self.channel()).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 
     pub fn auth(&self) -> AuthClient<Channel> {

@@ -9,9 +9,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use calamus_proto::TOKEN_METADATA;
 use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::{ErrorDetail, SignInRequest, StreamError};
+use calamus_proto::{DEFAULT_DATABASE, TOKEN_METADATA};
 use calamus_tls::{Dialer, FileError, Files, Role, Tls};
 use tokio::time::{Instant, timeout};
 use tonic::metadata::AsciiMetadataValue;
@@ -79,15 +79,35 @@ impl Credentials {
             user: user.into(),
             password: password.into(),
         };
-        let account = Account {
-            request,
-            token: Mutex::default(),
-            refusal: tokio::sync::Mutex::default(),
-        };
         Credentials {
-            account: Some(Arc::new(account)),
+            account: Some(Account::signed_out(request)),
             ..self
         }
+    }
+
+    /// Chooses the database of all calls. Each database has its own users, so these credentials
+    /// sign in there, and share no token with their earlier clones.
+    ///
+    /// Connecting fails at once if the name is malformed or unknown: see
+    /// [`crate::ConnectError::is_no_such_database`].
+    #[must_use]
+    pub fn for_database(self, name: &str) -> Credentials {
+        let dialer = if name == DEFAULT_DATABASE {
+            self.dialer.for_default_database()
+        } else {
+            self.dialer.for_database(name)
+        };
+        let request = self.account.map(|account| account.request.clone());
+        Credentials {
+            dialer,
+            account: request.map(Account::signed_out),
+        }
+    }
+
+    /// The name of the chosen database; `None` for `default`.
+    #[must_use]
+    pub fn database(&self) -> Option<&str> {
+        self.dialer.database()
     }
 
     /// Opens channels for calls with the generated gRPC clients.
@@ -213,6 +233,14 @@ impl Token {
 }
 
 impl Account {
+    fn signed_out(request: SignInRequest) -> Arc<Account> {
+        Arc::new(Account {
+            request,
+            token: Mutex::default(),
+            refusal: tokio::sync::Mutex::default(),
+        })
+    }
+
     fn token(&self) -> MutexGuard<'_, Option<Token>> {
         self.token.lock().expect("no panic while held")
     }
@@ -270,6 +298,19 @@ impl Account {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_token_stays_with_its_database() {
+        let default = Credentials::default().with_password("ann", "open sesame");
+        let later = Instant::now() + MAX_TIMEOUT;
+        *default.account.as_ref().unwrap().token() = Some(Token {
+            header: AsciiMetadataValue::from_static("Bearer 1"),
+            renew_at: later,
+            usable_until: later,
+        });
+        let shop = default.clone().for_database("shop");
+        assert!(default.is_fresh() && !shop.is_fresh());
+    }
 
     #[tokio::test]
     async fn a_password_is_neither_printed_nor_sent_without_tls() {

@@ -39,10 +39,11 @@ struct UnansweredState {
 /// Why a session cannot be resumed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ResumeError {
-    /// The session belongs to another cluster. A restore also creates a new cluster.
+    /// The session belongs to another cluster or database. A restore also creates a new cluster.
     #[error(
         "the session belongs to cluster {session}, but this is cluster {found}: nothing was sent; \
-         give the addresses of that cluster, or open a new session on this one"
+         give the addresses of that cluster, or open a new session on this one; each database \
+         counts as a cluster"
     )]
     OtherCluster {
         /// The session's cluster.

@@ -375,6 +375,9 @@ impl Watch {
                 self.cursor = Cursor::at(Some(position));
                 Ok(())
             }
+            Err(StartError::Dropped(failure)) => {
+                Err(StreamEnd::Fatal(WatchError::Refused(failure)))
+            }
             Err(StartError::NotYet(failure) | StartError::RuntimeEnded(failure)) => {
                 Err(StreamEnd::Fatal(WatchError::Unavailable(failure)))
             }

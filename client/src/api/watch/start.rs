@@ -22,7 +22,7 @@ use crate::model::options::{Options, ReadAs};
 use crate::model::outcome::{Failure, ReadError};
 use crate::model::position::Position;
 use crate::retries::starting_watches::MAX_WAIT;
-use crate::transport::attempt_error::TIMEOUT;
+use crate::transport::attempt_error::{NO_SUCH_DATABASE, OTHER_CLUSTER, TIMEOUT};
 
 /// The delay before a failed fetch is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -34,7 +34,7 @@ static FALLBACK_THREADS: Semaphore = Semaphore::const_new(64);
 
 /// The task that fetches the start position, and its last failure.
 pub(super) struct StartTask {
-    task: JoinHandle<Position>,
+    task: JoinHandle<Result<Position, Failure>>,
     failure: Arc<Mutex<Option<Failure>>>,
 }
 
@@ -44,6 +44,8 @@ pub(super) enum StartError {
     NotYet(Failure),
     /// The runtime in which the watch was created has ended.
     RuntimeEnded(Failure),
+    /// The client's database was dropped.
+    Dropped(Failure),
 }
 
 impl StartTask {
@@ -58,16 +60,20 @@ impl StartTask {
         let task = runtime.spawn(async move {
             drop(not_running);
             if let Ok(position) = found.try_recv() {
-                return position;
+                return Ok(position);
             }
             loop {
                 let refused = match newest(&client).await {
                     Ok(position) => {
                         drop(guard);
-                        return position;
+                        return Ok(position);
                     }
                     Err(ReadError(refused)) => refused,
                 };
+                let is_gone = matches!(refused.reason.as_str(), NO_SUCH_DATABASE | OTHER_CLUSTER);
+                if is_gone && client.discovery().is_of_named_database() {
+                    return Err(refused);
+                }
                 *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(refused);
                 guard = None;
                 sleep(RETRY_DELAY).await;
@@ -79,7 +85,7 @@ impl StartTask {
     /// Waits for the position. Cancel safe.
     pub async fn wait(&mut self, deadline: Duration) -> Result<Position, StartError> {
         match timeout(deadline, &mut self.task).await {
-            Ok(Ok(position)) => Ok(position),
+            Ok(Ok(found)) => found.map_err(StartError::Dropped),
             Ok(Err(_)) => {
                 let message = "the runtime in which the watch was created has ended";
                 Err(StartError::RuntimeEnded(Failure::new(
