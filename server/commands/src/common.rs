@@ -14,6 +14,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
 
 use crate::credentials::{CHECK_CREDENTIALS, user_peers};
+use crate::unreachable::CHECK_DATABASE;
 
 /// Where `calamus dev` listens by default, when those ports are free.
 pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
@@ -147,6 +148,9 @@ impl ClientArgs {
 }
 
 fn not_connected(error: &ConnectError) -> Failure {
+    if error.is_no_such_database() {
+        return Failure::new("cannot use the database", error, CHECK_DATABASE);
+    }
     if error.is_refusal() {
         return Failure::new("cannot connect to the cluster", error, CHECK_CREDENTIALS);
     }

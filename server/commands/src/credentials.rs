@@ -1,5 +1,5 @@
-//! The flags with which a command secures its connections and signs in, and the ways to give a
-//! password.
+//! The flags with which a command chooses its database, secures its connections and signs in, and
+//! the ways to give a password.
 //!
 //! A password is never an argument, because other users of the machine can see those.
 
@@ -11,6 +11,7 @@ use calamus_host::config::security::CertificateFlags;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::Peers;
 use calamus_host::text::decode_text;
+use calamus_proto::{DEFAULT_DATABASE, check_database_name};
 use calamus_tls::{Dialer, Role, Tls};
 use clap::Args;
 use parking_lot::Mutex;
@@ -18,6 +19,9 @@ use parking_lot::Mutex;
 /// The advice after a node has refused the credentials, or its certificate was refused.
 pub const CHECK_CREDENTIALS: &str =
     "check --certs and --user; `calamus pki show DIR` describes certificates";
+
+/// The variable of `--database`.
+pub const DATABASE_VARIABLE: &str = "CALAMUS_DATABASE";
 
 /// The user for whom this command runs. A node never uses it: it has credentials of its own.
 static USER: Mutex<Option<Peers>> = Mutex::new(None);
@@ -32,8 +36,28 @@ pub fn user_peers() -> Peers {
     USER.lock().clone().unwrap_or_default()
 }
 
+/// The database of this command's calls; `None` for `default`.
+pub fn chosen_database() -> Option<String> {
+    user_peers().credentials().database().map(str::to_owned)
+}
+
+/// Parses the name of a database.
+pub fn database_name(text: &str) -> Result<String, String> {
+    check_database_name(text)?;
+    Ok(text.to_owned())
+}
+
 #[derive(Clone, Debug, Default, Args)]
 pub struct CredentialFlags {
+    /// Use this database of the cluster, instead of `default`.
+    #[arg(
+        long = "database",
+        env = DATABASE_VARIABLE,
+        global = true,
+        value_parser = database_name,
+        value_name = "NAME"
+    )]
+    chosen_database: Option<String>,
     #[command(flatten)]
     certificates: CertificateFlags,
     /// Sign in as this user. The password comes from --password-file, the variable
@@ -67,7 +91,7 @@ impl CredentialFlags {
     /// As [`Self::apply`]. Returns the password of `--user`, so that a shell asks only once.
     pub(crate) fn apply_and_get_password(&self) -> Result<Option<String>, Failure> {
         let dialer = self.dialer()?;
-        if !dialer.is_secure() {
+        if dialer == Dialer::default() {
             return Ok(None);
         }
         let credentials = Credentials::from(dialer);
@@ -79,7 +103,22 @@ impl CredentialFlags {
         Ok(Some(password))
     }
 
+    /// The database that the flag or its variable names; `None` for `default`.
+    pub fn database(&self) -> Option<&str> {
+        let name = self.chosen_database.as_deref();
+        name.filter(|name| *name != DEFAULT_DATABASE)
+    }
+
+    /// Connects to the chosen database, with the certificates of the flags.
     pub fn dialer(&self) -> Result<Dialer, Failure> {
+        let dialer = self.dialer_for_default()?;
+        Ok(match self.database() {
+            Some(name) => dialer.for_database(name),
+            None => dialer,
+        })
+    }
+
+    fn dialer_for_default(&self) -> Result<Dialer, Failure> {
         let Some(files) = self.certificates.files()? else {
             if self.user.is_none() {
                 return Ok(Dialer::default());

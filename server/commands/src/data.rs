@@ -12,6 +12,7 @@ use crate::args::seconds;
 use crate::common::{ClientArgs, write};
 use crate::credentials::CredentialFlags;
 use crate::kept;
+use crate::unreachable::CHECK_DATABASE;
 
 /// The options of every data command.
 #[derive(Clone, Debug, Args)]
@@ -151,6 +152,7 @@ fn advice(failure: &calamus_client::Failure) -> &'static str {
 pub fn next_step(reason: &str) -> &'static str {
     match reason {
         "no_such_tree" => "`calamus trees` lists the trees; `calamus put` creates one",
+        "no_such_database" => CHECK_DATABASE,
         "no_such_lease" => "`calamus lease list` lists the leases; `calamus lease grant` takes one",
         "not_an_integer" => "`calamus put TREE KEY NUMBER --as int` stores a number as a counter",
         "tree_kind" => {

@@ -27,7 +27,7 @@
 //! | [`words`] | backups and restores in words |
 //! | [`table`] | tables, sizes and times in words |
 //! | [`common`] | connecting to the cluster, printing, and the async runtime |
-//! | [`credentials`] | certificates and passwords |
+//! | [`credentials`] | the chosen database, certificates and passwords |
 //! | [`interrupt`] | cleaning up after a signal |
 //! | [`unreachable`](mod@unreachable) | advice for a node that does not answer |
 

@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::layout::{DEFAULT_FIRST_PORT, Layout, program, shell_path, short};
 use super::monitor::{Monitor, NodeView};
+use crate::credentials::DATABASE_VARIABLE;
 use crate::table;
 
 /// An event in the cluster. The names of variants and fields are the JSON format.
@@ -105,6 +106,9 @@ fn hints(layout: &Layout) -> String {
         format!(" --endpoints {}", layout.endpoints())
     };
     let mut text = "The cluster is ready. Try this in another terminal:\n".to_owned();
+    if std::env::var_os(DATABASE_VARIABLE).is_some() {
+        text += &format!("  unset {DATABASE_VARIABLE}\n");
+    }
     let admin = layout
         .certs()
         .map(|dir| format!(" --certs {}", shell_path(&dir.join("admin"))))

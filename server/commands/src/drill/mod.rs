@@ -31,6 +31,8 @@ use crate::credentials::{CredentialFlags, user_peers};
 /// runs the standard scenarios, each on a temporary three-node cluster on this machine. Exits with
 /// 0 if all verdicts are good, else with 4.
 #[derive(Debug, Args)]
+// As with --endpoints, no variable may choose what a drill disturbs.
+#[command(mut_arg("chosen_database", |flag| flag.env(None::<&str>).requires("endpoints")))]
 pub struct DrillArgs {
     /// Run this scenario instead of the standard list. Can be repeated.
     #[arg(long = "scenario", value_name = "NAME", value_parser = scenario::find)]

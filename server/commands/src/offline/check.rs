@@ -26,6 +26,8 @@ pub struct CheckArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    _database: super::NoDatabase,
 }
 
 const FAULT_ADVICE: &str = "fault: the files are intact, so this is not disk damage; all nodes have the same \

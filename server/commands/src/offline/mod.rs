@@ -14,14 +14,50 @@ use calamus_engine::OpenError;
 use calamus_engine::care::verify::Progress;
 use calamus_engine::replica::Engine;
 use calamus_host::failure::{Exit, Failure};
+use calamus_proto::DEFAULT_DATABASE;
+use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::common::print;
+use crate::credentials::{DATABASE_VARIABLE, warn};
+
+const NAME_THE_DIRECTORY: &str = "this command reads the database in the given directory; a named \
+                                  database is in DIR/databases/ID, and `calamus database list \
+                                  --json` shows its id";
+
+// Answers `--database` with what to do instead.
+#[derive(Clone, Debug, Args)]
+struct NoDatabase {
+    #[arg(long = "database", hide = true, value_parser = only_default, value_name = "NAME")]
+    _name: Option<String>,
+}
+
+fn only_default(name: &str) -> Result<String, &'static str> {
+    if name != DEFAULT_DATABASE {
+        return Err(NAME_THE_DIRECTORY);
+    }
+    Ok(name.to_owned())
+}
+
+/// Warns if the variable names a database, but `dir` is not the directory of a named one.
+fn warn_of_database_variable(dir: &Path) {
+    let is_chosen =
+        std::env::var_os(DATABASE_VARIABLE).is_some_and(|name| name != DEFAULT_DATABASE);
+    let is_of_named = dir
+        .parent()
+        .is_some_and(|parent| parent.ends_with("databases"));
+    if is_chosen && !is_of_named {
+        warn(&format!(
+            "{DATABASE_VARIABLE} is ignored: {NAME_THE_DIRECTORY}"
+        ));
+    }
+}
 
 /// Returns the disk to read `dir` from, or fails with `what` if `dir` is not a node's directory.
 ///
 /// Call this first: locking an unrelated directory would leave a lock file in it.
 fn node_disk(dir: &Path, what: &str) -> Result<Arc<dyn Disk>, Failure> {
+    warn_of_database_variable(dir);
     let disk = RealDisk::new();
     match Engine::exists(&disk, dir) {
         Ok(true) => Ok(Arc::new(disk)),

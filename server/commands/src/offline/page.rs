@@ -24,6 +24,8 @@ pub struct PageArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    _database: super::NoDatabase,
 }
 
 pub fn run(args: &PageArgs) -> Result<Exit, Failure> {

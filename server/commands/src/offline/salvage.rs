@@ -27,6 +27,8 @@ pub struct SalvageArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    _database: super::NoDatabase,
 }
 
 pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {

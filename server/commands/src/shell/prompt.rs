@@ -14,7 +14,7 @@ use rustyline::{Behavior, CompletionType, Config};
 
 use super::complete::Completion;
 use super::line::{Interpreter, is_exit};
-use crate::credentials::warn;
+use crate::credentials::{chosen_database, warn};
 use crate::kept::Connection;
 
 const GREETING: &str = "Connected. `help` lists the commands, Tab completes, and Ctrl-D ends.";
@@ -34,9 +34,13 @@ pub(super) fn run(
     let mut history = HistoryFile(history_path().filter(|_| saves_history));
     history.access(|path| load(&mut editor, path));
     output::complain(GREETING);
+    let prompt = match chosen_database() {
+        Some(name) => format!("calamus/{name}> "),
+        None => PROMPT.to_owned(),
+    };
 
     loop {
-        let text = match editor.readline(PROMPT) {
+        let text = match editor.readline(prompt.as_str()) {
             Ok(text) => text,
             Err(ReadlineError::Interrupted) => continue,
             Err(ReadlineError::Eof) => return Ok(Exit::Done),

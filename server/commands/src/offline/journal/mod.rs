@@ -39,9 +39,12 @@ pub struct JournalArgs {
     /// Print JSON: one document per journal, or one line per frame with --frames or --operations.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    _database: super::NoDatabase,
 }
 
 pub fn run(args: &JournalArgs) -> Result<Exit, Failure> {
+    super::warn_of_database_variable(&args.dir);
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let what = format!("cannot list the journal of {}", args.dir.display());
     let cannot = |why: &dyn std::fmt::Display| {

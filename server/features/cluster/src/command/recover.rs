@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use calamus_commands::bar::Bar;
 use calamus_commands::common::print;
+use calamus_commands::credentials::chosen_database;
 use calamus_commands::interrupt;
 use calamus_commands::table::{self, log_id_json, or_dash};
 use calamus_commands::words::moment;
@@ -54,6 +55,12 @@ struct Survivor<'a> {
 }
 
 pub(super) fn run(args: &RecoverArgs) -> Result<Exit, Failure> {
+    if let Some(name) = chosen_database() {
+        let why = format!("the database {name:?} is chosen, but only --dir says what to recover");
+        let next = "omit --database, and unset CALAMUS_DATABASE; `calamus restore --as NAME` \
+                    brings a named database back from its backups";
+        return Err(Failure::new("nothing was done", why, next).with_exit(Exit::Usage));
+    }
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let mut found = Vec::new();
     for directory in &args.dir {

@@ -15,7 +15,7 @@ use calamus_proto::v1::{
 };
 use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
 use serde_json::{Value, json};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::{STATUS_TIMEOUT, rows, unreachable_advice};
 
@@ -68,7 +68,11 @@ pub(crate) fn failed(client: &ClientArgs, error: &Status) -> Failure {
     if peer::is_refusal(error) {
         return refused(client, error);
     }
-    client.tell(&json!({ "error": "unreachable", "message": error.message() }));
+    let reason = match error.code() {
+        Code::NotFound => "no_such_database",
+        _ => "unreachable",
+    };
+    client.tell(&json!({ "error": reason, "message": error.message() }));
     let usual = unreachable_advice(client);
     let next = calamus_commands::unreachable::advice(error.message(), &usual);
     Failure::new(
@@ -119,7 +123,7 @@ pub(crate) async fn first_answer<'c, T, F: Future<Output = Result<T, Status>>>(
             tokio::time::sleep(STAGGER * at).await;
             let answer = call(endpoint.as_str()).await;
             if let Err(error) = &answer
-                && peer::is_refusal(error)
+                && (peer::is_refusal(error) || error.code() == Code::NotFound)
             {
                 let _ = refusal.set(error.clone());
             }

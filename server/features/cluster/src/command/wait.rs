@@ -132,6 +132,9 @@ pub(super) async fn wait(
             Err(error) if calamus_host::peer::is_refusal(&error) => {
                 return Err(refused(client, &error));
             }
+            Err(error) if error.code() == tonic::Code::NotFound => {
+                return Err(super::status::failed(client, &error));
+            }
             Err(error) => vec![format!("no node answers: {}", error.message())],
         };
         if missing.is_empty() {

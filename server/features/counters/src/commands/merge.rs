@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use calamus_client::{Client, Counter, Counters, Credentials, Options, ReadFrom};
 use calamus_commands::common::{print, waits_for};
-use calamus_commands::credentials::{given_password, prompt};
+use calamus_commands::credentials::{database_name, given_password, prompt};
 use calamus_commands::data::DataArgs;
 use calamus_host::config::{Endpoint, EndpointList};
 use calamus_host::failure::{Exit, Failure};
@@ -17,7 +17,7 @@ use serde_json::json;
 use super::file::Checked;
 use super::{Pages, counted, no_counters};
 
-const CHECK_SOURCE: &str = "check --from, --from-certs and --from-user";
+const CHECK_SOURCE: &str = "check --from, --from-database, --from-certs and --from-user";
 
 #[derive(Args)]
 pub struct MergeArgs {
@@ -40,6 +40,9 @@ struct OtherCluster {
     /// Read the collection from the cluster that has these nodes. It is not changed.
     #[arg(long, value_parser = Endpoint::list, value_name = "A,B,C")]
     from: Option<EndpointList>,
+    /// As --database, for that cluster. Without it, `default` is read.
+    #[arg(long, value_parser = database_name, value_name = "NAME")]
+    from_database: Option<String>,
     /// As --certs, for that cluster.
     #[arg(long, value_name = "DIR")]
     from_certs: Option<PathBuf>,
@@ -80,7 +83,10 @@ impl OtherCluster {
             read_from: ReadFrom::Endpoints,
             ..Options::default()
         };
-        let credentials = self.credentials()?;
+        let mut credentials = self.credentials()?;
+        if let Some(name) = &self.from_database {
+            credentials = credentials.for_database(name);
+        }
         let connecting = Client::connect_as_and_report(endpoints, options, credentials, |why| {
             waits_for(format_args!("the other cluster: {why}"), "");
         });

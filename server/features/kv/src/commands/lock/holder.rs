@@ -5,6 +5,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use calamus_client::Lock;
+use calamus_commands::credentials::{DATABASE_VARIABLE, chosen_database};
 use calamus_host::failure::Failure;
 use calamus_host::process::output;
 use rustix::process::{Pid, Signal, WaitOptions, waitpid};
@@ -84,6 +85,11 @@ fn start_keeper(args: &LockArgs, lock: &Lock, link_id: u64) -> std::io::Result<C
         .env("CALAMUS_LOCK_TREE", &args.tree)
         .env("CALAMUS_LOCK_KEY", &*String::from_utf8_lossy(lock.key()))
         .env("CALAMUS_LEASE", lock.lease().id().to_string());
+    // The lease and the fence mean nothing in another database.
+    match chosen_database() {
+        Some(name) => command.env(DATABASE_VARIABLE, name),
+        None => command.env_remove(DATABASE_VARIABLE),
+    };
     tokio::process::Command::from(command).spawn()
 }
 
