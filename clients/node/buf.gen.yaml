@@ -7,6 +7,7 @@ inputs:
       - calamus.v1.Auth.SignIn
       - calamus.v1.Cluster.Status
       - calamus.v1.Counters
+      - calamus.v1.Databases
       - calamus.v1.Extension
       - calamus.v1.Indexes
       - calamus.v1.Kv

@@ -1,3 +1,4 @@
+import { Databases } from "./api/databases.js";
 import { deleteRange } from "./api/delete-range.js";
 import { Election } from "./api/election.js";
 import * as leases from "./api/lease.js";
@@ -285,6 +286,11 @@ export class Client implements AsyncDisposable {
   /** Returns a handle to the election `name`, whose keys are in `tree`. It makes no call. */
   election(tree: string, name: Bytes): Election {
     return new Election(new Queue(this.#cluster, tree, name));
+  }
+
+  /** Returns a handle with which a client of `default` manages the others. It makes no call. */
+  databases(): Databases {
+    return new Databases(this.#cluster);
   }
 
   /** The addresses that the client knows now. It makes no call. */

@@ -6,11 +6,12 @@
  * - `model` has values, errors and time.
  * - `transport` makes single calls to one node.
  * - `discovery` finds the leader, signs in, and retries.
- * - `api` has reads, writes, sessions, watches, leases and locks.
+ * - `api` has reads, writes, sessions, watches, leases, locks and databases.
  * - `run` has the transactions that retry.
  * - `layers` has secondary indexes, text indexes, counters and time series.
  */
 
+export type { CreateDatabaseOptions, DatabaseSource, Databases } from "./api/databases.js";
 export type { Election, Leader, Leadership } from "./api/election.js";
 export type { Lease, LeaseInfo, LeaseOptions, ListedLease } from "./api/lease.js";
 export type { Contender, Lock, LockOptions } from "./api/lock.js";
@@ -33,6 +34,7 @@ export type {
 export type { TextDefinition, TextIndex, TextIndexInfo } from "./layers/text.js";
 export { type Bytes, decodeInt, encodeInt } from "./model/bytes.js";
 export type { Bounds, Change } from "./model/change.js";
+export type { DatabaseCopy, DatabaseInfo, DatabaseSettings, EtcdRoutes } from "./model/database.js";
 export {
   CalamusError,
   ConnectError,

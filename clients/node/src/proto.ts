@@ -3,6 +3,7 @@
 export * from "./generated/calamus/v1/auth.js";
 export * from "./generated/calamus/v1/cluster.js";
 export * from "./generated/calamus/v1/counters.js";
+export * from "./generated/calamus/v1/databases.js";
 export * from "./generated/calamus/v1/indexes.js";
 export * from "./generated/calamus/v1/kv.js";
 export * from "./generated/calamus/v1/lease.js";

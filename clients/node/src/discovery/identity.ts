@@ -24,6 +24,7 @@ export class Identity {
   constructor(
     { user, password, certs }: ClientOptions,
     private readonly links: () => Link[],
+    private readonly database?: string,
   ) {
     if (user === undefined && password === undefined) return;
     if (user === undefined || password === undefined || certs === undefined) {
@@ -82,7 +83,7 @@ export class Identity {
       if (isDecided) break;
     }
     await Promise.race([decided.promise, Promise.all(calls)]);
-    if (this.needsToken) throw noneAnswered(failures);
+    if (this.needsToken) throw noneAnswered(failures, this.database);
   }
 
   async #signInAt(link: Link, account: pb.SignInRequest): Promise<void> {
@@ -97,11 +98,20 @@ export class Identity {
 }
 
 /** Sums up the failures of a search or a sign-in. A refusal says more than a silence. */
-export function noneAnswered(failures: Failure[]): Failure {
+export function noneAnswered(failures: Failure[], database?: string): Failure {
+  const reasons = new Set(failures.map((failure) => failure.reason));
+  reasons.delete("unimplemented");
+  if (database && reasons.size === 1 && reasons.has("other_cluster")) return reusedName(database);
   const refusal = failures.find((failure) => !failure.retryable || failure.reason === "slow_down");
   if (refusal) return refusal;
   const why = [...new Set(failures.map((failure) => failure.message))].join("; ");
   const advice = "check the addresses, `certs`, and that the nodes run";
   const message = `no node is usable: ${why}; ${advice}`;
   return new Failure("unreachable", message, { retryable: true });
+}
+
+function reusedName(database: string): Failure {
+  const what = `the name "${database}" belongs to another database now`;
+  const why = "this client's database was dropped, or another cluster has taken over its addresses";
+  return new Failure("other_cluster", `${what}: ${why}; connect again if you mean the new one`);
 }

@@ -1,4 +1,5 @@
 import type { Metadata } from "@grpc/grpc-js";
+import { namedDatabase } from "../model/database.js";
 import { Failure } from "../model/errors.js";
 import type { ClientOptions } from "../model/options.js";
 import { now } from "../model/time.js";
@@ -25,6 +26,8 @@ export class Peer extends Link {
 /** What the client knows about its cluster. */
 export class Nodes {
   readonly identity: Identity;
+  /** Undefined for `default`. */
+  readonly database?: string;
   /** Empty until the client has connected. */
   clusterId = "";
   members: string[] = [];
@@ -42,9 +45,10 @@ export class Nodes {
     readonly seeds: string[],
     options: ClientOptions,
   ) {
-    this.#linkOptions = { certs: options.certs, streams: options.streams };
+    this.database = namedDatabase(options.database);
+    this.#linkOptions = { certs: options.certs, streams: options.streams, database: this.database };
     const liveliestFirst = () => this.all().sort((a, b) => b.heardAt - a.heardAt);
-    this.identity = new Identity(options, liveliestFirst);
+    this.identity = new Identity(options, liveliestFirst, this.database);
   }
 
   all(): Peer[] {

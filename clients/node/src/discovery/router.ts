@@ -60,7 +60,7 @@ export class Router {
     const leader = candidates.find((answer) => this.#leads(answer.status));
     const [newest] = candidates.toSorted((a, b) => Number(b.status.term - a.status.term));
     const peer = (leader ?? newest)?.peer;
-    if (!peer) throw noneAnswered(failures);
+    if (!peer) throw noneAnswered(failures, this.nodes.database);
 
     const refreshAt = now() + (leader ? REFRESH_MS : FOLLOWER_REFRESH_MS);
     this.#choice = { peer, term: this.nodes.elected.term, madeAt: now(), refreshAt };

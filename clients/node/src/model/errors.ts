@@ -36,7 +36,7 @@ export class PositionLostError extends ReadError {
   override name = "PositionLostError";
 }
 
-/** No node answered, or the credentials were refused. */
+/** No node answered, the credentials were refused, or the database does not exist. */
 export class ConnectError extends CalamusError {
   override name = "ConnectError";
 }

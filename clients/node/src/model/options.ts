@@ -15,6 +15,8 @@ export interface Certificates {
 }
 
 export interface ClientOptions {
+  /** The database of all calls: `default` unless it is set. */
+  database?: string;
   /** The default time limit of a call, including its retries: 15,000 unless it is set. */
   timeoutMs?: number;
   /** Ends only the connecting. */

@@ -4,9 +4,13 @@ import { status as Code, type StatusObject } from "@grpc/grpc-js";
 import { Failure, isSessionGone } from "../model/errors.js";
 import * as pb from "../proto.js";
 
-export function failureOfStatus(status: StatusObject, node: string): Failure {
+export function failureOfStatus(status: StatusObject, node: string, database?: string): Failure {
   const detail = detailOf(status);
   if (detail) return failureOfDetail(detail, node);
+  if (status.code === Code.UNIMPLEMENTED && database) {
+    const message = `${node} serves only the default database, or lacks this call; upgrade it`;
+    return new Failure("unimplemented", message, { node, retryable: true });
+  }
   if (status.code === Code.UNIMPLEMENTED) {
     const message = `${node} does not know this call; check that it is a node of this version`;
     return new Failure("unimplemented", message, { node });

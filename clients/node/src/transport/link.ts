@@ -50,7 +50,7 @@ export class Link {
   ): Exchange<Response> {
     const result = deferred<Response>();
     const call = this.#connect().makeUnaryRequest(
-      method.path,
+      this.#pathOf(method),
       alreadyEncoded,
       method.decode,
       method.encode(request),
@@ -127,7 +127,7 @@ export class Link {
   #duplex<Request, Response>(method: Method<Request, Response>, metadata: grpc.Metadata) {
     const channel = this.#connect();
     const call = channel.makeBidiStreamRequest(
-      method.path,
+      this.#pathOf(method),
       alreadyEncoded,
       method.decode,
       metadata,
@@ -139,8 +139,15 @@ export class Link {
     return call;
   }
 
+  /** An older node knows no such path. It would ignore a header, and use the wrong database. */
+  #pathOf({ path }: { path: string }): string {
+    const { database } = this.options;
+    return database ? `/databases/${database}${path}` : path;
+  }
+
   #failureOf(status: grpc.StatusObject): Failure {
-    return this.#isClosed ? Failure.closed().unanswered() : failureOfStatus(status, this.address);
+    if (this.#isClosed) return Failure.closed().unanswered();
+    return failureOfStatus(status, this.address, this.options.database);
   }
 
   #state(): grpc.connectivityState | undefined {

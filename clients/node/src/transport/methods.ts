@@ -74,4 +74,10 @@ export const rpc = {
   setRetention: method("TimeSeries", pb.TimeSeriesDefinition.methods.setRetention),
   dropSeriesCollection: method("TimeSeries", pb.TimeSeriesDefinition.methods.dropCollection),
   listSeriesCollections: method("TimeSeries", pb.TimeSeriesDefinition.methods.listCollections),
+  createDatabase: method("Databases", pb.DatabasesDefinition.methods.create),
+  listDatabases: method("Databases", pb.DatabasesDefinition.methods.list),
+  dropDatabase: method("Databases", pb.DatabasesDefinition.methods.dropDatabase),
+  undropDatabase: method("Databases", pb.DatabasesDefinition.methods.undrop),
+  moveDatabase: method("Databases", pb.DatabasesDefinition.methods.move),
+  configureDatabase: method("Databases", pb.DatabasesDefinition.methods.configure),
 };

@@ -4,6 +4,7 @@ from . import aio, guard, op
 from ._blocking import (
     Client,
     Counters,
+    Databases,
     Election,
     Index,
     Leadership,
@@ -30,6 +31,7 @@ from ._lease import LeaseInfo
 from ._lock import Contender
 from ._types import Committed, Lifetime, Position
 from ._watch import Change, WatchedTxn
+from .v1.databases_pb2 import DatabaseInfo, DatabaseSource, DatabaseState, EtcdRoutes
 from .v1.indexes_pb2 import IndexPage, IndexStatus
 from .v1.kv_pb2 import Entry, KeyValues
 from .v1.series_pb2 import Rollup
@@ -46,8 +48,13 @@ __all__ = [
     "CounterCell",
     "CounterPage",
     "Counters",
+    "DatabaseInfo",
+    "DatabaseSource",
+    "DatabaseState",
+    "Databases",
     "Election",
     "Entry",
+    "EtcdRoutes",
     "Index",
     "IndexPage",
     "IndexStatus",

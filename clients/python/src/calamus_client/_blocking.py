@@ -220,6 +220,17 @@ class SeriesCollection(_Wrapper[aio.SeriesCollection]):
     drop = _blocking(aio.SeriesCollection.drop)
 
 
+class Databases(_Wrapper[aio.Databases]):
+    __doc__ = aio.Databases.__doc__
+    create = _blocking(aio.Databases.create)
+    list = _blocking(aio.Databases.list)
+    info = _blocking(aio.Databases.info)
+    drop = _blocking(aio.Databases.drop)
+    undrop = _blocking(aio.Databases.undrop)
+    move = _blocking(aio.Databases.move)
+    configure = _blocking(aio.Databases.configure)
+
+
 class Transaction(_Wrapper[aio.Transaction]):
     __doc__ = aio.Transaction.__doc__
     get = _blocking(aio.Transaction.get)
@@ -245,7 +256,7 @@ class Client(_Wrapper[aio.Client]):
     `endpoints` are HOST:PORT, as a list or separated by commas. One that answers is enough. `timeout` limits each call
     with its retries, in seconds. `certs` turns TLS on: a directory with ca.crt and, to sign in by certificate, tls.crt
     and tls.key. `read_from` sends reads to the "leader", to the first of the "endpoints" that works, or to all members
-    in turn ("spread"). Raises `ConnectError`.
+    in turn ("spread"). All calls go to `database`. Raises `ConnectError`.
     """
 
     def __init__(
@@ -257,9 +268,16 @@ class Client(_Wrapper[aio.Client]):
         user: str | None = None,
         password: str | None = None,
         read_from: ReadFrom = "leader",
+        database: str = "default",
     ) -> None:
         inner = _ClientOnThreads(
-            endpoints, timeout=timeout, certs=certs, user=user, password=password, read_from=read_from
+            endpoints,
+            timeout=timeout,
+            certs=certs,
+            user=user,
+            password=password,
+            read_from=read_from,
+            database=database,
         )
         super().__init__(finish(inner.connect()))
 
@@ -314,6 +332,10 @@ class Client(_Wrapper[aio.Client]):
             return result
 
         return finish(self._inner.run(attempt, timeout=timeout))
+
+    def databases(self) -> Databases:
+        """Manages the named databases, if this is a client of "default". This makes no call."""
+        return Databases(self._inner.databases())
 
     def election(self, tree: str, name: Data) -> Election:
         """The election `name`, whose keys are in `tree`. This makes no call."""

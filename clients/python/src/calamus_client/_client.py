@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import ClassVar, Literal, Self, get_args, overload
 
 from . import op
+from ._databases import Databases
 from ._delete import delete_in_parts
 from ._election import Election
 from ._errors import ConnectError, Failure, ReadError
@@ -25,7 +26,7 @@ from ._run.attempts import run_attempts
 from ._run.commits import Commits
 from ._run.transaction import Transaction
 from ._session import Session, open_session
-from ._settings import load_tls, parse_addresses
+from ._settings import load_tls, parse_addresses, parse_database
 from ._types import (
     OMITTED,
     AnyLease,
@@ -56,7 +57,7 @@ class Client:
     `endpoints` are HOST:PORT, as a list or separated by commas. One that answers is enough. `timeout` limits each call
     with its retries, in seconds. `certs` turns TLS on: a directory with ca.crt and, to sign in by certificate, tls.crt
     and tls.key. `read_from` sends reads to the "leader", to the first of the "endpoints" that works, or to all members
-    in turn ("spread"). Raises `ConnectError`.
+    in turn ("spread"). All calls go to `database`. Raises `ConnectError`.
     """
 
     _runtime: ClassVar[type[Runtime]] = Tasks
@@ -70,6 +71,7 @@ class Client:
         user: str | None = None,
         password: str | None = None,
         read_from: ReadFrom = "leader",
+        database: str = "default",
     ) -> None:
         if not 0 < timeout <= 86_400:
             raise ValueError(f"the timeout {timeout} is out of range; give more than 0 and at most 86400 seconds")
@@ -82,7 +84,7 @@ class Client:
         account = None if user is None else SignInRequest(user=user, password=password)
         addresses = parse_addresses(endpoints)
         tls = None if certs is None else load_tls(Path(certs))
-        self._nodes = Nodes(self._runtime(), addresses, tls, account, read_from)
+        self._nodes = Nodes(self._runtime(), addresses, tls, account, read_from, parse_database(database))
         self._timeout = timeout
         self._reader = Reader(self._nodes, timeout)
         self._commits = Commits(self._nodes, timeout)
@@ -322,6 +324,10 @@ class Client:
         queue = Queue(self._nodes, self._timeout, tree, name)
         entries, _ = await queue.read()
         return queue.contenders(entries)
+
+    def databases(self) -> Databases:
+        """Manages the named databases, if this is a client of "default". This makes no call."""
+        return Databases(self._nodes, self._timeout)
 
     def election(self, tree: str, name: Data) -> Election:
         """The election `name`, whose keys are in `tree`. This makes no call."""

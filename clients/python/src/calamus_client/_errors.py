@@ -42,7 +42,7 @@ class PositionLost(ReadError):
 
 
 class ConnectError(CalamusError):
-    """No node answered, or the credentials were refused."""
+    """No node answered, the credentials were refused, or the database does not exist."""
 
 
 E = TypeVar("E", bound=CalamusError)
@@ -68,6 +68,21 @@ class Failure(Exception):
         error = kind(f"{self.message}{advice and '; '}{advice} [{source}]", self.reason, self.node)
         error._is_temporary = self.retryable
         return error
+
+    def for_database(self, database: str | None) -> "Failure":
+        """An older node does not know the paths of a named database, but another node may."""
+        if not database or self.reason != "unimplemented":
+            return self
+        message = f"{self.node} serves only the default database, or lacks this call; upgrade it, or use another node"
+        return Failure(self.reason, message, self.node)
+
+
+def reused_name(database: str) -> Failure:
+    message = (
+        f"the name {database!r} belongs to another database now: this client's database was dropped, or another "
+        "cluster has taken over its addresses; create a new client if you mean the new database"
+    )
+    return Failure("other_cluster", message, retryable=False)
 
 
 def closed() -> Failure:

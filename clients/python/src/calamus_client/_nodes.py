@@ -11,7 +11,7 @@ from typing import Generic, Literal, TypeAlias
 import grpc
 from google.protobuf.message import Message
 
-from ._errors import Failure, closed
+from ._errors import Failure, closed, reused_name
 from ._io import Call, Holding, Inbox, Link, M, Metadata, Runtime, Stream, left
 from ._lookout import LOOK_AFTER_SECONDS, QUESTION_SECONDS, QUICK_ROUND_SECONDS, Lookout
 from .v1.auth_pb2 import SignInRequest, SignInResponse
@@ -82,8 +82,11 @@ class Nodes:
         tls: grpc.ChannelCredentials | None,
         account: SignInRequest | None,
         read_from: ReadFrom = "leader",
+        database: str | None = None,
     ) -> None:
         self.io = io
+        # None for "default".
+        self.database = database
         # The highest txn id that this client has committed.
         self.own_txn = 0
         # What to call when the client closes.
@@ -396,7 +399,7 @@ class Nodes:
                 patience = max(min(PROBE_SECONDS, left(end)) / 3, GRACE_SECONDS)
             await ask(status.leader_address)
         if not found:
-            raise _none_answered(failures)
+            raise _none_answered(failures, self.database)
         return found
 
     async def _status(self, node: str, end: float, all_nodes: bool = False) -> Call[StatusResponse]:
@@ -453,14 +456,14 @@ class Nodes:
             failures.append(outcome)
             if outcome.reason == "bad_credentials":
                 break
-        raise _none_answered(failures)
+        raise _none_answered(failures, self.database)
 
     def _link(self, node: str) -> Link:
         with self._lock:
             if self._closed:
                 raise closed()
             if node not in self._links:
-                self._links[node] = self.io.link(node, self._tls)
+                self._links[node] = self.io.link(node, self._tls, self.database)
             return self._links[node]
 
 
@@ -468,8 +471,11 @@ def _fresh(held: tuple[str, float]) -> str:
     return held[0] if left(held[1]) else ""
 
 
-def _none_answered(failures: list[Failure]) -> Failure:
+def _none_answered(failures: list[Failure], database: str | None) -> Failure:
     """The failure of a search or a sign-in. The caller's own request was not sent."""
+    failures = [failure.for_database(database) for failure in failures]
+    if database and {failure.reason for failure in failures} - {"unimplemented"} == {"other_cluster"}:
+        return reused_name(database)
     for failure in failures:
         if not failure.retryable or failure.reason in ("bad_token", "slow_down"):
             return Failure(failure.reason, failure.message, failure.node, failure.retryable)

@@ -1,4 +1,4 @@
-"""Checks the addresses and the certificates that a client is given."""
+"""Checks the addresses, the database and the certificates that a client is given."""
 
 import re
 from collections.abc import Iterable
@@ -7,6 +7,8 @@ from pathlib import Path
 import grpc
 
 from ._errors import ConnectError, Failure
+
+DATABASE_ID = "[0-9a-f]{32}"
 
 
 def parse_addresses(endpoints: str | Iterable[str]) -> list[str]:
@@ -17,6 +19,14 @@ def parse_addresses(endpoints: str | Iterable[str]) -> list[str]:
         if not match or not 0 < int(match[1]) < 65_536:
             raise ValueError(f"{address!r} is not HOST:PORT; an example: 127.0.0.1:7001")
     return addresses
+
+
+def parse_database(name: str) -> str | None:
+    """Returns None for "default"."""
+    if not re.fullmatch("(?!-)[a-z0-9-]{1,63}(?<!-)", name) or re.fullmatch(DATABASE_ID, name):
+        advice = 'give 1 to 63 lower-case letters, digits and inner hyphens, as in "team-a"'
+        raise ValueError(f"{name!r} cannot name a database; {advice}")
+    return None if name == "default" else name
 
 
 def load_tls(certs: Path) -> grpc.ChannelCredentials:

@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Concatenate
 
 from ._client import Client
+from ._databases import Databases
 from ._election import Election, Leadership, Observer
 from ._layers.counters import Counters
 from ._layers.indexes import Index, TextIndex
@@ -20,6 +21,7 @@ from ._watch import Watch
 __all__ = [
     "Client",
     "Counters",
+    "Databases",
     "Election",
     "Index",
     "Leadership",

@@ -42,8 +42,10 @@ def left(end: float) -> float:
     return max(end - time.monotonic(), 0.0)
 
 
-def path(method: str) -> str:
-    return f"/calamus.v1.{method}"
+def path(method: str, database: str | None) -> str:
+    """An older node knows no path with a database. It would ignore a header, and use the wrong database."""
+    prefix = f"/databases/{database}" if database else ""
+    return f"{prefix}/calamus.v1.{method}"
 
 
 def encode(message: Message) -> bytes:
@@ -111,7 +113,7 @@ class Link(Protocol):
 
 
 class Runtime(Protocol):
-    def link(self, node: str, tls: grpc.ChannelCredentials | None) -> Link: ...
+    def link(self, node: str, tls: grpc.ChannelCredentials | None, database: str | None) -> Link: ...
 
     def event(self) -> Event: ...
 

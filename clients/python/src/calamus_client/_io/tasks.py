@@ -79,8 +79,9 @@ async def _until_none(requests: asyncio.Queue[Message | None]) -> AsyncIterator[
 
 
 class Link:
-    def __init__(self, tasks: "Tasks", node: str, channel: grpc.aio.Channel) -> None:
+    def __init__(self, tasks: "Tasks", node: str, channel: grpc.aio.Channel, database: str | None) -> None:
         self._tasks, self._node, self._channel = tasks, node, channel
+        self._database = database
         self._closed = False
         self._shared: TxnStream | None = None
         self._reopen_at = 0.0
@@ -101,9 +102,9 @@ class Link:
         requests: asyncio.Queue[Message | None] = asyncio.Queue()
         if duplex:
             requests.put_nowait(request)
-            start_duplex = self._channel.stream_stream(path(method), encode, response.FromString)
+            start_duplex = self._channel.stream_stream(path(method, self._database), encode, response.FromString)
             return Stream(self._tasks, self._node, start_duplex(_until_none(requests), metadata=metadata), requests)
-        start = self._channel.unary_stream(path(method), encode, response.FromString)
+        start = self._channel.unary_stream(path(method, self._database), encode, response.FromString)
         return Stream(self._tasks, self._node, start(request, metadata=metadata), requests)
 
     async def close(self) -> None:
@@ -117,7 +118,7 @@ class Link:
         # A limit of age has no effect inside a stream.
         if not self._alone or left(self._reopen_at) or MAX_AGE_KEY in dict(metadata):
             return None
-        self._shared = shared = TxnStream(self._node, self._channel, metadata)
+        self._shared = shared = TxnStream(self._node, self._channel, self._database, metadata)
         task = self._tasks.spawn(shared.run())
         task.add_done_callback(lambda _: self._after_stream(shared))
         return shared
@@ -135,7 +136,7 @@ class Link:
             if self._closed:
                 call.end(closed())
                 return
-            start = self._channel.unary_unary(path(method), encode, response.FromString)
+            start = self._channel.unary_unary(path(method, self._database), encode, response.FromString)
             rpc = start(request, timeout=left(end), metadata=metadata)
             try:
                 answer = await rpc
@@ -158,11 +159,11 @@ class Tasks:
     def __init__(self) -> None:
         self._running: set[asyncio.Task[None]] = set()
 
-    def link(self, node: str, tls: grpc.ChannelCredentials | None) -> Link:
+    def link(self, node: str, tls: grpc.ChannelCredentials | None, database: str | None) -> Link:
         target = f"dns:///{node}"
         if tls:
-            return Link(self, node, grpc.aio.secure_channel(target, tls, OPTIONS))
-        return Link(self, node, grpc.aio.insecure_channel(target, OPTIONS))
+            return Link(self, node, grpc.aio.secure_channel(target, tls, OPTIONS), database)
+        return Link(self, node, grpc.aio.insecure_channel(target, OPTIONS), database)
 
     def event(self) -> Event:
         return Event()

@@ -136,13 +136,14 @@ class Stream(Generic[M]):
 
 
 class Link:
-    def __init__(self, node: str, channel: grpc.Channel) -> None:
+    def __init__(self, node: str, channel: grpc.Channel, database: str | None) -> None:
         self._node, self._channel = node, channel
+        self._database = database
         self._closed = False
 
     def call(self, method: str, request: Message, response: type[M], end: float, metadata: Metadata) -> Call[M]:
         with self._starting():
-            start = self._channel.unary_unary(path(method), encode, response.FromString)
+            start = self._channel.unary_unary(path(method, self._database), encode, response.FromString)
             return Call(self._node, start.future(request, left(end), metadata))
 
     def stream(self, method: str, request: Message, response: type[M], metadata: Metadata, duplex: bool) -> Stream[M]:
@@ -150,10 +151,10 @@ class Link:
         with self._starting():
             if duplex:
                 requests.put(request)
-                start_duplex = self._channel.stream_stream(path(method), encode, response.FromString)
+                start_duplex = self._channel.stream_stream(path(method, self._database), encode, response.FromString)
                 call = start_duplex(iter(requests.get, None), metadata=metadata)
             else:
-                start = self._channel.unary_stream(path(method), encode, response.FromString)
+                start = self._channel.unary_stream(path(method, self._database), encode, response.FromString)
                 call = start(request, metadata=metadata)
         return Stream(self._node, call, requests)
 
@@ -173,11 +174,11 @@ class Link:
 
 
 class Threads:
-    def link(self, node: str, tls: grpc.ChannelCredentials | None) -> Link:
+    def link(self, node: str, tls: grpc.ChannelCredentials | None, database: str | None) -> Link:
         target = f"dns:///{node}"
         if tls:
-            return Link(node, grpc.secure_channel(target, tls, OPTIONS))
-        return Link(node, grpc.insecure_channel(target, OPTIONS))
+            return Link(node, grpc.secure_channel(target, tls, OPTIONS), database)
+        return Link(node, grpc.insecure_channel(target, OPTIONS), database)
 
     def event(self) -> Event:
         return Event()

@@ -39,9 +39,9 @@ class Queued(NamedTuple):
 
 
 class TxnStream:
-    def __init__(self, node: str, channel: grpc.aio.Channel, metadata: Metadata) -> None:
+    def __init__(self, node: str, channel: grpc.aio.Channel, database: str | None, metadata: Metadata) -> None:
         self._node, self.metadata = node, metadata
-        start = channel.stream_stream(path("Kv/TxnStream"), encode, kv.TxnStreamResponse.FromString)
+        start = channel.stream_stream(path("Kv/TxnStream", database), encode, kv.TxnStreamResponse.FromString)
         self._rpc: grpc.aio.StreamStreamCall[Any, kv.TxnStreamResponse] = start(metadata=metadata)
         self.takes_calls = True
         self.has_failed = False
