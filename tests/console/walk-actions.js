@@ -163,7 +163,7 @@ export const steps = {
     await cluster.run(["role", "grant", "viewer", "--write", "--tree", "locks", "--prefix", "own/"]);
     const tab = await openAsNewUser(setup, cluster, "vera", "viewer");
     const views = await tab.views.allTextContents();
-    assert.deepEqual(views, ["Cluster", "History", "Data", "Locks", "Leases", "Replicas"]);
+    assert.deepEqual(views, ["Cluster", "History", "Data", "Locks", "Leases", "Replicas", "Databases"]);
     const actions = tab.page.getByRole("button", { name: /Transfer|Revoke|Drop/ });
     for (const [view, panel, text] of [
       ["Cluster", "Nodes", "leader"],

@@ -9,6 +9,7 @@ import * as access from "./walk-access.js";
 import * as actions from "./walk-actions.js";
 import * as cluster from "./walk-cluster.js";
 import * as data from "./walk-data.js";
+import * as databases from "./walk-databases.js";
 import * as history from "./walk-history.js";
 import * as layers from "./walk-layers.js";
 import * as replicas from "./walk-replicas.js";
@@ -67,6 +68,7 @@ const PARTS = {
     await walk(layers.steps, { setup, cluster: plain, tab });
     await walk(series.steps, { tab });
     await tab.close();
+    await walk(databases.steps, { setup, cluster: plain });
     await plain.stop();
 
     const secure = await new Cluster(binary, { tls: true }).start("--nodes", "1");

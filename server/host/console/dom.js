@@ -1,5 +1,7 @@
 // Builds the page from elements and text nodes. No string is ever parsed as markup.
 
+import { DATABASE, homeOf } from "./database.js";
+
 /** @typedef {Node | string | false | undefined} Child */
 /** @typedef {Record<string, string | number | boolean | undefined | ((event: Event) => unknown)>} Attributes */
 /** @typedef {HTMLElementTagNameMap} Tags */
@@ -95,11 +97,11 @@ export const small = (...children) => h("small", {}, ...children);
 export const notice = (tone, ...children) => h("div", { class: `notice ${tone}` }, ...children);
 
 /**
- * A link to the console of a member.
+ * A link to the console of a member, for the same database.
  * @param {import("./protobuf.js").Message} member
  */
 export const consoleLink = ({ name, address }) =>
-  h("a", { href: `${location.protocol}//${address}/` }, `${name} (${address})`);
+  h("a", { href: `${location.protocol}//${address}${homeOf(DATABASE)}` }, `${name} (${address})`);
 
 /** @param {string} text */
 export const empty = (text) => h("p", { class: "empty" }, text);

@@ -4,8 +4,9 @@
 //   sign-in    who the user is; rights says what follows from that
 //   rpc        gRPC-Web, over protobuf
 //   action     the dialog that confirms an action; pages also share answer, listing, catalog, indexing and charts
-//   the rest   dom, format, bytes and spans are used everywhere
+//   the rest   database, dom, format, bytes and spans are used everywhere
 
+import { DATABASE } from "./database.js";
 import { badge, button, byId, consoleLink, fill, h, notice, patch } from "./dom.js";
 import { messageOf } from "./format.js";
 import { pages } from "./pages.js";
@@ -40,21 +41,29 @@ async function nextTurn() {
 /** @type {(tone: import("./dom.js").Tone, text: string) => void} */
 function showHealth(tone, text) {
   patch(byId("health"), badge(tone, text));
-  document.title = `${text} · Calamus`;
+  document.title = [text, DATABASE, "Calamus"].filter(Boolean).join(" · ");
+}
+
+/** @type {(reason: string, node: string) => string} */
+function headlineOf(reason, node) {
+  if (DATABASE && reason === "no_such_database") return `The database ${DATABASE} was dropped.`;
+  if (DATABASE && reason === "other_cluster") return `Another database has the name ${DATABASE} now. Reload to see it.`;
+  return `${node}, which serves this page, ${reason === NO_ANSWER ? "does not answer" : "gives no status"}.`;
 }
 
 /** @param {unknown} error */
 function showOutage(error) {
   if (!(error instanceof CallError)) reportError(error);
   const isSilent = reasonOf(error) === NO_ANSWER;
-  const name = known?.status.node.name ?? location.host;
+  // A node without a copy of the database passes on the status of another node.
+  const name = known && !DATABASE ? known.status.node.name : location.host;
   /** @type {Message[]} */
   const others = known?.status.members.filter((/** @type {Message} */ member) => member.name !== name) ?? [];
   const links = others.map(consoleLink);
   const age = known ? ` What you see is from ${known.at.toLocaleTimeString()}.` : "";
   const banner = notice(
     "bad",
-    h("strong", {}, `${name}, which serves this page, ${isSilent ? "does not answer" : "gives no status"}.`),
+    h("strong", {}, headlineOf(reasonOf(error), name)),
     h("p", {}, `The last attempt: ${messageOf(error)}. The page keeps trying.${age}`),
     links.length > 0 && h("p", { class: "links" }, "Other members have the same console:", ...links),
   );
@@ -84,6 +93,7 @@ async function poll(views) {
   const refreshing = [...views.values()].map((view) => view.refresh?.(asked, POLL_OPTIONS));
   const [status, ...verdicts] = await Promise.all([asked, ...refreshing]);
   known = { status, at: new Date() };
+  if (DATABASE) connection.clusterId ||= status.node.cluster_id;
   patch(byId("served-by"), `on ${status.node.name}`);
   const [tone, text] = verdicts.find((verdict) => verdict !== undefined) ?? ["quiet", "Connected"];
   showHealth(tone, text);
@@ -136,6 +146,7 @@ function route(views) {
 }
 
 async function main() {
+  if (DATABASE) fill(byId("place"), h("a", { href: "/#databases" }, "Calamus"), ` / ${DATABASE}`);
   const who = await identifyWhenPossible();
   const rights = new Rights(who);
   if (who)

@@ -1,4 +1,4 @@
-// gRPC-Web calls to the node that served the page.
+// gRPC-Web calls to the node that served the page. Their paths are relative, so they go to the page's database.
 
 import { concat, utf8 } from "./bytes.js";
 import { Schema } from "./protobuf.js";
@@ -33,6 +33,8 @@ export const reasonOf = (error) => (error instanceof CallError ? error.reason : 
 export class Connection {
   /** From `Auth.SignIn`. It is stored nowhere else. */
   token = "";
+  /** Once this is set, no other database takes the calls, even under the same name. */
+  clusterId = "";
   /** Called when the node no longer accepts the token. */
   onBadToken = () => {};
   /** @type {Schema | undefined} */
@@ -61,11 +63,12 @@ export class Connection {
     const schema = (this.#schema ??= await loadSchema(signal));
     const [path, token] = [`/calamus.v1.${method}`, this.token];
     const { input, output } = schema.method(path);
-    const response = await send(path, {
+    const response = await send(`.${path}`, {
       method: "POST",
       headers: {
         "content-type": "application/grpc-web+proto",
         ...(token && { authorization: `Bearer ${token}` }),
+        ...(this.clusterId && { "calamus-cluster": this.clusterId }),
         ...headers,
       },
       body: frame(schema.encode(input, request)),
@@ -85,7 +88,7 @@ export class Connection {
 
 /** @param {AbortSignal} signal */
 async function loadSchema(signal) {
-  const response = await send("/console/schema.pb", { signal });
+  const response = await send("console/schema.pb", { signal });
   return new Schema(new Uint8Array(await response.arrayBuffer().catch(noAnswer)));
 }
 

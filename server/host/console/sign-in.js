@@ -1,5 +1,6 @@
 // Finds out who the user is: by the browser's certificate, or else by a password.
 
+import { DATABASE } from "./database.js";
 import { VERBATIM, button, field, fill, form, h, notice } from "./dom.js";
 import { messageOf } from "./format.js";
 import { reasonOf } from "./rpc.js";
@@ -84,7 +85,8 @@ function signIn(connection, hint, name) {
     submit.disabled = false;
   };
   const actions = h("div", { class: "actions" }, submit, name !== undefined && button("Sign out", signOut));
-  const title = h("h2", {}, `Sign in to ${location.host}`);
+  const place = DATABASE ? `${DATABASE} at ${location.host}` : location.host;
+  const title = h("h2", {}, `Sign in to ${place}`);
   dialog.append(
     form({}, attempt, title, field("User", user), field("Password", password), problem, actions, h("small", {}, hint)),
   );
