@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `search` | runs many seeds, each in a process |
 //! | `run` | the phases of one run |
+//! | `databases` | the operator, the clients and the checks of a run with `--databases` |
 //! | `sites` | the replicas and the stand-by site of a run with `--replicas` |
 //! | `load` | the clients, and the promises that they check |
 //! | `operator` | changes of membership, upgrades, backups and restores |
@@ -17,6 +18,7 @@
 //! | `trace` | the record of a run |
 
 mod cluster;
+mod databases;
 mod faults;
 mod kernel;
 mod load;
@@ -90,6 +92,9 @@ struct Arguments {
     /// Add replicas and a stand-by site, which the operator switches to or promotes.
     #[arg(long, conflicts_with = "voters")]
     replicas: bool,
+    /// Create, move and drop named databases on four or five nodes, with power cuts after their steps.
+    #[arg(long, conflicts_with_all = ["voters", "replicas", "layers"])]
+    databases: bool,
     /// Use indexes, text, counters and series in each run. By default, every tenth seed does.
     #[arg(long)]
     layers: bool,
@@ -125,6 +130,9 @@ impl Arguments {
         if self.replicas {
             flags.push("--replicas".to_owned());
         }
+        if self.databases {
+            flags.push("--databases".to_owned());
+        }
         if self.layers {
             flags.push("--layers".to_owned());
         }
@@ -153,6 +161,7 @@ fn main() -> ExitCode {
         let given = plan::Given {
             voters: arguments.voters,
             has_replicas: arguments.replicas,
+            has_databases: arguments.databases,
             uses_layers: arguments.layers || arguments.seed.is_multiple_of(SEED_WITH_LAYERS),
         };
         run::simulate(arguments.seed, given, planted, log);

@@ -34,6 +34,7 @@ pub struct Plan {
     pub takes_backups: bool,
     pub upgrades_layers: bool,
     pub has_replicas: bool,
+    pub has_databases: bool,
     /// Whether clients use indexes, text, counters and series.
     pub uses_layers: bool,
 }
@@ -43,6 +44,7 @@ pub struct Plan {
 pub struct Given {
     pub voters: Option<u8>,
     pub has_replicas: bool,
+    pub has_databases: bool,
     pub uses_layers: bool,
 }
 
@@ -163,6 +165,7 @@ impl Plan {
             takes_backups: rand::random_bool(0.4),
             upgrades_layers: rand::random_bool(0.3),
             has_replicas: false,
+            has_databases: false,
             uses_layers: false,
         }
     }
@@ -179,6 +182,30 @@ impl Plan {
             takes_backups: false,
             upgrades_layers: false,
             has_replicas: true,
+            ..self
+        }
+    }
+
+    /// Only the folders of one database get errors, and only after the other faults. A jump of a
+    /// clock would end the time for a creation, or for undoing a drop.
+    pub fn with_databases(mut self) -> Plan {
+        let left_out = [Kind::Rot, Kind::FullDisk, Kind::DiskError, Kind::ClockJump];
+        self.faults.retain(|kind| !left_out.contains(kind));
+        self.faults.extend([Kind::Kill, Kind::Partition]);
+        Plan {
+            voters: one_of(&[4, 4, 4, 5]),
+            election_timeout_ms: one_of(&[300, 500]),
+            latency: time_between(0.05, 3.0),
+            loss: 0.0,
+            sync_time: time_between(0.2, 8.0),
+            tears_overwrites_in: None,
+            longest_pause_between_faults: time_between(2500.0, 6000.0),
+            time_with_faults: time_between(5000.0, 10000.0),
+            changes_membership: false,
+            takes_backups: false,
+            upgrades_layers: false,
+            has_databases: true,
+            uses_layers: false,
             ..self
         }
     }

@@ -24,7 +24,7 @@ use crate::faults::Faults;
 use crate::load::{self, Loads};
 use crate::plan::{Given, Plan};
 use crate::trace::{self, require};
-use crate::{kernel, operator, sites};
+use crate::{databases, kernel, operator, sites};
 
 /// How soon a healthy quorum must commit a write.
 const PROGRESS_LIMIT: Duration = Duration::from_secs(10);
@@ -39,7 +39,8 @@ pub fn simulate(seed: u64, given: Given, planted: String, log: Targets) -> ! {
     kernel::run(seed, &machine_names(), move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().expect("a runtime can start");
-        let ended = runtime.block_on(async { timeout(RUN_LIMIT, direct(given, planted)).await });
+        let ended =
+            runtime.block_on(async { timeout(RUN_LIMIT, direct(seed, given, planted)).await });
         require!(
             ended.is_ok(),
             "the run does not end{}",
@@ -50,7 +51,7 @@ pub fn simulate(seed: u64, given: Given, planted: String, log: Targets) -> ! {
     trace::fail("all threads wait for ever")
 }
 
-async fn direct(given: Given, planted: String) {
+async fn direct(seed: u64, given: Given, planted: String) {
     let mut plan = Plan::draw();
     plan.uses_layers = given.uses_layers;
     if let Some(voters) = given.voters {
@@ -59,11 +60,20 @@ async fn direct(given: Given, planted: String) {
     if given.has_replicas {
         plan = plan.with_replicas();
     }
+    if given.has_databases {
+        plan = plan.with_databases();
+    }
     trace::note(format_args!("{plan:?}"));
     Cluster::found(plan, planted).await;
     if given.has_replicas {
         sites::run().await;
         return stop_and_compare().await;
+    }
+    if given.has_databases {
+        Box::pin(databases::run(seed)).await;
+        catch_up().await;
+        stop_and_compare().await;
+        return databases::compare_copies();
     }
     let client = load::connect().await;
     let loads = Loads::begin().await;

@@ -11,9 +11,11 @@ use std::sync::LazyLock;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::field::Field;
+use tracing::span::{Attributes, Id};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
+use tracing_subscriber::registry::LookupSpan;
 use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::kernel;
@@ -107,9 +109,29 @@ pub fn capture(filter: Targets) {
 
 struct LogLines;
 
-impl<S: Subscriber> Layer<S> for LogLines {
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+/// The field `database` of a span, which the lines within that span show.
+struct DatabaseName(String);
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for LogLines {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
+        attributes.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            if field.name() == "database"
+                && let Some(span) = context.span(id)
+            {
+                span.extensions_mut()
+                    .insert(DatabaseName(format!("{value:?}")));
+            }
+        });
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut line = event.metadata().level().to_string();
+        for span in context.event_scope(event).into_iter().flatten() {
+            if let Some(DatabaseName(name)) = span.extensions().get::<DatabaseName>() {
+                let _ = write!(line, " in {name}:");
+                break;
+            }
+        }
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
             let _ = match field.name() {
                 "message" => write!(line, " {value:?}"),

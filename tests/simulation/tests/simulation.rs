@@ -3,6 +3,8 @@
 
 use std::process::{Command, Output};
 
+use calamus_host::config::overrides::CopyStep;
+
 fn simulate(arguments: &[&str]) -> (bool, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_calamus-simulation"));
     let run = command.arg("--jobs=1").args(arguments).output();
@@ -47,6 +49,25 @@ fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
     assert!(!has_passed);
     assert!(repeated.lines().any(|line| line == failure), "{repeated}");
     assert!(repeated.contains(" VIOLATION: "), "{repeated}");
+}
+
+#[test]
+fn three_seeds_crash_after_every_step_of_a_copy_and_have_every_fault_of_a_folder() {
+    let (has_passed, search) = simulate(&["--databases", "--count=3"]);
+    assert!(has_passed, "{search}");
+    for step in CopyStep::ALL {
+        let line = format!("power cuts after the step {step:?}\n");
+        assert!(search.contains(&line), "no {line}{search}");
+    }
+    for event in [
+        "runs with a full database",
+        "runs with a hung database",
+        "runs with a damaged database",
+        "calls to a dropped database",
+        "pairs of equal copies",
+    ] {
+        assert!(search.contains(event), "no {event}\n{search}");
+    }
 }
 
 #[test]

@@ -15,7 +15,7 @@ use std::time::Duration;
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
 
-use super::{Member, cluster, directory};
+use super::{Member, cluster, directory, named};
 use crate::{kernel, trace};
 
 /// How often a sync on a hanging disk looks whether the disk works again.
@@ -34,6 +34,8 @@ pub struct DiskFaults {
     pub trap: Option<Trap>,
     /// A component of the paths in which the power tends to fail after a write that goes back.
     pub tears_overwrites_in: Option<&'static str>,
+    /// The id of a database whose copy is damaged just before it next opens.
+    pub damages_copy: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -110,11 +112,16 @@ impl Member {
 
     /// The data file of the newest generation.
     pub fn data_file(&self) -> Option<Arc<dyn DiskFile>> {
+        self.data_file_in(directory())
+    }
+
+    /// The same for any engine's directory.
+    pub fn data_file_in(&self, directory: &Path) -> Option<Arc<dyn DiskFile>> {
         let disk = self.state().disk.clone();
-        let names = disk.list_dir(directory()).ok()?;
+        let names = disk.list_dir(directory).ok()?;
         let number_of = |name: &String| name.strip_prefix('g')?.parse::<u64>().ok();
         let newest = names.iter().filter_map(number_of).max()?;
-        let path = directory().join(format!("g{newest}/data"));
+        let path = directory.join(format!("g{newest}/data"));
         disk.open(&path, OpenMode::Read).ok()
     }
 
@@ -169,6 +176,20 @@ impl NodeDisk {
         let disk = member.state().disk.clone();
         NodeDisk { member, disk }
     }
+
+    /// Removes the data file of a copy, or erases its `node.meta`.
+    fn damage_copy(&self, id: &str) -> Result<(), StorageError> {
+        let folder = named::folder_of(id);
+        if rand::random() {
+            trace::note(format_args!("FAULT the data file of {id} is removed"));
+            let data = self.member.data_file_in(&folder).expect("the copy has one");
+            return self.disk.remove_file(data.path());
+        }
+        trace::note(format_args!("FAULT node.meta of {id} is erased"));
+        let meta = self.disk.open(&folder.join("node.meta"), OpenMode::Write)?;
+        meta.write_zeros(0, meta.len()?)?;
+        meta.sync_data()
+    }
 }
 
 impl DiskInFront for NodeDisk {
@@ -183,6 +204,24 @@ impl DiskInFront for NodeDisk {
             last_end: AtomicU64::new(0),
             has_unsynced_overwrite: AtomicBool::new(false),
         }))
+    }
+
+    /// An engine takes its lock before it reads anything.
+    fn lock(&self, path: &Path) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+        let Some(lock) = self.disk.lock(path)? else {
+            return Ok(None);
+        };
+        let is_opening = |id: &mut String| has_component(path, id);
+        let damaged = self
+            .member
+            .state()
+            .disk_faults
+            .damages_copy
+            .take_if(is_opening);
+        if let Some(id) = damaged {
+            self.damage_copy(&id)?;
+        }
+        Ok(Some(lock))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError> {
@@ -205,6 +244,10 @@ impl DiskInFront for NodeDisk {
 }
 
 fn move_directory(disk: &SimDisk, from: &Path, to: &Path) -> Result<(), StorageError> {
+    // `SimDisk` knows unsynced names by their paths, which a later copy uses again.
+    if has_component(from, named::FOLDER) {
+        disk.sync_dir(from)?;
+    }
     disk.create_dir_all(to)?;
     for name in disk.list_dir(from)? {
         let entry = from.join(&name);

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use calamus_disk::ids::Term;
 use calamus_disk::{CrashChoice, SimDisk};
+use calamus_host::catalog::CopyReport;
 use calamus_host::config::faults::FaultGate;
 use calamus_host::config::flags;
 use calamus_host::failure::Failure;
@@ -63,6 +64,8 @@ pub struct State {
 
     /// The last report of a probe, perhaps of an earlier process.
     pub view: Option<View>,
+    /// What the running process has last reported about its named databases.
+    pub copies: Vec<CopyReport>,
     /// The term that the running process believes to lead.
     pub leads: Option<Term>,
     /// Whether a node with this directory has ever been a member. Until then its start may fail.
@@ -89,10 +92,11 @@ impl Member {
             journal_writes: JournalWrites::default(),
             is_founder: false,
             replica_flags: None,
-            is_upgraded: !plan.upgrades_layers && !plan.has_replicas,
+            is_upgraded: !plan.upgrades_layers && !plan.has_replicas && !plan.has_databases,
             is_asked_to_stop: false,
             is_asked_for_backup: false,
             view: None,
+            copies: Vec::new(),
             leads: None,
             has_joined: false,
             had_rot: false,
@@ -232,6 +236,7 @@ impl Member {
         let sizes = cluster().plan.sizes;
         config.overrides.adjust_engine = Some(Arc::new(move |options| sizes.apply(options)));
         config.overrides.disk = Some(Arc::new(NodeDisk::of(self)));
+        config.overrides.on_step = Some(Arc::new(move |step| self.after_step(step)));
         calamus_host::serve::run(config, *FEATURES, FaultGate::Shut)
     }
 
@@ -256,7 +261,7 @@ impl Member {
         let flags = format!(
             "--dir={} --name={} --listen={} {entry} --etcd --workers={} --election-timeout-ms={} \
              --scrub-pass-s={scrub_pass_s} --memory-mib=512 --reserve-mib=2 --space-low-mib=1 \
-             --space-high-mib=2 {deltas}",
+             --space-high-mib=2 --database-idle-s=1 {deltas}",
             directory().display(),
             self.name,
             self.address(),
@@ -335,6 +340,7 @@ impl State {
         self.process = None;
         self.power_ends_at = None;
         self.leads = None;
+        self.copies.clear();
         self.is_asked_to_stop = false;
         self.is_asked_for_backup = false;
     }

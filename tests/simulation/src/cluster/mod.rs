@@ -6,12 +6,16 @@
 //! | `disk` | its disk, which takes time, and can cut the power at a chosen call |
 //! | `probe` | a feature in each node that reports its state, and takes backups |
 //! | `ledger` | the rules that hold between all nodes at all times |
+//! | `named` | the same for the catalog and the named databases |
+//! | `steps` | power cuts after the steps of a copy |
 //! | `tickets` | a layer that nodes gain in a rolling upgrade |
 
 mod disk;
 mod ledger;
 mod member;
+pub mod named;
 mod probe;
+pub mod steps;
 pub mod tickets;
 
 use std::collections::BTreeSet;
@@ -44,6 +48,7 @@ pub struct Cluster {
     /// One for each machine, whether it serves or not.
     pub machines: Vec<Member>,
     pub ledger: Mutex<Ledger>,
+    pub register: Mutex<named::Register>,
     /// Where the backups go. It has no faults.
     backup_disk: SimDisk,
     /// Set once a backup is complete.
@@ -101,6 +106,7 @@ impl Cluster {
             plan: plan.clone(),
             planted,
             ledger: Mutex::default(),
+            register: Mutex::default(),
             backup_disk: SimDisk::new(0),
             has_backup: AtomicBool::new(false),
             is_ending: AtomicBool::new(false),
@@ -161,9 +167,10 @@ impl Cluster {
         })
     }
 
-    /// One line for each node, for the message of a violation.
+    /// One line for each node and each copy, for the message of a violation.
     pub fn describe(&'static self) -> String {
         let lines = self.members().into_iter().map(Member::describe);
-        lines.map(|line| format!("\n    {line}")).collect()
+        let nodes: String = lines.map(|line| format!("\n    {line}")).collect();
+        nodes + &named::describe()
     }
 }

@@ -19,14 +19,15 @@ use calamus_proto::era_of;
 use calamus_proto::v1::{self, NodeStatus};
 use calamus_replication::layer::Layers;
 use calamus_replication::{Leadership, Node};
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::ledger::check_positions;
-use super::{Member, cluster, tickets};
+use super::ledger::{Ledger, check_positions};
+use super::{Member, cluster, named, tickets};
 use crate::kernel;
 use crate::trace::{self, require};
 
-const POLL: Duration = Duration::from_millis(100);
+pub(super) const POLL: Duration = Duration::from_millis(100);
 
 /// What a node has last reported.
 #[derive(Clone, Debug)]
@@ -66,6 +67,17 @@ impl Feature for Probe {
         database: &Arc<Database>,
         tasks: &mut Running,
     ) -> Result<(), Failure> {
+        if let Some(which) = database.config.named.clone() {
+            tasks.run(named::report_copy(
+                self.member,
+                which,
+                database.node.clone(),
+            ));
+            return Ok(());
+        }
+        if cluster().plan.has_databases {
+            tasks.run(named::report_catalog(self.member, Arc::clone(database)));
+        }
         tasks.run(report_leadership(self.member, database.node.clone()));
         tasks.run(report_state(self.member, Arc::clone(database)));
         if self.has_tickets {
@@ -100,7 +112,7 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> Infal
     let mut unreported = LogIndex(0);
     let mut earlier: Option<NodeStatus> = None;
     loop {
-        unreported = report_entries(member, node.engine(), unreported);
+        unreported = report_entries(&member.name, &cluster().ledger, node.engine(), unreported);
         let view = View {
             status: node.status(),
             members: node.members(),
@@ -150,7 +162,12 @@ fn verify_layers(member: &Member, engine: &Engine) {
 }
 
 /// Reports the applied entries from `first` on. Returns the first one for the next time.
-fn report_entries(member: &Member, engine: &Engine, first: LogIndex) -> LogIndex {
+pub(super) fn report_entries(
+    name: &str,
+    ledger: &Mutex<Ledger>,
+    engine: &Engine,
+    first: LogIndex,
+) -> LogIndex {
     let applied = engine.applied();
     let Some(last) = applied.log_id else {
         return first;
@@ -162,13 +179,12 @@ fn report_entries(member: &Member, engine: &Engine, first: LogIndex) -> LogIndex
                 .log_id(index)
                 .is_some_and(|entry| era_of(entry.term.0) == era)
         {
-            let mut ledger = cluster().ledger.lock();
-            ledger.has_committed(&member.name, (era, index), chain);
+            ledger.lock().has_committed(name, (era, index), chain);
         }
     }
-    let mut ledger = cluster().ledger.lock();
-    ledger.has_committed(&member.name, (era, last.index), applied.chain);
-    ledger.has_applied(&member.name, (era, last.index), applied.digest.0);
+    let mut ledger = ledger.lock();
+    ledger.has_committed(name, (era, last.index), applied.chain);
+    ledger.has_applied(name, (era, last.index), applied.digest.0);
     last.index
 }
 

@@ -1,0 +1,276 @@
+//! What the nodes report about the catalog and their named databases, and the rules between those
+//! reports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use calamus_disk::ids::LogIndex;
+use calamus_disk::{Disk, SimDisk};
+use calamus_host::catalog::{Catalog, Entry, EntryRules, State};
+use calamus_host::config::databases::Named;
+use calamus_host::database::Database;
+use calamus_replication::Node;
+use parking_lot::Mutex;
+
+use super::ledger::Ledger;
+use super::probe::{POLL, report_entries};
+use super::{Member, cluster, directory};
+use crate::kernel;
+use crate::trace::{self, require};
+
+/// The folder of all copies, in a node's directory.
+pub(super) const FOLDER: &str = "databases";
+
+/// All that is known about named databases. Ids are those of the catalog.
+#[derive(Default)]
+pub struct Register {
+    /// The newest that any node has applied.
+    catalog: Arc<Catalog>,
+    /// The ids whose entries are gone.
+    deleted: BTreeSet<String>,
+    cluster_ids: BTreeMap<String, String>,
+    ledgers: BTreeMap<String, Arc<Mutex<Ledger>>>,
+    /// The last report of each copy, by its node and its id.
+    copies: BTreeMap<(String, String), String>,
+    /// The id of the database whose folders get faults. Only its copies may need a refill.
+    pub faulty: Option<String>,
+}
+
+/// The newest catalog that any node has applied.
+pub fn catalog() -> Arc<Catalog> {
+    cluster().register.lock().catalog.clone()
+}
+
+/// The directory of a copy.
+pub fn folder_of(id: &str) -> PathBuf {
+    directory().join(FOLDER).join(id)
+}
+
+/// Tells apart the databases that have had one name.
+pub fn label(name: &str, id: &str) -> String {
+    format!("{name}.{id:.6}")
+}
+
+impl Register {
+    fn take_catalog(&mut self, catalog: Arc<Catalog>) {
+        if catalog.version() <= self.catalog.version() {
+            return;
+        }
+        let earlier = std::mem::replace(&mut self.catalog, catalog.clone());
+        for entry in earlier.entries() {
+            if catalog.get(&entry.id).is_none() {
+                trace::note(format_args!(
+                    "CATALOG {} is gone",
+                    label(&entry.name, &entry.id)
+                ));
+                self.deleted.insert(entry.id.clone());
+            }
+        }
+
+        let mut names = BTreeSet::new();
+        for entry in catalog.entries() {
+            let before = earlier.get(&entry.id).cloned().unwrap_or_default();
+            if before != *entry {
+                trace::note(format_args!("CATALOG {}", describe_entry(entry)));
+                self.check_change(&before, entry);
+            }
+            if matches!(
+                entry.state(),
+                State::Creating | State::Ready | State::Dropping
+            ) {
+                require!(
+                    names.insert(&entry.name),
+                    "two databases are called {}",
+                    entry.name
+                );
+            }
+        }
+    }
+
+    fn check_change(&mut self, before: &Entry, entry: &Entry) {
+        let label = label(&entry.name, &entry.id);
+        let is_revived = before.state() == State::Deleting && entry.state() != State::Deleting;
+        require!(
+            !is_revived && !self.deleted.contains(&entry.id),
+            "{label} is back after its deletion"
+        );
+        if let Some(founding) = &entry.founding {
+            self.has_cluster_id(&entry.id, &founding.cluster_id);
+        }
+        for holder in &entry.holders {
+            let former_id = before
+                .holder(&holder.node)
+                .map_or(0, |former| former.raft_id);
+            if former_id != 0 && former_id != holder.raft_id {
+                require!(
+                    self.faulty.as_ref() == Some(&entry.id),
+                    "{} has given up its copy of {label}, although its disk is sound",
+                    holder.node
+                );
+                trace::count("refills of a copy", 1);
+            }
+        }
+    }
+
+    /// A database has one consensus group for ever, and shares it with no other.
+    fn has_cluster_id(&mut self, id: &str, cluster_id: &str) {
+        for (known_id, known_cluster_id) in &self.cluster_ids {
+            require!(
+                (known_id == id) == (known_cluster_id == cluster_id),
+                "the database {id} has the cluster id {cluster_id}, but {known_id} had {known_cluster_id}"
+            );
+        }
+        self.cluster_ids
+            .insert(id.to_owned(), cluster_id.to_owned());
+    }
+}
+
+/// The probe's task in `default`.
+pub(super) async fn report_catalog(member: &'static Member, default: Arc<Database>) -> Infallible {
+    let named = default.host.named().expect("a member has a catalog");
+    let mut catalogs = named.store().subscribe();
+    loop {
+        let reports = named.reports();
+        member.state().copies = reports;
+        let applied = named.store().applied();
+        cluster().register.lock().take_catalog(applied);
+        let disk = member.state().disk.clone();
+        check_folders(member, &disk);
+        tokio::select! {
+            _ = catalogs.changed() => {}
+            () = default.node.next_tick(POLL) => {}
+        }
+    }
+}
+
+/// A node has files of a database only while the catalog lists it as a holder.
+pub fn check_folders(member: &Member, disk: &SimDisk) {
+    let catalog = catalog();
+    for folder in disk.list_dir(&directory().join(FOLDER)).unwrap_or_default() {
+        let entry = catalog.get(folder.trim_end_matches(".damaged"));
+        require!(
+            entry.is_some_and(|entry| entry.holder(&member.name).is_some()),
+            "{} has the folder {folder}, which should be deleted{}",
+            member.name,
+            cluster().describe()
+        );
+    }
+}
+
+/// The probe's task in an open copy.
+pub(super) async fn report_copy(member: &'static Member, named: Named, node: Node) -> Infallible {
+    let who = format!("{} on {}", label(&named.name, &named.id), member.name);
+    let cluster_id = node.engine().identity().cluster_id.to_string();
+    let ledger = {
+        let mut register = cluster().register.lock();
+        require!(
+            !register.deleted.contains(&named.id),
+            "{who} opens after its deletion"
+        );
+        register.has_cluster_id(&named.id, &cluster_id);
+        register
+            .ledgers
+            .entry(named.id.clone())
+            .or_default()
+            .clone()
+    };
+
+    let mut leadership = node.leadership();
+    let mut unreported = LogIndex(0);
+    loop {
+        let leads = leadership.borrow_and_update().leading();
+        if let Some(term) = leads {
+            ledger.lock().leads(&who, term);
+        }
+        unreported = report_entries(&who, &ledger, node.engine(), unreported);
+        record_copy(member, &named.id, &node);
+        tokio::select! {
+            Ok(()) = leadership.changed() => {}
+            () = node.next_tick(2 * POLL) => {}
+        }
+    }
+}
+
+fn record_copy(member: &Member, id: &str, node: &Node) {
+    let status = node.status();
+    let members = node.members().into_iter();
+    let voters: Vec<_> = members.map(|member| (member.name, member.voter)).collect();
+    let report = format!(
+        "at {:.3?} it reported {:?} in term {}, {:?}, log {:?}, applied {:?}, voters {voters:?}",
+        kernel::now(),
+        status.role(),
+        status.term,
+        status.state,
+        status.last_log.map(|last| last.index),
+        status.applied.map(|applied| applied.index),
+    );
+    let mut register = cluster().register.lock();
+    require!(
+        status.damage_found == 0 || register.faulty.as_deref() == Some(id),
+        "{} has found damage in the sound folder {id}: {:?}",
+        member.name,
+        status.damage
+    );
+    register
+        .copies
+        .insert((member.name.clone(), id.to_owned()), report);
+}
+
+fn describe_entry(entry: &Entry) -> String {
+    let settled = if entry.is_settled {
+        "settled"
+    } else {
+        "unsettled"
+    };
+    let mut text = format!(
+        "{} is {:?} and {settled}, with {} drops",
+        label(&entry.name, &entry.id),
+        entry.state(),
+        entry.drops
+    );
+    for holder in &entry.holders {
+        let _ = write!(
+            text,
+            "; {} {:?} as {}, confirms {}",
+            holder.node,
+            holder.stage(),
+            holder.raft_id,
+            holder.confirmed_drops
+        );
+    }
+    text
+}
+
+/// One line for each entry and each copy, for the message of a violation.
+pub(super) fn describe() -> String {
+    let register = cluster().register.lock();
+    let mut text = String::new();
+    for entry in register.catalog.entries() {
+        let _ = write!(text, "\n    {}", describe_entry(entry));
+        for member in holders_of(entry) {
+            let state = member.state();
+            let phase = match state.copies.iter().find(|copy| copy.id == entry.id) {
+                None => "unknown",
+                Some(copy) if copy.is_open => "open",
+                Some(copy) if copy.problem.is_empty() => "not open",
+                Some(copy) => &copy.problem,
+            };
+            let report = register
+                .copies
+                .get(&(member.name.clone(), entry.id.clone()));
+            let report = report.map_or("it has never reported", String::as_str);
+            let _ = write!(text, "\n        {}: {phase}; {report}", member.name);
+        }
+    }
+    text
+}
+
+/// The machines that an entry lists.
+pub fn holders_of(entry: &Entry) -> Vec<&'static Member> {
+    let mut members = cluster().members();
+    members.retain(|member| entry.holder(&member.name).is_some());
+    members
+}

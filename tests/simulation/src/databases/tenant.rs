@@ -1,0 +1,233 @@
+//! The client of one database. It stays with that database when another one gets its name.
+//!
+//! Each call reads one list, and most append to it first. An element names its database, so every
+//! answer shows at once whether a write is lost, or has gone to another database.
+
+use std::cell::{Cell, RefCell};
+use std::fmt;
+use std::time::Duration;
+
+use calamus_client::{Client, Committed, Credentials, Op, Options, Txn, TxnError};
+use calamus_drill::checker;
+use calamus_drill::history::{
+    ClientId, Clock, Element, Key, Outcome, Recorder, Step, TransactionCall, TransactionResult,
+    TxnId,
+};
+use calamus_proto::v1::DatabaseInfo;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use super::{PATIENCE, fail, insist};
+use crate::cluster::cluster;
+use crate::cluster::named::label;
+use crate::plan::time_between;
+use crate::trace::{self, require};
+
+const TREE: &str = "list";
+const LIST: Key = Key(0);
+const DEADLINE: Duration = Duration::from_millis(1500);
+/// With `--database-idle-s 1`, the copies close this long after the last call.
+const CLOSES_AFTER: Duration = Duration::from_millis(2500);
+
+pub struct Tenant {
+    pub id: String,
+    /// Set from the confirmation of a drop until the operator asks to undo it.
+    pub is_dropped: Cell<bool>,
+    name: String,
+    cluster_id: String,
+    client: Client,
+    calls: Cell<u32>,
+    acknowledged: RefCell<Vec<Element>>,
+    history: Recorder<TransactionCall>,
+}
+
+impl fmt::Display for Tenant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&label(&self.name, &self.id))
+    }
+}
+
+async fn connect(name: &str, cluster_id: &str) -> Client {
+    let attempt = async || {
+        let options = Options {
+            deadline: DEADLINE,
+            connect_timeout: Duration::from_millis(300),
+            ..Options::default()
+        };
+        let credentials = Credentials::default().for_database(name);
+        let connected = Client::connect_as(cluster().addresses(), options, credentials).await;
+        let client = connected.map_err(|error| error.to_string())?;
+        if client.topology().cluster_id != cluster_id {
+            return Err("a node with an old catalog has answered for another database".to_owned());
+        }
+        // A stream would keep the database open after the last call.
+        Ok(client.without_streams())
+    };
+    insist(&format!("connect to {name}"), PATIENCE, attempt).await
+}
+
+/// A pause that ends just before the copies close, or while they do, or just after.
+fn pause_until_closing() -> Duration {
+    if rand::random_bool(0.3) {
+        CLOSES_AFTER - time_between(1.0, 100.0)
+    } else {
+        CLOSES_AFTER + time_between(1.0, 600.0)
+    }
+}
+
+impl Tenant {
+    pub async fn of(database: DatabaseInfo) -> Tenant {
+        Tenant {
+            client: connect(&database.name, &database.cluster_id).await,
+            id: database.id,
+            is_dropped: Cell::new(false),
+            name: database.name,
+            cluster_id: database.cluster_id,
+            calls: Cell::new(0),
+            acknowledged: RefCell::default(),
+            history: Recorder::new(Clock::new()),
+        }
+    }
+
+    pub async fn rename(&mut self, name: &str) {
+        self.client = connect(name, &self.cluster_id).await;
+        self.name = name.to_owned();
+    }
+
+    /// Makes two calls at about the same time, which may fail.
+    pub async fn burst(&self) {
+        let call = async |appends| {
+            sleep(time_between(0.1, 20.0)).await;
+            let _ = Box::pin(self.call(appends)).await;
+        };
+        tokio::join!(call(true), call(rand::random()));
+    }
+
+    /// Writes until one write is acknowledged.
+    pub async fn commit_within(&self, limit: Duration) {
+        let write = async || self.call(true).await;
+        insist(&format!("write to {self}"), limit, write).await;
+    }
+
+    /// Lets the database become idle, and calls it at about the moment when it closes.
+    pub async fn race_with_closing(&self) {
+        self.commit_within(PATIENCE).await;
+        sleep(pause_until_closing()).await;
+        self.burst().await;
+        self.commit_within(PATIENCE).await;
+    }
+
+    /// Makes calls, with short and long pauses, until `work` is done.
+    pub async fn call_during<T>(&self, work: impl Future<Output = T>) -> T {
+        let done = Notify::new();
+        let working = async {
+            let result = work.await;
+            done.notify_one();
+            result
+        };
+        let calling = async {
+            loop {
+                self.burst().await;
+                let pause = if rand::random_bool(0.1) {
+                    pause_until_closing()
+                } else {
+                    time_between(20.0, 600.0)
+                };
+                if timeout(pause, done.notified()).await.is_ok() {
+                    return;
+                }
+            }
+        };
+        tokio::join!(working, calling).0
+    }
+
+    /// Makes one call, records it, and checks its answer.
+    pub async fn call(&self, appends: bool) -> Result<(), TxnError> {
+        let number = self.calls.get() + 1;
+        self.calls.set(number);
+        let element = appends.then_some(Element(number.into()));
+        let (txn, call) = self.transaction(element);
+        let what = format!("{self}: {call}");
+        let expected = self.acknowledged.borrow().clone();
+        let was_dropped = self.is_dropped.get();
+        trace::count("calls to a dropped database", was_dropped.into());
+
+        let pending = self.history.invoke(ClientId(number), call);
+        let committed = match self.client.txn(txn).await {
+            Ok(committed) => committed,
+            Err(error) => {
+                trace::note(format_args!("CALL {what}: {error}"));
+                pending.complete(match error {
+                    TxnError::NotCommitted(_) => Outcome::Failed,
+                    TxnError::Unknown(_) => Outcome::Unknown,
+                });
+                return Err(error);
+            }
+        };
+        trace::note(format_args!("CALL {what}: txn {}", committed.txn_id));
+
+        if appends && was_dropped && self.is_dropped.get() {
+            fail(format!(
+                "{what}: it began after the drop, and has committed"
+            ));
+        }
+        let list = self.list_in(&committed);
+        if let Some(lost) = expected.iter().find(|element| !list.contains(element)) {
+            fail(format!(
+                "{what}: the acknowledged {lost:?} is not in {list:?}"
+            ));
+        }
+        self.acknowledged.borrow_mut().extend(element);
+        pending.complete(Outcome::Ok(TransactionResult {
+            txn_id: (committed.txn_id > 0).then_some(TxnId(committed.txn_id)),
+            lists: vec![list],
+        }));
+        Ok(())
+    }
+
+    /// A transaction that ends with a scan of the list, and its form in the history.
+    fn transaction(&self, appended: Option<Element>) -> (Txn, TransactionCall) {
+        let mut txn = Txn::new();
+        let mut steps = Vec::new();
+        if let Some(element) = appended {
+            // The padding fills the journal, so that some new copies need a seeding.
+            let mut padding = vec![0_u8; rand::random_range(0..cluster().plan.value_bytes)];
+            rand::fill(padding.as_mut_slice());
+            txn = txn.then(Op::put("padding", "key", padding));
+            txn = txn.then(Op::put_next(
+                TREE,
+                "at/",
+                format!("{} {}", self.id, element.0),
+            ));
+            steps.push(Step::Append(LIST, element));
+        }
+        txn = txn.then(Op::scan(TREE, .., None, false));
+        steps.push(Step::Read(LIST));
+        (txn, TransactionCall { steps })
+    }
+
+    fn list_in(&self, committed: &Committed) -> Vec<Element> {
+        let entries = committed.entries(committed.results.len() - 1);
+        let mut list = Vec::new();
+        for entry in entries.expect("the last operation is a scan") {
+            let value = String::from_utf8_lossy(&entry.value);
+            let (id, number) = value.split_once(' ').expect("a tenant has written it");
+            if id != self.id {
+                fail(format!(
+                    "the client of {self} has read write {number} of the database {id}"
+                ));
+            }
+            list.push(Element(number.parse().expect("a tenant has written it")));
+        }
+        list
+    }
+
+    /// The calls must be strictly serializable, and no refused one may have had an effect.
+    pub fn check_history(&self) {
+        let conclusion = checker::transactions(&self.history.history());
+        require!(conclusion.is_ok(), "the history of {self}: {conclusion}");
+        trace::count("calls in checked histories", self.calls.get().into());
+        let writes = self.acknowledged.borrow().len();
+        trace::count("acknowledged writes to named databases", writes as u64);
+    }
+}
