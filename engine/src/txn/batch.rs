@@ -137,6 +137,13 @@ impl Batch {
         self.builds_on
     }
 
+    /// The size of the database's pages in use, with the changes of this batch so far.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        self.pages.in_use() * PAGE_BYTES as u64
+    }
+
     /// The timeline of the state that this batch builds on.
     #[must_use]
     pub fn timeline(&self) -> Timeline {

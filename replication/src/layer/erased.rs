@@ -12,7 +12,7 @@ use prost::Message;
 use tokio::sync::oneshot;
 
 pub(crate) use super::txn::{Setting, no_such_layer};
-use super::{FeedReader, Layer, LayerError, LayerTxn};
+use super::{Agenda, FeedReader, Layer, LayerError, LayerTxn};
 use crate::error::{TxnError, reason};
 
 /// [`Layer`], with encoded messages.
@@ -24,6 +24,7 @@ pub(crate) trait Erased: Send {
     fn follow(&mut self);
     fn forget(&mut self);
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Bytes>, LayerError>;
+    fn agenda(&self) -> Option<Agenda>;
     fn reader(&mut self) -> Option<Box<dyn FeedReader>>;
 }
 
@@ -64,6 +65,10 @@ impl<L: Layer> Erased for L {
             .iter()
             .map(|request| request.encode_to_vec().into())
             .collect())
+    }
+
+    fn agenda(&self) -> Option<Agenda> {
+        Layer::agenda(self)
     }
 
     fn reader(&mut self) -> Option<Box<dyn FeedReader>> {

@@ -80,6 +80,7 @@
 //! A timer in memory begins again with each leader, and never runs out if leaders change often
 //! enough. [`LedTime`] and [`IdleTimes`] count across leaders.
 
+mod agenda;
 mod call;
 mod clock;
 pub(crate) mod erased;
@@ -104,6 +105,7 @@ use calamus_engine::tree::btree::ReadError;
 use calamus_engine::txn::BatchError;
 use prost::Message;
 
+pub use self::agenda::Agenda;
 pub use self::call::CallOptions;
 pub use self::clock::LeaseClock;
 use self::erased::Slot;
@@ -186,6 +188,12 @@ pub trait Layer: Send + 'static {
         _now: Duration,
     ) -> Result<Vec<Self::Request>, LayerError> {
         Ok(Vec::new())
+    }
+
+    /// Called once on every member. Without an agenda, an idle named database closes although
+    /// [`Layer::chores`] has work, which then waits for the next opening.
+    fn agenda(&self) -> Option<Agenda> {
+        None
     }
 
     /// Called once on every node. The reader gets all committed changes, on a thread of its own.

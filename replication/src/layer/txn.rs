@@ -19,6 +19,7 @@ pub(crate) struct Setting {
     /// The batch shares its thread with other tasks.
     pub(crate) is_short: bool,
     pub(crate) frees_space: bool,
+    pub(crate) is_exempt_from_quota: bool,
     /// A layer has asked for a thread of its own.
     pub(crate) takes_long: bool,
     pub(crate) keepers: Keepers,
@@ -89,9 +90,15 @@ impl<'a> LayerTxn<'a> {
     }
 
     /// Declares that the request releases space, now or later. A disk that accepts only deletes
-    /// then accepts it.
+    /// then accepts it, and so does a database beyond its quotas.
     pub fn frees_space(&mut self) {
         self.setting.frees_space = true;
+    }
+
+    /// Declares that the request keeps the database running and adds none of a client's data. The
+    /// quotas of a named database then neither refuse nor count it. Chores need not say so.
+    pub fn exempt_from_quota(&mut self) {
+        self.setting.is_exempt_from_quota = true;
     }
 
     /// Writes a value. Creates the tree if it is missing.

@@ -19,7 +19,7 @@ use super::leases::Leases;
 use super::sessions::Sessions;
 use crate::error::{Outcome, TxnError, reason};
 use crate::layer::erased::{Setting, Slot, no_such_layer};
-use crate::layer::{Layer, LayerError, LayerTxn, Layers};
+use crate::layer::{Agenda, Layer, LayerError, LayerTxn, Layers};
 
 pub(crate) struct Hosted {
     sessions: Slot<Sessions>,
@@ -68,6 +68,10 @@ impl Hosted {
         let own: [&mut Slot; 3] = [&mut self.sessions, &mut self.leases, &mut self.expiry];
         own.into_iter()
             .chain(self.others.0.iter_mut().map(|slot| &mut **slot))
+    }
+
+    pub(crate) fn agendas(&mut self) -> Vec<Agenda> {
+        self.all().filter_map(|slot| slot.layer.agenda()).collect()
     }
 
     pub(crate) fn lead(
@@ -224,6 +228,10 @@ impl Hosted {
         self.setting.frees_space
     }
 
+    pub(crate) fn is_exempt_from_quota(&self) -> bool {
+        self.setting.frees_space || self.setting.is_exempt_from_quota
+    }
+
     /// Must follow every transaction. Does nothing if it is called again.
     pub(crate) fn end_txn(&mut self, is_kept: bool) {
         self.setting.takes_long = false;
@@ -234,6 +242,7 @@ impl Hosted {
         self.is_involved = false;
 
         self.setting.frees_space = false;
+        self.setting.is_exempt_from_quota = false;
         for slot in self.all() {
             let has_written = std::mem::take(&mut slot.has_written);
             if has_written && !is_kept {

@@ -12,6 +12,9 @@
 //!
 //! A lease ends in one transaction. Only if its deletes exceed the size of one does it end in
 //! several, and it accepts no renewal from the first of them on.
+//!
+//! A database that is restored beside its original *disowns* the leases of the backup. No client can
+//! use them there, and they end with their keys after their time to live.
 
 use std::ops::Bound::Included;
 use std::time::Duration;
@@ -25,7 +28,7 @@ use prost::{Message, Oneof};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::error::{TxnError, reason};
-use crate::layer::{IdleTimes, Layer, LayerError, LayerTxn, LeaseClock};
+use crate::layer::{Agenda, IdleTimes, Layer, LayerError, LayerTxn, LeaseClock};
 
 pub(crate) const TREE: &str = "$leases";
 const KEYS: &str = "$leases.keys";
@@ -38,6 +41,7 @@ const MAX_KEYS: u64 = 1_000;
 /// The end of a lease stops when it has added this much to its record, which leaves space for one
 /// more delete.
 const END_BYTES: usize = 14 << 20;
+const DISOWNED_AT_ONCE: usize = 1_000;
 
 #[derive(Clone, Copy, Message)]
 pub(crate) struct Stored {
@@ -46,6 +50,17 @@ pub(crate) struct Stored {
     ttl_millis: u64,
     #[prost(fixed64, tag = "2")]
     pub(crate) owner: u64,
+    #[prost(bool, tag = "3")]
+    pub(crate) is_disowned: bool,
+}
+
+/// Disowns some of the leases that were last written up to a transaction.
+#[derive(Clone, Copy, Message)]
+pub(crate) struct Disown {
+    #[prost(uint64, tag = "1")]
+    pub(crate) up_to_txn: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) from_id: u64,
 }
 
 #[derive(Message)]
@@ -60,7 +75,7 @@ struct Bound {
 
 #[derive(Message)]
 pub(crate) struct Request {
-    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "Kind", tags = "1, 2, 3, 4, 5, 6, 7")]
     pub(crate) kind: Option<Kind>,
 }
 
@@ -79,6 +94,8 @@ pub(crate) enum Kind {
     /// A chore, which never leaves the leader.
     #[prost(message, tag = "6")]
     StoreIdleTimes(()),
+    #[prost(message, tag = "7")]
+    Disown(Disown),
 }
 
 #[derive(Message)]
@@ -87,11 +104,18 @@ pub(crate) struct Response {
     pub(crate) state: LeaseState,
     #[prost(message, required, tag = "2")]
     pub(crate) revoked: RevokeLeaseResponse,
+    /// Where the next [`Disown`] continues, if one is needed.
+    #[prost(uint64, optional, tag = "3")]
+    pub(crate) next_id: Option<u64>,
 }
 
 impl Stored {
     pub(crate) fn new(ttl_millis: u64, owner: u64) -> Self {
-        Self { ttl_millis, owner }
+        Self {
+            ttl_millis,
+            owner,
+            is_disowned: false,
+        }
     }
 
     pub(crate) fn read(entry: Option<Entry<'_>>) -> Result<Option<Self>, LayerError> {
@@ -99,6 +123,11 @@ impl Stored {
         Self::decode(&entry.value.to_vec()?[..])
             .map(Some)
             .map_err(|error| LayerError::unreadable(TREE, error))
+    }
+
+    /// Whether a client may use it.
+    pub(crate) fn is_living(self) -> bool {
+        self.ttl_millis > 0 && !self.is_disowned
     }
 
     pub(crate) fn ttl(self) -> Duration {
@@ -145,7 +174,11 @@ impl Layer for Leases {
                 response.state = self.state(now, id, living(txn, id)?);
                 response.state.keys = held_keys(txn, id)?;
             }
-            Kind::Revoke(id) => response.revoked = self.end(txn, id)?,
+            Kind::Revoke(id) => {
+                if stored(txn, id)?.is_some_and(|lease| !lease.is_disowned) {
+                    response.revoked = self.end(txn, id)?;
+                }
+            }
             Kind::Expire(id) => {
                 if let Some(lease) = stored(txn, id)?
                     && self.clock.has_expired(now, id, lease.ttl())
@@ -154,6 +187,7 @@ impl Layer for Leases {
                 }
             }
             Kind::StoreIdleTimes(()) => self.idle.store(txn)?,
+            Kind::Disown(step) => response.next_id = disown(txn, step)?,
         }
         Ok(response)
     }
@@ -167,9 +201,7 @@ impl Layer for Leases {
         if let Some(mut cursor) = state.cursor(TREE)? {
             let mut found = cursor.first()?;
             while found {
-                let id = <[u8; 8]>::try_from(cursor.key())
-                    .map_err(|error| LayerError::unreadable(TREE, error))?;
-                ids.push(u64::from_be_bytes(id));
+                ids.push(id_in(cursor.key())?);
                 found = cursor.next()?;
             }
         }
@@ -177,6 +209,12 @@ impl Layer for Leases {
         self.clock.restart(now, ids);
         self.clock.inherit(idle_times);
         Ok(())
+    }
+
+    fn agenda(&self) -> Option<Agenda> {
+        Some(Agenda::open_while(|state| {
+            Ok(state.tree_info(TREE)?.is_some_and(|tree| tree.entries > 0))
+        }))
     }
 
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
@@ -280,6 +318,37 @@ impl Leases {
     }
 }
 
+fn id_in(key: &[u8]) -> Result<u64, LayerError> {
+    let id = <[u8; 8]>::try_from(key).map_err(|error| LayerError::unreadable(TREE, error))?;
+    Ok(u64::from_be_bytes(id))
+}
+
+/// Returns the first id that is left for another step.
+fn disown(txn: &mut LayerTxn<'_>, step: Disown) -> Result<Option<u64>, LayerError> {
+    txn.may_take_long()?;
+    txn.exempt_from_quota();
+    let mut ids = Vec::new();
+    if let Some(mut cursor) = txn.cursor(TREE)? {
+        let mut found = cursor.seek(&step.from_id.to_be_bytes())?;
+        while found && ids.len() <= DISOWNED_AT_ONCE {
+            ids.push(id_in(cursor.key())?);
+            found = cursor.next()?;
+        }
+    }
+    for id in ids.iter().take(DISOWNED_AT_ONCE) {
+        let key = id.to_be_bytes();
+        let inherited = Stored::read(
+            txn.get(TREE, &key)?
+                .filter(|entry| entry.version.0 <= step.up_to_txn),
+        )?;
+        if let Some(mut lease) = inherited {
+            lease.is_disowned = true;
+            txn.put(TREE, &key, &lease.encode_to_vec())?;
+        }
+    }
+    Ok(ids.get(DISOWNED_AT_ONCE).copied())
+}
+
 /// Binds the key that the transaction has just put.
 pub(crate) fn bind(
     txn: &mut LayerTxn<'_>,
@@ -335,7 +404,7 @@ fn stored(txn: &LayerTxn<'_>, id: u64) -> Result<Option<Stored>, LayerError> {
 
 fn living(txn: &LayerTxn<'_>, id: u64) -> Result<Stored, LayerError> {
     stored(txn, id)?
-        .filter(|lease| lease.ttl_millis > 0)
+        .filter(|lease| lease.is_living())
         .ok_or_else(|| no_such_lease(id).into())
 }
 

@@ -182,7 +182,9 @@ impl Node {
             let entry = txn
                 .get(leases::TREE, &lease_id.to_be_bytes())
                 .map_err(LayerError::from)?;
-            if let Some(lease) = Stored::read(entry)? {
+            if let Some(lease) = Stored::read(entry)?
+                && !lease.is_disowned
+            {
                 return Ok(lease.owner);
             }
         }
@@ -209,7 +211,7 @@ impl Node {
             let id = <[u8; 8]>::try_from(cursor.key()).map_err(|error| unreadable(&error))?;
             let lease = Stored::decode(&cursor.value().to_vec()?[..])
                 .map_err(|error| unreadable(&error))?;
-            let is_ending = lease.ttl().is_zero();
+            let is_ending = !lease.is_living();
             if !is_ending && !visit(u64::from_be_bytes(id), lease.ttl(), lease.owner) {
                 break;
             }
@@ -218,7 +220,10 @@ impl Node {
         Ok(())
     }
 
-    async fn lease_call(&self, kind: leases::Kind) -> Result<leases::Response, TxnError> {
+    pub(super) async fn lease_call(
+        &self,
+        kind: leases::Kind,
+    ) -> Result<leases::Response, TxnError> {
         let request = leases::Request { kind: Some(kind) };
         Ok(self.call::<Leases>(&request).await?.response)
     }

@@ -14,6 +14,7 @@
 mod ask;
 mod chain_check;
 pub mod forward;
+mod in_group;
 mod layers;
 pub mod measures;
 mod outside;
@@ -24,6 +25,7 @@ mod sessions;
 mod snapshots;
 mod status;
 mod succession;
+mod tenancy;
 
 #[cfg(test)]
 mod reads_test;
@@ -130,6 +132,7 @@ impl Node {
         config: NodeConfig,
         mut layers: Layers,
     ) -> Result<Self, NodeError> {
+        let config = config.adapted();
         let _feeds = layers::recover(&engine, &mut layers)?;
         let public_trees = layers.public_trees();
         let identity = engine.identity();
@@ -197,9 +200,14 @@ impl Node {
             standing: Standing::Member(Box::new(member)),
             _feeds,
         };
-        Ok(Self {
+        let node = Self {
             inner: Arc::new(parts),
-        })
+        };
+        if let Some(group) = &node.inner.config.reach.group {
+            let serving = group.serve(node.raft_service(node.forwarder()));
+            node.member().tasks.lock().spawn(serving);
+        }
+        Ok(node)
     }
 
     /// The trees that this node's layers publish.
@@ -226,28 +234,34 @@ impl Node {
     /// On a replica.
     #[must_use]
     pub fn raft_server(&self) -> RaftServer<RaftService> {
+        self.raft_server_with(self.forwarder())
+    }
+
+    fn forwarder(&self) -> Forwarder {
         // Weak, so that a mounted service does not keep the merger running after the node is
         // dropped.
         let merger = Arc::downgrade(&self.member().merger);
-        self.raft_server_with(Arc::new(move |request| {
-            serve_forwarded(merger.clone(), request).boxed()
-        }))
+        Arc::new(move |request| serve_forwarded(merger.clone(), request).boxed())
     }
 
     pub(crate) fn raft_server_with(&self, forwarder: Forwarder) -> RaftServer<RaftService> {
+        RaftServer::new(self.raft_service(forwarder))
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    fn raft_service(&self, forwarder: Forwarder) -> RaftService {
         let engine = self.engine().clone();
         let core = self.core().clone();
         let seeding = Arc::clone(&self.member().seeding);
         let seed_pace = Arc::clone(&self.member().seed_pace);
-        RaftServer::new(RaftService {
+        RaftService {
             engine,
             core,
             forwarder,
             seeding,
             seed_pace,
-        })
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES)
+        }
     }
 
     /// Makes this node the only voter of a new cluster. The call is idempotent, so it can be
@@ -726,7 +740,9 @@ fn start_background_tasks(
     tasks.spawn(watchdog::run(engine.clone(), core.clone()));
     tasks.spawn(leadership::silence_without_quorum(core.clone()));
     tasks.spawn(crate::openraft_gaps::tick::run(core.clone()));
-    if core.config.fast_failover {
+    if core.config.fast_failover && core.seat.is_some() {
+        tasks.spawn(crate::groups::elections::watch_leader(core.clone()));
+    } else if core.config.fast_failover {
         tasks.spawn(failover::run(core.clone()));
         tasks.spawn(send_while_leading(core.clone()));
         tasks.spawn(watch_leader(core.clone()));

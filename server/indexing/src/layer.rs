@@ -7,7 +7,9 @@ use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::TreeKind;
 use calamus_proto::v1::index_status::State as Stage;
 use calamus_replication::error::reason;
-use calamus_replication::layer::{Hook, INDEXED_TREES, Layer, LayerError, LayerTxn, index_count};
+use calamus_replication::layer::{
+    Agenda, Hook, INDEXED_TREES, Layer, LayerError, LayerTxn, index_count,
+};
 use calamus_replication::leader::execute::text::key_text;
 use calamus_replication::leader::execute::validate::check_tree;
 use prost::{Message, Oneof};
@@ -130,6 +132,14 @@ impl<K: Kind> Layer for IndexLayer<K> {
             Task::RemoveRetired(()) => remove_retired::<K>(txn)?,
         }
         Ok(K::Answer::default())
+    }
+
+    fn agenda(&self) -> Option<Agenda> {
+        Some(Agenda::open_while(|state| {
+            // At the end of time, all that only waits for its age is due.
+            let chores = Self::default().chores(state, Duration::MAX)?;
+            Ok(!chores.is_empty())
+        }))
     }
 
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {

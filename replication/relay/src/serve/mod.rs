@@ -102,15 +102,35 @@ impl Relay {
         RelayServer::new(service::Service(self.clone()))
     }
 
+    /// For a named database: also refuses the replicas that the default database has revoked,
+    /// because one certificate is good for all databases.
+    pub fn obey_revocations_of(&self, default: &Node) {
+        self.feeder
+            .default_engine
+            .get_or_init(|| default.engine().clone());
+    }
+
     /// `None` on a member.
     pub fn follower(&self) -> Option<&Arc<Follower>> {
         self.follower.as_ref()
+    }
+
+    /// A named database has no stand-by nodes, even if it was restored from one that lists some.
+    fn is_of_named_database(&self) -> bool {
+        self.node.dialer().database().is_some()
     }
 
     /// The background task.
     pub async fn run(&self) -> Infallible {
         if self.follower.is_some() {
             return std::future::pending().await;
+        }
+        if self.is_of_named_database() {
+            return member::send_beacons(&self.node, &self.feeder).await;
+        }
+        // A named database has no stand-by nodes.
+        if self.node.dialer().database().is_some() {
+            return member::send_beacons(&self.node, &self.feeder).await;
         }
         tokio::select! {
             never = member::send_beacons(&self.node, &self.feeder) => never,

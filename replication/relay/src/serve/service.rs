@@ -19,8 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{Relay, fence};
 use crate::follow::Command;
 use crate::history;
-use crate::links::in_time;
-use crate::registry;
+use crate::links::{CATALOG_ID_METADATA, in_time};
 use crate::tree::{Gossip, addresses};
 
 /// The messages that wait for a child's connection.
@@ -37,6 +36,14 @@ pub struct Service(pub(super) Arc<Relay>);
 type Reply<T> = Result<Response<T>, Status>;
 
 impl Relay {
+    /// The id of a named database. Its members call each other by it.
+    fn catalog_id(&self) -> Option<String> {
+        match self.follower() {
+            Some(follower) => follower.catalog_id(),
+            None => self.node.dialer().database().map(str::to_owned),
+        }
+    }
+
     /// Refuses a revoked certificate. Returns its name, if it is a replica's.
     fn check_caller<T>(&self, request: &Request<T>) -> Result<Option<String>, Status> {
         let Some(CertifiedReplica(name)) = request.extensions().get() else {
@@ -49,7 +56,9 @@ impl Relay {
     fn check_name(&self, name: &str) -> Result<(), Status> {
         calamus_replication::cluster::membership::check_name(name)
             .map_err(Status::invalid_argument)?;
-        registry::check_allowed(self.node.engine(), name).map_err(Status::permission_denied)
+        self.feeder
+            .check_allowed(name)
+            .map_err(Status::permission_denied)
     }
 
     fn check_cluster(&self, cluster_id: &str) -> Result<(), Status> {
@@ -63,6 +72,11 @@ impl Relay {
     }
 
     fn check_wish(&self, wish: &mut Wish, certified: Option<String>) -> Result<(), Status> {
+        if wish.is_standby && self.catalog_id().is_some() {
+            return Err(Status::failed_precondition(
+                "a stand-by follows only the default database",
+            ));
+        }
         if let Some(name) = certified {
             if wish.is_standby {
                 return Err(Status::permission_denied(
@@ -73,6 +87,10 @@ impl Relay {
         }
         if wish.feeds || wish.is_standby || !wish.address.is_empty() {
             check_address(&wish.address).map_err(Status::invalid_argument)?;
+        }
+        if wish.is_standby && self.is_of_named_database() {
+            let text = "only the database `default` has stand-by nodes; follow without --standby";
+            return Err(Status::failed_precondition(text));
         }
         self.check_name(&wish.name)
     }
@@ -106,7 +124,11 @@ impl relay_server::Relay for Service {
 
     async fn identify(&self, request: Request<IdentifyRequest>) -> Reply<History> {
         self.0.check_caller(&request)?;
-        Ok(Response::new(history::of(self.0.node.engine())))
+        let mut response = Response::new(history::of(self.0.node.engine()));
+        if let Some(id) = self.0.catalog_id().and_then(|id| id.parse().ok()) {
+            response.metadata_mut().insert(CATALOG_ID_METADATA, id);
+        }
+        Ok(response)
     }
 
     async fn follow(&self, request: Request<Streaming<Up>>) -> Reply<Self::FollowStream> {

@@ -93,24 +93,30 @@ pub fn is_short(request: &TxnRequest) -> bool {
 
 /// Whether the branch that ran asked only for deletes and reads. An index may have written for them.
 pub(super) fn only_deletes(request: &TxnRequest, guards_held: bool) -> bool {
-    let operations = if guards_held {
+    branch(request, guards_held).iter().all(deletes_or_reads)
+}
+
+/// The operations that have run.
+pub(super) fn branch(request: &TxnRequest, guards_held: bool) -> &[Operation] {
+    if guards_held {
         &request.operations
     } else {
         &request.otherwise
-    };
-    operations.iter().all(|operation| {
-        let plain = operation.plain_form();
-        matches!(
-            plain.as_ref().unwrap_or(operation).kind,
-            Some(
-                Kind::Delete(_)
-                    | Kind::DeleteRange(_)
-                    | Kind::DropTree(_)
-                    | Kind::Get(_)
-                    | Kind::Scan(_)
-            )
+    }
+}
+
+pub(super) fn deletes_or_reads(operation: &Operation) -> bool {
+    let plain = operation.plain_form();
+    matches!(
+        plain.as_ref().unwrap_or(operation).kind,
+        Some(
+            Kind::Delete(_)
+                | Kind::DeleteRange(_)
+                | Kind::DropTree(_)
+                | Kind::Get(_)
+                | Kind::Scan(_)
         )
-    })
+    )
 }
 
 /// Why a transaction was rolled back.

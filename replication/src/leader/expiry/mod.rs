@@ -29,7 +29,7 @@ use calamus_engine::txn::{Batch, BatchError};
 use calamus_engine::{ReadTxn, TreeKind};
 
 use self::layout::{DUE, End, Place, ROOT, TIME, encode_time, sweep_of, time_in};
-use crate::layer::{Layer, LayerError, LayerTxn, LedTime};
+use crate::layer::{Agenda, Layer, LayerError, LayerTxn, LedTime};
 
 /// From a millisecond to ten years.
 pub(super) const TTL_MILLIS: RangeInclusive<u64> = 1..=3653 * 86_400_000;
@@ -95,6 +95,12 @@ impl Layer for Expiry {
             self.term = Some(term);
         }
         Ok(())
+    }
+
+    fn agenda(&self) -> Option<Agenda> {
+        Some(Agenda::open_while(|state| {
+            Ok(state.tree_info(DUE)?.is_some_and(|tree| tree.entries > 0))
+        }))
     }
 
     fn chores(&mut self, state: &ReadTxn, reading: Duration) -> Result<Vec<()>, LayerError> {

@@ -204,3 +204,12 @@ async fn the_leader_takes_no_extension_that_an_older_node_has_forwarded() {
         assert_eq!(rig.count("e"), keys);
     }
 }
+
+#[tokio::test]
+async fn a_lifetime_keeps_its_database_open_until_it_is_over() {
+    let rig = Rig::new().await;
+    rig.run(vec![living(500, put("t", "k", "v"))]).await;
+    assert_eq!(rig.rig.merger.next_work(), Some(std::time::Duration::ZERO));
+    rig.wait(1000).await;
+    assert_eq!(rig.rig.merger.next_work(), None);
+}

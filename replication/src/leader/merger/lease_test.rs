@@ -219,3 +219,42 @@ async fn only_held_keys_count_towards_the_limit() {
         1000
     );
 }
+
+#[tokio::test]
+async fn a_lease_keeps_its_database_open_and_lives_and_ends_beyond_the_quota() {
+    let rig = Rig::new().await;
+    let merger = &rig.rig.merger;
+    assert_eq!(merger.next_work(), None, "a session is no work");
+    let id = rig.grant().await;
+    assert_eq!(merger.next_work(), Some(Duration::ZERO));
+
+    merger.set_quota(1, 1);
+    let another = rig.ask(Ask::Grant(Stored::new(2000, 0))).await;
+    assert_eq!(another.unwrap_err().reason, reason::QUOTA_EXCEEDED);
+    rig.ask(Ask::Renew(id)).await.unwrap();
+    assert!(!rig.survives(id, 2500).await);
+    assert_eq!(merger.next_work(), None);
+}
+
+#[tokio::test]
+async fn a_disowned_lease_serves_no_client_and_still_ends_with_its_keys() {
+    let rig = Rig::new().await;
+    let inherited = rig.grant().await;
+    let bind = || rig.rig.run(txn(vec![leased("a", inherited)]));
+    let up_to_txn = bind().await.unwrap().txn_id;
+    let own = rig.grant().await;
+    let step = leases::Disown {
+        up_to_txn,
+        from_id: 0,
+    };
+    assert_eq!(rig.ask(Ask::Disown(step)).await.unwrap().next_id, None);
+
+    rig.ask(Ask::Renew(own)).await.unwrap();
+    let renewed = rig.ask(Ask::Renew(inherited)).await;
+    assert_eq!(renewed.unwrap_err().reason, reason::NO_SUCH_LEASE);
+    assert_eq!(bind().await.unwrap_err().reason, reason::NO_SUCH_LEASE);
+    rig.ask(Ask::Revoke(inherited)).await.unwrap();
+    assert_eq!(rig.keys(), 1);
+    rig.survives(inherited, 2500).await;
+    assert_eq!(rig.keys(), 0);
+}

@@ -55,6 +55,7 @@ impl WorkerRig {
                     term: None,
                     bytes,
                     arrived: tokio::time::Instant::now(),
+                    is_chore: false,
                     reply
                 })
                 .is_ok()

@@ -39,11 +39,13 @@
 //! | `worker` | the event loop and its counters |
 //! | `stage` | one batch, from the queue to the proposal |
 //! | `chain` | batches in flight, and read-only answers that await confirmation |
+//! | `quota` | the limits of a named database |
 //! | `times` | the sizes and times of batches, and the line for a slow one |
 //! | `options` | settings |
 
 mod chain;
 mod options;
+mod quota;
 mod read_ahead;
 mod room;
 mod stage;
@@ -66,6 +68,8 @@ mod lease_test;
 mod long_test;
 #[cfg(test)]
 mod model_test;
+#[cfg(test)]
+mod quota_test;
 #[cfg(test)]
 mod session_limits_test;
 #[cfg(test)]
@@ -97,16 +101,20 @@ use tokio::sync::{Notify, Semaphore, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
 
+use self::quota::WantedQuota;
 use self::read_ahead::read_ahead;
 use self::worker::{Counters, Worker};
 use super::execute::{Limits, validate};
 use crate::consensus::{Consensus, Leadership};
 use crate::error::{TxnError, reason};
-use crate::layer::Layers;
+use crate::layer::{Agenda, Layers};
 
 pub use options::{MergerOptions, WallClock};
 pub use times::BatchTimes;
 pub use worker::MergerStats;
+
+/// An agenda that cannot be read is read again after this time, when the page may be repaired.
+const AGENDA_RETRY: Duration = Duration::from_secs(600);
 
 /// The result that a client receives.
 pub(crate) type Answer = Result<TxnResponse, TxnError>;
@@ -120,6 +128,7 @@ pub struct Merger {
     counters: Arc<Counters>,
     leadership: watch::Receiver<Leadership>,
     options: MergerOptions,
+    agendas: Vec<Agenda>,
     task: Mutex<Option<JoinHandle<()>>>,
 }
 
@@ -142,7 +151,7 @@ impl Merger {
         let inbox = Arc::new(Inbox::new(options.queue_bytes));
         let counters = Arc::new(Counters::default());
         let leadership = consensus.leadership();
-        let worker = Worker::new(
+        let mut worker = Worker::new(
             engine.clone(),
             consensus,
             options.clone(),
@@ -150,6 +159,7 @@ impl Merger {
             counters.clone(),
             layers,
         );
+        let agendas = worker.layers.agendas();
         let task = tokio::spawn(worker.run());
         Self {
             engine,
@@ -157,6 +167,7 @@ impl Merger {
             counters,
             leadership,
             options,
+            agendas,
             task: Mutex::new(Some(task)),
         }
     }
@@ -203,6 +214,7 @@ impl Merger {
             term,
             bytes,
             arrived,
+            is_chore: false,
             reply,
         })?;
         match timeout_at(deadline, answer).await {
@@ -291,6 +303,18 @@ impl Merger {
         }
     }
 
+    /// As [`Node::next_work`](crate::Node::next_work).
+    pub(crate) fn next_work(&self) -> Option<Duration> {
+        let state = self.engine.read();
+        let wall_micros = self.options.clock.micros();
+        self.agendas
+            .iter()
+            .filter_map(|Agenda(next_work)| {
+                next_work(&state, wall_micros).unwrap_or(Some(AGENDA_RETRY))
+            })
+            .min()
+    }
+
     /// The current counters.
     #[must_use]
     pub fn stats(&self) -> MergerStats {
@@ -368,6 +392,8 @@ struct Waiting {
     /// The size reserved in the inbox.
     bytes: usize,
     arrived: Instant,
+    /// Whether a layer has queued it on its own.
+    is_chore: bool,
     reply: Reply,
 }
 
@@ -383,6 +409,7 @@ struct Inbox {
     /// Set when the worker ends: `true` if it was asked to stop.
     ended: watch::Sender<Option<bool>>,
     capacity_bytes: usize,
+    quota: WantedQuota,
 }
 
 #[derive(Default)]
@@ -405,6 +432,7 @@ impl Inbox {
             idle: Notify::new(),
             ended: watch::Sender::new(None),
             capacity_bytes,
+            quota: WantedQuota::default(),
         }
     }
 

@@ -193,6 +193,7 @@ impl Worker {
         // The measurement comes first, because it may find a smaller disk and so lower the limit.
         self.shortage = Shortage::measure(self);
         self.limit_record(&mut batch);
+        self.quota.refresh(&self.inbox.quota);
         self.layers.begin_batch(&batch);
         let now = Duration::from_micros(self.uptime_micros());
         let wall_micros = self.options.clock.micros();
@@ -336,7 +337,15 @@ impl Worker {
             && let Err(error) = shortage.admit(footprint)
         {
             batch.rollback_txn();
-            return self.refuse_for_space(waiting, permit.as_ref(), error, answers);
+            self.counters.refused_for_space.add(1);
+            return self.refuse(waiting, permit.as_ref(), error, answers);
+        }
+        if changes
+            && self.quota.is_set()
+            && let Err(error) = self.charge_quota(batch, &waiting, executed.guards_held)
+        {
+            batch.rollback_txn();
+            return self.refuse(waiting, permit.as_ref(), error, answers);
         }
 
         let response = TxnResponse {
@@ -452,15 +461,14 @@ impl Worker {
         }
     }
 
-    /// Rejects a transaction that was rolled back for lack of space.
-    fn refuse_for_space(
+    /// Rejects a transaction that was rolled back for lack of space, or for a quota.
+    fn refuse(
         &mut self,
         waiting: Waiting,
         permit: Option<&Permit>,
         error: TxnError,
         answers: &mut BatchAnswers,
     ) -> Option<Waiting> {
-        self.counters.refused_for_space.add(1);
         // The error reveals no staged data, so it needs no confirmation.
         answers.done_bytes += waiting.bytes;
         let answer = Err(error);

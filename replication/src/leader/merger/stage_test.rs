@@ -237,6 +237,7 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
                 term: None,
                 bytes,
                 arrived: tokio::time::Instant::now(),
+                is_chore: false,
                 reply,
             },
             RunsOn::BlockingThread,
@@ -312,6 +313,7 @@ async fn a_session_transaction_that_is_too_large_at_its_end_stays_rejected() {
             term: None,
             bytes,
             arrived: tokio::time::Instant::now(),
+            is_chore: false,
             reply,
         };
         assert!(

@@ -23,6 +23,7 @@ use tokio_stream::wrappers::WatchStream;
 
 use super::chain::{Chain, HeldAnswers, InFlight};
 use super::options::MergerOptions;
+use super::quota::Quota;
 use super::stage::{RunsOn, Shortage};
 use super::times::BatchTimes;
 use super::{Answer, Inbox, Reply, Waiting, consensus_stopped, stopping};
@@ -72,6 +73,7 @@ pub(super) struct Worker {
     pub(super) shortage: Option<Shortage>,
     /// The limit of a record on disks with enough space, in bytes. Refreshed for each batch.
     pub(super) largest_record_bytes: usize,
+    pub(super) quota: Quota,
     changes: WatchStream<Leadership>,
     leadership: Leadership,
     mode: Mode,
@@ -117,6 +119,7 @@ impl Worker {
             found_long: false,
             shortage: None,
             largest_record_bytes: 0,
+            quota: Quota::default(),
             changes,
             leadership: Leadership::Following {
                 term: Term(0),
@@ -480,6 +483,7 @@ fn submit_chore(inbox: &Inbox, operation: LayerOperation) -> oneshot::Receiver<A
         term: None,
         bytes: 0,
         arrived: Instant::now(),
+        is_chore: true,
         reply,
     });
     answer

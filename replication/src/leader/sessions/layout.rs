@@ -13,12 +13,15 @@
 //!
 //! The top 24 bits of a session id are derived from the timeline, and the low 40 bits are the
 //! counter. Ids are therefore not reused after a restore, although the counter goes back.
+//! In a named database the counter begins at a random number, so that its ids are not another's.
 //!
 //! Outcome kind 1 means committed, and the answer is a protobuf `TxnResponse`. Kind 2 means never
 //! committed and has no answer. The fingerprint is the xxh3 hash of the request, or 0 if unknown.
 
 use calamus_disk::ids::Timeline;
-use calamus_proto::v1::{TxnRequest, TxnResponse};
+use calamus_proto::v1::guard::Condition;
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{Guard, Operation, Put, TxnRequest, TxnResponse};
 use prost::Message;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -100,6 +103,30 @@ impl SessionId {
     pub fn sequence_of(self, key: &[u8]) -> Option<u64> {
         let rest = key.strip_prefix(&self.outcome_key(0)[..9])?;
         Some(u64::from_be_bytes(rest.try_into().ok()?))
+    }
+}
+
+/// The transaction that sets the counter to a random number, unless there is a counter. At least
+/// half of its range remains.
+pub(crate) fn draw_counter() -> TxnRequest {
+    let count = rand::random_range(0..1_u64 << (COUNTER_BITS - 1));
+    let is_missing = Guard {
+        tree: TREE.to_owned(),
+        key: COUNTER_KEY.to_vec().into(),
+        condition: Some(Condition::Exists(false)),
+    };
+    let put = Put {
+        tree: TREE.to_owned(),
+        key: COUNTER_KEY.to_vec().into(),
+        value: count.to_le_bytes().to_vec().into(),
+        tree_must_exist: false,
+    };
+    TxnRequest {
+        guards: vec![is_missing],
+        operations: vec![Operation {
+            kind: Some(Kind::Put(put)),
+        }],
+        ..TxnRequest::default()
     }
 }
 

@@ -30,14 +30,25 @@ static CALLS: &[Call] = &[
     call("/calamus.v1.Cluster/Status", Right(Status))
         .for_new_nodes()
         .serves_routing(),
-    call("/calamus.v1.Cluster/Add", Right(Membership)).audited(),
-    call("/calamus.v1.Cluster/Promote", Right(Membership)).audited(),
-    call("/calamus.v1.Cluster/Observe", Right(Membership)).audited(),
-    call("/calamus.v1.Cluster/Replace", Right(Membership)).audited(),
-    call("/calamus.v1.Cluster/Remove", Right(Membership)).audited(),
+    call("/calamus.v1.Cluster/Add", Right(Membership))
+        .only_for_default()
+        .audited(),
+    call("/calamus.v1.Cluster/Promote", Right(Membership))
+        .only_for_default()
+        .audited(),
+    call("/calamus.v1.Cluster/Observe", Right(Membership))
+        .only_for_default()
+        .audited(),
+    call("/calamus.v1.Cluster/Replace", Right(Membership))
+        .only_for_default()
+        .audited(),
+    call("/calamus.v1.Cluster/Remove", Right(Membership))
+        .only_for_default()
+        .audited(),
     call("/calamus.v1.Cluster/Transfer", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/Freeze", Right(Membership)).audited(),
     call("/calamus.v1.Cluster/SeedFrom", Right(Membership))
+        .only_for_default()
         .audited()
         .for_new_nodes(),
 ];

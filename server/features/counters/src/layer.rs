@@ -9,7 +9,7 @@ use calamus_engine::replica::DatabaseId;
 use calamus_host::access::rights::quote;
 use calamus_proto::v1::{CounterAdd, CounterName, MergeCountersRequest};
 use calamus_replication::error::reason;
-use calamus_replication::layer::{Layer, LayerError, LayerTxn, State};
+use calamus_replication::layer::{Agenda, Layer, LayerError, LayerTxn, State};
 use prost::{Message, Oneof};
 
 use crate::cells::Cells;
@@ -95,6 +95,12 @@ impl Layer for CounterLayer {
 
     fn forget(&mut self) {
         self.collections.clear();
+    }
+
+    fn agenda(&self) -> Option<Agenda> {
+        Some(Agenda::open_while(|state| {
+            Ok(collection::next_to_sweep(state)?.is_some())
+        }))
     }
 
     fn chores(&mut self, state: &ReadTxn, _: Duration) -> Result<Vec<Request>, LayerError> {

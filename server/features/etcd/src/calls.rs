@@ -66,10 +66,18 @@ pub static CALLS: &[Call] = &[
     foreign_call("/v3electionpb.Election/Leader", &API).passed_on(),
     foreign_call("/v3electionpb.Election/Resign", &API).passed_on(),
     foreign_call("/etcdserverpb.Cluster/MemberList", &API),
-    foreign_call("/etcdserverpb.Cluster/MemberAdd", &API).audited(),
-    foreign_call("/etcdserverpb.Cluster/MemberRemove", &API).audited(),
-    foreign_call("/etcdserverpb.Cluster/MemberUpdate", &API).audited(),
-    foreign_call("/etcdserverpb.Cluster/MemberPromote", &API).audited(),
+    foreign_call("/etcdserverpb.Cluster/MemberAdd", &API)
+        .only_for_default()
+        .audited(),
+    foreign_call("/etcdserverpb.Cluster/MemberRemove", &API)
+        .only_for_default()
+        .audited(),
+    foreign_call("/etcdserverpb.Cluster/MemberUpdate", &API)
+        .only_for_default()
+        .audited(),
+    foreign_call("/etcdserverpb.Cluster/MemberPromote", &API)
+        .only_for_default()
+        .audited(),
     foreign_call("/etcdserverpb.Maintenance/Status", &API),
     foreign_call("/etcdserverpb.Maintenance/Alarm", &API).audited(),
     foreign_call("/etcdserverpb.Maintenance/Defragment", &API).audited(),

@@ -34,8 +34,12 @@ pub fn feature() -> Box<dyn Feature> {
 
 static CALLS: &[Call] = &[
     call("/calamus.v1.Monitor/Activity", Right(Status)),
-    call("/calamus.v1.Monitor/Settings", Right(Membership)).audited(),
-    call("/calamus.v1.Monitor/SetLogFilter", Right(Membership)).audited(),
+    call("/calamus.v1.Monitor/Settings", Right(Membership))
+        .only_for_default()
+        .audited(),
+    call("/calamus.v1.Monitor/SetLogFilter", Right(Membership))
+        .only_for_default()
+        .audited(),
     call("/calamus.v1.History/Read", Right(Status)),
 ];
 

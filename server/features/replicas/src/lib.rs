@@ -35,9 +35,11 @@ static CALLS: &[Call] = &[
     call("/calamus.v1.Replicas/Hold", Right(Backup)).audited(),
     call("/calamus.v1.Replicas/Register", Right(Membership)).audited(),
     call("/calamus.v1.Replicas/ChangeRole", Right(Membership))
+        .only_for_default()
         .for_disasters()
         .audited(),
     call("/calamus.v1.Replicas/ExportLost", Right(Backup))
+        .only_for_default()
         .for_disasters()
         .stream()
         .reads()
@@ -83,6 +85,11 @@ impl Feature for Replicas {
         running: &mut Running,
     ) -> Result<(), Failure> {
         if let Some(relay) = database.relay() {
+            if database.config.named.is_some()
+                && let Some(named) = database.host.named()
+            {
+                relay.obey_revocations_of(named.store().node());
+            }
             running.serve(ReplicasServer::new(service::ReplicasService {
                 database: database.clone(),
                 relay: relay.clone(),

@@ -50,6 +50,9 @@ pub struct Event<'a> {
 #[derive(Serialize)]
 struct Line<'a> {
     time: String,
+    /// Absent for `default`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    database: Option<&'a str>,
     #[serde(flatten)]
     event: Event<'a>,
     /// The lines that are missing before this one.
@@ -57,7 +60,7 @@ struct Line<'a> {
     lost_before: Option<u64>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 enum Sink {
     #[default]
     Off,
@@ -71,13 +74,17 @@ enum Job {
     Flush(SyncSender<()>),
 }
 
-#[derive(Default)]
+/// The start of the current second, and its lines.
+type Second = Option<(Instant, u32)>;
+
+#[derive(Clone, Default)]
 pub struct Audit {
+    database: Option<String>,
     sink: Sink,
     pub(super) has_writes: bool,
     lost: Arc<AtomicU64>,
-    /// For failures and for successes: the start of the current second, and its lines.
-    limited: Mutex<[Option<(Instant, u32)>; 2]>,
+    /// For failures and for successes.
+    limited: Arc<Mutex<[Second; 2]>>,
 }
 
 impl Audit {
@@ -94,11 +101,20 @@ impl Audit {
         };
         let has_writes = config.audit_writes && !matches!(sink, Sink::Off);
         Ok(Audit {
+            database: None,
             sink,
             has_writes,
             lost,
-            limited: Mutex::default(),
+            limited: Arc::default(),
         })
+    }
+
+    /// The same log with the same rate limits, for lines that name a database.
+    pub fn for_database(&self, name: &str) -> Audit {
+        Audit {
+            database: Some(name.to_owned()),
+            ..self.clone()
+        }
     }
 
     pub fn is_on(&self) -> bool {
@@ -122,6 +138,7 @@ impl Audit {
         let time = humantime::format_rfc3339_millis(SystemTime::now()).to_string();
         let line = Line {
             time,
+            database: self.database.as_deref(),
             event,
             lost_before: (lost > 0).then_some(lost),
         };

@@ -127,6 +127,7 @@ pub struct Call {
     pub is_about_users: bool,
     pub changes_users: bool,
     pub is_passed_on: bool,
+    pub is_only_for_default: bool,
 }
 
 /// A call with one request and one answer. `path` is `/PACKAGE.SERVICE/METHOD`.
@@ -150,6 +151,7 @@ pub const fn call(path: &'static str, need: Need) -> Call {
         is_about_users: false,
         changes_users: false,
         is_passed_on: false,
+        is_only_for_default: false,
     }
 }
 
@@ -258,6 +260,14 @@ impl Call {
         }
     }
 
+    /// It concerns the node or the whole cluster, so any database but `default` refuses it.
+    pub const fn only_for_default(self) -> Call {
+        Call {
+            is_only_for_default: true,
+            ..self
+        }
+    }
+
     /// It comes as a plain HTTP POST. Its handler reserves the memory of what it decodes.
     pub const fn posted(self, post: &'static Post) -> Call {
         Call {
@@ -328,6 +338,9 @@ static HOST_CALLS: &[Call] = &[
     call("/calamus.raft.v1.Raft/Append", Need::Node).open_stream(),
     call("/calamus.raft.v1.Raft/Ask", Need::Node).open_stream(),
     call("/calamus.raft.v1.Raft/Pulse", Need::Node).open_stream(),
+    call("/calamus.raft.v1.Raft/Beat", Need::Node)
+        .open_stream()
+        .only_for_default(),
     call("/calamus.raft.v1.Raft/InstallSnapshot", Need::Node).stream(),
     call("/calamus.raft.v1.Raft/Seed", Need::Node).stream(),
     call("/calamus.relay.v1.Relay/Identify", Need::Relay),
@@ -336,7 +349,8 @@ static HOST_CALLS: &[Call] = &[
         .endless_requests(),
     call("/calamus.relay.v1.Relay/Seed", Need::Relay).open_stream(),
     call("/calamus.relay.v1.Relay/Gossip", Need::Relay),
-    call("/calamus.relay.v1.Relay/Fence", Need::Node),
+    call("/calamus.relay.v1.Relay/Fence", Need::Node).only_for_default(),
+    call("/calamus.copies.v1.Copies/Exchange", Need::Node).only_for_default(),
     call("/grpc.health.v1.Health/Check", Need::Nothing),
     call("/grpc.health.v1.Health/Watch", Need::Nothing).open_stream(),
     call(

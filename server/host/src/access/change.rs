@@ -64,7 +64,7 @@ pub fn apply(
 }
 
 /// Turns access control on, and makes `user` an admin.
-fn enable(
+pub(super) fn enable(
     stored: &mut Stored,
     user: &UserChange,
     verifier: Option<Verifier>,

@@ -8,6 +8,7 @@
 //! caller         the identity behind one call, and its checks
 //! policy         users and roles, as stored in the tree `$auth`
 //! change         changes to them
+//! first_user     the policy with which a named database begins
 //! confirm        waits until all members have applied a change
 //! rights         whether a user's grants cover a key, a range or a transaction
 //! old_rights     how far a replica trusts its copy of them
@@ -48,6 +49,7 @@ pub mod certificates;
 pub mod change;
 
 pub mod confirm;
+pub mod first_user;
 mod hashers;
 mod old_rights;
 pub mod password;
@@ -99,6 +101,7 @@ pub struct Access {
     changed: Arc<Notify>,
     sign_ins: SignIns,
     audit: Audit,
+    is_named: bool,
 }
 
 impl Access {
@@ -126,6 +129,32 @@ impl Access {
                 node.wall_clock().clone(),
             ),
             audit,
+            is_named: false,
+        })
+    }
+
+    /// The access control of a named database, given that of `default`. It has its own users, and
+    /// shares the ports, the audit log, the hashers and the throttle.
+    pub fn for_database(&self, node: &Node, name: &str, config: &SecurityConfig) -> Arc<Access> {
+        let cluster = node.engine().identity().cluster_id;
+        let token_lifetime = Duration::from_secs(config.token_s.into());
+        Arc::new(Access {
+            node: node.clone(),
+            ports: self.ports.clone(),
+            tls: self.tls.clone(),
+            allow_plain: self.allow_plain,
+            listens_beyond_loopback: self.listens_beyond_loopback,
+            has_been_ready: AtomicBool::new(false),
+            old_rights: OnceLock::new(),
+            cached: Mutex::default(),
+            changed: Arc::default(),
+            sign_ins: self.sign_ins.for_database(
+                cluster,
+                token_lifetime,
+                node.wall_clock().clone(),
+            ),
+            audit: self.audit.for_database(name),
+            is_named: true,
         })
     }
 
@@ -217,6 +246,8 @@ impl Access {
     /// The background task that notices a new policy while no call does. Returns only if this node
     /// takes plain connections, and has joined just as access control was turned on.
     pub async fn keep_current(&self) -> Failure {
+        // Hundreds of named databases may be open, so an idle one does not poll.
+        let mut applied = self.is_named.then(|| self.node.applied());
         while self.tls.is_some() {
             // Reading the policy wakes the streams that wait for a change.
             let is_enabled = self.policy().is_ok_and(|policy| policy.is_enabled());
@@ -224,6 +255,9 @@ impl Access {
                 return certificates::must_require_tls();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
+            if let Some(applied) = &mut applied {
+                let _ = applied.changed().await;
+            }
         }
         std::future::pending().await
     }

@@ -34,8 +34,8 @@ pub struct SignIns {
     cluster: ClusterId,
     lifetime: Duration,
     clock: WallClock,
-    hashers: Hashers,
-    throttle: Mutex<Throttle>,
+    hashers: Arc<Hashers>,
+    throttle: Arc<Mutex<Throttle>>,
     known: Mutex<HashMap<Box<[u8]>, Arc<Token>>>,
     stand_in: Verifier,
 }
@@ -46,10 +46,28 @@ impl SignIns {
             cluster,
             lifetime,
             clock,
-            hashers: Hashers::default(),
-            throttle: Mutex::default(),
+            hashers: Arc::default(),
+            throttle: Arc::default(),
             known: Mutex::default(),
             stand_in: Verifier::matching_nothing(),
+        }
+    }
+
+    /// The sign-ins of another database on the same node.
+    pub fn for_database(
+        &self,
+        cluster: ClusterId,
+        lifetime: Duration,
+        clock: WallClock,
+    ) -> SignIns {
+        SignIns {
+            cluster,
+            lifetime,
+            clock,
+            hashers: self.hashers.clone(),
+            throttle: self.throttle.clone(),
+            known: Mutex::default(),
+            stand_in: self.stand_in.clone(),
         }
     }
 
@@ -61,7 +79,8 @@ impl SignIns {
     }
 
     fn check_throttle(&self, name: &str, from: IpAddr) -> Result<(), TxnError> {
-        slow_down(self.throttle.lock().wait(name, from, Instant::now()))
+        let throttle = self.throttle.lock();
+        slow_down(throttle.wait(self.cluster, name, from, Instant::now()))
     }
 
     /// Returns a token if the password is right.
@@ -73,8 +92,9 @@ impl SignIns {
         password: &str,
     ) -> Option<SignInResponse> {
         let lifetime_ms = self.lifetime.as_millis() as u64;
-        // With the key in it, a token is not shared across a change of the password.
-        let secret = [&verifier.public_key, password.as_bytes()].concat();
+        // A token is shared neither across databases nor across a change of the password.
+        let cluster = self.cluster.0.to_be_bytes();
+        let secret = [&cluster[..], &verifier.public_key, password.as_bytes()].concat();
         if let Some(shared) = turn.shared(user, &secret) {
             let left_ms = shared.expires_micros.saturating_sub(self.clock.micros()) / 1000;
             if left_ms > lifetime_ms / 2 {
@@ -140,7 +160,13 @@ impl Access {
             let response = sign_ins.issue(turn, verifier, &user, &password);
             let mut throttle = sign_ins.throttle.lock();
             let waived = throttle.wait_of_stranger(&user, from, Instant::now());
-            throttle.record(&user, from, response.is_some(), Instant::now());
+            throttle.record(
+                sign_ins.cluster,
+                &user,
+                from,
+                response.is_some(),
+                Instant::now(),
+            );
             if let Some(response) = response {
                 return Ok(response);
             }

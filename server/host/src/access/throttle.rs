@@ -3,11 +3,16 @@
 //! After a few free failures, each further one doubles the time in which sign-ins are refused
 //! unchecked. Unknown names count like known ones. The delay of a name does not apply at an address
 //! from which that name has signed in, so a guesser cannot shut a running application out.
+//!
+//! All databases of a node count failures together, because they may have the same password. But a
+//! name is familiar only in the database where it has signed in: any admin can create any name.
 
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
+
+use calamus_disk::ids::ClusterId;
 
 const FREE_BY_NAME: u32 = 5;
 /// Many users may share an address.
@@ -62,15 +67,15 @@ impl<K: Hash + Eq> Counts<K> {
 pub struct Throttle {
     names: Counts<String>,
     addresses: Counts<IpAddr>,
-    familiar: Counts<(String, IpAddr)>,
+    familiar: Counts<(ClusterId, String, IpAddr)>,
     /// The failures of a name at a familiar address, which count apart from those elsewhere.
-    familiar_failures: Counts<(String, IpAddr)>,
+    familiar_failures: Counts<(ClusterId, String, IpAddr)>,
 }
 
 impl Throttle {
     /// How long a sign-in must still wait.
-    pub fn wait(&self, name: &str, from: IpAddr, now: Instant) -> Duration {
-        let pair = (name.to_owned(), from);
+    pub fn wait(&self, database: ClusterId, name: &str, from: IpAddr, now: Instant) -> Duration {
+        let pair = (database, name.to_owned(), from);
         if self.familiar.0.contains_key(&pair) {
             return self.familiar_failures.wait(&pair, FREE_BY_NAME, now);
         }
@@ -84,8 +89,15 @@ impl Throttle {
         by_name.max(by_address)
     }
 
-    pub fn record(&mut self, name: &str, from: IpAddr, succeeded: bool, now: Instant) {
-        let pair = (name.to_owned(), from);
+    pub fn record(
+        &mut self,
+        database: ClusterId,
+        name: &str,
+        from: IpAddr,
+        succeeded: bool,
+        now: Instant,
+    ) {
+        let pair = (database, name.to_owned(), from);
         if succeeded {
             self.familiar.add(pair, now);
         } else {
@@ -100,34 +112,49 @@ impl Throttle {
 mod tests {
     use super::*;
 
+    const HERE: ClusterId = ClusterId(1);
+
+    #[test]
+    fn other_databases_give_a_guesser_no_further_tries() {
+        let mut throttle = Throttle::default();
+        let now = Instant::now();
+        let from = IpAddr::from([10, 0, 0, 1]);
+        throttle.record(ClusterId(2), "ann", from, true, now);
+        for other in 3..8 {
+            throttle.record(ClusterId(other), "ann", from, false, now);
+        }
+        assert_eq!(throttle.wait(HERE, "ann", from, now), FIRST_DELAY);
+        assert!(throttle.wait(ClusterId(2), "ann", from, now).is_zero());
+    }
+
     #[test]
     fn failures_slow_down_their_name_and_their_address_but_no_familiar_pair() {
         let mut throttle = Throttle::default();
         let now = Instant::now();
         let at = |host: u8| IpAddr::from([10, 0, 0, host]);
-        throttle.record("ann", at(200), true, now);
+        throttle.record(HERE, "ann", at(200), true, now);
         let mut waits = Vec::new();
         for host in 0..12 {
-            throttle.record("ann", at(host), false, now);
-            waits.push(throttle.wait("ann", at(100), now).as_secs());
+            throttle.record(HERE, "ann", at(host), false, now);
+            waits.push(throttle.wait(HERE, "ann", at(100), now).as_secs());
         }
         assert_eq!(waits, [0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60]);
         assert!(
-            throttle.wait("ann", at(200), now).is_zero()
-                && throttle.wait("bob", at(1), now).is_zero()
+            throttle.wait(HERE, "ann", at(200), now).is_zero()
+                && throttle.wait(HERE, "bob", at(1), now).is_zero()
         );
-        (0..20).for_each(|name| throttle.record(&name.to_string(), at(200), false, now));
-        assert_eq!(throttle.wait("bob", at(200), now), FIRST_DELAY);
-        assert!(throttle.wait("ann", at(200), now).is_zero());
-        (0..5).for_each(|_| throttle.record("ann", at(200), false, now));
+        (0..20).for_each(|name| throttle.record(HERE, &name.to_string(), at(200), false, now));
+        assert_eq!(throttle.wait(HERE, "bob", at(200), now), FIRST_DELAY);
+        assert!(throttle.wait(HERE, "ann", at(200), now).is_zero());
+        (0..5).for_each(|_| throttle.record(HERE, "ann", at(200), false, now));
         assert_eq!(
-            throttle.wait("ann", at(200), now),
+            throttle.wait(HERE, "ann", at(200), now),
             FIRST_DELAY,
             "guessing from a familiar address is slow too"
         );
         let later = now + MEMORY * 2;
-        throttle.record("ann", at(1), false, later);
-        assert!(throttle.wait("ann", at(1), later).is_zero());
+        throttle.record(HERE, "ann", at(1), false, later);
+        assert!(throttle.wait(HERE, "ann", at(1), later).is_zero());
     }
 
     #[test]

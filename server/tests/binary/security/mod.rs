@@ -12,6 +12,7 @@ mod limits;
 mod pages;
 mod restarts;
 mod rights;
+mod tenants;
 mod walk;
 
 use std::path::Path;

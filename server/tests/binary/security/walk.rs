@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use super::{PASSWORD, Secure, reason, role};
 use crate::common::{run_ok, text};
 
-fn all_paths() -> Vec<String> {
+pub(super) fn all_paths() -> Vec<String> {
     let sets = [
         calamus_proto::FILE_DESCRIPTOR_SET,
         tonic_health::pb::FILE_DESCRIPTOR_SET,
@@ -46,6 +46,22 @@ fn all_paths() -> Vec<String> {
 /// Makes one call, and returns its refusal: `None` if it passes all checks of the caller, whatever
 /// its handler says.
 async fn refusal(
+    channel: Channel,
+    token: Option<&str>,
+    path: &str,
+    message: &[u8],
+) -> Option<Status> {
+    let status = error_of(channel, token, path, message).await?;
+    assert_ne!(status.code(), Code::Unimplemented, "{path}");
+    matches!(
+        status.code(),
+        Code::Unauthenticated | Code::PermissionDenied
+    )
+    .then_some(status)
+}
+
+/// Makes one call, and returns its error if that comes before any answer.
+pub(super) async fn error_of(
     mut channel: Channel,
     token: Option<&str>,
     path: &str,
@@ -93,12 +109,7 @@ async fn refusal(
             Err(trailers) => Status::from_header_map(trailers.trailers_ref().unwrap()).unwrap(),
         },
     };
-    assert_ne!(status.code(), Code::Unimplemented, "{path}");
-    matches!(
-        status.code(),
-        Code::Unauthenticated | Code::PermissionDenied
-    )
-    .then_some(status)
+    (status.code() != Code::Ok).then_some(status)
 }
 
 /// A request that touches the tree `t`, a session or lease of the user `data`, or claims to come
@@ -243,6 +254,9 @@ fn needs(path: &str) -> &'static str {
         ("Kv" | "Ranges" | "Values" | "Snapshots" | "Leases" | "Watch", _) => "data",
         ("Cluster", "Status") | ("Monitor", "Activity") | ("History", "Read") => "status",
         ("Cluster" | "Monitor", _) => "membership",
+        ("Databases", "List") => "status",
+        ("Databases", _) => "membership",
+        ("Copies", _) => "node",
         ("Backup", _) => "backup",
         ("Auth", _) => "users",
         ("Raft", _) | ("Relay", "Fence") => "node",
@@ -267,7 +281,7 @@ fn expected(caller: &str, path: &str) -> Option<(&'static str, &'static str)> {
             "permission_denied",
             "allows following a cluster, and nothing else",
         ),
-        ("n1", "node") if !path.ends_with("/Fence") => {
+        ("n1", "node") if path.contains(".Raft/") => {
             ("", "\"n1\" does not speak for the node \"n2\"")
         }
         ("n1", _) if path.ends_with(".Cluster/Add") => ("permission_denied", "does not speak for"),

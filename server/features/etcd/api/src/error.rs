@@ -147,8 +147,10 @@ pub fn status_of(error: impl Into<TxnError>) -> Status {
         | reason::REFUSED
         | reason::VOID => Refusal::TIMEOUT,
         reason::STOPPING => Refusal::STOPPED,
-        reason::DISK_FULL => Refusal::NO_SPACE,
-        reason::OVERLOADED | reason::CLIENT_LIMIT => Refusal::TOO_MANY_REQUESTS,
+        reason::DISK_FULL | reason::QUOTA_EXCEEDED => Refusal::NO_SPACE,
+        reason::OVERLOADED | reason::CLIENT_LIMIT | reason::RATE_EXCEEDED => {
+            Refusal::TOO_MANY_REQUESTS
+        }
         reason::TXN_TOO_LARGE | reason::VALUE_TOO_LARGE => Refusal::TOO_LARGE,
         reason::RESULT_TOO_LARGE => Refusal::RESPONSE_TOO_LARGE,
         reason::BAD_CREDENTIALS => Refusal::AUTH_FAILED,

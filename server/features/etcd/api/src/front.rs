@@ -63,6 +63,9 @@ pub struct Options {
     /// This node's URLs for etcd's clients, separated by commas, if they are not the node's own
     /// address.
     pub url: Option<String>,
+    /// Whether this is a named database, to which the members' own addresses do not lead. The host
+    /// then calls [`Etcd::publish_url`], and `url` is ignored.
+    pub is_named: bool,
     /// Where a snapshot is built. It needs twice the size of the keys and values.
     pub scratch: PathBuf,
 }
@@ -77,6 +80,7 @@ impl Default for Options {
             election_timeout: Duration::from_secs(1),
             scheme: "http",
             url: None,
+            is_named: false,
             scratch: std::env::temp_dir(),
         }
     }
@@ -156,12 +160,12 @@ impl Etcd {
     /// The background task: feeds the watchers, notices a lost quorum, and tells the cluster this
     /// node's URL.
     pub async fn run(&self) -> Infallible {
-        tokio::join!(
-            self.hub().run(self),
-            self.0.quorum.run(),
-            self.publish_url()
-        )
-        .0
+        let publish = async {
+            if !self.options().is_named {
+                self.publish_url(&self.options().url).await;
+            }
+        };
+        tokio::join!(self.hub().run(self), self.0.quorum.run(), publish).0
     }
 
     pub(crate) fn node(&self) -> &Node {
@@ -485,9 +489,10 @@ impl Etcd {
             .await;
     }
 
-    async fn publish_url(&self) {
+    /// Tells the cluster this node's URLs for clients, separated by commas. It tries until that
+    /// succeeds.
+    pub async fn publish_url(&self, url: &Option<String>) {
         let id = self.0.ids.member_id;
-        let url = &self.options().url;
         let publish = async || {
             let is_published = self.snapshot(false).await?.state.urls.get(&id) == url.as_ref();
             if !is_published && !self.node().is_replica() {
@@ -543,7 +548,9 @@ async fn pause_or_fail(node: &Node, error: TxnError, retries: &mut Retries) -> R
     let is_late = now >= deadline;
     // If it is the leader that stops, another one follows.
     let has_stopped = matches!(*node.leadership().borrow(), Leadership::Stopped { .. });
-    if !error.retryable || is_late || has_stopped || error.reason == reason::STORAGE {
+    // Repeating what exceeds the rate would add to the load that the quota limits.
+    let is_for_client = matches!(error.reason, reason::STORAGE | reason::RATE_EXCEEDED);
+    if !error.retryable || is_late || has_stopped || is_for_client {
         return Err(status_of(error));
     }
     let Some(leadership) = &mut retries.leadership else {

@@ -39,7 +39,7 @@ use calamus_proto::v1::{
     SetRetentionRequest,
 };
 use calamus_replication::error::reason;
-use calamus_replication::layer::{Layer, LayerError, LayerTxn};
+use calamus_replication::layer::{Agenda, Layer, LayerError, LayerTxn};
 use prost::{Message, Oneof};
 
 use self::ids::SeriesIds;
@@ -153,6 +153,10 @@ impl Layer for SeriesLayer {
 
     fn forget(&mut self) {
         self.ids = SeriesIds::default();
+    }
+
+    fn agenda(&self) -> Option<Agenda> {
+        Some(Agenda::new(schedule::next_work))
     }
 
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {

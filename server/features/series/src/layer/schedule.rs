@@ -59,6 +59,25 @@ impl Schedule {
     }
 }
 
+/// The time until a chore is due or waits for its [`Timer`], which runs only under a leader.
+pub fn next_work(state: &ReadTxn, wall_micros: u64) -> Result<Option<Duration>, LayerError> {
+    if entries(state, DROPPED)? > 0 {
+        return Ok(Some(Duration::ZERO));
+    }
+    let wall_ms = (wall_micros / 1000).cast_signed();
+    let mut waits = Vec::new();
+    for (_, collection) in Collection::all(state)? {
+        if collection.sweep.is_some() || collection.unfolded_samples > 0 {
+            return Ok(Some(Duration::ZERO));
+        }
+        if retention::ages_by_clock(&collection) {
+            let since_sweep = Duration::from_millis(wall_ms.abs_diff(collection.swept_ms));
+            waits.push(PAUSE.saturating_sub(since_sweep));
+        }
+    }
+    Ok(waits.into_iter().min())
+}
+
 #[derive(Default)]
 struct Timer {
     inbox_end: u64,

@@ -56,7 +56,7 @@ impl FromStr for Retention {
 
 /// Decides about automatic compactions. Each `reading` is the node's monotonic clock.
 pub(super) struct Compactor {
-    retention: Option<Retention>,
+    pub retention: Option<Retention>,
     led_time: LedTime,
     /// When a retention by revisions is checked next.
     next_check: Duration,
@@ -101,9 +101,7 @@ impl Compactor {
             return None;
         }
         self.next_check = reading + PAUSE;
-        let revision = state.revision - i64::from(count);
-        let slack = i64::from(count / 10);
-        (revision > first_revision(state) + slack).then_some(revision)
+        beyond_count(state, count)
     }
 
     /// Whether [`Self::store_ages`] should run. A store without history needs no writes.
@@ -138,6 +136,22 @@ impl Compactor {
         writer.txn.frees_space();
         ages.store(writer.txn)
     }
+}
+
+/// Whether an automatic compaction will be due, even without a further write.
+pub(super) fn is_pending(retention: Option<Retention>, state: &State) -> bool {
+    match retention {
+        None => false,
+        Some(Retention::Revisions(count)) => beyond_count(state, count).is_some(),
+        Some(Retention::Age(_)) => state.revision > first_revision(state),
+    }
+}
+
+/// The revision to compact at, if the history is clearly longer than `count`.
+fn beyond_count(state: &State, count: u32) -> Option<i64> {
+    let revision = state.revision - i64::from(count);
+    let slack = i64::from(count / 10);
+    (revision > first_revision(state) + slack).then_some(revision)
 }
 
 /// The oldest revision that may be read.

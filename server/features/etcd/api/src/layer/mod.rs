@@ -45,7 +45,7 @@ use calamus_disk::ids::Term;
 use calamus_engine::ReadTxn;
 use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
-use calamus_replication::layer::{Layer, LayerError, LayerTxn, PublicTree};
+use calamus_replication::layer::{Agenda, Layer, LayerError, LayerTxn, PublicTree};
 
 use self::compaction::Compactor;
 pub use self::compaction::Retention;
@@ -56,7 +56,7 @@ use self::writer::Writer;
 use crate::KEYS;
 use crate::error::Refusal;
 use crate::store::layout::TRAILER_BYTES;
-use crate::store::{Budget, State, View};
+use crate::store::{Budget, LEASES, State, View};
 
 /// What a client's write may read, while all other writes wait. That takes about a tenth of a
 /// second.
@@ -143,6 +143,7 @@ impl EtcdLayer {
             Command::Import(step) => import::run(writer, &mut self.clock, step)?,
             Command::Alarm(request) => reply.alarms = alarm(writer, request)?,
             Command::Publish(mut member) => {
+                writer.txn.exempt_from_quota();
                 match member.client_ur_ls.pop() {
                     Some(url) => writer.state.urls.insert(member.id, url),
                     None => writer.state.urls.remove(&member.id),
@@ -243,6 +244,13 @@ impl Layer for EtcdLayer {
         self.cached = None;
     }
 
+    fn agenda(&self) -> Option<Agenda> {
+        let retention = self.compactor.retention;
+        Some(Agenda::open_while(move |applied| {
+            has_work(applied, retention)
+        }))
+    }
+
     fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
         let state = State::read(applied)?;
         let budget = Budget::unlimited();
@@ -269,9 +277,7 @@ impl Layer for EtcdLayer {
             self.upkeep = Upkeep {
                 stores_idle_times: self.clock.idle.is_due(applied, now)?,
                 stores_ages: self.compactor.must_store_ages(applied, &state, now)?,
-                removes_history: view
-                    .first_change()?
-                    .is_some_and(|first| first.revision < state.oldest()),
+                removes_history: has_compacted_history(applied, &state)?,
             };
             if self.upkeep != Upkeep::default() {
                 chores.push(Command::Sweep(()));
@@ -279,6 +285,32 @@ impl Layer for EtcdLayer {
         }
         Ok(chores.into_iter().map(Request::from).collect())
     }
+}
+
+/// Whether a chore is due, or will be without a further request.
+fn has_work(applied: &ReadTxn, retention: Option<Retention>) -> Result<bool, LayerError> {
+    let state = State::read(applied)?;
+    if state.format == 0 {
+        return Ok(false);
+    }
+    if state.must_jump(applied.view().superblock.timeline.0) || !state.deferred.is_empty() {
+        return Ok(true);
+    }
+    if state.check_usable().is_err() {
+        return Ok(false);
+    }
+    let has_leases = applied
+        .tree_info(LEASES)?
+        .is_some_and(|tree| tree.entries > 0);
+    Ok(has_leases
+        || compaction::is_pending(retention, &state)
+        || has_compacted_history(applied, &state)?)
+}
+
+fn has_compacted_history(applied: &ReadTxn, state: &State) -> Result<bool, LayerError> {
+    let budget = Budget::unlimited();
+    let first = View::new(applied, 0, &[], &budget).first_change()?;
+    Ok(first.is_some_and(|first| first.revision < state.oldest()))
 }
 
 /// Raises or clears an alarm, and returns it if that was possible.
@@ -290,6 +322,7 @@ fn alarm(
         member_id: request.member_id,
         alarm: request.alarm,
     };
+    writer.txn.exempt_from_quota();
     let alarms = &mut writer.state.alarms;
     match (request.action(), alarms.contains(&alarm)) {
         (AlarmAction::Activate, true) => return Ok(vec![alarm]),

@@ -1,0 +1,62 @@
+//! What a [`Node`] does for a named database: its beginning, its quotas, and whether it may close.
+//!
+//! # Why no database takes the ids of another
+//!
+//! | id | two new databases | a restored copy and its original |
+//! | --- | --- | --- |
+//! | token | signs the cluster id | the same |
+//! | watch position | names the database id | names the timeline |
+//! | session | the counter begins at a random number | has bits of the timeline |
+//! | lease | is random | the copy disowns those of the backup |
+//!
+//! All new databases are on timeline 1, because an empty copy must have the founder's first pages.
+
+use std::time::Duration;
+
+use super::Node;
+use crate::error::TxnError;
+use crate::layer::LayerError;
+use crate::leader::leases::{self, Disown};
+use crate::leader::sessions;
+
+impl Node {
+    /// Limits the bytes of the pages in use, and the transactions a second that change something.
+    /// 0 means no limit. Only the leader's quota counts, so set it on every member.
+    pub fn set_quota(&self, max_bytes: u64, max_writes_per_second: u32) {
+        if !self.is_replica() {
+            self.merger().set_quota(max_bytes, max_writes_per_second);
+        }
+    }
+
+    /// The time until a layer needs a leader although no client calls, by this node's applied state.
+    /// Zero means that the database must stay open. Sessions do not count: they age while it is open.
+    #[must_use]
+    pub fn next_work(&self) -> Option<Duration> {
+        if self.is_replica() {
+            return None;
+        }
+        self.merger().next_work()
+    }
+
+    /// Makes a new or restored database refuse the sessions and leases of all others. Call it on the
+    /// leader before the first client. A repeat changes nothing, even after clients have come.
+    ///
+    /// # Errors
+    /// Fails as [`Self::txn`] does.
+    pub async fn begin_named_database(&self) -> Result<(), TxnError> {
+        self.system_txn(sessions::layout::draw_counter()).await?;
+
+        let forks = self.engine().forks().map_err(LayerError::from)?;
+        let Some(restore) = forks.last() else {
+            return Ok(());
+        };
+        let mut step = Disown {
+            up_to_txn: restore.txn_id.0,
+            from_id: 0,
+        };
+        while let Some(next_id) = self.lease_call(leases::Kind::Disown(step)).await?.next_id {
+            step.from_id = next_id;
+        }
+        Ok(())
+    }
+}
