@@ -129,6 +129,16 @@ pub mod reason {
         LIMIT_REACHED = "limit_reached";
         /// The first index needs consent to a new format, and members that know it.
         UPGRADE_NEEDED = "upgrade_needed";
+        /// No database has that name or route.
+        NO_SUCH_DATABASE = "no_such_database";
+        /// Another database has that name or route.
+        DATABASE_EXISTS = "database_exists";
+        /// The database has reached its quota of bytes.
+        QUOTA_EXCEEDED = "quota_exceeded";
+        /// The database has reached its quota of writes in a second.
+        RATE_EXCEEDED = "rate_exceeded";
+        /// The node cannot leave the cluster yet, because its databases are still moving.
+        DRAINING = "draining";
         /// The limit of leases was reached.
         TOO_MANY_LEASES = "too_many_leases";
         /// A layer refused its request.

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_client::{Client, Options, Txn, TxnError};
+use calamus_client::{Client, Credentials, Options, Txn, TxnError};
 use calamus_proto::v1::Entry;
 use tokio::task::JoinSet;
 use xxhash_rust::xxh3::xxh3_128;
@@ -232,6 +232,16 @@ impl Load {
         clients: usize,
         documents: impl IntoIterator<Item = Document, IntoIter: Send + 'static>,
     ) -> Self {
+        Self::begin_as(&Credentials::default(), addresses, clients, documents).await
+    }
+
+    /// As [`Self::begin`], with credentials, which may choose a database.
+    pub async fn begin_as(
+        credentials: &Credentials,
+        addresses: &[String],
+        clients: usize,
+        documents: impl IntoIterator<Item = Document, IntoIter: Send + 'static>,
+    ) -> Self {
         let shared = Arc::new(Shared {
             documents: Mutex::new(Box::new(documents.into_iter())),
             ledger: Mutex::default(),
@@ -240,12 +250,13 @@ impl Load {
         });
         let mut running = JoinSet::new();
         for number in 0..clients {
-            let client = Client::connect(
+            let client = Client::connect_as(
                 addresses.to_vec(),
                 Options {
                     deadline: TXN_DEADLINE,
                     ..Options::default()
                 },
+                credentials.clone(),
             )
             .await
             .unwrap_or_else(|error| panic!("client {number} finds no cluster: {error}"));

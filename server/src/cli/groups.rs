@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     (
         "Cluster",
         &[
-            "serve", "cluster", "top", "config", "replica", "standby", "etcd", "drill",
+            "serve", "cluster", "database", "top", "config", "replica", "standby", "etcd", "drill",
         ],
     ),
     ("Security", &["pki", "auth", "user", "role"]),

@@ -9,6 +9,7 @@ use std::time::Duration;
 use calamus_disk::ids::Term;
 use calamus_host::access::Caller;
 use calamus_host::access::caller::Who;
+use calamus_host::catalog::Departure;
 use calamus_host::config::PreferredSource;
 use calamus_host::database::Database;
 use calamus_host::peer::{FORWARDED_METADATA, Peers, mark_forwarded, membership};
@@ -165,6 +166,10 @@ impl Cluster for ClusterService {
         request: Request<RemoveRequest>,
     ) -> Result<Response<RemoveResponse>, Status> {
         permit_change(described(&request)).await?;
+        let removal = request.get_ref();
+        if removal.force_cluster_id.is_empty() {
+            self.drain(&removal.name, None).await?;
+        }
         membership::remove(&self.node, request).await
     }
 
@@ -189,6 +194,10 @@ impl Cluster for ClusterService {
         request: Request<ReplaceRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         permit_change(described(&request)).await?;
+        let change = request.get_ref();
+        if change.old_may_be_alive && change.new.is_some() {
+            self.drain(&change.old, change.new.as_ref()).await?;
+        }
         membership::replace(&self.node, request).await
     }
 
@@ -237,6 +246,13 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
+    /// Fails until the databases have moved off the member `name`.
+    async fn drain(&self, name: &str, successor: Option<&AddRequest>) -> Result<(), Status> {
+        let departure = Departure { name, successor };
+        let drained = self.database.host.drain(&self.node, departure).await;
+        drained.map_err(|error| of_txn_error(&error))
+    }
+
     /// Waits as [`AFTER_TERM_METADATA`] says, if the request has it.
     async fn wait_for_election(&self, request: &Request<StatusRequest>) -> Result<(), Status> {
         let Some(value) = request.metadata().get(AFTER_TERM_METADATA) else {

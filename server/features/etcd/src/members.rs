@@ -3,7 +3,10 @@
 use std::time::{Duration, Instant};
 
 use calamus_etcd::Refusal;
+use calamus_host::catalog::Departure;
+use calamus_host::database::Host;
 use calamus_host::peer::{Peers, membership};
+use calamus_host::status::of_txn_error;
 use calamus_proto::v1::{AddRequest, Member, PromoteRequest, RemoveRequest, ReplaceRequest};
 use calamus_replication::{Node, NodeConfig};
 use tonic::{Code, Request, Response, Status};
@@ -34,14 +37,22 @@ pub async fn change_address(node: &Node, member: Member) -> Result<(), Status> {
         .map(drop)
 }
 
-pub async fn remove(node: &Node, name: String) -> Result<(), Status> {
+/// The member's databases move first. If that takes long, the caller has to ask again.
+pub async fn remove(host: &Host, node: &Node, name: String) -> Result<(), Status> {
     let request = RemoveRequest {
         name,
         ..RemoveRequest::default()
     };
-    patiently(|| membership::remove(node, Request::new(request.clone())))
-        .await
-        .map(drop)
+    let departure = Departure {
+        name: &request.name,
+        successor: None,
+    };
+    let remove = || async {
+        let drained = host.drain(node, departure).await;
+        drained.map_err(|error| of_txn_error(&error))?;
+        membership::remove(node, Request::new(request.clone())).await
+    };
+    patiently(remove).await.map(drop)
 }
 
 /// Calamus remembers a promotion until the learner has caught up. etcd's tools repeat a refused

@@ -1,11 +1,17 @@
 //! What exists once in a process, however many databases it serves.
 
 use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock, Weak};
 
+use calamus_replication::Node;
+use calamus_replication::error::TxnError;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::Database;
 use crate::access::ports::EtcdPort;
+use crate::catalog::{CopyReport, Departure, Neighbours, Store};
 use crate::metrics::memory::Memory;
+use crate::places::slots::Slots;
 use crate::service::read_pool::ReadPool;
 
 /// A survey opens a connection to every member, and any user may ask for one.
@@ -19,9 +25,24 @@ pub struct Host {
     /// The addresses that serve only the foreign API.
     pub foreign_ports: Vec<ForeignPort>,
     pub memory: Option<Memory>,
+    pub backup_slots: Arc<Slots>,
     /// Returns the number of open connections.
     pub count_connections: Box<dyn Fn() -> usize + Send + Sync>,
     pub(crate) surveys: Semaphore,
+    pub(crate) named: OnceLock<Weak<dyn NamedDatabases>>,
+}
+
+/// The databases besides `default`, as one member sees them.
+pub trait NamedDatabases: Send + Sync {
+    fn store(&self) -> &Store;
+
+    fn neighbours(&self) -> &Neighbours;
+
+    /// The state of each copy on this node. It opens none.
+    fn reports(&self) -> Vec<CopyReport>;
+
+    /// The copies that are open on this node.
+    fn open_databases(&self) -> Vec<Arc<Database>>;
 }
 
 impl Default for Host {
@@ -30,13 +51,37 @@ impl Default for Host {
             reads: ReadPool::default(),
             foreign_ports: Vec::new(),
             memory: None,
+            backup_slots: Arc::default(),
             count_connections: Box::new(|| 0),
             surveys: Semaphore::new(SURVEYS_AT_ONCE),
+            named: OnceLock::new(),
         }
     }
 }
 
 impl Host {
+    /// The databases besides `default`. A replica has none, nor has a program that embeds only the
+    /// services.
+    pub fn named(&self) -> Option<Arc<dyn NamedDatabases>> {
+        self.named.get()?.upgrade()
+    }
+
+    /// Moves the databases off a member that shall leave, if `node` is that of `default`.
+    ///
+    /// # Errors
+    /// `draining`, which is retryable, until they have moved; `refused` if the member cannot leave.
+    pub async fn drain(&self, node: &Node, departure: Departure<'_>) -> Result<(), TxnError> {
+        let Some(named) = self.named() else {
+            return Ok(());
+        };
+        if node.dialer().database().is_some() {
+            return Ok(());
+        }
+        departure
+            .prepare(node, named.store(), named.neighbours())
+            .await
+    }
+
     /// Waits until a call may ask all members. Hold the permit until they have answered.
     pub async fn turn_to_survey(&self) -> SemaphorePermit<'_> {
         self.surveys

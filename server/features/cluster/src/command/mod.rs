@@ -16,7 +16,7 @@ mod wait;
 use std::time::{Duration, Instant};
 
 use calamus_client::{Client, Options, Outcome, TxnError};
-use calamus_commands::common::{ClientArgs, print};
+use calamus_commands::common::{ClientArgs, print, waits_for};
 use calamus_commands::credentials::{CredentialFlags, user_peers};
 use calamus_commands::table;
 use calamus_host::config::{Endpoint, JoinAs, PreferredSource};
@@ -24,6 +24,7 @@ use calamus_host::failure::{Exit, Failure};
 use calamus_proto::v1::{
     AddRequest, Aim, ChangeResponse, Member, NodeStatus, ReplaceRequest, SeedFromRequest,
 };
+use calamus_replication::error::reason;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
@@ -138,6 +139,8 @@ enum ClusterCommand {
         client: ClientArgs,
     },
     /// Removes a node from the cluster. Its directory is left unchanged and cannot rejoin.
+    ///
+    /// Its databases first move to other nodes, and the command waits for that. `--force` does not.
     Remove {
         /// The node's name.
         name: String,
@@ -346,8 +349,7 @@ async fn observe(client: &ClientArgs, name: &str, force: &str) -> Result<Exit, F
 async fn remove(client: &ClientArgs, name: &str, force: &str) -> Result<Exit, Failure> {
     let what = format!("cannot remove {name}");
     let cluster = connect(client, &what).await?.cluster();
-    let remaining = cluster
-        .remove(name, force)
+    let remaining = after_draining(async || cluster.remove(name, force).await)
         .await
         .map_err(|error| change_failed(client, &what, &error))?;
     show_members(client, &remaining)
@@ -376,9 +378,23 @@ async fn replace(
     };
     let cluster = connect(client, &what).await?.cluster();
     until_done(client, &what, &name, timeout, async || {
-        cluster.replace(request.clone()).await
+        after_draining(async || cluster.replace(request.clone()).await).await
     })
     .await
+}
+
+/// Repeats a request for as long as the databases of the leaving node move, and shows what is left.
+async fn after_draining<T>(ask: impl AsyncFn() -> Result<T, TxnError>) -> Result<T, TxnError> {
+    let next = "`calamus database list` shows the moves; a database without a quorum cannot move, \
+                and `cluster remove --force` leaves it behind";
+    loop {
+        match ask().await {
+            Err(error) if error.failure().reason == reason::DRAINING => {
+                waits_for(&error.failure().message, next);
+            }
+            answer => return answer,
+        }
+    }
 }
 
 /// Repeats the request for a background change until the change completes or `timeout` expires.

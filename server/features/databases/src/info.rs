@@ -1,0 +1,140 @@
+//! An entry as operators see it, with what the nodes report about its copies.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use calamus_host::catalog::{CopyReport, Entry, Holder, Stage, State};
+use calamus_host::database::{Database, NamedDatabases};
+use calamus_proto::copies::v1::ExchangeRequest;
+use calamus_proto::v1::{DatabaseCopy, DatabaseInfo, Member};
+use futures::future::join_all;
+use tonic::Code;
+
+/// The time for a member that has missed its last exchange, so that a hung node delays calls little.
+const SILENT_MEMBER_LIMIT: Duration = Duration::from_millis(200);
+
+pub fn state_word(state: State) -> &'static str {
+    match state {
+        State::Creating => "creating",
+        State::Ready => "ready",
+        State::Dropping => "dropping",
+        State::Dropped => "dropped",
+        State::Deleting => "deleting",
+        State::Failed => "failed",
+        _ => "unknown",
+    }
+}
+
+/// Whether a copy still has to join or leave.
+pub fn is_moving(entry: &Entry) -> bool {
+    let is_leaving = |holder: &Holder| holder.stage() == Stage::Leaving;
+    entry.state() == State::Ready && (!entry.is_settled || entry.holders.iter().any(is_leaving))
+}
+
+/// The answers of all members to one request.
+#[derive(Default)]
+pub struct Survey {
+    members: Vec<Member>,
+    /// For each node that has answered, its reports by the database's id.
+    reports: BTreeMap<String, BTreeMap<String, CopyReport>>,
+    /// The members whose release knows only `default`.
+    pub older: Vec<String>,
+}
+
+impl Survey {
+    pub async fn take(
+        database: &Database,
+        named: &dyn NamedDatabases,
+        mut request: ExchangeRequest,
+    ) -> Survey {
+        let _turn = database.host.turn_to_survey().await;
+        let catalog = named.store().applied();
+        let neighbours = named.neighbours();
+        request.catalog_version = catalog.version();
+
+        let members = database.node.members();
+        let mut exchanges = Vec::new();
+        for member in &members {
+            let is_silent = !catalog.is_empty() && !neighbours.is_live(&member.name);
+            let exchange = neighbours.exchange(member, request.clone());
+            exchanges.push(async move {
+                if !is_silent {
+                    return Ok(exchange.await);
+                }
+                tokio::time::timeout(SILENT_MEMBER_LIMIT, exchange).await
+            });
+        }
+        let answers = join_all(exchanges).await;
+
+        let mut survey = Survey::default();
+        for (member, answer) in members.iter().zip(answers) {
+            let name = member.name.clone();
+            match answer {
+                Ok(Ok(response)) => {
+                    let copies = response.copies.into_iter();
+                    let by_id = copies.map(|report| (report.id.clone(), report));
+                    survey.reports.insert(name, by_id.collect());
+                }
+                Ok(Err(status)) if status.code() == Code::Unimplemented => survey.older.push(name),
+                _ => {}
+            }
+        }
+        survey.members = members;
+        survey
+    }
+
+    pub fn has_answer_of(&self, node: &str) -> bool {
+        self.reports.contains_key(node)
+    }
+
+    pub fn describe(&self, entry: &Entry) -> DatabaseInfo {
+        let mut info = without_copies(entry);
+        for holder in &entry.holders {
+            if holder.stage() == Stage::Removed {
+                continue;
+            }
+            let mut copy = self.copy_of(holder);
+            let reports = self.reports.get(&holder.node);
+            if let Some(report) = reports.and_then(|reports| reports.get(&entry.id)) {
+                copy.is_open = report.is_open;
+                copy.problem.clone_from(&report.problem);
+                info.bytes = info.bytes.max(report.bytes);
+                if report.leads {
+                    info.leader.clone_from(&holder.node);
+                }
+            }
+            info.copies.push(copy);
+        }
+        info
+    }
+
+    fn copy_of(&self, holder: &Holder) -> DatabaseCopy {
+        let member = self.members.iter().find(|one| one.name == holder.node);
+        let mut copy = DatabaseCopy::default();
+        copy.node.clone_from(&holder.node);
+        copy.address
+            .clone_from(member.map_or(&holder.address, |member| &member.address));
+        copy.is_leaving = holder.stage() == Stage::Leaving;
+        copy.is_reachable = self.has_answer_of(&holder.node);
+        copy
+    }
+}
+
+fn without_copies(entry: &Entry) -> DatabaseInfo {
+    let mut info = DatabaseInfo::default();
+    info.name.clone_from(&entry.name);
+    info.id.clone_from(&entry.id);
+    if let Some(founding) = &entry.founding {
+        info.cluster_id.clone_from(&founding.cluster_id);
+    }
+    info.state = entry.state;
+    info.is_moving = is_moving(entry);
+    info.is_pinned = entry.is_pinned;
+    info.wanted_copies = entry.wanted_copies;
+    info.quota = entry.quota;
+    info.etcd.clone_from(&entry.etcd);
+    info.created_micros = entry.created_micros;
+    info.delete_at_micros = entry.delete_at_micros;
+    info.failure.clone_from(&entry.failure);
+    info
+}

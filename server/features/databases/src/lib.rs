@@ -1,0 +1,121 @@
+//! The databases besides `default`: the service `Databases`, the command `database`, and the
+//! console's page of them.
+//!
+//! This feature decides what the catalog says. The host of each node then makes it true.
+//!
+//! | module | job |
+//! | --- | --- |
+//! | `command` | `calamus database` |
+//! | `service` | checks the caller, commits a change, and waits for its effect |
+//! | `rules` | what each request makes of the catalog |
+//! | `planner` | what the cluster changes by itself: moves, and the end of drops |
+//! | `metrics` | the figures of all databases on the page of `default` |
+//! | `info` | an entry as operators see it |
+//! | `nodes` | the members as places for copies |
+
+mod command;
+mod info;
+mod metrics;
+mod nodes;
+mod planner;
+#[cfg(test)]
+mod planner_test;
+mod rules;
+mod service;
+#[cfg(test)]
+mod test_cluster;
+
+use std::sync::Arc;
+
+use calamus_host::access::calls::Need::Right;
+use calamus_host::access::calls::{Call, FLAT, Shape, call};
+use calamus_host::console_page;
+use calamus_host::database::Database;
+use calamus_host::database::console::ConsolePage;
+use calamus_host::failure::Failure;
+use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
+use calamus_proto::MAX_MESSAGE_BYTES;
+use calamus_proto::v1::Privilege::{Membership, Status};
+use calamus_proto::v1::databases_server::DatabasesServer;
+use clap::{ArgMatches, Command, Subcommand};
+use tokio::sync::Mutex;
+
+use self::service::DatabasesService;
+
+/// Creates the feature.
+pub fn feature() -> Box<dyn Feature> {
+    Box::new(Databases)
+}
+
+static CALLS: &[Call] = &[
+    change("/calamus.v1.Databases/Create").shaped(&CREATE),
+    call("/calamus.v1.Databases/List", Right(Status)).only_for_default(),
+    change("/calamus.v1.Databases/DropDatabase"),
+    change("/calamus.v1.Databases/Undrop"),
+    change("/calamus.v1.Databases/Move"),
+    change("/calamus.v1.Databases/Configure").shaped(&CONFIGURE),
+];
+
+const fn change(path: &'static str) -> Call {
+    call(path, Right(Membership)).audited().only_for_default()
+}
+
+/// The routes in these two requests are lists.
+static CREATE: Shape = Shape {
+    has_entries: true,
+    of_field: |number| (number == 6).then_some(&FLAT),
+};
+static CONFIGURE: Shape = Shape {
+    has_entries: true,
+    of_field: |number| (number == 4).then_some(&FLAT),
+};
+
+/// Several times the size of the largest valid request.
+const REQUEST_BYTES: usize = 16 << 10;
+
+#[derive(Subcommand)]
+enum Commands {
+    Database(command::DatabaseArgs),
+}
+
+struct Databases;
+
+impl Feature for Databases {
+    fn calls(&self) -> &'static [Call] {
+        CALLS
+    }
+
+    fn commands(&self, program: Command) -> Command {
+        Commands::augment_subcommands(program)
+    }
+
+    fn run_command(&self, given: &ArgMatches, _: Features) -> Option<Outcome> {
+        let Commands::Database(args) = chosen(given)?;
+        Some(command::run(args))
+    }
+
+    fn console_page(&self) -> Option<ConsolePage> {
+        Some(console_page!["databases"])
+    }
+
+    fn start(
+        self: Box<Self>,
+        database: &Arc<Database>,
+        running: &mut Running,
+    ) -> Result<(), Failure> {
+        if database.config.named.is_some() {
+            return Ok(());
+        }
+        let service = DatabasesService {
+            database: database.clone(),
+            committing: Mutex::default(),
+        };
+        let server = DatabasesServer::new(service)
+            .max_decoding_message_size(REQUEST_BYTES)
+            .max_encoding_message_size(MAX_MESSAGE_BYTES);
+        running.serve(server);
+        running.report(metrics::CatalogReport);
+        running.run(planner::run(database.clone()));
+        Ok(())
+    }
+}

@@ -1,0 +1,109 @@
+//! The members of the cluster as places for copies.
+
+use std::collections::BTreeMap;
+
+use calamus_host::catalog::{Catalog, Entry, EntryRules, Holder, State};
+use calamus_proto::v1::{Aim, Member};
+
+#[derive(Debug, Default)]
+pub struct Place {
+    pub is_voter: bool,
+    pub is_observer: bool,
+    pub is_live: bool,
+    pub is_draining: bool,
+    /// The copies of live databases that shall stay here.
+    pub copies: usize,
+    /// Those of them that are the first of their database, and so usually lead.
+    pub first_copies: usize,
+}
+
+/// The members by their names.
+#[derive(Debug)]
+pub struct Nodes(pub BTreeMap<String, Place>);
+
+impl Nodes {
+    /// `now` is in microseconds since 1970.
+    pub fn new(
+        catalog: &Catalog,
+        members: &[Member],
+        is_live: impl Fn(&str) -> bool,
+        now: u64,
+    ) -> Nodes {
+        let mut places = BTreeMap::<String, Place>::new();
+        for member in members {
+            // A node that replaces its former self is listed twice.
+            let place = places.entry(member.name.clone()).or_default();
+            place.is_voter |= member.voter;
+            place.is_observer = member.aim() == Aim::Observer;
+            place.is_live = is_live(&member.name);
+            place.is_draining = catalog.is_draining(&member.name, now);
+        }
+        for entry in catalog.entries() {
+            if !matches!(entry.state(), State::Creating | State::Ready) {
+                continue;
+            }
+            for (rank, holder) in entry.wanted().enumerate() {
+                if let Some(place) = places.get_mut(&holder.node) {
+                    place.copies += 1;
+                    place.first_copies += usize::from(rank == 0);
+                }
+            }
+        }
+        Nodes(places)
+    }
+
+    pub fn get(&self, name: &str) -> Option<&Place> {
+        self.0.get(name)
+    }
+
+    pub fn is_member(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
+    pub fn is_live(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|place| place.is_live)
+    }
+
+    /// Whether a node may keep its copies, even if it is down.
+    pub fn stays(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|place| !place.is_draining)
+    }
+
+    pub fn copies_on(&self, name: &str) -> usize {
+        self.get(name).map_or(0, |place| place.copies)
+    }
+
+    /// The number of voters that stay.
+    pub fn count_voters(&self) -> usize {
+        let stays = |place: &&Place| place.is_voter && !place.is_draining;
+        self.0.values().filter(stays).count()
+    }
+
+    /// The voter that should get the next copy of a database.
+    pub fn free_voter(&self, entry: &Entry) -> Option<&str> {
+        self.emptiest(entry, |place| place.is_voter)
+    }
+
+    /// As [`Self::free_voter`], or else a learner: the successor of a node gets its vote only after
+    /// that node's databases have moved.
+    pub fn free_successor(&self, entry: &Entry) -> Option<&str> {
+        self.free_voter(entry)
+            .or_else(|| self.emptiest(entry, |place| !place.is_observer))
+    }
+
+    fn emptiest(&self, entry: &Entry, fits: impl Fn(&Place) -> bool) -> Option<&str> {
+        let free = self.0.iter().filter(|(name, place)| {
+            place.is_live && !place.is_draining && fits(place) && entry.holder(name).is_none()
+        });
+        let (name, _) = free.min_by_key(|(_, place)| (place.copies, place.first_copies))?;
+        Some(name)
+    }
+}
+
+/// A holder whose node has no directory yet.
+pub fn new_holder(node: &str) -> Holder {
+    Holder {
+        node: node.to_owned(),
+        ..Holder::default()
+    }
+}

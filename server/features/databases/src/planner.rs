@@ -1,0 +1,229 @@
+//! The changes of the catalog that the cluster makes by itself.
+//!
+//! The planner acts on the leader of `default`, and keeps nothing in memory. It makes one change at
+//! a time, each from the current catalog and guarded by the version of its entry. So neither a crash
+//! nor a former leader that still plans can undo another change. The planner only states wishes: a
+//! copy leaves its group when that group's leader can do without it.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_host::catalog::{
+    Catalog, Change, Entry, EntryRules, Holder, Stage, State, has_majority,
+};
+use calamus_host::database::{Database, NamedDatabases};
+use calamus_replication::Node;
+use calamus_replication::error::TxnError;
+
+use crate::nodes::{Nodes, new_holder};
+
+/// How often the planner looks at the members and the clock.
+const TICK: Duration = Duration::from_secs(1);
+/// The time for a creation that restores nothing.
+pub const CREATION_MICROS: u64 = 120_000_000;
+/// An older move no longer delays others.
+pub const RECENT_MICROS: u64 = 120_000_000;
+/// No move begins merely for balance while so many are under way.
+pub const BALANCING_MOVES: usize = 4;
+/// The same for a move that replaces or adds a copy. Each keeps its database open.
+const NEEDED_MOVES: usize = 16;
+
+/// The background task. It does not wake up while the catalog is empty.
+pub async fn run(database: Arc<Database>) -> Infallible {
+    let node = &database.node;
+    let Some(named) = database.host.named() else {
+        return std::future::pending().await;
+    };
+    let mut versions = named.store().subscribe();
+    drop(named);
+
+    while versions.wait_for(|found| !found.is_empty()).await.is_ok() {
+        if node.leads()
+            && let Some(named) = database.host.named()
+            && let Err(error) = act(node, &*named).await
+        {
+            tracing::debug!(%error, "the catalog cannot be changed now");
+        }
+        tokio::select! {
+            biased;
+            changed = versions.changed() => if changed.is_err() { break },
+            () = node.next_tick(TICK) => {}
+        }
+    }
+    std::future::pending().await
+}
+
+async fn act(node: &Node, named: &dyn NamedDatabases) -> Result<(), TxnError> {
+    let plan = |catalog: &Catalog| {
+        let now = node.wall_clock().micros();
+        let is_live = |name: &str| named.neighbours().is_live(name);
+        let nodes = Nodes::new(catalog, &node.members(), is_live, now);
+        next_change(catalog, &nodes, now)
+    };
+    // Most looks find nothing to do, and then need no quorum.
+    if plan(&named.store().applied()) != Change::Nothing {
+        named.store().change(|catalog| Ok(plan(catalog))).await?;
+    }
+    Ok(())
+}
+
+/// The most urgent change. `now` is in microseconds since 1970.
+pub fn next_change(catalog: &Catalog, nodes: &Nodes, now: u64) -> Change {
+    // Without a membership, every holder would look like a former member.
+    if nodes.0.is_empty() {
+        return Change::Nothing;
+    }
+    for node in catalog.marked_nodes() {
+        if !nodes.is_member(node) || !catalog.is_draining(node, now) {
+            return Change::Drain {
+                node: node.to_owned(),
+                until_micros: 0,
+            };
+        }
+    }
+    for entry in catalog.entries() {
+        if entry.state() == State::Deleting && entry.holders.is_empty() {
+            return Change::Remove(entry.id.clone());
+        }
+        if let Some(advanced) = advance(entry, nodes, now) {
+            return Change::Put(Box::new(advanced));
+        }
+    }
+    let Some(mut moved) = next_move(catalog, nodes, now) else {
+        return Change::Nothing;
+    };
+    moved.is_settled = false;
+    moved.moved_micros = now;
+    Change::Put(Box::new(moved))
+}
+
+/// Takes the step for which the time has come, or which a former member can no longer take.
+fn advance(entry: &Entry, nodes: &Nodes, now: u64) -> Option<Entry> {
+    let is_abandoned = |holder: &Holder| {
+        let is_to_delete = entry.state() == State::Deleting || holder.stage() == Stage::Removed;
+        is_to_delete && !nodes.is_member(&holder.node)
+    };
+    match entry.state() {
+        State::Creating => {
+            let why = creation_failure(entry, nodes, now)?;
+            amended(entry, |entry| entry.fail(why, now))
+        }
+        State::Dropping => amended(entry, |entry| {
+            entry.complete_drop(|node| nodes.is_member(node));
+        }),
+        State::Dropped | State::Failed if entry.delete_at_micros <= now => {
+            amended(entry, |entry| entry.set_state(State::Deleting))
+        }
+        State::Ready | State::Deleting if entry.holders.iter().any(is_abandoned) => {
+            amended(entry, |entry| {
+                entry.holders.retain(|holder| !is_abandoned(holder));
+            })
+        }
+        _ => None,
+    }
+}
+
+/// The entry after `amend`, if that changes it.
+fn amended(entry: &Entry, amend: impl FnOnce(&mut Entry)) -> Option<Entry> {
+    let mut after = entry.clone();
+    amend(&mut after);
+    (after != *entry).then_some(after)
+}
+
+fn creation_failure(entry: &Entry, nodes: &Nodes, now: u64) -> Option<String> {
+    if let Some(gone) = entry.wanted().find(|holder| !nodes.is_member(&holder.node)) {
+        return Some(format!("its node {} has left the cluster", gone.node));
+    }
+    let is_late = now.saturating_sub(entry.created_micros) > CREATION_MICROS;
+    if is_late && entry.source.is_none() {
+        return Some("it was not ready within two minutes; see the logs of its nodes".to_owned());
+    }
+    None
+}
+
+fn next_move(catalog: &Catalog, nodes: &Nodes, now: u64) -> Option<Entry> {
+    let ready = || {
+        let entries = catalog.entries();
+        entries.filter(|entry| entry.state() == State::Ready)
+    };
+    let moves = ready()
+        .filter(|entry| is_under_way(entry, nodes, now))
+        .count();
+    if moves >= NEEDED_MOVES {
+        return None;
+    }
+    let needed = ready().find_map(|entry| evacuate(entry, nodes).or_else(|| grow(entry, nodes)));
+    if needed.is_some() || moves >= BALANCING_MOVES {
+        return needed;
+    }
+    let shifts = ready().filter_map(|entry| best_shift(entry, nodes));
+    let best = shifts.max_by_key(|shift| shift.gap)?;
+    Some(replaced(best.entry, best.from, Some(best.to)))
+}
+
+/// Whether a database moves, and does not seem to be stuck.
+fn is_under_way(entry: &Entry, nodes: &Nodes, now: u64) -> bool {
+    !entry.is_settled
+        && now.abs_diff(entry.moved_micros) < RECENT_MICROS
+        && has_majority(entry, |node| nodes.is_live(node))
+}
+
+/// Takes a copy off a node that is draining or has left.
+fn evacuate(entry: &Entry, nodes: &Nodes) -> Option<Entry> {
+    let leaving = entry.wanted().find(|holder| !nodes.stays(&holder.node))?;
+    let successor = nodes.free_successor(entry);
+    let has_other = entry.wanted().any(|holder| nodes.stays(&holder.node));
+    if successor.is_none() && !has_other {
+        return None;
+    }
+    Some(replaced(entry, &leaving.node, successor))
+}
+
+fn grow(entry: &Entry, nodes: &Nodes) -> Option<Entry> {
+    if entry.wanted().count() >= entry.wanted_copies as usize {
+        return None;
+    }
+    let holder = new_holder(nodes.free_voter(entry)?);
+    amended(entry, |entry| entry.holders.push(holder))
+}
+
+/// A move from a fuller voter to an emptier one.
+struct Shift<'a> {
+    entry: &'a Entry,
+    from: &'a str,
+    to: &'a str,
+    /// The difference between their numbers of copies.
+    gap: usize,
+}
+
+fn best_shift<'a>(entry: &'a Entry, nodes: &'a Nodes) -> Option<Shift<'a>> {
+    if entry.is_pinned || !entry.is_settled {
+        return None;
+    }
+    let to = nodes.free_voter(entry)?;
+    let holders = || entry.wanted().map(|holder| holder.node.as_str());
+    if !holders().all(|node| nodes.is_live(node)) {
+        return None;
+    }
+    let from = holders().max_by_key(|node| nodes.copies_on(node))?;
+    let gap = nodes.copies_on(from).saturating_sub(nodes.copies_on(to));
+    (gap >= 2).then_some(Shift {
+        entry,
+        from,
+        to,
+        gap,
+    })
+}
+
+/// Lets the copy on `from` leave. The one on `to` inherits its rank among the holders.
+fn replaced(entry: &Entry, from: &str, to: Option<&str>) -> Entry {
+    let mut entry = entry.clone();
+    let rank = entry.holders.iter().position(|holder| holder.node == from);
+    let rank = rank.expect("the leaving node is a holder");
+    entry.holders[rank].set_stage(Stage::Leaving);
+    if let Some(to) = to {
+        entry.holders.insert(rank + 1, new_holder(to));
+    }
+    entry
+}

@@ -1,0 +1,174 @@
+use calamus_proto::v1::{CreateDatabaseRequest, EtcdRoutes};
+
+use super::create::{MAX_CREATING, MAX_DATABASES};
+use super::*;
+use crate::test_cluster::{TestCluster, names};
+
+type Stored = Result<String, TxnError>;
+
+impl TestCluster {
+    fn drop_for(&mut self, database: &str, keep_seconds: Option<u64>) -> Stored {
+        let mut request = DropDatabaseRequest::default();
+        request.database = database.to_owned();
+        request.keep_seconds = keep_seconds;
+        self.put(drop_database(&self.catalog(), &request, self.now)?)
+    }
+
+    fn undrop_as(&mut self, database: &str, new_name: &str) -> Stored {
+        let mut request = UndropDatabaseRequest::default();
+        request.database = database.to_owned();
+        request.new_name = new_name.to_owned();
+        self.put(undrop(&self.catalog(), &self.nodes(), &request, self.now)?)
+    }
+
+    fn move_to(&mut self, database: &str, nodes: &str) -> Stored {
+        let mut request = MoveDatabaseRequest::default();
+        request.database = database.to_owned();
+        request.nodes = names(nodes);
+        self.put(move_database(&self.catalog(), &self.nodes(), &request, 0)?)
+    }
+}
+
+#[track_caller]
+fn assert_refused(result: Stored, words: &str) {
+    let error = result.expect_err(words);
+    assert!(error.message.contains(words), "{words}: {error}");
+}
+
+fn routes(request: &mut CreateDatabaseRequest) -> &mut EtcdRoutes {
+    request.etcd.get_or_insert_default()
+}
+
+#[test]
+fn a_bad_request_is_refused_with_its_field() {
+    type Spoil = fn(&mut CreateDatabaseRequest);
+    let cases: &[(&str, Spoil)] = &[
+        ("cannot name", |new| new.name = "../x".into()),
+        ("always exists", |new| new.name = "default".into()),
+        ("the name \"db0\"", |new| new.name = "db0".into()),
+        ("id: it must", |new| new.id = "../x".into()),
+        ("id: the database", |new| new.id = "0".repeat(32)),
+        ("copies: a database", |new| new.copies = 8),
+        ("at least 4 voters", |new| new.copies = 7),
+        ("named twice", |new| new.nodes = names("aa")),
+        ("no member", |new| new.nodes = names("az")),
+        ("being removed", |new| new.nodes = names("d")),
+        ("does not answer", |new| new.nodes = names("c")),
+        ("etcd.ports", |new| routes(new).ports = vec![65_536]),
+        ("give fewer", |new| routes(new).ports = vec![1; 17]),
+        ("no host name", |new| routes(new).server_names = names("*")),
+        ("belongs to", |new| routes(new).server_names = names("X")),
+        ("control", |new| routes(new).certificates = names("\n")),
+        ("source.database", |new| {
+            new.source.get_or_insert_default().database = "../x".into();
+        }),
+    ];
+    let mut cluster = TestCluster::of("abcd");
+    cluster.down = "c";
+    cluster.draining = "d";
+    let first = cluster.create(|new| routes(new).server_names = names("x"));
+    assert_eq!(cluster.wanted(&first.unwrap()), "ab");
+    for (words, spoil) in cases {
+        assert_refused(cluster.create(spoil), words);
+    }
+    cluster.down = "bc";
+    assert!(cluster.create(|_| ()).unwrap_err().retryable);
+}
+
+#[test]
+fn copies_and_first_holders_are_even() {
+    for (members, copies, first) in [("a", 60, 60), ("abc", 60, 20), ("abcde", 36, 12)] {
+        let mut cluster = TestCluster::of(members);
+        for _ in 0..60 {
+            cluster.add("");
+        }
+        for place in cluster.nodes().0.values() {
+            assert_eq!(place.copies, copies);
+            assert!(place.first_copies.abs_diff(first) <= 1, "{place:?}");
+        }
+    }
+}
+
+#[test]
+fn the_limits_stop_new_creations_but_not_a_repeated_one() {
+    let mut cluster = TestCluster::of("abc");
+    for _ in 0..MAX_CREATING {
+        cluster.create(|_| ()).unwrap();
+    }
+    assert_refused(cluster.create(|_| ()), "are being created");
+    let before = cluster.entries.clone();
+    cluster.now += 1;
+    let repeat = |new: &mut CreateDatabaseRequest| {
+        new.id = "0".repeat(32);
+        new.name = "db0".into();
+    };
+    cluster.create(repeat).unwrap();
+    assert_eq!(cluster.entries, before);
+
+    for number in MAX_CREATING..MAX_DATABASES {
+        cluster.entries.entry(number.to_string()).or_default().id = number.to_string();
+    }
+    assert_refused(cluster.create(|_| ()), "at most 10000");
+}
+
+#[test]
+fn a_source_becomes_the_folder_of_the_database_that_has_its_name() {
+    let mut cluster = TestCluster::of("a");
+    let id = cluster.add("");
+    let folder = format!("db0.{id}");
+    for (given, stored) in [("db0", &*folder), (&id, &folder), ("default", "default")] {
+        let new = cluster.create(|new| new.source.get_or_insert_default().database = given.into());
+        let source = cluster.entry(&new.unwrap()).source.clone();
+        assert_eq!(source.unwrap().database, stored);
+    }
+}
+
+#[test]
+fn a_repeated_drop_spares_the_next_owner_of_the_name_and_a_drop_can_be_undone() {
+    let mut cluster = TestCluster::of("abc");
+    let old = cluster.add("");
+    assert_refused(cluster.drop_for("default", None), "cannot be dropped");
+    assert_refused(cluster.drop_for("db0", Some(u64::MAX)), "366 days");
+    assert_refused(cluster.undrop_as(&old, ""), "only a dropped one");
+    cluster.drop_for("db0", Some(5)).unwrap();
+    assert_refused(cluster.create(|new| new.name = "db0".into()), "confirmed");
+    cluster.entry(&old).set_state(State::Dropped);
+    let new = cluster.create(|new| new.name = "db0".into()).unwrap();
+
+    let before = cluster.entries.clone();
+    cluster.now = 5_000_000;
+    cluster.drop_for(&old, Some(5)).unwrap();
+    assert_eq!(cluster.entries, before);
+    assert_refused(cluster.undrop_as("db0", "old"), "its time is over");
+    cluster.now = 0;
+    cluster.members = "d";
+    assert_refused(cluster.undrop_as("db0", "old"), "have left");
+    cluster.members = "abc";
+    assert_refused(cluster.undrop_as("db0", ""), "belongs to");
+    assert_eq!(cluster.undrop_as("db0", "old").unwrap(), old);
+    cluster.undrop_as(&old, "old").unwrap();
+
+    cluster.drop_for("db0", None).unwrap();
+    assert_eq!(cluster.entry(&new).state(), State::Deleting);
+    assert_refused(cluster.undrop_as(&new, ""), "`deleting`");
+}
+
+#[test]
+fn a_move_pins_a_database_and_never_takes_a_stage_back() {
+    let mut cluster = TestCluster::of("abcd");
+    let id = cluster.create(|_| ()).unwrap();
+    assert_refused(cluster.move_to(&id, "bcd"), "`creating`");
+    cluster.settle();
+    cluster.move_to(&id, "cba").unwrap();
+    assert!(cluster.entry(&id).is_pinned && cluster.entry(&id).is_settled);
+
+    cluster.move_to(&id, "bcd").unwrap();
+    assert_eq!(cluster.wanted(&id), "bcd");
+    assert!(!cluster.entry(&id).is_settled);
+    assert_refused(cluster.move_to(&id, "abc"), "a still has a copy");
+    cluster.settle();
+    cluster.move_to(&id, "a").unwrap();
+    cluster.move_to(&id, "").unwrap();
+    let entry = cluster.entry(&id);
+    assert_eq!((entry.is_pinned, entry.wanted_copies), (false, 1));
+}

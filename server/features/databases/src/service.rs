@@ -1,0 +1,241 @@
+//! `calamus.v1.Databases`. Any member serves it: a change is a transaction in `default`.
+
+use std::cmp::Reverse;
+use std::fmt::Debug;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_host::access::Caller;
+use calamus_host::access::first_user::first_policy;
+use calamus_host::catalog::{Catalog, Change, Entry, EntryRules, State};
+use calamus_host::database::{Database, NamedDatabases};
+use calamus_host::service::{Reply, reply};
+use calamus_proto::copies::v1::ExchangeRequest;
+use calamus_proto::v1::databases_server::Databases;
+use calamus_proto::v1::{
+    ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo, DropDatabaseRequest,
+    ListDatabasesRequest, ListDatabasesResponse, MoveDatabaseRequest, Privilege,
+    UndropDatabaseRequest,
+};
+use calamus_replication::error::{TxnError, reason};
+use tokio::sync::Mutex;
+use tonic::Request;
+
+use crate::info::{Survey, is_moving};
+use crate::nodes::Nodes;
+use crate::rules;
+
+/// How long a change waits for its effect.
+const EFFECT_LIMIT: Duration = Duration::from_secs(2);
+
+pub struct DatabasesService {
+    pub database: Arc<Database>,
+    /// Held during a commit. Creations conflict with each other, so it is cheaper that they queue.
+    pub committing: Mutex<()>,
+}
+
+#[tonic::async_trait]
+impl Databases for DatabasesService {
+    async fn create(&self, request: Request<CreateDatabaseRequest>) -> Reply<DatabaseInfo> {
+        reply(self.try_create(request).await)
+    }
+
+    async fn list(&self, request: Request<ListDatabasesRequest>) -> Reply<ListDatabasesResponse> {
+        reply(self.try_list(request).await)
+    }
+
+    async fn drop_database(&self, request: Request<DropDatabaseRequest>) -> Reply<DatabaseInfo> {
+        reply(self.try_drop(request).await)
+    }
+
+    async fn undrop(&self, request: Request<UndropDatabaseRequest>) -> Reply<DatabaseInfo> {
+        reply(self.try_undrop(request).await)
+    }
+
+    async fn r#move(&self, request: Request<MoveDatabaseRequest>) -> Reply<DatabaseInfo> {
+        reply(self.try_move(request).await)
+    }
+
+    async fn configure(&self, request: Request<ConfigureDatabaseRequest>) -> Reply<DatabaseInfo> {
+        reply(self.try_configure(request).await)
+    }
+}
+
+type Changed = Result<DatabaseInfo, TxnError>;
+
+impl DatabasesService {
+    async fn try_create(&self, request: Request<CreateDatabaseRequest>) -> Changed {
+        let caller = Caller::of(&request);
+        let mut request = self.permit(request).await?;
+        if let Some(source) = &request.source {
+            // The first user of the new database can read all that was backed up.
+            caller.require(|rights| rights.has(Privilege::Backup))?;
+            self.check_target(&source.target)?;
+        }
+        if request.id.is_empty() {
+            request.id = format!("{:032x}", rand::random::<u128>());
+        }
+        let mut draft = rules::draft(&request)?;
+        draft.first_policy = first_policy(&self.database.access, &caller, &request.admin)?.into();
+
+        let survey = self.ask_members().await?;
+        if !survey.older.is_empty() {
+            let text = format!(
+                "the release on {} knows only the database `default`; nothing was changed; upgrade \
+                 all members first",
+                survey.older.join(", ")
+            );
+            return Err(TxnError::invalid(reason::UPGRADE_NEEDED, text));
+        }
+        let rule = |catalog: &Catalog| {
+            rules::create(catalog, &self.nodes(catalog, &survey), &draft, self.now())
+        };
+        self.change(rule, |entry| entry.state() != State::Creating)
+            .await
+    }
+
+    async fn try_drop(&self, request: Request<DropDatabaseRequest>) -> Changed {
+        let request = self.permit(request).await?;
+        let rule = |catalog: &Catalog| rules::drop_database(catalog, &request, self.now());
+        self.change(rule, |entry| entry.state() != State::Dropping)
+            .await
+    }
+
+    async fn try_undrop(&self, request: Request<UndropDatabaseRequest>) -> Changed {
+        let request = self.permit(request).await?;
+        let rule = |catalog: &Catalog| {
+            let nodes = self.nodes(catalog, &Survey::default());
+            rules::undrop(catalog, &nodes, &request, self.now())
+        };
+        self.change(rule, |_| true).await
+    }
+
+    async fn try_move(&self, request: Request<MoveDatabaseRequest>) -> Changed {
+        let request = self.permit(request).await?;
+        let survey = self.ask_members().await?;
+        let rule = |catalog: &Catalog| {
+            rules::move_database(catalog, &self.nodes(catalog, &survey), &request, self.now())
+        };
+        self.change(rule, |entry| !is_moving(entry)).await
+    }
+
+    async fn try_configure(&self, request: Request<ConfigureDatabaseRequest>) -> Changed {
+        let request = self.permit(request).await?;
+        let rule = |catalog: &Catalog| rules::configure(catalog, &request);
+        self.change(rule, |_| true).await
+    }
+
+    async fn try_list(
+        &self,
+        request: Request<ListDatabasesRequest>,
+    ) -> Result<ListDatabasesResponse, TxnError> {
+        let named = self.named()?;
+        let catalog = named.store().current().await?;
+        let chosen = &request.get_ref().database;
+        let mut entries: Vec<&Entry> = if chosen.is_empty() {
+            catalog.entries().map(|entry| &**entry).collect()
+        } else {
+            rules::matching(&catalog, chosen)?
+        };
+        // Among those of one name, the one that has it now comes first, and then the newest.
+        entries.sort_by_cached_key(|entry| {
+            let is_former = entry.claims().is_empty();
+            (entry.name.clone(), is_former, Reverse(entry.created_micros))
+        });
+
+        let mut response = ListDatabasesResponse::default();
+        if !entries.is_empty() {
+            let survey = self.ask_about(&*named, &entries).await;
+            response.databases = entries.iter().map(|one| survey.describe(one)).collect();
+        }
+        // The check follows the reads, so that nothing from after a revocation leaves the node.
+        Caller::of(&request).check_privilege()?;
+        Ok(response)
+    }
+}
+
+/// The steps that the calls share.
+impl DatabasesService {
+    fn named(&self) -> Result<Arc<dyn NamedDatabases>, TxnError> {
+        if self.database.node.is_replica() {
+            return Err(self.database.node.refer_to_members());
+        }
+        self.database.host.named().ok_or_else(|| {
+            let text = "this node serves only the database `default`; ask a member that runs \
+                        `calamus serve`";
+            TxnError::invalid(reason::REFUSED, text)
+        })
+    }
+
+    /// Names the subject for the audit log, and checks the privilege again by the current policy.
+    async fn permit<T: Debug>(&self, request: Request<T>) -> Result<T, TxnError> {
+        let caller = Caller::of(&request);
+        caller.about(|| format!("{:?}", request.get_ref()));
+        self.named()?;
+        caller.require_current(|_| Ok(())).await?;
+        Ok(request.into_inner())
+    }
+
+    fn check_target(&self, name: &str) -> Result<(), TxnError> {
+        match self.database.targets.borrow().place(name) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(TxnError::invalid(reason::NO_SUCH_TARGET, error.to_string())),
+        }
+    }
+
+    fn now(&self) -> u64 {
+        self.database.node.wall_clock().micros()
+    }
+
+    fn nodes(&self, catalog: &Catalog, survey: &Survey) -> Nodes {
+        let members = self.database.node.members();
+        let is_live = |name: &str| survey.has_answer_of(name);
+        Nodes::new(catalog, &members, is_live, self.now())
+    }
+
+    async fn ask_members(&self) -> Result<Survey, TxnError> {
+        let named = self.named()?;
+        Ok(Survey::take(&self.database, &*named, ExchangeRequest::default()).await)
+    }
+
+    async fn ask_about(&self, named: &dyn NamedDatabases, entries: &[&Entry]) -> Survey {
+        let mut request = ExchangeRequest {
+            describe: true,
+            ..ExchangeRequest::default()
+        };
+        if let [entry] = entries {
+            request.describe_ids.push(entry.id.clone());
+        }
+        Survey::take(&self.database, named, request).await
+    }
+
+    /// Commits the entry that `rule` returns, and describes it once the change has its effect, or
+    /// after [`EFFECT_LIMIT`]. Nothing fails after the commit.
+    async fn change(
+        &self,
+        rule: impl Fn(&Catalog) -> Result<Entry, TxnError>,
+        has_effect: fn(&Entry) -> bool,
+    ) -> Changed {
+        let named = self.named()?;
+        let store = named.store();
+        let mut entry = Entry::default();
+        let decide = |catalog: &Catalog| {
+            entry = rule(catalog)?;
+            Ok(Change::Put(Box::new(entry.clone())))
+        };
+        let turn = self.committing.lock().await;
+        store.change(decide).await?;
+        drop(turn);
+
+        let mut versions = store.subscribe();
+        let is_done = |found: &Arc<Catalog>| found.get(&entry.id).is_none_or(|now| has_effect(now));
+        // After a timeout, the answer shows how far the change has come.
+        let _ = tokio::time::timeout(EFFECT_LIMIT, versions.wait_for(is_done)).await;
+
+        match store.applied().get(&entry.id) {
+            Some(newest) => entry = Entry::clone(newest),
+            None => entry.set_state(State::Deleting),
+        }
+        Ok(self.ask_about(&*named, &[&entry]).await.describe(&entry))
+    }
+}

@@ -1,0 +1,110 @@
+//! Killed nodes, lost copies, a catalog without a quorum, and exceeded quotas.
+
+use std::fs;
+use std::time::{Duration, Instant};
+
+use calamus_harness::node_status;
+use calamus_tests::acknowledged::value;
+use calamus_tests::cluster::{Cluster, Setup};
+use calamus_tests::wait::{LIMIT, until};
+
+use crate::rig::{BINARY, Rig, get, put};
+
+async fn raft_id(rig: &Rig, node: usize, database: &str) -> u64 {
+    until("the node's own copy answers", LIMIT, async || {
+        let status = node_status(rig.channel_to(node, database), LIMIT).await?;
+        (status.name == rig.name(node)).then_some(status.raft_id)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kills_lose_no_write_and_lost_copies_are_filled_again() {
+    let mut rig = Rig::of(Cluster::start(Setup::new(BINARY).losing()).await).await;
+    let deleted = rig.create("deleted").await;
+    let damaged = rig.create("damaged").await;
+    rig.create("busy").await;
+    let mut load = rig.load("busy").await;
+    load.progress(10, LIMIT).await;
+    let victim = until("a leader", LIMIT, async || {
+        let leader = rig.settled("busy").await.leader;
+        (!leader.is_empty()).then(|| rig.number_of(&leader))
+    })
+    .await;
+    let mut lost = Vec::new();
+    for name in ["deleted", "damaged"] {
+        put(&rig.client_of(name).await, name).await;
+        lost.push((name, raft_id(&rig, victim, name).await));
+    }
+
+    rig.kill(victim);
+    load.progress(10, LIMIT).await;
+    let survivor = rig.name(rig.others(victim)[0]);
+    let refused = rig.admin.cluster().remove(survivor, "").await.unwrap_err();
+    assert!(refused.to_string().contains("no quorum"), "{refused}");
+
+    fs::remove_dir_all(rig.folder(victim, &deleted)).unwrap();
+    let meta = rig.folder(victim, &damaged).join("node.meta");
+    let flipped: Vec<u8> = fs::read(&meta).unwrap().iter().map(|byte| !byte).collect();
+    fs::write(&meta, flipped).unwrap();
+    rig.restart(victim);
+    for (name, former_id) in lost {
+        assert_eq!(get(&rig.client_of(name).await).await, name);
+        assert_ne!(raft_id(&rig, victim, name).await, former_id);
+        let holders = rig.holders(&rig.settled(name).await);
+        assert_eq!(holders, [0, 1, 2], "the refused removal has moved nothing");
+        load.progress(10, LIMIT).await;
+    }
+
+    rig.kill_all().await;
+    rig.restart_all();
+    load.progress(10, LIMIT).await;
+    rig.assert_holds("busy", &load.stop(LIMIT).await).await;
+    rig.close().await;
+}
+
+#[tokio::test]
+async fn quotas_hold_and_a_database_opens_while_the_catalog_has_no_quorum() {
+    let mut rig = Rig::start(&[("--database-idle-s", "1")]).await;
+    rig.json("database create small --nodes n1 --max-mib 1")
+        .await;
+    let tree = rig.client_of("small").await.tree("values");
+    let large = value(1, 256 << 10);
+    let mut stored = 0;
+    let refused = loop {
+        match tree.put([stored], &large).await {
+            Ok(_) => stored += 1,
+            Err(error) => break error,
+        }
+        assert!(stored < 8, "the database has twice its quota");
+    };
+    assert_eq!(refused.failure().reason, "quota_exceeded");
+    assert!(tree.get([stored]).await.unwrap().is_none());
+    put(&rig.admin, "another database has no quota").await;
+    tree.delete([0]).await.unwrap();
+
+    rig.json("database set small --max-mib 0 --max-writes 5")
+        .await;
+    let larger = value(2, 1 << 20);
+    until("the quota is lifted", LIMIT, async || {
+        tree.put("larger", &larger).await.ok()
+    })
+    .await;
+    // The first second's writes may come at once.
+    let began = Instant::now();
+    for number in 0..10 {
+        tree.put([number], "small").await.unwrap();
+    }
+    assert!(began.elapsed() > Duration::from_millis(700));
+    drop(tree);
+
+    rig.all_closed().await;
+    rig.kill(1);
+    rig.kill(2);
+    let client = rig.client_of("small").await;
+    put(&client, "without a catalog").await;
+    assert_eq!(get(&client).await, "without a catalog");
+    rig.restart(1);
+    rig.restart(2);
+    rig.close().await;
+}

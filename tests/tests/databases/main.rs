@@ -1,0 +1,9 @@
+//! Several databases on the nodes of one real cluster.
+
+mod backups;
+mod etcd;
+mod faults;
+mod lifecycle;
+mod moving;
+mod replicas;
+mod rig;
