@@ -1,7 +1,8 @@
 //! Replication for Calamus: the engine's journal serves as the Raft log. [`Node`] is the entry
 //! point.
 //!
-//! A module depends only on the modules listed after it.
+//! A module depends only on the modules listed after it. [`groups`] stands beside them: it has what
+//! the named databases of a node share, and the others call it only for such a database.
 //!
 //! | module | role |
 //! | --- | --- |
@@ -43,6 +44,7 @@ pub mod cluster;
 mod compat;
 pub mod consensus;
 pub mod error;
+pub mod groups;
 pub mod layer;
 pub mod leader;
 pub mod node;

@@ -10,7 +10,14 @@ use calamus_engine::replica::FailPoints;
 use calamus_tls::Dialer;
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 
+use crate::groups::Group;
 use crate::leader::merger::MergerOptions;
+
+/// A group's heartbeat interval and election timeouts are this many times the configured ones. Many
+/// busy groups delay each other, and `groups::elections` replaces a lost leader without them.
+const GROUP_TIME_FACTOR: u32 = 3;
+/// A group's limit of unacknowledged frames. A stalled follower keeps that much in memory.
+const GROUP_UNACKNOWLEDGED_BYTES: usize = 2 << 20;
 
 /// The replication settings of a node.
 #[derive(Debug, Clone)]
@@ -87,6 +94,17 @@ impl Default for NodeConfig {
 }
 
 impl NodeConfig {
+    /// Adapts the settings if the node is in a group.
+    pub(crate) fn adapted(mut self) -> Self {
+        if self.reach.group.is_some() {
+            self.heartbeat_interval *= GROUP_TIME_FACTOR;
+            self.election_timeout.start *= GROUP_TIME_FACTOR;
+            self.election_timeout.end *= GROUP_TIME_FACTOR;
+            self.unacknowledged_bytes = self.unacknowledged_bytes.min(GROUP_UNACKNOWLEDGED_BYTES);
+        }
+        self
+    }
+
     pub(crate) fn fail_points(&self) -> FailPoints {
         #[cfg(feature = "mutants")]
         return self.fail_points;
@@ -151,8 +169,11 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
         quorum_loss_probe_interval: None,
         // A node that was cut off must not depose a live leader when it returns.
         enable_pre_vote: Some(!config.fail_points().is_set("no_pre_vote")),
-        // The retry delay for an unreachable peer.
-        backoff: "200ms".to_owned(),
+        // The retry delay for an unreachable peer. In a group, that peer is often about to open.
+        backoff: match config.reach.group {
+            Some(_) => "10ms 20ms ...200ms".to_owned(),
+            None => "200ms".to_owned(),
+        },
         reset_backoff_on_transfer_leader: Some(true),
         // Never resume replication silently to a follower that has lost acknowledged entries.
         allow_log_reversion: Some(false),
@@ -174,6 +195,7 @@ pub struct Reach {
     overrides: Arc<BTreeMap<String, String>>,
     pub(crate) members_at: Vec<String>,
     pub(crate) dialer: Dialer,
+    pub(crate) group: Option<Group>,
 }
 
 impl Reach {
@@ -191,6 +213,14 @@ impl Reach {
     #[must_use]
     pub fn with_dialer(self, dialer: Dialer) -> Self {
         Self { dialer, ..self }
+    }
+
+    /// Makes the node a copy in `group`. Its Raft calls then use the connections that all groups
+    /// share, and not the dialer. Its heartbeat interval and election timeouts are tripled.
+    #[must_use]
+    pub fn in_group(self, group: Group) -> Self {
+        let group = Some(group);
+        Self { group, ..self }
     }
 
     /// Adds addresses (`host:port`) at which to look for other members. They are needed when all

@@ -32,6 +32,7 @@ use calamus_proto::raft::v1 as wire;
 use futures::future::join_all;
 use tonic::Status;
 
+use crate::groups::Group;
 use crate::raft::addresses::{is_address, resolve_all};
 use crate::raft::core::Core;
 use crate::raft::peers::Peers;
@@ -101,6 +102,9 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
     }
 
     ask.extend(peers.address_book.all());
+    if let Some(route) = &peers.route {
+        ask.extend(route.group.node_addresses().into_values());
+    }
     let configured = peers
         .address_book
         .configured
@@ -123,6 +127,21 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
         .iter()
         .filter(|member| met.iter().any(|met| met.id == member.id));
     (reached.count(), sought.len())
+}
+
+/// Takes the addresses of the nodes that have moved while `group` was closed from the default
+/// database. Later rounds probe them like any discovered address.
+pub(crate) fn adopt_moves(peers: &Peers, group: &Group) {
+    let current = group.node_addresses();
+    for (id, node) in peers.members() {
+        if let Some(address) = current.get(&node.name)
+            && address != peers.address_of(&node)
+            && id != peers.this()
+            && !peers.has_address_override(id)
+        {
+            peers.address_book.found.lock().insert(id, address.clone());
+        }
+    }
 }
 
 /// Updates the discovered addresses from the responses of one round.
@@ -217,8 +236,8 @@ pub(crate) async fn run(core: Core) {
     let mut pause = PAUSE;
     let mut rounds = 0u32;
     // A member may start late at a configured address, without knowing any other address.
-    let mut expects_more = core.peers.address_book.has_configured();
-    while core.runs_after(core.next_tick(pause)).await {
+    let mut expects_more = core.seat.is_none() && core.peers.address_book.has_configured();
+    while core.runs_after(core.next_tick(core.coarse(pause))).await {
         if core.leads_a_quorum() || core.leader_contact.silent_for() < timeout {
             core.peers.address_book.settled();
             if expects_more || core.peers.address_book.has_found() {

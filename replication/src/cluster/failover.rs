@@ -76,7 +76,7 @@ const ASK_ROUND_TRIPS: u32 = 3;
 /// The delay between two ranks on a short link, long enough for a pre-vote round.
 const STAGGER: Duration = Duration::from_millis(15);
 /// The timeout of an attempt on fast disks.
-const CANDIDACY_LIMIT: Duration = Duration::from_millis(500);
+pub(crate) const CANDIDACY_LIMIT: Duration = Duration::from_millis(500);
 const ELECTION_ROUNDS: usize = 8;
 const ELECTION_PAUSE: Duration = Duration::from_millis(40);
 
@@ -104,6 +104,9 @@ pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
 /// Whether this node has dropped its lease for the leader of `vote`, and follows it again. Without
 /// this protection, one voter with a bad link could depose that leader for the rest of its term.
 pub(crate) fn protects_leader(core: &Core, vote: &RaftVote) -> bool {
+    if let Some(seat) = &core.seat {
+        return seat.protects_leader(core, vote);
+    }
     // A leader whose consensus hangs may still send pulses.
     let lease = core.config.election_timeout.end;
     let has_contact = core.leader_contact.silent_for() < lease;

@@ -18,6 +18,9 @@ use crate::types::{self, Membership};
 
 /// How long a member may take to answer.
 const LIMIT: Duration = Duration::from_millis(500);
+/// In a group, a client waits for the opening. Once a majority is through, each further member has
+/// only this long.
+const STRAGGLER_LIMIT: Duration = Duration::from_millis(50);
 
 /// Returns the first broken promise that a member reports.
 pub(crate) async fn introduce(
@@ -26,7 +29,9 @@ pub(crate) async fn introduce(
     membership: &Membership,
 ) -> Option<String> {
     peers.learn(membership);
-    if peers.address_book.has_configured() {
+    if let Some(route) = &peers.route {
+        discovery::adopt_moves(peers, &route.group);
+    } else if peers.address_book.has_configured() {
         discovery::discover(peers, &engine.identity().advertise).await;
     }
     let others = membership.nodes().filter(|(id, _)| **id != peers.this().0);
@@ -35,7 +40,14 @@ pub(crate) async fn introduce(
         Some(format!("{} says: {contradiction}", node.name))
     });
     let mut asked: FuturesUnordered<_> = asked.collect();
-    while let Some(said) = asked.next().await {
+    let minority = asked.len() / 2;
+    while !asked.is_empty() {
+        let said = if peers.route.is_some() && asked.len() <= minority {
+            let next = tokio::time::timeout(STRAGGLER_LIMIT, asked.next()).await;
+            next.ok().flatten()?
+        } else {
+            asked.next().await?
+        };
         // One report is enough, so do not wait for slow members.
         if said.is_some() {
             return said;

@@ -7,7 +7,7 @@
 //! | error | outcome |
 //! | --- | --- |
 //! | the leader responded with an outcome | that outcome |
-//! | connecting failed, so nothing was sent | not committed, retryable |
+//! | connecting failed, or the leader's copy of the database is closed | not committed, retryable |
 //! | anything else: reset, timeout, unrecognised response | unknown |
 //!
 //! A stalled or partitioned leader would hold a forwarded transaction until its timeout. Once a
@@ -29,11 +29,13 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::transport::Channel;
+use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, ConnectError, Status};
 
 use crate::consensus::{LeaderInfo, Leadership};
 use crate::error::{Outcome, TxnError, reason};
+use crate::groups::closed::is_closed;
+use crate::groups::lines::Route;
 use crate::leader::merger::Merger;
 use crate::options::Reach;
 use crate::raft::peers;
@@ -138,22 +140,33 @@ impl Forwarding {
         {
             return Ok(client.clone());
         }
-        let endpoint = peers::endpoint(wanted, self.connect_limit).map_err(|error| {
+        let client = self.connect(wanted).map_err(|error| {
             let text = format!(
                 "the address {:?} of the leader {} is not usable: {error}",
                 leader.address, leader.name
             );
             TxnError::not_committed(reason::UNREACHABLE, text)
         })?;
-        let endpoint = endpoint
-            .initial_stream_window_size(WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .http2_keep_alive_interval(KEEP_ALIVE)
-            .keep_alive_timeout(KEEP_ALIVE);
-        let client = peers::client_on(self.reach.dialer.connect_lazy(endpoint));
         *connection = Some((wanted.to_owned(), client.clone()));
         Ok(client)
     }
+
+    fn connect(&self, address: &str) -> Result<RaftClient<Channel>, String> {
+        if let Some(group) = &self.reach.group {
+            return Route::of(group).forwarding_client(address);
+        }
+        let endpoint = for_many_calls(peers::endpoint(address, self.connect_limit)?);
+        Ok(peers::client_on(self.reach.dialer.connect_lazy(endpoint)))
+    }
+}
+
+/// The settings of a connection on which an unread or cancelled response must not affect the others.
+pub(crate) fn for_many_calls(endpoint: Endpoint) -> Endpoint {
+    endpoint
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .http2_keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE)
 }
 
 /// Whether a transaction may be forwarded only with the flag `system`.
@@ -213,7 +226,7 @@ fn from_status(status: &Status, leader: &LeaderInfo) -> TxnError {
     let LeaderInfo { name, address, .. } = leader;
     let code = status.code();
     let why = status.message();
-    if never_sent(status) {
+    if never_sent(status) || is_closed(status) {
         let text = format!(
             "the leader {name} at {address} cannot be reached: {why}; nothing was sent to it, \
              send the transaction again"
@@ -228,7 +241,7 @@ fn from_status(status: &Status, leader: &LeaderInfo) -> TxnError {
 }
 
 /// Whether connecting failed, which proves that the request was never sent.
-fn never_sent(status: &Status) -> bool {
+pub(crate) fn never_sent(status: &Status) -> bool {
     std::iter::successors(status.source(), |&error| error.source())
         .any(|error| error.is::<ConnectError>())
 }

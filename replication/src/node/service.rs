@@ -42,6 +42,7 @@ use crate::cluster::membership::removal;
 use crate::cluster::seeding::{self, install};
 use crate::cluster::{discovery, failover, repair};
 use crate::consensus::ReadIndexError;
+use crate::groups::{beats, closed, streams};
 use crate::openraft_gaps::early_heartbeat;
 use crate::openraft_gaps::read_index::Witness;
 use crate::raft::budget::{AbortOnDrop, Budget};
@@ -78,7 +79,7 @@ fn fatal(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("the consensus of this node has stopped: {error}"))
 }
 
-fn optional_vote(vote: Option<wire::Vote>) -> Result<Option<RaftVote>, Status> {
+pub(crate) fn optional_vote(vote: Option<wire::Vote>) -> Result<Option<RaftVote>, Status> {
     if vote.is_none() {
         return Ok(None);
     }
@@ -96,11 +97,24 @@ fn vote_response(response: VoteResponse<TypeConfig>) -> Response<wire::VoteRespo
 impl RaftService {
     /// Checks the envelope and returns the sender.
     pub(super) fn check(&self, envelope: Option<&wire::Envelope>) -> Result<RaftId, Status> {
+        self.check_is_open()?;
+        self.sender(envelope)
+    }
+
+    fn sender(&self, envelope: Option<&wire::Envelope>) -> Result<RaftId, Status> {
         types::check_envelope(envelope, self.core.peers.cluster(), self.core.peers.this())
     }
 
+    /// In a group, a copy counts as closed as soon as its consensus has stopped.
+    fn check_is_open(&self) -> Result<(), Status> {
+        if self.core.seat.is_some() && self.core.stop_cause().is_some() {
+            return Err(closed::status());
+        }
+        Ok(())
+    }
+
     /// Rejects a message whose sender is a member other than the one that the certificate names.
-    pub(super) fn check_name(
+    pub(crate) fn check_name(
         &self,
         name: Option<&CertifiedName>,
         envelope: Option<&wire::Envelope>,
@@ -190,6 +204,9 @@ impl RaftService {
             ));
         }
         self.core.leader_contact.touch();
+        if let Some(seat) = &self.core.seat {
+            seat.hear(&self.core, &vote);
+        }
         self.core.peers.links.received_append(from, &message);
         let previous = message.previous.map(types::plain_log_id_from_wire);
         let frames = chain.take(previous, message.previous_chain, message.frames)?;
@@ -315,7 +332,7 @@ impl RaftService {
         )))
     }
 
-    pub(super) async fn answer_heartbeat(
+    pub(crate) async fn answer_heartbeat(
         &self,
         message: wire::AppendRequest,
     ) -> Result<wire::AppendResponse, Status> {
@@ -401,8 +418,13 @@ impl RaftService {
     ) -> Result<(), Status> {
         let mut chain = ChainCheck::new(self.engine.clone());
         let name = inbound.extensions().get().cloned();
-        let mut inbound = inbound.into_inner();
-        while let Some(message) = inbound.message().await? {
+        let inbound = inbound.into_inner();
+        let mut inbound = if self.core.seat.is_some() {
+            streams::read_ahead(inbound, self.core.config.unacknowledged_bytes).left_stream()
+        } else {
+            inbound.right_stream()
+        };
+        while let Some(message) = inbound.next().await.transpose()? {
             self.check_name(name.as_ref(), message.envelope.as_ref())?;
             let bytes = message
                 .frames
@@ -444,6 +466,7 @@ impl wire::raft_server::Raft for RaftService {
         &self,
         request: Request<Streaming<wire::AppendRequest>>,
     ) -> RpcResult<Self::AppendStream> {
+        self.check_is_open()?;
         let (checked, requests) = mpsc::channel(1);
         let budget = Arc::new(Budget::new(self.core.config.unacknowledged_bytes));
         let refusal = Arc::new(Mutex::new(None));
@@ -475,7 +498,19 @@ impl wire::raft_server::Raft for RaftService {
                 Some((answer, (service, results, budget, refusal, reading)))
             },
         );
+        if self.core.seat.is_some() {
+            let core = self.core.clone();
+            let stopped = async move { core.stopped().await };
+            return Ok(Response::new(answers.take_until(stopped).boxed()));
+        }
         Ok(Response::new(answers.boxed()))
+    }
+
+    async fn beat(
+        &self,
+        request: Request<Streaming<wire::BeatRequest>>,
+    ) -> RpcResult<ResponseStream<wire::BeatResponse>> {
+        Ok(Response::new(beats::answers(self.clone(), request)))
     }
 
     async fn heartbeat(
@@ -553,9 +588,12 @@ impl wire::raft_server::Raft for RaftService {
     ) -> RpcResult<wire::LeaderLostResponse> {
         self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
-        self.check(message.envelope.as_ref())?;
+        let from = self.check(message.envelope.as_ref())?;
         let vote = types::vote_from_wire(message.vote)?;
-        let lost = failover::also_lost(&self.core, &vote).await;
+        let lost = match &self.core.seat {
+            Some(seat) => seat.answer_lost(&self.core, from, &vote).await,
+            None => failover::also_lost(&self.core, &vote).await,
+        };
         Ok(Response::new(wire::LeaderLostResponse { lost }))
     }
 
@@ -572,7 +610,7 @@ impl wire::raft_server::Raft for RaftService {
     ) -> RpcResult<wire::IntroduceResponse> {
         self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
-        let from = self.check(message.envelope.as_ref())?;
+        let from = self.sender(message.envelope.as_ref())?;
         let vote = optional_vote(message.vote)?;
         let last = message.last_log.map(types::plain_log_id_from_wire);
         let contradiction = self.contradiction(from, vote, last);
@@ -646,6 +684,10 @@ impl wire::raft_server::Raft for RaftService {
         let pace = Arc::clone(&self.seed_pace);
         let chunks =
             seeding::source::stream(self.engine.clone(), &self.core, pace, message).await?;
+        if self.core.seat.is_some() {
+            let chunks = streams::until_stopped(self.core.clone(), chunks);
+            return Ok(Response::new(chunks));
+        }
         Ok(Response::new(chunks))
     }
 

@@ -46,13 +46,15 @@ use super::peers::{Lane, Peers};
 use super::search::Search;
 use super::snapshot::SeedHolds;
 use super::space::level_of;
-use super::state_machine::Ticket;
+use super::state_machine::{StopReason, Ticket};
+use crate::groups::closed;
 use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::options::NodeConfig;
 use crate::types::{self, NodeInfo, RaftLogId, RaftVote, TypeConfig};
 
 pub(super) type RpcError = RPCError<TypeConfig>;
 type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type Opening<'s> = BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RpcError>>;
 
 /// Creates a client for each peer.
 #[derive(Clone)]
@@ -269,7 +271,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         if self.lane == Lane::Control {
             return stream_append_sequential(self, input, option);
         }
-        Box::pin(async move {
+        let peers = &self.shared.peers;
+        let group_stop = peers.route.as_ref().map(|_| peers.stop.clone());
+        let opening: Opening<'s> = Box::pin(async move {
             let mut input = input.fuse();
             let mut first = None;
             if self.search != Search::Over {
@@ -303,7 +307,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
             let answers = opened?;
             let timeout = self.timeout(RPCTypes::AppendEntries, self.shared.config.answer_limit);
             Ok(answers.into_stream(timeout))
-        })
+        });
+        match group_stop {
+            Some(stop) => until_stopped(stop, opening),
+            None => opening,
+        }
     }
 
     async fn vote(
@@ -391,10 +399,17 @@ impl Peer {
             Arc::clone(&self.shared),
             self.target,
         );
-        let pump = AbortOnDrop(tokio::spawn(pump));
+        let start_pump = || AbortOnDrop(tokio::spawn(pump));
         let limit = self.shared.config.connect_limit + self.shared.config.answer_limit;
         let call = client.append(ReceiverStream::new(receiver));
-        let responses = self.limited(RPCTypes::AppendEntries, limit, call).await?;
+        let opening = self.limited(RPCTypes::AppendEntries, limit, call);
+        let (pump, responses) = if self.shared.peers.route.is_some() {
+            // A copy that is opening reads nothing; see `groups::streams`.
+            let responses = opening.await?;
+            (start_pump(), responses)
+        } else {
+            (start_pump(), opening.await?)
+        };
         let target = self.target;
         let shared = Arc::clone(&self.shared);
         Ok(AppendResponses {
@@ -406,6 +421,22 @@ impl Peer {
             ended: false,
         })
     }
+}
+
+/// Ends an append stream with the consensus, so that a silent peer keeps no closed engine alive.
+fn until_stopped(stop: StopReason, opening: Opening<'_>) -> Opening<'_> {
+    Box::pin(async move {
+        let answers = tokio::select! {
+            biased;
+            () = stop.wait() => {
+                // openraft tries again until it has stopped too.
+                tokio::time::sleep(REOPEN_PAUSE).await;
+                return Err(rpc_error(&closed::status()));
+            }
+            opened = opening => opened?,
+        };
+        Ok(answers.take_until(async move { stop.wait().await }).boxed())
+    })
 }
 
 fn append_to_wire(

@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture;
 use std::ops::Deref;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use calamus_disk::ids::{LogId, LogIndex, RaftId, Term};
@@ -40,6 +40,8 @@ use crate::cluster::pulse::Pulses;
 use crate::consensus::{
     Consensus, LeaderInfo, Leadership, Proposed, QuorumSpace, ReadIndexError, StopCause,
 };
+use crate::groups::elections::Seat;
+use crate::groups::{Group, Groups};
 use crate::openraft_gaps::cancellation::finish_if;
 use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::openraft_gaps::lost_transfer::PendingTransfer;
@@ -86,7 +88,11 @@ pub struct CoreState {
     /// Held while this node changes the membership.
     pub(crate) membership_lock: tokio::sync::Mutex<()>,
     /// The common origin of [`Core::ticks`].
-    started: Instant,
+    pub(crate) started: Instant,
+    /// Present if this node is in a group.
+    pub(crate) seat: Option<Seat>,
+    /// The groups beside this node, if it is the default database and has any.
+    pub(crate) groups: OnceLock<Groups>,
     /// When this node was last known to be up to date.
     pub(crate) freshness: Freshness,
     pub(crate) leader_contact: LeaderContact,
@@ -165,7 +171,9 @@ impl Core {
         ));
         let holds = SeedHolds::default();
         let notes = CommitNotes::default();
-        let stop = StopReason::default();
+        let stop = peers.stop.clone();
+        let group = config.reach.group.as_ref();
+        let seat = group.map(|_| Seat::new(engine));
         let network = Network::new(
             engine.clone(),
             Arc::clone(&peers),
@@ -205,7 +213,9 @@ impl Core {
             refusing: AtomicBool::new(false),
             recheck_leadership: Arc::default(),
             leadership,
-            started: Instant::now(),
+            started: group.map_or_else(Instant::now, Group::timer_origin),
+            seat,
+            groups: OnceLock::new(),
             freshness: Freshness::default(),
             leader_contact: LeaderContact::default(),
             pulses: Pulses::new(&config),
@@ -286,6 +296,11 @@ impl Core {
         if own && server.state == ServerState::Leader {
             return RaftRole::Elected { term };
         }
+        if let Some(seat) = &self.seat
+            && seat.doubts(&server.vote)
+        {
+            return RaftRole::Following { term, leader: None };
+        }
         RaftRole::Following {
             term,
             leader: server.current_leader.filter(|leader| *leader != server.id),
@@ -362,9 +377,17 @@ impl Core {
     /// A timer for a background task. The first tick is due at once. All these timers count from one
     /// origin, so that their ticks coincide, and an idle node wakes up once for all of them.
     pub(crate) fn ticks(&self, period: Duration) -> Interval {
-        let mut ticks = tokio::time::interval_at(self.started, period);
+        let mut ticks = tokio::time::interval_at(self.started, self.coarse(period));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         ticks
+    }
+
+    /// The period for a background task. In a group, none wakes up more often than the heartbeats.
+    pub(crate) fn coarse(&self, period: Duration) -> Duration {
+        match self.seat {
+            Some(_) => period.max(self.config.heartbeat_interval),
+            None => period,
+        }
     }
 
     /// Sleeps until the next tick of such a timer.

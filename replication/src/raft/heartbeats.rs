@@ -26,6 +26,7 @@ use tonic::{Response, Status};
 
 use super::client::{Peer, RpcError, rpc_error};
 use super::peers::Lane;
+use crate::groups::closed;
 
 /// The heartbeats to one peer, in one term, whose responses were not collected yet.
 #[derive(Default)]
@@ -78,14 +79,37 @@ impl Peer {
     }
 
     fn send_heartbeat(&mut self, request: wire::AppendRequest) -> Result<(), RpcError> {
+        let peers = &self.shared.peers;
+        if let Some(route) = peers.route.clone()
+            && let Some(address) = peers.way_to(self.target)
+        {
+            let stop = peers.stop.clone();
+            self.start_call(async move {
+                // openraft logs an error for a response that arrives after its end.
+                tokio::select! {
+                    biased;
+                    () = stop.wait() => Err(closed::status()),
+                    result = route.heartbeat(&address, request) => result,
+                }
+            });
+            return Ok(());
+        }
         let mut client = self.client(Lane::Control)?;
+        self.start_call(async move { client.heartbeat(request).await.map(Response::into_inner) });
+        Ok(())
+    }
+
+    fn start_call(
+        &mut self,
+        call: impl Future<Output = Result<wire::AppendResponse, Status>> + Send + 'static,
+    ) {
         let limit = self.shared.config.answer_limit;
         self.heartbeats.newest += 1;
         let number = self.heartbeats.newest;
         let sent = Instant::now();
         self.heartbeats.calls.spawn(async move {
-            let result = match timeout(limit, client.heartbeat(request)).await {
-                Ok(result) => result.map(Response::into_inner),
+            let result = match timeout(limit, call).await {
+                Ok(result) => result,
                 Err(_) => Err(Status::deadline_exceeded("the heartbeat has no response")),
             };
             Ended {
@@ -94,6 +118,5 @@ impl Peer {
                 result,
             }
         });
-        Ok(())
     }
 }

@@ -28,6 +28,8 @@ use super::peers::Peers;
 
 /// The pause between two rounds of pings.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// The same in a group, of which a node may have hundreds.
+const GROUP_PING_INTERVAL: Duration = Duration::from_secs(10);
 /// A ping without an answer has failed after this time.
 const PING_LIMIT: Duration = Duration::from_secs(3);
 
@@ -86,6 +88,12 @@ struct Line {
 
 /// Pings the other members for ever, except while tracing is off.
 pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
+    let mut interval = PING_INTERVAL;
+    if peers.route.is_some() {
+        // The other copies are still opening.
+        tokio::time::sleep(PING_INTERVAL).await;
+        interval = GROUP_PING_INTERVAL;
+    }
     let mut lines = HashMap::new();
     loop {
         let is_on = !peers.timings.is_off.load(Relaxed);
@@ -95,7 +103,7 @@ pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
             .map(|id| measure(peers, id, lines.remove(&id)))
             .collect();
         lines = join_all(pings).await.into_iter().flatten().collect();
-        tokio::time::sleep(PING_INTERVAL).await;
+        tokio::time::sleep(interval).await;
     }
 }
 

@@ -26,6 +26,9 @@ use super::promises::Promises;
 use super::questions::Questions;
 use super::snapshot::PeerPositions;
 use super::space::{Spaces, level_of};
+use super::state_machine::StopReason;
+use crate::groups::lines::Route;
+use crate::node::forward::never_sent;
 use crate::openraft_gaps::log_search::{AckSkew, VoterLogEnds};
 use crate::openraft_gaps::read_index::Probe;
 use crate::openraft_gaps::silence::Silence;
@@ -45,6 +48,8 @@ pub enum Lane {
 /// HTTP/2 windows of a data connection, in bytes: a frame of 16 MiB must not wait for window
 /// updates in the middle.
 const DATA_WINDOW_BYTES: u32 = 8 << 20;
+/// How long a group waits after a probe that could not connect. Many groups probe a dead node.
+const GROUP_RECONNECT_PAUSE: Duration = Duration::from_millis(300);
 
 /// Why there is no connection.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -66,7 +71,7 @@ pub enum PeerError {
 
 struct Connection {
     address: String,
-    channel: Channel,
+    client: RaftClient<Channel>,
     questions: Arc<Questions>,
 }
 
@@ -76,13 +81,17 @@ pub struct Peers {
     this: RaftId,
     connect_limit: Duration,
     reach: Reach,
+    /// The shared connections, if this node is in a group.
+    pub(crate) route: Option<Route>,
+    /// Set when the consensus stops.
+    pub(crate) stop: StopReason,
     addresses: Mutex<HashMap<RaftId, String>>,
     connections: Mutex<HashMap<(RaftId, Lane), Connection>>,
     removal_notice: watch::Sender<Option<LogId>>,
     members: Mutex<Vec<(RaftId, NodeInfo)>>,
     pub(crate) address_book: AddressBook,
     pub(crate) positions: PeerPositions,
-    pub(crate) promises: Promises,
+    pub(crate) promises: Arc<Promises>,
     pub(crate) ends: VoterLogEnds,
     pub(crate) ack_skew: AckSkew,
     pub(crate) spaces: Spaces,
@@ -95,18 +104,23 @@ impl Peers {
     /// Creates an empty pool. Connections are opened on first use.
     #[must_use]
     pub fn new(cluster: ClusterId, this: RaftId, connect_limit: Duration, reach: Reach) -> Self {
+        let group = reach.group.as_ref();
+        let route = group.map(Route::of);
+        let promises = group.map(|group| group.promises(cluster, this));
         Self {
             cluster,
             this,
             connect_limit,
             address_book: AddressBook::new(reach.members_at.clone()),
             reach,
+            route,
+            stop: StopReason::default(),
             addresses: Mutex::default(),
             connections: Mutex::default(),
             removal_notice: watch::Sender::new(None),
             members: Mutex::default(),
             positions: PeerPositions::default(),
-            promises: Promises::default(),
+            promises: promises.unwrap_or_default(),
             ends: VoterLogEnds::default(),
             ack_skew: AckSkew::default(),
             spaces: Spaces::default(),
@@ -220,7 +234,7 @@ impl Peers {
     /// # Errors
     /// When there is no usable address.
     pub fn client(&self, id: RaftId, lane: Lane) -> Result<RaftClient<Channel>, PeerError> {
-        self.with_connection(id, lane, |connection| client_on(connection.channel.clone()))
+        self.with_connection(id, lane, |connection| connection.client.clone())
     }
 
     /// The way to ask `id` for a probe or a read index.
@@ -248,25 +262,39 @@ impl Peers {
             address: address.clone(),
             why,
         };
-        let channel =
-            connect(&self.reach.dialer, &address, lane, self.connect_limit).map_err(bad_address)?;
-        let questions = Arc::new(Questions::new(client_on(channel.clone())));
+        let client = match &self.route {
+            Some(route) => route.client(&address, lane),
+            None => connect(&self.reach.dialer, &address, lane, self.connect_limit).map(client_on),
+        };
+        let client = client.map_err(bad_address)?;
+        let questions = Arc::new(Questions::new(client.clone()));
         let connection = Connection {
             address,
-            channel,
+            client,
             questions,
         };
         let entry = connections.entry((id, lane)).insert_entry(connection);
         Ok(take(entry.get()))
     }
 
-    /// Returns a client with a new connection to `address`, such as that of a seed source.
+    /// Returns a client for small calls to `address`. Outside a group, it has a new connection.
     pub(crate) fn client_at(
         &self,
         address: &str,
         connect_limit: Duration,
     ) -> Result<RaftClient<Channel>, String> {
+        if let Some(route) = &self.route {
+            return route.client(address, Lane::Control);
+        }
         connect(&self.reach.dialer, address, Lane::Data, connect_limit).map(client_on)
+    }
+
+    /// Returns a client with a new connection to the seed source at `address`.
+    pub(crate) fn seeding_client(&self, address: &str) -> Result<RaftClient<Channel>, String> {
+        match &self.route {
+            Some(route) => route.seeding_client(address),
+            None => self.client_at(address, self.connect_limit),
+        }
     }
 
     /// The name of the member with this id, if it is known and is not `name`.
@@ -321,12 +349,21 @@ pub(crate) fn client_on(channel: Channel) -> RaftClient<Channel> {
 
 impl Probe for Peers {
     async fn accepts_leader(&self, id: RaftId, vote: RaftVote) -> Option<bool> {
+        let is_in_group = self.route.is_some();
+        // A closed copy leads nothing. Saying so ends the task that repeats the probe.
+        if is_in_group && self.stop.cause().is_some() {
+            return Some(false);
+        }
         if self.silence.is_active() {
             return None;
         }
         let questions = self.questions(id).ok()?;
         let probe = questions.probe(self.envelope(id), types::vote_to_wire(&vote));
-        let answer = probe.await.ok()?;
+        let answer = probe.await;
+        if is_in_group && answer.as_ref().is_err_and(never_sent) {
+            tokio::time::sleep(GROUP_RECONNECT_PAUSE).await;
+        }
+        let answer = answer.ok()?;
         self.spaces.record(id.0, level_of(answer.space_level));
         match answer.result? {
             append_response::Result::Matching(_) => Some(true),

@@ -217,7 +217,7 @@ impl Drop for TestNode {
 }
 
 /// Runs the full check on a directory and returns its data file.
-fn clean_data(disk: &Arc<dyn Disk>, directory: &Path) -> Vec<u8> {
+pub(super) fn clean_data(disk: &Arc<dyn Disk>, directory: &Path) -> Vec<u8> {
     let report =
         check_directory(disk, directory, &mut |_| {}).expect("the directory is not in use");
     assert!(

@@ -5,6 +5,7 @@ mod damage;
 mod disk;
 mod elections;
 mod full_disk;
+mod groups;
 mod heartbeats;
 mod layers;
 mod lost_writes;

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use calamus_disk::ids::RaftId;
 use calamus_proto::v1::{AddRequest, PromoteRequest, ReplaceRequest};
+use tokio::time::Interval;
 
 use super::leaving::{answers, dead_voters_to_remove, removal_of};
 use super::{
@@ -15,11 +16,13 @@ use super::{
     ids_named, removal, unstarted,
 };
 use crate::error::NodeError;
-use crate::raft::core::Core;
+use crate::raft::core::{Core, ServerWatch};
 use crate::types::{Aim, Membership, NodeInfo};
 
 /// How often the leader checks for learners to promote.
 pub(crate) const PROMOTION_TICK: Duration = Duration::from_millis(100);
+/// In a group, the pause after a change of the membership. It grows to [`PROMOTION_TICK`].
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
 
 /// Sets a member's aim to voter. The promotion follows once it has caught up.
 pub(crate) async fn promote(
@@ -234,11 +237,47 @@ async fn add_replacement(
     change(core, addition, FormerVoters::Leave).await
 }
 
+/// When to look for learners to promote.
+struct Looks {
+    tick: Interval,
+    seen: ServerWatch,
+    pause: Duration,
+}
+
+impl Looks {
+    /// Waits for the next look. A group looks often while a change is due, because the creation of
+    /// a database waits for it, and otherwise not at all.
+    async fn next(&mut self, core: &Core) {
+        if core.seat.is_none() {
+            self.tick.tick().await;
+            return;
+        }
+        let is_due = core.is_elected() && is_unfinished(core.membership().membership());
+        self.pause = tokio::select! {
+            biased;
+            _ = core.changed(&mut self.seen) => FIRST_PAUSE,
+            () = tokio::time::sleep(self.pause), if is_due => PROMOTION_TICK.min(self.pause * 5 / 4),
+        };
+    }
+}
+
+/// Whether the membership is joint, or has a learner that is to vote.
+fn is_unfinished(membership: &Membership) -> bool {
+    let mut learners = membership
+        .learner_ids()
+        .filter_map(|id| membership.get_node(&id));
+    membership.get_joint_config().len() > 1 || learners.any(|node| node.aim == Aim::Voter)
+}
+
 /// Promotes learners and finishes joint memberships, while this node leads. Runs until the core
 /// stops.
 pub(crate) async fn promote_learners(core: Core) {
-    let mut tick = core.ticks(PROMOTION_TICK);
-    while core.runs_after(tick.tick()).await {
+    let mut looks = Looks {
+        tick: core.ticks(PROMOTION_TICK),
+        seen: core.watch(),
+        pause: FIRST_PAUSE,
+    };
+    while core.runs_after(looks.next(&core)).await {
         if !core.is_elected() {
             continue;
         }

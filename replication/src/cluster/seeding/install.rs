@@ -418,7 +418,7 @@ impl Job {
         let mut client = self
             .core
             .peers
-            .client_at(address, config.connect_limit)
+            .seeding_client(address)
             .map_err(SeedingError::Unusable)?;
         let request = wire::SeedRequest {
             envelope: self.core.peers.envelope(RaftId(source.raft_id)),
