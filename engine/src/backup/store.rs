@@ -114,6 +114,8 @@ pub trait ObjectWriter: Send {
 }
 
 const PARTIAL: &str = "partial";
+/// The folder in which a server keeps the stores of its named databases. Listings do not enter it.
+const NESTED_STORES: &str = "databases";
 /// The size of one write, which a journal sync may have to wait for. A disk that wrote 2.3 GB/s in
 /// pieces of 1 MiB wrote 1.6 GB/s at this size, with a much shorter wait. Tiny in tests, so that
 /// their parts have several pieces.
@@ -187,7 +189,8 @@ impl DirectoryStore {
         found: &mut Vec<ObjectInfo>,
     ) -> Result<(), StoreError> {
         for entry in self.names(path)?.unwrap_or_default() {
-            if belongs_to_file_system(&entry) {
+            let holds_other_stores = within.is_empty() && entry == NESTED_STORES;
+            if holds_other_stores || belongs_to_file_system(&entry) {
                 continue;
             }
             let target = path.join(&entry);

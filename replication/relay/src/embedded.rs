@@ -27,6 +27,9 @@ pub struct ReplicaOptions {
     pub name: String,
     /// Addresses of members or replicas, as HOST:PORT. One that answers is enough.
     pub sources: Vec<String>,
+    /// The database to follow. `None` stands for the one that the directory follows already, or
+    /// else for the default one. A directory never changes its database.
+    pub database: Option<String>,
     /// The directory from `calamus pki replica`, for a cluster with TLS.
     pub certificates: Option<PathBuf>,
     /// How long the first opening waits while it makes no progress. The default is 15 s.
@@ -49,6 +52,7 @@ impl ReplicaOptions {
         ReplicaOptions {
             name: name.into(),
             sources: sources.into_iter().map(Into::into).collect(),
+            database: None,
             certificates: None,
             patience: Duration::from_secs(15),
             engine,
@@ -57,6 +61,9 @@ impl ReplicaOptions {
 
     fn check(&self) -> Result<Dialer, String> {
         check_name(&self.name)?;
+        if let Some(database) = &self.database {
+            calamus_proto::check_database_name(database)?;
+        }
         if self.sources.is_empty() {
             return Err("there is no source; give the address of a member or a replica".to_owned());
         }
@@ -130,7 +137,11 @@ impl Replica {
             disk: Arc::new(RealDisk::new()),
             path: path.as_ref().to_owned(),
         };
-        let remembered = memory_of(&directory)?;
+        let mut remembered = memory_of(&directory)?;
+        remembered
+            .choose_database(options.database.as_deref())
+            .map_err(ReplicaError::Invalid)?;
+        let dialer = remembered.direct(dialer);
         let engine = open_engine(directory.clone(), &dialer, options.clone()).await?;
         let memory = Memory {
             cluster_id: engine.identity().cluster_id.to_string(),
@@ -289,14 +300,12 @@ async fn open_engine(
         let ids = links::identify(dialer, &options.sources, options.patience)
             .await
             .map_err(ReplicaError::Unreachable)?;
-        let create = move || {
-            directory.create_replica(
-                ids,
-                [&options.name, "", ""],
-                Memory::default(),
-                options.engine,
-            )
+        let memory = Memory {
+            database: dialer.database().map(str::to_owned),
+            ..Memory::default()
         };
+        let create =
+            move || directory.create_replica(ids, [&options.name, "", ""], memory, options.engine);
         return Ok(blocking(create).await?);
     }
     let (engine, _) =

@@ -24,6 +24,9 @@ const FRAME_BYTES: u32 = 256 << 10;
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(250);
 
+/// In the answer to `Identify`, the id that a named database has in the catalog.
+pub(crate) const CATALOG_ID_METADATA: &str = "calamus-catalog-id";
+
 pub(crate) type Client = RelayClient<Channel>;
 
 /// Opens connections, and refuses servers that this node must not believe.
@@ -105,6 +108,8 @@ pub(crate) async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) ->
 pub struct Ids {
     pub cluster: ClusterId,
     pub database: DatabaseId,
+    /// The id in the catalog, if it is a named database.
+    pub in_catalog: Option<u128>,
 }
 
 /// Asks each source once which cluster it belongs to.
@@ -123,13 +128,17 @@ async fn identify_each(dialer: &Dialer, sources: &[String]) -> Vec<Result<Ids, S
 
 async fn identify_one(links: &Links, source: &str) -> Result<Ids, Status> {
     let mut client = links.connect(source).await?;
-    let history = client.identify(IdentifyRequest {}).await?.into_inner();
+    let (metadata, history, _) = client.identify(IdentifyRequest {}).await?.into_parts();
+    let in_catalog = metadata
+        .get(CATALOG_ID_METADATA)
+        .and_then(|id| id.to_str().ok());
     let parse = |id: &str| {
         u128::from_str_radix(id, 16).map_err(|_| Status::internal("its ids are malformed"))
     };
     Ok(Ids {
         cluster: ClusterId(parse(&history.cluster_id)?),
         database: DatabaseId(parse(&history.database_id)?),
+        in_catalog: in_catalog.map(parse).transpose()?,
     })
 }
 

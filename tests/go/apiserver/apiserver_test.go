@@ -33,6 +33,15 @@ type resource struct {
 	created atomic.Int64
 }
 
+func newResources() []*resource {
+	return []*resource{
+		// These are watched through kube-apiserver's cache.
+		{path: "/api/v1/namespaces/default/configmaps", fields: `"data": {"key": "value"}`},
+		// These have no cache, and they have leases.
+		{path: "/api/v1/namespaces/default/events", fields: `"involvedObject": {"namespace": "default"}`},
+	}
+}
+
 // A watch checks that it gets each object once, in order.
 type watch struct {
 	resource *resource
@@ -46,12 +55,7 @@ func TestWatchesLiveThroughFailovers(t *testing.T) {
 	for _, member := range plane.members.Members {
 		passesKubeadmsProbes(t, member)
 	}
-	resources := []*resource{
-		// These are watched through kube-apiserver's cache.
-		{path: "/api/v1/namespaces/default/configmaps", fields: `"data": {"key": "value"}`},
-		// These have no cache, and they have leases.
-		{path: "/api/v1/namespaces/default/events", fields: `"involvedObject": {"namespace": "default"}`},
-	}
+	resources := newResources()
 	var watches []*watch
 	for _, each := range resources {
 		for range watchesOfEachKind {

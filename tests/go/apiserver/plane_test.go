@@ -25,45 +25,50 @@ type plane struct {
 }
 
 func startPlane(t *testing.T) *plane {
-	program, err := exec.LookPath("kube-apiserver")
-	if err != nil {
-		t.Fatal("kube-apiserver is not in the PATH: run this test by tests/go/run")
-	}
 	etcdCA := newAuthority(t, "etcd-ca")
 	members := cluster.Start(t, cluster.Options{
 		Flags:     func(name string) []string { return kubeadmFlags(etcdCA, name) },
 		ClientTLS: etcdCA.clientTLS(etcdCA.client("kube-etcd-healthcheck-client")),
 		PeerTLS:   true,
 	})
-
-	kubernetesCA := newAuthority(t, "kubernetes")
 	etcdClient := etcdCA.client("kube-apiserver-etcd-client")
+	return startServer(t, members,
+		"--etcd-servers="+strings.Join(members.ClientURLs(), ","),
+		"--etcd-cafile="+etcdCA.own.certFile,
+		"--etcd-certfile="+etcdClient.certFile,
+		"--etcd-keyfile="+etcdClient.keyFile,
+	)
+}
+
+// startServer starts a kube-apiserver, and returns once it is ready.
+func startServer(t *testing.T, members *cluster.Cluster, storageFlags ...string) *plane {
+	program, err := exec.LookPath("kube-apiserver")
+	if err != nil {
+		t.Fatal("kube-apiserver is not in the PATH: run this test by tests/go/run")
+	}
+	kubernetesCA := newAuthority(t, "kubernetes")
 	serving := kubernetesCA.machine("apiserver", "kube-apiserver")
 	serviceAccounts := kubernetesCA.client("service-accounts")
 	address := cluster.FreeAddress(t)
 	host, port, err := net.SplitHostPort(address)
 	check(t, err)
-	server := cluster.NewProcess(t, filepath.Join(t.TempDir(), "kube-apiserver.log"), program, []string{
-		"--etcd-servers=" + strings.Join(members.ClientURLs(), ","),
-		"--etcd-cafile=" + etcdCA.own.certFile,
-		"--etcd-certfile=" + etcdClient.certFile,
-		"--etcd-keyfile=" + etcdClient.keyFile,
-		"--client-ca-file=" + kubernetesCA.own.certFile,
-		"--tls-cert-file=" + serving.certFile,
-		"--tls-private-key-file=" + serving.keyFile,
+	server := cluster.NewProcess(t, filepath.Join(t.TempDir(), "kube-apiserver.log"), program, append(storageFlags,
+		"--client-ca-file="+kubernetesCA.own.certFile,
+		"--tls-cert-file="+serving.certFile,
+		"--tls-private-key-file="+serving.keyFile,
 		"--service-account-issuer=https://kubernetes.default.svc.cluster.local",
-		"--service-account-key-file=" + serviceAccounts.keyFile,
-		"--service-account-signing-key-file=" + serviceAccounts.keyFile,
+		"--service-account-key-file="+serviceAccounts.keyFile,
+		"--service-account-signing-key-file="+serviceAccounts.keyFile,
 		"--service-cluster-ip-range=10.96.0.0/12",
 		"--authorization-mode=Node,RBAC",
 		"--enable-admission-plugins=NodeRestriction",
 		"--allow-privileged=true",
-		"--secure-port=" + port,
+		"--secure-port="+port,
 		// These three keep it on loopback.
-		"--bind-address=" + host,
-		"--advertise-address=" + host,
+		"--bind-address="+host,
+		"--advertise-address="+host,
 		"--endpoint-reconciler-type=none",
-	})
+	))
 	server.Start()
 
 	adminTLS := kubernetesCA.clientTLS(kubernetesCA.client("kubernetes-super-admin", "system:masters"))

@@ -30,6 +30,8 @@ const (
 type Options struct {
 	// Flags returns further flags for the member of this name.
 	Flags func(name string) []string
+	// Environment returns its variables, for the settings that only Calamus has.
+	Environment func(name string) []string
 	// ClientTLS is what clients connect with. If it is set, the client URLs begin with https.
 	ClientTLS *tls.Config
 	// PeerTLS makes the peer URLs begin with https.
@@ -66,6 +68,9 @@ func Start(t testing.TB, options Options) *Cluster {
 	for _, member := range cluster.Members {
 		arguments := append(cluster.flags(member), "--initial-cluster="+strings.Join(founders, ","))
 		member.Process = NewProcess(t, filepath.Join(home, member.Name+".log"), program, arguments)
+		if options.Environment != nil {
+			member.environment = options.Environment(member.Name)
+		}
 	}
 	for _, member := range cluster.Members {
 		member.Start()

@@ -23,17 +23,25 @@ const (
 //
 // A leader also writes by itself, to store the ages of leases and revisions. If that happens while the members stop,
 // they end at different transactions. They are then started, and stopped again.
-func (c *Cluster) CompareReplicas() {
+//
+// The files of the named databases are compared too.
+func (c *Cluster) CompareReplicas(databases ...Database) {
 	c.t.Helper()
 	for range stopAttempts {
 		Eventually(c.t, "all members have applied the same log", c.haveAppliedTheSame)
 		Eventually(c.t, "all members have the same hash", c.haveTheSameHash)
-		if dataFile(c.Members[0]) == "" {
+		for _, database := range databases {
+			c.AwaitCopies(database)
+		}
+		if dataFile(c.Members[0].dataDir) == "" {
 			c.t.Log("the members are etcd's, whose files differ by design")
 			return
 		}
 		c.stopAll()
-		states := c.compareDataFiles()
+		states := c.compareDataFiles("")
+		for _, database := range databases {
+			states = max(states, c.compareDataFiles(filepath.Join("databases", database.ID)))
+		}
 		if states == 1 {
 			return
 		}
@@ -59,11 +67,11 @@ func (c *Cluster) stopAll() {
 
 // compareDataFiles requires equal files of the members that have stopped at the same transaction. It returns the
 // number of different transactions.
-func (c *Cluster) compareDataFiles() int {
+func (c *Cluster) compareDataFiles(folder string) int {
 	c.t.Helper()
 	files := map[uint64][]byte{}
 	for _, member := range c.Members {
-		data, err := os.ReadFile(dataFile(member))
+		data, err := os.ReadFile(dataFile(filepath.Join(member.dataDir, folder)))
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -107,10 +115,13 @@ func (c *Cluster) haveTheSameHash(ctx context.Context) error {
 	return nil
 }
 
-// dataFile returns the path of a member's data file, or nothing if it has none.
-func dataFile(member *Member) string {
+// dataFile returns the path of a database's data file, or nothing if it has none.
+func dataFile(dir string) string {
 	found := ""
-	_ = filepath.WalkDir(member.dataDir, func(path string, entry fs.DirEntry, err error) error {
+	_ = filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
+		if err == nil && entry.Name() == "databases" {
+			return fs.SkipDir
+		}
 		if err == nil && entry.Name() == "data" && entry.Type().IsRegular() {
 			found = path
 		}

@@ -18,6 +18,8 @@ type Process struct {
 	logPath   string
 	program   string
 	arguments []string
+	// environment holds further variables, as NAME=VALUE.
+	environment []string
 	// pid is 0 while the program does not run. Relays read it from their own goroutines.
 	pid    atomic.Int64
 	exited chan error
@@ -47,7 +49,7 @@ func (p *Process) Start() {
 	command.Stdout = log
 	command.Stderr = log
 	// The program would take ETCD_UNDER_TEST, or a setting of the user's, for one of its flags.
-	command.Env = []string{"PATH=" + os.Getenv("PATH")}
+	command.Env = append([]string{"PATH=" + os.Getenv("PATH")}, p.environment...)
 	// A test that panics or times out runs no clean-up.
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if err := command.Start(); err != nil {

@@ -23,7 +23,6 @@ use tonic::{Status, Streaming};
 use super::Seat;
 use crate::disk_work::read_frames;
 use crate::history::entries;
-use crate::registry;
 use crate::tree::{Place, Standing};
 
 /// A child that sends no report for this long loses its place.
@@ -225,7 +224,8 @@ impl Seat {
     }
 
     fn check_allowed(&self) -> Result<(), Status> {
-        registry::check_allowed(&self.feeder.engine, &self.child.wish.name)
+        self.feeder
+            .check_allowed(&self.child.wish.name)
             .map_err(Status::permission_denied)
     }
 

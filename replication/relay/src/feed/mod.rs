@@ -6,8 +6,8 @@
 mod child;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use boot_time::Instant;
@@ -22,6 +22,7 @@ use tokio::sync::watch;
 
 pub(crate) use self::child::{Child, Outlet};
 use crate::history::{self, refusal};
+use crate::registry;
 use crate::tree::{Applicant, Place, Places, Standing};
 
 /// Each hop of a survey keeps this share of the time for its own answer.
@@ -43,6 +44,8 @@ pub(crate) type Confirm = Box<dyn Fn() -> BoxFuture<'static, Option<Mark>> + Sen
 
 pub(crate) struct Feeder {
     pub engine: Engine,
+    /// In a named database, the engine of the default one, whose revocations count too.
+    pub default_engine: OnceLock<Engine>,
     pub outlook: watch::Sender<Outlook>,
     pub sent_bytes: AtomicU64,
     applied: watch::Receiver<Option<LogId>>,
@@ -80,6 +83,7 @@ impl Feeder {
         };
         Arc::new(Feeder {
             engine,
+            default_engine: OnceLock::new(),
             outlook: watch::Sender::new(outlook),
             sent_bytes: AtomicU64::new(0),
             applied,
@@ -88,6 +92,14 @@ impl Feeder {
             numbers: AtomicU64::new(0),
             fail_points: FailPoints::from_environment(),
         })
+    }
+
+    /// Fails if the replica of this name is revoked, or if that cannot be known.
+    pub fn check_allowed(&self, name: &str) -> Result<(), String> {
+        if let Some(engine) = self.default_engine.get() {
+            registry::check_allowed(engine, name)?;
+        }
+        registry::check_allowed(&self.engine, name)
     }
 
     pub fn standing(&self) -> Standing {

@@ -151,6 +151,10 @@ impl Follower {
         self.memory.borrow().is_standby
     }
 
+    pub(crate) fn catalog_id(&self) -> Option<String> {
+        self.memory.borrow().catalog_id.clone()
+    }
+
     /// Whether it has neighbours.
     pub(crate) fn gossips(&self) -> bool {
         self.feeds() > 0 && !self.is_standby() && !self.settings.has_fixed_parent

@@ -39,6 +39,7 @@ fn prepared(role: &Role, change: &Change) -> SimDisk {
     let ids = Ids {
         cluster: ClusterId(1),
         database: DatabaseId(2),
+        in_catalog: None,
     };
     let engine = directory
         .create_replica(ids, ["b1", "b1:1", "b1:1"], Memory::default(), options())

@@ -16,6 +16,8 @@ use std::sync::Arc;
 
 use calamus_engine::replica::{Engine, NodeIdentity, RaftId};
 use calamus_engine::{Disk, EngineOptions, OpenError, StorageError, small_file};
+use calamus_proto::DEFAULT_DATABASE;
+use calamus_tls::Dialer;
 use serde::{Deserialize, Serialize};
 
 pub use self::change::{Change, ChangeError};
@@ -27,6 +29,7 @@ pub const ROLE_FILE: &str = "role";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "role", rename_all = "kebab-case")]
+#[allow(clippy::large_enum_variant, reason = "a directory has one")]
 pub enum Role {
     /// It was a stand-by, and may still be started with the flags of one.
     Member,
@@ -51,6 +54,45 @@ pub struct Memory {
     pub was_current: bool,
     /// Where the latest history of which it was told has left its own.
     pub fork: Fork,
+    /// The named database that it follows; `None` for the default one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub database: Option<String>,
+    /// That database's id in the catalog, which names the folder of its backups.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub catalog_id: Option<String>,
+}
+
+impl Memory {
+    /// The name of the database that it follows.
+    pub fn database_name(&self) -> &str {
+        self.database.as_deref().unwrap_or(DEFAULT_DATABASE)
+    }
+
+    /// Takes the database that the operator has named, if any.
+    ///
+    /// # Errors
+    /// If the replica exists already, and follows another.
+    pub fn choose_database(&mut self, name: Option<&str>) -> Result<(), String> {
+        let own = self.database_name();
+        let Some(name) = name.filter(|name| *name != own) else {
+            return Ok(());
+        };
+        if !self.cluster_id.is_empty() {
+            return Err(format!(
+                "the directory is a replica of the database {own:?}, not of {name:?}"
+            ));
+        }
+        self.database = Some(name.to_owned());
+        Ok(())
+    }
+
+    /// Makes `dialer` reach the database that it follows.
+    pub fn direct(&self, dialer: Dialer) -> Dialer {
+        match &self.database {
+            Some(name) => dialer.for_database(name),
+            None => dialer,
+        }
+    }
 }
 
 /// A node's directory.

@@ -16,6 +16,8 @@ use calamus_engine::space::SpaceLevel;
 use calamus_host::places::targets::{CurrentTargets, Targets};
 use tracing::warn;
 
+use crate::share::{self, Share};
+
 /// How often the checkpoint and the free space are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Buckets charge per request, so each listing is followed by a pause of this many times its
@@ -60,9 +62,10 @@ pub(crate) async fn keep(
     engine: &Engine,
     mut targets: CurrentTargets,
     max_bytes: u64,
+    share: Option<&Share>,
 ) -> Infallible {
     loop {
-        let advancing = futures::future::join_all(holds.into_iter().map(JournalHold::keep));
+        let advancing = futures::future::join_all(holds.into_iter().map(|hold| hold.keep(share)));
         let mut advancing = std::pin::pin!(async {
             advancing.await;
             std::future::pending::<Infallible>().await
@@ -76,7 +79,7 @@ pub(crate) async fn keep(
 }
 
 impl JournalHold {
-    async fn keep(mut self) {
+    async fn keep(mut self, share: Option<&Share>) {
         let mut listed_at = LogIndex(0);
         loop {
             // A backup that completes after the listing includes this checkpoint.
@@ -86,9 +89,7 @@ impl JournalHold {
                 let targets = self.targets.clone();
                 let target = self.target.clone();
                 let began = Instant::now();
-                let listing = tokio::task::spawn_blocking(move || {
-                    targets.open(&target, None).ok()?.list().ok()
-                });
+                let listing = share::list(share, targets, target);
                 // If the target cannot be read, the pin does not move.
                 if let Ok(Some(catalog)) = self.watch_space_during(listing).await {
                     let cluster = self.engine.identity().cluster_id;

@@ -7,6 +7,7 @@
 //! | `listings` | lists targets for callers, so that a hung one holds up no other |
 //! | `schedule` | decides when a scheduled backup is due, and which node takes it |
 //! | `hold` | pins the journal for the next backup |
+//! | `share` | limits what all named databases of a node do at once |
 //! | `report` | the metrics, and the backups' part of the status |
 //! | `command`, `restore` | the commands |
 //!
@@ -22,6 +23,7 @@ pub mod runs;
 pub mod schedule;
 mod seed_stream;
 mod service;
+mod share;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -126,7 +128,7 @@ impl Feature for Backups {
         if !node.is_replica() {
             running.run(keep_schedule(database.clone(), runs.clone()));
         }
-        running.run(keep_holds(database.clone(), self.holds));
+        running.run(keep_holds(database.clone(), self.holds, runs.clone()));
         // A backup must save its progress before the journal that it reads is closed.
         running.before_stop(async move {
             let _ = tokio::task::spawn_blocking(move || runs.end(STOP_LIMIT)).await;
@@ -140,10 +142,17 @@ async fn keep_schedule(database: Arc<Database>, runs: Runs) -> Infallible {
     schedule::keep_current(&database.node, &database.config.dir, targets, &runs).await
 }
 
-async fn keep_holds(database: Arc<Database>, holds: Vec<JournalHold>) -> Infallible {
+async fn keep_holds(database: Arc<Database>, holds: Vec<JournalHold>, runs: Runs) -> Infallible {
     let targets = database.targets.clone();
     let max_bytes = hold_bytes(&database.config);
-    hold::keep(holds, database.node.engine(), targets, max_bytes).await
+    hold::keep(
+        holds,
+        database.node.engine(),
+        targets,
+        max_bytes,
+        runs.share(),
+    )
+    .await
 }
 
 fn hold_bytes(config: &ServeConfig) -> u64 {

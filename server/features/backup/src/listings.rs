@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use calamus_engine::backup::Catalog;
 use calamus_host::places::error::RunError;
+use calamus_host::places::slots::{Slots, Work};
 use calamus_host::places::targets::Targets;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -17,13 +18,21 @@ use tokio::sync::{Notify, Semaphore};
 const THREADS_PER_TARGET: usize = 4;
 
 /// The listings of a node.
-#[derive(Default)]
 pub(crate) struct Listings {
     /// The free threads, by a target's name and URL.
     threads: Mutex<HashMap<(String, String), Arc<Semaphore>>>,
+    /// A named database takes its threads from these instead.
+    of_node: Option<Arc<Slots>>,
 }
 
 impl Listings {
+    pub fn new(of_node: Option<Arc<Slots>>) -> Listings {
+        Listings {
+            threads: Mutex::default(),
+            of_node,
+        }
+    }
+
     /// Lists a target, however long that takes.
     pub async fn list(&self, targets: &Targets, target: &str) -> Result<Catalog, RunError> {
         self.list_notifying(targets, target, Arc::default()).await
@@ -60,7 +69,10 @@ impl Listings {
     ) -> Result<Catalog, RunError> {
         let key = (target.to_owned(), targets.place(target)?.to_string());
         let new = || Arc::new(Semaphore::new(THREADS_PER_TARGET));
-        let threads = self.threads.lock().entry(key).or_insert_with(new).clone();
+        let threads = match &self.of_node {
+            Some(slots) => slots.of(Work::Listing, target),
+            None => self.threads.lock().entry(key).or_insert_with(new).clone(),
+        };
         let permit = threads
             .acquire_owned()
             .await

@@ -1,12 +1,14 @@
 //! What operators see of the backups: metrics, status and activity.
 
+use std::time::Duration;
+
 use calamus_host::database::{Database, Report};
 use calamus_host::metrics::exposition::{Page, labels, unix};
 use calamus_host::peer::clock;
 use calamus_proto::v1::{NodeActivity, NodeStatus, StatusResponse};
 
 use crate::runs::Runs;
-use crate::schedule::{care, record};
+use crate::schedule::{care, record, rest};
 
 pub struct BackupReport {
     pub runs: Runs,
@@ -18,10 +20,15 @@ impl Report for BackupReport {
         let engine = database.node.engine();
         let targets = database.targets.borrow().clone();
         let scheduled = targets.scheduled().map(|(name, plan)| {
+            let mut record = record::local(engine, name);
+            if rest::is_saved(&database.node, name, &record) {
+                // Its backup is as good as a new one, and must raise no alert.
+                record.success_micros = Some(database.node.wall_clock().micros());
+            }
             (
                 labels(&[("target", name)]),
                 plan,
-                record::local(engine, name),
+                record,
                 care::local(engine, name, &plan.care),
             )
         });
@@ -76,6 +83,10 @@ impl Report for BackupReport {
 
     async fn add_to_cluster_status(&self, database: &Database, status: &mut StatusResponse) {
         status.backups = record::all(&database.node).await;
+    }
+
+    fn next_work(&self, database: &Database) -> Option<Duration> {
+        rest::next_work(database, &self.runs)
     }
 
     fn add_to_activity(&self, activity: &mut NodeActivity) {

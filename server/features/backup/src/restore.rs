@@ -1,4 +1,5 @@
-//! `calamus restore`: creates a new single-node cluster from a backup.
+//! `calamus restore`: creates a new single-node cluster from a backup, or a database in a running
+//! cluster.
 //!
 //! The engine builds the directory, which leaves only the server's own files. The first start
 //! writes `home`, as it does for a directory of an earlier release. A replaced directory may
@@ -6,11 +7,13 @@
 //! the switch. After a crash in between, the node reports the problem at startup, and the restore
 //! can be repeated.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use calamus_client::{Options, TxnError};
 use calamus_commands::bar::Bar;
-use calamus_commands::common::print;
+use calamus_commands::common::{ClientArgs, block_on, print};
+use calamus_commands::credentials::{CredentialFlags, act_as, database_name, user_peers};
 use calamus_commands::interrupt;
 use calamus_commands::words::{self, moment, parse_moment};
 use calamus_engine::backup::{
@@ -23,6 +26,8 @@ use calamus_host::failure::{Exit, Failure};
 use calamus_host::names::node_name;
 use calamus_host::places::targets::PlaceUrl;
 use calamus_host::startup::refill;
+use calamus_proto::DEFAULT_DATABASE;
+use calamus_proto::v1::{CreateDatabaseRequest, DatabaseSource};
 use calamus_replication::cluster::membership;
 use clap::Args;
 use serde_json::json;
@@ -31,15 +36,34 @@ use crate::command;
 
 /// Restores a backup into a directory, as the first node of a new cluster. Start it with
 /// `calamus serve --dir DIR`; other nodes can then join. Existing data is untouched until the
-/// restored state is verified. Exit code 4: the backups are damaged.
+/// restored state is verified. Exit code 4: the backups are damaged. With --as, it creates a
+/// database in a running cluster instead.
 #[derive(Debug, Args)]
+#[command(mut_args(command::with_folders))]
 pub struct RestoreArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
-    #[arg(long, value_name = "URL")]
-    from: PlaceUrl,
+    #[arg(long, value_name = "URL", required_unless_present = "new_name")]
+    from: Option<PlaceUrl>,
     /// The new node's directory. It must be empty or not exist, unless --replace is given.
-    #[arg(long, value_name = "DIR")]
-    to: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "new_name")]
+    to: Option<PathBuf>,
+    /// Create a database of this name in the cluster of --endpoints, beside the existing ones.
+    #[arg(
+        long = "as",
+        value_parser = database_name,
+        value_name = "NAME",
+        requires = "target",
+        conflicts_with_all = ["from", "to", "replace", "name", "listen", "advertise"]
+    )]
+    new_name: Option<String>,
+    /// With --as: the backup target, by its name in the nodes' configuration.
+    #[arg(
+        long,
+        value_name = "NAME",
+        requires = "new_name",
+        conflicts_with = "from"
+    )]
+    target: Option<String>,
     /// Restore only up to this transaction.
     #[arg(long, value_name = "N", conflicts_with = "to_time")]
     to_txn: Option<u64>,
@@ -65,11 +89,12 @@ pub struct RestoreArgs {
     /// The address for other nodes and clients, if it differs from the listen address.
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<Endpoint>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
+    #[command(flatten)]
+    client: ClientArgs,
     #[command(flatten)]
     key: command::KeyFlags,
+    #[command(flatten)]
+    credentials: CredentialFlags,
 }
 
 fn backup_id(text: &str) -> Result<BackupId, String> {
@@ -80,8 +105,62 @@ fn backup_id(text: &str) -> Result<BackupId, String> {
 
 /// Runs the command.
 pub fn run(args: &RestoreArgs) -> Result<Exit, Failure> {
+    match (&args.from, &args.to, &args.new_name, &args.target) {
+        (Some(from), Some(to), ..) => into_directory(args, from, to),
+        (.., Some(name), Some(target)) => block_on(into_cluster(args, name, target)),
+        _ => unreachable!("clap requires --from and --to, or --as and --target"),
+    }
+}
+
+async fn into_cluster(args: &RestoreArgs, name: &str, target: &str) -> Result<Exit, Failure> {
+    let original = args.credentials.database().unwrap_or(DEFAULT_DATABASE);
+    let mut source = DatabaseSource::default();
+    source.target = target.to_owned();
+    source.database = original.to_owned();
+    source.to_txn = args.to_txn;
+    source.to_time_micros = args.to_time;
+    source.backup = args
+        .backup
+        .as_ref()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let mut request = CreateDatabaseRequest::default();
+    request.name = name.to_owned();
+    request.source = Some(source);
+
+    // `--database` names the backups, while the call goes to the catalog.
+    args.credentials.apply()?;
+    act_as(
+        user_peers()
+            .credentials()
+            .clone()
+            .for_database(DEFAULT_DATABASE),
+    );
+    let client = args.client.connect(Options::default()).await?;
+    let created = client.create_database(request).await.map_err(|error| {
+        let what = format!("cannot restore {original} as {name}");
+        let failure = Failure::new(what, &error, "`calamus database list` shows the databases");
+        match error {
+            TxnError::Unknown(_) => failure.with_exit(Exit::Unknown),
+            _ => failure,
+        }
+    })?;
+
+    let text = if args.client.json {
+        words::document(&json!({
+            "name": name,
+            "id": created.id,
+            "cluster_id": created.cluster_id,
+        }))
+    } else {
+        format!("restored {original} as {name}; use it with --database {name}\n")
+    };
+    print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
+}
+
+fn into_directory(args: &RestoreArgs, from: &PlaceUrl, to: &Path) -> Result<Exit, Failure> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let backups = command::open(&args.from, &args.key)?;
+    let backups = command::open(from, args.credentials.database(), &args.key)?;
     let mut options = RestoreOptions::default();
     options.point = match (args.to_txn, args.to_time) {
         (Some(txn_id), _) => RestorePoint::Txn(TxnId(txn_id)),
@@ -98,33 +177,29 @@ pub fn run(args: &RestoreArgs) -> Result<Exit, Failure> {
     };
     // Only the restore itself knows whether its files may be removed, so there is no last resort.
     let _interrupt = interrupt::guard(interrupt::GRACE, || {});
-    let bar = Bar::new(!args.json);
-    let restored = backups.restore(&disk, &args.to, node, &options, &mut |at| bar.show(at));
+    let bar = Bar::new(!args.client.json);
+    let restored = backups.restore(&disk, to, node, &options, &mut |at| bar.show(at));
     drop(bar);
-    let report = restored.map_err(|error| explain(args, &error))?;
-    refill::abandon(&*disk, &args.to).map_err(|error| {
+    let report = restored.map_err(|error| explain(from, to, &error))?;
+    refill::abandon(&*disk, to).map_err(|error| {
         let what = format!(
             "{} is restored, but still contains `first-start` or `setting-aside`",
-            args.to.display()
+            to.display()
         );
         Failure::new(what, error, "remove that file before the node is started")
             .with_exit(Exit::Unknown)
     })?;
     // The restore has succeeded even if stdout fails.
-    let text = if args.json {
-        json(args, &report)
+    let text = if args.client.json {
+        json(to, &report)
     } else {
-        text(args, &report)
+        text(to, &report)
     };
     print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
 }
 
-fn explain(args: &RestoreArgs, error: &RestoreError) -> Failure {
-    let what = format!(
-        "cannot restore the backups at {} to {}",
-        args.from,
-        args.to.display()
-    );
+fn explain(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Failure {
+    let what = format!("cannot restore the backups at {from} to {}", to.display());
     let (next, exit) = match error {
         RestoreError::NoBackup
         | RestoreError::Chain(ChainError::Store(StoreError::NotFound { .. })) => (
@@ -153,7 +228,7 @@ fn explain(args: &RestoreArgs, error: &RestoreError) -> Failure {
     Failure::new(what, error, next).with_exit(exit)
 }
 
-fn text(args: &RestoreArgs, report: &RestoreReport) -> String {
+fn text(to: &Path, report: &RestoreReport) -> String {
     let identity = &report.identity;
     let at = report
         .restored
@@ -178,11 +253,11 @@ fn text(args: &RestoreArgs, report: &RestoreReport) -> String {
         identity.cluster_id,
         report.timeline,
         report.forked_from,
-        args.to.display()
+        to.display()
     )
 }
 
-fn json(args: &RestoreArgs, report: &RestoreReport) -> String {
+fn json(to: &Path, report: &RestoreReport) -> String {
     let identity = &report.identity;
     let restored = &report.restored;
     let set_back_after: Vec<_> = report
@@ -191,7 +266,7 @@ fn json(args: &RestoreArgs, report: &RestoreReport) -> String {
         .map(|txn| txn.0)
         .collect();
     words::document(&json!({
-        "directory": args.to.display().to_string(),
+        "directory": to.display().to_string(),
         "name": identity.name,
         "cluster_id": identity.cluster_id.to_string(),
         "raft_id": format!("{:016x}", identity.raft_id.0),

@@ -34,6 +34,8 @@ use calamus_proto::v1::{
 use calamus_replication::leader::merger::WallClock;
 use parking_lot::{Condvar, Mutex};
 
+use crate::share::Share;
+
 /// How long a continuous run waits before it retries after a transient error.
 pub const RETRY: Duration = Duration::from_secs(1);
 /// How often a continuous run checks for cancellation.
@@ -50,6 +52,7 @@ struct SharedRuns {
     /// Without one, runs are dated by this machine.
     clock: Option<WallClock>,
     events: Events,
+    share: Option<Share>,
     state: Mutex<RunsState>,
     changed: Condvar,
 }
@@ -97,8 +100,14 @@ impl Runs {
         Runs(Arc::new(SharedRuns {
             clock: Some(database.node.wall_clock().clone()),
             events: database.events.clone(),
+            share: Share::of(database),
             ..SharedRuns::default()
         }))
+    }
+
+    /// `None` in the default database.
+    pub(crate) fn share(&self) -> Option<&Share> {
+        self.0.share.as_ref()
     }
 
     fn events(&self) -> &Events {

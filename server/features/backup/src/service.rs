@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use calamus_host::access::Caller;
 use calamus_host::peer::clock;
 use calamus_host::places::describe;
+use calamus_host::places::slots::Work;
 use calamus_host::places::targets::{CurrentTargets, PlaceUrl, Targets};
 use calamus_host::status::of_run_error;
 use calamus_proto::v1::backup_event::Event;
@@ -27,6 +28,7 @@ use tracing::{info, warn};
 use crate::listings::Listings;
 use crate::runs::{Run, Runs, work};
 use crate::seed_stream::{self, SeedStream};
+use crate::share::Slot;
 
 /// The capacity of the channel to a client.
 const EVENTS: usize = 16;
@@ -51,8 +53,22 @@ impl BackupService {
         BackupService {
             node,
             targets,
+            listings: Listings::new(runs.share().map(|share| share.slots.clone())),
             runs,
-            listings: Listings::default(),
+        }
+    }
+
+    /// In a named database, takes one of the node's slots for a run.
+    fn take_slot(&self, target: &str) -> Result<Option<Slot>, Status> {
+        let Some(share) = self.runs.share() else {
+            return Ok(None);
+        };
+        match share.try_take(Work::Requested, target) {
+            Some(slot) => Ok(Some(slot)),
+            None => Err(Status::resource_exhausted(format!(
+                "this node is backing up {} databases to `{target}`; wait, or use another node",
+                Work::Requested.limit()
+            ))),
         }
     }
 
@@ -111,13 +127,17 @@ impl Backup for BackupService {
         let place = targets
             .place(&request.target)
             .map_err(|error| of_run_error(&error))?;
+        let slot = self.take_slot(&request.target)?;
         let client = sender.clone();
         let is_abandoned = move || client.is_closed();
         let begun = self
             .runs
             .begin_in(&request.target, place, request.kind(), is_abandoned);
         let run = begun.map_err(|error| of_run_error(&error))?;
-        tokio::task::spawn_blocking(move || serve_run(run, &node, &targets, &request, &sender));
+        tokio::task::spawn_blocking(move || {
+            serve_run(run, &node, &targets, &request, &sender);
+            drop(slot);
+        });
         Ok(Response::new(ReceiverStream::new(receiver)))
     }
 

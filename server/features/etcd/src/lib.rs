@@ -9,6 +9,7 @@
 //! | `auth`, `accounts` | etcd's users, roles and permissions as those of Calamus |
 //! | `members`, `node_host` | changes of the membership, and what else the services ask of the node |
 //! | `flags`, `options` | the settings |
+//! | `routes` | the URLs that a named database gives to clients |
 //! | `metrics` | the metrics under etcd's names |
 //! | `directory` | refuses to start on a data directory of etcd |
 //! | `serve` | `calamus etcd serve`: a node by etcd's own flags |
@@ -25,6 +26,7 @@ mod members;
 mod metrics;
 mod node_host;
 mod options;
+mod routes;
 mod serve;
 mod visit;
 
@@ -50,6 +52,7 @@ use self::dialect::EtcdDialect;
 use self::flags::EtcdConfig;
 use self::metrics::EtcdReport;
 use self::node_host::NodeHost;
+use self::routes::Routes;
 
 /// Creates the feature.
 pub fn feature() -> Box<dyn Feature> {
@@ -112,15 +115,24 @@ impl Feature for EtcdFeature {
             config,
             ..
         } = &**database;
-        if !config.etcd.is_on() {
+        let is_on = if config.named.is_some() {
+            config.etcd.is_on_for_named()
+        } else {
+            options::log_sockets(database);
+            config.etcd.is_on()
+        };
+        if !is_on {
             return Ok(());
         }
         let flags: EtcdConfig = config.flags();
-        options::log_sockets(&database.host.foreign_ports);
         let host = Arc::new(NodeHost {
             access: access.clone(),
+            routes: Routes::of(database),
+            host: database.host.clone(),
         });
-        let etcd = Etcd::new(node, host, options::options_of(database, &flags));
+        let options = options::options_of(database, &flags);
+        let is_named = options.is_named;
+        let etcd = Etcd::new(node, host, options);
 
         running.serve_routes(|routes| etcd.add_to(routes));
         running.add_shortcut(etcd.kv_server());
@@ -135,8 +147,12 @@ impl Feature for EtcdFeature {
             answers_plain_probes: flags.etcd_probes,
         });
         running.report(EtcdReport(etcd.clone()));
-        running.run(keep_current(etcd));
-        running.run(ping_members(node.clone()));
+        running.run(keep_current(etcd.clone()));
+        if is_named {
+            running.run(routes::keep_published(database.clone(), etcd));
+        } else {
+            running.run(ping_members(node.clone()));
+        }
         Ok(())
     }
 }

@@ -4,15 +4,19 @@ use std::sync::Arc;
 
 use calamus_etcd::{Host, MemberChange, status_of};
 use calamus_host::access::{Access, change};
+use calamus_host::database;
 use calamus_host::status::of_node_error;
 use calamus_proto::etcd::importpb::Accounts;
 use calamus_proto::v1::Member;
 use tonic::Status;
 
+use crate::routes::Routes;
 use crate::{accounts, auth, members};
 
 pub struct NodeHost {
     pub access: Arc<Access>,
+    pub routes: Option<Routes>,
+    pub host: Arc<database::Host>,
 }
 
 #[tonic::async_trait]
@@ -45,9 +49,15 @@ impl Host for NodeHost {
         self.access.set_ready();
     }
 
+    fn is_routed_here(&self, url: &str) -> bool {
+        self.routes
+            .as_ref()
+            .is_some_and(|routes| routes.has_url(url))
+    }
+
     async fn change_member(&self, name: String, change: MemberChange) -> Result<(), Status> {
         match change {
-            MemberChange::Remove => members::remove(self.access.node(), name).await,
+            MemberChange::Remove => members::remove(&self.host, self.access.node(), name).await,
             MemberChange::Promote => members::promote(self.access.node(), name).await,
         }
     }

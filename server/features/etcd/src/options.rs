@@ -11,12 +11,7 @@ use crate::flags::EtcdConfig;
 pub fn options_of(database: &Database, flags: &EtcdConfig) -> Options {
     let own_scheme = database.access.ports().own_scheme();
     let own_address = database.node.engine().identity().advertise;
-    let urls = advertised(
-        flags,
-        &database.host.foreign_ports,
-        &own_address,
-        own_scheme,
-    );
+    let urls = advertised(flags, &listeners(database, false), &own_address, own_scheme);
 
     let mut options = Options::default();
     options.max_request_bytes = (flags.etcd_request_kib as usize) << 10;
@@ -26,10 +21,20 @@ pub fn options_of(database: &Database, flags: &EtcdConfig) -> Options {
     options.election_timeout = database.config.election_timeout().start;
     options.scheme = own_scheme.as_str();
     options.scratch.clone_from(&database.config.dir);
+    let config = &database.config;
+    options.is_named = config.named.is_some() || config.replica.replica_database.is_some();
     if !urls.is_empty() {
         options.url = Some(urls.join(","));
     }
     options
+}
+
+/// The addresses of `--etcd-databases-listen`, or those of `--etcd-listen`.
+pub fn listeners(database: &Database, for_named: bool) -> Vec<ForeignPort> {
+    let all = database.host.foreign_ports.iter();
+    all.filter(|listener| listener.port.is_for_named == for_named)
+        .cloned()
+        .collect()
 }
 
 /// This node's URLs for etcd's clients. It has none if they use its own port, whose address is
@@ -54,6 +59,12 @@ fn advertised(
     if !urls.is_empty() {
         return urls;
     }
+    urls_of(listeners, own)
+}
+
+/// The URLs at which clients reach `listeners`. `own` is the address of the node's own port.
+pub fn urls_of(listeners: &[ForeignPort], own: &str) -> Vec<String> {
+    let mut urls = Vec::new();
     // A client on another machine would take a loopback address for its own.
     let all_are_loopback = listeners.iter().all(ForeignPort::is_loopback);
     let reachable = listeners
@@ -70,16 +81,22 @@ fn advertised(
 }
 
 /// Logs where etcd's API is served, and warns if that is unprotected.
-pub fn log_sockets(sockets: &[ForeignPort]) {
-    let bound: Vec<String> = sockets
-        .iter()
-        .map(|socket| socket.bound.to_string())
-        .collect();
-    tracing::info!(
-        also_at = (!bound.is_empty()).then(|| tracing::field::display(bound.join(","))),
-        "serving etcd's API"
-    );
+pub fn log_sockets(database: &Database) {
+    let bound = |for_named| {
+        let addresses: Vec<String> = listeners(database, for_named)
+            .iter()
+            .map(|socket| socket.bound.to_string())
+            .collect();
+        (!addresses.is_empty()).then(|| tracing::field::display(addresses.join(",")))
+    };
+    if database.config.etcd.is_on() {
+        tracing::info!(also_at = bound(false), "serving etcd's API");
+    }
+    if let Some(databases_at) = bound(true) {
+        tracing::info!(databases_at, "named databases take etcd's clients");
+    }
 
+    let sockets = &database.host.foreign_ports;
     let is_exposed = sockets
         .iter()
         .any(|socket| socket.port.allows_plain && !socket.is_loopback());

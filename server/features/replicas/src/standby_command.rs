@@ -11,11 +11,15 @@ use calamus_host::config::{Endpoint, EndpointList};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
 use calamus_host::process::output::complain;
-use calamus_proto::v1::ExportLostRequest;
+use calamus_proto::v1::databases_client::DatabasesClient;
 use calamus_proto::v1::register_request::Change;
 use calamus_proto::v1::replicas_client::ReplicasClient;
+use calamus_proto::v1::{
+    DatabaseCopy, DatabaseInfo, DatabaseState, ExportLostRequest, ListDatabasesRequest, Member,
+};
 use clap::{Args, Subcommand};
 use serde_json::Value;
+use tonic::Code;
 
 use crate::replica_command::{Named, failed, register};
 
@@ -93,6 +97,11 @@ impl SiteArgs {
 
     fn site(&self) -> Result<Site, Failure> {
         self.credentials.apply()?;
+        if user_peers().credentials().dialer().database().is_some() {
+            let why = "a stand-by covers only the default database";
+            let next = "omit --database, and check CALAMUS_DATABASE";
+            return Err(Failure::new("nothing was changed", why, next).with_exit(Exit::Usage));
+        }
         let addresses = self.to.iter().flatten().map(ToString::to_string).collect();
         Ok(Site::new(
             addresses,
@@ -147,12 +156,68 @@ async fn switch(args: &SiteArgs) -> Outcome {
     let members = site.plan_switch().await.map_err(failure)?;
     let voters = members.iter().filter(|member| member.voter).count();
     args.check_size(&site, voters)?;
+    check_no_database_stays(args, &members).await?;
     tell("The switch begins. If it is interrupted, run it again.");
     site.switch(&tell).await.map_err(failure)?;
     print(
         "The switch is complete. The nodes of --to are the only members.\n",
         Exit::Done,
     )
+}
+
+/// The members that a switch turns into stand-by nodes would stop serving their named databases.
+async fn check_no_database_stays(args: &SiteArgs, members: &[Member]) -> Result<(), Failure> {
+    let is_in_site = |member: &Member| {
+        args.to
+            .iter()
+            .flatten()
+            .any(|to| to.as_str() == member.address)
+    };
+    let stays_behind = |copy: &DatabaseCopy| {
+        members
+            .iter()
+            .any(|member| member.name == copy.node && !is_in_site(member))
+    };
+    for database in list_databases(members).await? {
+        let is_live = matches!(
+            database.state(),
+            DatabaseState::Creating | DatabaseState::Ready
+        );
+        if is_live && database.copies.iter().any(stays_behind) {
+            return Err(Failure::new(
+                "the switch was refused, and nothing was changed",
+                format!(
+                    "a stand-by covers only the default database, so {:?} would stay behind",
+                    database.name
+                ),
+                "join the new nodes as members, and then remove the old ones",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// The catalog, from the first member that answers.
+async fn list_databases(members: &[Member]) -> Result<Vec<DatabaseInfo>, Failure> {
+    let mut listed = Ok(Vec::new());
+    for member in members {
+        let send = |channel, request| async {
+            let mut client = DatabasesClient::new(channel)
+                .max_decoding_message_size(calamus_proto::MAX_MESSAGE_BYTES);
+            client.list(request).await
+        };
+        let request = ListDatabasesRequest::default();
+        match user_peers()
+            .call_on(&member.address, CONNECT_LIMIT, request, send)
+            .await
+        {
+            Ok(answer) => return Ok(answer.databases),
+            // No database can be created while a member runs an older release.
+            Err(status) if status.code() == Code::Unimplemented => return Ok(Vec::new()),
+            Err(status) => listed = Err(failed("cannot list the databases", &status)),
+        }
+    }
+    listed
 }
 
 async fn promote(args: &SiteArgs, is_confirmed: bool, even_if_alive: bool) -> Outcome {

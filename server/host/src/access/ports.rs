@@ -18,7 +18,7 @@
 //! could not serve a peer's port. It never makes a node, unless the flags say that peers call with
 //! such certificates, or name it in a list.
 //!
-//! # An address of `--etcd-listen`
+//! # An address of `--etcd-listen` or `--etcd-databases-listen`
 //!
 //! | flags | lets in | as |
 //! | --- | --- | --- |
@@ -93,7 +93,7 @@ impl Door {
     }
 }
 
-/// An address of `--etcd-listen`.
+/// An address of `--etcd-listen` or `--etcd-databases-listen`.
 #[derive(Clone)]
 pub struct EtcdPort {
     pub address: Endpoint,
@@ -102,6 +102,8 @@ pub struct EtcdPort {
     pub scheme: Scheme,
     /// Whether it serves keys without TLS.
     pub allows_plain: bool,
+    /// Whether it serves the named databases in place of `default`.
+    pub is_for_named: bool,
 }
 
 /// All ports of a node. The default is an own port without TLS.
@@ -147,6 +149,11 @@ impl Ports {
             ..Ports::default()
         };
         ports.etcd = ports.etcd_ports(Urls::of(&config.etcd.etcd_listen), &clients)?;
+        let for_named = Urls::of(&config.etcd.etcd_databases_listen);
+        for mut port in ports.etcd_ports(for_named, &clients)? {
+            port.is_for_named = true;
+            ports.etcd.push(port);
+        }
         for url in Urls::of(&config.monitoring.metrics_listen) {
             let tls = if url.scheme == Some(Scheme::Https) {
                 Some(ports.tls_for(url)?.clone())
@@ -255,6 +262,7 @@ impl Ports {
                 door,
                 scheme,
                 allows_plain,
+                is_for_named: false,
             })
         };
         let asks_for_plain = url.scheme == Some(Scheme::Http);

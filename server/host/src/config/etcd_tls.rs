@@ -315,12 +315,23 @@ pub struct EtcdPortFlags {
     /// separated by commas, and each may begin with http:// or https://.
     #[arg(long, env = "CALAMUS_ETCD_LISTEN", value_name = "HOST:PORT")]
     pub etcd_listen: Option<Urls>,
+    /// Serve etcd's API for the named databases at these addresses, written as for --etcd-listen or
+    /// as HOST:FROM-TO. The port, the server name or the certificate chooses the database, which is
+    /// never the default one.
+    #[arg(long, env = "CALAMUS_ETCD_DATABASES_LISTEN", value_parser = Urls::with_ranges, value_name = "HOST:PORT")]
+    pub etcd_databases_listen: Option<Urls>,
     /// As --etcd, and also the part of the v2 API that Patroni's driver `etcd` needs.
     #[arg(long, env = "CALAMUS_ETCD_V2", value_parser = FalseyValueParser::new())]
     pub etcd_v2: bool,
 }
 
 impl EtcdPortFlags {
+    /// Whether the named databases have etcd's API.
+    pub fn is_on_for_named(&self) -> bool {
+        self.is_on() || self.etcd_databases_listen.is_some()
+    }
+
+    /// Whether the default database has etcd's API.
     pub fn is_on(&self) -> bool {
         self.etcd || self.etcd_listen.is_some() || self.etcd_v2
     }

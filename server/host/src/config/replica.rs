@@ -8,6 +8,7 @@ use clap::builder::FalseyValueParser;
 use clap::{Args, value_parser};
 
 use super::{Endpoint, EndpointList};
+use crate::places::targets::Targets;
 
 const LONGEST_DELAY: Duration = Duration::from_secs(365 * 86_400);
 
@@ -20,6 +21,10 @@ pub struct ReplicaConfig {
     /// the first start only. See docs/operations/replicas.md.
     #[arg(long, env = "CALAMUS_REPLICA_OF", value_parser = Endpoint::list, value_name = "A,B,C")]
     replica_of: Vec<EndpointList>,
+
+    /// Follow this database in place of the default one. The directory remembers it.
+    #[arg(long, env = "CALAMUS_REPLICA_DATABASE", value_parser = database, value_name = "NAME")]
+    pub replica_database: Option<String>,
 
     /// On the first start, make the replica a stand-by, which can take over from the members. With
     /// TLS it needs a node's certificate. See docs/operations/standby.md.
@@ -66,6 +71,22 @@ impl ReplicaConfig {
             .is_some_and(|memory| !memory.is_standby)
     }
 
+    /// The folder of the backups of the named database that this replica follows.
+    pub(crate) fn backup_folder(&self) -> Option<String> {
+        let memory = self.memory.as_ref()?;
+        let name = memory.database.as_ref()?;
+        let id = memory.catalog_id.as_ref()?;
+        Some(format!("{name}.{id}"))
+    }
+
+    /// The targets of the configuration file, as this node uses them.
+    pub(crate) fn own_targets(&self, configured: Targets) -> Targets {
+        match self.backup_folder() {
+            Some(folder) => configured.for_database(&folder),
+            None => configured,
+        }
+    }
+
     /// The addresses of `--replica-of`.
     pub fn sources(&self) -> Vec<String> {
         self.replica_of
@@ -74,6 +95,11 @@ impl ReplicaConfig {
             .map(ToString::to_string)
             .collect()
     }
+}
+
+fn database(name: &str) -> Result<String, String> {
+    calamus_proto::check_database_name(name)?;
+    Ok(name.to_owned())
 }
 
 fn delay(text: &str) -> Result<Duration, String> {

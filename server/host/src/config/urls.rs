@@ -37,6 +37,37 @@ impl Urls {
     pub fn of(flag: &Option<Urls>) -> &[Url] {
         flag.as_ref().map_or(&[], |urls| &urls.0)
     }
+
+    /// Parses a list in which an item may also be a range of ports, as HOST:FROM-TO.
+    pub fn with_ranges(text: &str) -> Result<Urls, String> {
+        let mut items = Vec::new();
+        for item in text.split(',').filter(|item| !item.trim().is_empty()) {
+            items.extend(expand(item)?);
+            if items.len() > MOST_ADDRESSES {
+                return Err(format!("it has more than {MOST_ADDRESSES} addresses"));
+            }
+        }
+        items.join(",").parse()
+    }
+}
+
+/// Each address costs a descriptor.
+const MOST_ADDRESSES: usize = 1000;
+
+/// The addresses of a range, or else the item itself.
+fn expand(item: &str) -> Result<Vec<String>, String> {
+    let (host, ports) = item.rsplit_once(':').unwrap_or_default();
+    let Some((from, to)) = ports.trim().trim_end_matches('/').split_once('-') else {
+        return Ok(vec![item.to_owned()]);
+    };
+    match (from.parse::<u16>(), to.parse::<u16>()) {
+        (Ok(from), Ok(to)) if (1..=to).contains(&from) => {
+            Ok((from..=to).map(|port| format!("{host}:{port}")).collect())
+        }
+        _ => Err(format!(
+            "{item:?} has neither a port nor a range of ports; an example: 10.0.0.1:2400-2449"
+        )),
+    }
 }
 
 impl FromStr for Url {
@@ -90,6 +121,15 @@ impl fmt::Display for Url {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_range_stands_for_each_of_its_ports() {
+        let listed = "https://a-b:7,https://a-b:8,[::1]:0".parse();
+        assert_eq!(Urls::with_ranges("https://a-b:7-8, [::1]:0"), listed);
+        for bad in ["", "a:8-7", "a:0-1", "a:1-", "a:1-1001", "a:65535-65536"] {
+            assert!(Urls::with_ranges(bad).is_err(), "{bad}");
+        }
+    }
 
     #[test]
     fn each_item_has_its_own_scheme() {

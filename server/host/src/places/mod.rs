@@ -5,6 +5,9 @@
 //! | --- | --- |
 //! | `settings` | the targets as the configuration file has them |
 //! | `targets` | backup locations, and their names |
+//! | `folders` | where the backups of named databases are |
+//! | `restore` | builds a named database from backups |
+//! | `slots` | how many named databases work at a target at once |
 //! | `object` | the store for S3-compatible buckets |
 //! | `encrypted`, `keys` | the encryption of a store |
 //! | `describe` | converts the engine's types to protocol messages |
@@ -13,7 +16,13 @@
 pub mod describe;
 mod encrypted;
 pub mod error;
+pub mod folders;
 pub mod keys;
 pub mod object;
+pub mod restore;
 pub mod settings;
+pub mod slots;
 pub mod targets;
+
+/// The folder of a location that holds the locations of the named databases.
+const DATABASES: &str = "databases/";

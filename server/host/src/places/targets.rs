@@ -10,19 +10,21 @@
 //! first use.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_engine::RealDisk;
 use calamus_engine::backup::{
-    BackupOptions, BackupStore, Backups, Clock, DirectoryStore, SystemClock,
+    BackupOptions, BackupStore, Backups, Clock, DirectoryStore, StoreError, SystemClock,
 };
+use calamus_engine::{Disk, RealDisk, StorageError};
 use calamus_replication::leader::merger::WallClock;
 use tokio::sync::watch;
 use url::Url;
 
+use super::DATABASES;
 use super::encrypted::EncryptedStore;
 use super::error::RunError;
 use super::keys::KeySource;
@@ -72,6 +74,16 @@ impl Targets {
             (name.clone(), (target.url.clone(), plan))
         };
         Self(settings.targets.iter().map(target).collect())
+    }
+
+    /// The same targets and schedules for a named database. `folder` is its `NAME.ID`.
+    #[must_use]
+    pub fn for_database(&self, folder: &str) -> Targets {
+        let mut targets = self.clone();
+        for (place, _) in targets.0.values_mut() {
+            *place = place.for_database(folder);
+        }
+        targets
     }
 
     /// These targets, for a node that never reloads them.
@@ -144,6 +156,7 @@ impl Targets {
 pub struct PlaceUrl {
     text: String,
     kind: StoreKind,
+    is_of_named_database: bool,
     pub key: Option<KeySource>,
 }
 
@@ -167,11 +180,48 @@ impl PlaceUrl {
             StoreKind::Directory(path) => {
                 Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), path))
             }
+            StoreKind::Bucket { bucket, prefix } if self.is_of_named_database => {
+                Arc::new(BucketStore::open_on_shared_thread(bucket, prefix)?)
+            }
             StoreKind::Bucket { bucket, prefix } => {
                 Arc::new(BucketStore::open(bucket, prefix, RetryPolicy::default())?)
             }
         };
         Ok(Arc::new(EncryptedStore::new(store, keys)))
+    }
+
+    /// The location of a named database within this one. The caller has checked `folder`.
+    pub(crate) fn for_database(&self, folder: &str) -> PlaceUrl {
+        let below = format!("{DATABASES}{folder}");
+        let mut place = self.clone();
+        place.is_of_named_database = true;
+        place.text = format!("{}/{below}", self.text.trim_end_matches('/'));
+        match &mut place.kind {
+            StoreKind::Directory(path) => path.push(below),
+            StoreKind::Bucket { prefix, .. } if prefix.is_empty() => *prefix = below,
+            StoreKind::Bucket { prefix, .. } => *prefix = format!("{prefix}/{below}"),
+        }
+        place
+    }
+
+    /// The names in the folder of the named databases. It blocks.
+    pub(super) fn database_folders(&self) -> Result<Vec<String>, Failure> {
+        let listed = match &self.kind {
+            StoreKind::Directory(path) => match RealDisk::new().list_dir(&path.join(DATABASES)) {
+                Err(StorageError::Io {
+                    kind: ErrorKind::NotFound,
+                    ..
+                }) => Ok(Vec::new()),
+                listed => listed.map_err(StoreError::from),
+            },
+            StoreKind::Bucket { bucket, prefix } => {
+                BucketStore::open_on_shared_thread(bucket, prefix)?.database_folders()
+            }
+        };
+        listed.map_err(|error| {
+            let what = format!("cannot read the backups at {self}");
+            Failure::new(what, error, "check the URL and the permissions")
+        })
     }
 
     /// Whether both name the same directory or prefix.
@@ -212,6 +262,7 @@ impl FromStr for PlaceUrl {
         Ok(Self {
             text: text.to_owned(),
             kind,
+            is_of_named_database: false,
             key: None,
         })
     }

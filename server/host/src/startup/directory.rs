@@ -33,9 +33,10 @@ pub enum DirectoryState {
     MetaLost,
 }
 
-/// Files that an interrupted start can leave in an otherwise empty directory, and etcd's data
-/// before its import.
-const HARMLESS: [&str; 7] = [
+/// Files that an interrupted start can leave in an otherwise empty directory, etcd's data before
+/// its import, and the named databases, which outlast the files of `default`.
+const HARMLESS: [&str; 8] = [
+    "databases",
     "lock",
     "pid",
     "first-start.new",

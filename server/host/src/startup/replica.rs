@@ -25,7 +25,9 @@ use super::{Opened, home, join_timeout, listen, open_error, options};
 use crate::access::ports::Ports;
 use crate::config::{PreferredSource, ServeConfig};
 use crate::failure::{Exit, Failure};
-use crate::places::targets::Targets;
+use crate::peer::Peers;
+use crate::places::folders;
+use crate::places::targets::{PlaceUrl, Targets};
 
 pub fn directory_of(config: &ServeConfig, disk: &Arc<dyn Disk>) -> Directory {
     Directory {
@@ -69,7 +71,73 @@ pub fn decide(config: &mut ServeConfig, disk: &Arc<dyn Disk>) -> Result<(), Fail
         Some(_) => None,
         None => of_first_start(config, &**disk)?,
     };
+    let flags = &mut config.replica;
+    match &flags.memory {
+        Some(memory) => flags.replica_database.clone_from(&memory.database),
+        None if flags.replica_database.is_some() => {
+            return Err(misfit(
+                "--replica-database is for replicas",
+                "add --replica-of ADDRESSES and give --dir a new directory, or omit it",
+            ));
+        }
+        None => {}
+    }
     Ok(())
+}
+
+/// Directs the calls of a named database's replica to that database, and finds its id.
+pub async fn turn_to_database(
+    config: &mut ServeConfig,
+    configured: &Targets,
+) -> Result<(), Failure> {
+    let Some(mut memory) = config.replica.memory.clone() else {
+        return Ok(());
+    };
+    if memory.database.is_none() {
+        return Ok(());
+    }
+    let dialer = memory.direct(config.peers.credentials().dialer().clone());
+    config.peers = Peers::new(dialer.into());
+    if memory.catalog_id.is_none() {
+        memory.catalog_id = Some(find_catalog_id(config, configured, &memory).await?);
+        config.replica.memory = Some(memory);
+    }
+    if let Some(folder) = config.replica.backup_folder()
+        && let Some(PreferredSource::Place(place)) = &mut config.node.seed_from
+    {
+        *place = place.for_database(&folder);
+    }
+    Ok(())
+}
+
+/// Asks the sources. If they are down, the folder of the backups may tell.
+async fn find_catalog_id(
+    config: &ServeConfig,
+    configured: &Targets,
+    memory: &Memory,
+) -> Result<String, Failure> {
+    let dialer = config.peers.credentials().dialer();
+    let answer = links::identify(dialer, &memory.sources, join_timeout(config)).await;
+    let why = match answer.map(|ids| ids.in_catalog) {
+        Ok(Some(id)) => return Ok(format!("{id:032x}")),
+        Ok(None) => "the sources serve another database".to_owned(),
+        Err(why) => why,
+    };
+    if let Some(place) = seed_place(config, configured)?.cloned() {
+        let name = memory.database_name().to_owned();
+        let found = tokio::task::spawn_blocking(move || folders::find(&place, &name)).await;
+        if let Ok(Ok(folder)) = found
+            && let Some((_, id)) = folders::parse(&folder)
+        {
+            return Ok(id.to_owned());
+        }
+    }
+    let next = "check --replica-database, --replica-of and --certs";
+    Err(Failure::new(
+        "cannot find the database to follow",
+        why,
+        next,
+    ))
 }
 
 fn of_first_start(config: &ServeConfig, disk: &dyn Disk) -> Result<Option<Memory>, Failure> {
@@ -108,6 +176,26 @@ fn with_flags(config: &ServeConfig, mut memory: Memory) -> Result<Memory, Failur
         return Err(misfit(
             "--dir is the directory of a plain replica",
             "give a stand-by a new directory, or omit --standby",
+        ));
+    }
+    memory
+        .choose_database(flags.replica_database.as_deref())
+        .map_err(|why| {
+            misfit(
+                &why,
+                "correct --replica-database, or give --dir a new directory",
+            )
+        })?;
+    if memory.is_standby && memory.database.is_some() {
+        return Err(misfit(
+            "a stand-by covers only the default database",
+            "omit --standby, or --replica-database",
+        ));
+    }
+    if !memory.is_standby && config.etcd.etcd_databases_listen.is_some() {
+        return Err(misfit(
+            "a replica serves only the database that it follows",
+            "use --etcd-listen in place of --etcd-databases-listen",
         ));
     }
     if !flags.sources().is_empty() {
@@ -155,14 +243,25 @@ pub fn check_certificate(config: &ServeConfig, ports: &Ports) -> Result<(), Fail
     ))
 }
 
-/// The backups of `--seed-from`.
-pub fn backups(config: &ServeConfig, targets: &Targets) -> Result<Option<Arc<Backups>>, Failure> {
+/// The location that `--seed-from` names.
+fn seed_place<'a>(
+    config: &'a ServeConfig,
+    targets: &'a Targets,
+) -> Result<Option<&'a PlaceUrl>, Failure> {
     let place = match &config.seed_from {
         Some(PreferredSource::Place(place)) => place,
         Some(PreferredSource::Target(name)) => targets
             .place(name)
             .map_err(|error| misfit(&error.to_string(), "check --seed-from and --config"))?,
         _ => return Ok(None),
+    };
+    Ok(Some(place))
+}
+
+/// The backups of `--seed-from`.
+pub fn backups(config: &ServeConfig, targets: &Targets) -> Result<Option<Arc<Backups>>, Failure> {
+    let Some(place) = seed_place(config, targets)? else {
+        return Ok(None);
     };
     Ok(Some(Arc::new(Backups::new(
         place.open()?,
@@ -175,6 +274,9 @@ pub(super) async fn open(
     disk: Arc<dyn Disk>,
     memory: &Memory,
 ) -> Result<Opened, Failure> {
+    if memory.is_standby {
+        tracing::info!("a stand-by covers only the default database");
+    }
     let exists = Engine::exists(&*disk, &config.dir).map_err(|error| damaged(config, error))?;
     if !exists && memory.was_current {
         return Err(damaged(config, "its node.meta is gone"));
@@ -253,7 +355,7 @@ async fn ids_in_backups(config: &ServeConfig) -> Result<Option<Ids>, Failure> {
     let targets = config
         .file
         .as_ref()
-        .map(|file| file.targets())
+        .map(|file| config.replica.own_targets(file.targets()))
         .unwrap_or_default();
     let Some(backups) = backups(config, &targets)? else {
         return Ok(None);
@@ -266,5 +368,6 @@ async fn ids_in_backups(config: &ServeConfig) -> Result<Option<Ids>, Failure> {
     Ok(newest.map(|full| Ids {
         cluster: full.cluster_id(),
         database: full.database_id(),
+        in_catalog: None,
     }))
 }

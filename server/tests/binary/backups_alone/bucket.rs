@@ -24,6 +24,23 @@ fn files(server: &S3Server, word: &str) -> Vec<PathBuf> {
 }
 
 #[test]
+fn a_listing_omits_the_named_databases() {
+    let server = S3Server::start(0);
+    let store = open(&server);
+    for name in [
+        "b/manifest",
+        "databases/one.1/b/manifest",
+        "e/manifest",
+        "f",
+    ] {
+        store.put(name, b"x").unwrap();
+    }
+    let listed = store.list("").unwrap();
+    let names: Vec<_> = listed.iter().map(|object| object.name.as_str()).collect();
+    assert_eq!(names, ["b/manifest", "e/manifest", "f"]);
+}
+
+#[test]
 fn readers_share_a_lock_that_excludes_a_removal() {
     let server = S3Server::start(0);
     let store = open(&server);

@@ -27,10 +27,11 @@ use clap::Args;
 use serde_json::json;
 
 use super::run::{CHECK_STATUS, connect};
-use super::{CHECK_PLACE, KeyFlags, advice, open};
+use super::{CHECK_PLACE, DatabaseFlag, KeyFlags, advice, open, with_folders};
 
 /// Options of `backup list`.
 #[derive(Debug, Args)]
+#[command(mut_args(with_folders))]
 pub struct ListArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
     #[arg(
@@ -59,7 +60,7 @@ pub struct ListArgs {
 pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
     let found = match (&args.at, &args.node, &args.target) {
         (Some(at), ..) => {
-            let backups = open(at, &args.key)?;
+            let backups = open(at, args.credentials.database(), &args.key)?;
             let catalog = backups.list().map_err(|error| unreadable(at, &error))?;
             describe::catalog(&catalog)
         }
@@ -131,6 +132,8 @@ pub struct VerifyArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URL")]
     at: PlaceUrl,
+    #[command(flatten)]
+    of: DatabaseFlag,
     /// Also restore each chain and check the result. Needs free space for one restored database.
     #[arg(long)]
     deep: bool,
@@ -147,7 +150,7 @@ pub struct VerifyArgs {
 
 /// Runs `backup verify`.
 pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
-    let backups = open(&args.at, &args.key)?;
+    let backups = open(&args.at, args.of.database.as_deref(), &args.key)?;
     let bar = Bar::new(!args.json);
     let failed = |error: RestoreError| {
         if matches!(error, RestoreError::Stopped) {
@@ -255,6 +258,8 @@ pub struct ExpireArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URL")]
     at: PlaceUrl,
+    #[command(flatten)]
+    of: DatabaseFlag,
     /// Keep the newest N chains. With --keep-days, a chain is removed if it exceeds either limit.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep_chains: Option<u32>,
@@ -278,7 +283,7 @@ pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
     keep.age = args
         .keep_days
         .map(|days| Duration::from_secs(u64::from(days) * 86_400));
-    let backups = open(&args.at, &args.key)?;
+    let backups = open(&args.at, args.of.database.as_deref(), &args.key)?;
     if let Some(kept) = keep.age {
         let chains = backups
             .list()

@@ -13,13 +13,15 @@ mod run;
 
 use std::path::PathBuf;
 
-use calamus_commands::credentials::warn;
+use calamus_commands::credentials::{DATABASE_VARIABLE, database_name, warn};
 use calamus_engine::backup::{BackupOptions, Backups, ChainError, StoreError};
 use calamus_host::failure::{Exit, Failure};
+use calamus_host::places::folders;
 use calamus_host::places::keys::KeySource;
 use calamus_host::places::targets::PlaceUrl;
+use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::RunKind;
-use clap::{Args, Subcommand};
+use clap::{Arg, Args, Subcommand};
 
 /// Takes and manages backups. `calamus restore` creates a new cluster from a backup.
 #[derive(Debug, Args)]
@@ -88,12 +90,36 @@ pub struct KeyFlags {
     key_command: Option<String>,
 }
 
-/// Opens the backups in a location.
+const DATABASE_HELP: &str = "Use the backups of this database, instead of `default`. If several had that name, give the folder: NAME.ID";
+
+/// `--database`, for a command that calls no node.
+#[derive(Debug, Args)]
+pub struct DatabaseFlag {
+    #[arg(long, env = DATABASE_VARIABLE, value_parser = name_or_folder, value_name = "NAME", help = DATABASE_HELP)]
+    database: Option<String>,
+}
+
+/// Lets the usual `--database` name a folder too.
+pub fn with_folders(flag: Arg) -> Arg {
+    if flag.get_long() != Some("database") {
+        return flag;
+    }
+    flag.value_parser(name_or_folder).help(DATABASE_HELP)
+}
+
+fn name_or_folder(text: &str) -> Result<String, String> {
+    if folders::parse(text).is_some() {
+        return Ok(text.to_owned());
+    }
+    database_name(text)
+}
+
+/// Opens the backups of a database in a location.
 ///
 /// # Errors
-/// See [`PlaceUrl::open`].
-pub fn open(place: &PlaceUrl, key: &KeyFlags) -> Result<Backups, Failure> {
-    let mut place = place.clone();
+/// See [`folders::locate`] and [`PlaceUrl::open`].
+pub fn open(place: &PlaceUrl, database: Option<&str>, key: &KeyFlags) -> Result<Backups, Failure> {
+    let mut place = folders::locate(place, database.unwrap_or(DEFAULT_DATABASE))?;
     place.key = KeySource::of(key.key_file.clone(), key.key_command.clone())
         .map_err(|next| Failure::new("two keys are named", "", next).with_exit(Exit::Usage))?;
     if let Some(warning) = place.key.as_ref().and_then(KeySource::exposure) {

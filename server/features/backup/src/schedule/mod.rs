@@ -41,12 +41,14 @@
 //! | `silence` | how long a claim has been unchanged, across restarts |
 //! | `turn` | one backup, from its claim to its result |
 //! | `care` | test restores and expiry, in turns of their own |
+//! | `rest` | whether a named database has changed, and when it must be open |
 //! | `notes` | stores the results of `care` and the counts of `silence` |
 
 pub(crate) mod care;
 mod due;
 mod notes;
 pub mod record;
+pub(crate) mod rest;
 mod silence;
 mod turn;
 
@@ -56,6 +58,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use calamus_host::places::settings::BackupSettings;
+use calamus_host::places::slots::Work;
 use calamus_host::places::targets::{CurrentTargets, PlaceUrl, Plan, Targets};
 use calamus_proto::v1::{Consistency, RunKind};
 use calamus_replication::{Leadership, Node};
@@ -69,6 +72,7 @@ use self::record::{Record, VersionedRecord};
 use self::silence::Silence;
 use self::turn::Turn;
 use crate::runs::Runs;
+use crate::share;
 
 /// How often a node reads the records.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -142,7 +146,10 @@ pub(crate) async fn keep_current(
             if !tended.insert(target.clone()) {
                 continue;
             }
-            if let Some(test_dir) = &plan.care.test_dir {
+            // The default database clears it for all.
+            if let Some(test_dir) = &plan.care.test_dir
+                && runs.share().is_none()
+            {
                 care::clear_scratch(node, test_dir);
             }
             loops.push(keep_target(node, home, &current, target.clone(), runs));
@@ -192,20 +199,33 @@ impl TargetTimers {
         let targets = current.borrow().clone();
         let plan = targets.plan(target).filter(|plan| plan.schedule.is_set())?;
         let known = VersionedRecord::read(node, target).await?;
-        let mut known = self.compare_place(node, &targets, target, known).await?;
+        let mut known = self
+            .compare_place(node, &targets, target, known, runs)
+            .await?;
+        if let Some(share) = runs.share() {
+            share.note_look_at(target);
+        }
         let unchanged_for = self.silence.measure(node, target, &known).await;
         let chore = self.chore_to_claim(node, target, plan, &known, unchanged_for)?;
         if runs.is_busy(target, targets.place(target).ok()?) {
             return None;
         }
+        let _slot = match runs.share() {
+            Some(share) => Some(share.try_take(Work::Scheduled, target)?),
+            None => None,
+        };
 
         if let Chore::Backup(kind) = chore {
+            let changes = rest::changes(node);
             let began = Instant::now();
             let turn = Turn::claim(node, target, known).await?;
             let result = turn
                 .take(&targets, runs, kind, plan.schedule.bytes_per_second)
                 .await;
             self.own.note(kind, began, &result);
+            if let (Ok(()), Some(changes)) = (&result, changes) {
+                rest::note_saved(node, runs, target, changes).await;
+            }
             match result {
                 Ok(()) => info!(
                     backup_target = target,
@@ -249,6 +269,7 @@ impl TargetTimers {
         targets: &Targets,
         target: &str,
         known: VersionedRecord,
+        runs: &Runs,
     ) -> Option<VersionedRecord> {
         let place = targets.place(target).ok()?;
         if self.place.as_ref() == Some(place) {
@@ -259,10 +280,8 @@ impl TargetTimers {
             return Some(known);
         }
         if known.record.success_micros.is_some() {
-            let all = targets.clone();
-            let name = target.to_owned();
-            let list = move || all.open(&name, None).ok()?.list().ok();
-            let listed = tokio::task::spawn_blocking(list).await.ok()?;
+            let listing = share::list(runs.share(), targets.clone(), target.to_owned());
+            let listed = listing.await.ok()?;
             let is_new_place = match listed {
                 Some(catalog) => catalog.chains.is_empty(),
                 // At a start, an unreadable place is more likely down than new.
@@ -328,9 +347,9 @@ impl TargetTimers {
             node.wall_clock().micros(),
             self.own,
         ) {
-            Some(kind) => Chore::Backup(kind),
-            None if self.is_care_due(node, target, plan, &known.record) => Chore::Care,
-            None => return None,
+            Some(kind) if !rest::is_saved(node, target, &known.record) => Chore::Backup(kind),
+            _ if self.is_care_due(node, target, plan, &known.record) => Chore::Care,
+            _ => return None,
         };
 
         let due_since = match self.due_since {

@@ -9,7 +9,9 @@ use calamus_replication::error::TxnError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-const TREE: &str = "$backup-care";
+use super::rest;
+
+pub(super) const TREE: &str = "$backup-care";
 
 /// The value in this node's applied state; `None` if it is missing or unreadable.
 pub(super) fn read<T: DeserializeOwned>(engine: &Engine, key: &str) -> Option<T> {
@@ -35,5 +37,7 @@ pub(super) async fn write(node: &Node, key: &str, value: &impl Serialize) -> Res
         }],
         ..TxnRequest::default()
     };
-    node.system_txn(request).await.map(drop)
+    node.system_txn(rest::counted(node, request))
+        .await
+        .map(drop)
 }

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 #[deprecated(note = "use `Claim` and `VersionedRecord`")]
 pub use self::{Claim as Running, VersionedRecord as Known};
+use super::rest;
 
 const TREE: &str = "$backup";
 
@@ -124,7 +125,7 @@ impl VersionedRecord {
             ..TxnRequest::default()
         };
 
-        let response = node.system_txn(request).await?;
+        let response = node.system_txn(rest::counted(node, request)).await?;
         if !response.guards_held {
             return Ok(None);
         }

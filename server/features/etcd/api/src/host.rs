@@ -30,6 +30,11 @@ pub trait Host: Send + Sync + 'static {
     /// users.
     fn note_caught_up(&self) {}
 
+    /// In a named database: whether a URL that a member has published still leads to it.
+    fn is_routed_here(&self, _url: &str) -> bool {
+        false
+    }
+
     /// Changes the member of this name, through the leader.
     async fn change_member(&self, name: String, change: MemberChange) -> Result<(), Status>;
 

@@ -3,7 +3,7 @@
 //! [`BackupStore`] is synchronous, like the engine, but the S3 client is async. So each store has
 //! its own runtime with one thread. Encrypting and uploading a backup then never competes with Raft
 //! on the node's runtime, and continues while that runtime shuts down. All calls block, so they
-//! must not be made from an async task.
+//! must not be made from an async task. The stores of named databases share one such runtime.
 //!
 //! | guarantee | implementation |
 //! | --- | --- |
@@ -26,7 +26,7 @@
 mod locks;
 mod upload;
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -37,9 +37,11 @@ use futures::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::path::Path;
 use object_store::{BackoffConfig, Error, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig};
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
 use self::upload::Upload;
+use super::DATABASES;
 use crate::failure::Failure;
 
 /// The size of one piece of a multipart upload. This is the minimum that S3 allows, except for the
@@ -71,13 +73,25 @@ impl Default for RetryPolicy {
 struct StoreRuntime(Option<Runtime>);
 
 impl StoreRuntime {
-    fn new() -> std::io::Result<Self> {
+    fn new() -> std::io::Result<Arc<Self>> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("object-store")
             .enable_all()
             .build()?;
-        Ok(Self(Some(runtime)))
+        Ok(Arc::new(Self(Some(runtime))))
+    }
+
+    /// One runtime for many stores. Its thread ends with the last of them.
+    fn shared() -> std::io::Result<Arc<Self>> {
+        static SHARED: Mutex<Weak<StoreRuntime>> = Mutex::new(Weak::new());
+        let mut shared = SHARED.lock();
+        if let Some(runtime) = shared.upgrade() {
+            return Ok(runtime);
+        }
+        let runtime = Self::new()?;
+        *shared = Arc::downgrade(&runtime);
+        Ok(runtime)
     }
 
     /// Blocks until `future` completes.
@@ -128,6 +142,23 @@ impl BucketStore {
         prefix: &str,
         policy: RetryPolicy,
     ) -> Result<Self, Failure> {
+        Self::build(builder, bucket, prefix, policy, StoreRuntime::new)
+    }
+
+    /// Like [`Self::open`], for a named database.
+    pub(super) fn open_on_shared_thread(bucket: &str, prefix: &str) -> Result<Self, Failure> {
+        let builder = AmazonS3Builder::from_env();
+        let policy = RetryPolicy::default();
+        Self::build(builder, bucket, prefix, policy, StoreRuntime::shared)
+    }
+
+    fn build(
+        builder: AmazonS3Builder,
+        bucket: &str,
+        prefix: &str,
+        policy: RetryPolicy,
+        runtime: fn() -> std::io::Result<Arc<StoreRuntime>>,
+    ) -> Result<Self, Failure> {
         // This fails only if a provider is already installed, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let backoff = BackoffConfig {
@@ -155,10 +186,10 @@ impl BucketStore {
                 "choose another one",
             )
         })?;
-        let runtime = StoreRuntime::new()
-            .map_err(|error| Failure::resource_limit("cannot start a thread", error))?;
+        let runtime =
+            runtime().map_err(|error| Failure::resource_limit("cannot start a thread", error))?;
         Ok(Self {
-            runtime: Arc::new(runtime),
+            runtime,
             bucket: Arc::new(built),
             prefix,
         })
@@ -182,6 +213,47 @@ impl BucketStore {
             .into_iter()
             .filter_map(|object| Some((self.name_of(&object.location)?, object)));
         Ok(named.collect())
+    }
+
+    /// As [`Self::objects_in`], without the objects of named databases, which may be millions.
+    async fn own_objects_in(&self, folder: &str) -> Result<Vec<(String, ObjectMeta)>, Error> {
+        let mut listing = self.bucket.list(Some(&self.path(folder)));
+        let mut found = Vec::new();
+        while let Some(object) = listing.try_next().await? {
+            match self.name_of(&object.location) {
+                // Not every service lists in order, so the rest cannot simply be skipped.
+                Some(name) if name.starts_with(DATABASES) => return self.list_by_folder().await,
+                Some(name) => found.push((name, object)),
+                None => {}
+            }
+        }
+        Ok(found)
+    }
+
+    /// Lists the whole store with a request for each folder, except that of the named databases.
+    async fn list_by_folder(&self) -> Result<Vec<(String, ObjectMeta)>, Error> {
+        let top = self.bucket.list_with_delimiter(Some(&self.prefix)).await?;
+        let named = |object: ObjectMeta| Some((self.name_of(&object.location)?, object));
+        let mut found: Vec<_> = top.objects.into_iter().filter_map(named).collect();
+        for folder in top.common_prefixes {
+            if folder != self.path(DATABASES)
+                && let Some(name) = self.name_of(&folder)
+            {
+                found.extend(self.objects_in(&name).await?);
+            }
+        }
+        Ok(found)
+    }
+
+    /// The names of the folders of named databases.
+    pub(super) fn database_folders(&self) -> Result<Vec<String>, StoreError> {
+        let path = self.path(DATABASES);
+        let listed = self
+            .runtime
+            .block_on(self.bucket.list_with_delimiter(Some(&path)))
+            .map_err(|error| failed("listing", DATABASES, &error))?;
+        let names = listed.common_prefixes.iter().filter_map(Path::filename);
+        Ok(names.map(str::to_owned).collect())
     }
 
     fn name_of(&self, path: &Path) -> Option<String> {
@@ -240,7 +312,7 @@ impl BackupStore for BucketStore {
     fn list(&self, prefix: &str) -> Result<Vec<ObjectInfo>, StoreError> {
         // The client lists only by whole path segments. The rest of the prefix is filtered below.
         let folder = prefix.rsplit_once('/').map_or("", |(folder, _)| folder);
-        let listed = self.runtime.block_on(self.objects_in(folder));
+        let listed = self.runtime.block_on(self.own_objects_in(folder));
         let mut found = Vec::new();
         for (name, object) in listed.map_err(|error| failed("listing", prefix, &error))? {
             let is_internal = name.starts_with(locks::FOLDER) || name.starts_with(upload::FOLDER);

@@ -238,6 +238,11 @@ impl Etcd {
                 .map(str::to_owned)
                 .collect();
         }
+        if self.options().is_named {
+            // Clients that synchronise their endpoints must not be led to another database.
+            let leads_here = |url: &String| published.is_some() && self.host().is_routed_here(url);
+            described.client_ur_ls.retain(leads_here);
+        }
         described.peer_ur_ls = vec![own];
         described
     }

@@ -1,0 +1,162 @@
+//! One schedule for all databases, and restores beside the live one.
+
+use std::path::{Path, PathBuf};
+
+use calamus_client::Client;
+use calamus_harness::Node;
+use calamus_proto::v1::StatusRequest;
+use calamus_proto::v1::cluster_client::ClusterClient;
+use calamus_tests::wait::{LIMIT, until};
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::rig::Rig;
+
+/// Writes a configuration with the target `cold`, which is that folder of `home`.
+pub fn configure(home: &Path, schedule: &str) -> PathBuf {
+    let file = home.join("node.toml");
+    let text = format!(
+        "[backup.targets.cold]\nurl = '{}/cold'\n{schedule}",
+        home.display()
+    );
+    std::fs::write(&file, text).unwrap();
+    file
+}
+
+/// Asserts that a command fails with these words.
+pub async fn is_refused(rig: &Rig, line: &str, why: &str) {
+    let output = rig.run(line).await;
+    let says_why = String::from_utf8_lossy(&output.stderr).contains(why);
+    assert!(!output.status.success() && says_why, "{line}: {output:?}");
+}
+
+/// Waits until the backups hold this transaction, and returns their last. It opens no database.
+async fn backed_up(rig: &Rig, place: &str, database: &str, txn_id: u64) -> u64 {
+    until("the schedule has taken a backup", LIMIT, async || {
+        let output = rig
+            .run(&format!(
+                "backup list --at {place} --database {database} --json"
+            ))
+            .await;
+        let listed: Value = serde_json::from_slice(&output.stdout).ok()?;
+        let newest = listed["chains"].as_array()?.last()?.as_array()?.last()?;
+        newest["end_txn"].as_u64().filter(|last| *last >= txn_id)
+    })
+    .await
+}
+
+async fn closed(rig: &Rig) {
+    until("the database is closed", LIMIT, async || {
+        let info = rig.admin.database_info("shop").await.ok()?;
+        info.copies.iter().all(|copy| !copy.is_open).then_some(())
+    })
+    .await;
+}
+
+async fn value(client: &Client) -> bytes::Bytes {
+    client.get("t", "k").await.unwrap().unwrap().value
+}
+
+/// The copies can be compared only when no schedule writes.
+async fn end(rig: Rig, home: &Path) {
+    configure(home, "");
+    for node in rig.nodes() {
+        node.signal(Signal::HUP).unwrap();
+    }
+    until("every schedule has ended", LIMIT, async || {
+        let has_reloaded = |node: &Node| {
+            let log = std::fs::read_to_string(node.log()).unwrap();
+            log.contains("the configuration was reloaded")
+        };
+        let have_reloaded = rig.nodes().iter().all(has_reloaded);
+        let request = StatusRequest { all_nodes: true };
+        let status = ClusterClient::new(rig.nodes()[0].channel())
+            .status(request)
+            .await
+            .ok()?;
+        let is_idle = status
+            .get_ref()
+            .backups
+            .iter()
+            .all(|one| one.running_on.is_empty());
+        (have_reloaded && is_idle).then_some(())
+    })
+    .await;
+    rig.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_schedule_opens_a_closed_database_and_its_past_is_restored_beside_it() {
+    let home = tempfile::tempdir().unwrap();
+    let place = format!("{}/cold", home.path().display());
+    // The database closes well before its second backup is due.
+    let config = configure(home.path(), "incremental_every = '7s'");
+    let rig = Rig::start(&[
+        ("--config", config.to_str().unwrap()),
+        ("--database-idle-s", "1"),
+    ])
+    .await;
+    let shop = rig.create("shop").await;
+    backed_up(&rig, &place, "shop", 0).await;
+
+    let client = rig.client_of("shop").await;
+    let early = client.put("t", "k", "early").await.unwrap().txn_id;
+    let late = client.put("t", "k", "late").await.unwrap().txn_id;
+    drop(client);
+    closed(&rig).await;
+    backed_up(&rig, &place, "shop", late).await;
+
+    let restore = "restore --target cold --as";
+    let past = rig
+        .json(&format!("{restore} past --database shop --to-txn {early}"))
+        .await;
+    assert_ne!(past["cluster_id"], shop.cluster_id);
+    assert_eq!(value(&rig.client_of("past").await).await, "early");
+    assert_eq!(value(&rig.client_of("shop").await).await, "late");
+    for (flags, why) in [
+        ("past --database shop", "belongs to the database"),
+        ("other --database unknown", "databases/unknown.ID"),
+        ("other --database ../cold", "cannot name a database"),
+    ] {
+        is_refused(&rig, &format!("{restore} {flags}"), why).await;
+    }
+
+    rig.json(&format!("backup expire --at {place} --keep-chains 1"))
+        .await;
+    rig.json(&format!(
+        "backup verify --at {place} --database shop.{}",
+        shop.id
+    ))
+    .await;
+    let alone = rig
+        .json(&format!(
+            "restore --from {place} --database shop --to {place}-alone --to-txn {late}"
+        ))
+        .await;
+    assert_eq!(alone["txn_id"], late);
+    end(rig, home.path()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_schedules_own_notes_cause_no_further_backup() {
+    let home = tempfile::tempdir().unwrap();
+    let config = configure(home.path(), "incremental_every = '1s'\nkeep_chains = 1");
+    let rig = Rig::start(&[
+        ("--config", config.to_str().unwrap()),
+        ("--database-idle-s", "1"),
+    ])
+    .await;
+    rig.create("shop").await;
+    let place = format!("{}/cold", home.path().display());
+    backed_up(&rig, &place, "shop", 0).await;
+    closed(&rig).await;
+
+    let at_rest = backed_up(&rig, &place, "shop", 0).await;
+    // The default database never rests, so its backups count the periods.
+    let mut of_default = 0;
+    for _ in 0..4 {
+        of_default = backed_up(&rig, &place, "default", of_default + 1).await;
+    }
+    assert_eq!(backed_up(&rig, &place, "shop", 0).await, at_rest);
+    end(rig, home.path()).await;
+}

@@ -1,0 +1,172 @@
+//! Replicas of a named database, and the stand-by, which covers none.
+
+use std::path::Path;
+use std::time::Duration;
+
+use calamus_harness::compare::clean_and_equal;
+use calamus_harness::process::clean_command;
+use calamus_harness::{Node, lazy_channel_with, serve};
+use calamus_proto::v1::kv_client::KvClient;
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{GetRequest, Operation, Put, TxnRequest};
+use calamus_relay::{Replica, ReplicaError, ReplicaOptions};
+use calamus_tests::wait::{LIMIT, until};
+use rustix::process::Signal;
+use tonic::transport::Channel;
+
+use crate::backups::{configure, is_refused};
+use crate::rig::{BINARY, Rig};
+
+/// Starts a replica of `shop`, and waits until it has `value`.
+async fn start(rig: &Rig, replica: &mut Node, flags: &str, value: &str) -> KvClient<Channel> {
+    let mut command = serve::command(clean_command(BINARY), serve::SERVE, replica.directory());
+    command.args(flags.split_whitespace());
+    command.arg("--config").arg(configure(rig.home(), ""));
+    replica.start(command).unwrap();
+
+    let credentials = rig.credentials().for_database("shop");
+    let channel = lazy_channel_with(credentials.dialer(), replica.address(), LIMIT).unwrap();
+    let mut client = KvClient::new(channel);
+    let get = GetRequest {
+        tree: "t".to_owned(),
+        key: "k".into(),
+        ..GetRequest::default()
+    };
+    let answer = until("the replica serves", LIMIT, async || {
+        replica.check_running().unwrap();
+        client.get(get.clone()).await.ok()
+    })
+    .await;
+    assert_eq!(answer.into_inner().entry.unwrap().value, value);
+    client
+}
+
+fn write_of(value: &'static str) -> TxnRequest {
+    let put = Put {
+        tree: "t".to_owned(),
+        key: "k".into(),
+        value: value.into(),
+        tree_must_exist: false,
+    };
+    TxnRequest {
+        operations: vec![Operation {
+            kind: Some(Kind::Put(put)),
+        }],
+        ..TxnRequest::default()
+    }
+}
+
+async fn embed(rig: &Rig, database: Option<&str>) -> Result<Replica, ReplicaError> {
+    let mut options = ReplicaOptions::new("inside", rig.addresses());
+    options.database = database.map(str::to_owned);
+    Replica::open(rig.home().join("inside"), options).await
+}
+
+async fn an_embedded_replica_follows_until_it_is_revoked(rig: &Rig) {
+    let replica = embed(rig, Some("shop")).await.unwrap();
+    let snapshot = replica.snapshot_within(Duration::ZERO).await.unwrap();
+    let value = snapshot
+        .tree("t")
+        .unwrap()
+        .get("k")
+        .unwrap()
+        .unwrap()
+        .value
+        .to_vec();
+    assert_eq!(value.unwrap(), b"first");
+    drop(snapshot);
+
+    assert!(rig.run("replica revoke inside").await.status.success());
+    until(
+        "a revocation in default ends its stream",
+        LIMIT,
+        async || replica.status().state.contains("revoked").then_some(()),
+    )
+    .await;
+    replica.close().await.unwrap();
+    assert!(matches!(
+        embed(rig, Some("default")).await,
+        Err(ReplicaError::Invalid(_))
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_replica_follows_one_database_and_passes_its_writes_on() {
+    let mut rig = Rig::start(&[]).await;
+    let shop = rig.create("shop").await;
+    let client = rig.client_of("shop").await;
+    client.put("t", "k", "first").await.unwrap();
+    an_embedded_replica_follows_until_it_is_revoked(&rig).await;
+
+    let mut replica = Node::new(rig.home(), "r1").unwrap();
+    let serve = format!("serve --dir {}", replica.directory().display());
+    let first = serve::first_start_of_replica("r1", replica.address(), rig.address(0)).join(" ");
+    let first = format!("{first} --replica-database");
+    is_refused(
+        &rig,
+        &format!("{serve} {first} shop --standby"),
+        "only the default",
+    )
+    .await;
+    is_refused(
+        &rig,
+        &format!("{serve} {first} shoe"),
+        "there is no database",
+    )
+    .await;
+
+    let mut through_replica = start(&rig, &mut replica, &format!("{first} shop"), "first").await;
+    through_replica.txn(write_of("second")).await.unwrap();
+    KvClient::new(replica.channel())
+        .txn(write_of("lost"))
+        .await
+        .unwrap_err();
+    assert_eq!(client.get("t", "k").await.unwrap().unwrap().value, "second");
+    assert!(rig.admin.get("t", "k").await.unwrap().is_none());
+
+    replica.terminate(Signal::TERM, LIMIT).await.unwrap();
+    is_refused(
+        &rig,
+        &format!("{serve} --replica-database other"),
+        "\"shop\"",
+    )
+    .await;
+    client.put("t", "k", "third").await.unwrap();
+    start(&rig, &mut replica, "", "third").await;
+    rig.json(&format!(
+        "backup full --node {} --target cold --database shop",
+        replica.address()
+    ))
+    .await;
+    assert!(
+        rig.home()
+            .join(format!("cold/databases/shop.{}", shop.id))
+            .is_dir()
+    );
+    replica.terminate(Signal::TERM, LIMIT).await.unwrap();
+
+    let standby = rig.add_standby("b1", 0).await.unwrap();
+    let switch = format!(
+        "standby switch --fewer-voters --to {}",
+        rig.address(standby)
+    );
+    is_refused(&rig, &switch, "would stay behind").await;
+
+    rig.converged(&shop).await;
+    rig.settle().await.unwrap();
+    rig.shut_down().await.unwrap();
+    let mut copies = vec![replica.directory().to_owned()];
+    copies.extend((0..3).map(|node| rig.folder(node, &shop)));
+    clean_and_equal(Path::new(BINARY), &copies).unwrap();
+    clean_and_equal(Path::new(BINARY), &rig.directories()).unwrap();
+
+    // A restore replaces only the default database of a node.
+    let home = rig.home().display();
+    let dir = rig.directory(0).display();
+    rig.json(&format!(
+        "restore --from {home}/cold --database shop --to {dir} --replace"
+    ))
+    .await;
+    clean_and_equal(Path::new(BINARY), &copies[..2]).unwrap();
+    rig.cluster.abandon();
+}
