@@ -9,9 +9,11 @@
 //! | room | job |
 //! | --- | --- |
 //! | [`serve`] | the life of one node: start, background tasks, reload, shutdown. Read this first |
+//! | `copies` | this node's copies of the databases besides `default`: routing, opening, closing, moving |
 //! | [`feature`] | what a feature declares, and how the host puts the features together |
 //! | [`port`] | the way of a request: connections, TLS, admission, routing, HTTP pages |
 //! | [`database`] | the state of one running database, which features get as an argument |
+//! | [`catalog`] | which databases exist besides `default`, and which nodes hold them |
 //! | [`service`] | helpers for writing a gRPC service |
 //! | [`startup`] | opening or creating the directory, binding the socket, joining a cluster |
 //! | [`seeding`] | the preferred source for seeding this node |
@@ -28,7 +30,9 @@
 //! | [`failure`] | exit codes and errors for people |
 
 pub mod access;
+pub mod catalog;
 pub mod config;
+mod copies;
 pub mod database;
 pub mod failure;
 pub mod feature;

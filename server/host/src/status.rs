@@ -166,6 +166,9 @@ fn code_of(error: &TxnError) -> Code {
     }
     match error.reason {
         reason::NO_SUCH_TREE | reason::NO_SUCH_LEASE | reason::NO_SUCH_INDEX => Code::NotFound,
+        reason::NO_SUCH_DATABASE => Code::NotFound,
+        reason::DATABASE_EXISTS => Code::AlreadyExists,
+        reason::QUOTA_EXCEEDED | reason::RATE_EXCEEDED => Code::ResourceExhausted,
         reason::INDEX_NOT_READY | reason::UPGRADE_NEEDED => Code::FailedPrecondition,
         reason::LEASE_FULL | reason::TOO_MANY_LEASES | reason::LIMIT_REACHED => {
             Code::ResourceExhausted

@@ -57,6 +57,10 @@ impl Checked {
         })
     }
 
+    pub fn chain(&self) -> &[CertificateDer<'static>] {
+        &self.chain
+    }
+
     /// Fails if the files have changed, and would not have trusted the chain. Its expiry since then
     /// does not count.
     pub fn check_again(&self) -> Result<(), String> {

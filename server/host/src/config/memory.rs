@@ -48,6 +48,11 @@ impl ServeConfig {
         let budget = self.memory.memory_mib;
         let limits = &mut self.security.limits;
         let parts = [
+            (
+                "open_databases",
+                &mut self.databases.open_databases,
+                budget / 8,
+            ),
             ("versions_mib", &mut self.node.versions_mib, budget / 8),
             (
                 "client_mib",

@@ -6,6 +6,7 @@
 //! name is rejected.
 
 pub mod as_etcd;
+pub mod databases;
 mod endpoint;
 
 pub mod etcd_tls;
@@ -306,6 +307,9 @@ pub struct ServeConfig {
     pub etcd: etcd_tls::EtcdPortFlags,
     #[command(flatten)]
     pub replica: replica::ReplicaConfig,
+
+    #[command(flatten)]
+    pub databases: databases::DatabasesConfig,
     /// All flags as they were parsed, those of the features too.
     #[arg(skip)]
     matches: ArgMatches,
@@ -324,6 +328,10 @@ pub struct ServeConfig {
     /// Set by `calamus etcd serve`.
     #[arg(skip)]
     pub as_etcd: Option<as_etcd::AsEtcd>,
+    /// Set in the configuration of each database of the catalog.
+    #[arg(skip)]
+    pub named: Option<databases::Named>,
+
     /// Set by the simulation.
     #[arg(skip)]
     pub overrides: overrides::Overrides,

@@ -11,6 +11,46 @@ use tokio::sync::Notify;
 /// Changes the options that the flags have given the engine.
 pub type AdjustEngine = Arc<dyn Fn(&mut EngineOptions) + Send + Sync>;
 
+/// What a node has just done with its copy of a database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum CopyStep {
+    DirectoryMade,
+    Listed,
+    Bootstrapped,
+    Begun,
+    MemberAdded,
+    MemberRemoved,
+    Settled,
+    FilesOpened,
+    Opened,
+    Closing,
+    Stopped,
+    Closed,
+    DropRecorded,
+    DropConfirmed,
+    Deleted,
+}
+
+impl CopyStep {
+    pub const ALL: [CopyStep; 15] = [
+        CopyStep::DirectoryMade,
+        CopyStep::Listed,
+        CopyStep::Bootstrapped,
+        CopyStep::Begun,
+        CopyStep::MemberAdded,
+        CopyStep::MemberRemoved,
+        CopyStep::Settled,
+        CopyStep::FilesOpened,
+        CopyStep::Opened,
+        CopyStep::Closing,
+        CopyStep::Stopped,
+        CopyStep::Closed,
+        CopyStep::DropRecorded,
+        CopyStep::DropConfirmed,
+        CopyStep::Deleted,
+    ];
+}
+
 /// The default replaces nothing.
 #[derive(Clone, Default)]
 pub struct Overrides {
@@ -20,6 +60,8 @@ pub struct Overrides {
     pub adjust_engine: Option<AdjustEngine>,
     /// Stops this node as SIGUSR1 would. A signal would reach all nodes of the process.
     pub stop: Arc<Notify>,
+    /// Is called after each step, and may crash the node.
+    pub on_step: Option<Arc<dyn Fn(CopyStep) + Send + Sync>>,
 }
 
 // The released command line contains the configuration, and is unwind-safe. A node does not

@@ -35,11 +35,11 @@ use tokio::sync::Semaphore;
 use self::console::Console;
 pub use self::dialect::{Dialect, Grpc, Manners, Rewording};
 use self::events::Events;
-pub use self::host::{ForeignPort, Host};
+pub use self::host::{ForeignPort, Host, NamedDatabases};
 pub use self::report::Report;
 use crate::access::Access;
 use crate::access::calls::CallTable;
-use crate::config::ServeConfig;
+use crate::config::{MonitoringConfig, ServeConfig};
 use crate::metrics::calls::Calls;
 use crate::places::targets::CurrentTargets;
 use crate::seeding::SeedPreference;
@@ -68,6 +68,7 @@ pub struct Database {
     /// It is set once, when all features have started.
     of_features: OnceLock<OfFeatures>,
     relay: OnceLock<Arc<Relay>>,
+    monitoring: Mutex<MonitoringConfig>,
     began: Instant,
     began_micros: u64,
     leaders_seen: AtomicU64,
@@ -103,6 +104,7 @@ impl Database {
             host,
             access,
             settings: Mutex::new(config.settings.clone()),
+            monitoring: Mutex::new(config.monitoring.clone()),
             config,
             targets,
             seeding,
@@ -130,6 +132,22 @@ impl Database {
             self.of_features.set(of_features).is_ok(),
             "the features start once"
         );
+    }
+
+    /// Puts the settings for metrics and slow calls into force.
+    pub(crate) fn set_monitoring(&self, config: &MonitoringConfig) {
+        let slow = Duration::from_millis(config.slow_ms.into());
+        self.calls.slow.set_limit(slow);
+        self.node.batch_times().slow.set_limit(slow);
+        self.calls
+            .is_on
+            .store(!config.no_metrics, Ordering::Relaxed);
+        self.node.set_tracing(!config.no_metrics);
+        self.monitoring.lock().clone_from(config);
+    }
+
+    pub(crate) fn monitoring(&self) -> MonitoringConfig {
+        self.monitoring.lock().clone()
     }
 
     /// What the service of a layer needs.

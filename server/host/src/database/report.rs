@@ -1,5 +1,7 @@
 //! What a feature tells operators.
 
+use std::time::Duration;
+
 use calamus_proto::v1::{NodeActivity, NodeStatus, StatusResponse};
 
 use super::Database;
@@ -25,6 +27,13 @@ pub trait Report: Send + Sync + 'static {
 
     /// Adds to what the console and `calamus top` show.
     fn add_to_activity(&self, _activity: &mut NodeActivity) {}
+
+    /// The time until the feature has work in this database although no client calls; `None` if it
+    /// has none. Zero keeps an idle database open, and any other time opens it again. It must not
+    /// block.
+    fn next_work(&self, _database: &Database) -> Option<Duration> {
+        None
+    }
 
     /// The number of streams by which clients watch for changes.
     fn watchers(&self) -> usize {

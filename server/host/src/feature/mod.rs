@@ -40,7 +40,7 @@ pub struct Verified {
 /// The first methods only declare, and any command may call them. A node that starts then calls
 /// [`check`](Self::check), [`before_start`](Self::before_start), [`layers`](Self::layers) and
 /// [`start`](Self::start), in this order and on one value.
-pub trait Feature {
+pub trait Feature: Send {
     /// Its gRPC calls, each with the right that it needs.
     fn calls(&self) -> &'static [Call] {
         &[]

@@ -21,6 +21,7 @@
 
 mod claim;
 pub mod cluster_file;
+pub(crate) mod consensus;
 pub mod directory;
 
 mod existing;
@@ -31,7 +32,7 @@ pub mod home;
 mod initial;
 pub mod join;
 pub mod listen;
-mod open_error;
+pub(crate) mod open_error;
 pub mod refill;
 pub mod replica;
 
@@ -363,7 +364,7 @@ fn record_first_start(disk: &dyn Disk, dir: &Path, file: &FirstStartFile) -> Res
 }
 
 /// A random raft id. In messages, 0 means "no node".
-fn new_raft_id() -> u64 {
+pub(crate) fn new_raft_id() -> u64 {
     rand::random_range(1..=u64::MAX)
 }
 
