@@ -70,6 +70,10 @@ pub(super) fn finish(shared: &Shared) {
 
 /// Drains the queue, and attests the end when the journal is idle.
 fn write(shared: &Shared) -> Option<Duration> {
+    // `finish` takes over. A drain would wake this step again and again.
+    if shared.state.lock().closing {
+        return None;
+    }
     shared.drain();
     let mut state = shared.state.lock();
     let durable = state.durable.map(|durable| durable.index);

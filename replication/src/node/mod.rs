@@ -50,6 +50,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::Status;
+use tracing::Instrument;
 
 use self::forward::{Forwarding, unless_superseded};
 pub use self::outside::Upstream;
@@ -733,11 +734,12 @@ fn start_background_tasks(
     publisher: watch::Sender<Leadership>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    tasks.spawn(leadership::run(core.clone(), publisher));
+    // The span of a named database puts its name into the lines of these tasks.
+    tasks.spawn(leadership::run(core.clone(), publisher).in_current_span());
     tasks.spawn(trimming::run(engine.clone(), core.clone()));
-    tasks.spawn(membership::promote_learners(core.clone()));
+    tasks.spawn(membership::promote_learners(core.clone()).in_current_span());
     tasks.spawn(membership::removal::watch(core.clone()));
-    tasks.spawn(watchdog::run(engine.clone(), core.clone()));
+    tasks.spawn(watchdog::run(engine.clone(), core.clone()).in_current_span());
     tasks.spawn(leadership::silence_without_quorum(core.clone()));
     tasks.spawn(crate::openraft_gaps::tick::run(core.clone()));
     if core.config.fast_failover && core.seat.is_some() {
@@ -747,13 +749,13 @@ fn start_background_tasks(
         tasks.spawn(send_while_leading(core.clone()));
         tasks.spawn(watch_leader(core.clone()));
     }
-    tasks.spawn(crate::cluster::elections::run(core.clone()));
+    tasks.spawn(crate::cluster::elections::run(core.clone()).in_current_span());
     tasks.spawn(discovery::run(core.clone()));
     tasks.spawn(crate::raft::journal_driver::run(
         engine.clone(),
         core.clone(),
     ));
-    tasks.spawn(repair::run(engine.clone(), core.clone()));
+    tasks.spawn(repair::run(engine.clone(), core.clone()).in_current_span());
     tasks
 }
 

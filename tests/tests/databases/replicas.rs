@@ -122,7 +122,8 @@ async fn a_replica_follows_one_database_and_passes_its_writes_on() {
         .await
         .unwrap_err();
     assert_eq!(client.get("t", "k").await.unwrap().unwrap().value, "second");
-    assert!(rig.admin.get("t", "k").await.unwrap().is_none());
+    let in_default = rig.admin.get("t", "k").await.unwrap_err();
+    assert!(in_default.to_string().contains("no_such_tree"));
 
     replica.terminate(Signal::TERM, LIMIT).await.unwrap();
     is_refused(

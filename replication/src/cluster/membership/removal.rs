@@ -116,7 +116,8 @@ pub(crate) fn watch(core: Core) -> impl Future<Output = ()> + Send {
             let has_left = was_member && !is_member;
             if has_left || as_of.is_some_and(|as_of| core.believes_removal(as_of)) {
                 let is_news = core.leave();
-                if is_news {
+                // In a group, this is an ordinary move.
+                if is_news && core.seat.is_none() {
                     tracing::error!("{}", text(core.peers.this()));
                 }
             }

@@ -36,7 +36,8 @@
 //!
 //! Any caller of an open own port can join the cluster and be seeded, as on etcd; only the network
 //! can prevent that. But etcd answers no plain read there. So the own port then serves neither
-//! etcd's API nor its tree, unless `--etcd` asks for it.
+//! etcd's API nor its tree, unless `--etcd` asks for it. Such a caller can also
+//! pose as a member that forwards a client of a named database (`port/entrance.rs`).
 
 use std::sync::Arc;
 

@@ -60,8 +60,9 @@ pub(super) enum Files {
     Present,
     /// There are none, or the catalog does not list their raft id.
     Unlisted,
-    /// They cannot serve again, for this reason.
     Damaged(String),
+    /// They lack something that this copy has promised to another.
+    RolledBack(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -86,6 +87,8 @@ pub(super) struct Facts {
     pub failures: u32,
     /// When this node last opened it for work of its own, and the entry of that time.
     pub last_visit: Option<(Instant, Arc<Entry>)>,
+    /// The visits in a row after which its members were still not in order.
+    pub futile_visits: u32,
 }
 
 impl Facts {

@@ -5,6 +5,7 @@
 //! | `ID/` | the engine's files, as in `DIR` itself |
 //! | `ID/note` | a [`Note`], as JSON |
 //! | `ID/dropped-N` | nothing: this copy has confirmed the database's Nth drop |
+//! | `ID/undropped-N` | nothing: this copy has run after that drop |
 //! | `ID.damaged/` | the files that the last refill has set aside |
 
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 pub(super) const PARENT: &str = "databases";
 const NOTE: &str = "note";
 const DROPPED: &str = "dropped-";
+const UNDROPPED: &str = "undropped-";
 
 /// What a node must know about a copy without opening it. A lost note costs one opening. Times
 /// are microseconds since 1970.
@@ -85,6 +87,19 @@ impl Folder {
             return Ok(());
         }
         small_file::write(&*self.disk, &self.path, &format!("{DROPPED}{drops}"), b"")
+    }
+
+    pub fn was_undropped(&self, drops: u64) -> Result<bool, StorageError> {
+        self.disk
+            .exists(&self.path.join(format!("{UNDROPPED}{drops}")))
+    }
+
+    /// After this, a catalog that was restored to the time of that drop does not delete the copy.
+    pub fn record_undrop(&self, drops: u64) -> Result<(), StorageError> {
+        if drops == 0 || self.was_undropped(drops)? {
+            return Ok(());
+        }
+        small_file::write(&*self.disk, &self.path, &format!("{UNDROPPED}{drops}"), b"")
     }
 
     /// Makes the names that lead to the folder durable. An earlier process may have died first.

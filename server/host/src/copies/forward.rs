@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use calamus_replication::error::{TxnError, reason};
 use hyper::header::{CONTENT_TYPE, HOST};
-use hyper::{Request, Response, Version};
+use hyper::{Request, Response, StatusCode, Version};
+use rand::seq::SliceRandom;
 use tonic::body::Body;
 use tonic::transport::{Channel, Endpoint};
+use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use super::Copies;
@@ -56,6 +58,10 @@ impl Copies {
         let channel = self.way_to_holder(entry, origin).await.ok_or(local)?;
         let error = match channel.oneshot(request).await {
             Ok(response) => {
+                // The holder's own copy may not work, so the client's next try may go to another.
+                if is_unavailable(&response) {
+                    origin.entrance.ways.lock().await.remove(&entry.id);
+                }
                 let in_flight = Arc::new(InFlight::begin(connection));
                 return Ok(response.map(|body| ResponseBody::from(body).holding(in_flight)));
             }
@@ -79,6 +85,7 @@ impl Copies {
 
         let mut holders: Vec<_> = entry.holders.iter().map(|holder| &holder.node).collect();
         holders.retain(|node| **node != self.this.name && entry.runs_on(node));
+        holders.shuffle(&mut rand::rng());
         holders.sort_by_key(|node| !self.neighbours.is_live(node));
         for holder in holders {
             if let Some(channel) = self.connect(holder, entry, origin).await {
@@ -108,4 +115,9 @@ impl Copies {
             .for_database(&voucher.line_for(&entry.id));
         dialer.connect(endpoint).await.ok()
     }
+}
+
+fn is_unavailable(response: &Response<Body>) -> bool {
+    let code = Status::from_header_map(response.headers()).map(|status| status.code());
+    code == Some(Code::Unavailable) || response.status() == StatusCode::SERVICE_UNAVAILABLE
 }

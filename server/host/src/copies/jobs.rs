@@ -68,9 +68,11 @@ impl Copies {
     fn due_job(&self, copy: &LocalCopy, facts: &Facts) -> Option<(Job, Arc<Entry>)> {
         let entry = self.entry_of(copy)?;
         let job = facts.next_job(&entry, &self.this)?;
+        // Running and preparing may fail in turn, so they share their pause.
+        let is_ending = matches!(job, Job::ConfirmDrop | Job::Delete);
         let must_wait = facts
             .retry
-            .is_some_and(|(failed, at)| failed == job && Instant::now() < at);
+            .is_some_and(|(failed, at)| (failed == job || !is_ending) && Instant::now() < at);
         if must_wait || self.is_stopping() {
             return None;
         }
@@ -197,11 +199,21 @@ impl Copies {
 
     /// The holder goes last, so the catalog asks again after a crash.
     async fn delete(&self, copy: &LocalCopy) -> Result<(), Problem> {
-        if self.confirmed(copy, Job::Delete).await?.is_none() {
+        let Some(entry) = self.confirmed(copy, Job::Delete).await? else {
             return Ok(());
-        }
+        };
         let folder = copy.folder.clone();
-        blocking(move || folder.delete()).await?;
+        let delete = move || {
+            if entry.state() == State::Deleting && folder.was_undropped(entry.drops)? {
+                warn!(
+                    folder = entry.id,
+                    "the catalog is from a backup, and does not know that a drop was undone; the files stay"
+                );
+                return Ok(());
+            }
+            folder.delete()
+        };
+        blocking(delete).await?;
         copy.facts.lock().files = Files::Unknown;
         self.passed(CopyStep::Deleted);
 
@@ -211,7 +223,7 @@ impl Copies {
             }
         };
         self.store.amend(&copy.id, leave).await?;
-        info!("this node has deleted its copy");
+        info!("this node has given up its copy");
         Ok(())
     }
 }

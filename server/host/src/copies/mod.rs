@@ -8,7 +8,7 @@
 //! | `copy` | the state of one copy, and the next job for it |
 //! | `jobs` | the task that does those jobs, one after the other |
 //! | `prepare` | makes the directory of a new or lost copy, and records it in the catalog |
-//! | `open` | opens a copy, runs it, and closes it |
+//! | `open`, `run` | open a copy, run it, and close it |
 //! | `settle` | on a group's leader: makes the members those of the catalog |
 //! | `folder` | the files |
 //! | `exchange` | tells the other nodes which databases shall be open |
@@ -24,6 +24,7 @@ mod leaders;
 mod open;
 mod prepare;
 mod rounds;
+mod run;
 mod settle;
 mod switch;
 

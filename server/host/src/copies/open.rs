@@ -1,26 +1,19 @@
-//! Opens a copy, runs it, and closes it.
-//!
-//! To its group, a closed copy is a node that has stopped. So any copy may close at any time, and
-//! the nodes need not agree on it.
+//! Opens a copy: its engine, its consensus, its features and the way of its requests.
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
 
 use calamus_engine::replica::Engine;
-use calamus_replication::error::{TxnError, reason};
 use calamus_replication::layer::Layers;
-use calamus_replication::{Leadership, Node, NodeError, StopCause};
-use futures::FutureExt;
-use futures::future::{BoxFuture, join_all, select_all};
+use calamus_replication::{Node, NodeError};
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
-use tracing::{info, warn};
 
-use super::copy::{Files, LocalCopy, Open, Phase};
+use super::Copies;
+use super::copy::{Files, LocalCopy, Open};
 use super::jobs::{Problem, blocking};
-use super::{BRIEFLY, Copies, TICK};
-use crate::catalog::{Entry, EntryRules, State};
+use crate::catalog::{Entry, EntryRules};
 use crate::config::ServeConfig;
 use crate::config::databases::Named;
 use crate::config::overrides::CopyStep;
@@ -36,57 +29,17 @@ use crate::port::stack;
 use crate::seeding::SeedPreference;
 use crate::startup::{consensus, open_error};
 
-/// How long an opening waits for a move that makes no progress.
-const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// A copy probes its quorum this many times less often than `default`.
-const HEALTH_FACTOR: u32 = 4;
-
 /// What the task of an open copy holds.
-struct Running {
-    open: Arc<Open>,
-    drain: Drain,
-    health: Health,
-    targets: watch::Sender<Targets>,
-    tasks: Vec<BoxFuture<'static, Infallible>>,
-    last_work: Vec<BoxFuture<'static, ()>>,
+pub(super) struct Running {
+    pub open: Arc<Open>,
+    pub drain: Drain,
+    pub health: Health,
+    pub targets: watch::Sender<Targets>,
+    pub tasks: Vec<BoxFuture<'static, Infallible>>,
+    pub last_work: Vec<BoxFuture<'static, ()>>,
 }
 
 impl Copies {
-    /// Returns once the copy has closed again.
-    pub(super) async fn run_copy(
-        self: &Arc<Self>,
-        copy: &Arc<LocalCopy>,
-        entry: &Arc<Entry>,
-    ) -> Result<(), Problem> {
-        let _place = self.places.try_acquire().map_err(|_| {
-            let text = "it has as many open databases as --open-databases allows; try again, or raise that limit";
-            TxnError::not_committed(reason::OVERLOADED, text)
-        })?;
-        copy.phase.send_replace(Phase::Opening);
-        let mut running = self.openings.take(self.start(copy, entry).boxed()).await?;
-        copy.phase.send_replace(Phase::Open(running.open.clone()));
-        self.passed(CopyStep::Opened);
-        info!("opened");
-
-        let serving = std::panic::AssertUnwindSafe(self.serve(copy, entry, &mut running).boxed());
-        let ended = serving.catch_unwind().await;
-        let ended =
-            ended.unwrap_or_else(|_| Err("one of its tasks has panicked; see the log".into()));
-        join_all(running.last_work).await;
-        let database = &running.open.database;
-        if self.stop.borrow().is_some_and(|stop| stop.hand_over) {
-            database.node.resign(true).await;
-        }
-        match &ended {
-            Ok(()) => drop(copy.phase.send_replace(Phase::Closed)),
-            Err(problem) => self.refuse_calls(copy, entry, problem),
-        }
-        running.drain.stop();
-        self.passed(CopyStep::Closing);
-        let closed = self.close(copy, database, ended.is_ok()).await;
-        ended.and(closed)
-    }
-
     /// Opens the files, and notes if they are damaged. `None` if there are none. It blocks.
     pub(super) fn open_engine(&self, copy: &LocalCopy) -> Result<Option<Engine>, Problem> {
         if !copy.folder.has_database()? {
@@ -114,8 +67,9 @@ impl Copies {
             }
         };
         if copy.folder.confirmed_drops()? > entry.drops {
-            return Err("it was dropped, and this node's catalog has not caught up".into());
+            return Err("it was dropped, and this node's catalog does not know that; if the catalog was restored from a backup, remove the files `dropped-*` in its folder".into());
         }
+        copy.folder.record_undrop(entry.drops)?;
         if engine.identity().advertise != self.this.advertise {
             engine.set_addresses(&self.this.listen, &self.this.advertise)?;
         }
@@ -138,14 +92,14 @@ impl Copies {
             .collect()
     }
 
-    fn targets_of(&self, entry: &Entry) -> Targets {
+    pub(super) fn targets_of(&self, entry: &Entry) -> Targets {
         self.default
             .targets
             .borrow()
             .for_database(&entry.backup_folder())
     }
 
-    async fn start(
+    pub(super) async fn start(
         self: &Arc<Self>,
         copy: &Arc<LocalCopy>,
         entry: &Arc<Entry>,
@@ -174,22 +128,15 @@ impl Copies {
             layers = feature.layers(layers, &config);
         }
 
-        // The group's own addresses may be outdated until the entry has settled.
-        let may_have_moved = entry.state() == State::Ready && !entry.is_settled;
-        let members_at = if may_have_moved {
-            self.other_addresses(entry)
-        } else {
-            Vec::new()
-        };
         let clock = self.default.node.wall_clock().clone();
         let mut options =
-            consensus::options(&config, clock, members_at).map_err(|failure| failure.why)?;
+            consensus::options(&config, clock, Vec::new()).map_err(|failure| failure.why)?;
         options.reach = options.reach.in_group(copy.group.clone());
         let node = match Node::start_with_layers(engine.clone(), options, layers).await {
             Ok(node) => node,
             Err(error) => {
                 if matches!(error, NodeError::RolledBack(_)) {
-                    copy.facts.lock().files = Files::Damaged(error.to_string());
+                    copy.facts.lock().files = Files::RolledBack(error.to_string());
                 }
                 tokio::task::spawn_blocking(move || engine.close()).await?;
                 return Err(error.into());
@@ -254,226 +201,9 @@ impl Copies {
             last_work: assembled.last_work,
         })
     }
-
-    /// Runs the tasks of an open copy until it must close.
-    async fn serve(
-        self: &Arc<Self>,
-        copy: &Arc<LocalCopy>,
-        entry: &Entry,
-        running: &mut Running,
-    ) -> Result<(), Problem> {
-        let open = &*running.open;
-        let database = &*open.database;
-        let relay = database.relay().expect("the start has set it");
-        let mut tasks: Vec<BoxFuture<'_, Infallible>> = std::mem::take(&mut running.tasks);
-        tasks.extend([
-            relay.run().boxed(),
-            database
-                .count_leaders()
-                .then(|()| std::future::pending())
-                .boxed(),
-            self.become_ready(open, entry, &running.health).boxed(),
-            self.keep_settled(copy, &database.node).boxed(),
-            self.follow_targets(entry, &running.targets).boxed(),
-        ]);
-        let mut stop = self.stop.subscribe();
-        tokio::select! {
-            (never, ..) = select_all(tasks) => match never {},
-            failure = database.access.keep_current() => Err(failure.to_string().into()),
-            problem = stopped(copy, &database.node) => Err(problem),
-            () = self.until_unwanted(copy, entry, open) => Ok(()),
-            _ = stop.wait_for(Option::is_some) => Ok(()),
-        }
-    }
-
-    async fn become_ready(&self, open: &Open, entry: &Entry, health: &Health) -> Infallible {
-        let Database {
-            node,
-            access,
-            config,
-            ..
-        } = &*open.database;
-        let raft_id = node.engine().identity().raft_id.0;
-        let is_founder = entry
-            .founding
-            .as_ref()
-            .is_some_and(|founding| founding.raft_id == raft_id);
-        if is_founder
-            && entry.state() == State::Creating
-            && node.engine().log_state().last.is_none()
-        {
-            match node.bootstrap().await {
-                Ok(()) => self.passed(CopyStep::Bootstrapped),
-                Err(error) => warn!(%error, "cannot begin the group"),
-            }
-        }
-
-        let before = entry
-            .holders
-            .iter()
-            .take_while(|holder| holder.node != self.this.name);
-        let rank = before
-            .filter(|holder| self.neighbours.is_live(&holder.node))
-            .count();
-        node.campaign(rank).await;
-        while node.wait_ready(SETTLE_TIME).await.is_err() {
-            tokio::time::sleep(TICK).await;
-        }
-        access.set_ready();
-        health.set(true).await;
-        open.is_ready.send_replace(true);
-        health
-            .monitor(node, config.election_timeout().end * HEALTH_FACTOR)
-            .await
-    }
-
-    async fn follow_targets(&self, entry: &Entry, targets: &watch::Sender<Targets>) -> Infallible {
-        let mut of_node = self.default.targets.clone();
-        while of_node.changed().await.is_ok() {
-            let reloaded = self.targets_of(entry);
-            if *targets.borrow() != reloaded {
-                targets.send_replace(reloaded);
-            }
-        }
-        std::future::pending().await
-    }
-
-    /// Returns when no node wishes the database open, or the catalog stops this copy.
-    async fn until_unwanted(self: &Arc<Self>, copy: &Arc<LocalCopy>, opened: &Entry, open: &Open) {
-        let node = &open.database.node;
-        let mut catalogs = self.store.subscribe();
-        let mut written = copy.facts.lock().note.clone();
-        loop {
-            let Some(entry) = self.entry_of(copy) else {
-                return;
-            };
-            // A drop that was undone may have changed the name.
-            if !entry.runs_on(&self.this.name) || entry.drops != opened.drops {
-                return;
-            }
-            set_quota(node, &entry);
-            if Arc::strong_count(&open.calls) > 1 {
-                self.wish(copy, self.idle_time());
-            } else if self.has_work(copy, &entry, open) {
-                self.wish(copy, BRIEFLY);
-            }
-
-            let (time_left, note) = {
-                let mut facts = copy.facts.lock();
-                if facts.time_left().is_zero() {
-                    // A call makes its wish under this lock, and then looks at the phase.
-                    copy.phase.send_replace(Phase::Closed);
-                    return;
-                }
-                facts.note.due_micros = 0;
-                (facts.time_left(), facts.note.clone())
-            };
-            // The first call after an opening should not wait behind these syncs.
-            let is_outdated =
-                written.due_micros != 0 || written.scrubbed_micros != note.scrubbed_micros;
-            if is_outdated && *open.is_ready.borrow() {
-                written = note;
-                write_note(copy).await;
-                continue;
-            }
-            tokio::select! {
-                () = self.default.node.next_tick(TICK) => {}
-                () = tokio::time::sleep(time_left) => {}
-                _ = catalogs.changed() => {}
-            }
-        }
-    }
-
-    /// Whether the copy must stay open although no client calls.
-    fn has_work(&self, copy: &LocalCopy, entry: &Entry, open: &Open) -> bool {
-        let node = &open.database.node;
-        if node.leads() {
-            let lagging = node.lagging_members();
-            let can_catch_up = lagging.iter().any(|name| self.neighbours.is_live(name));
-            copy.facts.lock().note.lagging = lagging;
-            if can_catch_up {
-                return true;
-            }
-        } else if *open.is_ready.borrow() && open.since.elapsed() < BRIEFLY * 2 {
-            // Another node leads this time, and notes who lags.
-            copy.facts.lock().note.lagging.clear();
-        }
-        let is_settling = !entry.is_settled && open.since.elapsed() < SETTLE_TIME;
-        let is_under_repair = !node.engine().damaged().is_empty();
-        entry.state() == State::Creating
-            || is_settling
-            || is_under_repair
-            || next_work(&open.database) == Some(Duration::ZERO)
-    }
-
-    async fn close(
-        &self,
-        copy: &LocalCopy,
-        database: &Database,
-        is_sound: bool,
-    ) -> Result<(), Problem> {
-        let engine = database.node.engine().clone();
-        let due_in = if is_sound {
-            next_work(database)
-        } else {
-            Some(Duration::ZERO)
-        };
-        let bytes = engine.used_bytes();
-        copy.facts.lock().note.bytes = bytes;
-        database.node.shutdown(false).await?;
-        self.passed(CopyStep::Stopped);
-
-        blocking(move || engine.shrink_closed()).await?;
-        {
-            let due_in = due_in.unwrap_or(Duration::MAX).as_micros();
-            let note = &mut copy.facts.lock().note;
-            note.due_micros = self
-                .now_micros()
-                .saturating_add(due_in.try_into().unwrap_or(u64::MAX));
-            note.schedules = self.schedules();
-        }
-        write_note(copy).await;
-        self.passed(CopyStep::Closed);
-        info!("closed");
-        Ok(())
-    }
 }
 
-fn set_quota(node: &Node, entry: &Entry) {
+pub(super) fn set_quota(node: &Node, entry: &Entry) {
     let quota = entry.quota.unwrap_or_default();
     node.set_quota(quota.max_bytes, quota.max_writes_per_second);
-}
-
-/// The time until the layers or the features have work.
-fn next_work(database: &Database) -> Option<Duration> {
-    let of_features = database
-        .reports()
-        .iter()
-        .filter_map(|report| report.next_work(database));
-    of_features.chain(database.node.next_work()).min()
-}
-
-async fn write_note(copy: &LocalCopy) {
-    let folder = copy.folder.clone();
-    let note = copy.facts.lock().note.clone();
-    if let Err(problem) = blocking(move || folder.write_note(&note)).await {
-        warn!(%problem, "cannot write the file `note`");
-    }
-}
-
-/// Resolves when the consensus has stopped by itself, and notes if another opening cannot help.
-async fn stopped(copy: &LocalCopy, node: &Node) -> Problem {
-    let mut leadership = node.leadership();
-    let stopped = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. }));
-    let why = match stopped.await.as_deref() {
-        Ok(Leadership::Stopped { why }) => why.clone(),
-        _ => "its task has ended".to_owned(),
-    };
-    if matches!(
-        node.stop_cause(),
-        Some(StopCause::Damage | StopCause::Outdated)
-    ) {
-        copy.facts.lock().files = Files::Damaged(why.clone());
-    }
-    format!("its consensus has stopped: {why}").into()
 }

@@ -7,7 +7,8 @@
 //! | --- | --- | --- |
 //! | has the listed raft id | | it is the copy |
 //! | any | has no founding | it founds the group, after a creation or a restore |
-//! | is missing, or has an empty log | lists no raft id | it joins |
+//! | has an empty log | has its cluster id | it joins |
+//! | is missing | lists no raft id | a new one joins |
 //! | any other, or is damaged | | a new one joins, if the others work without this node |
 
 use std::sync::Arc;
@@ -65,9 +66,7 @@ impl Copies {
             (Some(found), None) => found.ids,
             (None, None) => self.found(copy, &entry).await?,
             (Some(found), Some(founding))
-                if holder.raft_id == 0
-                    && !found.has_log
-                    && found.ids.cluster_id == founding.cluster_id =>
+                if !found.has_log && found.ids.cluster_id == founding.cluster_id =>
             {
                 found.ids
             }
@@ -94,7 +93,10 @@ impl Copies {
 
     /// `None` if there is no directory that can serve.
     async fn find(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Result<Option<Found>, Problem> {
-        if matches!(copy.facts.lock().files, Files::Damaged(_)) {
+        if matches!(
+            copy.facts.lock().files,
+            Files::Damaged(_) | Files::RolledBack(_)
+        ) {
             return Ok(None);
         }
         let copies = self.clone();
@@ -185,14 +187,26 @@ impl Copies {
     ) -> Result<(), Problem> {
         if holder.raft_id != 0 {
             let why = match &copy.facts.lock().files {
-                Files::Damaged(why) => why.clone(),
+                Files::Damaged(why) | Files::RolledBack(why) => why.clone(),
                 _ => "its files are missing, or are those of another copy".to_owned(),
             };
             self.refuse_calls(copy, entry, &why.as_str().into());
             if holder.stage() != Stage::Wanted {
                 return Err(why.into());
             }
+            if entry.state() == State::Creating {
+                let fail = |entry: &mut Entry| {
+                    entry.fail(format!("on {}, {why}", holder.node), self.now_micros())
+                };
+                self.store.amend(&copy.id, fail).await?;
+                return Err(why.into());
+            }
             if !self.works_elsewhere(copy, entry).await {
+                // The disk may work again, or an operator may mend the files.
+                let files = &mut copy.facts.lock().files;
+                if matches!(files, Files::Damaged(_)) {
+                    *files = Files::Present;
+                }
                 let next = "start their nodes, or restore the database from its backups";
                 return Err(format!("{why}, and the other copies are no quorum; {next}").into());
             }

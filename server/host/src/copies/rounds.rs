@@ -20,8 +20,10 @@ use crate::catalog::{Catalog, Entry, EntryRules, State};
 const VISITS_PER_TICK: usize = 4;
 /// Those openings leave the other places to clients.
 const VISIT_OCCUPANCY: f64 = 0.75;
-/// The pause between two visits of a copy whose entry has not changed.
-const VISIT_PAUSE: Duration = Duration::from_secs(10);
+/// The pause between two visits of a copy whose entry has not changed. It doubles while they are
+/// futile, so that one sick node does not keep the databases of the others open.
+const VISIT_PAUSE: Duration = Duration::from_secs(5);
+const LAST_DOUBLING: u32 = 6;
 /// How often a node looks for copies that are due for a scrub.
 const SCRUB_TICK: Duration = Duration::from_secs(5);
 
@@ -103,9 +105,9 @@ impl Copies {
             let mut due = Vec::new();
             for copy in self.all() {
                 self.tend(&copy);
-                let facts = copy.facts.lock();
+                let mut facts = copy.facts.lock();
                 if let Some(entry) = catalog.get(&copy.id)
-                    && self.needs_visit(entry, &facts, &schedules, now_micros)
+                    && self.needs_visit(entry, &mut facts, &schedules, now_micros)
                 {
                     due.push((
                         facts.last_visit.as_ref().map(|(at, _)| *at),
@@ -119,7 +121,10 @@ impl Copies {
             }
             due.sort_by_key(|(visited, _, entry)| (entry.state() != State::Creating, *visited));
             for (_, copy, entry) in due.into_iter().take(VISITS_PER_TICK) {
-                copy.facts.lock().last_visit = Some((Instant::now(), entry.clone()));
+                let mut facts = copy.facts.lock();
+                facts.last_visit = Some((Instant::now(), entry.clone()));
+                facts.futile_visits = LAST_DOUBLING.min(facts.futile_visits + 1);
+                drop(facts);
                 self.wish(&copy, BRIEFLY);
             }
         }
@@ -128,7 +133,7 @@ impl Copies {
     fn needs_visit(
         &self,
         entry: &Arc<Entry>,
-        facts: &Facts,
+        facts: &mut Facts,
         schedules: &str,
         now_micros: u64,
     ) -> bool {
@@ -136,18 +141,23 @@ impl Copies {
             return false;
         }
         let note = &facts.note;
-        let has_work = !entry.is_settled
-            || facts.failures > 0
-            || note.due_micros <= now_micros
-            || note.schedules != schedules
-            || note
-                .lagging
-                .iter()
-                .any(|name| self.neighbours.is_live(name));
-        let is_recent = |(at, seen): &(Instant, Arc<Entry>)| {
-            Arc::ptr_eq(seen, entry) && at.elapsed() < VISIT_PAUSE
-        };
-        has_work && !facts.last_visit.as_ref().is_some_and(is_recent)
+        let is_due =
+            facts.failures > 0 || note.due_micros <= now_micros || note.schedules != schedules;
+        let can_catch_up = note
+            .lagging
+            .iter()
+            .any(|name| self.neighbours.is_live(name));
+        if !is_due && entry.is_settled && !can_catch_up {
+            facts.futile_visits = 0;
+            return false;
+        }
+        let doublings = if is_due { 0 } else { facts.futile_visits };
+        match &facts.last_visit {
+            Some((at, seen)) if Arc::ptr_eq(seen, entry) => {
+                at.elapsed() >= VISIT_PAUSE * (1 << doublings)
+            }
+            _ => true,
+        }
     }
 
     /// Describes the node's backup schedules. If they change, each copy must look at them again.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use calamus_proto::v1::{AddRequest, Aim, Consistency, Member, RemoveRequest, TransferRequest};
 use calamus_replication::Node;
+use rand::seq::IteratorRandom;
 use tokio::time::Instant;
 
 use super::copy::LocalCopy;
@@ -139,7 +140,7 @@ impl Copies {
         let entry = catalog.get(&applied.id).ok_or("its entry is gone")?;
         node.read(Consistency::Linearizable).await?;
         let mut members = node.members();
-        // Without a live member, the quorum might depend on a dead one.
+        // Dead members leave first, so that the quorum never depends on them.
         members.sort_by_key(|member| self.neighbours.is_live(&member.name));
         match next_step(entry, &members, &self.this.name) {
             Some(Step::Add(holder)) => {
@@ -163,9 +164,11 @@ impl Copies {
                 self.passed(CopyStep::MemberRemoved);
             }
             Some(Step::HandOver) => {
+                // A node may answer although its copy does not work, so each try draws again.
                 let successor = entry
                     .wanted()
-                    .find(|holder| self.neighbours.is_live(&holder.node));
+                    .filter(|holder| self.neighbours.is_live(&holder.node))
+                    .choose(&mut rand::rng());
                 let to = successor.ok_or("no wanted holder answers")?.node.clone();
                 node.transfer(TransferRequest { to }).await?;
             }

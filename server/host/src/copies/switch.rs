@@ -30,7 +30,7 @@ use crate::access::Caller;
 use crate::access::caller::Who;
 use crate::access::proof::Proof;
 use crate::catalog::{Catalog, Claim, Entry, EntryRules, State, no_such_database};
-use crate::port::admission::{Port, origin_of};
+use crate::port::admission::{PUBLIC_SERVICES, Port, origin_of};
 use crate::port::connections::InFlight;
 use crate::port::drain::shutting_down;
 use crate::port::handshake::Origin;
@@ -155,10 +155,11 @@ impl Rules {
         }))
     }
 
-    /// The root refuses a cluster id that no entry has.
+    /// The root refuses a cluster id that no entry has. An older node checks the id only in
+    /// Calamus' own calls, so it chooses a database only for those.
     fn choice_without_name(&self, request: &Request<Body>) -> Result<Option<Choice>, TxnError> {
         let Some(copies) = &self.copies else {
-            let means_default = request.uri().path().starts_with("/calamus.v1.");
+            let means_default = request.uri().path().starts_with(PUBLIC_SERVICES);
             if means_default && self.root_name != DEFAULT_DATABASE {
                 return Err(self.only_root());
             }
@@ -167,6 +168,7 @@ impl Rules {
         if copies.has_entries.load(Ordering::Relaxed)
             && let Some(named) = request.headers().get(CLUSTER_METADATA)
             && *named != self.root_cluster
+            && request.uri().path().starts_with(PUBLIC_SERVICES)
             && let Ok(id) = named.to_str()
             && let Some(entry) = copies
                 .store
@@ -216,7 +218,10 @@ impl Copies {
             return Ok(hand_to(&open, origin, request).await);
         }
 
+        // It needs no identity, so it must not hold a place for ever.
+        let is_health_check = request.uri().path().starts_with("/grpc.health.");
         match self.open_for_client(&entry).await {
+            Ok(open) if is_health_check => Ok(hand_to(&open, origin, request).await),
             Ok(open) => {
                 let call = open.calls.clone();
                 Ok(hand_to(&open, origin, request)
@@ -284,20 +289,15 @@ impl Copies {
         let (Choice::Id(id), false) = (choice, origin.entrance.is_forwarded) else {
             return Err(invalid("a node must choose a database by its id"));
         };
-        let copy = self
-            .by_id
-            .lock()
-            .get(id)
-            .cloned()
-            .ok_or_else(|| not_open(id))?;
+        let copy = self.by_id.lock().get(id).cloned();
         // Copies ask these of each other while they open.
         let path = request.uri().path();
         let cannot_wait = path.ends_with("/Introduce") || path.ends_with("/Meet");
-        if !cannot_wait {
+        if !cannot_wait && let Some(copy) = &copy {
             copy.phase_within(OPEN_LIMIT, |phase| !matches!(phase, Phase::Opening))
                 .await;
         }
-        if let Some(open) = copy.open() {
+        if let Some(open) = copy.and_then(|copy| copy.open()) {
             return Ok(hand_to(&open, origin, request).await);
         }
 
@@ -313,8 +313,9 @@ impl Copies {
             call,
             request.headers(),
         )?;
-        Ok(copy
-            .group
+        Ok(self
+            .groups
+            .group(id)
             .answer_closed(request)
             .await
             .map(ResponseBody::from))

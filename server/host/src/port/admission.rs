@@ -37,7 +37,7 @@ use crate::metrics::calls::{Ending, StreamMeter};
 use crate::status::{self, of_txn_error};
 
 /// The path prefix of all services for clients and operators. Their calls get the cluster id check.
-const PUBLIC_SERVICES: &str = "/calamus.v1.";
+pub(crate) const PUBLIC_SERVICES: &str = "/calamus.v1.";
 
 /// The layer in front of all services.
 #[derive(Clone)]
@@ -150,7 +150,9 @@ impl Gate {
             // Peers and operators must still get through.
             return Err(overloaded());
         }
-        if call.path.starts_with(PUBLIC_SERVICES)
+        let is_for_clients =
+            call.is_data() || call.need == Need::Foreign || call.path.starts_with(PUBLIC_SERVICES);
+        if is_for_clients
             && let Some(rejection) = check_cluster(self.cluster.as_bytes(), request.headers())
         {
             return Err(rejection);
