@@ -146,7 +146,10 @@ async fn the_schedules_own_notes_cause_no_further_backup() {
         ("--database-idle-s", "1"),
     ])
     .await;
-    rig.create("shop").await;
+    // A database beyond its quota is backed up too.
+    let mut request = crate::rig::request_for("shop");
+    request.quota.get_or_insert_default().max_bytes = 1;
+    rig.create_with(request).await;
     let place = format!("{}/cold", home.path().display());
     backed_up(&rig, &place, "shop", 0).await;
     closed(&rig).await;

@@ -108,3 +108,42 @@ async fn quotas_hold_and_a_database_opens_while_the_catalog_has_no_quorum() {
     rig.restart(2);
     rig.close().await;
 }
+
+#[tokio::test]
+async fn a_copy_that_cannot_run_keeps_no_other_open_and_runs_once_it_is_mended() {
+    let rig = Rig::start(&[("--database-idle-s", "1")]).await;
+    let shared = rig.create("shared").await;
+    rig.json("database create alone --nodes n1").await;
+    let alone = rig.settled("alone").await;
+    put(&rig.client_of("alone").await, "kept").await;
+    rig.all_closed().await;
+
+    // The third node's catalog now looks older than its files.
+    let drop_record = rig.folder(2, &shared).join("dropped-1");
+    fs::write(&drop_record, "").unwrap();
+    let meta = rig.folder(0, &alone).join("node.meta");
+    let sound = fs::read(&meta).unwrap();
+    fs::write(&meta, vec![0xA5; sound.len()]).unwrap();
+    assert!(
+        node_status(rig.channel_to(0, "alone"), LIMIT)
+            .await
+            .is_none()
+    );
+    fs::write(&meta, sound).unwrap();
+
+    let through_sick_node = rig
+        .client_at(vec![rig.address(2).to_owned()], "shared")
+        .await;
+    put(&through_sick_node, "on two copies").await;
+    drop(through_sick_node);
+    assert_eq!(get(&rig.client_of("alone").await).await, "kept");
+    rig.all_closed().await;
+    until("the list says why", LIMIT, async || {
+        let mut copies = rig.settled("shared").await.copies.into_iter();
+        copies.find(|copy| copy.problem.contains("it was dropped"))
+    })
+    .await;
+
+    fs::remove_file(drop_record).unwrap();
+    rig.close().await;
+}

@@ -1,6 +1,7 @@
 //! Several databases on the nodes of one real cluster.
 
 mod backups;
+mod choosing;
 mod etcd;
 mod faults;
 mod lifecycle;

@@ -118,6 +118,7 @@ impl Worker {
 fn is_exempt(operation: &Operation) -> bool {
     match &operation.kind {
         Some(Kind::Put(put)) => put.tree.starts_with('$'),
+        Some(Kind::Add(add)) => add.tree.starts_with('$'),
         Some(Kind::Session(_)) => true,
         _ => execute::deletes_or_reads(operation),
     }

@@ -104,10 +104,11 @@ impl Catalog {
             } else {
                 "choose another"
             };
-            let text = format!(
-                "{claim} belongs to the database {:?}; nothing was changed; {next}",
-                owner.name
-            );
+            let what = match claim {
+                Claim::Name(_) => format!("{claim} belongs to the database {}", owner.id),
+                _ => format!("{claim} belongs to the database {:?}", owner.name),
+            };
+            let text = format!("{what}; nothing was changed; {next}");
             return Err(TxnError::invalid(reason::DATABASE_EXISTS, text));
         }
         Ok(())
@@ -119,7 +120,7 @@ pub fn no_such_database(name: &str) -> TxnError {
     let name = &name[..name.floor_char_boundary(80)];
     let text = format!(
         "there is no database {name:?}; nothing was changed; `calamus database list` shows the \
-         databases"
+         databases, also those whose drop can be undone"
     );
     TxnError::invalid(reason::NO_SUCH_DATABASE, text)
 }

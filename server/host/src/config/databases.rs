@@ -11,7 +11,8 @@ pub struct DatabasesConfig {
 
     /// The most databases that are open on this node at once, besides the default one.
     ///
-    /// While more than half as many are open, idle ones close after a few seconds.
+    /// While more than half as many are open, idle ones close after a few seconds. The default is
+    /// at most an eighth of --memory-mib.
     #[arg(long, env = "CALAMUS_OPEN_DATABASES", default_value_t = 256, value_parser = value_parser!(u32).range(1..=10_000), value_name = "N")]
     pub open_databases: u32,
 }

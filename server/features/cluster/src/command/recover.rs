@@ -285,7 +285,9 @@ fn done_text(directory: &Path, done: &RecoverReport) -> String {
          {forked_from}, after txn {})\n\
          start it:          calamus serve --dir {directory}\n\
          let others join:   remove their old directories, then calamus serve --dir DIR --name \
-         NAME --listen HOST:PORT --join {}\n",
+         NAME --listen HOST:PORT --join {}\n\
+         before that:       save any folder `databases` in them; named databases are not \
+         recovered, see docs/operations/databases.md\n",
         identity.cluster_id, identity.name, before.last_txn, identity.advertise,
     )
 }

@@ -13,7 +13,11 @@ fn non_zero(number: impl Into<u64>) -> Option<u64> {
 }
 
 fn state(info: &DatabaseInfo) -> &'static str {
-    if info.is_moving {
+    let works = |copy: &&DatabaseCopy| copy.is_reachable && copy.problem.is_empty();
+    let has_majority = info.copies.iter().filter(works).count() > info.copies.len() / 2;
+    if info.state() == DatabaseState::Ready && !has_majority && info.leader.is_empty() {
+        "no quorum"
+    } else if info.is_moving {
         "moving"
     } else {
         state_word(info.state())
@@ -59,8 +63,13 @@ pub fn list(databases: &[DatabaseInfo]) -> String {
     let mut rows = table::new(&["database", "state", "size", "quota", "leader", "nodes"]);
     for info in databases {
         let quota = non_zero(info.quota.unwrap_or_default().max_bytes);
+        // The name of a dropped database may mean another by now.
+        let name = match info.state() {
+            DatabaseState::Dropped => format!("{} ({})", info.name, info.id),
+            _ => info.name.clone(),
+        };
         rows.add_row([
-            info.name.clone(),
+            name,
             state(info).to_owned(),
             table::bytes(info.bytes),
             or_dash(quota.map(table::bytes)),

@@ -1,0 +1,283 @@
+//! Runs a copy for as long as it is needed, and closes it.
+//!
+//! To its group, a closed copy is a node that has stopped. So any copy may close at any time, and
+//! the nodes need not agree on it.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_replication::error::{TxnError, reason};
+use calamus_replication::{Leadership, Node, StopCause};
+use futures::FutureExt;
+use futures::future::{BoxFuture, join_all, select_all};
+use tokio::sync::watch;
+use tracing::{info, warn};
+
+use super::copy::{Files, GRACE, LocalCopy, Open, Phase};
+use super::jobs::{Problem, blocking};
+use super::open::{Running, set_quota};
+use super::{BRIEFLY, Copies, TICK};
+use crate::catalog::{Entry, EntryRules, State};
+use crate::config::overrides::CopyStep;
+use crate::database::Database;
+use crate::places::targets::Targets;
+use crate::port::health::Health;
+
+/// How long an opening waits for a move, a repair or a lagging member that makes no progress.
+const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// A copy probes its quorum this many times less often than `default`.
+const HEALTH_FACTOR: u32 = 4;
+
+impl Copies {
+    /// Returns once the copy has closed again.
+    pub(super) async fn run_copy(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Arc<Entry>,
+    ) -> Result<(), Problem> {
+        let _place = self.places.try_acquire().map_err(|_| {
+            let text = "it has as many open databases as --open-databases allows; try again, or raise that limit";
+            TxnError::not_committed(reason::OVERLOADED, text)
+        })?;
+        copy.phase.send_replace(Phase::Opening);
+        let mut running = self.openings.take(self.start(copy, entry).boxed()).await?;
+        copy.phase.send_replace(Phase::Open(running.open.clone()));
+        self.passed(CopyStep::Opened);
+        info!("opened");
+
+        let serving = std::panic::AssertUnwindSafe(self.serve(copy, entry, &mut running).boxed());
+        let ended = serving.catch_unwind().await;
+        let ended =
+            ended.unwrap_or_else(|_| Err("one of its tasks has panicked; see the log".into()));
+        join_all(running.last_work).await;
+        let database = &running.open.database;
+        if self.stop.borrow().is_some_and(|stop| stop.hand_over) {
+            database.node.resign(true).await;
+        }
+        match &ended {
+            Ok(()) => drop(copy.phase.send_replace(Phase::Closed)),
+            Err(problem) => self.refuse_calls(copy, entry, problem),
+        }
+        running.drain.stop();
+        self.passed(CopyStep::Closing);
+        let closed = self.close(copy, database, ended.is_ok()).await;
+        ended.and(closed)
+    }
+
+    /// Runs the tasks of an open copy until it must close.
+    async fn serve(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Entry,
+        running: &mut Running,
+    ) -> Result<(), Problem> {
+        let open = &*running.open;
+        let database = &*open.database;
+        let relay = database.relay().expect("the start has set it");
+        let mut tasks: Vec<BoxFuture<'_, Infallible>> = std::mem::take(&mut running.tasks);
+        tasks.extend([
+            relay.run().boxed(),
+            database
+                .count_leaders()
+                .then(|()| std::future::pending())
+                .boxed(),
+            self.become_ready(open, entry, &running.health).boxed(),
+            self.keep_settled(copy, &database.node).boxed(),
+            self.follow_targets(entry, &running.targets).boxed(),
+        ]);
+        let mut stop = self.stop.subscribe();
+        tokio::select! {
+            (never, ..) = select_all(tasks) => match never {},
+            failure = database.access.keep_current() => Err(failure.to_string().into()),
+            problem = stopped(copy, &database.node) => Err(problem),
+            () = self.until_unwanted(copy, entry, open) => Ok(()),
+            _ = stop.wait_for(Option::is_some) => Ok(()),
+        }
+    }
+
+    async fn become_ready(&self, open: &Open, entry: &Entry, health: &Health) -> Infallible {
+        let Database {
+            node,
+            access,
+            config,
+            ..
+        } = &*open.database;
+        let raft_id = node.engine().identity().raft_id.0;
+        let is_founder = entry
+            .founding
+            .as_ref()
+            .is_some_and(|founding| founding.raft_id == raft_id);
+        if is_founder
+            && entry.state() == State::Creating
+            && node.engine().log_state().last.is_none()
+        {
+            match node.bootstrap().await {
+                Ok(()) => self.passed(CopyStep::Bootstrapped),
+                Err(error) => warn!(%error, "cannot begin the group"),
+            }
+        }
+
+        let before = entry
+            .holders
+            .iter()
+            .take_while(|holder| holder.node != self.this.name);
+        let rank = before
+            .filter(|holder| self.neighbours.is_live(&holder.node))
+            .count();
+        node.campaign(rank).await;
+        while node.wait_ready(SETTLE_TIME).await.is_err() {
+            tokio::time::sleep(TICK).await;
+        }
+        access.set_ready();
+        health.set(true).await;
+        open.is_ready.send_replace(true);
+        health
+            .monitor(node, config.election_timeout().end * HEALTH_FACTOR)
+            .await
+    }
+
+    async fn follow_targets(&self, entry: &Entry, targets: &watch::Sender<Targets>) -> Infallible {
+        let mut of_node = self.default.targets.clone();
+        while of_node.changed().await.is_ok() {
+            let reloaded = self.targets_of(entry);
+            if *targets.borrow() != reloaded {
+                targets.send_replace(reloaded);
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Returns when no node wishes the database open, or the catalog stops this copy.
+    async fn until_unwanted(self: &Arc<Self>, copy: &Arc<LocalCopy>, opened: &Entry, open: &Open) {
+        let node = &open.database.node;
+        let mut catalogs = self.store.subscribe();
+        let mut applied = node.engine().applied().log_id;
+        let mut written = copy.facts.lock().note.clone();
+        loop {
+            let Some(entry) = self.entry_of(copy) else {
+                return;
+            };
+            // A drop that was undone may have changed the name.
+            if !entry.runs_on(&self.this.name) || entry.drops != opened.drops {
+                return;
+            }
+            set_quota(node, &entry);
+            let before = std::mem::replace(&mut applied, node.engine().applied().log_id);
+            let is_catching_up = applied != before && !*open.is_ready.borrow();
+            let closes_soon = copy.facts.lock().time_left() < GRACE + BRIEFLY;
+            if Arc::strong_count(&open.calls) > 1 {
+                self.wish(copy, self.idle_time());
+            } else if is_catching_up || (closes_soon && self.has_work(copy, &entry, open)) {
+                self.wish(copy, BRIEFLY);
+            }
+
+            let (time_left, note) = {
+                let mut facts = copy.facts.lock();
+                if facts.time_left().is_zero() {
+                    // A call makes its wish under this lock, and then looks at the phase.
+                    copy.phase.send_replace(Phase::Closed);
+                    return;
+                }
+                facts.note.due_micros = 0;
+                (facts.time_left(), facts.note.clone())
+            };
+            // The first call after an opening should not wait behind these syncs.
+            let is_outdated =
+                written.due_micros != 0 || written.scrubbed_micros != note.scrubbed_micros;
+            if is_outdated && *open.is_ready.borrow() {
+                written = note;
+                write_note(copy).await;
+                continue;
+            }
+            tokio::select! {
+                () = self.default.node.next_tick(TICK) => {}
+                () = tokio::time::sleep(time_left) => {}
+                _ = catalogs.changed() => {}
+            }
+        }
+    }
+
+    /// Whether the copy must stay open although no client calls.
+    fn has_work(&self, copy: &LocalCopy, entry: &Entry, open: &Open) -> bool {
+        let node = &open.database.node;
+        let lagging = node.lagging_members();
+        let can_catch_up = lagging.iter().any(|name| self.neighbours.is_live(name));
+        let status = node.status();
+        // If another node leads, that one notes who lags.
+        if !status.leader.is_empty() {
+            copy.facts.lock().note.lagging = lagging;
+        }
+        let waits_for_others = can_catch_up || !entry.is_settled || status.damaged > 0;
+        entry.state() == State::Creating
+            || status.seeding.is_some()
+            || (waits_for_others && open.since.elapsed() < SETTLE_TIME)
+            || next_work(&open.database) == Some(Duration::ZERO)
+    }
+
+    async fn close(
+        &self,
+        copy: &LocalCopy,
+        database: &Database,
+        is_sound: bool,
+    ) -> Result<(), Problem> {
+        let engine = database.node.engine().clone();
+        let due_in = if is_sound {
+            next_work(database)
+        } else {
+            Some(Duration::ZERO)
+        };
+        let bytes = engine.used_bytes();
+        copy.facts.lock().note.bytes = bytes;
+        database.node.shutdown(false).await?;
+        self.passed(CopyStep::Stopped);
+
+        blocking(move || engine.shrink_closed()).await?;
+        {
+            let due_in = due_in.unwrap_or(Duration::MAX).as_micros();
+            let note = &mut copy.facts.lock().note;
+            note.due_micros = self
+                .now_micros()
+                .saturating_add(due_in.try_into().unwrap_or(u64::MAX));
+            note.schedules = self.schedules();
+        }
+        write_note(copy).await;
+        self.passed(CopyStep::Closed);
+        info!("closed");
+        Ok(())
+    }
+}
+
+/// The time until the layers or the features have work.
+fn next_work(database: &Database) -> Option<Duration> {
+    let of_features = database
+        .reports()
+        .iter()
+        .filter_map(|report| report.next_work(database));
+    of_features.chain(database.node.next_work()).min()
+}
+
+async fn write_note(copy: &LocalCopy) {
+    let folder = copy.folder.clone();
+    let note = copy.facts.lock().note.clone();
+    if let Err(problem) = blocking(move || folder.write_note(&note)).await {
+        warn!(%problem, "cannot write the file `note`");
+    }
+}
+
+/// Resolves when the consensus has stopped by itself, and notes if another opening cannot help.
+async fn stopped(copy: &LocalCopy, node: &Node) -> Problem {
+    let mut leadership = node.leadership();
+    let stopped = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. }));
+    let why = match stopped.await.as_deref() {
+        Ok(Leadership::Stopped { why }) => why.clone(),
+        _ => "its task has ended".to_owned(),
+    };
+    if matches!(
+        node.stop_cause(),
+        Some(StopCause::Damage | StopCause::Outdated)
+    ) {
+        copy.facts.lock().files = Files::Damaged(why.clone());
+    }
+    format!("its consensus has stopped: {why}").into()
+}
