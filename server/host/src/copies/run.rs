@@ -24,7 +24,7 @@ use crate::database::Database;
 use crate::places::targets::Targets;
 use crate::port::health::Health;
 
-/// How long an opening waits for a move, a repair or a lagging member that makes no progress.
+/// How long an opening waits for an election, a move, a repair or a lagging member.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// A copy probes its quorum this many times less often than `default`.
 const HEALTH_FACTOR: u32 = 4;
@@ -208,7 +208,9 @@ impl Copies {
         if !status.leader.is_empty() {
             copy.facts.lock().note.lagging = lagging;
         }
-        let waits_for_others = can_catch_up || !entry.is_settled || status.damaged > 0;
+        let is_electing = !*open.is_ready.borrow();
+        let waits_for_others =
+            is_electing || can_catch_up || !entry.is_settled || status.damaged > 0;
         entry.state() == State::Creating
             || status.seeding.is_some()
             || (waits_for_others && open.since.elapsed() < SETTLE_TIME)

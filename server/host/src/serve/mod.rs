@@ -60,6 +60,9 @@ use calamus_engine::small_file;
 const TRANSFER_BACKOFF: Duration = Duration::from_secs(10);
 /// How long a former leader waits for the first entries of its successor.
 const SUCCESSOR_LIMIT: Duration = Duration::from_millis(500);
+/// How long a blocking thread waits for work. They take turns at an idle node's one job a second, so
+/// tokio's ten seconds would keep ten of them after a burst.
+const BLOCKING_THREAD_IDLE: Duration = Duration::from_millis(1500);
 /// How long connections may take to close after the node has stopped.
 const DRAIN: Duration = Duration::from_millis(500);
 
@@ -76,10 +79,12 @@ pub fn run(mut config: ServeConfig, features: Features, gate: FaultGate) -> Resu
 
     let runtime = match config.workers {
         1 => tokio::runtime::Builder::new_current_thread()
+            .thread_keep_alive(BLOCKING_THREAD_IDLE)
             .enable_all()
             .build(),
         workers => tokio::runtime::Builder::new_multi_thread()
             .worker_threads(workers.into())
+            .thread_keep_alive(BLOCKING_THREAD_IDLE)
             .enable_all()
             .build(),
     };
