@@ -15,7 +15,7 @@ use crate::leader::merger::MergerOptions;
 
 /// A group's heartbeat interval and election timeouts are this many times the configured ones. Many
 /// busy groups delay each other, and `groups::elections` replaces a lost leader without them.
-const GROUP_TIME_FACTOR: u32 = 3;
+pub const GROUP_TIME_FACTOR: u32 = 3;
 /// A group's limit of unacknowledged frames. A stalled follower keeps that much in memory.
 const GROUP_UNACKNOWLEDGED_BYTES: usize = 2 << 20;
 

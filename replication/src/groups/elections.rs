@@ -12,7 +12,7 @@
 //! | it leads | waits; openraft's timers remain |
 //! | its copy is closed | campaigns after [`CLOSING_GRACE`], as it may be about to close too |
 //! | it has reopened or was deposed; connecting fails; none in an election timeout | campaigns |
-//! | the connection breaks | asks again |
+//! | the connection breaks | asks a few more times, and then campaigns |
 //!
 //! # Safety
 //!
@@ -212,6 +212,7 @@ async fn replace_if_lost(core: &Core, seat: &Seat) {
 }
 
 async fn find_fate(core: &Core, vote: &RaftVote) -> Fate {
+    let began = Instant::now();
     for round in 1..=ASK_ROUNDS {
         let fate = ask_leader(core, vote, core.config.election_timeout.start).await;
         if fate != Fate::Unknown {
@@ -219,7 +220,11 @@ async fn find_fate(core: &Core, vote: &RaftVote) -> Fate {
         }
         sleep(ASK_PAUSE * round).await;
     }
-    Fate::Unknown
+    if core.leader_contact.seen_since(began) {
+        return Fate::Unknown;
+    }
+    // A proxy before a dead node accepts each connection, and then breaks it.
+    Fate::Lost
 }
 
 /// Runs `work` until a leader is known or the core stops.

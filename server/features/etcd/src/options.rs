@@ -19,6 +19,9 @@ pub fn options_of(database: &Database, flags: &EtcdConfig) -> Options {
     options.max_learners = flags.etcd_max_learners as usize;
     options.progress_interval = Duration::from_millis(flags.etcd_progress_ms.into());
     options.election_timeout = database.config.election_timeout().start;
+    if database.config.named.is_some() {
+        options.election_timeout *= calamus_replication::options::GROUP_TIME_FACTOR;
+    }
     options.scheme = own_scheme.as_str();
     options.scratch.clone_from(&database.config.dir);
     let config = &database.config;
