@@ -147,3 +147,43 @@ async fn a_copy_that_cannot_run_keeps_no_other_open_and_runs_once_it_is_mended()
     fs::remove_file(drop_record).unwrap();
     rig.close().await;
 }
+
+/// Accepts every connection, even while `node` is down.
+async fn proxy(listener: std::net::TcpListener, node: String) {
+    listener.set_nonblocking(true).unwrap();
+    let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+    while let Ok((mut caller, _)) = listener.accept().await {
+        if let Ok(mut node) = tokio::net::TcpStream::connect(&node).await {
+            tokio::spawn(
+                async move { tokio::io::copy_bidirectional(&mut caller, &mut node).await },
+            );
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_dies_behind_a_proxy_is_replaced_before_its_lease_ends() {
+    // A group's lease is six times the flag.
+    const LEASE: Duration = Duration::from_secs(18);
+    let setup = Setup::new(BINARY).flag("--election-timeout-ms", 3000);
+    let add_proxies = |cluster: &mut Cluster| {
+        for node in 0..cluster.len() {
+            let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+            let flag = format!("--advertise={}", listener.local_addr().unwrap());
+            cluster.node_mut(node).flags.push(flag);
+            tokio::spawn(proxy(listener, cluster.address(node).to_owned()));
+        }
+    };
+    let mut rig = Rig::of(Cluster::start_with(setup, add_proxies).await).await;
+    let victim = rig.number_of(&rig.create("shop").await.leader);
+
+    rig.kill(victim);
+    let survivor = rig.channel_to(rig.others(victim)[0], "shop");
+    until("another node leads", LEASE, async || {
+        let leader = node_status(survivor.clone(), LEASE).await?.leader;
+        (!leader.is_empty() && leader != rig.name(victim)).then_some(())
+    })
+    .await;
+    rig.restart(victim);
+    rig.close().await;
+}
