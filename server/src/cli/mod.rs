@@ -114,10 +114,29 @@ pub fn main() -> ExitCode {
             // Only for `serve`: a client with an empty list of endpoints must not fall back to the
             // default cluster.
             "serve" => without_empty_variables(command),
+            "restore" if !restores_into_cluster() => without_client_variables(command),
             _ => command,
         })
         .get_matches();
     finish(run(&given))
+}
+
+fn restores_into_cluster() -> bool {
+    std::env::args_os().any(|word| word == "--as" || word.as_encoded_bytes().starts_with(b"--as="))
+}
+
+/// A restore into a directory calls no node, so a bad variable for such calls must not stop it.
+fn without_client_variables(command: Command) -> Command {
+    command.mut_args(|flag| {
+        let variable = flag.get_env().unwrap_or_default().to_string_lossy();
+        let is_about_backups =
+            variable.starts_with("CALAMUS_BACKUP_") || variable == "CALAMUS_DATABASE";
+        if is_about_backups {
+            flag
+        } else {
+            flag.env(clap::builder::Resettable::Reset)
+        }
+    })
 }
 
 fn run(given: &ArgMatches) -> Result<Exit, Failure> {

@@ -163,3 +163,19 @@ async fn the_schedules_own_notes_cause_no_further_backup() {
     assert_eq!(backed_up(&rig, &place, "shop", 0).await, at_rest);
     end(rig, home.path()).await;
 }
+
+#[test]
+fn a_restore_into_a_directory_ignores_the_variables_of_clients() {
+    let home = tempfile::tempdir().unwrap();
+    let mut restore = std::process::Command::new(crate::rig::BINARY);
+    restore
+        .current_dir(home.path())
+        .args(["restore", "--from", ".", "--to", "new"]);
+    let output = restore
+        .env("CALAMUS_ENDPOINTS", "")
+        .env("CALAMUS_CERTS", "")
+        .output()
+        .unwrap();
+    let said = String::from_utf8_lossy(&output.stderr);
+    assert!(said.contains("cannot restore the backups"), "{said}");
+}

@@ -68,6 +68,8 @@ impl Departure<'_> {
             let text = format!("the databases of {} cannot move now: {error}", self.name);
             TxnError::not_committed(error.reason, text)
         })?;
+        // A drop may have completed meanwhile.
+        check_undo(&catalog, &members, self.name, now)?;
         check_drained(&catalog, self.name)
     }
 

@@ -5,7 +5,7 @@
 //! | `ID/` | the engine's files, as in `DIR` itself |
 //! | `ID/note` | a [`Note`], as JSON |
 //! | `ID/dropped-N` | nothing: this copy has confirmed the database's Nth drop |
-//! | `ID/undropped-N` | nothing: this copy has run after that drop |
+//! | `ID/served-N` | nothing: this copy has run while the database was ready, after N drops |
 //! | `ID.damaged/` | the files that the last refill has set aside |
 
 use std::path::{Path, PathBuf};
@@ -17,11 +17,14 @@ use calamus_engine::replica::Engine;
 use calamus_engine::small_file;
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::{Entry, Holder, State};
+use crate::startup::cluster_file::ClusterFile;
+
 /// The folder of all copies, in the node's directory.
 pub(super) const PARENT: &str = "databases";
 const NOTE: &str = "note";
 const DROPPED: &str = "dropped-";
-const UNDROPPED: &str = "undropped-";
+const SERVED: &str = "served-";
 
 /// What a node must know about a copy without opening it. A lost note costs one opening. Times
 /// are microseconds since 1970.
@@ -74,11 +77,15 @@ impl Folder {
 
     /// The last drop that this copy has confirmed; 0 if none.
     pub fn confirmed_drops(&self) -> Result<u64, StorageError> {
+        Ok(self.highest_record(DROPPED)?.unwrap_or(0))
+    }
+
+    fn highest_record(&self, prefix: &str) -> Result<Option<u64>, StorageError> {
         let names = self.disk.list_dir(&self.path)?;
         let numbers = names
             .iter()
-            .filter_map(|name| name.strip_prefix(DROPPED)?.parse().ok());
-        Ok(numbers.max().unwrap_or(0))
+            .filter_map(|name| name.strip_prefix(prefix)?.parse().ok());
+        Ok(numbers.max())
     }
 
     /// After this, the copy does not run by a catalog that knows fewer drops.
@@ -89,17 +96,28 @@ impl Folder {
         small_file::write(&*self.disk, &self.path, &format!("{DROPPED}{drops}"), b"")
     }
 
-    pub fn was_undropped(&self, drops: u64) -> Result<bool, StorageError> {
-        self.disk
-            .exists(&self.path.join(format!("{UNDROPPED}{drops}")))
+    /// Whether this copy has served after so many drops.
+    fn has_served_after(&self, drops: u64) -> Result<bool, StorageError> {
+        Ok(self.disk.exists(&self.path)? && self.highest_record(SERVED)? >= Some(drops))
     }
 
-    /// After this, a catalog that was restored to the time of that drop does not delete the copy.
-    pub fn record_undrop(&self, drops: u64) -> Result<(), StorageError> {
-        if drops == 0 || self.was_undropped(drops)? {
+    /// After this, a catalog that was restored to an earlier time does not delete the copy.
+    pub fn record_service(&self, drops: u64) -> Result<(), StorageError> {
+        if self.has_served_after(drops)? {
             return Ok(());
         }
-        small_file::write(&*self.disk, &self.path, &format!("{UNDROPPED}{drops}"), b"")
+        small_file::write(&*self.disk, &self.path, &format!("{SERVED}{drops}"), b"")
+    }
+
+    /// Whether the files have served since the time at which `entry` asked for their deletion. That
+    /// happens only if the catalog has gone back, by a restore or a recovery.
+    pub fn is_newer_than(&self, entry: &Entry, holder: &Holder) -> Result<bool, StorageError> {
+        if !self.has_served_after(entry.drops)? {
+            return Ok(false);
+        }
+        let identity = ClusterFile::read(&*self.disk, &self.path);
+        let is_later_copy = identity.is_some_and(|found| found.raft_id != holder.raft_id);
+        Ok(entry.state() == State::Deleting || is_later_copy)
     }
 
     /// Makes the names that lead to the folder durable. An earlier process may have died first.
@@ -135,5 +153,33 @@ impl Folder {
             self.disk.remove_dir_all(directory)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_disk::RealDisk;
+
+    use super::*;
+
+    #[test]
+    fn only_a_drop_after_its_last_service_deletes_a_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = Folder::new(Arc::new(RealDisk::new()), dir.path(), "id");
+        let is_kept = |drops| {
+            let entry = Entry {
+                state: State::Deleting.into(),
+                drops,
+                ..Entry::default()
+            };
+            folder.is_newer_than(&entry, &Holder::default()).unwrap()
+        };
+        assert!(!is_kept(0));
+        std::fs::create_dir_all(&folder.path).unwrap();
+        assert!(!is_kept(0), "its creation has failed");
+        folder.record_service(0).unwrap();
+        assert_eq!([0, 1].map(is_kept), [true, false]);
+        folder.record_service(2).unwrap();
+        assert_eq!([1, 2, 3].map(is_kept), [true, true, false]);
     }
 }

@@ -203,11 +203,12 @@ impl Copies {
             return Ok(());
         };
         let folder = copy.folder.clone();
+        let holder = entry.holder(&self.this.name).expect("it has a job").clone();
         let delete = move || {
-            if entry.state() == State::Deleting && folder.was_undropped(entry.drops)? {
+            if folder.is_newer_than(&entry, &holder)? {
                 warn!(
                     folder = entry.id,
-                    "the catalog is from a backup, and does not know that a drop was undone; the files stay"
+                    "the catalog is older than this copy, so its files stay"
                 );
                 return Ok(());
             }

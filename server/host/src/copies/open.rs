@@ -69,7 +69,7 @@ impl Copies {
         if copy.folder.confirmed_drops()? > entry.drops {
             return Err("it was dropped, and this node's catalog does not know that; if the catalog was restored from a backup, remove the files `dropped-*` in its folder".into());
         }
-        copy.folder.record_undrop(entry.drops)?;
+
         if engine.identity().advertise != self.this.advertise {
             engine.set_addresses(&self.this.listen, &self.this.advertise)?;
         }

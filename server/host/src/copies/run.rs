@@ -153,6 +153,7 @@ impl Copies {
         let node = &open.database.node;
         let mut catalogs = self.store.subscribe();
         let mut applied = node.engine().applied().log_id;
+        let mut has_served = false;
         let mut written = copy.facts.lock().note.clone();
         loop {
             let Some(entry) = self.entry_of(copy) else {
@@ -183,6 +184,11 @@ impl Copies {
                 (facts.time_left(), facts.note.clone())
             };
             // The first call after an opening should not wait behind these syncs.
+            if !has_served && entry.state() == State::Ready && *open.is_ready.borrow() {
+                has_served = true;
+                record_service(copy, entry.drops).await;
+                continue;
+            }
             let is_outdated =
                 written.due_micros != 0 || written.scrubbed_micros != note.scrubbed_micros;
             if is_outdated && *open.is_ready.borrow() {
@@ -257,6 +263,13 @@ fn next_work(database: &Database) -> Option<Duration> {
         .iter()
         .filter_map(|report| report.next_work(database));
     of_features.chain(database.node.next_work()).min()
+}
+
+async fn record_service(copy: &LocalCopy, drops: u64) {
+    let folder = copy.folder.clone();
+    if let Err(problem) = blocking(move || folder.record_service(drops)).await {
+        warn!(%problem, "cannot write the file `served-{drops}`");
+    }
 }
 
 async fn write_note(copy: &LocalCopy) {

@@ -67,6 +67,14 @@ pub struct Results {
     waits_since_micros: Option<u64>,
 }
 
+/// Whether the last test of this cluster's backups in `target` has shown them to be bad.
+pub(super) fn is_unsound(engine: &Engine, target: &str) -> bool {
+    let results = notes::read::<Results>(engine, target);
+    results.is_some_and(|found| {
+        found.is_unsound && found.cluster_id == engine.identity().cluster_id.to_string()
+    })
+}
+
 /// The results in this node's applied state, as far as `care` still asks for them.
 pub fn local(engine: &Engine, target: &str, care: &CareSettings) -> Results {
     let cluster_id = engine.identity().cluster_id.to_string();

@@ -283,7 +283,14 @@ impl TargetTimers {
             let listing = share::list(runs.share(), targets.clone(), target.to_owned());
             let listed = listing.await.ok()?;
             let is_new_place = match listed {
-                Some(catalog) => catalog.chains.is_empty(),
+                Some(catalog) => {
+                    let ends = catalog
+                        .chains
+                        .iter()
+                        .map(|chain| chain.newest().manifest.end.txn_id);
+                    ends.max()
+                        .is_none_or(|end| rest::is_outdated(node, target, end))
+                }
                 // At a start, an unreadable place is more likely down than new.
                 None => self.place.is_some(),
             };

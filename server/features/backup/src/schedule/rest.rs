@@ -23,7 +23,7 @@ use calamus_proto::v1::{Add, Operation, TxnRequest};
 use calamus_replication::Node;
 
 use super::record::{self, Record};
-use super::{LEADER_DELAY, LEASE, notes};
+use super::{LEADER_DELAY, LEASE, care, notes};
 use crate::runs::Runs;
 
 const OWN_TXNS: &str = "/own-txns";
@@ -56,6 +56,7 @@ pub(super) fn counted(node: &Node, mut request: TxnRequest) -> TxnRequest {
 }
 
 /// One state of a named database.
+#[derive(serde::Serialize, serde::Deserialize)]
 pub(super) struct Changes {
     txn_id: u64,
     count: u64,
@@ -80,8 +81,13 @@ fn saved_key(target: &str) -> String {
     format!("{target}/changes")
 }
 
-fn saved(engine: &Engine, target: &str) -> Option<u64> {
+fn saved(engine: &Engine, target: &str) -> Option<Changes> {
     notes::read(engine, &saved_key(target))
+}
+
+/// Whether a place whose backups end at `end_txn` lacks changes that count as saved in `target`.
+pub(super) fn is_outdated(node: &Node, target: &str, end_txn: u64) -> bool {
+    is_named(node) && saved(node.engine(), target).is_some_and(|saved| end_txn < saved.txn_id)
 }
 
 /// Notes that the run which has just ended holds `changes`, if it does. An increment omits what a
@@ -91,15 +97,18 @@ pub(super) async fn note_saved(node: &Node, runs: &Runs, target: &str, changes: 
     let backup = run.and_then(|run| run.done?.backup);
     if backup.is_some_and(|backup| backup.end_txn >= changes.txn_id) {
         // Without the note, another backup follows.
-        let _ = notes::write(node, &saved_key(target), &changes.count).await;
+        let _ = notes::write(node, &saved_key(target), &changes).await;
     }
 }
 
 /// Whether this is a named database, and the target holds all of its changes.
 pub(crate) fn is_saved(node: &Node, target: &str, record: &Record) -> bool {
     let has_succeeded = record.success_micros.is_some() && record.failed_micros == 0;
+    let is_unchanged =
+        |now: Changes| saved(node.engine(), target).is_some_and(|saved| saved.count == now.count);
     has_succeeded
-        && changes(node).is_some_and(|now| saved(node.engine(), target) == Some(now.count))
+        && changes(node).is_some_and(is_unchanged)
+        && !care::is_unsound(node.engine(), target)
 }
 
 /// The time until backups need this database open; `None` if they never do.
