@@ -151,6 +151,10 @@ impl Host {
         let part = Arc::downgrade(&node.core().peers);
         drop(node);
         until("the copy is released", || part.strong_count() == 0);
+        let lock = self.directory(group).join("lock");
+        until("its engine is released", || {
+            RealDisk::new().lock(&lock).unwrap().is_some()
+        });
     }
 
     fn node(&self, group: usize) -> Node {
