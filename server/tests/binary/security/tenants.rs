@@ -75,7 +75,7 @@ async fn a_database_takes_no_user_token_session_lease_or_position_of_another() {
     );
 
     check_first_users(&secure, &ann, &bob).await;
-    walk_with_foreign_tokens(&secure).await;
+    walk_with_foreign_tokens(&secure, &creator).await;
     let both = ["a", "b"].map(|name| channel(&secure, &ann, name));
     check_sessions(both.clone()).await;
     check_leases(both.clone()).await;
@@ -113,7 +113,7 @@ async fn check_first_users(secure: &Secure, ann: &Credentials, bob: &Credentials
     );
 }
 
-async fn walk_with_foreign_tokens(secure: &Secure) {
+async fn walk_with_foreign_tokens(secure: &Secure, manager: &Client) {
     let anonymous = secure.anonymous();
     // Equal sign-ins that wait together share a hash, but must not share a token.
     let pairs = [("a", "b"), ("b", "default"), ("default", "a")];
@@ -130,11 +130,21 @@ async fn walk_with_foreign_tokens(secure: &Secure) {
             .await
         };
         assert!(call(own, "/calamus.v1.Auth/List").await.is_none(), "{own}");
+        let other_id = match other {
+            "default" => other.to_owned(),
+            name => manager.database_info(name).await.unwrap().id,
+        };
         for path in all_paths() {
             if path.contains(".Health/") || path.ends_with("/SignIn") {
                 continue;
             }
-            let error = call(other, &path).await.expect(&path);
+            // Raft's calls choose a database by its id.
+            let chosen = if path.contains(".Raft/") {
+                &other_id
+            } else {
+                other
+            };
+            let error = call(chosen, &path).await.expect(&path);
             let is_refused = matches!(reason(&error).as_str(), "bad_token" | "not_a_node");
             let is_not_served = other != "default" && refers_to_default(&error);
             assert!(is_refused || is_not_served, "{path} of {other}: {error:?}");
