@@ -1,7 +1,7 @@
 //! How a connection has come in, which decides the database of its calls.
 //!
 //! A connection may begin with a line that names a database (`calamus_tls::choice`). A member that
-//! forwards a client adds a [`Voucher`] to that line. The voucher has what the client has shown,
+//! forwards a client adds a `Voucher` to that line. The voucher has what the client has shown,
 //! and no verdict: this node judges it by its own files and the database's own users. Only a node
 //! may vouch, and a node can do anything anyway.
 
