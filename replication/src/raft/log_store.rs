@@ -395,8 +395,13 @@ impl RaftLogReader<TypeConfig> for LogReader {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        let (start, end) = self.clamp(&(start..end));
-        self.read_repaired(start, end).await
+        let (first, end) = self.clamp(&(start..end));
+        // A stream that a seeding has replaced may still ask for purged entries. Later ones would
+        // leave a gap in its request. Without any, openraft sends a heartbeat.
+        if first.0 != start {
+            return Ok(Vec::new());
+        }
+        self.read_repaired(first, end).await
     }
 
     async fn entries_stream<RB>(
