@@ -17,7 +17,7 @@ use calamus_engine::journal::{Frame, FrameKind, Payload};
 use calamus_engine::replica::{Engine, FailPoints};
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{
-    EntryResponder, IOFlushed, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
+    EntryResponder, IOFlushed, RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine,
 };
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::type_config::alias::SnapshotOf;
@@ -284,4 +284,18 @@ impl StoreBuilder<TypeConfig, SuiteLog, SuiteMachine, TempDir> for Builder {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn openrafts_suite_passes() {
     Suite::test_all(Builder).await.expect("the suite passes");
+}
+
+#[tokio::test]
+async fn a_stream_gets_no_entries_after_a_purged_gap() {
+    let (_directory, mut store, _) = Builder.build().await.unwrap();
+    fill(&store.engine, 0, 10, Term(1)).await;
+    let mut reader = store.get_log_reader().await;
+    let purged = reader.limited_get_log_entries(4, 5).await.unwrap();
+    store.purge(purged[0].log_id).await.unwrap();
+
+    let after_gap = reader.limited_get_log_entries(4, 10).await.unwrap();
+    assert!(after_gap.is_empty());
+    let kept = reader.limited_get_log_entries(5, 10).await.unwrap();
+    assert_eq!(kept.len(), 5);
 }
