@@ -450,6 +450,40 @@ fn a_node_flushes_its_running_backup_at_shutdown() {
 }
 
 #[test]
+fn a_named_database_is_restored_from_its_folder_in_a_bucket() {
+    let server = S3Server::start(0);
+    let bed = BackupBed::in_bucket(&server, "calamus/eu-1");
+    let node = bed.node("n1", &["--bootstrap"]);
+    let ask = |line: &str, flag: &str| {
+        let mut words: Vec<_> = line.split(' ').collect();
+        words.extend([flag, &node.address]);
+        run_ok(&words)
+    };
+    ask("database create shop", "--endpoints");
+    for kind in ["full", "incremental"] {
+        ask(&format!("put t k {kind} --database shop"), "--endpoints");
+        ask(
+            &format!("backup {kind} --target near --database shop"),
+            "--node",
+        );
+    }
+    ask("put t k later --database shop", "--endpoints");
+    assert!(
+        server
+            .objects()
+            .join("cold/calamus/eu-1/databases")
+            .is_dir()
+    );
+
+    ask(
+        "restore --as past --target near --database shop",
+        "--endpoints",
+    );
+    let restored = ask("get t k --database past", "--endpoints");
+    assert_eq!(restored.trim(), "incremental");
+}
+
+#[test]
 fn backup_and_restore_work_with_a_bucket() {
     let server = S3Server::start(7);
     let bed = BackupBed::in_bucket(&server, "calamus/eu-1");

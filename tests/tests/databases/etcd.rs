@@ -166,3 +166,31 @@ async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
     );
     rig.close().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_closes_only_after_its_last_lease_has_ended() {
+    let rig = Rig::start(&[("--etcd-listen", "127.0.0.1:0"), ("--database-idle-s", "1")]).await;
+    rig.create("plane").await;
+    let channel = rig.channel_to(0, "plane");
+    let mut leases = LeaseClient::new(channel.clone());
+    let granted = leases
+        .lease_grant(LeaseGrantRequest { ttl: 8, id: 0 })
+        .await
+        .unwrap();
+    put(&channel, "brief", granted.get_ref().id).await.unwrap();
+
+    rig.all_closed().await;
+    let request = RangeRequest {
+        key: "k".into(),
+        ..RangeRequest::default()
+    };
+    let found = until("the database is open again", LIMIT, async || {
+        KvClient::new(channel.clone())
+            .range(request.clone())
+            .await
+            .ok()
+    })
+    .await;
+    assert_eq!(found.get_ref().count, 0);
+    rig.close().await;
+}

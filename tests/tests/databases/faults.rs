@@ -4,6 +4,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use calamus_harness::node_status;
+use calamus_proto::v1::ListReplicasRequest;
+use calamus_proto::v1::replicas_client::ReplicasClient;
 use calamus_tests::acknowledged::value;
 use calamus_tests::cluster::{Cluster, Setup};
 use calamus_tests::wait::{LIMIT, until};
@@ -148,6 +150,41 @@ async fn a_copy_that_cannot_run_keeps_no_other_open_and_runs_once_it_is_mended()
     rig.close().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_closed_database_seeds_a_copy_that_has_missed_too_much() {
+    let mut rig = Rig::start(&[
+        ("--database-idle-s", "1"),
+        ("--checkpoint-mib", "1"),
+        ("--retention-mib", "1"),
+    ])
+    .await;
+    let shop = rig.create("shop").await;
+    rig.kill(2);
+    let client = rig.client_of("shop").await;
+    for number in 0..32 {
+        client
+            .put("t", "large", value(number, 1 << 20))
+            .await
+            .unwrap();
+    }
+    drop(client);
+    until("the running copies are closed", LIMIT, async || {
+        let copies = rig.admin.database_info("shop").await.ok()?.copies;
+        copies.iter().all(|copy| !copy.is_open).then_some(())
+    })
+    .await;
+
+    rig.restart(2);
+    let folder = rig.folder(2, &shop);
+    until(
+        "a new generation has replaced the first, without a call",
+        LIMIT,
+        async || (!folder.join("g1").exists()).then_some(()),
+    )
+    .await;
+    rig.close().await;
+}
+
 /// Accepts every connection, even while `node` is down.
 async fn proxy(listener: std::net::TcpListener, node: String) {
     listener.set_nonblocking(true).unwrap();
@@ -185,5 +222,30 @@ async fn a_leader_that_dies_behind_a_proxy_is_replaced_before_its_lease_ends() {
     })
     .await;
     rig.restart(victim);
+    rig.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_database_learns_the_new_address_of_a_node() {
+    let mut rig = Rig::start(&[("--database-idle-s", "1")]).await;
+    rig.create("shop").await;
+    rig.all_closed().await;
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let moved = listener.local_addr().unwrap().to_string();
+    tokio::spawn(proxy(listener, rig.address(2).to_owned()));
+    rig.kill(2);
+    rig.node_mut(2).flags.push(format!("--advertise={moved}"));
+    rig.restart(2);
+
+    let client = rig.client_of("shop").await;
+    until("the group has the new address", LIMIT, async || {
+        let mut first = ReplicasClient::new(rig.channel_to(0, "shop"));
+        let listed = first.list(ListReplicasRequest::default()).await.ok()?;
+        let members = listed.into_inner().members;
+        members.into_iter().find(|member| member.address == moved)
+    })
+    .await;
+    put(&client, "after the move").await;
     rig.close().await;
 }

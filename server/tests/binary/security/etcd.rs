@@ -21,6 +21,15 @@ use tonic::{Code, Request, Status};
 use super::{PASSWORD, Secure, role};
 use crate::etcd::{next, put_request, watch_request};
 
+/// The methods that need no user.
+pub(super) const OPEN_TO_ALL: [&str; 5] = [
+    "AuthStatus",
+    "Authenticate",
+    "MemberList",
+    "Status",
+    "Downgrade",
+];
+
 /// A request that passes validation, and concerns the key `k` or the user `other`.
 fn request(method: &str) -> Vec<u8> {
     let leader = Some(v3electionpb::LeaderKey {
@@ -63,7 +72,17 @@ fn request(method: &str) -> Vec<u8> {
 }
 
 /// The methods that do not refuse this caller.
-async fn open_to(mut channel: Channel) -> BTreeSet<String> {
+async fn open_to(channel: Channel) -> BTreeSet<String> {
+    let refusals = ["permission denied", "user name is empty", "requires TLS"];
+    methods_without(&refusals, channel, None).await
+}
+
+/// Calls every method, and returns those whose first answer has none of these words.
+pub(super) async fn methods_without(
+    refusals: &[&str],
+    mut channel: Channel,
+    token: Option<&str>,
+) -> BTreeSet<String> {
     let mut open = BTreeSet::new();
     for file in FileDescriptorSet::decode(calamus_proto::etcd::FILE_DESCRIPTOR_SET)
         .unwrap()
@@ -77,12 +96,15 @@ async fn open_to(mut channel: Channel) -> BTreeSet<String> {
             let message = request(method.name());
             let frame =
                 Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat());
-            let call = http::Request::post(format!(
+            let mut call = http::Request::post(format!(
                 "/{}.{}/{}",
                 file.package(),
                 service.name(),
                 method.name()
             ));
+            if let Some(token) = token {
+                call = call.header("token", token);
+            }
             let call = call
                 .header("content-type", "application/grpc")
                 .body(Body::new(Full::new(frame)))
@@ -99,10 +121,7 @@ async fn open_to(mut channel: Channel) -> BTreeSet<String> {
                     frame.trailers_ref().and_then(Status::from_header_map)
                 );
             }
-            if !["permission denied", "user name is empty", "requires TLS"]
-                .iter()
-                .any(|words| said.contains(words))
-            {
+            if !refusals.iter().any(|words| said.contains(words)) {
                 open.insert(method.name().to_owned());
             }
         }
@@ -118,14 +137,8 @@ async fn every_call_checks_its_caller() {
         calamus_harness::lazy_channel(&secure.cluster.addresses()[0], calamus_harness::LIMIT)
             .unwrap();
     assert_eq!(open_to(plain).await, BTreeSet::new());
-    let to_all = [
-        "AuthStatus",
-        "Authenticate",
-        "MemberList",
-        "Status",
-        "Downgrade",
-    ];
-    let mut expected: BTreeSet<_> = to_all.map(String::from).into();
+
+    let mut expected: BTreeSet<_> = OPEN_TO_ALL.map(String::from).into();
     assert_eq!(
         open_to(secure.channel(0, &secure.anonymous())).await,
         expected

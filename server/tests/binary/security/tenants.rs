@@ -2,6 +2,7 @@
 //! admin, password and history, so only their identities tell them apart.
 
 use calamus_client::{Client, Credentials, Txn};
+use calamus_proto::etcd::etcdserverpb as etcd;
 use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::change_access_request::Change;
 use calamus_proto::v1::kv_client::KvClient;
@@ -14,6 +15,7 @@ use prost::Message;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::etcd::{OPEN_TO_ALL, methods_without};
 use super::walk::{all_paths, error_of};
 use super::{PASSWORD, Secure, reason, role};
 
@@ -29,6 +31,9 @@ const ONLY_FOR_DEFAULT: [&str; 10] = [
     "Replicas/ChangeRole",
     "Replicas/ExportLost",
 ];
+
+/// The database that gives a token, and the one that it is shown to.
+const PAIRS: [(&str, &str); 3] = [("a", "b"), ("b", "default"), ("default", "a")];
 
 fn channel(secure: &Secure, credentials: &Credentials, database: &str) -> Channel {
     secure.channel(0, &credentials.clone().for_database(database))
@@ -58,7 +63,7 @@ async fn sign_in(secure: &Secure, database: &str, user: &str) -> Result<String, 
 async fn a_database_takes_no_user_token_session_lease_or_position_of_another() {
     let temp = tempfile::tempdir().unwrap();
     let audit = temp.path().join("audit.jsonl");
-    let mut secure = Secure::start(1, &["--audit", audit.to_str().unwrap()]).await;
+    let mut secure = Secure::start(1, &["--etcd", "--audit", audit.to_str().unwrap()]).await;
     let ann = secure.add(role("ann", None, &[])).await;
     let bob = secure.add(role("bob", Some("t"), &[])).await;
     let promotion = v1::UserChange {
@@ -76,6 +81,7 @@ async fn a_database_takes_no_user_token_session_lease_or_position_of_another() {
 
     check_first_users(&secure, &ann, &bob).await;
     walk_with_foreign_tokens(&secure, &creator).await;
+    walk_etcd_with_foreign_tokens(&secure).await;
     let both = ["a", "b"].map(|name| channel(&secure, &ann, name));
     check_sessions(both.clone()).await;
     check_leases(both.clone()).await;
@@ -116,9 +122,9 @@ async fn check_first_users(secure: &Secure, ann: &Credentials, bob: &Credentials
 async fn walk_with_foreign_tokens(secure: &Secure, manager: &Client) {
     let anonymous = secure.anonymous();
     // Equal sign-ins that wait together share a hash, but must not share a token.
-    let pairs = [("a", "b"), ("b", "default"), ("default", "a")];
-    let tokens = futures::future::join_all(pairs.map(|(own, _)| sign_in(secure, own, "ann"))).await;
-    for ((own, other), token) in pairs.into_iter().zip(tokens) {
+
+    let tokens = futures::future::join_all(PAIRS.map(|(own, _)| sign_in(secure, own, "ann"))).await;
+    for ((own, other), token) in PAIRS.into_iter().zip(tokens) {
         let token = token.unwrap();
         let call = async |database: &str, path: &str| {
             error_of(
@@ -149,6 +155,30 @@ async fn walk_with_foreign_tokens(secure: &Secure, manager: &Client) {
             let is_not_served = other != "default" && refers_to_default(&error);
             assert!(is_refused || is_not_served, "{path} of {other}: {error:?}");
         }
+    }
+}
+
+async fn walk_etcd_with_foreign_tokens(secure: &Secure) {
+    let anonymous = secure.anonymous();
+    for (own, other) in PAIRS {
+        let mut auth = etcd::auth_client::AuthClient::new(channel(secure, &anonymous, own));
+        let sign_in = etcd::AuthenticateRequest {
+            name: "ann".to_owned(),
+            password: PASSWORD.to_owned(),
+        };
+        let token = auth.authenticate(sign_in).await.unwrap().into_inner().token;
+        let mut list = tonic::Request::new(etcd::AuthUserListRequest {});
+        list.metadata_mut().insert("token", token.parse().unwrap());
+        auth.user_list(list).await.expect("it is valid at home");
+
+        let mut refusals = vec!["invalid auth token"];
+        if other != "default" {
+            // The calls that change members refer to that database.
+            refusals.push("default");
+        }
+        let to_other = channel(secure, &anonymous, other);
+        let open = methods_without(&refusals, to_other, Some(&token)).await;
+        assert_eq!(open, OPEN_TO_ALL.map(String::from).into(), "{other}");
     }
 }
 
