@@ -6,9 +6,11 @@ use std::time::Duration;
 use calamus_harness::compare::clean_and_equal;
 use calamus_harness::process::clean_command;
 use calamus_harness::{Node, lazy_channel_with, serve};
+use calamus_proto::v1::change_role_request::Change;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{GetRequest, Operation, Put, TxnRequest};
+use calamus_proto::v1::replicas_client::ReplicasClient;
+use calamus_proto::v1::{ChangeRoleRequest, GetRequest, Operation, Put, TxnRequest};
 use calamus_relay::{Replica, ReplicaError, ReplicaOptions};
 use calamus_tests::wait::{LIMIT, until};
 use rustix::process::Signal;
@@ -152,6 +154,14 @@ async fn a_replica_follows_one_database_and_passes_its_writes_on() {
         rig.address(standby)
     );
     is_refused(&rig, &switch, "would stay behind").await;
+    let mut stand_by = ChangeRoleRequest::default();
+    stand_by.change = Some(Change::StandBy(true));
+    let mut holder = ReplicasClient::new(rig.nodes()[1].channel());
+    let refusal = holder.change_role(stand_by).await.unwrap_err();
+    assert!(
+        refusal.message().contains("a copy of \"shop\""),
+        "{refusal}"
+    );
 
     rig.converged(&shop).await;
     rig.settle().await.unwrap();

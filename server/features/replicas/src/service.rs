@@ -7,11 +7,13 @@ use calamus_commands::replicas::list;
 use calamus_engine::StorageError;
 use calamus_engine::replica::OpenMode;
 use calamus_host::access::Caller;
+use calamus_host::catalog::EntryRules;
 use calamus_host::database::Database;
 use calamus_host::names::node_name;
 use calamus_host::peer::Peers;
 use calamus_host::service::{Reply, reply};
 use calamus_host::status::{of_node_error, of_txn_error};
+use calamus_proto::v1::change_role_request::Change as RoleChange;
 use calamus_proto::v1::list_replicas_request::Scope;
 use calamus_proto::v1::register_request::Change;
 use calamus_proto::v1::replicas_server::Replicas;
@@ -93,6 +95,10 @@ impl Replicas for ReplicasService {
     async fn change_role(&self, request: Request<ChangeRoleRequest>) -> Reply<ChangeRoleResponse> {
         let (_, request) = described(request);
         let wanted = request.change.ok_or_else(|| of_txn_error(&empty()))?;
+        if matches!(wanted, RoleChange::StandBy(_)) {
+            self.check_holds_no_database()
+                .map_err(|error| of_txn_error(&error))?;
+        }
         self.relay
             .change_role(wanted)
             .await
@@ -113,6 +119,26 @@ impl Replicas for ReplicasService {
 }
 
 impl ReplicasService {
+    /// A stand-by runs no named database, so the copies of this member would stop.
+    fn check_holds_no_database(&self) -> Result<(), TxnError> {
+        let Some(named) = self.database.host.named() else {
+            return Ok(());
+        };
+        let Some(this) = self.database.node.own_entry() else {
+            return Ok(());
+        };
+        let catalog = named.store().refresh()?;
+        let Some(held) = catalog.entries().find(|entry| entry.runs_on(&this.name)) else {
+            return Ok(());
+        };
+        let text = format!(
+            "a stand-by covers only the default database, and {} has a copy of {:?}; nothing was \
+             changed; move that copy first, with `calamus database move`",
+            this.name, held.name
+        );
+        Err(TxnError::invalid(reason::REFUSED, text))
+    }
+
     async fn describe(&self, scope: Scope) -> Result<ListReplicasResponse, TxnError> {
         if self.relay.is_changing_role().await {
             return Err(TxnError::not_committed(
