@@ -287,3 +287,29 @@ tests:
     promql_expr_test:
       - *calm
       - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusOldMemberNotFenced"}', value: 1}]}
+  - name: a copy of a named database breaks
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_problem{job="calamus", instance="n1", database="shop"}', values: '0x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseCopyBroken"}', value: 1}]}
+  - name: one database loses its leader, and another closes
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_is_leader{job="calamus", instance="n1", database="shop"}', values: '1x9 stale'}
+      - {series: 'calamus_database_is_leader{job="calamus", instance="n2", database="shop"}', values: '0x30'}
+      - {series: 'calamus_database_is_leader{job="calamus", instance="n1", database="blog"}', values: '1x9 stale'}
+      - {series: 'calamus_database_is_leader{job="calamus", instance="n2", database="blog"}', values: '0x9 stale'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseWithoutLeader"}', value: 1}]}
+  - name: a database fills its quota, and a larger one has none
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_used_bytes{job="calamus", instance="n1", database="shop"}', values: '800x9 950x20'}
+      - {series: 'calamus_database_quota_bytes{job="calamus", instance="n1", database="shop"}', values: '1000x30'}
+      - {series: 'calamus_database_used_bytes{job="calamus", instance="n1", database="blog"}', values: '5000x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseNearQuota"}', value: 1}]}

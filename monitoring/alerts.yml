@@ -185,3 +185,24 @@ groups:
         annotations:
           summary: "The news of a forced promotion has not reached {{ $value }} of the nodes of {{ $labels.job }}."
           runbook: docs/operations/alerts.md#calamusoldmembernotfenced
+      - alert: CalamusDatabaseCopyBroken
+        expr: calamus_database_problem == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The copy of the database {{ $labels.database }} on {{ $labels.instance }} does not work."
+          runbook: docs/operations/alerts.md#calamusdatabasecopybroken
+      - alert: CalamusDatabaseWithoutLeader
+        expr: max by (job, database) (calamus_database_is_leader) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The database {{ $labels.database }} of {{ $labels.job }} is in use, but has no leader."
+          runbook: docs/operations/alerts.md#calamusdatabasewithoutleader
+      - alert: CalamusDatabaseNearQuota
+        expr: max by (job, database) (calamus_database_used_bytes / calamus_database_quota_bytes) > 0.9
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The database {{ $labels.database }} of {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota."
+          runbook: docs/operations/alerts.md#calamusdatabasenearquota

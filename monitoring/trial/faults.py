@@ -159,6 +159,38 @@ def forced_promotion(rig: Rig) -> None:
     rig.scrape(standby)
 
 
+def broken_copy(rig: Rig) -> None:
+    address, _ = rig.unscraped_node("n1", "--bootstrap", "--database-idle-s", "1")
+    rig.calamus("database", "create", "shop", "--endpoints", address)
+    closed = b'calamus_database_open{database="shop"} 0'
+    wait_for("the database closes", lambda: closed in fetch(f"http://{address}/metrics").read())
+    next((rig.home / "n1/databases").glob("*/node.meta")).write_text("damage")
+    rig.start(rig.binary, "put", "t", "k", "v", "--database", "shop", "--endpoints", address)
+    rig.scrape(address)
+
+
+def database_without_quorum(rig: Rig) -> Iterator[None]:
+    address = rig.node()
+    rig.node("--join", address, name="n2")
+    _, holder = rig.unscraped_node("n3", "--join", address)
+    rig.calamus("cluster", "wait", "--voters", "3", "--endpoints", address)
+    rig.calamus("database", "create", "shop", "--nodes", "n1,n3", "--endpoints", address)
+    holder.kill()
+    put = ["put", "t", "k", "v", "--database", "shop", "--timeout", "1", "--endpoints", address]
+    while True:
+        rig.start(rig.binary, *put).wait()
+        yield
+
+
+def full_database(rig: Rig) -> None:
+    address = rig.node()
+    rig.calamus("database", "create", "shop", "--max-mib", "1", "--endpoints", address)
+    for number in range(100):
+        put = ["put", "t", str(number), "v" * 50_000, "--database", "shop", "--endpoints", address]
+        if rig.start(rig.binary, *put).wait() != 0:
+            break
+
+
 FAULTS: dict[str, tuple[Fault, str]] = {
     "kill-follower": (drill("kill-follower", hold=7), "NodeDown"),
     "kill-leader": (drill("kill-leader", hold=7), "NodeDown"),
@@ -191,4 +223,7 @@ FAULTS: dict[str, tuple[Fault, str]] = {
     "revoked-replica": (lasting(revoked_replica), "ReplicaLagging"),
     "killed-standby": (lasting(killed_standby), "StandbyMissing"),
     "forced-promotion": (lasting(forced_promotion), "OldMemberNotFenced"),
+    "broken-copy": (lasting(broken_copy), "DatabaseCopyBroken"),
+    "database-no-quorum": (database_without_quorum, "DatabaseWithoutLeader"),
+    "full-database": (lasting(full_database), "DatabaseNearQuota"),
 }

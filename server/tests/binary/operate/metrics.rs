@@ -97,6 +97,16 @@ async fn metrics_count_what_clients_did_and_never_name_their_data() {
 fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
     let bed = BackupBed::new("full_every = '1day'");
     let first = bed.node("n1", &["--bootstrap", "--etcd"]);
+    let at_first = format!("--endpoints={}", first.address);
+    run_ok(&[
+        "database",
+        "create",
+        "shop",
+        "--max-mib=64",
+        "--nodes=n1",
+        &at_first,
+    ]);
+    run_ok(&["put", "t", "k", "v", "--database=shop", &at_first]);
     let _second = bed.node("n2", &["--join", &first.address]);
     let served: BTreeSet<_> = scrape(&first)
         .into_keys()
