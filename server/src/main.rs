@@ -19,6 +19,7 @@ const PURGE_DELAY: c_int = 15;
     reason = "the options of the allocator have no safe interface"
 )]
 unsafe extern "C" {
+    safe fn mi_collect(force: bool);
     fn mi_option_set(option: c_int, value: c_long);
     #[cfg(test)]
     fn mi_option_get(option: c_int) -> c_long;
@@ -35,6 +36,7 @@ fn main() -> ExitCode {
             mi_option_set(PURGE_DELAY, 10_000);
         }
     }
+    calamus_host::process::free_memory::collect_with(|| mi_collect(false));
     calamus_server::cli::main()
 }
 

@@ -16,6 +16,8 @@ use crate::calamus;
 use crate::report::Mark;
 
 pub const NODES: usize = 3;
+/// So many databases run against as many clusters of etcd.
+pub const COMPARED_DATABASES: u64 = 10;
 /// In [`Mode::Closing`], a database is due to close this long after its last call.
 const CLOSING_TIME: Duration = Duration::from_secs(3);
 /// The leaders have settled once none has changed for this long.
@@ -71,11 +73,14 @@ impl Nodes {
         let idle_seconds = if mode == Mode::Closing { 1 } else { 86_400 };
         plan.flags.push(format!("--database-idle-s={idle_seconds}"));
 
+        if let Some(percent) = args.database_share {
+            plan.flags.push(format!("--database-share={percent}"));
+        }
         let mut cluster = Cluster::new(plan)?;
         let mut etcd_addresses = Vec::new();
         if mode == Mode::OpenToEtcd {
             for node in 0..NODES {
-                let addresses = (0..args.scale.of(super::ten::DATABASES)).map(|_| free_address());
+                let addresses = (0..args.scale.of(COMPARED_DATABASES)).map(|_| free_address());
                 let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
                 let flag = format!("--etcd-databases-listen={}", addresses.join(","));
                 cluster.node_mut(node).flags.push(flag);

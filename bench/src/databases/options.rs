@@ -72,6 +72,9 @@ pub struct DatabasesArgs {
     /// The overloaded database's quota of writes a second. 0 means none.
     #[arg(long, default_value_t = 0)]
     pub(super) overload_quota: u32,
+    /// The nodes' `--database-share`, if not their default.
+    #[arg(long, value_name = "PERCENT", value_parser = value_parser!(u8).range(1..=100))]
+    pub(super) database_share: Option<u8>,
     #[command(flatten)]
     pub(super) common: Common,
 }

@@ -10,7 +10,7 @@ use calamus_proto::v1::{CreateDatabaseRequest, EtcdRoutes};
 use futures::future::try_join_all;
 use tokio::time::sleep;
 
-use super::nodes::{Mode, NODES, Nodes, pids, with_nodes};
+use super::nodes::{COMPARED_DATABASES, Mode, NODES, Nodes, pids, with_nodes};
 use super::options::DatabasesArgs;
 use super::store::Store;
 use super::writers::{Writers, cut_all, print_sum, stop_and_verify};
@@ -19,7 +19,6 @@ use crate::etcd::{self, Etcd};
 use crate::process::{pss, rss_anon};
 use crate::report::{Mark, median, mib};
 
-pub const DATABASES: u64 = 10;
 const WARM_UP: Duration = Duration::from_secs(2);
 const MEMORY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -30,7 +29,7 @@ struct Turn {
 }
 
 pub async fn run(args: &DatabasesArgs, binary: &Path, mode: Mode, marks: &mut Marks) -> Result<()> {
-    let names = args.names(DATABASES);
+    let names = args.names(COMPARED_DATABASES);
     println!(
         "{} databases with {} callers each",
         names.len(),

@@ -28,6 +28,14 @@ impl Node {
         }
     }
 
+    /// Lets a backlog of writes execute for only this percentage of the time, in small batches, so
+    /// that the node's other databases do not wait behind it. 0 means no limit, and so does 100 or more.
+    pub fn set_share(&self, percent: u32) {
+        if !self.is_replica() {
+            self.merger().set_share(percent);
+        }
+    }
+
     /// The time until a layer needs a leader although no client calls, by this node's applied state.
     /// Zero means that the database must stay open. Sessions do not count: they age while it is open.
     #[must_use]

@@ -40,6 +40,7 @@
 //! | `stage` | one batch, from the queue to the proposal |
 //! | `chain` | batches in flight, and read-only answers that await confirmation |
 //! | `quota` | the limits of a named database |
+//! | `turns` | small batches and rests, for a backlog beside other databases |
 //! | `times` | the sizes and times of batches, and the line for a slow one |
 //! | `options` | settings |
 
@@ -50,6 +51,7 @@ mod read_ahead;
 mod room;
 mod stage;
 mod times;
+mod turns;
 mod worker;
 
 #[cfg(test)]
@@ -86,9 +88,12 @@ mod stage_test;
 mod submit_test;
 #[cfg(test)]
 pub(crate) mod test_consensus;
+#[cfg(test)]
+mod turns_test;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
 use std::task::Waker;
 use std::time::Duration;
 
@@ -410,6 +415,8 @@ struct Inbox {
     ended: watch::Sender<Option<bool>>,
     capacity_bytes: usize,
     quota: WantedQuota,
+    /// See [`turns`].
+    share_percent: AtomicU32,
 }
 
 #[derive(Default)]
@@ -433,6 +440,7 @@ impl Inbox {
             ended: watch::Sender::new(None),
             capacity_bytes,
             quota: WantedQuota::default(),
+            share_percent: AtomicU32::new(0),
         }
     }
 

@@ -142,13 +142,16 @@ impl Worker {
     /// Returns the term if there is work and the pipeline has capacity.
     fn may_stage(&self) -> Option<Term> {
         let term = self.staging_term()?;
-        if self.queue.is_empty() {
+        if self.queue.is_empty() || self.turns.is_resting() {
             return None;
         }
         let options = &self.options;
+        let batches = self
+            .turns
+            .pipeline_batches(options.pipeline_batches, self.queue.len());
         if !self
             .chain
-            .has_capacity(term, options.pipeline_batches, options.pipeline_bytes)
+            .has_capacity(term, batches, options.pipeline_bytes)
         {
             return None;
         }
@@ -168,7 +171,10 @@ impl Worker {
         }
         let mut bytes = 0;
         let mut steps = 0;
-        for waiting in &self.queue {
+        for (earlier, waiting) in self.queue.iter().enumerate() {
+            if self.turns.is_over(earlier, bytes) {
+                break;
+            }
             bytes += waiting.bytes;
             steps += execute::steps(&waiting.request);
             let is_too_much = bytes > SHORT_BATCH_BYTES || steps > SHORT_BATCH_STEPS;
@@ -199,14 +205,20 @@ impl Worker {
         let wall_micros = self.options.clock.micros();
         self.layers
             .describe_batch(now, wall_micros, runs_on == RunsOn::Runtime);
+        let began = Instant::now();
         let mut answers = BatchAnswers {
-            began: Some(Instant::now()),
+            began: Some(began),
             wall_micros,
             ..BatchAnswers::default()
         };
         self.layers.sessions().store_late(&mut batch);
 
-        while let Some(waiting) = self.queue.pop_front() {
+        let queued = self.queue.len();
+        let mut is_turn_over = false;
+        while !is_turn_over && let Some(waiting) = self.queue.pop_front() {
+            is_turn_over = self
+                .turns
+                .is_over(queued - self.queue.len(), answers.bytes() + waiting.bytes);
             let names_other_term = waiting.term.is_some_and(|named| named != term);
             if names_other_term && !fail_points.is_set("forwarded_copy_in_later_term") {
                 answers.done_bytes += waiting.bytes;
@@ -222,6 +234,9 @@ impl Worker {
             }
         }
         self.propose(term, batch, answers);
+        if is_turn_over && !self.queue.is_empty() {
+            self.turns.rest_after(began);
+        }
     }
 
     /// Whether the batch is large enough, or so close to the record limit that the next transaction

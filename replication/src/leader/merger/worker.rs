@@ -26,6 +26,7 @@ use super::options::MergerOptions;
 use super::quota::Quota;
 use super::stage::{RunsOn, Shortage};
 use super::times::BatchTimes;
+use super::turns::Turns;
 use super::{Answer, Inbox, Reply, Waiting, consensus_stopped, stopping};
 use crate::consensus::{Consensus, Leadership, Proposed};
 use crate::error::{TxnError, reason};
@@ -74,6 +75,7 @@ pub(super) struct Worker {
     /// The limit of a record on disks with enough space, in bytes. Refreshed for each batch.
     pub(super) largest_record_bytes: usize,
     pub(super) quota: Quota,
+    pub(super) turns: Turns,
     changes: WatchStream<Leadership>,
     leadership: Leadership,
     mode: Mode,
@@ -120,6 +122,7 @@ impl Worker {
             shortage: None,
             largest_record_bytes: 0,
             quota: Quota::default(),
+            turns: Turns::default(),
             changes,
             leadership: Leadership::Following {
                 term: Term(0),
@@ -180,6 +183,9 @@ impl Worker {
         happened |= self.poll_settling(cx);
         happened |= self.poll_memory(cx);
         happened |= self.poll_chores(cx);
+        self.turns
+            .set_share(self.inbox.share_percent.load(Ordering::Relaxed));
+        self.turns.poll_rest(cx);
         happened |= self.stage();
         if let Some(unsent) = self.confirm.poll_round(cx) {
             self.layers.sessions().forget_answers(unsent);

@@ -74,6 +74,16 @@ impl Catalog {
         self.entries.values().map(|(_, entry)| entry)
     }
 
+    /// The entries that were written after `version`, or all if the catalog has gone back.
+    pub(crate) fn changed_since(&self, version: u64) -> impl Iterator<Item = &Arc<Entry>> {
+        let since = if self.version < version { 0 } else { version };
+        let changed = self
+            .entries
+            .values()
+            .filter(move |(written, _)| *written > since);
+        changed.map(|(_, entry)| entry)
+    }
+
     pub fn get(&self, id: &str) -> Option<&Arc<Entry>> {
         self.entries.get(id).map(|(_, entry)| entry)
     }

@@ -15,6 +15,14 @@ pub struct DatabasesConfig {
     /// at most an eighth of --memory-mib.
     #[arg(long, env = "CALAMUS_OPEN_DATABASES", default_value_t = 256, value_parser = value_parser!(u32).range(1..=10_000), value_name = "N")]
     pub open_databases: u32,
+
+    /// The percentage of the time of --workers for which one database may execute a backlog of writes
+    /// while another is in use.
+    ///
+    /// A smaller share protects the latency of the others, and slows an overloaded database. 100 sets
+    /// no limit.
+    #[arg(long, env = "CALAMUS_DATABASE_SHARE", default_value_t = 20, value_parser = value_parser!(u8).range(1..=100), value_name = "PERCENT")]
+    pub database_share: u8,
 }
 
 /// Which database of the catalog a configuration belongs to.

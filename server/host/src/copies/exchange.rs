@@ -53,7 +53,7 @@ impl Copies {
     fn wishes_for(&self, node: &str, catalog: &Catalog) -> Vec<Wish> {
         let now = Instant::now();
         let mut wishes = Vec::new();
-        for copy in self.all() {
+        for copy in self.awake.copies() {
             if let Some(time) = copy.facts.lock().own_wish(now)
                 && let Some(entry) = catalog.get(&copy.id)
                 && entry.holder(node).is_some()
@@ -112,12 +112,14 @@ impl copies_server::Copies for Service {
             raft_id: copies.this.raft_id.0,
             ..ExchangeResponse::default()
         };
-        for copy in copies.all() {
+        for copy in copies.awake.copies() {
             response.leaders += u32::from(copy.leads());
-            let is_named =
-                request.describe_ids.is_empty() || request.describe_ids.contains(&copy.id);
-            if request.describe && is_named {
-                response.copies.push(copy.report());
+        }
+        if request.describe {
+            for copy in copies.all() {
+                if request.describe_ids.is_empty() || request.describe_ids.contains(&copy.id) {
+                    response.copies.push(copy.report());
+                }
             }
         }
         Ok(Response::new(response))

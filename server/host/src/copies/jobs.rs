@@ -61,6 +61,7 @@ impl Copies {
         let mut facts = copy.facts.lock();
         if !facts.has_task && self.due_job(copy, &facts).is_some() {
             facts.has_task = true;
+            self.awake.add(copy);
             tokio::spawn(self.clone().work(copy.clone()));
         }
     }

@@ -32,7 +32,7 @@ impl Copies {
     }
 
     fn plan_transfers(&self, round: usize) -> Vec<(Node, String)> {
-        let mut led = self.all();
+        let mut led = self.awake.copies();
         led.retain(|copy| copy.leads());
         // A database whose transfer keeps failing must not always be the first.
         let first = round % led.len().max(1);

@@ -12,7 +12,9 @@
 //! | `settle` | on a group's leader: makes the members those of the catalog |
 //! | `folder` | the files |
 //! | `exchange` | tells the other nodes which databases shall be open |
-//! | `rounds` | follows the catalog, and opens closed copies that have work |
+//! | `rounds` | follows the catalog, and scrubs the copies |
+//! | `visits` | repeats failed jobs, and opens closed copies that have work |
+//! | `shares` | keeps an overloaded database from taking all threads |
 //! | `leaders` | spreads the leaders |
 
 mod copy;
@@ -26,7 +28,9 @@ mod prepare;
 mod rounds;
 mod run;
 mod settle;
+mod shares;
 mod switch;
+mod visits;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,6 +47,7 @@ use self::copy::LocalCopy;
 use self::folder::Folder;
 use self::jobs::Turns;
 pub(crate) use self::switch::Switch;
+use self::visits::Awake;
 use crate::catalog::{CopyReport, Entry, Neighbours, Store};
 use crate::config::overrides::CopyStep;
 use crate::database::{Database, NamedDatabases};
@@ -75,6 +80,7 @@ pub(crate) struct Copies {
     store: Store,
     neighbours: Neighbours,
     by_id: Mutex<BTreeMap<String, Arc<LocalCopy>>>,
+    awake: Awake,
     /// Whether the catalog has an entry. Each call of `default` reads this.
     has_entries: AtomicBool,
     /// One permit for each copy that may be open.
@@ -107,6 +113,7 @@ impl Copies {
             store: Store::new(node.clone()),
             neighbours: Neighbours::new(node.clone()),
             by_id: Mutex::default(),
+            awake: Awake::default(),
             has_entries: AtomicBool::new(false),
             places: Semaphore::new(default.config.databases.open_databases as usize),
             openings: Turns::new(8),
@@ -168,6 +175,7 @@ impl Copies {
     fn wish(self: &Arc<Self>, copy: &Arc<LocalCopy>, time: Duration) {
         let is_new = copy.facts.lock().wish(time);
         if is_new {
+            self.awake.add(copy);
             self.news.send_replace(());
         }
         self.tend(copy);
@@ -223,7 +231,11 @@ impl NamedDatabases for Copies {
     }
 
     fn open_databases(&self) -> Vec<Arc<Database>> {
-        let open = self.all().into_iter().filter_map(|copy| copy.open());
+        let open = self
+            .awake
+            .copies()
+            .into_iter()
+            .filter_map(|copy| copy.open());
         open.map(|open| open.database.clone()).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! The node's rounds: it follows the catalog, and opens closed copies that have work. While the
+//! The node's rounds: it follows the catalog, and scrubs its copies one at a time. While the
 //! catalog is empty, it only looks at one key each second.
 
 use std::collections::BTreeMap;
@@ -8,22 +8,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::Instant;
+
 use tracing::warn;
 
-use super::copy::{Facts, Files, LocalCopy, Phase};
+use super::copy::{Files, LocalCopy, Phase};
 use super::jobs::blocking;
 use super::{BRIEFLY, Copies, TICK, folder};
-use crate::catalog::{Catalog, Entry, EntryRules, State};
+use crate::catalog::{Catalog, Entry, EntryRules};
+use crate::process::huge_pages;
 
-/// How many closed copies are opened for their own work in one tick.
-const VISITS_PER_TICK: usize = 4;
-/// Those openings leave the other places to clients.
-const VISIT_OCCUPANCY: f64 = 0.75;
-/// The pause between two visits of a copy whose entry has not changed. It doubles while they are
-/// futile, so that one sick node does not keep the databases of the others open.
-const VISIT_PAUSE: Duration = Duration::from_secs(5);
-const LAST_DOUBLING: u32 = 6;
 /// How often a node looks for copies that are due for a scrub.
 const SCRUB_TICK: Duration = Duration::from_secs(5);
 
@@ -33,11 +26,13 @@ impl Copies {
         while self.store.applied().is_empty() {
             self.next_catalog(2 * TICK).await;
         }
+        huge_pages::avoid();
         tokio::join!(
             self.follow_catalog(),
             self.keep_visiting(),
             self.keep_scrubbing(),
             self.keep_leaders_even(),
+            self.keep_sharing(),
             self.announce_address(),
             self.report_strangers(),
         )
@@ -61,8 +56,8 @@ impl Copies {
         loop {
             let catalog = self.store.applied();
             if catalog.version() != version {
+                self.take_up(&catalog, version);
                 version = catalog.version();
-                self.take_up(&catalog);
             }
 
             while tasks.try_join_next().is_some() {}
@@ -81,94 +76,21 @@ impl Copies {
         }
     }
 
-    fn take_up(self: &Arc<Self>, catalog: &Catalog) {
+    /// Looks at the entries that have changed since the version `seen`.
+    fn take_up(self: &Arc<Self>, catalog: &Catalog, seen: u64) {
         self.has_entries
             .store(!catalog.is_empty(), Ordering::Relaxed);
         self.news.send_replace(());
         let is_here = |entry: &&Arc<Entry>| entry.holder(&self.this.name).is_some();
-        for entry in catalog.entries().filter(is_here) {
-            self.tend(&self.copy_of(entry));
+        for entry in catalog.changed_since(seen).filter(is_here) {
+            let copy = self.copy_of(entry);
+            self.tend(&copy);
+            self.awake.add(&copy);
         }
         // A copy that anything still holds must stay, or its id could get a second task.
         self.by_id.lock().retain(|id, copy| {
             Arc::strong_count(copy) > 1 || catalog.get(id).as_ref().is_some_and(is_here)
         });
-    }
-
-    /// Repeats failed jobs, and opens the copies that have waited longest for their work.
-    async fn keep_visiting(self: &Arc<Self>) {
-        loop {
-            self.default.node.next_tick(TICK).await;
-            let catalog = self.store.applied();
-            let schedules = self.schedules();
-            let now_micros = self.now_micros();
-            let mut due = Vec::new();
-            for copy in self.all() {
-                self.tend(&copy);
-                let mut facts = copy.facts.lock();
-                if let Some(entry) = catalog.get(&copy.id)
-                    && self.needs_visit(entry, &mut facts, &schedules, now_micros)
-                {
-                    due.push((
-                        facts.last_visit.as_ref().map(|(at, _)| *at),
-                        copy.clone(),
-                        entry,
-                    ));
-                }
-            }
-            if self.occupancy() > VISIT_OCCUPANCY {
-                continue;
-            }
-            due.sort_by_key(|(visited, _, entry)| (entry.state() != State::Creating, *visited));
-            for (_, copy, entry) in due.into_iter().take(VISITS_PER_TICK) {
-                let mut facts = copy.facts.lock();
-                facts.last_visit = Some((Instant::now(), entry.clone()));
-                facts.futile_visits = LAST_DOUBLING.min(facts.futile_visits + 1);
-                drop(facts);
-                self.wish(&copy, BRIEFLY);
-            }
-        }
-    }
-
-    fn needs_visit(
-        &self,
-        entry: &Arc<Entry>,
-        facts: &mut Facts,
-        schedules: &str,
-        now_micros: u64,
-    ) -> bool {
-        if facts.has_task || facts.files != Files::Present || !entry.runs_on(&self.this.name) {
-            return false;
-        }
-        let note = &facts.note;
-        let is_due =
-            facts.failures > 0 || note.due_micros <= now_micros || note.schedules != schedules;
-        let can_catch_up = note
-            .lagging
-            .iter()
-            .any(|name| self.neighbours.is_live(name));
-        if !is_due && entry.is_settled && !can_catch_up {
-            facts.futile_visits = 0;
-            return false;
-        }
-        let doublings = if is_due { 0 } else { facts.futile_visits };
-        match &facts.last_visit {
-            Some((at, seen)) if Arc::ptr_eq(seen, entry) => {
-                at.elapsed() >= VISIT_PAUSE * (1 << doublings)
-            }
-            _ => true,
-        }
-    }
-
-    /// Describes the node's backup schedules. If they change, each copy must look at them again.
-    pub(super) fn schedules(&self) -> String {
-        let targets = self.default.targets.borrow();
-        let mut text = String::new();
-        for (name, plan) in targets.scheduled() {
-            let place = targets.place(name).expect("it is listed");
-            text += &format!("{name} at {place} every {} s;", plan.interval().as_secs());
-        }
-        text
     }
 
     /// Scrubs one copy at a time, so that all together read at the node's rate.

@@ -1,7 +1,9 @@
-//! Turns transparent huge pages off for a node with little memory, and for a plain replica.
+//! Turns transparent huge pages off for a node with little memory or with named databases, and for a
+//! plain replica.
 //!
 //! The allocator asks for pages of 2 MiB, which makes a busy node faster. Their unused parts take
-//! 60 MiB or more, and a small budget has no room for that.
+//! 60 MiB or more, and a small budget has no room for that. Each open database adds large queues that
+//! it hardly touches, and huge pages would make all of them resident.
 
 /// The smallest memory budget with which a node keeps huge pages, in MiB.
 const LEAST_BUDGET_MIB: u32 = 1024;

@@ -1,7 +1,8 @@
 //! Operating system support for the long-running commands, `calamus serve` and `calamus dev`.
 //!
 //! ```text
-//! huge_pages  none of them in a small memory budget
+//! free_memory goes back to the kernel even while the node is idle
+//! huge_pages  none of them in a small memory budget, or beside named databases
 //! log         the form and the filter of the log
 //! notify      readiness for systemd
 //! output      stdout and stderr that never block the caller
@@ -10,6 +11,7 @@
 //! signals     shutdown signals and ignored signals
 //! ```
 
+pub mod free_memory;
 pub mod huge_pages;
 pub mod log;
 pub mod notify;

@@ -51,7 +51,7 @@ use crate::port::connections::Connections;
 use crate::port::health::Health;
 use crate::port::{Servers, handshake};
 use crate::process::signals::ShutdownSignals;
-use crate::process::{huge_pages, log, parent, restart};
+use crate::process::{free_memory, huge_pages, log, parent, restart};
 use crate::startup::{self, PID_FILE};
 use calamus_engine::small_file;
 
@@ -194,6 +194,7 @@ async fn run_until_shutdown(
     }
     tasks.extend([
         count_leaders.boxed_local(),
+        free_memory::keep_collecting(node).boxed_local(),
         reload::on_signal(&reloads, database, features, &started.set_targets).boxed_local(),
         lead_only_while_reachable(node, connections).boxed_local(),
         relay.run().boxed_local(),
