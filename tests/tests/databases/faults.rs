@@ -174,8 +174,9 @@ async fn a_closed_database_seeds_a_copy_that_has_missed_too_much() {
     })
     .await;
 
-    rig.restart(2);
     let folder = rig.folder(2, &shop);
+    assert!(folder.join("g1").exists());
+    rig.restart(2);
     until(
         "a new generation has replaced the first, without a call",
         LIMIT,

@@ -154,6 +154,8 @@ async fn a_replica_follows_one_database_and_passes_its_writes_on() {
         rig.address(standby)
     );
     is_refused(&rig, &switch, "would stay behind").await;
+    rig.admin.drop_database("shop", None).await.unwrap();
+    is_refused(&rig, &switch, "would stay behind").await;
     let mut stand_by = ChangeRoleRequest::default();
     stand_by.change = Some(Change::StandBy(true));
     let mut holder = ReplicasClient::new(rig.nodes()[1].channel());
@@ -163,6 +165,7 @@ async fn a_replica_follows_one_database_and_passes_its_writes_on() {
         "{refusal}"
     );
 
+    rig.admin.undrop_database("shop", None).await.unwrap();
     rig.converged(&shop).await;
     rig.settle().await.unwrap();
     rig.shut_down().await.unwrap();

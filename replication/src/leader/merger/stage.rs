@@ -146,9 +146,7 @@ impl Worker {
             return None;
         }
         let options = &self.options;
-        let batches = self
-            .turns
-            .pipeline_batches(options.pipeline_batches, self.queue.len());
+        let batches = self.turns.pipeline_batches(options.pipeline_batches);
         if !self
             .chain
             .has_capacity(term, batches, options.pipeline_bytes)
@@ -171,8 +169,8 @@ impl Worker {
         }
         let mut bytes = 0;
         let mut steps = 0;
-        for (earlier, waiting) in self.queue.iter().enumerate() {
-            if self.turns.is_over(earlier, bytes) {
+        for waiting in &self.queue {
+            if self.turns.is_over(steps, bytes) {
                 break;
             }
             bytes += waiting.bytes;
@@ -213,12 +211,11 @@ impl Worker {
         };
         self.layers.sessions().store_late(&mut batch);
 
-        let queued = self.queue.len();
+        let mut steps = 0;
         let mut is_turn_over = false;
         while !is_turn_over && let Some(waiting) = self.queue.pop_front() {
-            is_turn_over = self
-                .turns
-                .is_over(queued - self.queue.len(), answers.bytes() + waiting.bytes);
+            steps += execute::steps(&waiting.request);
+            is_turn_over = self.turns.is_over(steps, answers.bytes() + waiting.bytes);
             let names_other_term = waiting.term.is_some_and(|named| named != term);
             if names_other_term && !fail_points.is_set("forwarded_copy_in_later_term") {
                 answers.done_bytes += waiting.bytes;
@@ -234,9 +231,8 @@ impl Worker {
             }
         }
         self.propose(term, batch, answers);
-        if is_turn_over && !self.queue.is_empty() {
-            self.turns.rest_after(began);
-        }
+        let has_backlog = is_turn_over && !self.queue.is_empty();
+        self.turns.end_batch(began, has_backlog);
     }
 
     /// Whether the batch is large enough, or so close to the record limit that the next transaction

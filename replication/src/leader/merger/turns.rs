@@ -5,7 +5,7 @@
 //! only a *share* of a thread cuts its backlog into small batches, and rests after each.
 //!
 //! The rest follows from the time that the batch took to execute, and not from its commit. So a slow
-//! disk or network does not lengthen it. A queue that fits one turn causes no rest.
+//! sync or network does not lengthen it. A queue that fits one turn causes no rest.
 //!
 //! Turns change only where a batch ends and when the next begins. No rule of the merger depends on
 //! either, and outcomes are still answered during a rest.
@@ -19,8 +19,8 @@ use tokio::time::{Instant, Sleep, sleep_until};
 
 use super::Merger;
 
-/// A turn ends after this many transactions, or with the one that reaches this many bytes.
-pub(super) const TURN_TXNS: usize = 32;
+/// A turn ends with the transaction that reaches this many guards and operations, or bytes.
+pub(super) const TURN_STEPS: usize = 32;
 const TURN_BYTES: usize = 256 << 10;
 /// Turns are small, so this many times as many may be in flight.
 const PIPELINE_FACTOR: usize = 4;
@@ -36,6 +36,8 @@ pub(super) struct Turns {
     /// The end of the last rest.
     rested_at: Option<Instant>,
     rest: Option<Pin<Box<Sleep>>>,
+    /// Whether the last batch has left transactions for another turn.
+    has_backlog: bool,
 }
 
 impl Turns {
@@ -45,20 +47,24 @@ impl Turns {
     }
 
     /// Whether a batch must end after it has taken so much from the queue.
-    pub(super) fn is_over(&self, txns: usize, bytes: usize) -> bool {
-        self.share.is_some() && (txns >= TURN_TXNS || bytes >= TURN_BYTES)
+    pub(super) fn is_over(&self, steps: usize, bytes: usize) -> bool {
+        self.share.is_some() && (steps >= TURN_STEPS || bytes >= TURN_BYTES)
     }
 
-    /// How many batches may be in flight while so many transactions are queued.
-    pub(super) fn pipeline_batches(&self, usual: usize, queued: usize) -> usize {
-        if self.is_over(queued, 0) {
+    /// How many batches may be in flight now.
+    pub(super) fn pipeline_batches(&self, usual: usize) -> usize {
+        if self.has_backlog {
             return usual.saturating_mul(PIPELINE_FACTOR);
         }
         usual
     }
 
-    /// Begins the rest after a turn that has run from `began` until now.
-    pub(super) fn rest_after(&mut self, began: Instant) {
+    /// Follows a batch that has run from `began` until now. Begins a rest if it has left a backlog.
+    pub(super) fn end_batch(&mut self, began: Instant, has_backlog: bool) {
+        self.has_backlog = has_backlog;
+        if !has_backlog {
+            return;
+        }
         let Some(percent) = self.share else { return };
         let now = Instant::now();
         let earned = (now - began) * (100 - percent) / percent;

@@ -8,17 +8,18 @@ use futures::future::join_all;
 use tokio::time::{Instant, advance};
 
 use super::session_rig_test::SessionRig;
-use super::turns::{LONGEST_REST, TURN_TXNS, Turns};
+use super::turns::{LONGEST_REST, TURN_STEPS, Turns};
 use crate::test_requests::{put, txn};
 
-#[tokio::test(start_paused = true)]
+/// On the real clock, so that the batches take time, and the merger rests.
+#[tokio::test]
 async fn a_backlog_is_cut_into_turns_only_with_a_share_and_keeps_its_order() {
     let rig = SessionRig::new().await;
-    for (percent, expected_batches) in [(100, 1), (20, 5), (0, 1)] {
+    for (percent, expected_batches) in [(100, 1), (1, 5), (0, 1)] {
         rig.merger.set_share(percent);
         let before = rig.merger.stats().batches;
         let write = |key: usize| txn(vec![put("t", &key.to_string(), "v")]);
-        let all = join_all((0..5 * TURN_TXNS).map(|key| rig.merger.submit(write(key), None)));
+        let all = join_all((0..5 * TURN_STEPS).map(|key| rig.merger.submit(write(key), None)));
         let answers = rig.consensus.pump(tokio::task::unconstrained(all)).await;
         assert!(
             answers
@@ -42,7 +43,7 @@ async fn time_for(count: u32, turn: Duration, percent: u32) -> Duration {
     for _ in 0..count {
         let began = Instant::now();
         advance(turn).await;
-        turns.rest_after(began);
+        turns.end_batch(began, true);
         poll_fn(|cx| {
             turns.poll_rest(cx);
             if turns.is_resting() {

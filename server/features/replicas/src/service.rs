@@ -7,7 +7,7 @@ use calamus_commands::replicas::list;
 use calamus_engine::StorageError;
 use calamus_engine::replica::OpenMode;
 use calamus_host::access::Caller;
-use calamus_host::catalog::EntryRules;
+use calamus_host::catalog::{Entry, EntryRules, Stage, State};
 use calamus_host::database::Database;
 use calamus_host::names::node_name;
 use calamus_host::peer::Peers;
@@ -128,12 +128,18 @@ impl ReplicasService {
             return Ok(());
         };
         let catalog = named.store().refresh()?;
-        let Some(held) = catalog.entries().find(|entry| entry.runs_on(&this.name)) else {
+        // A dropped database counts, because its drop may be undone.
+        let is_held = |entry: &&Arc<Entry>| {
+            let is_given_up = matches!(entry.state(), State::Deleting | State::Failed);
+            let holder = entry.holder(&this.name);
+            !is_given_up && holder.is_some_and(|holder| holder.stage() != Stage::Removed)
+        };
+        let Some(held) = catalog.entries().find(is_held) else {
             return Ok(());
         };
         let text = format!(
             "a stand-by covers only the default database, and {} has a copy of {:?}; nothing was \
-             changed; move that copy first, with `calamus database move`",
+             changed; move that copy first, or drop the database with `--keep 0`",
             this.name, held.name
         );
         Err(TxnError::invalid(reason::REFUSED, text))

@@ -179,11 +179,12 @@ async fn check_no_database_stays(args: &SiteArgs, members: &[Member]) -> Result<
             .any(|member| member.name == copy.node && !is_in_site(member))
     };
     for database in list_databases(members).await? {
-        let is_live = matches!(
+        // A dropped database counts, because its drop may be undone.
+        let is_given_up = matches!(
             database.state(),
-            DatabaseState::Creating | DatabaseState::Ready
+            DatabaseState::Deleting | DatabaseState::Failed
         );
-        if is_live && database.copies.iter().any(stays_behind) {
+        if !is_given_up && database.copies.iter().any(stays_behind) {
             return Err(Failure::new(
                 "the switch was refused, and nothing was changed",
                 format!(

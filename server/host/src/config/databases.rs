@@ -17,10 +17,10 @@ pub struct DatabasesConfig {
     pub open_databases: u32,
 
     /// The percentage of the time of --workers for which one database may execute a backlog of writes
-    /// while another is in use.
+    /// while another is open.
     ///
-    /// A smaller share protects the latency of the others, and slows an overloaded database. 100 sets
-    /// no limit.
+    /// A smaller share protects the latency of the others, and slows an overloaded database. A share
+    /// of a whole thread or more, such as 100, sets no limit.
     #[arg(long, env = "CALAMUS_DATABASE_SHARE", default_value_t = 20, value_parser = value_parser!(u8).range(1..=100), value_name = "PERCENT")]
     pub database_share: u8,
 }
