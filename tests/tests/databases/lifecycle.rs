@@ -143,3 +143,39 @@ async fn a_drop_can_be_undone_and_a_reused_name_refuses_the_old_client() {
     assert!((0..3).all(|node| !rig.folder(node, &new).exists()));
     rig.close().await;
 }
+
+/// Sends a thousand puts to `default` at once, and returns the number of batches that they took.
+async fn batches_for_a_burst(rig: &Rig) -> u64 {
+    let leader = rig.address(rig.leader().await);
+    let batches = async || -> u64 {
+        let page = scrape(leader).await;
+        let count = page
+            .lines()
+            .find_map(|line| line.strip_prefix("calamus_batch_txns_count "));
+        count.unwrap().parse().unwrap()
+    };
+    let before = batches().await;
+    let client = rig.admin.clone().streaming();
+    let puts = (0..1000).map(|_| client.txn(Txn::new().put("t", "k", "v").idempotent()));
+    futures::future::try_join_all(puts).await.unwrap();
+    batches().await - before
+}
+
+#[tokio::test]
+async fn a_backlog_takes_turns_only_while_another_database_is_open() {
+    const TURNS: u64 = 1000_u64.div_ceil(32);
+    let rig = Rig::start(&[("--workers", "1")]).await;
+    rig.create("neighbour").await;
+    until("the burst is cut into turns", LIMIT, async || {
+        put(&rig.client_of("neighbour").await, "open").await;
+        (batches_for_a_burst(&rig).await >= TURNS).then_some(())
+    })
+    .await;
+
+    rig.admin.drop_database("neighbour", None).await.unwrap();
+    until("its batches are large again", LIMIT, async || {
+        (batches_for_a_burst(&rig).await < TURNS).then_some(())
+    })
+    .await;
+    rig.close().await;
+}

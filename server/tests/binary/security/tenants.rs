@@ -173,8 +173,7 @@ async fn walk_etcd_with_foreign_tokens(secure: &Secure) {
 
         let mut refusals = vec!["invalid auth token"];
         if other != "default" {
-            // The calls that change members refer to that database.
-            refusals.push("default");
+            refusals.push("concerns the whole cluster");
         }
         let to_other = channel(secure, &anonymous, other);
         let open = methods_without(&refusals, to_other, Some(&token)).await;
