@@ -34,6 +34,7 @@ mod seed_from;
 mod seed_stream;
 mod single_node;
 mod starts;
+mod stored_databases;
 mod time;
 mod values;
 mod watch;
