@@ -93,6 +93,14 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         )?;
         generator(&descriptors).compile_fds(descriptors)?;
     }
+
+    for entry in fs::read_dir(&out)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "rs") {
+            let code = with_shared_unary_calls(&fs::read_to_string(&path)?);
+            fs::write(path, code)?;
+        }
+    }
     Ok(())
 }
 
@@ -153,4 +161,27 @@ fn with_default_body(mut code: String, call: &str, request: &str) -> Option<Stri
     let boxed = format!("BoxStream<super::{call}Response>");
     let code = code.replace(&format!("Self::{call}Stream"), &boxed);
     Some(code.replace(&format!("T::{call}Stream"), &boxed))
+}
+
+/// Sends the unary calls of clients and servers through `src/unary.rs`.
+fn with_shared_unary_calls(code: &str) -> String {
+    const CODEC: &str = "let codec = crate::codec::FittedCodec::default();";
+    const OF_CLIENT: &str = "self.inner.unary(req, path, codec)";
+    const OF_SERVER: &str = "grpc.unary(method, req)";
+
+    // Each call makes its codec, and then uses it. So each part holds the rest of one call.
+    let mut parts = code.split(CODEC);
+    let mut changed = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        if part.contains(OF_CLIENT) {
+            changed += &part.replace(OF_CLIENT, "crate::unary::call(&mut self.inner, req, path)");
+        } else if part.contains(OF_SERVER) {
+            changed += "let (method, codec) = crate::unary::serve(method);";
+            changed += part;
+        } else {
+            changed += CODEC;
+            changed += part;
+        }
+    }
+    changed
 }

@@ -273,7 +273,7 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Kv for Service {
     type ScanStream = BoxStream<'static, Result<ScanResponse, Status>>;
 
@@ -458,7 +458,7 @@ impl Kv for Service {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Cluster for Service {
     async fn status(
         &self,
@@ -563,7 +563,7 @@ impl Cluster for Service {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Watch for Service {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 

@@ -1,4 +1,4 @@
-//! The codec of all calls: tonic's protobuf codec with buffers that fit their messages.
+//! The codec of streams: tonic's protobuf codec with buffers that fit their messages.
 //!
 //! tonic starts each call with two buffers of 8 KiB, and doubles the send buffer while it encodes.
 //! That copies a large message about twice.
@@ -10,8 +10,15 @@ use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
 use tonic_prost::ProstDecoder;
 
-fn buffers() -> BufferSettings {
+pub fn buffers() -> BufferSettings {
     BufferSettings::new(512, 32 << 10)
+}
+
+pub fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+    buffer.reserve(message.encoded_len());
+    message
+        .encode(buffer)
+        .map_err(|error| Status::internal(error.to_string()))
 }
 
 pub struct FittedCodec<Sent, Received>(PhantomData<(Sent, Received)>);
@@ -46,10 +53,7 @@ impl<Sent: Message> Encoder for FittedEncoder<Sent> {
     type Error = Status;
 
     fn encode(&mut self, message: Sent, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.reserve(message.encoded_len());
-        message
-            .encode(buffer)
-            .map_err(|error| Status::internal(error.to_string()))
+        encode(&message, buffer)
     }
 
     fn buffer_settings(&self) -> BufferSettings {

@@ -17,6 +17,31 @@
 mod codec;
 mod database;
 mod extension;
+mod unary;
+
+/// Implements a service with `async fn`, as `#[tonic::async_trait]` does, but compiles several times
+/// faster if the type is large.
+///
+/// It also fits any other trait under `#[async_trait]`. The type must be of your crate. Each `async`
+/// method takes `&self`, is not generic, and has no `'_` in its arguments.
+///
+/// ```
+/// use calamus_proto::v1::{ListLeasesRequest, ListLeasesResponse};
+/// use tonic::{Request, Response, Status};
+///
+/// struct NoLeases;
+///
+/// #[calamus_proto::service]
+/// impl calamus_proto::v1::lease_list_server::LeaseList for NoLeases {
+///     async fn list(
+///         &self,
+///         _: Request<ListLeasesRequest>,
+///     ) -> Result<Response<ListLeasesResponse>, Status> {
+///         Ok(Response::new(ListLeasesResponse::default()))
+///     }
+/// }
+/// ```
+pub use calamus_proto_macros::service;
 
 pub use self::database::{
     DATABASE_PATH_PREFIX, DEFAULT_DATABASE, check_database_name, is_database_id,

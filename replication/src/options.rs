@@ -66,7 +66,7 @@ pub struct NodeConfig {
     /// | `no_pre_vote` | elections start without a pre-vote |
     /// | `read_index_without_quorum` | the leader returns a read index without a quorum round |
     /// | `transfer_blindly` | leadership is transferred even to a lagging or unresponsive voter |
-    #[cfg(feature = "mutants")]
+    #[cfg(any(test, feature = "mutants"))]
     pub fail_points: FailPoints,
 }
 
@@ -87,7 +87,7 @@ impl Default for NodeConfig {
             read_patience: Duration::from_secs(5),
             reach: Reach::default(),
             merger: MergerOptions::default(),
-            #[cfg(feature = "mutants")]
+            #[cfg(any(test, feature = "mutants"))]
             fail_points: FailPoints::from_environment(),
         }
     }
@@ -106,10 +106,10 @@ impl NodeConfig {
     }
 
     pub(crate) fn fail_points(&self) -> FailPoints {
-        #[cfg(feature = "mutants")]
+        #[cfg(any(test, feature = "mutants"))]
         return self.fail_points;
-        #[cfg(not(feature = "mutants"))]
-        FailPoints::default()
+        #[cfg(not(any(test, feature = "mutants")))]
+        FailPoints::from_environment()
     }
 }
 

@@ -29,7 +29,6 @@ pub use self::embed::*;
 const FEATURES: Features = Features(include!(concat!(env!("OUT_DIR"), "/features.rs")));
 
 /// The program's features, for the simulation, which adds one of its own.
-#[cfg(feature = "fault-door")]
 #[doc(hidden)]
 #[must_use]
 pub fn features() -> Features {

@@ -27,8 +27,8 @@ pub async fn until<T>(what: &str, limit: Duration, mut ask: impl AsyncFnMut() ->
     }
 }
 
-/// Whether the long run is enabled: `CALAMUS_TEST_LONG=1 cargo test -p calamus-tests`. The default
-/// sizes keep `cargo test --workspace` within 15 minutes on 2 cores, including the build.
+/// Whether the long run is enabled: `CALAMUS_TEST_LONG=1 tests/run --all tests`. It has larger
+/// sizes and more faults than CI has time for.
 #[must_use]
 pub fn long_run() -> bool {
     std::env::var_os("CALAMUS_TEST_LONG").is_some_and(|value| !value.is_empty() && value != "0")

@@ -13,8 +13,11 @@
 mod calamus;
 pub mod data;
 pub mod device;
+#[cfg(feature = "rivals")]
 mod fjall;
+#[cfg(feature = "rivals")]
 mod lmdb;
+#[cfg(feature = "rivals")]
 mod redb;
 #[cfg(feature = "rocksdb")]
 mod rocksdb;
@@ -88,6 +91,9 @@ pub fn run(args: EngineArgs) -> Result<()> {
     } else {
         args.rivals.clone()
     };
+    for rival in &rivals {
+        rival.ensure_built()?;
+    }
     rivals.extend(args.baseline.is_some().then_some(Rival::Baseline));
     let dir = tempfile::Builder::new()
         .prefix("calamus-bench-")

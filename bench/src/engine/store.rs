@@ -107,19 +107,36 @@ impl Rival {
         }
     }
 
+    /// Fails if this build lacks the engine.
+    pub fn ensure_built(self) -> Result<()> {
+        anyhow::ensure!(
+            cfg!(feature = "rivals") || matches!(self, Self::Calamus | Self::Baseline),
+            "cannot measure {}: this build has no other engines; build the bench with \
+             `--features calamus-bench/rivals`",
+            self.name()
+        );
+        Ok(())
+    }
+
     /// Opens or creates the engine's database in `dir`.
     pub fn open(self, dir: &Path, options: OpenOptions) -> Result<Box<dyn Store>> {
+        self.ensure_built()?;
         std::fs::create_dir_all(dir)?;
         Ok(match self {
             Self::Baseline => anyhow::bail!("only its own program can open the baseline"),
             Self::Calamus => Box::new(super::calamus::CalamusStore::open(dir, options)?),
+            #[cfg(feature = "rivals")]
             Self::Lmdb | Self::LmdbAged => {
                 Box::new(super::lmdb::Lmdb::open(dir, !options.little_memory)?)
             }
+            #[cfg(feature = "rivals")]
             Self::Redb => Box::new(super::redb::Redb::open(dir)?),
+            #[cfg(feature = "rivals")]
             Self::Fjall => Box::new(super::fjall::Fjall::open(dir)?),
             #[cfg(feature = "rocksdb")]
             Self::Rocksdb => Box::new(super::rocksdb::Rocks::open(dir)?),
+            #[cfg(not(feature = "rivals"))]
+            _ => unreachable!("this build has no other engine"),
         })
     }
 

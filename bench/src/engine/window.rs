@@ -156,6 +156,7 @@ fn fill(args: &WindowArgs, dataset: Dataset) -> Result<()> {
     }
     store.settle()?;
     drop(store);
+    #[cfg(feature = "rivals")]
     if args.rival == Rival::Lmdb {
         super::lmdb::compact(&args.dir)?;
     }

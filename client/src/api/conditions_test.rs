@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use calamus_harness::LIMIT;
 use calamus_proto::v1::Quorum;
 use futures::StreamExt;
 
@@ -42,17 +43,18 @@ async fn node_of_read(client: &Client) -> String {
 #[tokio::test]
 async fn reads_avoid_a_hung_node_until_it_recovers() {
     let fakes = cluster(3);
-    let client = connect(&fakes, options()).await;
+    // No attempt times out before its call does, so only a hedge gets past the hung node.
+    let patient = Options {
+        attempt_timeout: LIMIT,
+        deadline: LIMIT,
+        ..options()
+    };
+    let client = connect(&fakes, patient).await;
     assert_eq!(node_of_read(&client).await, "n1");
     for answer in [Answer::Hang, refuse(false, "recovering", "", true)] {
         fakes[0].answer([answer]);
         let begun = Instant::now();
         assert_eq!(node_of_read(&client).await, "n2");
-        assert!(
-            begun.elapsed() < Duration::from_millis(1500),
-            "{:?}",
-            begun.elapsed()
-        );
         // Later reads avoid the node.
         let asked = fakes[0].reads();
         assert_eq!(
@@ -60,10 +62,7 @@ async fn reads_avoid_a_hung_node_until_it_recovers() {
             ("n2".to_owned(), asked)
         );
         while node_of_read(&client).await != "n1" {
-            assert!(
-                begun.elapsed() < Duration::from_secs(9),
-                "no read returns to it"
-            );
+            assert!(begun.elapsed() < LIMIT, "no read returns to it");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -96,10 +95,7 @@ async fn slowly_consumed_scans_block_no_other_call() {
     };
     let begun = Instant::now();
     while !windows_are_full() {
-        assert!(
-            begun.elapsed() < Duration::from_secs(30),
-            "the scans block each other"
-        );
+        assert!(begun.elapsed() < LIMIT, "the scans block each other");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     client.put("t", "k", "v").await.unwrap();
@@ -386,16 +382,14 @@ async fn the_given_addresses_are_used_if_the_advertised_ones_are_unreachable() {
     )
     .await
     .unwrap();
-    let begun = Instant::now();
+    let mut attempts = Vec::new();
     for _ in 0..20 {
-        client.put("t", "k", "v").await.unwrap();
+        let committed = client.put("t", "k", "v").await.unwrap();
+        attempts.push(committed.attempts);
         assert_eq!(node_of_read(&client).await, "n2");
     }
-    assert!(
-        begun.elapsed() < Duration::from_secs(2),
-        "{:?}",
-        begun.elapsed()
-    );
+    let is_bounded = |attempts: &u32| *attempts <= 2;
+    assert!(attempts.iter().all(is_bounded), "{attempts:?}");
 }
 
 #[tokio::test]
@@ -452,9 +446,6 @@ async fn reads_avoid_a_failed_or_lagging_node_unless_it_is_the_only_endpoint() {
     // try.
     let begun = Instant::now();
     while node_of_read(&connect(&fakes, options()).await).await != "n2" {
-        assert!(
-            begun.elapsed() < Duration::from_secs(9),
-            "new clients stay with it"
-        );
+        assert!(begun.elapsed() < LIMIT, "new clients stay with it");
     }
 }

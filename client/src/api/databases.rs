@@ -16,9 +16,9 @@ use tonic::Code;
 use crate::api::client::Client;
 use crate::model::options::{MAX_TIMEOUT, Options, ReadFrom};
 use crate::model::outcome::{Failure, ReadError, TxnError};
-use crate::retries::call::{Attempt, IfUnknown, rpc};
+use crate::retries::boxed::Call;
+use crate::retries::call::{IfUnknown, rpc};
 use crate::transport::attempt_error::{NO_SUCH_DATABASE, TIMEOUT};
-use crate::transport::connections::Connection;
 
 /// The pause between two looks at a change. The node has waited for a quick one already.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -144,7 +144,7 @@ impl Client {
         let mut request = ListDatabasesRequest::default();
         request.database = database.to_owned();
         let call = rpc!(databases.list, request.clone());
-        let answer = Box::pin(retrier.read_unhedged(call)).await;
+        let answer = retrier.read_unhedged(call).await;
         match answer {
             Ok(response) => Ok(response.databases),
             Err(ReadError(failure)) => Err(advise_upgrade(failure)),
@@ -165,9 +165,9 @@ impl Client {
     }
 
     /// Sends a change, and waits while the database `is_pending`.
-    async fn change_database<F: Attempt<DatabaseInfo>>(
+    async fn change_database(
         &self,
-        call: impl Fn(Connection, Duration) -> F,
+        call: impl Call<DatabaseInfo>,
         is_pending: fn(&DatabaseInfo) -> bool,
         limit: Duration,
     ) -> Result<DatabaseInfo, TxnError> {
@@ -177,7 +177,7 @@ impl Client {
             attempt_timeout: self.options().deadline,
             ..self.options().clone()
         });
-        let mut info = match Box::pin(patient.write(IfUnknown::Repeat, call)).await {
+        let mut info = match patient.write(IfUnknown::Repeat, call).await {
             Err(TxnError::NotCommitted(failure)) => {
                 return Err(TxnError::NotCommitted(advise_upgrade(failure)));
             }

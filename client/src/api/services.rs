@@ -5,7 +5,7 @@ use tonic::{Request, Response, Status};
 
 use crate::api::client::Client;
 use crate::model::outcome::{ReadError, TxnError};
-use crate::retries::call::IfUnknown;
+use crate::retries::call::{IfUnknown, txn_error};
 use crate::transport::connections::Connection;
 
 impl Client {
@@ -34,7 +34,7 @@ impl Client {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let call = |node, _| attempt(node, message.clone(), &send);
-        self.retrier.read_unhedged(call).await
+        self.retrier.retry_read(call).await
     }
 
     /// As [`Self::call_read`], for a call that writes. It is sent again only while it is certain
@@ -50,8 +50,7 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let call = |node, _| attempt(node, message.clone(), &send);
-        self.retrier.write(IfUnknown::Stop, call).await
+        self.call_change(IfUnknown::Stop, message, send).await
     }
 
     /// As [`Self::call_write`], but also sends the call again after an unknown outcome. Use it if a
@@ -67,8 +66,23 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        self.call_change(IfUnknown::Repeat, message, send).await
+    }
+
+    async fn call_change<M: Clone, T, F>(
+        &self,
+        if_unknown: IfUnknown,
+        message: M,
+        send: impl Fn(Channel, Request<M>) -> F,
+    ) -> Result<T, TxnError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let call = |node, _| attempt(node, message.clone(), &send);
-        self.retrier.write(IfUnknown::Repeat, call).await
+        let deadline = self.options().deadline;
+        let done = self.retrier.retry_write(if_unknown, deadline, call).await;
+        let (answer, _) = done.map_err(txn_error)?;
+        Ok(answer)
     }
 }
 

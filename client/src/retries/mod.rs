@@ -1,6 +1,7 @@
 //! Turns attempts on single nodes into a call on the cluster, which ends within its deadline.
 
 mod attempts;
+pub(crate) mod boxed;
 pub(crate) mod call;
 mod reads;
 pub(crate) mod starting_watches;

@@ -16,6 +16,7 @@ use crate::model::options::ReadFrom;
 use crate::model::outcome::ReadError;
 use crate::retries::Retrier;
 use crate::retries::attempts::Plan;
+use crate::retries::boxed::Call;
 use crate::retries::call::{Attempt, Done, IfUnknown};
 use crate::transport::connections::Connection;
 
@@ -26,7 +27,7 @@ const MAX_LAG: Duration = Duration::from_secs(3);
 
 impl Retrier {
     /// Runs a read that should be quick, and hedges it if it is slow.
-    pub(crate) async fn read<T, F: Attempt<T>>(
+    pub(super) async fn retry_hedged_read<T, F: Attempt<T>>(
         &self,
         call: impl Fn(Connection, Duration) -> F,
     ) -> Result<T, ReadError> {
@@ -48,7 +49,7 @@ impl Retrier {
     }
 
     /// Runs a read that may legitimately take long.
-    pub(crate) async fn read_unhedged<T, F: Attempt<T>>(
+    pub(crate) async fn retry_read<T, F: Attempt<T>>(
         &self,
         call: impl Fn(Connection, Duration) -> F,
     ) -> Result<T, ReadError> {
@@ -114,9 +115,9 @@ impl Retrier {
 
     /// Runs a read, and repeats it on another node if the first one lags. `origin` extracts a
     /// response's node and read point.
-    pub(crate) async fn read_recent<T, F: Attempt<T>>(
+    pub(crate) async fn read_recent<T: Send + 'static>(
         &self,
-        call: impl Fn(Connection, Duration) -> F,
+        call: impl Call<T>,
         origin: impl Fn(&T) -> (&str, Option<&ReadPoint>),
     ) -> Result<T, ReadError> {
         let first = self.read(&call).await?;

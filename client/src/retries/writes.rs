@@ -7,27 +7,15 @@ use tokio::time::Instant;
 
 use crate::discovery::routing::Purpose;
 use crate::model::options::MAX_TIMEOUT;
-use crate::model::outcome::TxnError;
 use crate::retries::Retrier;
 use crate::retries::attempts::Plan;
-use crate::retries::call::{Attempt, Done, IfUnknown, txn_error};
+use crate::retries::call::{Attempt, Done, IfUnknown};
 use crate::transport::connections::Connection;
 
 impl Retrier {
-    /// Runs a write within the client's default deadline.
-    pub(crate) async fn write<T, F: Attempt<T>>(
-        &self,
-        if_unknown: IfUnknown,
-        call: impl Fn(Connection, Duration) -> F,
-    ) -> Result<T, TxnError> {
-        let done = self.run(if_unknown, self.options.deadline, call).await;
-        let (value, _) = done.map_err(txn_error)?;
-        Ok(value)
-    }
-
     /// Retries a write until it succeeds, fails permanently, is unsafe to repeat, or reaches the
     /// deadline.
-    pub(crate) async fn run<T, F: Attempt<T>>(
+    pub(crate) async fn retry_write<T, F: Attempt<T>>(
         &self,
         if_unknown: IfUnknown,
         deadline: Duration,

@@ -22,7 +22,7 @@ use calamus_engine::journal::{
     CHAIN_START, Frame, FrameHeader, FrameKind, Journal, LogEnd, Payload, frames,
 };
 
-use crate::sound::{
+use super::sound::{
     DIRECTORY, SEGMENT_BYTES, Sound, journal_path, options, read_file, shared, write_file,
 };
 

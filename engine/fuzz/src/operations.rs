@@ -13,10 +13,10 @@ use calamus_disk::{CrashChoice, SimDisk};
 use calamus_engine::care::check_directory;
 use calamus_engine::{BatchError, Database, EngineOptions, ReadTxn, WriteError};
 
-use crate::oracle::State;
-use crate::oracle::generator::Generator;
-use crate::oracle::operation::{self, Change, Operation};
-use crate::sound::{DIRECTORY, options, shared};
+use super::oracle::State;
+use super::oracle::generator::Generator;
+use super::oracle::operation::{self, Change, Operation};
+use super::sound::{DIRECTORY, options, shared};
 
 /// The size of a journal segment.
 const SEGMENT_BYTES: u64 = 128 << 10;
@@ -274,8 +274,8 @@ impl Life {
 mod tests {
     use calamus_engine::TreeKind;
 
+    use super::super::oracle::generator::{multi_key, multi_value, on_tree, put_all};
     use super::*;
-    use crate::oracle::generator::{multi_key, multi_value, on_tree, put_all};
 
     fn txn(operations: Vec<Operation>) -> Step {
         Step::Txn {

@@ -21,8 +21,8 @@ use calamus_engine::tree::page::superblock::Superblock;
 use calamus_engine::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, checksum};
 use calamus_engine::{Database, Keys, ReadTxn, ValuesCursor};
 
-use crate::damage::only_damage;
-use crate::sound::{Sound, data_path, options, shared, write_file};
+use super::damage::only_damage;
+use super::sound::{Sound, data_path, options, shared, write_file};
 
 /// The whole-file check visits every page, so it is skipped above this page count.
 const MAX_PAGE_COUNT: u32 = 1 << 12;
@@ -364,7 +364,7 @@ fn serve(sound: &Sound, pages: &Pages) {
     let bytes: Vec<u8> = pages.pages.iter().flat_map(|page| *page.bytes()).collect();
     write_file(&disk, &data_path(), &bytes);
     let Ok(database) =
-        Database::open_with(shared(&disk), crate::sound::DIRECTORY.as_ref(), options())
+        Database::open_with(shared(&disk), super::sound::DIRECTORY.as_ref(), options())
     else {
         return;
     };

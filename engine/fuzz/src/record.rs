@@ -21,8 +21,8 @@ use calamus_engine::txn::BatchError;
 use calamus_engine::txn::record::{RECORD_HEADER_BYTES, Record};
 use calamus_engine::{Batch, Database, ReadTxn};
 
-use crate::damage::only_damage;
-use crate::sound::{DIRECTORY, Sound, options, shared};
+use super::damage::only_damage;
+use super::sound::{DIRECTORY, Sound, options, shared};
 
 /// The whole-file check visits every page, so it is skipped above this page count.
 const MAX_PAGE_COUNT: u32 = 1 << 12;
@@ -136,7 +136,7 @@ pub fn run(input: &Input) {
             (before.txn_id, before.digest)
         );
         assert_eq!(
-            crate::sound::contents(&engine.read()),
+            super::sound::contents(&engine.read()),
             Sound::get().contents,
             "a rejected record is visible"
         );

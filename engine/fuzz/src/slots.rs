@@ -11,7 +11,7 @@ use calamus_engine::replica::AppliedState;
 use calamus_engine::store::meta::{NodeMeta, SLOT_BYTES};
 use calamus_engine::store::slots::{SlotFile, room_bytes};
 
-use crate::sound::{DIRECTORY, Sound, options, read_file, shared, write_file};
+use super::sound::{DIRECTORY, Sound, options, read_file, shared, write_file};
 
 /// The size of a slot of `vote`, in bytes.
 const VOTE_SLOT_BYTES: u64 = 4096;
@@ -241,7 +241,7 @@ mod tests {
         replace(&disk, File::Vote, File::Vote.payload());
         let database = Database::open_with(shared(&disk), Path::new(DIRECTORY), options()).unwrap();
         assert_eq!(
-            crate::sound::contents(&database.read()),
+            super::super::sound::contents(&database.read()),
             Sound::get().contents
         );
     }

@@ -45,6 +45,7 @@ use calamus_proto::v1::{
 };
 use calamus_tls::Dialer;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -129,6 +130,24 @@ impl Node {
     /// # Errors
     /// Fails as [`Self::start`] does, or if a layer refuses the recovered state.
     pub async fn start_with_layers(
+        engine: Engine,
+        config: NodeConfig,
+        layers: Layers,
+    ) -> Result<Self, NodeError> {
+        Self::start_boxed(engine, config, layers).await
+    }
+
+    /// An `async fn` is compiled in each crate that awaits it. This border keeps openraft's core, and
+    /// all tasks of a node, in this crate.
+    fn start_boxed(
+        engine: Engine,
+        config: NodeConfig,
+        layers: Layers,
+    ) -> BoxFuture<'static, Result<Self, NodeError>> {
+        Self::start_member(engine, config, layers).boxed()
+    }
+
+    async fn start_member(
         engine: Engine,
         config: NodeConfig,
         mut layers: Layers,
@@ -734,28 +753,47 @@ fn start_background_tasks(
     publisher: watch::Sender<Leadership>,
 ) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
+    // Boxed, so that tokio's code for a task is compiled once.
+    let mut start = |task: BoxFuture<'static, ()>| drop(tasks.spawn(task));
     // The span of a named database puts its name into the lines of these tasks.
-    tasks.spawn(leadership::run(core.clone(), publisher).in_current_span());
-    tasks.spawn(trimming::run(engine.clone(), core.clone()));
-    tasks.spawn(membership::promote_learners(core.clone()).in_current_span());
-    tasks.spawn(membership::removal::watch(core.clone()));
-    tasks.spawn(watchdog::run(engine.clone(), core.clone()).in_current_span());
-    tasks.spawn(leadership::silence_without_quorum(core.clone()));
-    tasks.spawn(crate::openraft_gaps::tick::run(core.clone()));
+    start(
+        leadership::run(core.clone(), publisher)
+            .in_current_span()
+            .boxed(),
+    );
+    start(trimming::run(engine.clone(), core.clone()).boxed());
+    start(
+        membership::promote_learners(core.clone())
+            .in_current_span()
+            .boxed(),
+    );
+    start(membership::removal::watch(core.clone()).boxed());
+    start(
+        watchdog::run(engine.clone(), core.clone())
+            .in_current_span()
+            .boxed(),
+    );
+    start(leadership::silence_without_quorum(core.clone()).boxed());
+    start(crate::openraft_gaps::tick::run(core.clone()).boxed());
     if core.config.fast_failover && core.seat.is_some() {
-        tasks.spawn(crate::groups::elections::watch_leader(core.clone()));
+        start(crate::groups::elections::watch_leader(core.clone()).boxed());
     } else if core.config.fast_failover {
-        tasks.spawn(failover::run(core.clone()));
-        tasks.spawn(send_while_leading(core.clone()));
-        tasks.spawn(watch_leader(core.clone()));
+        start(failover::run(core.clone()).boxed());
+        start(send_while_leading(core.clone()).boxed());
+        start(watch_leader(core.clone()).boxed());
     }
-    tasks.spawn(crate::cluster::elections::run(core.clone()).in_current_span());
-    tasks.spawn(discovery::run(core.clone()));
-    tasks.spawn(crate::raft::journal_driver::run(
-        engine.clone(),
-        core.clone(),
-    ));
-    tasks.spawn(repair::run(engine.clone(), core.clone()).in_current_span());
+    start(
+        crate::cluster::elections::run(core.clone())
+            .in_current_span()
+            .boxed(),
+    );
+    start(discovery::run(core.clone()).boxed());
+    start(crate::raft::journal_driver::run(engine.clone(), core.clone()).boxed());
+    start(
+        repair::run(engine.clone(), core.clone())
+            .in_current_span()
+            .boxed(),
+    );
     tasks
 }
 

@@ -456,7 +456,7 @@ impl RaftService {
 type RpcResult<T> = Result<Response<T>, Status>;
 type ResponseStream<T> = BoxStream<'static, Result<T, Status>>;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl wire::raft_server::Raft for RaftService {
     type AppendStream = ResponseStream<wire::AppendResponse>;
     type InstallSnapshotStream = ResponseStream<wire::InstallSnapshotResponse>;

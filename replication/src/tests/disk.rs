@@ -63,14 +63,12 @@ async fn nothing_is_acknowledged_before_its_sync() {
     append_while_syncs_hang(FailPoints::default()).await;
 }
 
-#[cfg(feature = "mutants")]
 #[tokio::test]
 #[should_panic(expected = "an acknowledgement before the sync")]
 async fn acknowledging_before_the_sync_is_found() {
     append_while_syncs_hang(FailPoints::new("acknowledge_before_sync")).await;
 }
 
-#[cfg(feature = "mutants")]
 #[tokio::test]
 #[should_panic(expected = "an acknowledgement before the sync")]
 async fn an_injected_vote_before_its_sync_is_found() {

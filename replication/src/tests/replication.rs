@@ -110,7 +110,6 @@ fn a_restarted_leader_never_leads_the_same_term_again() {
     );
 }
 
-#[cfg(feature = "mutants")]
 #[test]
 fn resuming_a_term_after_a_restart_is_detected() {
     let fail_points = calamus_engine::replica::FailPoints::new("enable_leader_restore");
@@ -125,7 +124,6 @@ fn resuming_a_term_after_a_restart_is_detected() {
     );
 }
 
-#[cfg(feature = "mutants")]
 #[test]
 fn a_leader_whose_merger_panics_is_replaced() {
     let fail_points = calamus_engine::replica::FailPoints::new("merger_panics");

@@ -13,7 +13,6 @@ use crate::options::NodeConfig;
 use crate::test_requests::{put, txn};
 use crate::types::{Membership, NodeInfo};
 
-#[cfg(feature = "mutants")]
 use super::cluster::TIMEOUT;
 
 /// A leader with two scripted peers, which live as long as `runtime`.
@@ -148,7 +147,6 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
 }
 
 /// With the fault, the leader returns a read index although no peer responds.
-#[cfg(feature = "mutants")]
 #[test]
 fn an_injected_read_index_without_a_quorum_is_found() {
     let root = tempfile::tempdir().expect("a temporary directory");

@@ -155,7 +155,7 @@ fn last_of(request: &wire::AppendRequest) -> Option<LogId> {
 
 type ScriptedStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Raft for ScriptedPeer {
     type AppendStream = ScriptedStream<wire::AppendResponse>;
     type InstallSnapshotStream = ScriptedStream<wire::InstallSnapshotResponse>;

@@ -69,7 +69,6 @@ fn a_granted_vote_survives_a_power_loss() {
     );
 }
 
-#[cfg(feature = "mutants")]
 #[test]
 fn an_injected_vote_that_is_not_synced_is_found() {
     let fail_points = calamus_engine::replica::FailPoints::new("vote_not_synced");

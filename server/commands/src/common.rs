@@ -11,6 +11,7 @@ use calamus_client::{Client, ConnectError, Options, ReadAs, Waiting, WaitingReas
 use calamus_host::config::{Endpoint, EndpointList};
 use calamus_host::failure::{Exit, Failure};
 use clap::{ArgMatches, Args, Command, FromArgMatches};
+use futures::future::LocalBoxFuture;
 use serde_json::Value;
 
 use crate::credentials::{CHECK_CREDENTIALS, user_peers};
@@ -83,7 +84,14 @@ impl FromArgMatches for ClientArgs {
 /// # Panics
 /// If the process cannot start threads.
 pub fn block_on<T>(future: impl Future<Output = T>) -> T {
-    new_runtime().block_on(future)
+    let mut output = None;
+    run_to_end(Box::pin(async { output = Some(future.await) }));
+    output.expect("the future has ended")
+}
+
+/// It is not generic, so that all commands share one copy of the runtime's loop.
+fn run_to_end(future: LocalBoxFuture<'_, ()>) {
+    new_runtime().block_on(future);
 }
 
 pub(crate) fn new_runtime() -> tokio::runtime::Runtime {

@@ -144,7 +144,10 @@ fn run(given: &ArgMatches) -> Result<Exit, Failure> {
         Some("status") => return run(&status::long_form()),
         // The flags of these two are complete only with those of the configuration file.
         Some("serve") => return serve::run(FEATURES, FaultGate::Shut),
-        Some("drill-node") => return serve::run(FEATURES, FaultGate::Open),
+        Some("drill-node") => {
+            calamus_disk::FailPoints::obey_environment();
+            return serve::run(FEATURES, FaultGate::Open);
+        }
         _ => {}
     }
     for feature in FEATURES.create() {

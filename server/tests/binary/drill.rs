@@ -127,7 +127,6 @@ fn runs_stay_serializable_through_lost_answers_and_kills() {
 }
 
 #[test]
-#[cfg_attr(not(feature = "fault-door"), ignore = "needs the feature fault-door")]
 fn the_drill_of_retries_finds_a_missing_range_check() {
     let mut drill = calamus(&["drill", "--scenario=retries", "--rate=100", "--json"]);
     drill.env("CALAMUS_MUTANTS", "range_check_skipped");

@@ -1,5 +1,5 @@
-//! Tests that run the `calamus` binary. They are modules of one test program, because linking each
-//! program is slow.
+//! Tests of the `calamus` binary and of the project around it. They are one test program, because
+//! each program costs a link.
 
 mod backup;
 mod backups_alone;
@@ -9,11 +9,13 @@ mod cluster;
 mod command_line;
 mod common;
 mod dev;
+mod direction;
 mod drill;
 mod dump;
 mod etcd;
 mod etcd_serve;
 mod failover;
+mod links;
 mod lock;
 mod lock_children;
 mod machine;
@@ -25,6 +27,7 @@ mod numbers;
 mod offline;
 mod operate;
 mod private_files;
+mod released_api;
 mod replicas;
 mod retrying;
 mod s3;
@@ -32,6 +35,7 @@ mod schedule;
 mod security;
 mod seed_from;
 mod seed_stream;
+mod shared_build;
 mod single_node;
 mod starts;
 mod stored_databases;

@@ -32,6 +32,7 @@ mod trace;
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
+use calamus_disk::FailPoints;
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use tracing_subscriber::filter::Targets;
@@ -155,6 +156,11 @@ impl Arguments {
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    FailPoints::obey_environment();
+    if arguments.plant.is_some() && !FailPoints::obeys_environment() {
+        eprintln!("cannot plant a bug: this build has no fail points; use `--profile simulation`");
+        return ExitCode::from(2);
+    }
     if arguments.in_this_process {
         let log = arguments.log.parse().expect("clap has checked it");
         let planted = arguments.plant.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `calamus` with fault injection (the server's `fault-door` feature). See `docs/internals/decisions/0005`.
+//! `calamus` with faults that the environment injects. See `docs/internals/decisions/0005`.
 
 use std::process::ExitCode;
 
@@ -6,5 +6,6 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    calamus_disk::FailPoints::obey_environment();
     calamus_server::cli::main()
 }

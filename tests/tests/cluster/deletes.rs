@@ -8,7 +8,7 @@ use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::share;
 
 use super::setup;
-use crate::LOAD_LIMIT;
+use crate::cluster::LOAD_LIMIT;
 
 /// Deletes a large range under load, in parts or in one transaction. The leader must not change,
 /// and the replicas must be identical.

@@ -6,7 +6,7 @@ use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::share;
 
 use super::setup;
-use crate::LOAD_LIMIT;
+use crate::cluster::LOAD_LIMIT;
 
 const MAX_VALUE_BYTES: usize = 8 << 20;
 

@@ -5,7 +5,7 @@ use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::share;
 
 use super::setup;
-use crate::LOAD_LIMIT;
+use crate::cluster::LOAD_LIMIT;
 
 /// Every node returns the documents, and the followers execute no tree mutations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

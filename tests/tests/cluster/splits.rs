@@ -5,7 +5,7 @@ use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::share;
 
 use super::setup;
-use crate::LOAD_LIMIT;
+use crate::cluster::LOAD_LIMIT;
 
 /// Each node has a different split point. Two nodes lead in turn, and the third only follows. The
 /// files must be identical.

@@ -109,7 +109,7 @@ fn every_image_recovers_all_acknowledged_writes() {
             });
             panic!(
                 "{what}\nafter {} images; run it again: {wanted}CALAMUS_CRASH_SEED={seed} cargo \
-                 test --release -p calamus-tests --test crash every_image",
+                 test --release -p calamus-tests --test engine every_image -- --include-ignored",
                 tally.tried(),
             );
         }

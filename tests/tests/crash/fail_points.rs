@@ -38,7 +38,7 @@ fn power_cuts_detect_every_fail_point() {
         );
         let Some(what) = found.failure else {
             panic!(
-                "{} images did not detect {name}; is the feature `mutants` enabled?",
+                "{} images did not detect {name}; has the build debug assertions?",
                 found.images
             )
         };

@@ -25,7 +25,7 @@ fn survives(name: &str, workload: Workload, node: usize) {
         found.boundaries
     );
     if let Some(what) = found.failure {
-        panic!("{name}: {what}\nrun it again: cargo test -p calamus-tests --test crash {name}");
+        panic!("{name}: {what}\nrun it again: tests/run --all tests {name}");
     }
 }
 

@@ -67,8 +67,7 @@ fn every_damage_is_found_or_harmless() {
         .unwrap_or_default();
     assert!(
         failures.is_empty(),
-        "{} failures; run one again: {seed} cargo test -p calamus-tests --test damage \
-         every_damage -- --nocapture\n{}",
+        "{} failures; run one again: {seed} tests/run --all tests every_damage\n{}",
         failures.len(),
         failures.join("\n")
     );

@@ -6,11 +6,12 @@ use calamus_client::Client;
 use calamus_harness::Node;
 use calamus_proto::v1::StatusRequest;
 use calamus_proto::v1::cluster_client::ClusterClient;
+use calamus_tests::cluster::{Cluster, request_for};
 use calamus_tests::wait::{LIMIT, until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::rig::Rig;
+use super::start;
 
 /// Writes a configuration with the target `cold`, which is that folder of `home`.
 pub fn configure(home: &Path, schedule: &str) -> PathBuf {
@@ -24,16 +25,16 @@ pub fn configure(home: &Path, schedule: &str) -> PathBuf {
 }
 
 /// Asserts that a command fails with these words.
-pub async fn is_refused(rig: &Rig, line: &str, why: &str) {
-    let output = rig.run(line).await;
+pub async fn is_refused(cluster: &Cluster, line: &str, why: &str) {
+    let output = cluster.run(line).await;
     let says_why = String::from_utf8_lossy(&output.stderr).contains(why);
     assert!(!output.status.success() && says_why, "{line}: {output:?}");
 }
 
 /// Waits until the backups hold this transaction, and returns their last. It opens no database.
-async fn backed_up(rig: &Rig, place: &str, database: &str, txn_id: u64) -> u64 {
+async fn backed_up(cluster: &Cluster, place: &str, database: &str, txn_id: u64) -> u64 {
     until("the schedule has taken a backup", LIMIT, async || {
-        let output = rig
+        let output = cluster
             .run(&format!(
                 "backup list --at {place} --database {database} --json"
             ))
@@ -45,9 +46,9 @@ async fn backed_up(rig: &Rig, place: &str, database: &str, txn_id: u64) -> u64 {
     .await
 }
 
-async fn closed(rig: &Rig) {
+async fn closed(cluster: &Cluster) {
     until("the database is closed", LIMIT, async || {
-        let info = rig.admin.database_info("shop").await.ok()?;
+        let info = cluster.client().await.database_info("shop").await.ok()?;
         info.copies.iter().all(|copy| !copy.is_open).then_some(())
     })
     .await;
@@ -58,9 +59,9 @@ async fn value(client: &Client) -> bytes::Bytes {
 }
 
 /// The copies can be compared only when no schedule writes.
-async fn end(rig: Rig, home: &Path) {
+async fn end(cluster: Cluster, home: &Path) {
     configure(home, "");
-    for node in rig.nodes() {
+    for node in cluster.nodes() {
         node.signal(Signal::HUP).unwrap();
     }
     until("every schedule has ended", LIMIT, async || {
@@ -68,9 +69,9 @@ async fn end(rig: Rig, home: &Path) {
             let log = std::fs::read_to_string(node.log()).unwrap();
             log.contains("the configuration was reloaded")
         };
-        let have_reloaded = rig.nodes().iter().all(has_reloaded);
+        let have_reloaded = cluster.nodes().iter().all(has_reloaded);
         let request = StatusRequest { all_nodes: true };
-        let status = ClusterClient::new(rig.nodes()[0].channel())
+        let status = ClusterClient::new(cluster.nodes()[0].channel())
             .status(request)
             .await
             .ok()?;
@@ -82,7 +83,7 @@ async fn end(rig: Rig, home: &Path) {
         (have_reloaded && is_idle).then_some(())
     })
     .await;
-    rig.close().await;
+    cluster.close_with_databases().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,83 +92,85 @@ async fn the_schedule_opens_a_closed_database_and_its_past_is_restored_beside_it
     let place = format!("{}/cold", home.path().display());
     // The database closes well before its second backup is due.
     let config = configure(home.path(), "incremental_every = '7s'");
-    let rig = Rig::start(&[
+    let cluster = start(&[
         ("--config", config.to_str().unwrap()),
         ("--database-idle-s", "1"),
     ])
     .await;
-    let shop = rig.create("shop").await;
-    backed_up(&rig, &place, "shop", 0).await;
+    let shop = cluster.create("shop").await;
+    backed_up(&cluster, &place, "shop", 0).await;
 
-    let client = rig.client_of("shop").await;
+    let client = cluster.client_of("shop").await;
     let early = client.put("t", "k", "early").await.unwrap().txn_id;
     let late = client.put("t", "k", "late").await.unwrap().txn_id;
     drop(client);
-    closed(&rig).await;
-    backed_up(&rig, &place, "shop", late).await;
+    closed(&cluster).await;
+    backed_up(&cluster, &place, "shop", late).await;
 
     let restore = "restore --target cold --as";
-    let past = rig
+    let past = cluster
         .json(&format!("{restore} past --database shop --to-txn {early}"))
         .await;
     assert_ne!(past["cluster_id"], shop.cluster_id);
-    assert_eq!(value(&rig.client_of("past").await).await, "early");
-    assert_eq!(value(&rig.client_of("shop").await).await, "late");
+    assert_eq!(value(&cluster.client_of("past").await).await, "early");
+    assert_eq!(value(&cluster.client_of("shop").await).await, "late");
     for (flags, why) in [
         ("past --database shop", "belongs to the database"),
         ("other --database unknown", "databases/unknown.ID"),
         ("other --database ../cold", "cannot name a database"),
     ] {
-        is_refused(&rig, &format!("{restore} {flags}"), why).await;
+        is_refused(&cluster, &format!("{restore} {flags}"), why).await;
     }
 
-    rig.json(&format!("backup expire --at {place} --keep-chains 1"))
+    cluster
+        .json(&format!("backup expire --at {place} --keep-chains 1"))
         .await;
-    rig.json(&format!(
-        "backup verify --at {place} --database shop.{}",
-        shop.id
-    ))
-    .await;
-    let alone = rig
+    cluster
+        .json(&format!(
+            "backup verify --at {place} --database shop.{}",
+            shop.id
+        ))
+        .await;
+    let alone = cluster
         .json(&format!(
             "restore --from {place} --database shop --to {place}-alone --to-txn {late}"
         ))
         .await;
     assert_eq!(alone["txn_id"], late);
-    end(rig, home.path()).await;
+    end(cluster, home.path()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_schedules_own_notes_cause_no_further_backup() {
     let home = tempfile::tempdir().unwrap();
     let config = configure(home.path(), "incremental_every = '1s'\nkeep_chains = 1");
-    let rig = Rig::start(&[
+    let cluster = start(&[
         ("--config", config.to_str().unwrap()),
         ("--database-idle-s", "1"),
     ])
     .await;
     // A database beyond its quota is backed up too.
-    let mut request = crate::rig::request_for("shop");
+    let mut request = request_for("shop");
     request.quota.get_or_insert_default().max_bytes = 1;
-    rig.create_with(request).await;
+    cluster.create_with(request).await;
     let place = format!("{}/cold", home.path().display());
-    backed_up(&rig, &place, "shop", 0).await;
-    closed(&rig).await;
+    backed_up(&cluster, &place, "shop", 0).await;
+    closed(&cluster).await;
 
-    let at_rest = backed_up(&rig, &place, "shop", 0).await;
+    let at_rest = backed_up(&cluster, &place, "shop", 0).await;
     // The default database never rests, so its backups count the periods.
     let mut of_default = 0;
     for _ in 0..4 {
-        of_default = backed_up(&rig, &place, "default", of_default + 1).await;
+        of_default = backed_up(&cluster, &place, "default", of_default + 1).await;
     }
-    assert_eq!(backed_up(&rig, &place, "shop", 0).await, at_rest);
-    end(rig, home.path()).await;
+    assert_eq!(backed_up(&cluster, &place, "shop", 0).await, at_rest);
+    end(cluster, home.path()).await;
 }
 
 #[test]
 fn a_restore_into_a_directory_ignores_the_variables_of_clients() {
     let home = tempfile::tempdir().unwrap();
-    let mut restore = std::process::Command::new(crate::rig::BINARY);
+    let mut restore = std::process::Command::new(super::BINARY);
     restore
         .current_dir(home.path())
         .args(["restore", "--from", ".", "--to", "new"]);

@@ -6,7 +6,7 @@ use calamus_proto::v1::StatusRequest;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use tonic::{Code, Request};
 
-use crate::rig::Rig;
+use super::start;
 
 fn for_cluster<T>(id: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -18,9 +18,9 @@ fn for_cluster<T>(id: &str, message: T) -> Request<T> {
 
 #[tokio::test]
 async fn a_call_reaches_the_database_that_it_names_or_none() {
-    let rig = Rig::start(&[("--etcd-listen", "127.0.0.1:0")]).await;
-    let shop = rig.create("shop").await;
-    let unbound = rig.nodes()[0].channel();
+    let cluster = start(&[("--etcd-listen", "127.0.0.1:0")]).await;
+    let shop = cluster.create("shop").await;
+    let unbound = cluster.nodes()[0].channel();
     let reached = async |channel, prefix: &str, id: &str| {
         let origin = format!("http://node{prefix}").parse().unwrap();
         let mut client = ClusterClient::with_origin(channel, origin);
@@ -48,10 +48,15 @@ async fn a_call_reaches_the_database_that_it_names_or_none() {
             "{prefix} {id}"
         );
     }
-    let contradiction = reached(rig.channel_to(0, "shop"), "/databases/default", "").await;
+    let contradiction = reached(cluster.channel_to(0, "shop"), "/databases/default", "").await;
     assert_eq!(contradiction, Err(Code::InvalidArgument));
 
-    rig.admin.drop_database("shop", None).await.unwrap();
+    cluster
+        .client()
+        .await
+        .drop_database("shop", None)
+        .await
+        .unwrap();
     let put = PutRequest {
         key: "k".into(),
         ..PutRequest::default()
@@ -68,5 +73,5 @@ async fn a_call_reaches_the_database_that_it_names_or_none() {
         2,
         "default has got no earlier write"
     );
-    rig.close().await;
+    cluster.close_with_databases().await;
 }

@@ -14,8 +14,8 @@ use calamus_tls::pki::in_days;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::backups::configure;
-use crate::rig::{BINARY, Rig};
+use super::{BINARY, start};
+use crate::databases::backups::configure;
 
 /// Gives each node two addresses for named databases, which require a client certificate.
 fn add_addresses(cluster: &mut Cluster) {
@@ -38,8 +38,8 @@ fn add_addresses(cluster: &mut Cluster) {
 }
 
 /// The two ports of a node, from its log.
-fn ports_of(rig: &Rig, node: usize) -> Vec<u16> {
-    let log = std::fs::read_to_string(rig.nodes()[node].log()).unwrap();
+fn ports_of(cluster: &Cluster, node: usize) -> Vec<u16> {
+    let log = std::fs::read_to_string(cluster.nodes()[node].log()).unwrap();
     let (_, rest) = log.split_once("databases_at=").unwrap();
     let addresses = rest.split_whitespace().next().unwrap().split(',');
     addresses
@@ -84,10 +84,10 @@ async fn client_urls(channel: &Channel) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
-    let mut rig = Rig::of(Cluster::start_with(Setup::new(BINARY), add_addresses).await).await;
-    let [guest, plane] = ["guest", "plane"].map(|name| rig.certify_user(name).unwrap());
+    let mut cluster = Cluster::start_with(Setup::new(BINARY), add_addresses).await;
+    let [guest, plane] = ["guest", "plane"].map(|name| cluster.certify_user(name).unwrap());
     // The second of these nodes has no copy.
-    let [near, far] = [0, 2].map(|node| ports_of(&rig, node));
+    let [near, far] = [0, 2].map(|node| ports_of(&cluster, node));
     let by_port = format!("--etcd-port {},{}", near[0], far[0]);
     let ways = [
         ("ported", by_port.as_str(), &guest, "127.0.0.1", 0),
@@ -107,9 +107,10 @@ async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
         ),
     ];
     for (name, route, caller, host, port) in ways {
-        rig.json(&format!("database create {name} --nodes n1,n2 {route}"))
+        cluster
+            .json(&format!("database create {name} --nodes n1,n2 {route}"))
             .await;
-        rig.settled(name).await;
+        cluster.settled(name).await;
         let through_other = connect(caller, host, far[port]);
         assert_eq!(put(&through_other, name, 0).await.unwrap(), 2, "{name}");
     }
@@ -123,7 +124,9 @@ async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
     assert_eq!(without_route.unwrap_err().code(), Code::NotFound);
     let two_routes = put(&connect(&plane, "127.0.0.1", near[0]), "lost", 0).await;
     assert_eq!(two_routes.unwrap_err().code(), Code::PermissionDenied);
-    put(&rig.nodes()[0].channel(), "lost", 0).await.unwrap_err();
+    put(&cluster.nodes()[0].channel(), "lost", 0)
+        .await
+        .unwrap_err();
 
     let own_url = [format!("https://127.0.0.1:{}", near[0])];
     until("the routed port is the only URL", LIMIT, async || {
@@ -132,11 +135,12 @@ async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
     .await;
     assert!(client_urls(named).await.is_empty());
 
-    rig.json(&format!(
-        "backup full --node {} --target cold --database ported",
-        rig.address(0)
-    ))
-    .await;
+    cluster
+        .json(&format!(
+            "backup full --node {} --target cold --database ported",
+            cluster.address(0)
+        ))
+        .await;
     let grant = LeaseGrantRequest { ttl: 600, id: 0 };
     let lease = LeaseClient::new(ported.clone())
         .lease_grant(grant)
@@ -150,11 +154,17 @@ async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
         Code::NotFound
     );
 
-    rig.json("restore --as past --target cold --database ported")
+    cluster
+        .json("restore --as past --target cold --database ported")
         .await;
-    rig.admin.drop_database("ported", None).await.unwrap();
-    rig.json(&format!("database set past {by_port}")).await;
-    rig.equal_states().await;
+    cluster
+        .client()
+        .await
+        .drop_database("ported", None)
+        .await
+        .unwrap();
+    cluster.json(&format!("database set past {by_port}")).await;
+    cluster.equal_states().await;
     let restored = until("the route has moved", LIMIT, async || {
         get(ported).await.ok()
     })
@@ -164,14 +174,14 @@ async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
         put(ported, "again", 0).await.unwrap() > seen + 1_000_000,
         "the revision jumps"
     );
-    rig.close().await;
+    cluster.close_with_databases().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_closes_only_after_its_last_lease_has_ended() {
-    let rig = Rig::start(&[("--etcd-listen", "127.0.0.1:0"), ("--database-idle-s", "1")]).await;
-    rig.create("plane").await;
-    let channel = rig.channel_to(0, "plane");
+    let cluster = start(&[("--etcd-listen", "127.0.0.1:0"), ("--database-idle-s", "1")]).await;
+    cluster.create("plane").await;
+    let channel = cluster.channel_to(0, "plane");
     let mut leases = LeaseClient::new(channel.clone());
     let granted = leases
         .lease_grant(LeaseGrantRequest { ttl: 8, id: 0 })
@@ -179,7 +189,7 @@ async fn a_database_closes_only_after_its_last_lease_has_ended() {
         .unwrap();
     put(&channel, "brief", granted.get_ref().id).await.unwrap();
 
-    rig.all_closed().await;
+    cluster.all_closed().await;
     let request = RangeRequest {
         key: "k".into(),
         ..RangeRequest::default()
@@ -192,5 +202,5 @@ async fn a_database_closes_only_after_its_last_lease_has_ended() {
     })
     .await;
     assert_eq!(found.get_ref().count, 0);
-    rig.close().await;
+    cluster.close_with_databases().await;
 }

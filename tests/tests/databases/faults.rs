@@ -10,67 +10,74 @@ use calamus_tests::acknowledged::value;
 use calamus_tests::cluster::{Cluster, Setup};
 use calamus_tests::wait::{LIMIT, until};
 
-use crate::rig::{BINARY, Rig, get, put};
+use super::{BINARY, get, put, start};
 
-async fn raft_id(rig: &Rig, node: usize, database: &str) -> u64 {
+async fn raft_id(cluster: &Cluster, node: usize, database: &str) -> u64 {
     until("the node's own copy answers", LIMIT, async || {
-        let status = node_status(rig.channel_to(node, database), LIMIT).await?;
-        (status.name == rig.name(node)).then_some(status.raft_id)
+        let status = node_status(cluster.channel_to(node, database), LIMIT).await?;
+        (status.name == cluster.name(node)).then_some(status.raft_id)
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn kills_lose_no_write_and_lost_copies_are_filled_again() {
-    let mut rig = Rig::of(Cluster::start(Setup::new(BINARY).losing()).await).await;
-    let deleted = rig.create("deleted").await;
-    let damaged = rig.create("damaged").await;
-    rig.create("busy").await;
-    let mut load = rig.load("busy").await;
+    let mut cluster = Cluster::start(Setup::new(BINARY).losing()).await;
+    let deleted = cluster.create("deleted").await;
+    let damaged = cluster.create("damaged").await;
+    cluster.create("busy").await;
+    let mut load = cluster.load("busy").await;
     load.progress(10, LIMIT).await;
     let victim = until("a leader", LIMIT, async || {
-        let leader = rig.settled("busy").await.leader;
-        (!leader.is_empty()).then(|| rig.number_of(&leader))
+        let leader = cluster.settled("busy").await.leader;
+        (!leader.is_empty()).then(|| cluster.number_of(&leader))
     })
     .await;
     let mut lost = Vec::new();
     for name in ["deleted", "damaged"] {
-        put(&rig.client_of(name).await, name).await;
-        lost.push((name, raft_id(&rig, victim, name).await));
+        put(&cluster.client_of(name).await, name).await;
+        lost.push((name, raft_id(&cluster, victim, name).await));
     }
 
-    rig.kill(victim);
+    cluster.kill(victim);
     load.progress(10, LIMIT).await;
-    let survivor = rig.name(rig.others(victim)[0]);
-    let refused = rig.admin.cluster().remove(survivor, "").await.unwrap_err();
+    let survivor = cluster.name(cluster.others(victim)[0]);
+    let refused = cluster
+        .client()
+        .await
+        .cluster()
+        .remove(survivor, "")
+        .await
+        .unwrap_err();
     assert!(refused.to_string().contains("no quorum"), "{refused}");
 
-    fs::remove_dir_all(rig.folder(victim, &deleted)).unwrap();
-    let meta = rig.folder(victim, &damaged).join("node.meta");
+    fs::remove_dir_all(cluster.folder(victim, &deleted)).unwrap();
+    let meta = cluster.folder(victim, &damaged).join("node.meta");
     let flipped: Vec<u8> = fs::read(&meta).unwrap().iter().map(|byte| !byte).collect();
     fs::write(&meta, flipped).unwrap();
-    rig.restart(victim);
+    cluster.restart(victim);
     for (name, former_id) in lost {
-        assert_eq!(get(&rig.client_of(name).await).await, name);
-        assert_ne!(raft_id(&rig, victim, name).await, former_id);
-        let holders = rig.holders(&rig.settled(name).await);
+        assert_eq!(get(&cluster.client_of(name).await).await, name);
+        assert_ne!(raft_id(&cluster, victim, name).await, former_id);
+        let holders = cluster.holders(&cluster.settled(name).await);
         assert_eq!(holders, [0, 1, 2], "the refused removal has moved nothing");
         load.progress(10, LIMIT).await;
     }
 
-    rig.kill_all().await;
-    rig.restart_all();
+    cluster.kill_all().await;
+    cluster.restart_all();
     load.progress(10, LIMIT).await;
-    rig.assert_holds("busy", &load.stop(LIMIT).await).await;
-    rig.close().await;
+    cluster.assert_holds("busy", &load.stop(LIMIT).await).await;
+    cluster.close_with_databases().await;
 }
 
 #[tokio::test]
 async fn quotas_hold_and_a_database_opens_while_the_catalog_has_no_quorum() {
-    let mut rig = Rig::start(&[("--database-idle-s", "1")]).await;
-    rig.json("database create small --nodes n1 --max-mib 1")
+    let mut cluster = start(&[("--database-idle-s", "1")]).await;
+    cluster
+        .json("database create small --nodes n1 --max-mib 1")
         .await;
-    let tree = rig.client_of("small").await.tree("values");
+    let tree = cluster.client_of("small").await.tree("values");
     let large = value(1, 256 << 10);
     let mut stored = 0;
     let refused = loop {
@@ -82,10 +89,11 @@ async fn quotas_hold_and_a_database_opens_while_the_catalog_has_no_quorum() {
     };
     assert_eq!(refused.failure().reason, "quota_exceeded");
     assert!(tree.get([stored]).await.unwrap().is_none());
-    put(&rig.admin, "another database has no quota").await;
+    put(&cluster.client().await, "another database has no quota").await;
     tree.delete([0]).await.unwrap();
 
-    rig.json("database set small --max-mib 0 --max-writes 5")
+    cluster
+        .json("database set small --max-mib 0 --max-writes 5")
         .await;
     let larger = value(2, 1 << 20);
     until("the quota is lifted", LIMIT, async || {
@@ -100,67 +108,67 @@ async fn quotas_hold_and_a_database_opens_while_the_catalog_has_no_quorum() {
     assert!(began.elapsed() > Duration::from_millis(700));
     drop(tree);
 
-    rig.all_closed().await;
-    rig.kill(1);
-    rig.kill(2);
-    let client = rig.client_of("small").await;
+    cluster.all_closed().await;
+    cluster.kill(1);
+    cluster.kill(2);
+    let client = cluster.client_of("small").await;
     put(&client, "without a catalog").await;
     assert_eq!(get(&client).await, "without a catalog");
-    rig.restart(1);
-    rig.restart(2);
-    rig.close().await;
+    cluster.restart(1);
+    cluster.restart(2);
+    cluster.close_with_databases().await;
 }
 
 #[tokio::test]
 async fn a_copy_that_cannot_run_keeps_no_other_open_and_runs_once_it_is_mended() {
-    let rig = Rig::start(&[("--database-idle-s", "1")]).await;
-    let shared = rig.create("shared").await;
-    rig.json("database create alone --nodes n1").await;
-    let alone = rig.settled("alone").await;
-    put(&rig.client_of("alone").await, "kept").await;
-    rig.all_closed().await;
+    let cluster = start(&[("--database-idle-s", "1")]).await;
+    let shared = cluster.create("shared").await;
+    cluster.json("database create alone --nodes n1").await;
+    let alone = cluster.settled("alone").await;
+    put(&cluster.client_of("alone").await, "kept").await;
+    cluster.all_closed().await;
 
     // The third node's catalog now looks older than its files.
-    let drop_record = rig.folder(2, &shared).join("dropped-1");
+    let drop_record = cluster.folder(2, &shared).join("dropped-1");
     fs::write(&drop_record, "").unwrap();
-    let meta = rig.folder(0, &alone).join("node.meta");
+    let meta = cluster.folder(0, &alone).join("node.meta");
     let sound = fs::read(&meta).unwrap();
     fs::write(&meta, vec![0xA5; sound.len()]).unwrap();
     assert!(
-        node_status(rig.channel_to(0, "alone"), LIMIT)
+        node_status(cluster.channel_to(0, "alone"), LIMIT)
             .await
             .is_none()
     );
     fs::write(&meta, sound).unwrap();
 
-    let through_sick_node = rig
-        .client_at(vec![rig.address(2).to_owned()], "shared")
+    let through_sick_node = cluster
+        .client_at(vec![cluster.address(2).to_owned()], "shared")
         .await;
     put(&through_sick_node, "on two copies").await;
     drop(through_sick_node);
-    assert_eq!(get(&rig.client_of("alone").await).await, "kept");
-    rig.all_closed().await;
+    assert_eq!(get(&cluster.client_of("alone").await).await, "kept");
+    cluster.all_closed().await;
     until("the list says why", LIMIT, async || {
-        let mut copies = rig.settled("shared").await.copies.into_iter();
+        let mut copies = cluster.settled("shared").await.copies.into_iter();
         copies.find(|copy| copy.problem.contains("it was dropped"))
     })
     .await;
 
     fs::remove_file(drop_record).unwrap();
-    rig.close().await;
+    cluster.close_with_databases().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_closed_database_seeds_a_copy_that_has_missed_too_much() {
-    let mut rig = Rig::start(&[
+    let mut cluster = start(&[
         ("--database-idle-s", "1"),
         ("--checkpoint-mib", "1"),
         ("--retention-mib", "1"),
     ])
     .await;
-    let shop = rig.create("shop").await;
-    rig.kill(2);
-    let client = rig.client_of("shop").await;
+    let shop = cluster.create("shop").await;
+    cluster.kill(2);
+    let client = cluster.client_of("shop").await;
     for number in 0..32 {
         client
             .put("t", "large", value(number, 1 << 20))
@@ -169,21 +177,27 @@ async fn a_closed_database_seeds_a_copy_that_has_missed_too_much() {
     }
     drop(client);
     until("the running copies are closed", LIMIT, async || {
-        let copies = rig.admin.database_info("shop").await.ok()?.copies;
+        let copies = cluster
+            .client()
+            .await
+            .database_info("shop")
+            .await
+            .ok()?
+            .copies;
         copies.iter().all(|copy| !copy.is_open).then_some(())
     })
     .await;
 
-    let folder = rig.folder(2, &shop);
+    let folder = cluster.folder(2, &shop);
     assert!(folder.join("g1").exists());
-    rig.restart(2);
+    cluster.restart(2);
     until(
         "a new generation has replaced the first, without a call",
         LIMIT,
         async || (!folder.join("g1").exists()).then_some(()),
     )
     .await;
-    rig.close().await;
+    cluster.close_with_databases().await;
 }
 
 /// Accepts every connection, even while `node` is down.
@@ -212,41 +226,44 @@ async fn a_leader_that_dies_behind_a_proxy_is_replaced_before_its_lease_ends() {
             tokio::spawn(proxy(listener, cluster.address(node).to_owned()));
         }
     };
-    let mut rig = Rig::of(Cluster::start_with(setup, add_proxies).await).await;
-    let victim = rig.number_of(&rig.create("shop").await.leader);
+    let mut cluster = Cluster::start_with(setup, add_proxies).await;
+    let victim = cluster.number_of(&cluster.create("shop").await.leader);
 
-    rig.kill(victim);
-    let survivor = rig.channel_to(rig.others(victim)[0], "shop");
+    cluster.kill(victim);
+    let survivor = cluster.channel_to(cluster.others(victim)[0], "shop");
     until("another node leads", LEASE, async || {
         let leader = node_status(survivor.clone(), LEASE).await?.leader;
-        (!leader.is_empty() && leader != rig.name(victim)).then_some(())
+        (!leader.is_empty() && leader != cluster.name(victim)).then_some(())
     })
     .await;
-    rig.restart(victim);
-    rig.close().await;
+    cluster.restart(victim);
+    cluster.close_with_databases().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_database_learns_the_new_address_of_a_node() {
-    let mut rig = Rig::start(&[("--database-idle-s", "1")]).await;
-    rig.create("shop").await;
-    rig.all_closed().await;
+    let mut cluster = start(&[("--database-idle-s", "1")]).await;
+    cluster.create("shop").await;
+    cluster.all_closed().await;
 
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let moved = listener.local_addr().unwrap().to_string();
-    tokio::spawn(proxy(listener, rig.address(2).to_owned()));
-    rig.kill(2);
-    rig.node_mut(2).flags.push(format!("--advertise={moved}"));
-    rig.restart(2);
+    tokio::spawn(proxy(listener, cluster.address(2).to_owned()));
+    cluster.kill(2);
+    cluster
+        .node_mut(2)
+        .flags
+        .push(format!("--advertise={moved}"));
+    cluster.restart(2);
 
-    let client = rig.client_of("shop").await;
+    let client = cluster.client_of("shop").await;
     until("the group has the new address", LIMIT, async || {
-        let mut first = ReplicasClient::new(rig.channel_to(0, "shop"));
+        let mut first = ReplicasClient::new(cluster.channel_to(0, "shop"));
         let listed = first.list(ListReplicasRequest::default()).await.ok()?;
         let members = listed.into_inner().members;
         members.into_iter().find(|member| member.address == moved)
     })
     .await;
     put(&client, "after the move").await;
-    rig.close().await;
+    cluster.close_with_databases().await;
 }

@@ -4,12 +4,13 @@ use std::fs;
 use std::time::Duration;
 
 use calamus_client::Txn;
+use calamus_tests::cluster::{Cluster, request_for};
 use calamus_tests::wait::{LIMIT, until};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::rig::{Rig, get, put, request_for};
+use super::{get, put, start};
 
 /// The threads of a process, without those that tokio keeps for a while.
 fn count_threads(process: u32) -> usize {
@@ -37,18 +38,22 @@ async fn scrape(address: &str) -> String {
 
 #[tokio::test]
 async fn databases_keep_their_own_data_through_closing_and_restarts() {
-    let mut rig = Rig::start(&[("--database-idle-s", "1")]).await;
-    let process = rig.process(0).id();
-    put(&rig.admin, "default").await;
+    let mut cluster = start(&[("--database-idle-s", "1")]).await;
+    let process = cluster.process(0).id();
+    put(&cluster.client().await, "default").await;
     let threads = count_threads(process);
-    assert!(!scrape(rig.address(0)).await.contains("calamus_databases"));
+    assert!(
+        !scrape(cluster.address(0))
+            .await
+            .contains("calamus_databases")
+    );
 
-    let created = rig.json("database create shop --max-mib 64").await;
+    let created = cluster.json("database create shop --max-mib 64").await;
     assert_eq!(created["state"], "ready");
-    let blog = rig.create("blog").await;
-    assert_eq!(rig.holders(&blog), [0, 1, 2]);
+    let blog = cluster.create("blog").await;
+    assert_eq!(cluster.holders(&blog), [0, 1, 2]);
     for name in ["shop", "blog"] {
-        put(&rig.client_of(name).await, name).await;
+        put(&cluster.client_of(name).await, name).await;
     }
     assert!(uses_files_of(process, &blog.id));
 
@@ -59,13 +64,17 @@ async fn databases_keep_their_own_data_through_closing_and_restarts() {
         ("default", "database_exists"),
         ("shop", "database_exists"),
     ] {
-        let refused = rig.admin.create_database(request_for(name)).await;
+        let refused = cluster
+            .client()
+            .await
+            .create_database(request_for(name))
+            .await;
         assert_eq!(refused.unwrap_err().failure().reason, reason, "{name}");
     }
-    let listed = rig.json("database list --database unknown").await;
+    let listed = cluster.json("database list --database unknown").await;
     assert_eq!(listed["databases"].as_array().unwrap().len(), 2);
 
-    rig.all_closed().await;
+    cluster.all_closed().await;
     until("the files are closed", LIMIT, async || {
         (!uses_files_of(process, &blog.id)).then_some(())
     })
@@ -74,7 +83,7 @@ async fn databases_keep_their_own_data_through_closing_and_restarts() {
         (count_threads(process) <= threads).then_some(())
     })
     .await;
-    let page = scrape(rig.address(0)).await;
+    let page = scrape(cluster.address(0)).await;
     for sample in [
         r#"calamus_databases{state="ready"} 2"#,
         r#"calamus_database_open{database="shop"} 0"#,
@@ -84,23 +93,25 @@ async fn databases_keep_their_own_data_through_closing_and_restarts() {
     }
 
     // One database is open at the restart, and the other is closed.
-    assert_eq!(get(&rig.client_of("shop").await).await, "shop");
-    rig.shut_down().await.unwrap();
-    rig.restart_all();
+    assert_eq!(get(&cluster.client_of("shop").await).await, "shop");
+    cluster.shut_down().await.unwrap();
+    cluster.restart_all();
     for name in ["default", "shop", "blog"] {
-        assert_eq!(get(&rig.client_of(name).await).await, name);
+        assert_eq!(get(&cluster.client_of(name).await).await, name);
     }
-    rig.close().await;
+    cluster.close_with_databases().await;
 }
 
 #[tokio::test]
 async fn a_drop_can_be_undone_and_a_reused_name_refuses_the_old_client() {
-    let rig = Rig::start(&[]).await;
-    let old = rig.create("shop").await;
-    let old_client = rig.client_of("shop").await;
+    let cluster = start(&[]).await;
+    let old = cluster.create("shop").await;
+    let old_client = cluster.client_of("shop").await;
     put(&old_client, "old").await;
-    rig.json("database set shop --etcd-certificate api").await;
-    let changed = rig.json("database set shop --etcd-port 2379").await;
+    cluster
+        .json("database set shop --etcd-certificate api")
+        .await;
+    let changed = cluster.json("database set shop --etcd-port 2379").await;
     let routes = json!({ "ports": [2379], "server_names": [], "certificates": ["api"] });
     assert_eq!(changed["etcd"], routes);
 
@@ -110,43 +121,48 @@ async fn a_drop_can_be_undone_and_a_reused_name_refuses_the_old_client() {
         ("database drop shpo --yes", 1, "there is no database"),
         ("database create b --etcd-port 2379", 1, "belongs to"),
     ] {
-        let output = rig.run(line).await;
+        let output = cluster.run(line).await;
         let has_words = String::from_utf8_lossy(&output.stderr).contains(words);
         assert!(
             output.status.code() == Some(code) && has_words,
             "{output:?}"
         );
     }
-    let dropped = rig.json("database drop shop --yes").await;
+    let dropped = cluster.json("database drop shop --yes").await;
     assert_eq!(dropped["state"], "dropped");
 
-    let new = rig.create("shop").await;
+    let new = cluster.create("shop").await;
     assert_ne!(new.cluster_id, old.cluster_id);
-    let new_client = rig.client_of("shop").await;
+    let new_client = cluster.client_of("shop").await;
     put(&new_client, "new").await;
     let stray = Txn::new().put("t", "k", "stray");
     let refused = old_client.txn(stray.deadline(Duration::from_secs(1))).await;
     assert_eq!(refused.unwrap_err().failure().reason, "other_cluster");
     assert_eq!(get(&new_client).await, "new");
 
-    let taken = rig.admin.undrop_database("shop", None).await.unwrap_err();
+    let taken = cluster
+        .client()
+        .await
+        .undrop_database("shop", None)
+        .await
+        .unwrap_err();
     assert_eq!(taken.failure().reason, "database_exists");
-    rig.json("database undrop shop --as before").await;
-    assert_eq!(get(&rig.client_of("before").await).await, "old");
+    cluster.json("database undrop shop --as before").await;
+    assert_eq!(get(&cluster.client_of("before").await).await, "old");
 
-    assert!((0..3).all(|node| rig.folder(node, &new).exists()));
-    rig.json("database drop shop --keep 0 --yes").await;
+    assert!((0..3).all(|node| cluster.folder(node, &new).exists()));
+    cluster.json("database drop shop --keep 0 --yes").await;
     until("the entry is gone", LIMIT, async || {
-        (rig.admin.databases().await.ok()?.len() == 1).then_some(())
+        (cluster.client().await.databases().await.ok()?.len() == 1).then_some(())
     })
     .await;
-    assert!((0..3).all(|node| !rig.folder(node, &new).exists()));
-    rig.close().await;
+    assert!((0..3).all(|node| !cluster.folder(node, &new).exists()));
+    cluster.close_with_databases().await;
 }
 
 /// Sends a thousand puts to `default` at once, and returns the number of batches that they took.
-async fn batches_for_a_burst(rig: &Rig) -> u64 {
-    let leader = rig.address(rig.leader().await);
+async fn batches_for_a_burst(cluster: &Cluster) -> u64 {
+    let leader = cluster.address(cluster.leader().await);
     let batches = async || -> u64 {
         let page = scrape(leader).await;
         let count = page
@@ -155,7 +171,7 @@ async fn batches_for_a_burst(rig: &Rig) -> u64 {
         count.unwrap().parse().unwrap()
     };
     let before = batches().await;
-    let client = rig.admin.clone().streaming();
+    let client = cluster.client().await.clone().streaming();
     let puts = (0..1000).map(|_| client.txn(Txn::new().put("t", "k", "v").idempotent()));
     futures::future::try_join_all(puts).await.unwrap();
     batches().await - before
@@ -164,18 +180,23 @@ async fn batches_for_a_burst(rig: &Rig) -> u64 {
 #[tokio::test]
 async fn a_backlog_takes_turns_only_while_another_database_is_open() {
     const TURNS: u64 = 1000_u64.div_ceil(32);
-    let rig = Rig::start(&[("--workers", "1")]).await;
-    rig.create("neighbour").await;
+    let cluster = start(&[("--workers", "1")]).await;
+    cluster.create("neighbour").await;
     until("the burst is cut into turns", LIMIT, async || {
-        put(&rig.client_of("neighbour").await, "open").await;
-        (batches_for_a_burst(&rig).await >= TURNS).then_some(())
+        put(&cluster.client_of("neighbour").await, "open").await;
+        (batches_for_a_burst(&cluster).await >= TURNS).then_some(())
     })
     .await;
 
-    rig.admin.drop_database("neighbour", None).await.unwrap();
+    cluster
+        .client()
+        .await
+        .drop_database("neighbour", None)
+        .await
+        .unwrap();
     until("its batches are large again", LIMIT, async || {
-        (batches_for_a_burst(&rig).await < TURNS).then_some(())
+        (batches_for_a_burst(&cluster).await < TURNS).then_some(())
     })
     .await;
-    rig.close().await;
+    cluster.close_with_databases().await;
 }

@@ -14,7 +14,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::format_engine::{damage_leaf, stored_format};
+use crate::layers::format_engine::{damage_leaf, stored_format};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_calamus-fault");
 const INDEX: &str = r#"the index "by_colour" of the tree "birds""#;

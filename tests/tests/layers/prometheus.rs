@@ -15,7 +15,7 @@ use tonic::codegen::Service;
 use tonic::codegen::http::{Method, Request};
 use tonic::transport::Channel;
 
-use crate::series_commands::{BINARY, Terminal};
+use crate::layers::series_commands::{BINARY, Terminal};
 
 const STALE: u64 = 0x7ff0_0000_0000_0002;
 const WRITE: &str = "/prometheus/m/write";

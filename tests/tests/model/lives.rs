@@ -46,8 +46,7 @@ fn run_lives(test: &str, default_cases: u64, real_files: bool) {
             let last = &trace[trace.len().saturating_sub(30)..];
             panic!(
                 "the life of seed {seed} failed: {what}\nthe last steps were: {last:#?}\nrun it \
-                 again: CALAMUS_SEED={seed} CALAMUS_CASES=1 cargo test -p calamus-tests --test \
-                 model {test}"
+                 again: CALAMUS_SEED={seed} CALAMUS_CASES=1 tests/run --all tests {test}"
             );
         }
     }

@@ -1,7 +1,5 @@
 //! How the reads and changes of layers reach a node.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use calamus_proto::v1::{ReadPoint, SeenTxn, operation_result};
 use prost::Message;
@@ -10,26 +8,26 @@ use tonic::Code;
 use crate::api::client::Client;
 use crate::model::committed::Committed;
 use crate::model::outcome::{Failure, ReadError, TxnError};
-use crate::retries::call::{Attempt, IfUnknown};
-use crate::transport::connections::Connection;
+use crate::retries::boxed::Call;
+use crate::retries::call::IfUnknown;
 
 impl Client {
     /// Runs a read that may take long, as [`crate::Tree::count`] does.
-    pub(super) async fn layer_read<T, F: Attempt<T>>(
+    pub(super) async fn layer_read<T: Send + 'static>(
         &self,
-        call: impl Fn(Connection, Duration) -> F,
+        call: impl Call<T>,
     ) -> Result<T, ReadError> {
-        let result = Box::pin(self.retrier.read_unhedged(call)).await;
+        let result = self.retrier.read_unhedged(call).await;
         result.map_err(|error| ReadError(advise_upgrade(error.0)))
     }
 
     /// Runs a change that has a call of its own.
-    pub(super) async fn layer_change<T, F: Attempt<T>>(
+    pub(super) async fn layer_change<T: Send + 'static>(
         &self,
         if_unknown: IfUnknown,
-        call: impl Fn(Connection, Duration) -> F,
+        call: impl Call<T>,
     ) -> Result<T, TxnError> {
-        match Box::pin(self.retrier.write(if_unknown, call)).await {
+        match self.retrier.write(if_unknown, call).await {
             Err(TxnError::NotCommitted(failure)) => {
                 Err(TxnError::NotCommitted(advise_upgrade(failure)))
             }

@@ -129,7 +129,7 @@ impl Snapshot {
             stream.sent = self.send(stream.sent, &stream.requests);
             return stream.receive_in_time(client).await;
         }
-        let opened = Box::pin(client.retrier.read(|node, _| self.open(node))).await;
+        let opened = client.retrier.read(|node, _| self.open(node)).await;
         let (opened, answer) =
             opened.map_err(|error| Setback::Final(TxnError::NotCommitted(error.0)))?;
         *stream = Some(opened);

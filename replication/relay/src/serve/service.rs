@@ -117,7 +117,7 @@ impl Relay {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl relay_server::Relay for Service {
     type FollowStream = ReceiverStream<Result<Down, Status>>;
     type SeedStream = ReceiverStream<Result<raft::SeedChunk, Status>>;

@@ -132,7 +132,6 @@ async fn a_refused_write_is_never_read() {
     assert_eq!(rig.consensus.engine.staged().batches, 0);
 }
 
-#[cfg(feature = "mutants")]
 #[tokio::test]
 async fn the_injected_fault_exposes_a_refused_write() {
     let fail_points = calamus_engine::replica::FailPoints::new("staged_kept_after_refusal");

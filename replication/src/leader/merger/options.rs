@@ -81,7 +81,7 @@ pub struct MergerOptions {
     /// | `session_result_not_in_batch` | the outcome of a session transaction is stored one batch late |
     /// | `forwarded_copy_in_later_term` | a forwarded transaction runs regardless of the term that it names |
     /// | `failed_guard_from_staged_state` | read-only answers are sent without confirmation |
-    #[cfg(feature = "mutants")]
+    #[cfg(any(test, feature = "mutants"))]
     pub fail_points: FailPoints,
 }
 
@@ -102,7 +102,7 @@ impl Default for MergerOptions {
             uptime: None,
             sessions: SessionLimits::default(),
             expiry_interval: Duration::from_secs(1),
-            #[cfg(feature = "mutants")]
+            #[cfg(any(test, feature = "mutants"))]
             fail_points: FailPoints::from_environment(),
         }
     }
@@ -110,9 +110,9 @@ impl Default for MergerOptions {
 
 impl MergerOptions {
     pub(super) fn fail_points(&self) -> FailPoints {
-        #[cfg(feature = "mutants")]
+        #[cfg(any(test, feature = "mutants"))]
         return self.fail_points;
-        #[cfg(not(feature = "mutants"))]
-        FailPoints::default()
+        #[cfg(not(any(test, feature = "mutants")))]
+        FailPoints::from_environment()
     }
 }

@@ -364,7 +364,6 @@ fn nothing_runs_twice_or_after_a_final_rejection() {
 }
 
 /// Asserts that one of a few seeds detects the injected fault.
-#[cfg(feature = "mutants")]
 fn is_found(fail_points: calamus_engine::replica::FailPoints) {
     let found = (0..40).find_map(|seed| {
         block_on(life(
@@ -382,7 +381,6 @@ fn is_found(fail_points: calamus_engine::replica::FailPoints) {
     );
 }
 
-#[cfg(feature = "mutants")]
 #[test]
 fn a_result_that_is_not_in_the_batch_is_found() {
     is_found(calamus_engine::replica::FailPoints::new(
@@ -390,7 +388,6 @@ fn a_result_that_is_not_in_the_batch_is_found() {
     ));
 }
 
-#[cfg(feature = "mutants")]
 #[test]
 fn a_forwarded_copy_in_a_later_term_is_found() {
     is_found(calamus_engine::replica::FailPoints::new(

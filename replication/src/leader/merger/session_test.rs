@@ -126,7 +126,6 @@ async fn a_forwarded_copy_that_arrives_in_a_later_term_is_refused() {
     assert_eq!(rig.value("k").await, None);
 }
 
-#[cfg(feature = "mutants")]
 #[tokio::test]
 async fn the_injected_fault_runs_a_forwarded_copy_in_a_later_term() {
     let fail_points = calamus_engine::replica::FailPoints::new("forwarded_copy_in_later_term");
@@ -162,7 +161,6 @@ async fn an_outcome_is_committed_with_its_transaction() {
     assert_eq!(retry_after_all_memory_is_gone(&rig).await, 1);
 }
 
-#[cfg(feature = "mutants")]
 #[tokio::test]
 async fn the_injected_fault_loses_an_outcome_and_runs_twice() {
     let fail_points = calamus_engine::replica::FailPoints::new("session_result_not_in_batch");
@@ -203,7 +201,6 @@ async fn a_guard_failure_on_uncommitted_state_is_not_reported() {
     assert!(!guard_on_what_is_never_committed(&rig).await);
 }
 
-#[cfg(feature = "mutants")]
 #[tokio::test]
 async fn the_injected_fault_reports_a_guard_failure_on_uncommitted_state() {
     let fail_points = calamus_engine::replica::FailPoints::new("failed_guard_from_staged_state");

@@ -14,7 +14,7 @@ pub struct BackupReport {
     pub runs: Runs,
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Report for BackupReport {
     fn add_metrics(&self, database: &Database, page: &mut Page) {
         let engine = database.node.engine();

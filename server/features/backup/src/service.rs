@@ -107,7 +107,7 @@ impl BackupService {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Backup for BackupService {
     type RunStream = ReceiverStream<Result<BackupEvent, Status>>;
     type StreamStream = SeedStream;

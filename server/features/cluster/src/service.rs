@@ -87,7 +87,7 @@ fn for_routing(status: NodeStatus) -> NodeStatus {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Cluster for ClusterService {
     async fn status(
         &self,

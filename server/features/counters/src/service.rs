@@ -21,7 +21,7 @@ use crate::read;
 
 pub struct CounterService(pub LayerCalls);
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Counters for CounterService {
     async fn add(&self, request: Request<AddToCounterRequest>) -> Reply<ChangeCounterResponse> {
         let caller = Caller::of(&request);

@@ -34,7 +34,7 @@ pub struct DatabasesService {
     pub committing: Mutex<()>,
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Databases for DatabasesService {
     async fn create(&self, request: Request<CreateDatabaseRequest>) -> Reply<DatabaseInfo> {
         reply(self.try_create(request).await)

@@ -177,7 +177,7 @@ impl EtcdAuth {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Auth for EtcdAuth {
     async fn auth_enable(&self, request: Request<AuthEnableRequest>) -> Answer<AuthEnableResponse> {
         let enable = |stored: &mut Stored| {

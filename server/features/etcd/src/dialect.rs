@@ -25,7 +25,7 @@ pub struct EtcdDialect {
     pub answers_plain_probes: bool,
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Dialect for EtcdDialect {
     fn identify(&self, call: &Call, caller: &Caller, from: IpAddr, request: &mut Request<Body>) {
         let visit = Visit::new(&self.access, caller, from, request.headers());

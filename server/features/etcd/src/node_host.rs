@@ -19,7 +19,7 @@ pub struct NodeHost {
     pub host: Arc<database::Host>,
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Host for NodeHost {
     fn accounts(&self) -> Result<Accounts, Status> {
         let policy = self.access.policy().map_err(status_of)?;

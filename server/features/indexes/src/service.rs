@@ -20,7 +20,7 @@ use crate::secondary::Secondary;
 
 pub struct IndexService(pub Arc<Database>);
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Indexes for IndexService {
     async fn create(&self, request: Request<CreateIndexRequest>) -> Reply<v1::Index> {
         let caller = Caller::of(&request);

@@ -33,7 +33,7 @@ pub struct KvService {
     pub reads: ReadPool,
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Kv for KvService {
     async fn txn(&self, request: Request<TxnRequest>) -> Reply<TxnResponse> {
         let caller = Caller::of(&request);

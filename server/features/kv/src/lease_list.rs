@@ -19,7 +19,7 @@ const PAGE_LEASES: u32 = 1000;
 
 pub struct LeaseListService(pub Arc<Database>);
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl LeaseList for LeaseListService {
     async fn list(&self, request: Request<ListLeasesRequest>) -> Reply<ListLeasesResponse> {
         reply(list(&self.0, &Caller::of(&request), *request.get_ref()).await)

@@ -13,7 +13,7 @@ use tonic::Request;
 
 use crate::kv::KvService;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Leases for KvService {
     async fn grant(&self, request: Request<GrantLeaseRequest>) -> Reply<LeaseState> {
         let caller = Caller::of(&request);

@@ -24,7 +24,7 @@ const PART_BYTES: usize = 32 << 20;
 const INDEXED_PART_ENTRIES: usize = 1000;
 const INDEXED_PART_BYTES: usize = 2 << 20;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Ranges for KvService {
     async fn split(&self, request: Request<SplitRequest>) -> Reply<SplitResponse> {
         let SplitRequest { tree, range } = request.get_ref();

@@ -23,7 +23,7 @@ const MEMORY_FACTOR: usize = 4;
 /// The size charged for each key and value, in addition to its bytes.
 const OVERHEAD_BYTES: usize = 32;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Values for KvService {
     async fn list(&self, mut request: Request<ListValuesRequest>) -> Reply<ListValuesResponse> {
         limit_age(&self.node, &mut request, |read| &mut read.consistency).await?;

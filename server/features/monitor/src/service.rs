@@ -26,7 +26,7 @@ pub struct MonitorService {
     pub samples: Samples,
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl MonitorCalls for MonitorService {
     async fn activity(
         &self,

@@ -64,7 +64,7 @@ fn unreadable(error: impl ToString) -> TxnError {
     TxnError::not_committed(reason::STORAGE, error.to_string())
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Replicas for ReplicasService {
     type ExportLostStream = ReceiverStream<Chunk>;
 

@@ -38,7 +38,7 @@ impl SeriesService {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl TimeSeries for SeriesService {
     async fn append(&self, request: Request<AppendSamplesRequest>) -> Reply<AppendSamplesResponse> {
         let caller = Caller::of(&request);

@@ -21,7 +21,7 @@ use crate::store;
 
 pub struct TextService(pub Arc<Database>);
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl TextIndexes for TextService {
     async fn create(&self, request: Request<CreateTextIndexRequest>) -> Reply<v1::TextIndex> {
         let caller = Caller::of(&request);

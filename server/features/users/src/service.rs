@@ -36,7 +36,7 @@ fn caller_of<T>(request: &Request<T>) -> Result<Caller, Status> {
     Ok(caller)
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Auth for AuthService {
     async fn sign_in(
         &self,

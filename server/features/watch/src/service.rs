@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use crate::{WatchStream, Watches};
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Watch for Watches {
     type WatchStream = WatchStream;
 

@@ -1,8 +1,8 @@
 //! Fault injection for drills and tests, controlled by environment variables.
 //!
-//! `calamus serve` in a normal build ignores all of these variables. Disk faults are enabled in
-//! builds with the feature `fault-door`, and for the nodes that `calamus drill` starts with the
-//! hidden command `drill-node`.
+//! `calamus serve` in a normal build ignores all of these variables. They are read by the tests'
+//! program `calamus-fault`, by builds with the feature `fault-door`, and by the nodes that
+//! `calamus drill` starts with the hidden command `drill-node`.
 //!
 //! | variable | disk fault |
 //! | --- | --- |
@@ -11,8 +11,8 @@
 //! | `CALAMUS_DISK_SPACE_LIMIT` | all files together can grow by this many bytes |
 //! | `CALAMUS_DISK_CONTROL` | a file that sets the faults at run time, one per line: `sync_delay_ms N`, `space_limit N`, `hang_syncs`, `fail_syncs`; unlisted faults are off |
 //!
-//! Node faults always need the feature. `CALAMUS_MUTANTS` selects further faults in
-//! `calamus_replication` and in the engine.
+//! Node faults also need a build with debug assertions or with the feature. So does
+//! `CALAMUS_MUTANTS`, which selects further faults in `calamus_replication` and in the engine.
 //!
 //! | variable | node fault |
 //! | --- | --- |
@@ -23,7 +23,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_disk::{Disk, LosingDisk, RealDisk};
+use calamus_disk::{Disk, FailPoints, LosingDisk, RealDisk};
 
 use crate::failure::Failure;
 
@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Whether the environment may inject disk faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultGate {
-    /// Only in builds for tests.
+    /// Only in the programs of tests.
     Shut,
     /// In any build.
     Open,
@@ -65,7 +65,7 @@ pub fn split_percent() -> Option<u8> {
 }
 
 fn node_fault(variable: &str) -> Option<String> {
-    if cfg!(feature = "fault-door") {
+    if FailPoints::obeys_environment() {
         std::env::var(variable).ok()
     } else {
         None
@@ -84,7 +84,7 @@ pub fn from_environment(gate: FaultGate) -> Result<Arc<dyn Disk>, Failure> {
             "see server/host/src/config/faults.rs",
         )
     };
-    let enabled = gate == FaultGate::Open || cfg!(feature = "fault-door");
+    let enabled = gate == FaultGate::Open || FailPoints::obeys_environment();
     if !enabled {
         return Ok(Arc::new(RealDisk::new()));
     }

@@ -92,7 +92,7 @@ impl Copies {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl copies_server::Copies for Service {
     async fn exchange(
         &self,

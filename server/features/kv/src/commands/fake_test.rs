@@ -208,7 +208,7 @@ fn gone() -> Status {
     status
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Kv for Fake {
     type ScanStream = BoxStream<'static, Result<ScanResponse, Status>>;
 
@@ -366,7 +366,7 @@ impl Kv for Fake {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Cluster for Fake {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let node = NodeStatus {
@@ -433,7 +433,7 @@ impl Cluster for Fake {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl ranges_server::Ranges for Fake {
     async fn split(
         &self,

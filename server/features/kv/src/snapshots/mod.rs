@@ -41,7 +41,7 @@ type Answer = Result<SnapshotResponse, Status>;
 
 pub struct SnapshotService(pub Arc<Database>);
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Snapshots for SnapshotService {
     type ReadStream = ReceiverStream<Answer>;
 

@@ -21,7 +21,7 @@ pub struct HistoryService {
     pub samples: Samples,
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl History for HistoryService {
     async fn read(
         &self,

@@ -22,7 +22,7 @@ use crate::front::Etcd;
 use crate::host::Permit;
 use crate::layer::Command;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Maintenance for Etcd {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Answer<AlarmResponse> {
         let (permit, request) = self.open(request).await?;

@@ -36,7 +36,7 @@ const RESPONSE_BYTES: usize = i32::MAX as usize;
 /// How many writes of a transaction the audit log names.
 const AUDITED_WRITES: usize = 16;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Kv for Etcd {
     async fn range(&self, mut request: Request<RangeRequest>) -> Answer<RangeResponse> {
         self.choose_consistency(&mut request).await?;
@@ -158,7 +158,7 @@ impl Kv for Etcd {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Watch for Etcd {
     type WatchStream = BoxStream<'static, Result<WatchResponse, Status>>;
 

@@ -20,7 +20,7 @@ use crate::span::Span;
 /// The renewals of one stream that share a quorum round.
 const RENEWALS_AT_ONCE: usize = 256;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Lease for Etcd {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Answer<LeaseGrantResponse> {
         let (permit, request) = self.open(request).await?;

@@ -25,7 +25,7 @@ use crate::error::Refusal;
 use crate::front::Etcd;
 use crate::host::MemberChange;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Cluster for Etcd {
     async fn member_add(&self, request: Request<MemberAddRequest>) -> Answer<MemberAddResponse> {
         let (permit, request) = self.open(request).await?;

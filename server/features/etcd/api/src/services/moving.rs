@@ -32,7 +32,7 @@ const BLOB_BYTES: u64 = 256 << 10;
 /// The SHA-256 at the end of the file, which etcd sends as a message of its own.
 const HASH_BYTES: u64 = 32;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Import for Etcd {
     /// Only the first step needs a right. The others need the import's random id, because the users
     /// change in between.

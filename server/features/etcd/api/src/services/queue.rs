@@ -36,7 +36,7 @@ use crate::watch::changes_of;
 /// The time to live of the lease that a contender without one gets, in seconds. Nothing renews it.
 const DEFAULT_TTL: i64 = 60;
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Lock for Etcd {
     async fn lock(&self, request: Request<LockRequest>) -> Answer<LockResponse> {
         let (permit, LockRequest { name, lease }) = self.open(request).await?;
@@ -54,7 +54,7 @@ impl Lock for Etcd {
     }
 }
 
-#[tonic::async_trait]
+#[calamus_proto::service]
 impl Election for Etcd {
     async fn campaign(&self, request: Request<CampaignRequest>) -> Answer<CampaignResponse> {
         let (permit, CampaignRequest { name, lease, value }) = self.open(request).await?;

@@ -1,44 +1,18 @@
-//! A cluster with named databases. Every test ends with [`Rig::close`].
+//! The named databases of a test's cluster. Such a test ends with [`Cluster::close_with_databases`].
 
-use std::ops::{Deref, DerefMut};
-use std::path::{Path, PathBuf};
-use std::process::{Output, Stdio};
+use std::path::PathBuf;
 
 use calamus_client::{Client, Options};
 use calamus_harness::compare::clean_and_equal;
-use calamus_harness::process::clean_command;
 use calamus_harness::{lazy_channel_with, node_status};
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{CreateDatabaseRequest, DatabaseInfo, DatabaseState, ScanRequest};
-use calamus_tests::acknowledged::{Ledger, Load, values};
-use calamus_tests::cluster::{Cluster, Setup};
-use calamus_tests::compare::assert_equal_after_stop;
-use calamus_tests::wait::{LIMIT, until};
-use serde_json::Value;
 use tonic::transport::Channel;
 
-pub const BINARY: &str = env!("CARGO_BIN_EXE_calamus-fault");
-
-/// It dereferences to its [`Cluster`].
-pub struct Rig {
-    pub cluster: Cluster,
-    /// A client of `default`, which manages the databases.
-    pub admin: Client,
-}
-
-impl Deref for Rig {
-    type Target = Cluster;
-
-    fn deref(&self) -> &Cluster {
-        &self.cluster
-    }
-}
-
-impl DerefMut for Rig {
-    fn deref_mut(&mut self) -> &mut Cluster {
-        &mut self.cluster
-    }
-}
+use super::Cluster;
+use crate::acknowledged::{Ledger, Load, values};
+use crate::compare::assert_equal_after_stop;
+use crate::wait::{LIMIT, until};
 
 /// The request for a database with the default settings.
 pub fn request_for(name: &str) -> CreateDatabaseRequest {
@@ -47,47 +21,23 @@ pub fn request_for(name: &str) -> CreateDatabaseRequest {
     request
 }
 
-/// Writes the one key that simple tests use.
-pub async fn put(client: &Client, value: &str) {
-    client.tree("t").put("k", value).await.unwrap();
-}
-
-/// Reads the key of [`put`].
-pub async fn get(client: &Client) -> String {
-    let found = client.tree("t").get("k").await.unwrap();
-    String::from_utf8(found.expect("the key exists").value.into()).unwrap()
-}
-
-impl Rig {
-    /// Starts three nodes with these flags of `serve`.
-    pub async fn start(flags: &[(&str, &str)]) -> Rig {
-        let mut setup = Setup::new(BINARY);
-        for (name, value) in flags {
-            setup = setup.flag(name, value);
-        }
-        Rig::of(Cluster::start(setup).await).await
-    }
-
-    /// Takes over a cluster that the test has started itself, as with TLS.
-    pub async fn of(cluster: Cluster) -> Rig {
-        let admin = cluster.client().await;
-        Rig { cluster, admin }
-    }
-
+impl Cluster {
     /// Creates a database with the default settings, and waits until all its copies vote.
     pub async fn create(&self, name: &str) -> DatabaseInfo {
         self.create_with(request_for(name)).await
     }
 
+    /// Like [`Self::create`], with the settings of a request.
     pub async fn create_with(&self, request: CreateDatabaseRequest) -> DatabaseInfo {
-        let created = self.admin.create_database(request).await.unwrap();
+        let created = self.client().await.create_database(request).await.unwrap();
         self.settled(&created.id).await
     }
 
     /// Waits until a database, given by its name or id, is ready and does not move.
     pub async fn settled(&self, database: &str) -> DatabaseInfo {
+        let admin = self.client().await;
         until(&format!("{database} is settled"), LIMIT, async || {
-            let info = self.admin.database_info(database).await.ok()?;
+            let info = admin.database_info(database).await.ok()?;
             (info.state() == DatabaseState::Ready && !info.is_moving).then_some(info)
         })
         .await
@@ -98,6 +48,7 @@ impl Rig {
         self.client_at(self.addresses(), name).await
     }
 
+    /// A client of a database that knows these addresses.
     pub async fn client_at(&self, addresses: Vec<String>, name: &str) -> Client {
         let options = Options {
             deadline: LIMIT,
@@ -114,12 +65,6 @@ impl Rig {
         lazy_channel_with(credentials.dialer(), self.address(node), LIMIT).unwrap()
     }
 
-    /// The number of the node with this name.
-    pub fn number_of(&self, name: &str) -> usize {
-        let number = self.nodes().iter().position(|node| node.name() == name);
-        number.unwrap_or_else(|| panic!("there is no node {name:?}"))
-    }
-
     /// The nodes that hold a database, in ascending order.
     pub fn holders(&self, database: &DatabaseInfo) -> Vec<usize> {
         let copies = database.copies.iter();
@@ -131,23 +76,6 @@ impl Rig {
     /// The directory of one copy.
     pub fn folder(&self, node: usize, database: &DatabaseInfo) -> PathBuf {
         self.directory(node).join("databases").join(&database.id)
-    }
-
-    /// Runs a command of `calamus`, whose words are separated by spaces, against this cluster.
-    pub async fn run(&self, line: &str) -> Output {
-        let mut command = clean_command(BINARY);
-        command.args(line.split(' ')).stdin(Stdio::null());
-        command.env("CALAMUS_ENDPOINTS", self.addresses().join(","));
-        let mut command = tokio::process::Command::from(command);
-        let ended = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await;
-        ended.expect(line).unwrap()
-    }
-
-    /// As [`Self::run`] with `--json`, for a command that must succeed.
-    pub async fn json(&self, line: &str) -> Value {
-        let output = self.run(&format!("{line} --json")).await;
-        assert!(output.status.success(), "{line}: {output:?}");
-        serde_json::from_slice(&output.stdout).unwrap()
     }
 
     /// Starts a client that writes to a database until it is stopped.
@@ -183,8 +111,9 @@ impl Rig {
 
     /// Waits until no node has a database open.
     pub async fn all_closed(&self) {
+        let admin = self.client().await;
         until("all databases are closed", LIMIT, async || {
-            let all = self.admin.databases().await.ok()?;
+            let all = admin.databases().await.ok()?;
             let mut copies = all.iter().flat_map(|database| &database.copies);
             copies
                 .all(|copy| copy.is_reachable && !copy.is_open)
@@ -213,9 +142,10 @@ impl Rig {
 
     /// Stops all nodes, and compares the copies of `default` and of each ready database byte for
     /// byte. Every member must run.
-    pub async fn close(mut self) {
+    pub async fn close_with_databases(mut self) {
+        let admin = self.client().await;
         let mut databases = until("no database moves", LIMIT, async || {
-            let all = self.admin.databases().await.ok()?;
+            let all = admin.databases().await.ok()?;
             all.iter().all(|one| !one.is_moving).then_some(all)
         })
         .await;
@@ -230,11 +160,10 @@ impl Rig {
         for database in &databases {
             let holders = self.holders(database).into_iter();
             let folders: Vec<_> = holders.map(|node| self.folder(node, database)).collect();
-            if let Err(error) = clean_and_equal(Path::new(BINARY), &folders) {
+            if let Err(error) = clean_and_equal(&self.program, &folders) {
                 panic!("{}: {error}", database.name);
             }
         }
-        // Its own checks would wait for nodes that a test has removed.
-        self.cluster.abandon();
+        self.closed = true;
     }
 }

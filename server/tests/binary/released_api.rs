@@ -1,7 +1,7 @@
 //! The server stays compatible with the release c825240: its Rust API, its command line and the
 //! files it wrote.
 //!
-//! `fixtures/create.sh` describes the fixtures and creates them with the released binary.
+//! `../fixtures/create.sh` describes the fixtures and creates them with the released binary.
 
 #![allow(deprecated)]
 
@@ -216,7 +216,7 @@ mod program {
 fn every_released_command_flag_and_variable_exists() {
     let mut root = calamus_server::cli::Cli::command();
     root.build();
-    for line in include_str!("fixtures/c825240-flags.txt").lines() {
+    for line in include_str!("../fixtures/c825240-flags.txt").lines() {
         let (path, words) = line.split_once(':').unwrap();
         let command = path.split_whitespace().fold(&root, |command, name| {
             command.find_subcommand(name).expect(path)

@@ -50,7 +50,7 @@ use calamus_engine::{
 
 #[test]
 fn the_root_documents_at_most_thirty_names() {
-    let (_, exports) = include_str!("../src/lib.rs")
+    let (_, exports) = include_str!("../../src/lib.rs")
         .split_once("#[doc(inline)]")
         .expect("the root has exports");
     let paths = exports

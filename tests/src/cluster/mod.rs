@@ -4,13 +4,16 @@
 //! If a cluster is dropped without being closed, its logs are printed and its files are kept.
 //! `CALAMUS_TEST_KEEP=1` always keeps the files.
 
+mod databases;
+
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
+use std::process::{Output, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
 use calamus_client::{Client, Options};
-use calamus_harness::process::Process;
+use calamus_harness::process::{Process, clean_command};
 use calamus_harness::serve::SERVE;
 use calamus_harness::{Plan, in_time};
 use calamus_proto::MAX_MESSAGE_BYTES;
@@ -18,8 +21,10 @@ use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{self, NodeStatus};
 use rustix::process::Signal;
+use serde_json::Value;
 use tonic::Status;
 
+pub use self::databases::request_for;
 use crate::acknowledged::Ledger;
 use crate::compare;
 use crate::wait::{LIMIT, until};
@@ -55,6 +60,7 @@ impl Setup {
 /// A running cluster. It dereferences to [`calamus_harness::Cluster`].
 pub struct Cluster {
     inner: calamus_harness::Cluster,
+    program: PathBuf,
     closed: bool,
 }
 
@@ -87,6 +93,7 @@ impl Cluster {
     /// Like [`Cluster::start`], but `prepare` first adjusts the stopped nodes.
     pub async fn start_with(setup: Setup, prepare: impl FnOnce(&mut Self)) -> Self {
         let mut cluster = Self {
+            program: setup.0.program.clone(),
             inner: must(calamus_harness::Cluster::new(setup.0)),
             closed: false,
         };
@@ -105,6 +112,12 @@ impl Cluster {
     /// A node's HOST:PORT.
     pub fn address(&self, node: usize) -> &str {
         self.nodes()[node].address()
+    }
+
+    /// The number of the node with this name.
+    pub fn number_of(&self, name: &str) -> usize {
+        let number = self.nodes().iter().position(|node| node.name() == name);
+        number.unwrap_or_else(|| panic!("there is no node {name:?}"))
     }
 
     /// A node's directory.
@@ -135,6 +148,23 @@ impl Cluster {
                 })
                 .await,
         )
+    }
+
+    /// Runs a command of `calamus`, whose words are separated by spaces, against this cluster.
+    pub async fn run(&self, line: &str) -> Output {
+        let mut command = clean_command(&self.program);
+        command.args(line.split(' ')).stdin(Stdio::null());
+        command.env("CALAMUS_ENDPOINTS", self.addresses().join(","));
+        let mut command = tokio::process::Command::from(command);
+        let ended = tokio::time::timeout(LIMIT, command.kill_on_drop(true).output()).await;
+        ended.expect(line).unwrap()
+    }
+
+    /// As [`Self::run`] with `--json`, for a command that must succeed.
+    pub async fn json(&self, line: &str) -> Value {
+        let output = self.run(&format!("{line} --json")).await;
+        assert!(output.status.success(), "{line}: {output:?}");
+        serde_json::from_slice(&output.stdout).unwrap()
     }
 
     /// Starts a stopped node on its existing directory.
