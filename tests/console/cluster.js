@@ -1,22 +1,20 @@
-// A `calamus dev` cluster in a temporary folder, on free ports. Its processes and files end with this process.
+// A cluster that the testbed runs, and the commands of calamus that act on it. All of it ends with this process.
 
 import { execFile, spawn } from "node:child_process";
 import { once } from "node:events";
-import { mkdtempSync, rmSync } from "node:fs";
-import { readFile } from "node:fs/promises";
-import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { createInterface } from "node:readline";
 import { promisify } from "node:util";
+import { Testbed } from "../testbed/callers/testbed.mjs";
 
-/** @typedef {{name: string, address: string}} Member */
+/** @typedef {import("../testbed/callers/testbed.mjs").Node} Member */
 
 /** The caller's settings must not reach the test's clusters. */
 const ENVIRONMENT = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("CALAMUS_")));
 
 export class Cluster {
-  dir = mkdtempSync(join(tmpdir(), "calamus-console-"));
-  certs = join(this.dir, "certs");
+  testbed = new Testbed();
+  dir = "";
+  certs = "";
   /** @type {Member[]} */
   members = [];
   /** @type {Member[]} */
@@ -34,28 +32,18 @@ export class Cluster {
     this.binary = binary;
     this.tls = tls;
     process.on("exit", () => {
-      // The kernel kills the nodes of `dev` with it.
       for (const child of this.#children) child.kill("SIGKILL");
-      rmSync(this.dir, { recursive: true, force: true, maxRetries: 10 });
     });
   }
 
-  /** @param {string[]} flags */
-  async start(...flags) {
-    if (this.tls) flags.push("--tls");
-    const dev = this.spawn("dev", "--dir", this.dir, "--first-port", "0", "--json", ...flags);
-    let complaints = "";
-    dev.stderr.on("data", (text) => (complaints += text));
-    const started = await new Promise((resolve, reject) => {
-      createInterface(dev.stdout).on(
-        "line",
-        (line) => JSON.parse(line).event === "started" && resolve(JSON.parse(line)),
-      );
-      dev.on("error", reject).on("close", () => reject(new Error(`calamus dev has ended: ${complaints}`)));
-    });
-    this.members = started.nodes;
-    this.replicas = started.replicas ?? [];
-    this.#environment.CALAMUS_ENDPOINTS = started.endpoints;
+  /** @param {{nodes?: number, replicas?: number}} size */
+  async start(size = {}) {
+    const formed = await this.testbed.form(this.binary, { tls: this.tls, ...size });
+    this.dir = formed.folder;
+    this.certs = join(formed.folder, "certs");
+    this.members = formed.members;
+    this.replicas = formed.replicas;
+    this.#environment.CALAMUS_ENDPOINTS = this.members.map(({ address }) => address).join(",");
     if (this.tls) this.#environment.CALAMUS_CERTS = join(this.certs, "admin");
     return this;
   }
@@ -101,24 +89,19 @@ export class Cluster {
 
   /** The leader and the followers, as they are now. */
   async roles() {
-    const { leader } = JSON.parse(await this.run(["cluster", "status", "--json"]));
-    const [first, ...followers] = this.members.toSorted(
-      (a, b) => Number(b.name === leader) - Number(a.name === leader),
-    );
-    return { leader: first, followers };
+    /** @type {Member} */
+    const leader = await this.testbed.call("leader");
+    return { leader, followers: this.members.filter(({ name }) => name !== leader.name) };
   }
 
   /** @param {string} name */
   async kill(name) {
-    process.kill(Number(await readFile(join(this.dir, name, "pid"), "utf8")), "SIGKILL");
+    await this.testbed.call("kill", { name });
   }
 
-  /** @type {(member: Member, ...flags: string[]) => import("node:child_process").ChildProcess} */
-  restart({ name }, ...flags) {
-    const node = this.spawn("serve", "--dir", join(this.dir, name), ...flags);
-    node.stdout.resume();
-    node.stderr.resume();
-    return node;
+  /** @type {(member: Member, ...flags: string[]) => Promise<void>} */
+  async restart({ name }, ...flags) {
+    await this.testbed.call("restart", { name, flags });
   }
 
   /** @param {Member} member */
@@ -129,5 +112,6 @@ export class Cluster {
   async stop() {
     const running = this.#children.filter((child) => child.exitCode === null && child.signalCode === null);
     await Promise.all(running.map((child) => child.kill("SIGKILL") && once(child, "exit")));
+    await this.testbed.close();
   }
 }

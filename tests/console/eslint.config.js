@@ -22,5 +22,5 @@ export default [
       "no-restricted-globals": ["error", ...STORAGE.map((name) => ({ name, message: "The page stores nothing." }))],
     },
   },
-  { files: ["tests/console/*.js"], languageOptions: { globals: globals.node } },
+  { files: ["tests/console/*.js", "tests/testbed/callers/*.mjs"], languageOptions: { globals: globals.node } },
 ];

@@ -38,7 +38,7 @@ export async function prepare(setup, cluster) {
   await writeFile(config, `${near}[backup.targets.broken]\nurl = "file://${config}/below"\n`);
   await cluster.kill(node.name);
   await cluster.run(["role", "grant", "operator", ...ALL_DATA, "--status", "--backup", "--membership", "--users"]);
-  cluster.restart(node, "--config", config, "--certs", join(cluster.certs, node.name));
+  await cluster.restart(node, "--config", config);
   await cluster.run(["cluster", "wait"]);
   return { setup, cluster, tab: await openAsNewUser(setup, cluster, "olga", "operator") };
 }

@@ -65,7 +65,7 @@ export const steps = {
       config,
       `[backup.targets.near]\nurl = "file://${cluster.dir}/near"\nfull_every = "1h"\ntest_every = "1h"\n`,
     );
-    cluster.restart(leader, "--config", config);
+    await cluster.restart(leader, "--config", config);
     await shows(rowOf(tab, leader), /follower.*ready/);
     await shows(rowOf(tab, leader).locator('[data-title="Lag"]'), "none");
     const applied = await rowOf(tab, leader).locator('[data-title="Applied txn"]').elementHandle();

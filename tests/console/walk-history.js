@@ -42,7 +42,7 @@ export const steps = {
     await shows(tab.page.getByRole("figure", { name: "Commits per second" }), new RegExp(`${second} [1-9]`));
     await tab.look("history");
 
-    cluster.restart(leader);
+    await cluster.restart(leader);
     await shows(events, `${leader.name} started`);
     await shows(events, `${leader.name} answers the leader again`);
     await tab.page.getByRole("alert").waitFor({ state: "hidden" });

@@ -1,7 +1,6 @@
 // The tree of replicas, and the console of a replica, on a cluster with one member and two replicas.
 
 import assert from "node:assert/strict";
-import { join } from "node:path";
 import { Tab, shows } from "./tab.js";
 
 /** @typedef {{setup: import("./tab.js").Setup, cluster: import("./cluster.js").Cluster}} Stage */
@@ -62,8 +61,7 @@ export const steps = {
 
   async "shows replicas, a missing stand-by and a revoked name, but surveys only while open"({ setup, cluster }) {
     const [member] = cluster.members;
-    const own = ["--dir", join(cluster.dir, "s1"), "--name", "s1", "--listen", "127.0.0.1:0"];
-    const standby = cluster.spawn("serve", ...own, "--standby", "--replica-of", member.address);
+    await cluster.testbed.call("standby", { name: "s1" });
     const tab = await Tab.open(setup, cluster.origin(member));
     let surveys = 0;
     tab.page.on("request", (request) => (surveys += Number(request.url().endsWith("Replicas/List"))));
@@ -73,7 +71,7 @@ export const steps = {
     const { summary, tree } = await openReplicas(tab);
     await shows(summary, /All current.*Replicas3.*Stand-by nodes1/);
     await shows(tree.getByRole("row"), /^s1.*stand-byn1following.*none[\d.]+ m?s/);
-    standby.kill("SIGKILL");
+    await cluster.kill("s1");
     await cluster.run(["replica", "revoke", "r2"]);
     await shows(summary, /Replicas1.*s1 at .* is a stand-by that follows no member/);
     await shows(tab.panel("Revoked"), "r2");

@@ -54,7 +54,7 @@ const PARTS = {
   },
 
   async secure(setup) {
-    const secure = await new Cluster(binary, { tls: true }).start("--replicas", "1");
+    const secure = await new Cluster(binary, { tls: true }).start({ replicas: 1 });
     await walk(access.steps, { setup, cluster: secure });
     const stage = await actions.prepare(setup, secure);
     await walk(actions.steps, stage);
@@ -63,7 +63,7 @@ const PARTS = {
   },
 
   async layers(setup) {
-    const plain = await new Cluster(binary, { tls: false }).start("--nodes", "1");
+    const plain = await new Cluster(binary, { tls: false }).start({ nodes: 1 });
     const tab = await Tab.open(setup, plain.origin(plain.members[0]));
     await walk(layers.steps, { setup, cluster: plain, tab });
     await walk(series.steps, { tab });
@@ -71,7 +71,7 @@ const PARTS = {
     await walk(databases.steps, { setup, cluster: plain });
     await plain.stop();
 
-    const secure = await new Cluster(binary, { tls: true }).start("--nodes", "1");
+    const secure = await new Cluster(binary, { tls: true }).start({ nodes: 1 });
     await walk(layers.accessSteps, { setup, cluster: secure });
     await secure.stop();
   },
@@ -83,7 +83,7 @@ const PARTS = {
   },
 
   async replicas(setup) {
-    const followed = await new Cluster(binary, { tls: false }).start("--nodes", "1", "--replicas", "2");
+    const followed = await new Cluster(binary, { tls: false }).start({ nodes: 1, replicas: 2 });
     await walk(replicas.steps, { setup, cluster: followed });
     await followed.stop();
   },

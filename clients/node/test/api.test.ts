@@ -13,7 +13,7 @@ import {
 } from "calamus-client";
 import { Cluster, eventually, execute, times } from "./cluster.js";
 
-const cluster = await Cluster.start("--nodes", "1");
+const cluster = await Cluster.start({ nodes: 1 });
 const db = await Client.connect(cluster.endpoints, { timeoutMs: 60_000 });
 const ttlMs = 60_000;
 
@@ -104,7 +104,7 @@ test("an aborted write is not committed before it is sent, and unknown afterward
   await using session = await client.session();
   await client.add("aborted", "n", 0n);
   {
-    using _frozen = cluster.freeze();
+    await using _frozen = await cluster.freeze();
     const options = { signal: AbortSignal.timeout(50) };
     const sent = session.txn([op.add("aborted", "n", 1n)], options);
     await assert.rejects(sent, { name: "OutcomeUnknownError", reason: "aborted" });

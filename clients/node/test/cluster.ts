@@ -1,61 +1,36 @@
-/** Real nodes on loopback, run by `calamus dev`. */
+/** Real nodes on loopback, run by the testbed. */
 
 import assert from "node:assert/strict";
-import { type ChildProcess, execFile, spawn } from "node:child_process";
-import { once } from "node:events";
-import { mkdtempSync, rmSync } from "node:fs";
-import { tmpdir } from "node:os";
+import { execFile } from "node:child_process";
 import { join } from "node:path";
-import { createInterface } from "node:readline";
 import { setTimeout } from "node:timers/promises";
 import { promisify } from "node:util";
+import { type Node, type Shape, Testbed } from "./testbed.mjs";
 
 export const BINARY = process.env.CALAMUS_BINARY ?? assert.fail("set CALAMUS_BINARY, or run check");
 export const execute = promisify(execFile);
 
-/** With `CALAMUS_PARENT`, a child dies with the tests even if they are killed. */
-const ENV = { CALAMUS_PARENT: `${process.pid}`, CALAMUS_RESERVE_MIB: "0", CALAMUS_SLOW_MS: "0" };
-
-interface Node {
-  name: string;
-  address: string;
-  process_id: number;
-}
+const environment = { CALAMUS_RESERVE_MIB: "0", CALAMUS_SLOW_MS: "0" };
 
 export class Cluster implements AsyncDisposable {
-  readonly folder = mkdtempSync(join(tmpdir(), "calamus-node-"));
-  readonly certs = join(this.folder, "certs");
-  nodes: Node[] = [];
-  readonly #children: { child: ChildProcess; exit: Promise<unknown> }[] = [];
+  private constructor(
+    readonly testbed: Testbed,
+    readonly folder: string,
+    readonly nodes: Node[],
+  ) {}
 
-  static async start(...flags: string[]): Promise<Cluster> {
-    const cluster = new Cluster();
-    const dev = cluster.spawn(
-      "dev",
-      "--dir",
-      cluster.folder,
-      "--first-port",
-      "0",
-      "--json",
-      ...flags,
-    );
-    for await (const line of createInterface({ input: dev.stdout })) {
-      const { event, nodes } = JSON.parse(line);
-      if (event !== "started") continue;
-      cluster.nodes = nodes;
-      return cluster;
-    }
-    assert.fail("calamus dev ended before its nodes were ready");
+  static async start(shape: Shape = {}): Promise<Cluster> {
+    const testbed = new Testbed();
+    const { folder, members } = await testbed.form(BINARY, { environment, ...shape });
+    return new Cluster(testbed, folder, members);
+  }
+
+  get certs(): string {
+    return join(this.folder, "certs");
   }
 
   get endpoints(): string {
     return this.nodes.map((node) => node.address).join(",");
-  }
-
-  spawn(...words: string[]) {
-    const child = spawn(BINARY, words, { env: ENV, stdio: ["ignore", "pipe", "inherit"] });
-    this.#children.push({ child, exit: once(child, "exit") });
-    return child;
   }
 
   async cli(words: string[], variables: Record<string, string> = {}): Promise<string> {
@@ -64,25 +39,21 @@ export class Cluster implements AsyncDisposable {
     return stdout;
   }
 
-  async leader(): Promise<Node> {
-    await this.cli(["cluster", "wait", "--leader"]);
-    const { leader } = JSON.parse(await this.cli(["cluster", "status", "--json"]));
-    return this.nodes.find((node) => node.name === leader) ?? assert.fail("no node leads");
+  leader(): Promise<Node> {
+    return this.testbed.call("leader");
   }
 
-  /** Stops nodes until the result is disposed of. */
-  freeze(nodes = this.nodes): Disposable {
-    const send = (signal: string) => nodes.map((node) => process.kill(node.process_id, signal));
-    send("SIGSTOP");
-    return { [Symbol.dispose]: () => send("SIGCONT") };
+  /** Freezes all members until the result is disposed of. */
+  async freeze(): Promise<AsyncDisposable> {
+    const tellAll = async (command: string) => {
+      for (const { name } of this.nodes) await this.testbed.call(command, { name });
+    };
+    await tellAll("freeze");
+    return { [Symbol.asyncDispose]: () => tellAll("thaw") };
   }
 
-  async [Symbol.asyncDispose](): Promise<void> {
-    for (const { child, exit } of this.#children) {
-      child.kill("SIGKILL");
-      await exit;
-    }
-    rmSync(this.folder, { recursive: true, force: true, maxRetries: 10 });
+  [Symbol.asyncDispose](): Promise<void> {
+    return this.testbed.close();
   }
 }
 

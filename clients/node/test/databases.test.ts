@@ -6,7 +6,7 @@ import { Client } from "calamus-client";
 import { Cluster, times } from "./cluster.js";
 
 test("a client reaches only its own database", async (t) => {
-  await using cluster = await Cluster.start("--nodes", "1");
+  await using cluster = await Cluster.start({ nodes: 1 });
   // As an older node does, this server answers each prefixed path with UNIMPLEMENTED.
   const server = new grpc.Server();
   t.after(() => server.forceShutdown());

@@ -1,12 +1,11 @@
 import assert from "node:assert/strict";
-import { join } from "node:path";
 import { test } from "node:test";
 import { Client, decodeInt, OutcomeUnknownError } from "calamus-client";
 import { Cluster, eventually, times } from "./cluster.js";
 
 const timeoutMs = 60_000;
 
-for (const signal of ["SIGKILL", "SIGSTOP"]) {
+for (const [signal, fault] of Object.entries({ SIGKILL: "kill", SIGSTOP: "freeze" })) {
   test(`concurrent calls and a watch stay exact when the leader gets ${signal}`, async () => {
     await using cluster = await Cluster.start();
     const leader = await cluster.leader();
@@ -28,11 +27,11 @@ for (const signal of ["SIGKILL", "SIGSTOP"]) {
           txn.add("t", `${worker}`, 1n);
           txn.add("t", "runs", 1n);
         });
-        if (++runs === 100) process.kill(leader.process_id, signal);
+        if (++runs === 100) await cluster.testbed.call(fault, { name: leader.name });
         await db.add("t", "plain", 1n).then(() => committed++, noteUnknown);
       }
     });
-    await work.finally(() => signal === "SIGSTOP" && process.kill(leader.process_id, "SIGCONT"));
+    await work.finally(() => cluster.testbed.call("thaw", { name: leader.name }));
 
     const plain = await db.getInt("t", "plain");
     assert.ok(committed <= plain && plain <= committed + unknown);
@@ -46,9 +45,8 @@ for (const signal of ["SIGKILL", "SIGSTOP"]) {
 }
 
 test("a client reads its writes from a stand-by, and another follows the promotion", async () => {
-  await using cluster = await Cluster.start("--nodes", "1");
-  const place = ["--dir", join(cluster.folder, "s1"), "--name", "s1", "--listen", "127.0.0.1:0"];
-  cluster.spawn("serve", ...place, "--replica-of", cluster.endpoints, "--standby", "--log", "off");
+  await using cluster = await Cluster.start({ nodes: 1 });
+  await cluster.testbed.call("standby", { name: "s1" });
   const standby = await eventually(async () => {
     await using fresh = await Client.connect(cluster.endpoints);
     return fresh.topology().standbys[0];
@@ -63,7 +61,7 @@ test("a client reads its writes from a stand-by, and another follows the promoti
   });
 
   {
-    using _frozen = cluster.freeze();
+    await using _frozen = await cluster.freeze();
     await cluster.cli(["standby", "promote", "--to", standby, "--yes"]);
     assert.equal(await db.getInt("t", "n"), written);
   }
@@ -74,13 +72,13 @@ test("a client reads its writes from a stand-by, and another follows the promoti
 });
 
 test("addresses of two clusters never mix their data", async () => {
-  await using one = await Cluster.start("--nodes", "1");
-  await using other = await Cluster.start("--nodes", "1");
+  await using one = await Cluster.start({ nodes: 1 });
+  await using other = await Cluster.start({ nodes: 1 });
   const connectToOne = async () => {
-    using _frozen = other.freeze();
+    await using _frozen = await other.freeze();
     return await Client.connect([other.endpoints, one.endpoints]);
   };
   await using db = await connectToOne();
-  using _frozen = one.freeze();
+  await using _frozen = await one.freeze();
   await assert.rejects(db.trees({ timeoutMs: 4000 }), { name: "ReadError" });
 });

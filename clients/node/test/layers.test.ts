@@ -6,7 +6,7 @@ import grpc from "@grpc/grpc-js";
 import { Client, guard, op, type Sample } from "calamus-client";
 import { Cluster, times } from "./cluster.js";
 
-const cluster = await Cluster.start("--nodes", "1");
+const cluster = await Cluster.start({ nodes: 1 });
 const db = await Client.connect(cluster.endpoints, { timeoutMs: 120_000 });
 
 after(async () => {
@@ -85,7 +85,7 @@ test("more counters than fit a session's window or a page are added, merged and 
 test("an add keeps its own time limit while the node is frozen", async () => {
   const counters = db.counters("frozen");
   await counters.add("n", 1);
-  using _ = cluster.freeze();
+  await using _ = await cluster.freeze();
   const options = { timeoutMs: 300, signal: AbortSignal.timeout(30_000) };
   await assert.rejects(counters.add("n", 1, options), { reason: "timeout" });
 });

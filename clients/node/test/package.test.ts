@@ -9,7 +9,7 @@ import { Cluster, execute } from "./cluster.js";
 const PACKAGE = resolve(import.meta.dirname, "../..");
 const REPOSITORY = resolve(PACKAGE, "../..");
 
-const cluster = await Cluster.start("--nodes", "1");
+const cluster = await Cluster.start({ nodes: 1 });
 after(() => cluster[Symbol.asyncDispose]());
 
 async function run(cwd: string, program: string, ...words: string[]): Promise<string> {

@@ -9,7 +9,7 @@ import { inspect } from "node:util";
 import { Client, type ClientOptions } from "calamus-client";
 import { BINARY, Cluster, execute, times } from "./cluster.js";
 
-const cluster = await Cluster.start("--nodes", "1", "--tls");
+const cluster = await Cluster.start({ nodes: 1, tls: true });
 const { certs, endpoints } = cluster;
 const admin = join(certs, "admin");
 const password = readFileSync(join(certs, "ann.password"), "utf8").trim();

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import grpc
 import pytest
-from cluster import Cluster
+from cluster import single_node
 
 from calamus_client import Client, ConnectError, NotCommitted, ReadError, aio
 
@@ -18,9 +18,7 @@ async def put_concurrently(endpoints: str) -> None:
 
 def test_a_client_reaches_only_its_own_database(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        cluster = Cluster(tmp_path, tls=False)
-        stack.callback(cluster.end)
-        cluster.start("--nodes", "1")
+        cluster = stack.enter_context(single_node(tmp_path))
         # As an older node does, this server answers each prefixed path with UNIMPLEMENTED.
         older = grpc.server(ThreadPoolExecutor(1))
         older_address = f"127.0.0.1:{older.add_insecure_port('127.0.0.1:0')}"

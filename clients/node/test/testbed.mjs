@@ -1,0 +1,1 @@
+../../../tests/testbed/callers/testbed.mjs
