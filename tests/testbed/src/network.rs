@@ -1,25 +1,28 @@
 //! Cuts the links between processes that know each other by one advertised address.
 //!
-//! A one-way cut needs a proxy for each ordered pair. A node with etcd's flags cannot be given
-//! another address for each peer, and TLS hides the sender's name. So a *relay* listens on the
-//! advertised address, asks the kernel which process has connected, and leads the connection
-//! through the proxy of that pair. Connections of other programs are never cut.
+//! A node with etcd's flags cannot be given another address for each peer, and TLS hides the
+//! sender's name. So a *relay* listens on the advertised address, and leads each connection through
+//! a proxy of its own. Only a cut makes the network ask the kernel which process has connected,
+//! because that is too slow for tests with short deadlines. Connections of other programs are never
+//! cut.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use calamus_harness::proxy::{Fault, FaultProxy, Flow};
 use calamus_harness::{Context, Error, Result};
+use tokio::io::copy_bidirectional_with_sizes;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 
 use crate::request::{Links, Relay};
-use crate::sockets;
+use crate::sockets::{self, Ports};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// The names of two processes: from, and to.
+/// The names of a sender and a receiver.
 type Pair = (String, String);
 
 #[derive(Default)]
@@ -28,24 +31,53 @@ pub struct Network {
     pub process_ids: BTreeMap<String, u32>,
     /// The processes that have a relay.
     relayed: BTreeSet<String>,
-    /// By the process that connects, and the one that listens. The first connection creates each.
-    proxies: BTreeMap<Pair, FaultProxy>,
-    /// By sender and receiver, whichever of them has connected.
+    connections: BTreeMap<Ports, Connection>,
     cuts: BTreeSet<Pair>,
+}
+
+struct Connection {
+    caller: Caller,
+    callee: String,
+    proxy: FaultProxy,
+    /// The proxy then stays while a cut holds it, so that the callee does not see the end yet.
+    has_ended: bool,
+}
+
+#[derive(PartialEq)]
+enum Caller {
+    NotLookedUp,
+    Process(String),
+    Stranger,
+}
+
+impl Connection {
+    fn fault(&self, cuts: &BTreeSet<Pair>) -> Fault {
+        let mut fault = Fault::pass();
+        let Caller::Process(caller) = &self.caller else {
+            return fault;
+        };
+        if cuts.contains(&(caller.clone(), self.callee.clone())) {
+            fault.to_target = Flow::Hold;
+        }
+        if cuts.contains(&(self.callee.clone(), caller.clone())) {
+            fault.to_client = Flow::Hold;
+        }
+        fault
+    }
 }
 
 impl Network {
     pub async fn cut(&mut self, links: &Links) -> Result<()> {
         let pairs = self.pairs(links)?;
         self.cuts.extend(pairs);
-        self.apply_cuts().await
+        Ok(self.apply_cuts().await?)
     }
 
     pub async fn heal(&mut self, links: &Links) -> Result<()> {
         for pair in self.pairs(links)? {
             self.cuts.remove(&pair);
         }
-        self.apply_cuts().await
+        Ok(self.apply_cuts().await?)
     }
 
     fn pairs(&self, links: &Links) -> Result<Vec<Pair>> {
@@ -63,42 +95,60 @@ impl Network {
         Ok(pairs)
     }
 
-    async fn apply_cuts(&self) -> Result<()> {
-        for ((caller, callee), proxy) in &self.proxies {
-            proxy.set(self.fault(caller, callee)).await?;
+    async fn apply_cuts(&mut self) -> io::Result<()> {
+        if !self.cuts.is_empty() {
+            tokio::task::block_in_place(|| self.look_up_callers())?;
+        }
+        for connection in self.connections.values() {
+            connection.proxy.set(connection.fault(&self.cuts)).await?;
+        }
+        self.drop_ended();
+        Ok(())
+    }
+
+    fn look_up_callers(&mut self) -> io::Result<()> {
+        let mut unknown = Vec::new();
+        for (ports, connection) in &mut self.connections {
+            if connection.caller == Caller::NotLookedUp {
+                connection.caller = Caller::Stranger;
+                unknown.push(*ports);
+            }
+        }
+        for (ports, inode) in sockets::inodes(&unknown)? {
+            let mut processes = self.process_ids.iter();
+            if let Some((name, _)) = processes.find(|(_, id)| sockets::holds(**id, inode)) {
+                let connection = self.connections.get_mut(&ports).expect("listed above");
+                connection.caller = Caller::Process(name.clone());
+            }
         }
         Ok(())
     }
 
-    fn fault(&self, caller: &str, callee: &str) -> Fault {
-        Fault {
-            to_target: self.flow(caller, callee),
-            to_client: self.flow(callee, caller),
-            ..Fault::pass()
-        }
-    }
-
-    fn flow(&self, from: &str, to: &str) -> Flow {
-        if self.cuts.contains(&(from.to_owned(), to.to_owned())) {
-            Flow::Hold
-        } else {
-            Flow::Pass
-        }
-    }
-
-    /// The address to which a relay passes the connection of the socket `inode`.
-    async fn route(&mut self, inode: u64, relay: &Relay) -> io::Result<String> {
-        let mut processes = self.process_ids.iter();
-        let Some((caller, _)) = processes.find(|(_, id)| sockets::holds(**id, inode)) else {
-            return Ok(relay.target.clone());
+    async fn add(&mut self, ports: Ports, callee: &str, proxy: FaultProxy) -> io::Result<()> {
+        let connection = Connection {
+            caller: Caller::NotLookedUp,
+            callee: callee.to_owned(),
+            proxy,
+            has_ended: false,
         };
-        let pair = (caller.clone(), relay.name.clone());
-        if !self.proxies.contains_key(&pair) {
-            let proxy = FaultProxy::start(&relay.target).await?;
-            proxy.set(self.fault(caller, &relay.name)).await?;
-            self.proxies.insert(pair.clone(), proxy);
+        self.connections.insert(ports, connection);
+        if self.cuts.is_empty() {
+            return Ok(());
         }
-        Ok(self.proxies[&pair].address().to_string())
+        self.apply_cuts().await
+    }
+
+    fn end(&mut self, ports: Ports) {
+        if let Some(connection) = self.connections.get_mut(&ports) {
+            connection.has_ended = true;
+        }
+        self.drop_ended();
+    }
+
+    fn drop_ended(&mut self) {
+        let is_held = |connection: &Connection| connection.fault(&self.cuts) != Fault::pass();
+        self.connections
+            .retain(|_, connection| !connection.has_ended || is_held(connection));
     }
 }
 
@@ -112,31 +162,30 @@ pub async fn start_relay(network: Arc<Mutex<Network>>, relay: Relay) -> Result<(
     tokio::spawn(async move {
         while let Ok((incoming, _)) = listener.accept().await {
             // An error needs no report, because the caller sees its connection close.
-            tokio::spawn(pass_on(incoming, network.clone(), relay.clone()));
+            tokio::spawn(serve(incoming, network.clone(), relay.clone()));
         }
     });
     Ok(())
 }
 
-async fn pass_on(
+async fn serve(
     mut incoming: TcpStream,
     network: Arc<Mutex<Network>>,
     relay: Arc<Relay>,
 ) -> io::Result<()> {
-    let from_port = incoming.peer_addr()?.port();
-    let to_port = incoming.local_addr()?.port();
-    let inode = tokio::task::spawn_blocking(move || sockets::inode(from_port, to_port)).await??;
-    let address = network.lock().await.route(inode, &relay).await?;
+    let ports = (incoming.peer_addr()?.port(), incoming.local_addr()?.port());
+    let proxy = FaultProxy::start(&relay.target).await?;
+    let address = proxy.address();
+    network.lock().await.add(ports, &relay.name, proxy).await?;
+    let passed = pass_on(&mut incoming, address).await;
+    network.lock().await.end(ports);
+    passed
+}
 
-    let mut outgoing = TcpStream::connect(address).await?;
+async fn pass_on(incoming: &mut TcpStream, proxy: SocketAddr) -> io::Result<()> {
+    let mut outgoing = TcpStream::connect(proxy).await?;
     incoming.set_nodelay(true)?;
     outgoing.set_nodelay(true)?;
-    tokio::io::copy_bidirectional_with_sizes(
-        &mut incoming,
-        &mut outgoing,
-        BUFFER_BYTES,
-        BUFFER_BYTES,
-    )
-    .await?;
+    copy_bidirectional_with_sizes(incoming, &mut outgoing, BUFFER_BYTES, BUFFER_BYTES).await?;
     Ok(())
 }

@@ -1,48 +1,44 @@
 //! Finds the process that has opened a connection. All processes connect from 127.0.0.1, so only
 //! the kernel's table of sockets tells them apart.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 
 const TABLE: &str = "/proc/net/tcp";
 const LOCAL_COLUMN: usize = 1;
 const REMOTE_COLUMN: usize = 2;
 const INODE_COLUMN: usize = 9;
-/// The inode of a socket that its process has closed.
-const CLOSED: u64 = 0;
 /// A read of the table skips rows while other sockets come and go.
 const READS: usize = 10;
 
-/// The inode of the socket that connects one port with another.
-///
-/// # Errors
-/// If its process has closed it already.
-pub fn inode(from_port: u16, to_port: u16) -> io::Result<u64> {
+/// The port of a socket, and the port to which it has connected.
+pub type Ports = (u16, u16);
+
+/// The inode of each of these sockets that still exists. A read takes tens of milliseconds.
+pub fn inodes(sockets: &[Ports]) -> io::Result<BTreeMap<Ports, u64>> {
+    let mut found = BTreeMap::new();
     for _ in 0..READS {
-        match search(from_port, to_port)? {
-            Some(CLOSED) => break,
-            Some(inode) => return Ok(inode),
-            None => {}
+        if found.len() == sockets.len() {
+            break;
         }
+        let table = std::fs::read_to_string(TABLE)?;
+        let rows = table.lines().filter_map(parse_row);
+        found.extend(rows.filter(|(ports, _)| sockets.contains(ports)));
     }
-    Err(io::ErrorKind::NotConnected.into())
+    Ok(found)
 }
 
-fn search(from_port: u16, to_port: u16) -> io::Result<Option<u64>> {
-    let from = format!(":{from_port:04X}");
-    let to = format!(":{to_port:04X}");
-    for row in BufReader::new(File::open(TABLE)?).lines() {
-        let row = row?;
-        if !row.contains(&from) {
-            continue;
-        }
-        let columns: Vec<&str> = row.split_whitespace().collect();
-        if columns[LOCAL_COLUMN].ends_with(&from) && columns[REMOTE_COLUMN].ends_with(&to) {
-            return Ok(columns[INODE_COLUMN].parse().ok());
-        }
-    }
-    Ok(None)
+/// Returns `None` for the heading.
+fn parse_row(row: &str) -> Option<(Ports, u64)> {
+    let columns: Vec<&str> = row.split_ascii_whitespace().collect();
+    let port = |column: usize| {
+        let (_, digits) = columns.get(column)?.split_once(':')?;
+        u16::from_str_radix(digits, 16).ok()
+    };
+    let ports = (port(LOCAL_COLUMN)?, port(REMOTE_COLUMN)?);
+    let inode = columns.get(INODE_COLUMN)?.parse().ok()?;
+    Some((ports, inode))
 }
 
 /// Whether a process has the socket open.

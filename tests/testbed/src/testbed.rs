@@ -130,7 +130,7 @@ impl Testbed {
         command.envs(start.environment);
         command.current_dir(self.home.path());
 
-        // With this lock, no relay routes a connection of the process before it knows its id.
+        // With this lock, no relay looks up a connection of the process before it knows its id.
         let mut network = self.network.lock().await;
         node.start(command)?;
         network.process_ids.insert(name, node.running()?.id());
