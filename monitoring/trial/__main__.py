@@ -4,10 +4,8 @@ import json
 import re
 import signal
 import sys
-import tempfile
 import time
 from contextlib import ExitStack
-from pathlib import Path
 
 import etcd
 from faults import FAULTS
@@ -50,14 +48,14 @@ def main(binary: str, *arguments: str) -> int:
         sys.exit(f"there is no fault {unknown}; there are {', '.join(known)}")
     failures = 0
     for name in names or known:
-        with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
+        with ExitStack() as stack:
             rules, job = (etcd.RULES, etcd.JOB) if name == "etcd" else (RULES, {"job_name": "calamus"})
-            rig = Rig(binary, Path(home), stack, rules, job)
+            rig = Rig(binary, stack, rules, job)
             try:
                 wrong = etcd.try_alerts(rig) if name == "etcd" else try_fault(rig, name, "--busy" in arguments)
                 run_dashboard_queries(rig, job["job_name"])
             except (OSError, RuntimeError) as error:
-                wrong = [repr(error), (rig.home / "log").read_text()[-3000:]]
+                wrong = [repr(error), rig.testbed.log_ends()]
         alerts = " ".join(sorted(etcd.ALERTS)) if name == "etcd" else FAULTS[name][1]
         print(f"{name:20}", f"WRONG: {'; '.join(wrong)}" if wrong else f"ok: {alerts or 'none'}", flush=True)
         failures += bool(wrong)

@@ -1,7 +1,6 @@
 """etcd's alerts against three nodes that serve its API: first their disks are slow, then they are lost one by one."""
 
 import os
-import signal
 import urllib.request
 from collections.abc import Callable
 from pathlib import Path
@@ -25,10 +24,6 @@ ALERTS = SLOW_DISKS | LOST_MEMBER | LOST_LEADER
 
 def put(address: str) -> None:
     fetch(urllib.request.Request(f"http://{address}/v3/kv/put", b'{"key": "aw==", "value": "dg=="}')).read()
-
-
-def kill(rig: Rig, name: str) -> None:
-    os.kill(int((rig.home / name / "pid").read_text()), signal.SIGKILL)
 
 
 def start_cluster(rig: Rig) -> str:
@@ -70,7 +65,7 @@ def try_alerts(rig: Rig) -> list[str]:
 
     def lose_member() -> None:
         disk_faults.write_text("sync_delay_ms 0\n")
-        kill(rig, "n3")
+        rig.testbed.kill("n3")
 
     wait_for("all have a leader", lambda: rig.query("sum(etcd_server_has_leader) == 3"))
     wrong = expect(rig, SLOW_DISKS, lambda: disk_faults.write_text("sync_delay_ms 600\n"), write)
@@ -78,5 +73,5 @@ def try_alerts(rig: Rig) -> list[str]:
     # The failed scrapes alone raise that alert. It must also have its other input.
     failing_peers = "count(rate(etcd_network_peer_sent_failures_total[20s]) > 0.1) == 2"
     wait_for("both others fail to reach n3", lambda: rig.query(failing_peers))
-    wrong += expect(rig, LOST_LEADER, lambda: kill(rig, "n2"), lambda: None)
+    wrong += expect(rig, LOST_LEADER, lambda: rig.testbed.kill("n2"), lambda: None)
     return wrong

@@ -108,9 +108,9 @@ def damaged_backup(rig: Rig) -> None:
 
 def stalled_watcher(rig: Rig) -> None:
     address = rig.node()
-    watcher = rig.start(rig.binary, "watch", "t", "--endpoints", address)
+    rig.testbed.start("watcher", rig.binary, "watch", "t", "--endpoints", address)
     wait_for("the watch begins", lambda: rig.query("calamus_watchers == 1"))
-    watcher.send_signal(signal.SIGSTOP)
+    rig.testbed.call("freeze", name="watcher")
     load(rig, address, 5000, 1)
 
 
@@ -145,40 +145,39 @@ def revoked_replica(rig: Rig) -> None:
 
 
 def killed_standby(rig: Rig) -> None:
-    _, standby = rig.unscraped_node("s1", "--replica-of", rig.node(), "--standby")
+    rig.unscraped_node("s1", "--replica-of", rig.node(), "--standby")
     wait_for("the stand-by is recorded", lambda: rig.query("calamus_standbys == 1"))
-    standby.kill()
+    rig.testbed.kill("s1")
 
 
 def forced_promotion(rig: Rig) -> None:
-    address, member = rig.unscraped_node("n1", "--bootstrap")
-    standby, _ = rig.unscraped_node("s1", "--replica-of", address, "--standby")
-    member.kill()
-    member.wait()
+    address = rig.unscraped_node("n1", "--bootstrap")
+    standby = rig.unscraped_node("s1", "--replica-of", address, "--standby")
+    rig.testbed.kill("n1")
     rig.calamus("standby", "promote", "--to", standby, "--yes")
     rig.scrape(standby)
 
 
 def broken_copy(rig: Rig) -> None:
-    address, _ = rig.unscraped_node("n1", "--bootstrap", "--database-idle-s", "1")
+    address = rig.unscraped_node("n1", "--bootstrap", "--database-idle-s", "1")
     rig.calamus("database", "create", "shop", "--endpoints", address)
     closed = b'calamus_database_open{database="shop"} 0'
     wait_for("the database closes", lambda: closed in fetch(f"http://{address}/metrics").read())
     next((rig.home / "n1/databases").glob("*/node.meta")).write_text("damage")
-    rig.start(rig.binary, "put", "t", "k", "v", "--database", "shop", "--endpoints", address)
+    rig.testbed.start("put", rig.binary, "put", "t", "k", "v", "--database", "shop", "--endpoints", address)
     rig.scrape(address)
 
 
 def database_without_quorum(rig: Rig) -> Iterator[None]:
     address = rig.node()
     rig.node("--join", address, name="n2")
-    _, holder = rig.unscraped_node("n3", "--join", address)
+    rig.unscraped_node("n3", "--join", address)
     rig.calamus("cluster", "wait", "--voters", "3", "--endpoints", address)
     rig.calamus("database", "create", "shop", "--nodes", "n1,n3", "--endpoints", address)
-    holder.kill()
+    rig.testbed.kill("n3")
     put = ["put", "t", "k", "v", "--database", "shop", "--timeout", "1", "--endpoints", address]
     while True:
-        rig.start(rig.binary, *put).wait()
+        rig.succeeds(*put)
         yield
 
 
@@ -187,7 +186,7 @@ def full_database(rig: Rig) -> None:
     rig.calamus("database", "create", "shop", "--max-mib", "1", "--endpoints", address)
     for number in range(100):
         put = ["put", "t", str(number), "v" * 50_000, "--database", "shop", "--endpoints", address]
-        if rig.start(rig.binary, *put).wait() != 0:
+        if not rig.succeeds(*put):
             break
 
 

@@ -1,9 +1,7 @@
-"""A real Prometheus with the project's rules, and nodes for it to scrape. All of it lives in one temporary folder."""
+"""A real Prometheus with the project's rules, and nodes for it to scrape. All of it lives in one testbed."""
 
 import json
-import os
 import re
-import socket
 import subprocess
 import time
 import urllib.parse
@@ -12,6 +10,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, TypeVar
+
+from testbed import Testbed, clean_environment
 
 MONITORING = Path(__file__).parent.parent
 RULES = (MONITORING / "alerts.yml").read_text()
@@ -32,15 +32,12 @@ def wait_for(what: str, poll: Callable[[], T | None]) -> T:
     raise TimeoutError(what)
 
 
-def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return f"127.0.0.1:{probe.getsockname()[1]}"
-
-
 class Rig:
     """Prometheus runs with the rules' minutes turned into seconds. Their thresholds stay as they are."""
 
-    def __init__(self, binary: str, home: Path, stack: ExitStack, rules: str, job: dict[str, str]) -> None:
+    def __init__(self, binary: str, stack: ExitStack, rules: str, job: dict[str, str]) -> None:
+        self.testbed = stack.enter_context(Testbed())
+        home = self.testbed.folder
         self.binary, self.home, self.stack = binary, home, stack
         self.targets, self.scraped = home / "targets.json", list[str]()
         self.targets.write_text("[]")
@@ -49,44 +46,40 @@ class Rig:
         intervals = {"scrape_interval": "500ms", "evaluation_interval": "500ms"}
         config = {"global": intervals, "rule_files": ["rules.yml"], "scrape_configs": [scrapes]}
         (home / "prometheus.yml").write_text(json.dumps(config))
-        self.address = free_address()
+        self.address = self.testbed.address()
         files = ["--config.file=prometheus.yml", "--storage.tsdb.path=series"]
-        self.start("prometheus", *files, f"--web.listen-address={self.address}")
+        self.testbed.start("prometheus", "prometheus", *files, f"--web.listen-address={self.address}")
         wait_for("Prometheus starts", lambda: self.query("vector(1)"))
 
-    def start(self, *command: str, env: dict[str, str] | None = None) -> "subprocess.Popen[bytes]":
-        """Starts a process, which ends with the rig."""
-        log = self.stack.enter_context((self.home / "log").open("a"))
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("CALAMUS_")}
-        process = subprocess.Popen(command, cwd=self.home, env=environment | (env or {}), stdout=log, stderr=log)
-        self.stack.enter_context(process)
-        self.stack.callback(process.kill)
-        return process
+    def succeeds(self, *arguments: str) -> bool:
+        """Runs a command of calamus to its end."""
+        with (self.home / "commands.log").open("a") as log:
+            command = [self.binary, *arguments]
+            return subprocess.call(command, cwd=self.home, env=clean_environment(), stdout=log, stderr=log) == 0
 
     def calamus(self, *arguments: str) -> None:
-        if self.start(self.binary, *arguments).wait() != 0:
+        if not self.succeeds(*arguments):
             raise RuntimeError(f"calamus {' '.join(arguments)} failed")
 
     def node(self, *flags: str, name: str = "n1", env: dict[str, str] | None = None, files: int = 0) -> str:
         """Starts a node that accepts disk faults, has it scraped, and returns its address."""
-        address, metrics = free_address(), free_address()
+        address, metrics = self.testbed.address(), self.testbed.address()
         first = [] if "--join" in flags or "--replica-of" in flags else ["--bootstrap"]
         own = ["--dir", name, "--name", name, "--listen", address, "--metrics-listen", metrics, "--reserve-mib", "8"]
         limit = ["prlimit", f"--nofile={files}"] if files else []
-        self.start(
-            *limit, self.binary, "drill-node", *own, *first, *flags, env={"CALAMUS_DISK": "losing"} | (env or {})
-        )
+        command = [*limit, self.binary, "drill-node", *own, *first, *flags]
+        self.testbed.start(name, *command, environment={"CALAMUS_DISK": "losing"} | (env or {}))
         wait_for(f"{name} starts", lambda: fetch(f"http://{metrics}/{'readyz' if first else 'metrics'}").read())
         self.scrape(metrics)
         return address
 
-    def unscraped_node(self, name: str, *flags: str) -> tuple[str, "subprocess.Popen[bytes]"]:
-        """Starts a node that Prometheus does not know, and returns its address and its process once it is ready."""
-        address = free_address()
+    def unscraped_node(self, name: str, *flags: str) -> str:
+        """Starts a node that Prometheus does not know, and returns its address once it is ready."""
+        address = self.testbed.address()
         own = ["--dir", name, "--name", name, "--listen", address, "--reserve-mib", "8"]
-        process = self.start(self.binary, "serve", *own, *flags)
+        self.testbed.start(name, self.binary, "serve", *own, *flags)
         wait_for(f"{name} starts", lambda: fetch(f"http://{address}/readyz").read())
-        return address, process
+        return address
 
     def scrape(self, metrics: str) -> None:
         self.scraped.append(metrics)

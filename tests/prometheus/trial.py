@@ -5,22 +5,19 @@ The writer fills two collections: one through a follower by HTTP/2, and one thro
 
 import itertools
 import json
-import os
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
-from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from rig import fetch, free_address, wait_for
+from rig import fetch, wait_for
+from testbed import Testbed, clean_environment
 
 NODES = ["n1", "n2", "n3"]
-ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("CALAMUS_")}
 EXPRESSIONS = [
     "blinking",
     "odd",
@@ -53,24 +50,18 @@ class Exporter(BaseHTTPRequestHandler):
 
 
 class Trial:
-    def __init__(self, binary: str, home: Path, stack: ExitStack) -> None:
+    def __init__(self, binary: str, testbed: Testbed, stack: ExitStack) -> None:
         self.binary = binary
-        self.home = home
+        self.testbed = testbed
         self.stack = stack
-        self.addresses = {name: free_address() for name in NODES}
-        self.nodes: dict[str, subprocess.Popen[bytes]] = {}
-
-    def start(self, name: str, *command: str) -> "subprocess.Popen[bytes]":
-        """Starts a process, which ends with the trial."""
-        log = self.stack.enter_context((self.home / f"{name}.log").open("a"))
-        process = subprocess.Popen(command, cwd=self.home, env=ENVIRONMENT, stdout=log, stderr=log)
-        self.stack.enter_context(process)
-        self.stack.callback(process.kill)
-        return process
+        formed = testbed.form(binary, len(NODES), tls=True)
+        self.certs = formed.folder / "certs"
+        self.addresses = {node.name: node.address for node in formed.members}
 
     def calamus(self, line: str, check: bool = True) -> bytes:
         command = [self.binary, *line.split()]
-        return subprocess.run(command, cwd=self.home, env=ENVIRONMENT, stdout=subprocess.PIPE, check=check).stdout
+        folder = self.certs.parent
+        return subprocess.run(command, cwd=folder, env=clean_environment(), stdout=subprocess.PIPE, check=check).stdout
 
     def as_admin(self, line: str, check: bool = True) -> bytes:
         return self.calamus(f"{line} --certs certs/admin --endpoints {','.join(self.addresses.values())}", check)
@@ -78,21 +69,9 @@ class Trial:
     def statuses(self) -> list[dict[str, Any]]:
         return list(json.loads(self.as_admin("cluster status --json", check=False))["nodes"])
 
-    def start_node(self, name: str, flags: str = "") -> None:
-        address = self.addresses[name]
-        line = f"serve --dir {name} --name {name} --listen {address} --certs certs/{name} --reserve-mib 8 {flags}"
-        self.nodes[name] = self.start(name, self.binary, *line.split())
-        wait_for(f"{name} starts", lambda: fetch(f"http://{address}/readyz").read())
-
-    def start_cluster(self) -> None:
-        hosts = " ".join(f"--node {name}=127.0.0.1" for name in NODES)
-        self.calamus(f"pki init certs {hosts} --user admin --user write --user read")
-        self.start_node("n1", "--bootstrap")
-        for name in NODES[1:]:
-            self.start_node(name, f"--join {self.addresses['n1']}")
-        wait_for("all nodes vote", lambda: len(self.having("follower")) == 2)
-        self.as_admin("auth enable")
+    def add_users(self) -> None:
         for right in ["write", "read"]:
+            self.calamus(f"pki user certs {right}")
             self.as_admin(f"role grant {right} --{right} --tree-prefix through-")
             self.as_admin(f"user add {right} --role {right}")
 
@@ -100,21 +79,20 @@ class Trial:
         return [node["name"] for node in self.statuses() if node.get("role") == role]
 
     def remote(self, call: str, node: str, collection: str) -> dict[str, Any]:
-        user = f"certs/{call}"
+        user = self.certs / call
         return {
             "url": f"https://{self.addresses[node]}/prometheus/{collection}/{call}",
             "tls_config": {"ca_file": f"{user}/ca.crt", "cert_file": f"{user}/tls.crt", "key_file": f"{user}/tls.key"},
             "enable_http2": collection == "through-follower",
         }
 
-    def start_prometheus(self, name: str, address: str, config: dict[str, Any]) -> "subprocess.Popen[bytes]":
-        (self.home / f"{name}.yml").write_text(json.dumps(config))
+    def start_prometheus(self, name: str, address: str, config: dict[str, Any]) -> None:
+        (self.testbed.folder / f"{name}.yml").write_text(json.dumps(config))
         flags = [f"--config.file={name}.yml", f"--storage.tsdb.path={name}", f"--web.listen-address={address}"]
-        process = self.start(name, "prometheus", *flags)
+        self.testbed.start(name, "prometheus", *flags)
         wait_for(f"{name} starts", lambda: fetch(f"http://{address}/-/ready").read())
-        return process
 
-    def start_writer(self, address: str, routes: dict[str, str]) -> "subprocess.Popen[bytes]":
+    def start_writer(self, address: str, routes: dict[str, str]) -> None:
         exporter = self.stack.enter_context(HTTPServer(("127.0.0.1", 0), Exporter))
         threading.Thread(target=exporter.serve_forever).start()
         self.stack.callback(exporter.shutdown)
@@ -129,10 +107,10 @@ class Trial:
             ],
             "remote_write": [self.remote("write", node, name) | options for name, node in routes.items()],
         }
-        return self.start_prometheus("writer", address, config)
+        self.start_prometheus("writer", address, config)
 
     def start_reader(self, node: str, collection: str) -> str:
-        address = free_address()
+        address = self.testbed.address()
         remote = self.remote("read", node, collection) | {"read_recent": True}
         self.start_prometheus(collection, address, {"remote_read": [remote]})
         return address
@@ -166,12 +144,12 @@ def compare(writer: str, reader: str, start: float, end: float) -> None:
 
 
 def run(trial: Trial) -> None:
-    trial.start_cluster()
+    trial.add_users()
     leader = trial.having("leader")[0]
     follower, other = (name for name in NODES if name != leader)
     routes = {"through-follower": follower, "through-leader": leader}
-    writer = free_address()
-    writing = trial.start_writer(writer, routes)
+    writer = trial.testbed.address()
+    trial.start_writer(writer, routes)
     readers = [trial.start_reader(other, collection) for collection in routes]
     start = time.time()
     for reader in readers:
@@ -179,10 +157,10 @@ def run(trial: Trial) -> None:
 
     if trial.having("leader") != [leader]:
         trial.as_admin(f"cluster transfer {leader}")
-    trial.nodes[leader].kill()
-    trial.nodes[leader].wait()
+    trial.testbed.kill(leader)
     wait_for_samples(readers[0], time.time() + 2)
-    trial.start_node(leader)
+    trial.testbed.call("restart", name=leader)
+    wait_for(f"{leader} starts", lambda: fetch(f"http://{trial.addresses[leader]}/readyz").read())
     end = time.time() + 1
     for reader in readers:
         wait_for_samples(reader, end)
@@ -191,18 +169,17 @@ def run(trial: Trial) -> None:
     dropped = ask(writer, "query", query='{__name__=~"prometheus_remote_storage_.*_failed_total"} > 0')
     assert not dropped, dropped
 
-    writing.kill()
+    trial.testbed.kill("writer")
     wait_for("all nodes have the same digest", trial.have_equal_states)
     print("all nodes have the same digest")
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as home, ExitStack() as stack:
+    with Testbed() as testbed, ExitStack() as stack:
         try:
-            run(Trial(sys.argv[1], Path(home), stack))
+            run(Trial(sys.argv[1], testbed, stack))
         except Exception:
-            for log in sorted(Path(home).glob("*.log")):
-                print(f"--- {log.name}", *log.read_text().splitlines()[-10:], sep="\n", file=sys.stderr)
+            print(testbed.log_ends(), file=sys.stderr)
             raise
 
 

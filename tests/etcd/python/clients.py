@@ -14,7 +14,8 @@ from pathlib import Path
 from xml.etree import ElementTree
 
 import walk
-from cluster import Cluster, Failure, common_arguments, expect, workplace
+from cluster import Cluster, Failure, common_arguments, expect
+from processes import workplace
 
 # The name of a test, and what went wrong, if anything did.
 Result = tuple[str, str | None]

@@ -1,28 +1,19 @@
-"""Starts nodes of Calamus or of a real etcd on free ports, and ends every process that a test has started."""
+"""Nodes of Calamus or of a real etcd that serve etcd's API, run by the testbed."""
 
 import argparse
-import contextlib
-import ctypes
 import json
-import os
-import random
-import shutil
-import signal
-import socket
 import ssl
 import subprocess
-import sys
-import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from testbed import Refused, Testbed
+
 T = TypeVar("T")
-PR_SET_CHILD_SUBREAPER = 36
-given_ports: set[int] = set()
 
 
 class Failure(Exception):
@@ -47,61 +38,6 @@ def until(what: str, probe: Callable[[], T | None], seconds: float = 30) -> T:
     raise Failure(f"waited {seconds:.0f} s for {what}{last}")
 
 
-def free_port() -> int:
-    """A port below those of outgoing connections, so that it stays free while its server is down."""
-    while True:
-        port = random.randrange(20000, 32000)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            if port not in given_ports:
-                given_ports.add(port)
-                return port
-
-
-def descendants(parent: int) -> list[int]:
-    """The processes below one of ours, parents first."""
-    children: dict[int, list[int]] = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError, IndexError):
-            children.setdefault(int(stat.read_text().rpartition(")")[2].split()[1]), []).append(int(stat.parent.name))
-    found = [parent]
-    for pid in found:
-        found.extend(children.get(pid, []))
-    return found[1:]
-
-
-def kill(pids: Sequence[int]) -> None:
-    """Kills processes of ours, given parents first, and waits for their end."""
-    for pid in pids:
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
-    for pid in pids:
-        with contextlib.suppress(ChildProcessError):
-            os.waitpid(pid, 0)
-
-
-@contextlib.contextmanager
-def workplace(keep: bool) -> Iterator[Path]:
-    """A temporary folder. When it goes, all processes below this one end, also those that left their parents."""
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        signal.signal(number, lambda *_: sys.exit(1))
-    # The caller's settings could send a client to another server.
-    for name in list(os.environ):
-        if name.startswith(("CALAMUS_", "ETCD", "PATRONI", "PG")) or name.lower().endswith("_proxy"):
-            del os.environ[name]
-    folder = Path(tempfile.mkdtemp(prefix="calamus-etcd-"))
-    try:
-        yield folder
-    finally:
-        while left := descendants(os.getpid()):
-            kill(left)
-        if keep:
-            print(f"data and logs are in {folder}")
-        else:
-            shutil.rmtree(folder)
-
-
 def common_arguments(name: str) -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(name)
     parser.add_argument("binary", type=Path, help="the program calamus")
@@ -115,23 +51,28 @@ class Node:
     name: str
     address: str
     peer_url: str
-    log: Path
+    testbed: Testbed
     command: list[str]
-    process: subprocess.Popen[bytes] | None = None
+    is_started: bool = False
 
     def start(self) -> None:
-        with self.log.open("ab") as log:
-            self.process = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        self.testbed.start(self.name, *self.command)
+        self.is_started = True
 
     def kill(self) -> None:
-        if self.process:
-            self.process.kill()
-            self.process.wait()
-            self.process = None
+        self._expect("kill")
+        self.is_started = False
 
     def expect_alive(self) -> None:
-        if self.process and self.process.poll() is not None:
-            raise Failure(f"{self.name} exited with {self.process.returncode}:\n{self.log.read_text()[-2000:]}")
+        self._expect("check")
+
+    def _expect(self, command: str) -> None:
+        """Both commands fail if the node has exited by itself."""
+        try:
+            if self.is_started:
+                self.testbed.call(command, name=self.name)
+        except Refused as refusal:
+            raise Failure(refusal) from None
 
 
 class Cluster:
@@ -149,8 +90,10 @@ class Cluster:
     ) -> None:
         self.calamus = str(options.binary.resolve())
         self.etcd = str(options.real_etcd.resolve()) if options.real_etcd else None
-        self.folder = Path(tempfile.mkdtemp(prefix="cluster-", dir=parent))
-        self.keep: bool = options.keep
+        self.testbed = Testbed(parent)
+        self.folder = self.testbed.folder
+        if options.keep:
+            self.testbed.call("keep")
         self.certs = self.folder / "certs" if tls else None
         self.scheme = "https" if tls else "http"
         self.flags = ["--enable-v2" if self.etcd else "--etcd-v2"] if v2 else []
@@ -159,9 +102,9 @@ class Cluster:
         self.nodes = [self.new_node(name) for name in names]
 
     def new_node(self, name: str) -> Node:
-        address = f"127.0.0.1:{free_port()}"
-        peer_url = f"http://127.0.0.1:{free_port()}" if self.etcd else f"{self.scheme}://{address}"
-        return Node(name, address, peer_url, self.folder / f"{name}.log", [])
+        address = self.testbed.address()
+        peer_url = f"http://{self.testbed.address()}" if self.etcd else f"{self.scheme}://{address}"
+        return Node(name, address, peer_url, self.testbed, [])
 
     def url(self, node: Node) -> str:
         return f"{self.scheme}://{node.address}"
@@ -198,7 +141,7 @@ class Cluster:
                 self.launch(node)
             self.settle()
         except BaseException:
-            self.stop()
+            self.testbed.close()
             raise
         return self
 
@@ -207,13 +150,7 @@ class Cluster:
             for node in self.nodes:
                 node.expect_alive()
         finally:
-            self.stop()
-
-    def stop(self) -> None:
-        for node in self.nodes:
-            node.kill()
-        if not self.keep:
-            shutil.rmtree(self.folder)
+            self.testbed.close()
 
     def post(self, node: Node, path: str) -> dict[str, Any]:
         """An empty request to the JSON gateway."""
@@ -245,7 +182,7 @@ class Cluster:
     def leader(self) -> Node:
         def leading() -> Node | None:
             for node in self.nodes:
-                if node.process:
+                if node.is_started:
                     status = self.post(node, "/v3/maintenance/status")
                     if status.get("leader") == status["header"]["member_id"]:
                         return node

@@ -23,7 +23,8 @@ from typing import Any, NamedTuple
 
 import psycopg2
 
-from cluster import Cluster, Failure, common_arguments, descendants, expect, free_port, kill, until, workplace
+from cluster import Cluster, Failure, common_arguments, expect, until
+from processes import descendants, kill, workplace
 
 # The shortest time to live of the leader key that Patroni accepts, in seconds.
 TTL = 20
@@ -43,7 +44,8 @@ class Server:
     """One Patroni with its PostgreSQL."""
 
     def __init__(self, name: str, folder: Path, packages: Path, driver: str, cluster: Cluster) -> None:
-        self.name, self.packages, self.port = name, packages, free_port()
+        api, address = cluster.testbed.address(), cluster.testbed.address()
+        self.name, self.packages, self.port = name, packages, int(address.partition(":")[2])
         self.folder = folder / name
         self.folder.mkdir()
         self.process: subprocess.Popen[bytes] | None = None
@@ -52,7 +54,6 @@ class Server:
             os.chown(self.folder, self.user.pw_uid, self.user.pw_gid)
         installed = list(Path("/usr/lib/postgresql").glob("*/bin/initdb"))
         expect(installed, "PostgreSQL is missing: apt-get install postgresql")
-        api, address = f"127.0.0.1:{free_port()}", f"127.0.0.1:{self.port}"
         config = {
             "scope": "trial",
             "name": name,

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from cluster import Cluster, Failure, Node, expect, free_port, until
+from cluster import Cluster, Failure, Node, expect, until
 
 commands_run: set[str] = set()
 
@@ -460,7 +460,7 @@ def let_etcd_settle(cluster: Cluster) -> None:
 @test
 def member_add(ctl: Etcdctl) -> None:
     let_etcd_settle(ctl.cluster)
-    url = f"http://127.0.0.1:{free_port()}"
+    url = f"http://{ctl.cluster.testbed.address()}"
     member = ctl.matches(f"member add n4 --learner --peer-urls {url}", r"Member +([0-9a-f]+) added to cluster")[1]
     until("the new member", lambda: f"{member}, unstarted, , {url}, , true" in ctl.run("member list"))
     ctl.refuses(f"member add n5 --peer-urls {url}", "etcdserver: ")
@@ -471,7 +471,7 @@ def member_add(ctl: Etcdctl) -> None:
 @test
 def member_update(ctl: Etcdctl) -> None:
     node = ctl.nodes[2]
-    member, url = f"{ctl.cluster.member_id(node):x}", f"http://127.0.0.1:{free_port()}"
+    member, url = f"{ctl.cluster.member_id(node):x}", f"http://{ctl.cluster.testbed.address()}"
     ctl.matches(f"member update {member} --peer-urls {url}", f"Member +{member} updated in cluster")
     until("the new address", lambda: f"{node.name}, {url}" in ctl.at(ctl.nodes[0]).run("member list"))
     ctl.refuses(f"member update 1234 --peer-urls {node.peer_url}", "etcdserver: member not found")
