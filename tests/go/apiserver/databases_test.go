@@ -63,7 +63,7 @@ func TestDatabasesServeThreeControlPlanes(t *testing.T) {
 func startSharedCluster(t *testing.T, tenants []*tenant) *cluster.Cluster {
 	config := filepath.Join(t.TempDir(), "node.toml")
 	check(t, os.WriteFile(config, fmt.Appendf(nil, "[backup.targets.cold]\nurl = %q\n", t.TempDir()), 0o600))
-	environment := func(string) []string {
+	environment := func(string) map[string]string {
 		var addresses []string
 		for _, each := range tenants {
 			address := cluster.FreeAddress(t)
@@ -72,7 +72,7 @@ func startSharedCluster(t *testing.T, tenants []*tenant) *cluster.Cluster {
 			each.ports = append(each.ports, port)
 			each.database.URLs = append(each.database.URLs, "http://"+address)
 		}
-		return []string{"CALAMUS_CONFIG=" + config, "CALAMUS_ETCD_DATABASES_LISTEN=" + strings.Join(addresses, ",")}
+		return map[string]string{"CALAMUS_CONFIG": config, "CALAMUS_ETCD_DATABASES_LISTEN": strings.Join(addresses, ",")}
 	}
 	return cluster.Start(t, cluster.Options{Environment: environment})
 }

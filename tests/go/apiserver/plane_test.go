@@ -7,7 +7,6 @@ import (
 	"net"
 	"net/http"
 	"os/exec"
-	"path/filepath"
 	"strconv"
 	"strings"
 	"testing"
@@ -52,7 +51,7 @@ func startServer(t *testing.T, members *cluster.Cluster, storageFlags ...string)
 	address := cluster.FreeAddress(t)
 	host, port, err := net.SplitHostPort(address)
 	check(t, err)
-	server := cluster.NewProcess(t, filepath.Join(t.TempDir(), "kube-apiserver.log"), program, append(storageFlags,
+	server := cluster.NewProcess(t, "kube-apiserver", program, append(storageFlags,
 		"--client-ca-file="+kubernetesCA.own.certFile,
 		"--tls-cert-file="+serving.certFile,
 		"--tls-private-key-file="+serving.keyFile,

@@ -9,13 +9,14 @@ import (
 	"crypto/tls"
 	"fmt"
 	"os"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
+
+	"calamus/tests/testbed"
 )
 
 const (
@@ -31,7 +32,7 @@ type Options struct {
 	// Flags returns further flags for the member of this name.
 	Flags func(name string) []string
 	// Environment returns its variables, for the settings that only Calamus has.
-	Environment func(name string) []string
+	Environment func(name string) map[string]string
 	// ClientTLS is what clients connect with. If it is set, the client URLs begin with https.
 	ClientTLS *tls.Config
 	// PeerTLS makes the peer URLs begin with https.
@@ -41,7 +42,7 @@ type Options struct {
 // Cluster is three running members. They end with the test.
 type Cluster struct {
 	Members []*Member
-	network network
+	bed     bed
 	options Options
 	t       testing.TB
 }
@@ -53,7 +54,7 @@ func Start(t testing.TB, options Options) *Cluster {
 	if program == "" {
 		t.Fatal("ETCD_UNDER_TEST names no program: run these tests by tests/go/run")
 	}
-	cluster := &Cluster{options: options, t: t}
+	cluster := &Cluster{bed: bedOf(t), options: options, t: t}
 	home := t.TempDir()
 	var founders []string
 	for number := 1; number <= size; number++ {
@@ -61,16 +62,14 @@ func Start(t testing.TB, options Options) *Cluster {
 		cluster.Members = append(cluster.Members, member)
 		founders = append(founders, member.Name+"="+member.peerURL)
 	}
-	cluster.network.members = cluster.Members
-	for _, member := range cluster.Members {
-		cluster.network.listen(t, member)
-	}
 	for _, member := range cluster.Members {
 		arguments := append(cluster.flags(member), "--initial-cluster="+strings.Join(founders, ","))
-		member.Process = NewProcess(t, filepath.Join(home, member.Name+".log"), program, arguments)
+		member.Process = NewProcess(t, member.Name, program, arguments)
 		if options.Environment != nil {
 			member.environment = options.Environment(member.Name)
 		}
+		relay := testbed.Fields{"name": member.id, "address": member.relayAddress, "target": member.peerListenAddress}
+		cluster.bed.do("relay", relay)
 	}
 	for _, member := range cluster.Members {
 		member.Start()
@@ -168,6 +167,15 @@ func (c *Cluster) without(absent *Member) []*Member {
 		}
 	}
 	return others
+}
+
+// ids returns the names that the testbed has for these members.
+func ids(members ...*Member) []string {
+	var names []string
+	for _, member := range members {
+		names = append(names, member.id)
+	}
+	return names
 }
 
 // Eventually repeats an attempt until it succeeds, and fails the test after [Patience].

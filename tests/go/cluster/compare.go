@@ -1,22 +1,16 @@
 package cluster
 
 import (
-	"bytes"
 	"context"
-	"encoding/binary"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
-	"syscall"
+
+	"calamus/tests/testbed"
 )
 
-const (
-	// The place of the last transaction's id in a data file. See engine/src/tree/page/superblock.rs.
-	txnIDOffset = 32
-	// How often the members are stopped until all of them end at the same transaction.
-	stopAttempts = 10
-)
+// How often the members are stopped until all of them end at the same transaction.
+const stopAttempts = 10
 
 // CompareReplicas requires equal hashes of all members. It then stops Calamus, and requires equal data files.
 // All writers must have stopped.
@@ -33,11 +27,12 @@ func (c *Cluster) CompareReplicas(databases ...Database) {
 		for _, database := range databases {
 			c.AwaitCopies(database)
 		}
-		if dataFile(c.Members[0].dataDir) == "" {
+		if c.Members[0].hasFilesOfEtcd() {
 			c.t.Log("the members are etcd's, whose files differ by design")
 			return
 		}
-		c.stopAll()
+		// This signal stops a node without a transfer of leadership.
+		c.bed.do("stop", testbed.Fields{"names": ids(c.Members...), "signal": "usr1"})
 		states := c.compareDataFiles("")
 		for _, database := range databases {
 			states = max(states, c.compareDataFiles(filepath.Join("databases", database.ID)))
@@ -54,34 +49,16 @@ func (c *Cluster) CompareReplicas(databases ...Database) {
 	c.t.Fatalf("in %d attempts, the members never stopped at the same transaction", stopAttempts)
 }
 
-func (c *Cluster) stopAll() {
-	c.t.Helper()
-	// This signal stops a node without a transfer of leadership.
-	for _, member := range c.Members {
-		member.signal(syscall.SIGUSR1)
-	}
-	for _, member := range c.Members {
-		member.awaitExit()
-	}
-}
-
 // compareDataFiles requires equal files of the members that have stopped at the same transaction. It returns the
 // number of different transactions.
-func (c *Cluster) compareDataFiles(folder string) int {
+func (c *Cluster) compareDataFiles(folder string) (transactions int) {
 	c.t.Helper()
-	files := map[uint64][]byte{}
+	var directories []string
 	for _, member := range c.Members {
-		data, err := os.ReadFile(dataFile(filepath.Join(member.dataDir, folder)))
-		if err != nil {
-			c.t.Fatal(err)
-		}
-		txnID := binary.LittleEndian.Uint64(data[txnIDOffset:])
-		if other, found := files[txnID]; found && !bytes.Equal(data, other) {
-			c.t.Fatalf("at transaction %d, the data file of %s differs from another member's", txnID, member.Name)
-		}
-		files[txnID] = data
+		directories = append(directories, filepath.Join(member.dataDir, folder))
 	}
-	return len(files)
+	c.bed.ask("compare", testbed.Fields{"directories": directories}, &transactions)
+	return transactions
 }
 
 func (c *Cluster) haveAppliedTheSame(ctx context.Context) error {
@@ -115,17 +92,7 @@ func (c *Cluster) haveTheSameHash(ctx context.Context) error {
 	return nil
 }
 
-// dataFile returns the path of a database's data file, or nothing if it has none.
-func dataFile(dir string) string {
-	found := ""
-	_ = filepath.WalkDir(dir, func(path string, entry fs.DirEntry, err error) error {
-		if err == nil && entry.Name() == "databases" {
-			return fs.SkipDir
-		}
-		if err == nil && entry.Name() == "data" && entry.Type().IsRegular() {
-			found = path
-		}
-		return nil
-	})
-	return found
+func (m *Member) hasFilesOfEtcd() bool {
+	_, err := os.Stat(filepath.Join(m.dataDir, "member", "snap"))
+	return err == nil
 }

@@ -2,8 +2,9 @@ package cluster
 
 import (
 	"context"
-	"syscall"
 	"time"
+
+	"calamus/tests/testbed"
 )
 
 // How long a freeze or a cut lasts once the others have a leader. By then a member without a leader has noticed it.
@@ -46,30 +47,30 @@ func (c *Cluster) kill(victim *Member) {
 }
 
 func (c *Cluster) restart(victim *Member) {
-	victim.signal(syscall.SIGTERM)
-	victim.awaitExit()
+	c.bed.do("stop", testbed.Fields{"names": ids(victim), "signal": "term"})
 	victim.Start()
 }
 
 func (c *Cluster) freeze(victim *Member) {
-	victim.signal(syscall.SIGSTOP)
-	defer victim.signal(syscall.SIGCONT)
+	c.bed.do("freeze", testbed.Fields{"name": victim.id})
+	defer c.bed.do("thaw", testbed.Fields{"name": victim.id})
 	c.awaitQuorumWithout(victim)
 	time.Sleep(outage)
 }
 
 // cut separates the victim from its peers. Clients still reach it.
 func (c *Cluster) cut(victim *Member) {
-	mend := c.network.cutOff(victim)
-	defer mend()
-	c.awaitQuorumWithout(victim)
-	time.Sleep(outage)
+	outwards := testbed.Fields{"from": ids(victim), "to": ids(c.Members...)}
+	c.bed.do("cut", outwards)
+	defer c.bed.do("heal", outwards)
+	c.deafen(victim)
 }
 
 // deafen keeps the victim from hearing its peers, which still hear it. Clients still reach it.
 func (c *Cluster) deafen(victim *Member) {
-	mend := c.network.deafen(victim)
-	defer mend()
+	inwards := testbed.Fields{"from": ids(c.Members...), "to": ids(victim)}
+	c.bed.do("cut", inwards)
+	defer c.bed.do("heal", inwards)
 	c.awaitQuorumWithout(victim)
 	time.Sleep(outage)
 }

@@ -1,37 +1,36 @@
 package cluster
 
 import (
-	"os"
-	"os/exec"
+	"fmt"
 	"strings"
 	"sync/atomic"
-	"syscall"
 	"testing"
-	"time"
+
+	"calamus/tests/testbed"
 )
 
 const logLinesShown = 40
 
+var processCount atomic.Int64
+
 // Process is a program that can be started again and again. It ends with the test, and a failed test shows its log.
 type Process struct {
-	t         testing.TB
-	logPath   string
-	program   string
-	arguments []string
-	// environment holds further variables, as NAME=VALUE.
-	environment []string
-	// pid is 0 while the program does not run. Relays read it from their own goroutines.
-	pid    atomic.Int64
-	exited chan error
+	bed bed
+	// id is its name in the testbed. A test may have several processes with the same role.
+	id          string
+	program     string
+	arguments   []string
+	environment map[string]string
 }
 
 // NewProcess describes a process, and does not start it.
-func NewProcess(t testing.TB, logPath, program string, arguments []string) *Process {
-	process := &Process{t: t, logPath: logPath, program: program, arguments: arguments}
+func NewProcess(t testing.TB, role, program string, arguments []string) *Process {
+	id := fmt.Sprintf("%s-%d", role, processCount.Add(1))
+	process := &Process{bed: bedOf(t), id: id, program: program, arguments: arguments, environment: map[string]string{}}
 	t.Cleanup(func() {
 		process.Kill()
 		if t.Failed() {
-			t.Logf("the end of %s:\n%s", logPath, process.logEnd())
+			t.Logf("the end of the log of %s:\n%s", id, process.logEnd())
 		}
 	})
 	return process
@@ -39,66 +38,26 @@ func NewProcess(t testing.TB, logPath, program string, arguments []string) *Proc
 
 // Start starts the program. Its output is appended to its log.
 func (p *Process) Start() {
-	p.t.Helper()
-	log, err := os.OpenFile(p.logPath, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	defer log.Close()
-	command := exec.Command(p.program, p.arguments...)
-	command.Stdout = log
-	command.Stderr = log
-	// The program would take ETCD_UNDER_TEST, or a setting of the user's, for one of its flags.
-	command.Env = append([]string{"PATH=" + os.Getenv("PATH")}, p.environment...)
-	// A test that panics or times out runs no clean-up.
-	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	if err := command.Start(); err != nil {
-		p.t.Fatal(err)
-	}
-	exited := make(chan error, 1)
-	go func() { exited <- command.Wait() }()
-	p.exited = exited
-	p.pid.Store(int64(command.Process.Pid))
+	p.bed.t.Helper()
+	p.bed.do("start", testbed.Fields{
+		"name":        p.id,
+		"program":     p.program,
+		"arguments":   p.arguments,
+		"environment": p.environment,
+	})
 }
 
-// Kill ends the program as kill -9 does, if it runs.
+// Kill ends the program as kill -9 does, if it runs. The test fails if it has ended by itself.
 func (p *Process) Kill() {
-	if p.pid.Load() != 0 {
-		p.signal(syscall.SIGKILL)
-		p.awaitExit()
-	}
-}
-
-func (p *Process) signal(signal syscall.Signal) {
-	p.t.Helper()
-	select {
-	case err := <-p.exited:
-		p.t.Errorf("the process of %s has ended by itself: %v", p.logPath, err)
-		p.exited <- err
-	default:
-		if err := syscall.Kill(int(p.pid.Load()), signal); err != nil {
-			p.t.Errorf("cannot signal the process of %s: %v", p.logPath, err)
-		}
-	}
-}
-
-func (p *Process) awaitExit() {
-	p.t.Helper()
-	select {
-	case <-p.exited:
-		p.pid.Store(0)
-	case <-time.After(Patience):
-		p.t.Fatalf("the process of %s has not ended after %v", p.logPath, Patience)
+	p.bed.t.Helper()
+	if err := p.bed.Do("kill", testbed.Fields{"name": p.id}); err != nil {
+		p.bed.t.Error(err)
 	}
 }
 
 // Log returns all that the program has written.
 func (p *Process) Log() string {
-	log, err := os.ReadFile(p.logPath)
-	if err != nil {
-		return err.Error()
-	}
-	return string(log)
+	return p.bed.Log(p.id)
 }
 
 func (p *Process) logEnd() string {

@@ -4,8 +4,8 @@
 //	cluster.go  forms a cluster and finds its leader
 //	member.go   starts, stops and asks one member
 //	server.go   the command lines of Calamus and, for comparison, of etcd
-//	proxy.go    ports, and a relay that drops and holds connections
-//	network.go  partitions between members
+//	faults.go   drops and holds connections, and makes partitions
+//	testbed.go  the testbed, which has the processes, ports and proxies
 package integration
 
 import (
@@ -110,7 +110,6 @@ func until(what string, attempt func() error) error {
 type cluster struct {
 	Members []*member
 	config  *ClusterConfig
-	network network
 }
 
 // NewClusterByConfig prepares the members, and starts none.

@@ -8,10 +8,9 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
+	"path/filepath"
 	"strings"
-	"sync"
-	"syscall"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -22,6 +21,8 @@ import (
 	"go.etcd.io/etcd/pkg/types"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
+
+	"calamus/tests/testbed"
 )
 
 // ServerConfig is the settings of a member that tests read or change.
@@ -36,7 +37,10 @@ type ServerConfig struct {
 // ReqTimeout is how long a request may take.
 func (*ServerConfig) ReqTimeout() time.Duration { return 5*time.Second + 2*electionTimeout }
 
-// A member is one process. Clients reach it through one proxy, and its peers through another.
+// A route leads from the address that a member advertises to the one on which it listens.
+type route struct{ address, target string }
+
+// A member is one process. Clients reach it through a proxy at its front, and its peers through a relay at its back.
 type member struct {
 	ServerConfig
 	// ClientTLSInfo and DialOptions are for new clients.
@@ -49,16 +53,14 @@ type member struct {
 	cluster     *cluster
 	learner     bool
 	tls         *tls.Config
-	front, back *proxy
-
-	mu      sync.Mutex
-	process *os.Process
-	ended   chan struct{}
+	front, back route
+	// id is its name in the testbed. A test may have several clusters.
+	id      string
+	started atomic.Bool
 }
 
 func (c *cluster) newMember(t testing.TB, advertise string) *member {
-	m := &member{cluster: c, ClientTLSInfo: c.config.ClientTLS, ended: make(chan struct{})}
-	close(m.ended)
+	m := &member{cluster: c, ClientTLSInfo: c.config.ClientTLS}
 	m.s = m
 	m.Name = fmt.Sprint("m", len(c.Members))
 	m.PeerURLs = types.MustNewURLs([]string{"http://" + advertise})
@@ -71,40 +73,25 @@ func (c *cluster) newMember(t testing.TB, advertise string) *member {
 		m.tls, err = m.ClientTLSInfo.ClientConfig()
 		check(t, err)
 	}
-	m.front = &proxy{address: freeAddress(), target: freeAddress()}
-	m.back = &proxy{address: advertise, target: product().peerAddress(m.front.target)}
-	m.back.holds = func(link net.Conn) bool { return c.network.separates(m, link) }
+	m.id = filepath.Base(m.DataDir)
+
+	m.front.target = freeAddress()
+	check(t, bed().Ask("proxy", testbed.Fields{"target": m.front.target}, &m.front.address))
+	m.connections("refuse")
+	m.back = route{address: advertise, target: product().peerAddress(m.front.target)}
+	check(t, bed().Do("relay", testbed.Fields{"name": m.id, "address": m.back.address, "target": m.back.target}))
 	return m
 }
 
-// Launch starts the process, and waits until it takes connections. Its output goes to a file beside its directory.
+// Launch starts the process, and waits until it takes connections.
 func (m *member) Launch() error {
-	if m.runs() {
-		return fmt.Errorf("%s runs already", m.Name)
-	}
-	output, err := os.OpenFile(m.DataDir+".log", os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
-	if err != nil {
+	start := testbed.Fields{"name": m.id, "program": serverBinary(), "arguments": product().arguments(m)}
+	if err := bed().Do("start", start); err != nil {
 		return err
 	}
-	defer output.Close()
-	child := command(context.Background(), serverBinary(), product().arguments(m)...)
-	child.Stdout, child.Stderr = output, output
-	if err := m.back.open(); err != nil {
-		return err
-	}
-	if err := child.Start(); err != nil {
-		return err
-	}
-	ended := make(chan struct{})
-	m.mu.Lock()
-	m.process, m.ended = child.Process, ended
-	m.mu.Unlock()
-	go func() {
-		child.Wait()
-		close(ended)
-	}()
+	m.started.Store(true)
 
-	err = until(m.Name+" to listen", func() error {
+	err := until(m.Name+" to listen", func() error {
 		if !m.runs() {
 			return nil
 		}
@@ -118,49 +105,33 @@ func (m *member) Launch() error {
 		return err
 	}
 	if !m.runs() {
-		return fmt.Errorf("%s ended at its start:\n%s", m.Name, m.output())
+		return fmt.Errorf("%s ended at its start:\n%s", m.Name, bed().Log(m.id))
 	}
-	return m.front.open()
-}
-
-// command prepares a child that ends with the test, and takes no settings from the environment.
-func command(ctx context.Context, program string, arguments ...string) *exec.Cmd {
-	child := exec.CommandContext(ctx, program, arguments...)
-	child.Env = []string{"RUST_BACKTRACE=1"}
-	child.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	return child
-}
-
-func (m *member) output() string {
-	text, _ := os.ReadFile(m.DataDir + ".log")
-	return string(text)
-}
-
-func (m *member) StopNotify() <-chan struct{} {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.ended
+	m.connections("pass")
+	return nil
 }
 
 func (m *member) runs() bool {
-	select {
-	case <-m.StopNotify():
-		return false
-	default:
-		return true
-	}
+	return m.started.Load() && bed().Do("check", testbed.Fields{"name": m.id}) == nil
+}
+
+func (m *member) StopNotify() <-chan struct{} {
+	ended := make(chan struct{})
+	go func() {
+		for m.runs() {
+			time.Sleep(tickDuration)
+		}
+		close(ended)
+	}()
+	return ended
 }
 
 // Stop kills the process: in etcd's tests a member that stops does not hand over its leadership.
 func (m *member) Stop(testing.TB) {
-	m.front.close()
-	m.mu.Lock()
-	if m.process != nil {
-		m.process.Kill()
-	}
-	m.mu.Unlock()
-	<-m.StopNotify()
-	m.back.close()
+	m.connections("refuse")
+	// A member that a test has removed may have ended by itself.
+	_ = bed().Do("kill", testbed.Fields{"name": m.id})
+	m.started.Store(false)
 }
 
 func (m *member) Restart(t testing.TB) error {
@@ -173,7 +144,7 @@ func (m *member) Restart(t testing.TB) error {
 func (m *member) Terminate(t testing.TB) {
 	m.Stop(t)
 	check(t, os.RemoveAll(m.DataDir))
-	if _, rest, found := strings.Cut(m.output(), "panicked at"); found && t != nil {
+	if _, rest, found := strings.Cut(bed().Log(m.id), "panicked at"); found && t != nil {
 		t.Errorf("%s panicked at%.2000s", m.Name, rest)
 	}
 }
@@ -297,25 +268,3 @@ func (m *member) Metric(name string) (string, error) {
 	value, _, _ := strings.Cut(rest, "\n")
 	return value, err
 }
-
-// These act on the connections of clients.
-
-func (m *member) DropConnections()    { m.front.drop() }
-func (m *member) PauseConnections()   { m.front.paused.Store(true) }
-func (m *member) UnpauseConnections() { m.front.paused.Store(false) }
-func (m *member) Blackhole()          { m.front.silent.Store(true) }
-func (m *member) Unblackhole() {
-	m.front.drop()
-	m.front.silent.Store(false)
-}
-
-// These act on the connections between members.
-
-func (m *member) InjectPartition(_ testing.TB, others ...*member) {
-	m.cluster.network.set(m, others, true)
-}
-func (m *member) RecoverPartition(_ testing.TB, others ...*member) {
-	m.cluster.network.set(m, others, false)
-}
-func (m *member) Pause()  { m.InjectPartition(nil, m.cluster.Members...) }
-func (m *member) Resume() { m.RecoverPartition(nil, m.cluster.Members...) }

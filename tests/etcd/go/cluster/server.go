@@ -4,11 +4,15 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"os/exec"
+	"path/filepath"
 	"strings"
+	"syscall"
 	"time"
 
 	"go.etcd.io/etcd/clientv3"
 	"go.etcd.io/etcd/etcdserver/api/v3rpc"
+	"go.etcd.io/etcd/pkg/transport"
 )
 
 // A server is a kind of program that serves the API.
@@ -33,6 +37,14 @@ func product() server {
 	return calamus{}
 }
 
+// command prepares a child that ends with the test, and takes no settings from the environment.
+func command(ctx context.Context, program string, arguments ...string) *exec.Cmd {
+	child := exec.CommandContext(ctx, program, arguments...)
+	child.Env = []string{"RUST_BACKTRACE=1"}
+	child.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
+	return child
+}
+
 // progressInterval is what the test asked for, or 0. Some tests set a variable of etcd's server for it.
 func progressInterval(config *ClusterConfig) time.Duration {
 	// The getter adds up to a tenth.
@@ -52,6 +64,16 @@ func (f *flags) add(name string, value any) {
 	}
 }
 
+// fileFlags gives the files of TLS to three flags. The paths are absolute, because members run in another directory.
+func fileFlags(ca, cert, key string, files *transport.TLSInfo) flags {
+	absolute := func(path string) string {
+		path, err := filepath.Abs(path)
+		check(nil, err)
+		return path
+	}
+	return flags{ca, absolute(files.TrustedCAFile), cert, absolute(files.CertFile), key, absolute(files.KeyFile)}
+}
+
 type calamus struct{}
 
 func (calamus) peerAddress(clients string) string { return clients }
@@ -64,7 +86,7 @@ func (calamus) series(name string) string {
 
 func (calamus) security(config *ClusterConfig) flags {
 	if files := config.ClientTLS; files != nil {
-		return flags{"--tls-ca", files.TrustedCAFile, "--tls-cert", files.CertFile, "--tls-key", files.KeyFile}
+		return fileFlags("--tls-ca", "--tls-cert", "--tls-key", files)
 	}
 	return nil
 }
@@ -133,7 +155,7 @@ func (etcd) arguments(m *member) []string {
 	scheme := "http://"
 	if files := config.ClientTLS; files != nil {
 		scheme = "https://"
-		f = append(f, "--trusted-ca-file", files.TrustedCAFile, "--cert-file", files.CertFile, "--key-file", files.KeyFile)
+		f = append(f, fileFlags("--trusted-ca-file", "--cert-file", "--key-file", files)...)
 	}
 	if m.learner {
 		f.add("--initial-cluster-state", "existing")
