@@ -7,7 +7,7 @@
 //! | [`boundary_disk`] | calls a hook before every change to a disk |
 //! | [`gate`] | blocks disk operations on demand |
 //! | [`wait`] | polling, and test sizes for the default and the long run |
-//! | [`cluster`] | starts, kills, freezes and wipes nodes, and runs the final checks |
+//! | [`cluster`] | starts, kills, freezes and wipes nodes, makes their databases, and runs the final checks |
 //! | [`acknowledged`] | a load that records outcomes and checks the nodes against them |
 //! | [`compare`] | compares the directories of stopped nodes |
 

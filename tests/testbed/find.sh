@@ -7,7 +7,9 @@ testbed_sources="$(realpath "$(dirname "${BASH_SOURCE[0]}")")"
 find_testbed() {
     if [ -z "${CALAMUS_TESTBED:-}" ]; then
         local target="${CARGO_TARGET_DIR:-$testbed_sources/../../target}"
-        cargo build --manifest-path "$testbed_sources/Cargo.toml" --target-dir "$target" -p calamus-testbed
+        # The anchor gives the dependencies the features that they have in the program, so they are compiled already.
+        cargo build --manifest-path "$testbed_sources/Cargo.toml" --target-dir "$target" \
+            -p calamus-anchor -p calamus-testbed --bin calamus-testbed
         CALAMUS_TESTBED="$target/debug/calamus-testbed"
     fi
     CALAMUS_TESTBED="$(realpath -e "$CALAMUS_TESTBED")"

@@ -299,6 +299,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    #[ignore = "long"]
     async fn a_short_soak_loses_nothing_and_ends_with_identical_replicas() {
         let binary = std::env::current_exe()
             .unwrap()

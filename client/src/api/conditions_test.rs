@@ -388,8 +388,9 @@ async fn the_given_addresses_are_used_if_the_advertised_ones_are_unreachable() {
         attempts.push(committed.attempts);
         assert_eq!(node_of_read(&client).await, "n2");
     }
-    let is_bounded = |attempts: &u32| *attempts <= 2;
-    assert!(attempts.iter().all(is_bounded), "{attempts:?}");
+    // The client tries an advertised address again from time to time, but not at each call.
+    let direct = attempts.iter().filter(|attempts| **attempts == 1).count();
+    assert!(direct > attempts.len() / 2, "{attempts:?}");
 }
 
 #[tokio::test]

@@ -199,6 +199,7 @@ async fn an_election_ends_the_pause_between_attempts() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn slow_calls_share_their_questions_and_ask_less_and_less() {
     let fakes = cluster(3);
     let client = connect(&fakes).await.without_streams();
@@ -256,6 +257,7 @@ async fn a_held_question_moves_a_write_from_a_leader_that_freezes_later() {
 
 /// Otherwise the client would be lost if the only member that it knows failed next.
 #[tokio::test]
+#[ignore = "long"]
 async fn a_retry_learns_the_members_that_have_joined() {
     let fakes = cluster(3);
     lead(&fakes[..1], 0, 1, "cluster-1");

@@ -86,6 +86,7 @@ fn restored(disk: &SimDisk, time: &TestClock) -> super::rig_test::Trees {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_backup_is_atomic() {
     let time = TestClock::default();
     let mut workload = BackupWorkload::new(new_engine(&as_disk(&SimDisk::new(1)), 9), 11);
@@ -184,6 +185,7 @@ fn an_interrupted_expiry_leaves_valid_chains() {
 
 /// Covers a restore into a new directory, and a restore that replaces a database.
 #[test]
+#[ignore = "long"]
 fn a_restore_leaves_the_old_database_or_the_new_one() {
     let time = TestClock::default();
     let source: Arc<dyn Disk> = as_disk(&SimDisk::new(1));

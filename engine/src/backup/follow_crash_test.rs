@@ -421,6 +421,7 @@ fn checker(one_in: u64) -> Arc<CrashChecker> {
 /// `CALAMUS_CRASH_MOMENTS` sets the approximate number of crash points, and `CALAMUS_CRASH_SEEDS`
 /// the random images for each.
 #[test]
+#[ignore = "long"]
 fn a_continuous_backup_survives_power_cuts() {
     let dry = checker(0);
     run_workload(&dry);

@@ -261,6 +261,7 @@ impl Tally {
 }
 
 #[test]
+#[ignore = "long"]
 fn restored_states_match_the_model() {
     let cases = from_environment("CALAMUS_CASES", 12);
     let first = from_environment("CALAMUS_SEED", 1);

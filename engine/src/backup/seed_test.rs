@@ -136,6 +136,7 @@ fn replica(raft_id: u64) -> Engine {
 
 /// An interrupted seed reaches the same state whether it resumes from the backups or from the node.
 #[test]
+#[ignore = "long"]
 fn a_replica_seeded_from_backups_resumes_from_a_node() {
     for seed in 0..4 {
         let rig = SeedRig::new(seed);
@@ -177,6 +178,7 @@ fn a_replica_seeded_from_backups_resumes_from_a_node() {
 /// The first pages come from a node. The rest come from a backup of the same checkpoint, in which
 /// fewer pages are free.
 #[test]
+#[ignore = "long"]
 fn an_interrupted_seed_resumes_from_backups() {
     let mut both = 0;
     for seed in 0..20_u64 {

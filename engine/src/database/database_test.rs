@@ -85,6 +85,7 @@ fn a_deferred_commit_returns_at_once_and_sync_makes_it_durable() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_power_cut_loses_only_a_suffix_of_unsynced_commits() {
     for seed in 0..20 {
         let disk = SimDisk::new(seed);

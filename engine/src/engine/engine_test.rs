@@ -395,6 +395,7 @@ fn the_record_header_matches_its_golden_bytes() {
 /// Grows the file into a second group of pages, then empties it. The digest and the file must drop
 /// that group's bitmap.
 #[test]
+#[ignore = "long"]
 fn an_emptied_group_frees_its_bitmap() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());

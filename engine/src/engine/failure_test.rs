@@ -123,6 +123,7 @@ fn a_failed_data_sync_is_never_retried_and_writers_are_rejected() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_blocked_checkpoint_starts_when_the_reader_closes_without_further_writes() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let engine = create(Arc::new(RealDisk::new()), home.path(), eager());

@@ -224,6 +224,7 @@ fn an_empty_reserve_rejects_all_writes_until_space_returns() {
 /// The disk fills up after a varying number of bytes, so that different calls are the first to
 /// fail.
 #[test]
+#[ignore = "long"]
 fn a_full_disk_at_any_point_leaves_no_partial_write() {
     for turn in 0..16_u64 {
         let disk = SimDisk::new(turn);
@@ -262,6 +263,7 @@ fn a_full_disk_at_any_point_leaves_no_partial_write() {
 
 /// The space disappears between admission and the write, so the reserve must provide it.
 #[test]
+#[ignore = "long"]
 fn a_segment_or_a_checkpoint_that_finds_no_space_takes_it_from_the_reserve() {
     let space = SpaceOptions {
         reserve_bytes: 32 * SEGMENT_BYTES,

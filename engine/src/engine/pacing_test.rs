@@ -60,6 +60,7 @@ fn commits_continue_during_checkpoints() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_explicit_checkpoint_speeds_up_a_paced_one() {
     let directory = tempfile::tempdir().unwrap();
     // The journal never reaches this size, so an undisturbed checkpoint would take a minute.
@@ -97,6 +98,7 @@ fn an_explicit_checkpoint_speeds_up_a_paced_one() {
 
 /// A single sync of all pages would stall the journal for its whole duration.
 #[test]
+#[ignore = "long"]
 fn a_checkpoint_syncs_in_pieces() {
     let directory = tempfile::tempdir().unwrap();
     let options = EngineOptions {

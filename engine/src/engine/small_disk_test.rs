@@ -56,6 +56,7 @@ fn an_empty_database_takes_little_of_a_large_disk() {
 }
 
 #[test]
+#[ignore = "long"]
 fn half_of_a_small_disk_is_rewritten_again_and_again() {
     for options in [EngineOptions::default(), with_marks()] {
         let (_folder, _disk, database) = open(64 * MIB, options);

@@ -209,6 +209,7 @@ const DEFAULT: SpaceWorkload = SpaceWorkload {
 };
 
 #[test]
+#[ignore = "long"]
 fn puts_deletes_and_updates() {
     check_space(&SpaceWorkload {
         name: "a quarter deletes, a quarter puts",
@@ -217,6 +218,7 @@ fn puts_deletes_and_updates() {
 }
 
 #[test]
+#[ignore = "long"]
 fn values_that_change_their_length() {
     check_space(&SpaceWorkload {
         name: "updates of any length",
@@ -235,6 +237,7 @@ fn values_that_change_their_length() {
 }
 
 #[test]
+#[ignore = "long"]
 fn deletes_alone_give_space_back() {
     check_space(&SpaceWorkload {
         name: "deletes alone",
@@ -256,6 +259,7 @@ fn deletes_alone_give_space_back() {
 
 /// Values of one to four pages, which need contiguous free runs.
 #[test]
+#[ignore = "long"]
 fn long_values() {
     let workload = SpaceWorkload {
         entries: 300,

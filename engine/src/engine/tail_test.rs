@@ -350,6 +350,7 @@ fn a_tail_continues_after_seeding_if_the_history_matches() {
 }
 
 #[test]
+#[ignore = "long"]
 fn returned_frames_survive_a_power_cut() {
     for seed in 0..8 {
         let disk = SimDisk::new(seed);

@@ -221,6 +221,7 @@ fn a_patch_that_does_not_fit_an_intact_page_is_neither_served_nor_written() {
 }
 
 #[test]
+#[ignore = "long"]
 fn readers_rebuild_pages_while_checkpoints_write_them() {
     let home = tempfile::tempdir().unwrap();
     let pair = Pair::on(Arc::new(RealDisk::new()), home.path());

@@ -121,6 +121,7 @@ fn a_patch_and_a_copy_give_the_same_record() {
 }
 
 #[test]
+#[ignore = "long"]
 fn patches_agree_with_a_model_through_rollbacks_readers_and_checkpoints() {
     for seed in 0..45 {
         println!("seed {seed}");

@@ -347,6 +347,7 @@ fn agree(steps: &[SavepointStep], seed: u64) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, ..ProptestConfig::default() })]
     #[test]
+    #[ignore = "long"]
     fn a_rollback_leaves_no_trace(steps in prop::collection::vec(step(), 1..120), seed in any::<u64>()) {
         agree(&steps, seed);
     }

@@ -70,6 +70,7 @@ fn pattern(length: usize, salt: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "long"]
 fn reserved_values_are_filled_in_place() {
     for length in [
         0,

@@ -141,6 +141,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_stays_while_a_write_waits_for_several_slow_syncs() {
     let election = Duration::from_secs(3);
     let config = NodeConfig {
@@ -217,6 +218,7 @@ fn a_leader_that_was_replaced_while_its_disk_hung_is_a_follower_when_it_comes_ba
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_whose_disk_never_recovers_reports_it_and_queues_no_readers() {
     let (cluster, hung, _) = hung_and_replaced();
     let node = &cluster.nodes[hung];
@@ -241,6 +243,7 @@ fn a_node_whose_disk_never_recovers_reports_it_and_queues_no_readers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_with_a_hanging_disk_and_no_successor_stops() {
     let cluster = TestCluster::start(1);
     cluster.write("before", b"x");

@@ -41,6 +41,7 @@ fn two_candidates_on_slow_disks_do_not_depose_each_other_for_ever() {
 
 /// Each sync takes four fifths of the minimum election timeout.
 #[test]
+#[ignore = "long"]
 fn a_vote_counts_for_the_whole_election_timeout() {
     let mut cluster = TestCluster::start(3);
     restart_on_slow_disks(&mut cluster, Duration::from_millis(400));

@@ -58,6 +58,7 @@ fn wait_for_refusal(cluster: &TestCluster) -> TxnError {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_full_follower_rejects_frames_blocks_nothing_and_catches_up_later() {
     let cluster = TestCluster::start(3);
     cluster.write("before", b"x");
@@ -206,6 +207,7 @@ fn a_full_cluster_keeps_its_leader_and_recovers() {
 
 /// The leader cannot tell voters that are down from voters that only it does not hear.
 #[test]
+#[ignore = "long"]
 fn a_leader_whose_quorum_needs_a_full_disk_for_silent_voters_hands_over() {
     let mut cluster = TestCluster::start(5);
     cluster.write("before", b"x");

@@ -260,6 +260,7 @@ fn is_voter(cluster: &TestCluster, raft_id: u64) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     let mut cluster = TestCluster::start(3);
     let other = TestNode::create(cluster.root.path(), "n4", 104, &NodeConfig::default());

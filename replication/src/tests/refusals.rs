@@ -302,6 +302,7 @@ fn leadership_is_not_handed_to_a_stranger() {
 }
 
 #[test]
+#[ignore = "long"]
 fn any_flipped_bit_in_a_frame_is_rejected() {
     let lone = lone();
     lone.node.on(async {

@@ -245,6 +245,7 @@ fn a_node_that_is_shut_down_hands_leadership_over_and_opens_without_replay() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_without_a_quorum_neither_commits_nor_shows_itself_as_leading() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..5);

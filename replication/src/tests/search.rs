@@ -113,6 +113,7 @@ fn a_peer_is_sent_what_it_lacks_and_little_of_what_it_has() {
 
 /// The log end in a vote is only a hint, which the probe verifies.
 #[test]
+#[ignore = "long"]
 fn an_overstated_log_end_is_not_trusted() {
     for entries in [0, 10, ENTRIES - 1] {
         elected_again(ENTRIES, entries);

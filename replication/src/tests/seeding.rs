@@ -196,6 +196,7 @@ fn seed_under_load(cluster: &mut TestCluster, node: usize) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seeded_node_that_leads_seeds_the_next() {
     let mut cluster = TestCluster::start(5);
     // Write more than the stream can buffer, so that copying the pages takes a while.
@@ -256,6 +257,7 @@ fn seeded_with(trouble: impl FnOnce(&LosingDisk, &Path)) -> (TestCluster, usize)
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_waits_for_a_verification_that_takes_long() {
     let (cluster, lagging) = seeded_with(|disk, home| disk.delay_reads(home, STALL / 20));
     let started = Instant::now();

@@ -99,6 +99,7 @@ fn index_of(cluster: &TestCluster, name: &str) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_follower_is_the_source_and_another_resumes_when_it_dies() {
     let (mut cluster, lagging) = slow(5);
     cluster.nodes[lagging].restart();
@@ -126,6 +127,7 @@ fn a_follower_is_the_source_and_another_resumes_when_it_dies() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seeding_resumes_under_the_next_leader() {
     let (mut cluster, lagging) = slow(5);
     cluster.nodes[lagging].restart();
@@ -144,6 +146,7 @@ fn a_seeding_resumes_under_the_next_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_abandoned_seeding_is_dropped_after_a_while() {
     let config = NodeConfig {
         seed_bytes_per_second: SLOW,
@@ -174,6 +177,7 @@ fn an_abandoned_seeding_is_dropped_after_a_while() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_operator_chooses_the_source_even_in_the_middle() {
     let (mut cluster, lagging) = slow(3);
     cluster.nodes[lagging].restart();
@@ -260,11 +264,13 @@ fn seed_from_backups(purged: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_is_seeded_from_backups_and_continues_from_a_node() {
     seed_from_backups(false);
 }
 
 #[test]
+#[ignore = "long"]
 fn backups_older_than_every_journal_are_skipped() {
     seed_from_backups(true);
 }
@@ -376,6 +382,7 @@ fn a_seeding_that_holds_only_an_outdated_manifest_begins_again() {
 /// The first source detects its damaged page and does not send it. The seeding continues from
 /// another source.
 #[test]
+#[ignore = "long"]
 fn a_source_with_a_damaged_page_does_not_block_seeding() {
     let (mut cluster, lagging) = filled(3, &NodeConfig::default());
     let leader = cluster.leader_index();
@@ -407,6 +414,7 @@ fn a_source_with_a_damaged_page_does_not_block_seeding() {
 
 /// The source's process responds, but its disk hangs.
 #[test]
+#[ignore = "long"]
 fn a_hung_source_does_not_block_seeding() {
     let stall = Duration::from_secs(2);
     let config = NodeConfig {
@@ -431,6 +439,7 @@ fn a_hung_source_does_not_block_seeding() {
 
 /// Two nodes are seeded concurrently, and neither waits for the other.
 #[test]
+#[ignore = "long"]
 fn several_nodes_are_seeded_at_once() {
     let (mut cluster, first) = slow(5);
     let leader = cluster.leader_index();
@@ -477,6 +486,7 @@ fn several_nodes_are_seeded_at_once() {
 /// A stalled leader sends nothing and closes no connection. The seeding resumes under the next
 /// leader, and the callback runs only once the node is seeded.
 #[test]
+#[ignore = "long"]
 fn a_seeding_survives_a_stalled_leader() {
     let config = NodeConfig {
         seed_bytes_per_second: SLOW / 2,

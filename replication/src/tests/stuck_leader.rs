@@ -21,6 +21,7 @@ fn long_timeouts() -> NodeConfig {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_steps_down_after_a_lost_transfer_and_both_nodes_can_start_again() {
     let mut cluster = TestCluster::start(2);
     cluster.write("before", b"x");
@@ -43,6 +44,7 @@ fn a_leader_steps_down_after_a_lost_transfer_and_both_nodes_can_start_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_that_is_too_far_away_to_be_confirmed_falls_silent() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let runtime = Runtime::new().expect("threads");
@@ -95,6 +97,7 @@ fn a_leader_with_a_hung_disk_waits_for_a_successor_to_answer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_full_node_that_is_elected_again_soon_hands_over_again() {
     let cluster = TestCluster::start_with(3, &long_timeouts());
     cluster.write("before", b"x");

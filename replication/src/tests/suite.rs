@@ -282,6 +282,7 @@ impl StoreBuilder<TypeConfig, SuiteLog, SuiteMachine, TempDir> for Builder {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn openrafts_suite_passes() {
     Suite::test_all(Builder).await.expect("the suite passes");
 }

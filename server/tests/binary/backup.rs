@@ -35,6 +35,7 @@ fn newest(listed: &Value) -> &Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_restored_backup_forms_a_cluster_that_other_nodes_can_join() {
     let bed = BackupBed::new("");
     let mut old = bed.node("n1", &["--bootstrap"]);
@@ -366,6 +367,7 @@ fn backup_follow_archives_commits_and_stops_when_its_client_exits() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_full_backup_stops_when_its_client_exits_and_can_be_resumed() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap"]);

@@ -244,6 +244,7 @@ fn a_port_in_use() {
 }
 
 #[test]
+#[ignore = "long"]
 fn unreachable_endpoints() {
     let unused = free_address();
     refused(

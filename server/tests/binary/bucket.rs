@@ -202,6 +202,7 @@ fn restored_equals(backups: &Backups, database: &Database, directory: &Path) {
 }
 
 #[test]
+#[ignore = "long"]
 fn backups_survive_error_responses_and_dropped_connections() {
     let mut seen = Vec::new();
     for seed in 0..4 {

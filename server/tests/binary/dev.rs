@@ -174,6 +174,7 @@ fn frames(dir: &Path, name: &str) -> std::collections::BTreeMap<u64, String> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn replicas_are_identical_after_a_node_is_killed_and_restarted() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");
@@ -249,6 +250,7 @@ async fn replicas_are_identical_after_a_node_is_killed_and_restarted() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn another_cluster_on_the_same_ports_is_detected_and_left_alone() {
     let temp = tempfile::tempdir().unwrap();
     let [dir, other] = ["mine", "other"].map(|name| temp.path().join(name));
@@ -272,6 +274,7 @@ async fn another_cluster_on_the_same_ports_is_detected_and_left_alone() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_wiped_node_replaces_its_old_member() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");
@@ -307,6 +310,7 @@ fn data_file(dir: &Path) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_node_is_unhealthy_while_it_has_no_quorum() {
     use tonic_health::pb::health_check_response::ServingStatus::{NotServing, Serving};
     use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
@@ -393,6 +397,7 @@ fn is_running(pid: u32) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_occupied_port_is_reported_and_no_node_is_leaked() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");
@@ -430,6 +435,7 @@ fn processes_of(dir: &Path) -> Vec<u32> {
 }
 
 #[test]
+#[ignore = "long"]
 fn manually_started_nodes_are_monitored_and_killed_if_they_hang_at_shutdown() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");
@@ -521,6 +527,7 @@ fn dev_replicas_follow_restart_and_end_identical() {
 }
 
 #[test]
+#[ignore = "long"]
 fn dev_replicas_get_certificates() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("cluster");

@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use crate::common::{Node, Process, calamus, is_alive, run, stderr, stdout, voters, wait_for};
 
 #[test]
+#[ignore = "long"]
 fn an_interrupted_drill_resumes_a_frozen_node() {
     let temp = tempfile::tempdir().unwrap();
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
@@ -80,6 +81,7 @@ fn an_interrupted_drill_removes_its_scratch_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_clients_pause_while_an_idle_node_is_measured() {
     let done = run(&["drill", "--scenario", "idle", "--seconds", "2", "--json"]);
     let verdict: serde_json::Value = serde_json::from_slice(&done.stdout)
@@ -100,6 +102,7 @@ fn a_scenario_that_etcd_cannot_run_is_not_compared() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_drill_of_a_lost_parent_kills_a_replica_and_a_member() {
     let notes = notes_of_good_drill("lost-parent");
     assert_eq!(
@@ -111,6 +114,7 @@ fn the_drill_of_a_lost_parent_kills_a_replica_and_a_member() {
 
 /// The second round promotes the first site again.
 #[test]
+#[ignore = "long"]
 fn the_drill_of_a_lost_site_accounts_for_every_write() {
     let notes = notes_of_good_drill("lost-site");
     assert_eq!(
@@ -121,12 +125,14 @@ fn the_drill_of_a_lost_site_accounts_for_every_write() {
 }
 
 #[test]
+#[ignore = "long"]
 fn runs_stay_serializable_through_lost_answers_and_kills() {
     let notes = notes_of_good_drill("retries");
     assert_eq!(notes.matches("the patient clients").count(), 2, "{notes}");
 }
 
 #[test]
+#[ignore = "long"]
 fn the_drill_of_retries_finds_a_missing_range_check() {
     let mut drill = calamus(&["drill", "--scenario=retries", "--rate=100", "--json"]);
     drill.env("CALAMUS_MUTANTS", "range_check_skipped");

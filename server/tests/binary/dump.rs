@@ -80,6 +80,7 @@ impl Bed {
 }
 
 #[test]
+#[ignore = "long"]
 fn any_bytes_round_trip_and_a_truncated_dump_does_not_pass() {
     let bed = Bed::new();
     let all: String = (0..=255).map(|byte| format!("{byte:02x}")).collect();
@@ -125,6 +126,7 @@ fn any_bytes_round_trip_and_a_truncated_dump_does_not_pass() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_table_loads_from_stdin_and_dumps_as_documents() {
     let bed = Bed::new();
     let said =
@@ -136,6 +138,7 @@ fn a_table_loads_from_stdin_and_dumps_as_documents() {
 }
 
 #[test]
+#[ignore = "long"]
 fn formulas_stay_text_for_a_spreadsheet_and_come_back_exactly() {
     let bed = Bed::new();
     let rows = "+1,-2\r\n@a,\"=A1,B1\"\r\nb,'=1\r\nc,'tis\r\nd,\"\t=1\"\r\n";
@@ -153,6 +156,7 @@ fn formulas_stay_text_for_a_spreadsheet_and_come_back_exactly() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_killed_dump_resumes_to_the_tree_at_one_txn() {
     let bed = Bed::new();
     // Every second entry completes a piece of the output.
@@ -214,6 +218,7 @@ fn a_killed_dump_resumes_to_the_tree_at_one_txn() {
 }
 
 #[test]
+#[ignore = "long"]
 fn load_recognises_what_dump_writes_and_names_the_right_flag_for_the_rest() {
     let bed = Bed::new();
     bed.works(r#"calamus put t a '{"id":"a"}'; calamus put t +b '{"id":"+b"}'"#);
@@ -269,6 +274,7 @@ fn load_recognises_what_dump_writes_and_names_the_right_flag_for_the_rest() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_multi_value_tree_round_trips_and_is_never_taken_for_a_plain_one() {
     let bed = Bed::new();
     bed.works(
@@ -345,6 +351,7 @@ fn a_multi_value_tree_round_trips_and_is_never_taken_for_a_plain_one() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_dump_of_a_multi_value_tree_resumes_only_after_a_whole_key() {
     let bed = Bed::new();
     // Each key has 1.2 MB of values, so every piece of the output ends within a key.

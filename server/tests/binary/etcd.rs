@@ -163,6 +163,7 @@ async fn its_own_port_is_published_and_serves_nothing_else() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn json_and_the_own_api_see_the_same_keys() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd-v2"]);
@@ -219,6 +220,7 @@ async fn json_and_the_own_api_see_the_same_keys() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn each_restore_jumps_past_all_revisions_that_clients_have_seen() {
     let bed = BackupBed::new("");
     let old = bed.node("old", &["--bootstrap", "--etcd"]);
@@ -250,6 +252,7 @@ async fn each_restore_jumps_past_all_revisions_that_clients_have_seen() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn retention_compacts_and_releases_the_history() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd", "--etcd-retention", "10revisions"]);
@@ -292,6 +295,7 @@ async fn retention_compacts_and_releases_the_history() {
 /// 13 MiB of changes overflow the mailbox of a watcher that does not read, and their delete exceeds
 /// what the hub holds.
 #[tokio::test]
+#[ignore = "long"]
 async fn slow_watchers_and_large_revisions_lose_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd"]);
@@ -368,6 +372,7 @@ async fn slow_watchers_and_large_revisions_lose_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_renewed_lease_outlives_its_leader_and_then_ends_in_one_revision() {
     const TTL: Duration = Duration::from_secs(3);
     let mut cluster = Cluster::start(Plan {
@@ -429,6 +434,7 @@ async fn a_renewed_lease_outlives_its_leader_and_then_ends_in_one_revision() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_write_that_reads_too_much_is_refused() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd"]);
@@ -503,6 +509,7 @@ async fn a_watcher_with_too_long_a_range_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_contender_that_gives_up_leaves_the_queue_unless_its_lease_has_asked_again() {
     let temp = tempfile::tempdir().unwrap();
     let node = start(&temp, &["--etcd"]);

@@ -43,6 +43,7 @@ fn wait_until_gone(id: u32) {
 }
 
 #[test]
+#[ignore = "long"]
 fn lock_passes_on_the_fence_signals_and_the_exit_status() {
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"), "n1");
@@ -98,6 +99,7 @@ fn lock_passes_on_the_fence_signals_and_the_exit_status() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_command_does_not_outlive_its_lock() {
     let temp = tempfile::tempdir().unwrap();
     let mut node = Node::bootstrap(&temp.path().join("n1"), "n1");

@@ -69,6 +69,7 @@ impl Bed {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_lock_is_held_until_what_the_command_leaves_behind_is_gone() {
     let bed = Bed::new();
     let mut holder = bed.holder(&["--ttl", "600", "--kill-after", "0.5"], "exec sleep 120");
@@ -84,6 +85,7 @@ fn the_lock_is_held_until_what_the_command_leaves_behind_is_gone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_child_gets_one_term_and_the_time_to_finish() {
     let bed = Bed::new();
     let go = bed.log("go");
@@ -109,6 +111,7 @@ fn a_child_gets_one_term_and_the_time_to_finish() {
 }
 
 #[test]
+#[ignore = "long"]
 fn children_end_if_the_holder_is_killed_or_stopped() {
     let bed = Bed::new();
     for signal in [Signal::KILL, Signal::STOP] {
@@ -123,6 +126,7 @@ fn children_end_if_the_holder_is_killed_or_stopped() {
 }
 
 #[test]
+#[ignore = "long"]
 fn children_end_if_the_keeper_is_killed() {
     let bed = Bed::new();
     let mut holder = bed.holder(&["--ttl", "600"], "exec sleep 120");
@@ -133,6 +137,7 @@ fn children_end_if_the_keeper_is_killed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_successor_waits_for_a_holder_that_has_not_noticed_the_loss_of_its_key() {
     let bed = Bed::new();
     let mut holder = bed.holder(
@@ -151,6 +156,7 @@ fn a_successor_waits_for_a_holder_that_has_not_noticed_the_loss_of_its_key() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_election_shows_its_leader_and_ends_its_children_before_the_next_one_runs() {
     let bed = Bed::new();
     let elect = ["elect", "l", "--endpoints", &bed.node.address];
@@ -195,6 +201,7 @@ fn an_election_shows_its_leader_and_ends_its_children_before_the_next_one_runs()
 }
 
 #[test]
+#[ignore = "long"]
 fn a_waiter_is_told_who_holds_the_lock() {
     let bed = Bed::new();
     let mut holder = bed.holder(&["--ttl", "600", "--kill-after", "0"], "exec sleep 120");

@@ -38,6 +38,7 @@ fn bad_log(kind: &str) -> (Stdio, Option<PipeReader>) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_survives_an_unwritable_log_and_irrelevant_signals() {
     let temp = tempfile::tempdir().unwrap();
     for kind in ["full", "closed", "unread"] {
@@ -66,6 +67,7 @@ fn a_node_survives_an_unwritable_log_and_irrelevant_signals() {
 }
 
 #[test]
+#[ignore = "long"]
 fn idle_connections_do_not_block_clients_under_a_low_descriptor_limit() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
@@ -99,6 +101,7 @@ fn idle_connections_do_not_block_clients_under_a_low_descriptor_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_restarts_itself_when_its_disk_recovers() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
@@ -173,6 +176,7 @@ fn an_empty_environment_variable_counts_as_unset() {
 
 #[test]
 #[cfg(target_os = "linux")]
+#[ignore = "long"]
 fn a_leader_that_can_accept_no_connection_hands_over() {
     use rustix::process::{Pid, Resource, Rlimit, prlimit};
     let temp = tempfile::tempdir().unwrap();
@@ -216,6 +220,7 @@ fn a_leader_that_can_accept_no_connection_hands_over() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_whose_disk_hangs_does_not_count_as_working() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");

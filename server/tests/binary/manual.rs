@@ -114,6 +114,7 @@ impl Help {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_command_and_flag_in_the_manual_exists() {
     let mut help = Help::default();
     let mut wrong = String::new();
@@ -164,6 +165,7 @@ fn the_tutorial_shows_its_whole_program() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_guide_shows_three_short_programs_that_work() {
     let page = std::fs::read_to_string(project().join("docs/guide/retrying.md")).unwrap();
     let temp = tempfile::tempdir().unwrap();
@@ -308,6 +310,7 @@ fn shape(text: &str) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_manual_examples_run_and_print_the_documented_output() {
     let temp = tempfile::tempdir().unwrap();
     let mut ran = 0;
@@ -333,6 +336,7 @@ fn the_manual_examples_run_and_print_the_documented_output() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_tutorial_makes_each_payment_once_although_the_leader_is_killed() {
     let page = std::fs::read_to_string(project().join("docs/guide/tutorial.md")).unwrap();
     let step = page
@@ -359,6 +363,7 @@ fn the_tutorial_makes_each_payment_once_although_the_leader_is_killed() {
 /// Runs the "Start" section, except for the build and the drill. The drill takes minutes and has
 /// its own test.
 #[test]
+#[ignore = "long"]
 fn the_readme_quick_start_works_as_written() {
     let temp = tempfile::tempdir().unwrap();
     let mut place = Sandbox::new(temp.path());

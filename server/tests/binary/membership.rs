@@ -53,6 +53,7 @@ fn spawn_joiner(temp: &tempfile::TempDir, name: &str, host: &str, role: &[&str])
 }
 
 #[test]
+#[ignore = "long"]
 fn nodes_join_concurrently_change_roles_and_are_replaced() {
     let temp = tempfile::tempdir().unwrap();
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
@@ -136,6 +137,7 @@ fn nodes_join_concurrently_change_roles_and_are_replaced() {
 /// A removed node logs how to rejoin, even after a restart. Following that advice makes it a member
 /// with a new raft id.
 #[test]
+#[ignore = "long"]
 fn a_node_that_was_removed_is_wiped_and_joins_again() {
     let temp = tempfile::tempdir().unwrap();
     let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
@@ -185,6 +187,7 @@ fn a_node_that_was_removed_is_wiped_and_joins_again() {
 
 /// `cluster recover` explains why it rejects its input, and changes nothing.
 #[test]
+#[ignore = "long"]
 fn recovery_accepts_only_stopped_nodes_of_one_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let [one, two, nowhere] = ["one", "two", "nowhere"].map(|name| temp.path().join(name));

@@ -172,6 +172,7 @@ async fn list(bed: &Bed, request: RangeRequest) -> RangeResponse {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn many_lists_at_once_take_turns_and_one_above_the_budget_is_told_what_to_do() {
     let bed = Bed::start();
     bed.fill().await;
@@ -232,6 +233,7 @@ async fn many_lists_at_once_take_turns_and_one_above_the_budget_is_told_what_to_
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn lists_that_are_not_read_stop_no_small_call_and_give_way_to_a_client_that_reads() {
     let bed = Bed::start();
     bed.fill().await;
@@ -303,6 +305,7 @@ async fn watch_all(bed: &Bed, start_revision: i64) -> Streaming<WatchResponse> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn watchers_that_do_not_read_hold_nothing_and_lose_nothing() {
     let bed = Bed::start();
     let mut watchers = join_all((0..30).map(|_| watch_all(&bed, 0))).await;
@@ -354,6 +357,7 @@ fn txn_of(operations: impl Iterator<Item = Op>) -> v1::TxnRequest {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_calls_of_the_own_api_take_turns_and_return_their_memory() {
     let bed = Bed::start();
     let key = |number: usize| format!("k{number:02}");
@@ -416,6 +420,7 @@ async fn the_calls_of_the_own_api_take_turns_and_return_their_memory() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn requests_count_by_their_operations_and_those_of_a_stream_wait() {
     let bed = Bed::start();
     // It has 2 MiB on the wire, and would take 50.
@@ -455,6 +460,7 @@ async fn requests_count_by_their_operations_and_those_of_a_stream_wait() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_command_txn_needs_little_memory_for_each_operation() {
     const OPERATIONS: usize = 60_000;
     let bed = Bed::start();

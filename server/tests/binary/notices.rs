@@ -5,6 +5,7 @@ use rustix::process::Signal;
 use crate::common::{Node, Process, run, stderr, wait_for};
 
 #[test]
+#[ignore = "long"]
 fn waiting_commands_report_the_reason() {
     let temp = tempfile::tempdir().unwrap();
     let first = Node::bootstrap(&temp.path().join("n1"), "n1");

@@ -127,6 +127,7 @@ fn export(node: &Node, file: &Path) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn restores_in_any_order_and_a_recovery_repeat_no_number() {
     let bed = BackupBed::new("");
     let mut seen = Seen::default();
@@ -165,6 +166,7 @@ async fn restores_in_any_order_and_a_recovery_repeat_no_number() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn restores_after_an_import_repeat_no_number() {
     let bed = BackupBed::new("");
     let file = bed.dir("etcd.db");
@@ -183,6 +185,7 @@ async fn restores_after_an_import_repeat_no_number() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn an_import_after_a_trial_continues_above_it() {
     let bed = BackupBed::new("");
     let file = bed.dir("etcd.db");

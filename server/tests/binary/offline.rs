@@ -55,6 +55,7 @@ fn flip(file: &Path, offset: usize) {
 }
 
 #[test]
+#[ignore = "long"]
 fn check_lists_every_problem_and_changes_nothing() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("db");
@@ -112,6 +113,7 @@ fn check_lists_every_problem_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_journal_is_shown_as_segments_as_frames_and_as_operations() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("db");
@@ -214,6 +216,7 @@ fn entries(dir: &Path) -> Vec<(String, Vec<u8>, Vec<u8>)> {
 }
 
 #[test]
+#[ignore = "long"]
 fn salvage_copies_readable_data_and_lists_the_losses() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("db");

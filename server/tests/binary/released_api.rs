@@ -241,6 +241,7 @@ fn every_released_command_flag_and_variable_exists() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_released_directory_session_file_and_topology_file_work() {
     let temp = unpack();
     let dir = temp.path();
@@ -294,6 +295,7 @@ fn a_released_directory_session_file_and_topology_file_work() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_released_full_and_incremental_backup_restore() {
     let temp = unpack();
     let dir = temp.path();

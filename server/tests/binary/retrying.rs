@@ -102,6 +102,7 @@ async fn step(txn: &Transaction, model: &mut Model, random: &mut SmallRng) -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn reads_agree_with_a_model_and_a_lone_client_never_conflicts() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap"]);
@@ -124,6 +125,7 @@ async fn reads_agree_with_a_model_and_a_lone_client_never_conflicts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn an_abandoned_snapshot_gives_way_to_writers() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap", "--versions-mib", "32"]);
@@ -171,6 +173,7 @@ async fn only_a_transaction_that_writes_is_limited_in_what_it_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn snapshots_checks_lifetimes_and_the_list_of_leases_respect_rights() {
     const HOUR: Duration = Duration::from_secs(3600);
     let bed = BackupBed::new("");

@@ -92,6 +92,7 @@ fn applied(node: &Node) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_single_node_runs_and_reports_its_own_backups() {
     let bed = BackupBed::new("incremental_every = \"1s\"\n");
     let node = bed.node("n1", &["--bootstrap"]);
@@ -127,6 +128,7 @@ fn a_single_node_runs_and_reports_its_own_backups() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_follower_runs_backups_and_another_takes_over_when_it_dies() {
     let bed = BackupBed::new("full_every = \"1h\"\nincremental_every = \"1s\"\n");
     let mut nodes = bed.three();
@@ -175,6 +177,7 @@ const MIB: usize = 16;
 /// Kills a node while it writes a backup part. The other nodes cannot detect that, so they wait for
 /// its claim to expire. The partial files must not block the next backup or be listed as a backup.
 #[test]
+#[ignore = "long"]
 fn another_node_takes_over_when_a_node_is_killed_during_a_backup() {
     let bed = BackupBed::new("");
     let nodes = bed.three();

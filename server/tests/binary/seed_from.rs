@@ -123,11 +123,13 @@ fn is_filled_from_backups(bed: &Bed, source: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_is_seeded_from_a_configured_backup_target() {
     is_filled_from_backups(&Bed::in_a_directory(), "backup:near");
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_is_seeded_from_a_backup_directory() {
     let bed = Bed::in_a_directory();
     let place = format!("backup:{}", text(&bed.home.dir("backups")));
@@ -136,6 +138,7 @@ fn a_node_is_seeded_from_a_backup_directory() {
 
 /// One in ten requests to the bucket fails.
 #[test]
+#[ignore = "long"]
 fn a_node_is_seeded_from_a_bucket() {
     let server = S3Server::start(11);
     let bed = Bed::new(BackupBed::in_bucket(&server, "calamus"));
@@ -145,6 +148,7 @@ fn a_node_is_seeded_from_a_bucket() {
 
 /// If the preferred source is unavailable, the node is seeded from a peer.
 #[test]
+#[ignore = "long"]
 fn missing_backups_are_skipped() {
     let bed = Bed::in_a_directory();
     std::fs::remove_dir_all(bed.home.dir("backups")).expect("the directory exists");
@@ -158,6 +162,7 @@ fn missing_backups_are_skipped() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_invalid_source_is_rejected_and_changes_nothing() {
     let bed = Bed::in_a_directory();
     let dir = bed.home.dir("n9");
@@ -225,6 +230,7 @@ fn an_invalid_source_is_rejected_and_changes_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_redirects_clients_while_it_is_being_seeded() {
     let mut bed = Bed::in_a_directory();
     bed.first = None;

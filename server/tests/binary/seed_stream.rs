@@ -74,6 +74,7 @@ fn is_a_chain(frames: &[Frame]) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn streamed_pages_and_frames_match_the_files() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");

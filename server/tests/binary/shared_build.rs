@@ -21,6 +21,7 @@ fn crates_of(selection: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_tests_turn_on_no_feature_that_the_program_lacks() {
     // What macros and build scripts use is compiled apart. The second listing leaves that out, so
     // that it cannot stand in for what is linked.

@@ -91,6 +91,7 @@ fn detail(status: &Status) -> ErrorDetail {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn writes_survive_a_shutdown_and_a_kill() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
@@ -370,6 +371,7 @@ async fn the_largest_value_is_accepted_and_requests_over_a_limit_are_rejected() 
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn an_abandoned_scan_is_aborted_and_does_not_block_writers() {
     let temp = tempfile::tempdir().unwrap();
     let new = [

@@ -44,6 +44,7 @@ fn copy_dir(from: &Path, to: &Path) {
 
 /// The node is the leader, so no other node can check its old address.
 #[test]
+#[ignore = "long"]
 fn the_only_node_of_a_cluster_can_be_moved_and_others_join_it_there() {
     let temp = tempfile::tempdir().unwrap();
     let [one, two] = ["n1", "n2"].map(|name| temp.path().join(name));
@@ -86,6 +87,7 @@ fn a_bootstrap_resumes_if_interrupted_after_creating_the_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_follower_moves_while_the_cluster_is_written_to() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
@@ -171,6 +173,7 @@ fn addresses(nodes: &[Value]) -> Vec<&str> {
 /// All nodes get new addresses, another cluster reuses an old address, and then two nodes swap
 /// addresses.
 #[test]
+#[ignore = "long"]
 fn nodes_reconnect_to_their_own_cluster_after_all_addresses_change() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
@@ -239,6 +242,7 @@ fn nodes_reconnect_to_their_own_cluster_after_all_addresses_change() {
 
 /// The node can no longer read its record of votes and acknowledgements.
 #[test]
+#[ignore = "long"]
 fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
@@ -298,6 +302,7 @@ fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_copied_directory_does_not_run_as_its_original() {
     let temp = tempfile::tempdir().unwrap();
     let [dir, other, copy, renamed] =

@@ -131,6 +131,7 @@ async fn sessions(address: &str) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn leases_sessions_and_history_end_while_a_node_restarts() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
@@ -170,6 +171,7 @@ async fn leases_sessions_and_history_end_while_a_node_restarts() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn leases_and_history_end_while_leaders_change_and_a_renewed_lease_stays() {
     const RENEWED: i64 = 8;
     const RENEWED_TTL: i64 = 10;

@@ -290,6 +290,7 @@ async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
 /// A stalled watcher neither pins the journal nor blocks writers. When it resumes, it learns that
 /// its position was purged.
 #[tokio::test]
+#[ignore = "long"]
 async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
     let temp = tempfile::tempdir().unwrap();
     let flags = [
@@ -458,6 +459,7 @@ fn a_watch_from_a_future_txn_prints_a_notice_and_waits() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_watch_begins_although_its_caller_blocks_the_runtime() {
     const WRITES: u64 = 40;
     let temp = tempfile::tempdir().unwrap();

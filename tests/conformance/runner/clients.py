@@ -26,7 +26,7 @@ def command(name: str, binary: Path, reuse: bool) -> list[str]:
 def find_rust(binary: Path) -> Path:
     driver = binary.with_name("calamus-conformance-driver")
     if not driver.is_file():
-        sys.exit(f"{driver} is missing: build it with `cargo build -p calamus-tests`")
+        sys.exit(f"{driver} is missing: build it with `cargo build --workspace --bins`")
     return driver
 
 

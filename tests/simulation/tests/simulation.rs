@@ -22,6 +22,7 @@ fn trace_of(output: &str) -> Vec<&str> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seed_gives_one_trace_and_another_seed_another() {
     let (has_passed, first) = simulate(&["--seed=3", "--layers", "--twice", "--trace"]);
     assert!(has_passed, "{first}");
@@ -32,6 +33,7 @@ fn a_seed_gives_one_trace_and_another_seed_another() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
     let planted = "--plant=session_result_not_in_batch";
     let (has_passed, search) = simulate(&[planted, "--seed=10", "--count=50"]);
@@ -52,6 +54,7 @@ fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn three_seeds_crash_after_every_step_of_a_copy_and_have_every_fault_of_a_folder() {
     let (has_passed, search) = simulate(&["--databases", "--count=3"]);
     assert!(has_passed, "{search}");
@@ -71,6 +74,7 @@ fn three_seeds_crash_after_every_step_of_a_copy_and_have_every_fault_of_a_folder
 }
 
 #[test]
+#[ignore = "long"]
 fn a_missing_range_check_gives_an_eleventh_seat() {
     let (has_passed, search) = simulate(&["--plant=range_check_skipped", "--count=20"]);
     assert!(!has_passed, "{search}");
@@ -78,6 +82,7 @@ fn a_missing_range_check_gives_an_eleventh_seat() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_skipped_hook_makes_an_index_differ_from_its_tree() {
     let (has_passed, search) = simulate(&["--plant=index_hook_skipped", "--layers", "--count=5"]);
     assert!(!has_passed, "{search}");

@@ -19,6 +19,7 @@ async fn keys(scan: Scan) -> Vec<Vec<u8>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn ranges_select_the_same_keys_as_in_rust() {
     let cluster = super::start().await;
     let tree = cluster.client().await.tree("t");

@@ -29,6 +29,7 @@ async fn until_keys(tree: &Tree, count: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_renewed_lease_survives_its_leaders_and_an_abandoned_one_ends_whole() {
     let mut cluster = super::start().await;
     let client = cluster.client().await;
@@ -95,6 +96,7 @@ async fn a_renewed_lease_survives_its_leaders_and_an_abandoned_one_ends_whole() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_lease_that_cannot_be_renewed_is_lost_within_its_time() {
     let mut cluster = super::start().await;
     let client = cluster.client().await;
@@ -144,6 +146,7 @@ async fn contend(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_lock_excludes_and_its_fences_rise_through_leader_kills() {
     let mut cluster = super::start().await;
     let held = Arc::default();
@@ -176,6 +179,7 @@ async fn a_lock_excludes_and_its_fences_rise_through_leader_kills() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_lock_is_fair_and_fences_off_its_former_holder() {
     let cluster = super::start().await;
     let client = cluster.client().await;

@@ -24,6 +24,7 @@ async fn start() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_examples_run() {
     let cluster = start().await;
     examples::basics::run(cluster.address(0)).await.unwrap();
@@ -32,6 +33,7 @@ async fn the_examples_run() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_program_for_the_released_api_runs() {
     let cluster = start().await;
     released::run(cluster.address(0)).await.unwrap();

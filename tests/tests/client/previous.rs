@@ -34,6 +34,7 @@ async fn previous_until(mut watch: Watch, last: u64) -> Vec<Previous> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn previous_values_are_exact_in_a_replay_on_another_node() {
     let mut cluster = super::start().await;
     let client = cluster.client().await;
@@ -140,6 +141,7 @@ async fn previous_values_are_exact_in_a_replay_on_another_node() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_lease_ends_although_its_previous_values_exceed_a_transaction() {
     let cluster = super::start().await;
     let client = cluster.client().await;

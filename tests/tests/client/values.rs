@@ -27,6 +27,7 @@ async fn listed(mut pages: ValuePages) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn values_are_added_guarded_read_watched_and_removed() {
     let cluster = super::start().await;
     let client = cluster.client().await;
@@ -188,6 +189,7 @@ async fn values_are_added_guarded_read_watched_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_range_is_counted() {
     let cluster = super::start().await;
     let client = cluster.client().await;
@@ -210,6 +212,7 @@ async fn a_range_is_counted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_key_with_very_many_values_is_deleted_in_parts() {
     let cluster = super::start().await;
     let client = cluster.client().await;

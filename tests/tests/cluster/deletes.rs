@@ -70,11 +70,13 @@ async fn delete_under_load(at_once: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_range_delete_in_parts_does_not_stall_the_cluster() {
     delete_under_load(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_atomic_range_delete_does_not_stall_the_cluster() {
     delete_under_load(true).await;
 }

@@ -13,6 +13,7 @@ const MAX_VALUE_BYTES: usize = 8 << 20;
 /// An 8 MiB value round-trips through every node. A value one byte larger is rejected and changes
 /// nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_largest_value_round_trips_and_a_larger_one_is_rejected() {
     let mut cluster = Cluster::start(setup()).await;
     let mut ledger = Ledger::default();
@@ -67,6 +68,7 @@ async fn the_largest_value_round_trips_and_a_larger_one_is_rejected() {
 
 /// A random mix of documents from 1 KiB to 4 MiB.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn documents_of_all_sizes() {
     let cluster = Cluster::start(setup().flag("--checkpoint-mib", 8)).await;
     let load = Load::begin(

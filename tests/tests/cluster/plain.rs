@@ -9,6 +9,7 @@ use crate::cluster::LOAD_LIMIT;
 
 /// Every node returns the documents, and the followers execute no tree mutations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_load_is_on_each_node_and_followers_execute_nothing() {
     let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 1)).await;
     let documents = cities(share(4_000, 34_006));

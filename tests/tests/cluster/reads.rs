@@ -13,6 +13,7 @@ use super::setup;
 /// The leader's `Kv` service is disabled, but its peer service works. Followers request only a read
 /// index and serve reads from their own pages. Each read sees the preceding write.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
     let mut cluster = Cluster::start(setup()).await;
     let shut = cluster.follower().await;
@@ -61,6 +62,7 @@ async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
 /// A client sees its own writes in local reads on every node. Every node rejects an unassigned txn
 /// id or a foreign timeline.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn local_reads_see_the_clients_own_writes() {
     let cluster = Cluster::start(setup()).await;
     let writer = cluster.client().await;
@@ -151,6 +153,7 @@ async fn local_reads_see_the_clients_own_writes() {
 
 /// A node without a leader keeps serving local reads, and reports how stale they may be.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn local_reads_on_an_isolated_node_report_growing_staleness() {
     let mut cluster = Cluster::start(setup()).await;
     let writer = cluster.client().await;

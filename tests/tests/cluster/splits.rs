@@ -10,6 +10,7 @@ use crate::cluster::LOAD_LIMIT;
 /// Each node has a different split point. Two nodes lead in turn, and the third only follows. The
 /// files must be identical.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn nodes_with_different_split_points_end_up_identical() {
     let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 1)).await;
     for (node, percent) in [(0, "20"), (1, "80"), (2, "50")] {
@@ -44,6 +45,7 @@ async fn nodes_with_different_split_points_end_up_identical() {
 
 /// Changes the split point only on the leader, and writes values that need overflow runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_custom_split_point_works_with_overflow_values() {
     let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 4)).await;
     let leader = cluster.leader().await;

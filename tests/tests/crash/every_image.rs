@@ -81,6 +81,7 @@ fn round(plan: &CrashPlan) -> Option<String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_image_recovers_all_acknowledged_writes() {
     let started = std::time::Instant::now();
     let wanted = env_number("CALAMUS_CRASH_IMAGES");

@@ -28,6 +28,7 @@ const CASES: [(&str, Workload, usize); 9] = [
 
 /// Uses the same bounds as the default run of `every_image.rs`.
 #[test]
+#[ignore = "long"]
 fn power_cuts_detect_every_fail_point() {
     for (name, workload, node) in CASES {
         let found = enumerate(

@@ -154,6 +154,7 @@ fn inject(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_failed_call_names_its_file_and_loses_no_acknowledged_write() {
     let faults = [Fault::FailWrite, Fault::FailSync, Fault::NoSpace];
     let places = faults

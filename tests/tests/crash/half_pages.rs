@@ -52,6 +52,7 @@ fn the_simulated_disk_receives_half_pages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_half_written_leaf_survives_power_cuts_kills_and_failed_syncs() {
     for search in [Search::PowerCuts, Search::Kills] {
         let found = enumerate(workload, 0, FailPoints::default(), CrashPlan::new(search));

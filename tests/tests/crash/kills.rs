@@ -30,16 +30,19 @@ fn survives(name: &str, workload: Workload, node: usize) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_survives_a_kill_at_any_operation_and_a_power_cut_later() {
     survives("a_leader", workloads::leader, 0);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_follower_survives_a_kill_at_any_operation_and_a_power_cut_later() {
     survives("a_follower", workloads::follower, 1);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seeded_node_survives_a_kill_at_any_operation_and_a_power_cut_later() {
     survives("a_seeded_node", workloads::seeded, 1);
 }

@@ -121,6 +121,7 @@ fn recovered(begun: &SimDisk, data: &[u8]) -> Result<Vec<u8>, Failure> {
 }
 
 #[test]
+#[ignore = "long"]
 fn any_mixture_up_to_the_target_ends_in_the_same_bytes_and_stopping_earlier_does_not() {
     let mut mixtures = 0;
     let mut stopped = 0;

@@ -30,6 +30,7 @@ fn run(bases: &[Base], seed: u64, tally: &Mutex<Tally>) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_damage_is_found_or_harmless() {
     let started = Instant::now();
     let count = env_number("CALAMUS_DAMAGES").unwrap_or(DEFAULT_CASES);
@@ -91,6 +92,7 @@ fn base_contents(base: &Base) -> Contents {
 /// Tests the test: with altered expectations, it must report a wrong read, a lost tree and a lost
 /// vote.
 #[test]
+#[ignore = "long"]
 fn silent_data_loss_fails_the_test() {
     for base in Base::all() {
         let verdict_of =

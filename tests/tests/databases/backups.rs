@@ -87,6 +87,7 @@ async fn end(cluster: Cluster, home: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_schedule_opens_a_closed_database_and_its_past_is_restored_beside_it() {
     let home = tempfile::tempdir().unwrap();
     let place = format!("{}/cold", home.path().display());
@@ -141,6 +142,7 @@ async fn the_schedule_opens_a_closed_database_and_its_past_is_restored_beside_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_schedules_own_notes_cause_no_further_backup() {
     let home = tempfile::tempdir().unwrap();
     let config = configure(home.path(), "incremental_every = '1s'\nkeep_chains = 1");

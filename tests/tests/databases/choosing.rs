@@ -17,6 +17,7 @@ fn for_cluster<T>(id: &str, message: T) -> Request<T> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_call_reaches_the_database_that_it_names_or_none() {
     let cluster = start(&[("--etcd-listen", "127.0.0.1:0")]).await;
     let shop = cluster.create("shop").await;

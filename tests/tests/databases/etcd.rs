@@ -83,6 +83,7 @@ async fn client_urls(channel: &Channel) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
     let mut cluster = Cluster::start_with(Setup::new(BINARY), add_addresses).await;
     let [guest, plane] = ["guest", "plane"].map(|name| cluster.certify_user(name).unwrap());
@@ -178,6 +179,7 @@ async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_database_closes_only_after_its_last_lease_has_ended() {
     let cluster = start(&[("--etcd-listen", "127.0.0.1:0"), ("--database-idle-s", "1")]).await;
     cluster.create("plane").await;

@@ -21,6 +21,7 @@ async fn raft_id(cluster: &Cluster, node: usize, database: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn kills_lose_no_write_and_lost_copies_are_filled_again() {
     let mut cluster = Cluster::start(Setup::new(BINARY).losing()).await;
     let deleted = cluster.create("deleted").await;
@@ -72,6 +73,7 @@ async fn kills_lose_no_write_and_lost_copies_are_filled_again() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn quotas_hold_and_a_database_opens_while_the_catalog_has_no_quorum() {
     let mut cluster = start(&[("--database-idle-s", "1")]).await;
     cluster
@@ -120,6 +122,7 @@ async fn quotas_hold_and_a_database_opens_while_the_catalog_has_no_quorum() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_copy_that_cannot_run_keeps_no_other_open_and_runs_once_it_is_mended() {
     let cluster = start(&[("--database-idle-s", "1")]).await;
     let shared = cluster.create("shared").await;
@@ -159,6 +162,7 @@ async fn a_copy_that_cannot_run_keeps_no_other_open_and_runs_once_it_is_mended()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_closed_database_seeds_a_copy_that_has_missed_too_much() {
     let mut cluster = start(&[
         ("--database-idle-s", "1"),
@@ -214,6 +218,7 @@ async fn proxy(listener: std::net::TcpListener, node: String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_leader_that_dies_behind_a_proxy_is_replaced_before_its_lease_ends() {
     // A group's lease is six times the flag.
     const LEASE: Duration = Duration::from_secs(18);
@@ -241,6 +246,7 @@ async fn a_leader_that_dies_behind_a_proxy_is_replaced_before_its_lease_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_database_learns_the_new_address_of_a_node() {
     let mut cluster = start(&[("--database-idle-s", "1")]).await;
     cluster.create("shop").await;

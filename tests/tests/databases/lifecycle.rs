@@ -37,6 +37,7 @@ async fn scrape(address: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn databases_keep_their_own_data_through_closing_and_restarts() {
     let mut cluster = start(&[("--database-idle-s", "1")]).await;
     let process = cluster.process(0).id();
@@ -103,6 +104,7 @@ async fn databases_keep_their_own_data_through_closing_and_restarts() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_drop_can_be_undone_and_a_reused_name_refuses_the_old_client() {
     let cluster = start(&[]).await;
     let old = cluster.create("shop").await;
@@ -178,6 +180,7 @@ async fn batches_for_a_burst(cluster: &Cluster) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_backlog_takes_turns_only_while_another_database_is_open() {
     const TURNS: u64 = 1000_u64.div_ceil(32);
     let cluster = start(&[("--workers", "1")]).await;

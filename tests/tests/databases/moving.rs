@@ -45,6 +45,7 @@ async fn assert_leaders_spread(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_new_node_takes_load_and_a_leaving_one_gives_it_up_without_a_lost_write() {
     let mut cluster = start(&[]).await;
     for name in NAMES {

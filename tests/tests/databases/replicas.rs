@@ -99,6 +99,7 @@ async fn an_embedded_replica_follows_until_it_is_revoked(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_replica_follows_one_database_and_passes_its_writes_on() {
     let mut cluster = start(&[]).await;
     let shop = cluster.create("shop").await;

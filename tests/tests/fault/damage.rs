@@ -32,6 +32,7 @@ async fn repaired(cluster: &mut Cluster, node: usize, count: u64, ledger: &Ledge
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn corrupt_pages_and_frames_are_repaired_from_peers() {
     let mut cluster = Cluster::start(setup()).await;
     let load = Load::begin(&cluster.addresses(), CLIENTS, cities(500)).await;

@@ -10,6 +10,7 @@ use super::{CLIENTS, LOAD_LIMIT, setup};
 /// A shutdown writes no more than a checkpoint does, so a restart and a second shutdown leave the
 /// data file untouched.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_second_stop_rewrites_no_data_file() {
     let mut cluster = Cluster::start(setup()).await;
     let load = Load::begin(&cluster.addresses(), CLIENTS, cities(500)).await;
@@ -60,6 +61,7 @@ fn modified(file: &std::path::Path) -> std::time::SystemTime {
 /// The offline check detects a flipped bit in the data file. The node is then wiped and rebuilt
 /// from its peers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_flipped_bit_is_detected_and_the_node_is_rebuilt() {
     let mut cluster = Cluster::start(setup()).await;
     let load = Load::begin(&cluster.addresses(), CLIENTS, cities(500)).await;

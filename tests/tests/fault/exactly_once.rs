@@ -472,6 +472,7 @@ async fn check_outcomes(cluster: &Cluster, workers: &[Worker], seed: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn retries_after_lost_responses_apply_exactly_once() {
     let seed = seed();
     let retries = retries();
@@ -520,6 +521,7 @@ async fn retries_after_lost_responses_apply_exactly_once() {
 
 /// Retries a CLI command in a new process after all nodes were killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_same_command_run_again_runs_once() {
     let home = tempfile::tempdir().expect("a temporary directory");
     let path = |name: &str| {

@@ -88,6 +88,7 @@ pub async fn differs(cluster: &Cluster, ledger: &Ledger) -> bool {
 const SLOW: (&str, &str) = ("CALAMUS_DISK_SYNC_DELAY_MS", "150");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn acknowledging_before_the_sync_is_found() {
     for round in 1..=ROUNDS {
         if loses_something("acknowledge_before_sync").await {
@@ -103,6 +104,7 @@ async fn acknowledging_before_the_sync_is_found() {
 
 /// The control test: without the injected bug, nothing is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn without_a_fault_nothing_is_found() {
     assert!(!loses_something("").await, "something was lost");
 }

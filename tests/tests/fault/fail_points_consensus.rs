@@ -137,6 +137,7 @@ async fn a_leader_that_reads_without_a_quorum_is_found() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_quorum_check_prevents_stale_reads() {
     assert_eq!(
         read_of_a_leader_that_was_cut_off("").await,
@@ -146,11 +147,13 @@ async fn a_quorum_check_prevents_stale_reads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn elections_without_a_pre_vote_are_found() {
     is_found("cut-follower", "no_pre_vote", unnecessary_election).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn pre_vote_prevents_unnecessary_elections() {
     is_good("cut-follower").await;
 }

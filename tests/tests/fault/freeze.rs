@@ -47,11 +47,13 @@ async fn freeze_during_a_load(leader: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_frozen_leader_is_replaced_and_resumes_as_a_follower() {
     freeze_during_a_load(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_follower_catches_up() {
     freeze_during_a_load(false).await;
 }

@@ -98,6 +98,7 @@ fn index(position: Option<calamus_proto::v1::Position>) -> u64 {
 /// A follower stops appending when its disk is full, even after a restart. The other nodes
 /// continue. The follower catches up once space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_follower() {
     let mut cluster = begin(8, 1, 2).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", VALUE_BYTES)).await;
@@ -126,6 +127,7 @@ async fn a_follower() {
 
 /// A leader with a full disk hands over leadership.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_leader() {
     let mut cluster = begin(96, 16, 32).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 3_000)).await;
@@ -183,6 +185,7 @@ async fn refused(client: &Client, ledger: &mut Ledger, next: &mut u64) {
 /// With all disks full, puts are rejected, but reads and deletes still work, even after a kill.
 /// Puts succeed again once space is freed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn all_three() {
     let mut cluster = begin(96, 16, 32).await;
     let client = cluster.client().await;

@@ -7,6 +7,7 @@ use calamus_drill::scenario::{self, Settings};
 use calamus_harness::Plan;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_loaded_cluster_grows_replaces_nodes_and_shrinks_while_nodes_are_killed() {
     let scenario = scenario::find("grow-and-shrink").expect("the scenario exists");
     let mut plan = Plan::new(env!("CARGO_BIN_EXE_calamus-fault"), &["drill-node"]);

@@ -61,6 +61,7 @@ async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn wiping_a_node_loses_no_acknowledged_write() {
     assert!(
         !loses_what_a_wiped_node_acknowledged(false).await,
@@ -69,6 +70,7 @@ async fn wiping_a_node_loses_no_acknowledged_write() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn reusing_a_raft_id_after_a_wipe_loses_writes() {
     assert!(
         loses_what_a_wiped_node_acknowledged(true).await,

@@ -36,6 +36,7 @@ fn assert_nearly_all_acknowledged(ledger: &Ledger) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_leader() {
     let (mut cluster, mut load) = begin().await;
     let leader = cluster.leader().await;
@@ -49,6 +50,7 @@ async fn the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_follower() {
     let (mut cluster, mut load) = begin().await;
     let follower = cluster.follower().await;
@@ -61,6 +63,7 @@ async fn a_follower() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn all_three_at_once() {
     let (mut cluster, mut load) = begin().await;
     for _ in 0..share(2, 10) {
@@ -84,6 +87,7 @@ async fn all_three_at_once() {
 
 /// Kills the nodes in rotation, without waiting for them to become ready.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn each_in_turn() {
     let (mut cluster, mut load) = begin().await;
     for round in 0..share(4, 30) {

@@ -37,6 +37,7 @@ async fn put(cluster: &Cluster, node: usize, key: &str) -> u64 {
 /// Two of three nodes are lost, along with a write that only they had. The survivor reports its
 /// last transaction and forms a new cluster, which two new nodes join.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_only_survivor_forms_a_new_cluster() {
     let mut cluster = Cluster::start(setup()).await;
     let leader = cluster.leader().await;

@@ -14,6 +14,7 @@ mod grow;
 mod identity;
 mod kill;
 mod lost_majority;
+mod main_job;
 mod reach;
 mod rejoin;
 mod rollback;

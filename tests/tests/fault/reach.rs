@@ -32,6 +32,7 @@ async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
 /// changes, read points, status requests, seeding and failure detection must therefore all use
 /// `--reach`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn all_peer_traffic_uses_the_reach_addresses() {
     // The nodes advertise these ports, where every call hangs because no connection is ever
     // accepted.

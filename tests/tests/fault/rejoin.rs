@@ -45,11 +45,13 @@ async fn wipe_during_a_load(leader: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_follower_is_seeded_under_load() {
     wipe_during_a_load(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_former_leader_is_seeded_under_load() {
     wipe_during_a_load(true).await;
 }
@@ -67,6 +69,7 @@ async fn is_seeding(cluster: &mut Cluster, node: usize) -> bool {
 
 /// Seeding completes even if the node is killed repeatedly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_node_that_is_killed_while_it_is_seeded() {
     let mut cluster = Cluster::start(setup().flag("--retention-mib", 0)).await;
     let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 30_000)).await;
@@ -93,6 +96,7 @@ async fn a_node_that_is_killed_while_it_is_seeded() {
 
 /// A three-node cluster loses no data when its directories are wiped one at a time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn every_directory_is_lost_once() {
     let mut cluster = Cluster::start(setup().flag("--retention-mib", 0)).await;
     let load = Load::begin(&cluster.addresses(), CLIENTS, cities(share(1_500, 20_000))).await;

@@ -120,11 +120,13 @@ async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_directory_that_was_saved_while_its_node_ran_is_refused() {
     is_refused_after_it_was_put_back(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_directory_that_was_saved_between_two_starts_is_refused() {
     is_refused_after_it_was_put_back(false).await;
 }

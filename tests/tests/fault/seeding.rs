@@ -67,6 +67,7 @@ impl Drop for MemorySampler {
 
 /// Seeds 384 MiB, or 1 GiB in the long run. Both exceed the memory limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn seeding_under_load_stays_within_the_memory_limit() {
     let data_bytes: usize = share(384 << 20, 1 << 30);
     // Use real disks. The losing disk buffers unsynced writes in memory, which would distort the

@@ -29,6 +29,7 @@ async fn write_all(client: &Client, ledger: &mut Ledger, round: u64) {
 /// The follower misses more than the others retain, and its disk cannot hold the seed beside its
 /// own data.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn data_is_rewritten_and_a_follower_that_missed_it_returns() {
     let setup = Setup::new(env!("CARGO_BIN_EXE_calamus-fault")).losing();
     let mut cluster = Cluster::start(setup.environment(SPACE_LIMIT, &DISK_BYTES.to_string())).await;

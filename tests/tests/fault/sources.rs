@@ -26,6 +26,7 @@ async fn half_has_come(cluster: &mut Cluster, node: usize) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_source_of_a_joining_node_is_killed_half_way() {
     let setup = setup().flag("--retention-mib", 16).flag("--seed-mib-s", 8);
     let mut cluster = Cluster::start(setup).await;

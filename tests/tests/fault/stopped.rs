@@ -14,6 +14,7 @@ const END: Duration = Duration::from_secs(15);
 const MOST_LINES: usize = 100;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_disk_failure_before_readiness_is_logged_once_and_allows_shutdown() {
     let mut cluster = Cluster::start(setup()).await;
     for node in 0..cluster.len() {

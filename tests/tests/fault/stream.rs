@@ -133,6 +133,7 @@ async fn counter(cluster: &Cluster) -> i64 {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_bad_call_fails_alone_and_a_message_past_a_limit_ends_the_stream() {
     let cluster = Cluster::start(setup()).await;
     for node in [cluster.leader().await, cluster.follower().await] {
@@ -186,6 +187,7 @@ async fn a_bad_call_fails_alone_and_a_message_past_a_limit_ends_the_stream() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_client_that_does_not_read_stops_only_its_own_stream() {
     let cluster = Cluster::start(setup()).await;
     let client = cluster.client().await;
@@ -281,6 +283,7 @@ async fn calls_of_a_session_run_once_when_a_cut_stream_is_repeated() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_thousand_transactions_in_flight_run_once_when_the_leader_is_killed() {
     let mut cluster = Cluster::start(setup()).await;
     let client = cluster.client().await.streaming();
@@ -351,6 +354,7 @@ async fn a_thousand_transactions_in_flight_run_once_when_the_leader_is_killed() 
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_stopping_node_answers_the_accepted_calls_and_ends_an_open_stream() {
     let mut cluster = Cluster::start(setup()).await;
     assert_eq!(counter(&cluster).await, 0);

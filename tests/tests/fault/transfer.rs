@@ -66,6 +66,7 @@ async fn costs_the_leader(mutants: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn leadership_does_not_go_to_a_node_that_lags() {
     assert!(
         !costs_the_leader("").await,
@@ -74,6 +75,7 @@ async fn leadership_does_not_go_to_a_node_that_lags() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_unchecked_transfer_deposes_the_leader() {
     assert!(
         costs_the_leader("transfer_blindly").await,

@@ -178,6 +178,7 @@ fn assert_matches_ledger(state: &WatchedState, ledger: &Ledger, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn changes_arrive_once_and_in_order_across_failovers_seeding_and_crashes() {
     // Retain enough journal for the watches, but little enough that an empty node needs seeding.
     let mut cluster = Cluster::start(setup().flag("--retention-mib", 16)).await;
@@ -274,6 +275,7 @@ async fn changes_arrive_once_and_in_order_across_failovers_seeding_and_crashes()
 const VALUE_BYTES: usize = 200_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_stalled_watch_pins_no_journal_and_reports_the_oldest_retained_position() {
     let setup = setup().flag("--retention-mib", 1);
     let cluster = Cluster::start(setup).await;

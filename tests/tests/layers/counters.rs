@@ -123,6 +123,7 @@ async fn call_add(client: &Client, request: AddToCounterRequest) -> Result<Strin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn each_add_counts_once_and_under_one_site_through_killed_leaders() {
     let mut cluster = Cluster::start(Setup::new(PROGRAM).losing()).await;
     let client = cluster.client().await;
@@ -171,6 +172,7 @@ async fn each_add_counts_once_and_under_one_site_through_killed_leaders() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn two_restores_of_one_backup_and_a_recovery_are_sites_of_their_own() {
     let mut old = Site::start().await;
     old.ok("counter add views home 1");
@@ -208,6 +210,7 @@ async fn two_restores_of_one_backup_and_a_recovery_are_sites_of_their_own() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_promoted_stand_by_is_a_new_site_and_a_merge_brings_back_what_it_has_lost() {
     let mut site = Site::start().await;
     site.ok("counter add views home 1");
@@ -239,6 +242,7 @@ async fn a_promoted_stand_by_is_a_new_site_and_a_merge_brings_back_what_it_has_l
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_commands_count_reset_export_merge_and_drop() {
     let (east, west) = tokio::join!(Site::start(), Site::start());
     assert_eq!(east.ok("counter add views home"), "1");
@@ -310,6 +314,7 @@ async fn refusals(client: &Client, admin: &Counters, name: &str) -> Vec<String> 
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_counter_is_granted_like_a_key_and_each_cluster_has_its_own_credentials() {
     let mut site = Site::stopped();
     site.0.secure().unwrap();

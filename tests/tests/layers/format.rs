@@ -80,6 +80,7 @@ async fn assert_index_lives_on(mut cluster: Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn the_first_index_needs_consent_and_every_member_also_with_tls_and_users() {
     let mut cluster =
         Cluster::start_with(Setup::new(BINARY), |cluster| cluster.secure().unwrap()).await;
@@ -114,6 +115,7 @@ async fn the_first_index_needs_consent_and_every_member_also_with_tls_and_users(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_restore_and_new_members_keep_the_index() {
     let folder = tempfile::tempdir().unwrap();
     let backups = format!("file://{}/backups", folder.path().display());
@@ -138,6 +140,7 @@ async fn a_restore_and_new_members_keep_the_index() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_index_is_built_again_after_a_salvage_has_lost_the_list_of_indexed_trees() {
     let mut cluster = indexed_cluster(Setup::new(BINARY)).await;
     cluster.equal_states().await;

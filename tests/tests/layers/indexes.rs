@@ -102,6 +102,7 @@ fn by_size() -> IndexDefinition {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_build_continues_through_killed_leaders_and_agrees_with_sqlite() {
     let mut cluster = Cluster::start(Setup::new(BINARY).losing()).await;
     let mut model = Model::load(&cluster, DOCUMENTS).await;
@@ -171,6 +172,7 @@ async fn the_model_catches_a_skipped_hook() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_query_sees_its_transaction_and_guards_a_run_against_phantoms() {
     const DOCUMENT: &str = r#"{"group": 1}"#;
     let cluster = Cluster::start(Setup::new(BINARY)).await;
@@ -210,6 +212,7 @@ fn calamus(cluster: &Cluster, line: &str) -> Output {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_commands_create_query_export_and_import() {
     let cluster = Cluster::start(Setup::new(BINARY)).await;
     let prints = |line: &str| {

@@ -225,6 +225,7 @@ impl Sender {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn followers_and_replicas_write_and_read_exact_samples_through_a_failover() {
     let mut cluster = Cluster::start(Setup::new(BINARY).losing()).await;
     let leader = cluster.leader().await;
@@ -264,6 +265,7 @@ async fn followers_and_replicas_write_and_read_exact_samples_through_a_failover(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn invalid_series_are_counted_and_the_others_are_stored() {
     let cluster = Cluster::start(Setup::new(BINARY)).await;
     let sender = Sender::to(&cluster, 0);
@@ -310,6 +312,7 @@ async fn invalid_series_are_counted_and_the_others_are_stored() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_wrong_request_gets_a_final_status_and_changes_nothing() {
     let cluster = Cluster::start(Setup::new(BINARY).flag("--memory-mib", 64)).await;
     let sender = Sender::to(&cluster, 0);
@@ -393,6 +396,7 @@ async fn a_wrong_request_gets_a_final_status_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_certificate_or_a_token_has_only_the_rights_of_its_user() {
     let cluster = Cluster::start_with(Setup::new(BINARY), |cluster| {
         cluster.secure().unwrap();

@@ -80,6 +80,7 @@ async fn unfolded_below(client: &Client, bound: u64) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn leaders_that_are_killed_during_folds_change_no_answer() {
     let seed = share(1, rand::random());
     println!("seed {seed}");

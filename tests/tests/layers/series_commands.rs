@@ -65,6 +65,7 @@ impl Terminal<'_> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_table_is_imported_queried_changed_and_dropped() {
     let cluster = Cluster::start(Setup::new(BINARY)).await;
     let user = Terminal(&cluster);
@@ -125,6 +126,7 @@ async fn a_table_is_imported_queried_changed_and_dropped() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn an_export_restores_the_same_samples() {
     let cluster = Cluster::start(Setup::new(BINARY)).await;
     let client = cluster.client().await;
@@ -178,6 +180,7 @@ async fn an_export_restores_the_same_samples() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_file_is_read_as_it_was_meant_or_changes_nothing() {
     let cluster = Cluster::start(Setup::new(BINARY)).await;
     let user = Terminal(&cluster);

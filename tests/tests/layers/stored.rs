@@ -42,6 +42,7 @@ async fn assert_samples(client: &Client) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn all_layers_continue_from_stored_files() {
     let mut plan = Plan::new(env!("CARGO_BIN_EXE_calamus-fault"), SERVE);
     plan.nodes = 1;

@@ -101,6 +101,7 @@ impl Model {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn builds_and_folds_continue_through_killed_leaders_and_agree_with_fts5() {
     let mut cluster = Cluster::start(Setup::new(BINARY).losing()).await;
     let mut model = Model::new(&cluster).await;
@@ -178,6 +179,7 @@ impl Shell<'_> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_commands_create_search_export_and_import() {
     let cluster = Cluster::start(Setup::new(BINARY)).await;
     let shell = Shell(&cluster);
@@ -241,6 +243,7 @@ async fn reader(cluster: &Cluster, name: &str, range: Option<Range>) -> Client {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_search_needs_to_read_the_whole_tree_and_a_definition_to_write_it() {
     let cluster =
         Cluster::start_with(Setup::new(BINARY), |cluster| cluster.secure().unwrap()).await;

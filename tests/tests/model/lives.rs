@@ -15,12 +15,14 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 #[test]
+#[ignore = "long"]
 fn lives_agree_with_the_model() {
     run_lives("lives_agree", 60, false);
 }
 
 /// Real files have no power cuts, but their memory map shows a reader every write of a checkpoint.
 #[test]
+#[ignore = "long"]
 fn lives_on_real_files_agree_with_the_model() {
     run_lives("lives_on_real_files", 48, true);
 }

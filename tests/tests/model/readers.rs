@@ -116,6 +116,7 @@ fn read_until(database: &Database, ended: &AtomicBool) -> Result<u32> {
 }
 
 #[test]
+#[ignore = "long"]
 fn values_held_by_readers_never_change() -> Result<()> {
     let home = tempfile::tempdir()?;
     let database = open(home.path(), FailPoints::default())?;

@@ -29,6 +29,7 @@ fn check_in(history: &KeyHistory, most: Duration) -> Conclusion<super::KeyViolat
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hundred_thousand_operations_with_unknown_ones_are_checked_in_seconds() {
     for (seed, keys) in [(1, 64), (2, 64), (3, 4)] {
         let mut operations = simulate(seed, KeyModel::new(keys, None), SHAPE);

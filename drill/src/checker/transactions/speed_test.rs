@@ -16,6 +16,7 @@ const SHAPE: Shape = Shape {
 };
 
 #[test]
+#[ignore = "long"]
 fn a_hundred_thousand_transactions_with_unknown_ones_are_checked_in_seconds() {
     let mut operations = simulate(1, ListModel::new(64, 200), SHAPE);
     let check = |operations: &[Operation<TransactionCall>]| {

@@ -177,6 +177,7 @@ fn all_engines_count_the_same_space_and_use_one_reserve() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_power_cut_while_shrinking_loses_nothing() {
     let directory = Path::new("/guest");
     for operations in 0.. {

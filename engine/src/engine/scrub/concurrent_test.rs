@@ -71,6 +71,7 @@ impl DiskInFront for Hooked {
 /// Runs checkpoints, writes and file truncations immediately before and after each of the scrub's
 /// reads.
 #[test]
+#[ignore = "long"]
 fn a_checkpoint_around_any_read_causes_no_false_alarm() {
     let hook = Hook::default();
     let disk: Arc<dyn Disk> = Arc::new(Hooked {

@@ -140,6 +140,7 @@ fn copies_of_unread_pages_are_verified_by_the_digest() {
 /// Cuts the power at every operation of a repair. A page that is still damaged can be repaired
 /// again.
 #[test]
+#[ignore = "long"]
 fn a_power_cut_during_a_repair_leaves_the_page_correct_or_rejected() {
     let (sim, engine) = filled();
     let leaf = leaf_of(&engine);

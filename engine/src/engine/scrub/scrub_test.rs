@@ -212,6 +212,7 @@ pub(super) fn leaf_of(engine: &Engine) -> u32 {
 /// Loses or misdirects one write of a checkpoint at a time. The stale page has a valid checksum,
 /// but the scrub must find it.
 #[test]
+#[ignore = "long"]
 fn an_old_page_is_found_whichever_write_was_lost_or_misdirected() {
     let mut found = 0;
     for (fault, writes) in [

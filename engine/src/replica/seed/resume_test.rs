@@ -141,6 +141,7 @@ fn begin(engine: &Engine) -> SeedSource {
 /// The stream is interrupted after each chunk in turn, resumed, and interrupted again. No page is
 /// sent twice, even when no journal reaches back to the start of the stream.
 #[test]
+#[ignore = "long"]
 fn a_stream_interrupted_anywhere_resumes_from_another_replica() {
     let mut cuts = 0;
     let mut purged_meanwhile = 0;

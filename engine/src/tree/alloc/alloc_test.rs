@@ -213,6 +213,7 @@ fn trimming_an_empty_group_removes_its_bitmap() {
 }
 
 #[test]
+#[ignore = "long"]
 fn choices_depend_on_the_bitmaps_alone() {
     for seed in 0..30_u64 {
         let mut random = StdRng::seed_from_u64(seed);

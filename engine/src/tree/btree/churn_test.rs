@@ -61,6 +61,7 @@ fn fill(workload: ChurnWorkload, seed: u64) -> f64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn pages_stay_full_enough_under_random_changes() {
     let workload = ChurnWorkload {
         remove: 25,

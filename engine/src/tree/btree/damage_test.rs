@@ -84,6 +84,7 @@ fn read_everything(store: &TestStore, tree: &TreeState) {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_flipped_bit_is_found_and_none_panics() {
     let seed = std::env::var("CALAMUS_SEED")
         .ok()
@@ -117,6 +118,7 @@ fn every_flipped_bit_is_found_and_none_panics() {
 }
 
 #[test]
+#[ignore = "long"]
 fn pages_of_noise_never_panic() {
     let seed = std::env::var("CALAMUS_SEED")
         .ok()

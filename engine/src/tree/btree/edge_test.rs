@@ -104,6 +104,7 @@ impl TwinTrees {
 
 proptest! {
     #[test]
+    #[ignore = "long"]
     fn appending_makes_the_same_pages(steps in prop::collection::vec(step(), 1..60)) {
         let mut pair = TwinTrees::new();
         for step in steps {

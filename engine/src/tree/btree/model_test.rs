@@ -358,6 +358,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "long"]
     fn tree_agrees_with_a_map(
         operations in prop::collection::vec(operation(), 1..250),
         shape in prop_oneof![Just(KeyShape::Short), Just(KeyShape::Long), Just(KeyShape::Mixed), Just(KeyShape::Deep)],

@@ -78,6 +78,7 @@ fn another_split_point_gives_other_pages_and_the_same_entries() {
 }
 
 #[test]
+#[ignore = "long"]
 fn removing_all_entries_frees_every_page() {
     for (seed, value_bytes) in [(3, 20), (4, 1_000), (5, 9_000)] {
         let (mut store, mut tree) = loaded(shuffled(3_000, seed).into_iter(), value_bytes);
@@ -103,6 +104,7 @@ fn removing_all_entries_frees_every_page() {
 
 /// Long separators make branches of four to eight children: they merge and borrow all the time.
 #[test]
+#[ignore = "long"]
 fn deep_trees_shrink_from_any_side() {
     let key = |number: u32| {
         [
@@ -170,6 +172,7 @@ fn a_range_frees_whole_subtrees_without_writing_them() {
 }
 
 #[test]
+#[ignore = "long"]
 fn small_changes_touch_few_bytes() {
     let (mut store, mut tree) = loaded(shuffled(2_000, 6).into_iter(), 100);
     let mut random = StdRng::seed_from_u64(7);

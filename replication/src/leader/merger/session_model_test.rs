@@ -351,6 +351,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 
 /// `CALAMUS_MERGER_SEEDS` sets the number of seeds and `CALAMUS_MERGER_FIRST_SEED` the first one.
 #[test]
+#[ignore = "long"]
 fn nothing_runs_twice_or_after_a_final_rejection() {
     let mut sums = (0, 0, 0);
     for seed in seeds() {

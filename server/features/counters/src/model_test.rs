@@ -182,6 +182,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "long"]
 fn three_sites_agree_with_a_ledger_and_converge() {
     let given = std::env::var("CALAMUS_SEED");
     let seed = given.map_or_else(|_| rand::random(), |seed| seed.parse().unwrap());

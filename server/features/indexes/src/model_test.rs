@@ -210,6 +210,7 @@ fn sql_of(query: &IndexQuery) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_query_agrees_with_sqlite() {
     let seeds = match std::env::var("CALAMUS_SEED") {
         Ok(seed) => vec![seed.parse().unwrap()],

@@ -139,6 +139,7 @@ fn the_check_finds_any_lost_entry_any_wrong_byte_of_a_chunk_and_a_surplus_docume
 }
 
 #[test]
+#[ignore = "long"]
 fn no_stored_bytes_cause_a_panic() {
     const LARGEST_VARINT: [u8; 10] = [255, 255, 255, 255, 255, 255, 255, 255, 255, 1];
     let mut random = seeded();

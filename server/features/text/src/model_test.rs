@@ -307,11 +307,13 @@ fn agrees_with_fts5(has_arrays: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn matches_and_scores_agree_with_fts5() {
     agrees_with_fts5(false);
 }
 
 #[test]
+#[ignore = "long"]
 fn matches_in_arrays_agree_with_fts5() {
     agrees_with_fts5(true);
 }

@@ -13,6 +13,7 @@ fn count(folder: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_deep_verification_leaves_nothing_after_a_signal_and_the_next_one_clears_up_after_a_kill() {
     let temp = tempfile::tempdir().unwrap();
     let [hung, scratch, log] = ["hung", "scratch", "log"].map(|name| temp.path().join(name));

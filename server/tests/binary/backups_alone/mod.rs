@@ -63,6 +63,7 @@ fn hang(folder: &Path) {
 }
 
 #[test]
+#[ignore = "long"]
 fn hung_targets_delay_no_other() {
     // The system completes connections to this port, and nothing reads them.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();

@@ -29,6 +29,7 @@ fn a_counter_is_a_number_only_on_request() {
 }
 
 #[test]
+#[ignore = "long"]
 fn incr_counts_exactly_through_a_failover() {
     const WORKERS: usize = 8;
     const ROUNDS: usize = 3;

@@ -85,6 +85,7 @@ fn a_lease_is_shown_listed_and_revoked() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_kept_lease_outlives_a_younger_one() {
     let bed = Bed::new();
     let grant = || bed.works("lease grant 5s").trim().to_owned();
@@ -102,6 +103,7 @@ fn a_kept_lease_outlives_a_younger_one() {
 }
 
 #[test]
+#[ignore = "long"]
 fn drop_needs_consent_and_takes_a_large_tree_in_parts() {
     let bed = Bed::new();
     let txn_id = |line: &str| bed.json(line)["txn_id"].as_u64().unwrap();

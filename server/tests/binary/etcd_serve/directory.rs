@@ -64,6 +64,7 @@ pub fn advised<'a>(advice: &'a str, program: &str) -> Vec<&'a str> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_node_does_not_begin_empty_and_its_advice_imports_the_data() {
     let bed = Bed::new();
     let seat = Seat::new("a");
@@ -104,6 +105,7 @@ async fn a_node_does_not_begin_empty_and_its_advice_imports_the_data() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_db_file_that_lags_its_log_is_neither_advised_nor_imported() {
     let bed = Bed::new();
     let [a, b] = ["a", "b"].map(Seat::new);

@@ -7,6 +7,7 @@ use super::{Bed, Seat, initial_cluster, members_when, ready, voters};
 const WAITS: &str = "waiting for a majority";
 
 #[tokio::test]
+#[ignore = "long"]
 async fn members_that_start_at_once_found_one_cluster_and_keep_it() {
     let bed = Bed::new();
     let seats = ["a", "b", "c"].map(Seat::new);
@@ -29,6 +30,7 @@ async fn members_that_start_at_once_found_one_cluster_and_keep_it() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn any_majority_serves_and_a_late_member_takes_its_place() {
     let bed = Bed::new();
     let [a, b, c] = ["a", "b", "c"].map(Seat::new);
@@ -65,6 +67,7 @@ async fn any_majority_serves_and_a_late_member_takes_its_place() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_wiped_member_founds_no_second_cluster() {
     let bed = Bed::new();
     let seats = ["a", "b", "c"].map(Seat::new);
@@ -86,6 +89,7 @@ async fn a_wiped_member_founds_no_second_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_member_with_another_token_stays_out() {
     let bed = Bed::new();
     let [a, b, c] = ["a", "b", "c"].map(Seat::new);

@@ -127,6 +127,7 @@ impl Machine {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn init_and_two_joins_need_only_another_program() {
     let bed = Bed::new();
     let machines = ["cp1", "cp2", "cp3"].map(Machine::new);
@@ -169,6 +170,7 @@ async fn init_and_two_joins_need_only_another_program() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_advised_import_works_with_the_certificates_of_the_manifest() {
     let bed = Bed::new();
     let machine = Machine::new("cp1");

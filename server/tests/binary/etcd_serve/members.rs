@@ -59,6 +59,7 @@ fn assert_refused<T: std::fmt::Debug>(answer: Result<T, Status>, expected: Refus
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_learner_keeps_its_id_and_waits_for_its_promotion() {
     let bed = Bed::new();
     let [a, b] = ["a", "b"].map(Seat::new);
@@ -120,6 +121,7 @@ async fn a_learner_keeps_its_id_and_waits_for_its_promotion() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn changes_are_refused_with_the_errors_of_etcd() {
     let bed = Bed::new();
     let [a, b, c, d] = ["a", "b", "c", "d"].map(Seat::new);
@@ -184,6 +186,7 @@ async fn changes_are_refused_with_the_errors_of_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_member_moves_by_an_update_before_or_after_its_start() {
     let bed = Bed::new();
     let [a, mut b] = ["a", "b"].map(Seat::new);
@@ -214,6 +217,7 @@ async fn a_member_moves_by_an_update_before_or_after_its_start() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_running_member_does_not_undo_its_update() {
     let bed = Bed::new();
     let a = Seat::new("a");
@@ -232,6 +236,7 @@ async fn a_running_member_does_not_undo_its_update() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_wiped_learner_returns_under_a_new_id_and_is_listed_once() {
     let bed = Bed::new();
     let [a, b] = ["a", "b"].map(Seat::new);

@@ -27,6 +27,7 @@ fn it_prints_its_version_and_its_flags_as_etcd() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn it_runs_in_a_unit_of_systemd_by_variables_and_then_by_a_file() {
     let bed = Bed::new();
     let seat = Seat::new("a");

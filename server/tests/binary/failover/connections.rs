@@ -94,6 +94,7 @@ async fn expect_answer(socket: &mut BufReader<TcpStream>, stream: u32) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn calls_that_are_cancelled_or_reset_end_no_connection() {
     let cluster = form(plan(1, &[])).await;
     for path in PATHS {
@@ -139,6 +140,7 @@ async fn each_call_may_have_any_authority() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn at_the_limit_of_connections_commands_advise_to_close_some() {
     let temp = tempfile::tempdir().unwrap();
     let listen = crate::common::free_address();

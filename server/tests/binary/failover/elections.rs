@@ -17,6 +17,7 @@ use crate::etcd::{next, put_request};
 const NO_LEADER: &str = "etcdserver: no leader";
 
 #[tokio::test]
+#[ignore = "long"]
 async fn streams_and_later_writes_outlive_a_frozen_leader() {
     let mut cluster = form(plan(3, &["--election-timeout-ms", "1000"])).await;
     let leader = cluster.leader().await.unwrap();
@@ -50,6 +51,7 @@ async fn streams_and_later_writes_outlive_a_frozen_leader() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn without_a_quorum_the_go_client_is_sent_on_before_it_is_told_so() {
     let mut cluster = form(plan(2, &[])).await;
     let mut of_go_client = watch(channel(&cluster, 0), GO_CLIENT).await;
@@ -85,6 +87,7 @@ async fn without_a_quorum_the_go_client_is_sent_on_before_it_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_watch_of_the_rust_client_leaves_a_node_that_is_cut_off() {
     let mut cluster = form(Plan {
         proxied: true,

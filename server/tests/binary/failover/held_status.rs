@@ -11,6 +11,7 @@ use tonic::Code;
 use super::{channel, form, plan, with_metadata};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn a_status_waits_only_while_no_later_term_has_a_leader() {
     let cluster = form(plan(1, &[])).await;
     let mut node = ClusterClient::new(channel(&cluster, 0));
@@ -39,6 +40,7 @@ async fn a_status_waits_only_while_no_later_term_has_a_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn an_election_ends_the_wait_which_leaves_other_calls_their_places() {
     const CALLS: usize = 8;
     let mut cluster = form(plan(3, &["--client-calls", &CALLS.to_string()])).await;

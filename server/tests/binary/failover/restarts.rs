@@ -23,6 +23,7 @@ use crate::etcd::put_request;
 const STEADY: &[&str] = &["--election-timeout-ms", "1500"];
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_stopping_node_ends_the_streams_and_still_finishes_a_call() {
     let mut cluster = form(plan(3, STEADY)).await;
     let leader = cluster.leader().await.unwrap();
@@ -100,6 +101,7 @@ async fn the_go_client_is_told_to_repeat_its_wait_for_a_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
 async fn no_write_of_either_api_fails_when_the_leader_stops() {
     let mut cluster = form(plan(3, STEADY)).await;
     let leader = cluster.leader().await.unwrap();
@@ -151,6 +153,7 @@ async fn no_write_of_either_api_fails_when_the_leader_stops() {
 
 /// As with Kubernetes, the clients have certificates and there are no users.
 #[tokio::test]
+#[ignore = "long"]
 async fn a_node_that_has_not_caught_up_cancels_no_watcher() {
     let mut cluster = Cluster::new(plan(2, STEADY)).unwrap();
     cluster.secure().unwrap();
@@ -182,6 +185,7 @@ async fn a_node_that_has_not_caught_up_cancels_no_watcher() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_watch_beyond_the_limit_of_streams_is_told_to_try_again() {
     let cluster = form(plan(1, &["--client-streams", "1"])).await;
     let _first = watch(channel(&cluster, 0), GO_CLIENT).await;

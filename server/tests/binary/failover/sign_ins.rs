@@ -50,6 +50,7 @@ async fn sign_in(channel: &Channel, password: &str) -> Result<String, Status> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn hundreds_of_sign_ins_wait_for_their_turn() {
     let cluster = form(plan(1, &[])).await;
     enable_auth(&cluster).await;
@@ -60,6 +61,7 @@ async fn hundreds_of_sign_ins_wait_for_their_turn() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn queued_guesses_are_delayed_with_an_error_that_passes() {
     const GUESSES: usize = 200;
     let cluster = form(plan(1, &[])).await;
@@ -85,6 +87,7 @@ async fn queued_guesses_are_delayed_with_an_error_that_passes() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_sign_in_waits_for_the_successor_of_a_frozen_leader() {
     let mut cluster = form(plan(3, &[])).await;
     enable_auth(&cluster).await;

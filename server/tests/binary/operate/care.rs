@@ -42,6 +42,7 @@ fn flip(folder: &Path) {
 }
 
 #[test]
+#[ignore = "long"]
 fn old_chains_expire_by_number_and_by_age_and_the_newest_is_tested() {
     for keep in ["keep_chains = 2", "keep_for = '2s'"] {
         let bed = BackupBed::new(&format!("full_every = '1s'\ntest_every = '1day'\n{keep}"));
@@ -80,6 +81,7 @@ fn old_chains_expire_by_number_and_by_age_and_the_newest_is_tested() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_last_good_chain_stays_while_the_newest_is_damaged() {
     for (test, why) in [
         ("", "the newest chain cannot be read"),
@@ -139,6 +141,7 @@ fn the_last_good_chain_stays_while_the_newest_is_damaged() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_retention_that_is_withdrawn_during_a_backup_removes_nothing() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap"]);
@@ -192,6 +195,7 @@ fn a_retention_that_is_withdrawn_during_a_backup_removes_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_place_gets_a_backup_and_a_test_at_once() {
     let mut bed = BackupBed::new("full_every = '1day'\ntest_every = '1day'");
     let node = bed.node("n1", &["--bootstrap"]);

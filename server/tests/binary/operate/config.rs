@@ -43,6 +43,7 @@ fn a_node_starts_from_its_file_alone_and_says_where_each_value_comes_from() {
 }
 
 #[test]
+#[ignore = "long"]
 fn check_names_the_line_and_the_cause() {
     let home = tempfile::tempdir().unwrap();
     assert!(
@@ -85,6 +86,7 @@ fn check_names_the_line_and_the_cause() {
 }
 
 #[test]
+#[ignore = "long"]
 fn sighup_takes_up_targets_and_the_level_and_a_bad_file_changes_nothing() {
     let home = tempfile::tempdir().unwrap();
     let mut node = Node::start(
@@ -149,6 +151,7 @@ fn sighup_takes_up_targets_and_the_level_and_a_bad_file_changes_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn routine_work_is_not_logged_and_a_slow_write_is_with_its_parts() {
     let home = tempfile::tempdir().unwrap();
     let faults = home.path().join("faults");

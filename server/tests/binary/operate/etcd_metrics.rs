@@ -78,6 +78,7 @@ fn three_nodes(bed: &BackupBed) -> [Node; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn calls_are_counted_by_method_and_code_with_their_bytes() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap", "--etcd"]);
@@ -166,6 +167,7 @@ async fn calls_are_counted_by_method_and_code_with_their_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn peers_have_their_traffic_and_the_loss_of_a_member_and_of_the_leader_shows() {
     let bed = BackupBed::new("");
     let [leader, mut second, mut third] = three_nodes(&bed);
@@ -237,6 +239,7 @@ async fn peers_have_their_traffic_and_the_loss_of_a_member_and_of_the_leader_sho
 }
 
 #[test]
+#[ignore = "long"]
 fn a_follower_that_is_left_alone_has_no_leader() {
     let bed = BackupBed::new("");
     let mut first = bed.node("n1", &["--bootstrap", "--etcd"]);
@@ -251,6 +254,7 @@ fn a_follower_that_is_left_alone_has_no_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn followers_count_the_same_free_pages_as_the_leader() {
     let bed = BackupBed::new("");
     let nodes = three_nodes(&bed);

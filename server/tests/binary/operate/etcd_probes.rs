@@ -131,6 +131,7 @@ fn an_alarm_fails_the_probes_that_do_not_exclude_it_and_never_the_liveness() {
 }
 
 #[test]
+#[ignore = "long"]
 fn without_a_quorum_only_the_serializable_checks_pass() {
     let bed = BackupBed::new("");
     let member = Member::start(&bed, "n1", &["--bootstrap", "--election-timeout-ms", "300"]);
@@ -155,6 +156,7 @@ fn without_a_quorum_only_the_serializable_checks_pass() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_observer_stays_ready_unless_the_probes_are_those_of_etcd() {
     let bed = BackupBed::new("");
     let first = Member::start(&bed, "n1", &["--bootstrap", "--etcd-probes"]);

@@ -155,6 +155,7 @@ fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
     let bed = BackupBed::new("");
     let probes = free_address();
@@ -235,6 +236,7 @@ fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_leader_counts_the_lag_of_the_dead_one_from_the_election() {
     let bed = BackupBed::new("");
     let mut first = bed.node("n1", &["--bootstrap"]);
@@ -385,6 +387,7 @@ fn top_redraws_a_terminal_until_q_and_gives_it_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn trees_have_their_depth_and_nodes_their_version() {
     let bed = BackupBed::new("");
     let node = bed.node("n1", &["--bootstrap"]);

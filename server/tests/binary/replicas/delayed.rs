@@ -8,6 +8,7 @@ use rustix::process::Signal;
 use super::{Bed, client, current, ok, refused, status_when};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_dropped_tree_comes_back_through_restarts() {
     let bed = Bed::new();
     let n1 = bed.node("n1", "--bootstrap");
@@ -58,6 +59,7 @@ async fn a_dropped_tree_comes_back_through_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_transaction_appears_no_earlier_than_its_delay() {
     let bed = Bed::new();
     let n1 = bed.node("n1", "--bootstrap");

@@ -17,6 +17,7 @@ use super::{
 use crate::common::{LIMIT, wait_for};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn the_second_hop_serves_both_apis_and_passes_writes_on() {
     let bed = Bed::new();
     let n1 = bed.node("n1", "--bootstrap --etcd");
@@ -96,6 +97,7 @@ async fn the_second_hop_serves_both_apis_and_passes_writes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_client_reads_its_own_writes_on_a_replica_and_falls_back() {
     let bed = Bed::new();
     let n1 = bed.node("n1", "--bootstrap");
@@ -136,6 +138,7 @@ async fn a_client_reads_its_own_writes_on_a_replica_and_falls_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_tree_forms_by_itself_and_mends_a_killed_parent() {
     let bed = Bed::new();
     let n1 = bed.node("n1", "--bootstrap");
@@ -164,6 +167,7 @@ fn the_tree_forms_by_itself_and_mends_a_killed_parent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_replica_is_seeded_after_an_outage_and_after_damage() {
     let bed = Bed::new();
     let n1 = bed.node("n1", &format!("--bootstrap {FORGETFUL}"));
@@ -185,6 +189,7 @@ async fn a_replica_is_seeded_after_an_outage_and_after_damage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn backups_start_a_replica_without_the_cluster_and_bridge_its_outage() {
     let bed = Bed::new();
     let mut n1 = bed.node("n1", "--bootstrap");

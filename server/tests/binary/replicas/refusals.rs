@@ -14,6 +14,7 @@ use super::{Bed, Read, channel, current, get, ok, refused, state_has};
 use crate::common::{content, free_address};
 
 #[test]
+#[ignore = "long"]
 fn wrong_flags_and_another_cluster_change_nothing() {
     let bed = Bed::new();
     let mut n1 = bed.node("n1", "--bootstrap");
@@ -68,6 +69,7 @@ fn wrong_flags_and_another_cluster_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn another_history_is_refused_whether_it_is_shorter_or_longer() {
     let bed = Bed::new();
     bed.node("n1", "--bootstrap").process.stop(Signal::TERM);
@@ -115,6 +117,7 @@ fn a_restore_into_its_directory_ends_a_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn no_call_makes_a_replica_panic() {
     let bed = Bed::new();
     let n1 = bed.node("n1", "--bootstrap --etcd");

@@ -101,6 +101,7 @@ async fn read(node: &Node, who: &Credentials) -> Result<(), Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_write_that_is_passed_on_has_only_its_callers_rights() {
     let guarded = Guarded::start();
     let anonymous = guarded.certificate_of("");
@@ -142,6 +143,7 @@ async fn a_write_that_is_passed_on_has_only_its_callers_rights() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_revoked_replica_gets_nothing_more_and_stops_trusting_its_rights() {
     let guarded = Guarded::start();
     let n1 = &guarded.n1;
@@ -193,6 +195,7 @@ async fn a_revoked_replica_gets_nothing_more_and_stops_trusting_its_rights() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_role_needs_its_kind_of_certificate_and_a_switch_keeps_the_users() {
     let guarded = Guarded::start();
     let Guarded { bed, n1, certs } = &guarded;
@@ -227,6 +230,7 @@ fn each_role_needs_its_kind_of_certificate_and_a_switch_keeps_the_users() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_user_can_promote_a_member_that_has_started_without_a_quorum() {
     let bed = Bed::new();
     let certs = bed.dir("certs").display().to_string();

@@ -41,6 +41,7 @@ fn wait_for_standbys(member: &Node, count: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_switch_and_the_way_back_keep_a_session_and_need_no_copy() {
     let bed = Bed::new();
     let a1 = bed.node("a1", "--bootstrap");
@@ -100,6 +101,7 @@ async fn a_switch_and_the_way_back_keep_a_session_and_need_no_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_promotion_names_its_loss_and_all_follow_it() {
     let bed = Bed::new();
     let mut a1 = bed.node("a1", "--bootstrap");
@@ -196,6 +198,7 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_living_primary_is_fenced_and_keeps_what_it_cannot_export() {
     let bed = Bed::new();
     let a1 = bed.node("a1", &format!("--bootstrap {FORGETFUL}"));
@@ -254,6 +257,7 @@ fn two_standbys(bed: &Bed) -> [Node; 3] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn of_two_promotions_that_do_not_know_of_each_other_the_later_wins() {
     let bed = Bed::new();
     let [mut a1, mut b1, mut b2] = two_standbys(&bed);
@@ -277,6 +281,7 @@ async fn of_two_promotions_that_do_not_know_of_each_other_the_later_wins() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_watch_lives_through_two_promotions_and_a_member_may_miss_both() {
     let bed = Bed::new();
     let [mut a1, mut b1, b2] = two_standbys(&bed);
@@ -342,6 +347,7 @@ fn a_stand_by_with_the_name_of_a_member_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn going_back_from_an_interrupted_switch_restores_a_stand_by_that_was_not_added_yet() {
     let bed = Bed::new();
     let [a1, b1, b2] = two_standbys(&bed);

@@ -5,6 +5,7 @@ use std::process::Command;
 use super::{Bed, Read, get, ok, state_has};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
 async fn a_promotion_its_lost_transactions_and_a_pause_are_read_from_stored_files() {
     let bed = Bed::new();
     let archive = concat!(

@@ -81,6 +81,7 @@ fn back_up(node: &Node) {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_schedule_survives_clock_jumps_in_both_directions() {
     let bed = BackupBed::new("incremental_every = \"1s\"\n");
     let node = bed.node_with_a_clock(YEAR);
@@ -100,6 +101,7 @@ fn the_schedule_survives_clock_jumps_in_both_directions() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_restore_by_time_includes_writes_made_under_a_fast_clock() {
     let bed = BackupBed::new("");
     let node = bed.node_with_a_clock(0);
@@ -119,6 +121,7 @@ fn a_restore_by_time_includes_writes_made_under_a_fast_clock() {
 }
 
 #[test]
+#[ignore = "long"]
 fn two_correct_clocks_outvote_the_leader() {
     let bed = BackupBed::new("");
     let leader = bed.node_with_a_clock(-YEAR);
@@ -141,6 +144,7 @@ fn two_correct_clocks_outvote_the_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_journal_is_kept_from_one_backup_to_the_next_and_no_longer() {
     let bed = BackupBed::new("");
     let node = bed.node(

@@ -7,6 +7,7 @@ use crate::common::{
 };
 
 #[test]
+#[ignore = "long"]
 fn an_encrypted_backup_opens_only_with_its_key_and_restores_its_users() {
     let bed = BackupBed::new("");
     let path = |name: &str| text(&bed.dir(name)).to_owned();

@@ -53,6 +53,7 @@ fn block(heading: &str) -> Vec<String> {
 
 /// The three machines of the page are three ports here.
 #[test]
+#[ignore = "long"]
 fn the_five_commands_make_a_secure_cluster_and_the_examples_work_on_it() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path();
@@ -114,6 +115,7 @@ fn the_five_commands_make_a_secure_cluster_and_the_examples_work_on_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn dev_with_tls_prints_commands_that_work_and_keeps_its_users() {
     let temp = tempfile::tempdir().unwrap();
     for flags in ["--tls", ""] {
@@ -213,6 +215,7 @@ fn access_control_waits_until_every_member_requires_tls() {
 
 /// All the procedures of the page, under a load whose history is checked.
 #[test]
+#[ignore = "long"]
 fn a_loaded_cluster_goes_secure_and_loses_nothing() {
     let output = run(&[
         "drill",

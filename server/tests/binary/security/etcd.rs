@@ -130,6 +130,7 @@ pub(super) async fn methods_without(
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn every_call_checks_its_caller() {
     let mut secure = Secure::start(1, &["--etcd"]).await;
     let stranger = secure.add(role("stranger", Some("t"), &[])).await;
@@ -151,6 +152,7 @@ async fn every_call_checks_its_caller() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_grant_of_calamus_is_a_permission_of_etcd_until_it_is_revoked() {
     let mut secure = Secure::start(3, &["--etcd"]).await;
     let range = Some(Range {

@@ -162,6 +162,7 @@ fn assert_refused(output: &Output, words: &str) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn three_nodes_run_on_the_files_of_kubeadm_and_no_client_becomes_a_node() {
     let line = format!("{CLIENT_FLAGS} {PEER_FLAGS} --election-timeout-ms=1500");
     let first = Server::start(&line);

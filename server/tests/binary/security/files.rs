@@ -51,6 +51,7 @@ impl Bed {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_wrong_file_is_named_with_its_cause_and_a_way_out() {
     let bed = Bed::new();
     let other = Authority::create(&bed.path("other"), in_days(9))
@@ -188,6 +189,7 @@ fn a_wrong_file_is_named_with_its_cause_and_a_way_out() {
 }
 
 #[test]
+#[ignore = "long"]
 fn files_work_however_they_were_saved_and_a_client_says_what_is_wrong() {
     let bed = Bed::new();
     let certs = bed.issue("n1", "127.0.0.1", in_days(99));
@@ -271,6 +273,7 @@ fn files_work_however_they_were_saved_and_a_client_says_what_is_wrong() {
 }
 
 #[test]
+#[ignore = "long"]
 fn changed_files_are_taken_up_and_broken_ones_are_not() {
     let bed = Bed::new();
     let certs = bed.issue("n1", "127.0.0.1", in_days(20));

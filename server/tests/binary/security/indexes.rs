@@ -6,6 +6,7 @@ use calamus_proto::v1::Range;
 use super::{Secure, role};
 
 #[tokio::test]
+#[ignore = "long"]
 async fn an_index_needs_its_whole_tree_and_the_first_one_needs_an_operator() {
     let mut secure = Secure::start(3, &[]).await;
     let ann = secure

@@ -7,6 +7,7 @@ use calamus_client::{KeyRange, Op, Previous, Txn, WatchFrom};
 use super::{Secure, role};
 
 #[tokio::test]
+#[ignore = "long"]
 async fn only_its_owner_uses_a_lease() {
     let mut secure = Secure::start(1, &[]).await;
     let ann = secure

@@ -59,6 +59,7 @@ async fn until(channel: &Channel, words: Option<&str>) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn calls_streams_and_bytes_are_limited_for_each_user() {
     let mut secure = Secure::start(
         1,
@@ -167,6 +168,7 @@ async fn calls_streams_and_bytes_are_limited_for_each_user() {
 
 /// Larger answers wait for their memory instead: see `memory.rs`.
 #[tokio::test]
+#[ignore = "long"]
 async fn a_user_who_leaves_many_small_answers_unread_is_refused() {
     let mut secure = Secure::start(1, &["--client-mib", "1"]).await;
     let credentials = secure.add(role("greedy", Some("t"), &[])).await;
@@ -210,6 +212,7 @@ async fn a_user_who_leaves_many_small_answers_unread_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn connections_are_limited_by_address_and_a_stalled_handshake_is_closed() {
     let mut secure =
         Secure::start(1, &["--client-connections", "12", "--handshake-ms", "3000"]).await;

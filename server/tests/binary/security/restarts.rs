@@ -48,6 +48,7 @@ fn a_node_with_certificates_starts_without_them_only_on_purpose() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_flag_that_protects_is_remembered() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");

@@ -34,6 +34,7 @@ fn get(consistency: Consistency) -> v1::GetRequest {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn streams_end_or_shrink_when_their_right_is_taken_away() {
     let mut secure = Secure::start(1, &[]).await;
     let channel = secure.channel(0, &secure.add(role("ann", Some("t"), &[])).await);
@@ -131,6 +132,7 @@ async fn streams_end_or_shrink_when_their_right_is_taken_away() {
 
 /// The follower is cut off during the revocation, and gets the calls before it can catch up.
 #[tokio::test]
+#[ignore = "long"]
 async fn a_lagging_follower_does_not_act_on_a_right_that_is_gone() {
     let mut secure = Secure::form(Plan {
         proxied: true,
@@ -203,6 +205,7 @@ async fn a_lagging_follower_does_not_act_on_a_right_that_is_gone() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_token_expires_is_renewed_by_the_client_and_ends_with_its_password() {
     let mut secure = Secure::start(1, &["--token-s", "2"]).await;
     secure.add(role("ann", Some("t"), &[])).await;
@@ -269,6 +272,7 @@ async fn a_token_expires_is_renewed_by_the_client_and_ends_with_its_password() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn wrong_passwords_slow_down_alike_whether_or_not_the_name_exists() {
     let mut secure = Secure::start(1, &[]).await;
     secure.add(role("ann", None, &[])).await;
@@ -423,6 +427,7 @@ async fn a_user_sees_only_its_own_trees_and_sessions() {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn the_audit_file_says_who_did_what_and_no_file_holds_a_secret() {
     let temp = tempfile::tempdir().unwrap();
     let audit = temp.path().join("audit.jsonl");

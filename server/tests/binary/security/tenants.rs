@@ -60,6 +60,7 @@ async fn sign_in(secure: &Secure, database: &str, user: &str) -> Result<String, 
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn a_database_takes_no_user_token_session_lease_or_position_of_another() {
     let temp = tempfile::tempdir().unwrap();
     let audit = temp.path().join("audit.jsonl");

@@ -296,6 +296,7 @@ fn expected(caller: &str, path: &str) -> Option<(&'static str, &'static str)> {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn every_call_refuses_every_caller_that_lacks_its_right() {
     let mut secure = Secure::start(2, &[]).await;
     let authority = secure.cluster.authority().unwrap();

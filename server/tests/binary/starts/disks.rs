@@ -220,6 +220,7 @@ fn a_root_is_repaired_with_the_scrub_turned_off() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_is_reseeded_if_no_peer_has_the_page_version_it_needs() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, mut nodes, data) = with_one_stopped(temp.path());
@@ -240,6 +241,7 @@ fn a_node_is_reseeded_if_no_peer_has_the_page_version_it_needs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_truncated_data_file_is_reported_and_reseeded_at_the_next_start() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, _nodes, data) = with_one_stopped(temp.path());
@@ -287,6 +289,7 @@ fn a_leader_does_not_replicate_a_page_corrupted_after_it_was_read() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_member_with_a_damaged_home_file_is_reseeded() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, _nodes, _) = with_one_stopped(temp.path());

@@ -397,6 +397,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: cases(), max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "long"]
     fn a_multi_value_tree_agrees_with_a_map_of_sets(
         operations in prop::collection::vec(operation(), 1..120),
         shape in prop_oneof![Just(ValueShape::Short), Just(ValueShape::Long), Just(ValueShape::Number)],

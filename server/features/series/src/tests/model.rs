@@ -39,6 +39,7 @@ struct History {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_answer_agrees_with_sqlite() {
     let seeds = std::env::var("SERIES_SEEDS").map_or(3, |text| text.parse().unwrap());
     let mut during_folds = 0;

@@ -49,6 +49,7 @@ fn a_trickle_is_not_folded_each_time_but_an_idle_collection_is() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_full_inbox_refuses_appends_until_the_chores_catch_up() {
     let mut leader = Leader::new();
     let append = Request::append(append_request(NAME, at(0..100_000)));

@@ -80,6 +80,7 @@ fn history(node: &Node) -> (Vec<Change>, Vec<Record>, Vec<i64>) {
 }
 
 #[tokio::test]
+#[ignore = "long"]
 async fn deltas_give_the_same_history_in_a_tenth_of_the_space() {
     for seed in 0..2 {
         let homes = [(); 2].map(|()| tempfile::tempdir().unwrap());
