@@ -163,7 +163,7 @@ fn main() -> anyhow::Result<()> {
     if cfg!(debug_assertions) {
         eprintln!(
             "debug build: results are not meaningful; use cargo run --profile dist -p \
-             calamus-bench -- ..."
+             calamus-bench --features rivals -- ..."
         );
     }
     // Runtime threads would disturb the commands without `until_ended`. `backup` creates a runtime

@@ -5,12 +5,13 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
+use tokio::time::Instant;
 
 /// Enough distinct values that a page or frame holds few duplicates.
 const DISTINCT_VALUES: usize = 64;
@@ -316,12 +317,12 @@ mod tests {
             Ok(())
         }
         async fn get(&self, _: usize, key: Bytes) -> anyhow::Result<Option<usize>> {
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
             Ok(self.map.lock().unwrap().get(&key).map(Bytes::len))
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn operations_are_counted_and_their_latency_is_right() {
         let target = Arc::new(Map::default());
         let workload = Workload {
@@ -352,7 +353,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn reads_find_prepared_keys_and_errors_are_counted() {
         let target = Arc::new(Map::default());
         let workload = Workload {

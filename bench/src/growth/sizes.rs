@@ -55,6 +55,9 @@ pub struct StepArgs {
 
 /// Measures each size on each engine. Only one database exists at a time.
 pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
+    for rival in &args.rivals {
+        rival.ensure_built()?;
+    }
     let disk = rustix::fs::statvfs(dir)?;
     let needed = args.sizes.iter().max().unwrap_or(&0) * ENTRY_BYTES;
     ensure!(

@@ -272,8 +272,8 @@ fn restored_states_match_the_model() {
             Ok(covered) => tally.add(&covered),
             Err(what) => {
                 println!(
-                    "seed {seed}: CALAMUS_SEED={seed} CALAMUS_CASES=1 cargo test -p \
-                     calamus-engine --lib restored_states_match_the_model -- --nocapture"
+                    "seed {seed}: CALAMUS_SEED={seed} CALAMUS_CASES=1 tests/run --all engine \
+                     restored_states_match_the_model"
                 );
                 std::panic::resume_unwind(what);
             }

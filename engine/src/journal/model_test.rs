@@ -2,7 +2,8 @@
 //! points.
 //!
 //! `CALAMUS_CASES=10000 cargo test -p calamus-engine --release --lib
-//! journal::model` is the long run. A failure prints the smallest case found and its seed.
+//! journal::model -- --include-ignored` is the long run. A failure prints the smallest case found and
+//! its seed.
 
 use calamus_disk::{CrashChoice, SimDisk};
 use proptest::prelude::*;

@@ -275,9 +275,7 @@ fn resume_reading(engine: &Engine, through: &mut TxnId, model: &mut FeedModel, m
 fn a_reader_interrupted_at_random_agrees_with_a_scan() {
     for seed in 0..12 {
         let mut random = StdRng::seed_from_u64(seed);
-        println!(
-            "seed {seed}; run it again: cargo test -p calamus-engine --lib a_reader_interrupted"
-        );
+        println!("seed {seed}; run it again: tests/run --all engine a_reader_interrupted");
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(seed));
         let mut engine = new(&disk, 1 << 20);
         let mut through = TxnId(0);
