@@ -198,7 +198,7 @@ mod tests {
     impl Target for Relay {
         async fn put(&self, _: usize, _: Bytes, value: Bytes) -> anyhow::Result<()> {
             self.1.send(value)?;
-            tokio::task::yield_now().await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
             Ok(())
         }
         async fn get(&self, _: usize, _: Bytes) -> anyhow::Result<Option<usize>> {
@@ -227,7 +227,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn a_lost_or_repeated_put_is_an_error() {
         for (times, errors) in [(0, 1), (1, 0), (2, 1)] {
             let relay = Arc::new(Relay(times, broadcast::channel(1024).0));
