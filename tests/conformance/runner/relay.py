@@ -218,6 +218,8 @@ class Relay:
             record["session"] = txn.session.id
             record["sequence"] = txn.session.sequence
             record["lowest_unanswered"] = txn.session.lowest_unanswered
+        if call.rpc == "CloseSession":
+            record["session"] = kv.CloseSessionRequest.FromString(request).session_id
         self.sent.append(record)
 
     def _translate(self, error: grpc.aio.AioRpcError) -> Refusal:

@@ -118,7 +118,8 @@
     - {call: return, value: second, ok: second}
     - {do: sent, rpc: Txn, sessions: 1, calls: [{sequence: 1}, {sequence: 2, lowest_unanswered: 2}]}
     - {call: close}
-    - {do: eventually_sent, rpc: CloseSession, count: 1}
+    # A client may repeat this call, so count the sessions and not the calls.
+    - {do: eventually_sent, rpc: CloseSession, sessions: 1}
 
 - name: an expired session is replaced
   steps:
