@@ -1,17 +1,16 @@
 //! The connection that `calamus shell` keeps from one command to the next.
 
-use std::pin::pin;
 use std::sync::OnceLock;
 
 use calamus_client::Client;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
-use calamus_host::process::signals;
 use futures::FutureExt;
+use futures::future::LocalBoxFuture;
 use tokio::runtime::Runtime;
-use tokio::signal::unix::SignalKind;
 
 use crate::common::block_on;
+use crate::ctrl_c;
 
 static CONNECTION: OnceLock<Connection> = OnceLock::new();
 
@@ -44,15 +43,17 @@ pub(crate) fn client() -> Option<Client> {
 /// # Errors
 /// If the command fails, or is interrupted in a shell.
 pub fn run(command: impl Future<Output = Outcome>) -> Outcome {
+    run_boxed(Box::pin(command))
+}
+
+fn run_boxed(mut command: LocalBoxFuture<'_, Outcome>) -> Outcome {
     let Some(kept) = CONNECTION.get() else {
         return block_on(command);
     };
     kept.runtime.block_on(async {
-        let mut interrupt = signals::take(SignalKind::interrupt())?;
-        let mut command = pin!(command);
         tokio::select! {
             biased;
-            _ = interrupt.recv() => {}
+            pressed = ctrl_c::pressed() => pressed?,
             outcome = &mut command => return outcome,
         }
         // A command that listens for Ctrl-C itself reports how far it has come.

@@ -28,6 +28,7 @@
 //! | [`table`] | tables, sizes and times in words |
 //! | [`common`] | connecting to the cluster, printing, and the async runtime |
 //! | [`credentials`] | the chosen database, certificates and passwords |
+//! | [`ctrl_c`] | Ctrl-C in a process that outlives it |
 //! | [`interrupt`] | cleaning up after a signal |
 //! | [`unreachable`](mod@unreachable) | advice for a node that does not answer |
 
@@ -36,6 +37,7 @@ pub mod bar;
 pub mod bytes;
 pub mod common;
 pub mod credentials;
+pub mod ctrl_c;
 pub mod data;
 pub mod dev;
 pub mod drill;

@@ -21,13 +21,12 @@ mod script;
 use std::io::{IsTerminal, stdin};
 
 use calamus_host::feature::Outcome;
-use calamus_host::process::signals;
 use clap::{ArgMatches, Args, Command};
-use tokio::signal::unix::SignalKind;
 
 use self::child::Children;
 use self::line::Interpreter;
 use crate::common::new_runtime;
+use crate::ctrl_c;
 use crate::data::DataArgs;
 use crate::kept::Connection;
 
@@ -69,8 +68,7 @@ pub fn run(
     let runtime = new_runtime();
     let password = args.data.credentials().apply_and_get_password()?;
     let client = runtime.block_on(args.data.open_client())?;
-    // From here on, Ctrl-C does not end this process.
-    let interrupt = runtime.block_on(async { signals::take(SignalKind::interrupt()) })?;
+    ctrl_c::catch();
     let connection = Connection { runtime, client }.keep();
 
     parser.build();
@@ -81,7 +79,7 @@ pub fn run(
         json: args.data.json(),
     };
     if is_script() {
-        script::run(interpreter, connection, interrupt, args.keep_going)
+        script::run(interpreter, connection, args.keep_going)
     } else {
         prompt::run(interpreter, connection, !args.no_history)
     }

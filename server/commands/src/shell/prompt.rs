@@ -15,6 +15,7 @@ use rustyline::{Behavior, CompletionType, Config};
 use super::complete::Completion;
 use super::line::{Interpreter, is_exit};
 use crate::credentials::{chosen_database, warn};
+use crate::ctrl_c;
 use crate::kept::Connection;
 
 const GREETING: &str = "Connected. `help` lists the commands, Tab completes, and Ctrl-D ends.";
@@ -56,6 +57,7 @@ pub(super) fn run(
             if is_exit(line) {
                 return Ok(Exit::Done);
             }
+            ctrl_c::forget();
             // Any other line could be a password that was typed at the wrong moment.
             if interpreter.begins_with_command(line) {
                 editor.add_history_entry(line).map_err(unusable)?;

@@ -6,9 +6,9 @@ use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
 use calamus_host::process::output;
 use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::signal::unix::Signal;
 
 use super::line::{Interpreter, is_exit};
+use crate::ctrl_c;
 use crate::kept::{Connection, interrupted};
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
@@ -16,7 +16,6 @@ const BYTE_ORDER_MARK: char = '\u{feff}';
 pub(super) fn run(
     mut interpreter: Interpreter,
     connection: &Connection,
-    mut interrupt: Signal,
     keep_going: bool,
 ) -> Outcome {
     let mut lines = BufReader::new(tokio::io::stdin()).lines();
@@ -25,7 +24,7 @@ pub(super) fn run(
         let next_line = async {
             tokio::select! {
                 biased;
-                _ = interrupt.recv() => Err(interrupted()),
+                Ok(()) = ctrl_c::pressed() => Err(interrupted()),
                 line = lines.next_line() => line.map_err(|error| unreadable(number, &error)),
             }
         };

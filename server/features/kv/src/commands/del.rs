@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use calamus_client::{Committed, Op, OpResult, Outcome, RangeDelete, Txn, TxnError};
 use calamus_commands::args::RangeArgs;
-use calamus_commands::bytes;
+use calamus_commands::{bytes, ctrl_c};
 use calamus_host::failure::{Exit, Failure};
 use clap::Args;
 use serde_json::json;
@@ -114,7 +114,7 @@ impl InParts<'_> {
         let delete = &mut self.delete;
         let mut reported = Instant::now();
         let mut line_is_open = false;
-        let mut interrupt = std::pin::pin!(tokio::signal::ctrl_c());
+        let mut interrupt = std::pin::pin!(ctrl_c::pressed());
         let ended = loop {
             let part = tokio::select! {
                 part = delete.next_part() => part,
