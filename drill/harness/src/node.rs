@@ -120,6 +120,11 @@ impl Node {
             .ok_or_else(|| Error::new(format!("{} is not running", self.name)))
     }
 
+    /// Hands the node's process to the caller. The node then counts as stopped.
+    pub fn take_process(&mut self) -> Option<Process> {
+        self.process.take()
+    }
+
     /// Whether the node was removed from its cluster.
     pub fn is_retired(&self) -> bool {
         self.retired

@@ -5,8 +5,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{
-    BackupBed, DONE, FAILED, Node, Process, calamus, content, run, run_ok, stderr, stdout, text,
-    voters, wait_for,
+    BackupBed, DONE, FAILED, FOLLOWING, Node, Process, calamus, content, run, run_ok, stderr,
+    stdout, text, voters, wait_for,
 };
 use crate::s3::S3Server;
 
@@ -38,7 +38,7 @@ fn newest(listed: &Value) -> &Value {
 #[ignore = "long"]
 fn a_restored_backup_forms_a_cluster_that_other_nodes_can_join() {
     let bed = BackupBed::new("");
-    let mut old = bed.node("n1", &["--bootstrap"]);
+    let mut old = bed.bootstrap("n1", &[]);
     old.put("first", "of the full one");
     let full = backup(&old, "full");
     assert_eq!(
@@ -129,7 +129,7 @@ fn a_restored_backup_forms_a_cluster_that_other_nodes_can_join() {
 #[test]
 fn a_restore_overwrites_data_only_with_the_flag_and_a_valid_backup() {
     let bed = BackupBed::new("");
-    let mut node = bed.node("n1", &["--bootstrap"]);
+    let mut node = bed.bootstrap("n1", &[]);
     node.put("a", "backed up");
     backup(&node, "full");
     node.put("a", "newer");
@@ -199,7 +199,7 @@ fn a_restore_overwrites_data_only_with_the_flag_and_a_valid_backup() {
 #[test]
 fn chains_expire_and_a_dry_run_removes_nothing() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     for round in ["1", "2", "3"] {
         node.put("a", round);
         backup(&node, "full");
@@ -235,9 +235,7 @@ fn chains_expire_and_a_dry_run_removes_nothing() {
 #[test]
 fn a_follower_creates_backups_and_invalid_requests_are_rejected() {
     let bed = BackupBed::new("");
-    let leader = bed.node("n1", &["--bootstrap"]);
-    let follower = bed.node("n2", &["--join", &leader.address]);
-    voters(&leader.address, 2);
+    let [leader, follower] = bed.cluster(["n1", "n2"], [&[], &[FOLLOWING]]);
     leader.put("a", "b");
     let written = scan(&leader);
     assert_eq!(
@@ -298,7 +296,7 @@ fn a_follower_creates_backups_and_invalid_requests_are_rejected() {
 #[test]
 fn backup_follow_archives_commits_and_stops_when_its_client_exits() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     node.put("a", "1");
     let line = [
         "backup",
@@ -370,7 +368,7 @@ fn backup_follow_archives_commits_and_stops_when_its_client_exits() {
 #[ignore = "long"]
 fn a_full_backup_stops_when_its_client_exits_and_can_be_resumed() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     for number in 0..40 {
         node.put(
             &format!("k{number}"),
@@ -425,7 +423,7 @@ fn a_full_backup_stops_when_its_client_exits_and_can_be_resumed() {
 #[test]
 fn a_node_flushes_its_running_backup_at_shutdown() {
     let bed = BackupBed::new("");
-    let mut node = bed.node("n1", &["--bootstrap"]);
+    let mut node = bed.bootstrap("n1", &[]);
     node.put("a", "1");
     let line = [
         "backup",
@@ -455,7 +453,7 @@ fn a_node_flushes_its_running_backup_at_shutdown() {
 fn a_named_database_is_restored_from_its_folder_in_a_bucket() {
     let server = S3Server::start(0);
     let bed = BackupBed::in_bucket(&server, "calamus/eu-1");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let ask = |line: &str, flag: &str| {
         let mut words: Vec<_> = line.split(' ').collect();
         words.extend([flag, &node.address]);
@@ -503,7 +501,7 @@ fn backup_and_restore_work_with_a_bucket() {
         );
         stdout(&output)
     };
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     node.put("a", "1");
     server.go_wrong(10);
     for (kind, value) in [("full", "2"), ("incremental", "3")] {

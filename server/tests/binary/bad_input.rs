@@ -6,6 +6,7 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::process::Stdio;
 
+use calamus_harness::serve::first_start;
 use rustix::process::Signal;
 
 use crate::common::{Node, calamus, content, free_address, run, stderr, text};
@@ -264,8 +265,8 @@ fn a_directory_belongs_to_one_process_one_name_and_one_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
     let other = temp.path().join("other");
-    let mut node = Node::bootstrap(&dir, "n1");
-    let mut second = Node::bootstrap(&other, "n1");
+    let mut node = Node::bootstrap(&dir);
+    let mut second = Node::start(&other, &first_start("n1", &free_address(), None));
 
     let pid = node.process.id().to_string();
     refused(
@@ -323,7 +324,7 @@ fn a_directory_belongs_to_one_process_one_name_and_one_cluster() {
 fn a_damaged_directory() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
-    let mut node = Node::bootstrap(&dir, "n1");
+    let mut node = Node::bootstrap(&dir);
     node.process.stop(Signal::TERM);
     let meta = dir.join("node.meta");
     let good = fs::read(&meta).unwrap();
@@ -364,7 +365,7 @@ fn piped(arguments: &[&str], input: &str) -> (i32, String) {
 #[test]
 fn piped_documents_round_trip() {
     let temp = tempfile::tempdir().unwrap();
-    let mut node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let mut node = Node::bootstrap(&temp.path().join("n1"));
     let at = |line: &str, input: &str| {
         let line: Vec<&str> = line
             .split(' ')

@@ -4,7 +4,7 @@
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::{Node, Process, free_address, voters};
+use crate::common::{BackupBed, FOLLOWING, Process, free_address};
 
 /// Runs `calamus cluster ... --json` until it exits. Returns the exit code and the output.
 fn cluster(log: &std::path::Path, arguments: &[&str]) -> (Option<i32>, Value) {
@@ -16,13 +16,11 @@ fn cluster(log: &std::path::Path, arguments: &[&str]) -> (Option<i32>, Value) {
 
 #[test]
 fn a_hung_endpoint_is_skipped_and_a_change_without_a_quorum_returns() {
-    let temp = tempfile::tempdir().unwrap();
-    let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
-    voters(&n1.address, 2);
+    let bed = BackupBed::new("");
+    let [n1, n2] = bed.cluster(["n1", "n2"], [&[], &[FOLLOWING]]);
     n2.process.signal(Signal::STOP);
     let endpoints = format!("{},{}", n2.address, n1.address);
-    let log = temp.path().join("cluster.log");
+    let log = bed.dir("cluster.log");
 
     let (code, answer) = cluster(&log, &["remove", "nobody", "--endpoints", &endpoints]);
     assert_eq!(

@@ -1,5 +1,8 @@
-//! Runs the binary for tests, through the harness. Failures panic, and every process is killed when
-//! its handle is dropped.
+//! Runs the binary for tests. Failures panic, and every process is killed when its handle is dropped.
+//!
+//! The harness forms the clusters: [`form`] returns its [`Cluster`], and [`Node::cluster`] returns
+//! the processes, for tests that stop them and read their logs. [`Node::start`] runs one `serve`
+//! with a command line of the test's own.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader};
@@ -8,15 +11,53 @@ use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use calamus_client::{Client, Options};
 pub use calamus_harness::LIMIT;
-use calamus_harness::process;
 use calamus_harness::serve::{self, SERVE};
+use calamus_harness::{Cluster, Plan, lazy_channel, process};
 use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::Value;
+use tonic::transport::Channel;
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_calamus");
+pub const THREE: [&str; 3] = ["n1", "n2", "n3"];
 pub const DONE: Option<i32> = Some(0);
 pub const FAILED: Option<i32> = Some(1);
+
+/// For a follower that begins no election, however busy the machine is.
+pub const FOLLOWING: &str = "--election-timeout-ms=20000";
+
+/// Plans a cluster whose nodes all have these flags.
+pub fn plan(nodes: usize, flags: &[&str]) -> Plan {
+    let mut plan = Plan::new(BINARY, SERVE);
+    plan.nodes = nodes;
+    plan.flags.extend(flags.iter().map(ToString::to_string));
+    plan
+}
+
+/// Forms a cluster on real disks.
+pub async fn form(plan: Plan) -> Cluster {
+    let mut cluster = Cluster::new(plan).unwrap();
+    cluster.form().await.unwrap();
+    cluster
+}
+
+/// Options with a deadline that a busy machine keeps.
+pub fn patient() -> Options {
+    Options {
+        deadline: LIMIT,
+        ..Options::default()
+    }
+}
+
+pub async fn client(address: &str) -> Client {
+    Client::connect([address], patient()).await.unwrap()
+}
+
+/// A connection of its own.
+pub fn channel(address: &str) -> Channel {
+    lazy_channel(address, LIMIT).unwrap()
+}
 
 /// A command that runs the binary, unaffected by `CALAMUS_*` variables of the test's environment.
 pub fn calamus(arguments: &[&str]) -> Command {
@@ -260,9 +301,50 @@ impl Node {
         Node::spawn(dir, flags).when_ready()
     }
 
-    /// Starts the first node of a new cluster.
-    pub fn bootstrap(dir: &Path, name: &str) -> Node {
-        Node::start(dir, &serve::first_start(name, &free_address(), None))
+    /// Forms a cluster of one node, which has the name of its directory.
+    pub fn bootstrap(dir: &Path) -> Node {
+        let name = text(dir.file_name().unwrap().as_ref());
+        let [node] = Node::cluster(dir.parent().unwrap(), [name]);
+        node
+    }
+
+    /// Forms a cluster of voters, whose directories are in `home`.
+    pub fn cluster<const N: usize>(home: &Path, names: [&str; N]) -> [Node; N] {
+        Node::form(plan(0, &[]), home, names, [&[]; N])
+    }
+
+    /// Adds the nodes to a plan that has none. Their stdout goes to their logs.
+    fn form<const N: usize>(
+        plan: Plan,
+        home: &Path,
+        names: [&str; N],
+        flags: [&[&str]; N],
+    ) -> [Node; N] {
+        let forming = || async {
+            let mut cluster = Cluster::new(plan).unwrap();
+            for (name, flags) in names.into_iter().zip(flags) {
+                let mut node = calamus_harness::Node::new(home, name).unwrap();
+                node.flags.extend(flags.iter().map(ToString::to_string));
+                cluster.adopt(node).unwrap();
+            }
+            if let Err(error) = cluster.form().await {
+                panic!("{error}: {:#?}", cluster.log_tails());
+            }
+            std::array::from_fn(|node| Node::take(cluster.node_mut(node)))
+        };
+        // The caller's thread may be in a runtime already.
+        let run = || tokio::runtime::Runtime::new().unwrap().block_on(forming());
+        std::thread::scope(|scope| scope.spawn(run).join().unwrap())
+    }
+
+    fn take(node: &mut calamus_harness::Node) -> Node {
+        let process = Process {
+            child: node.take_process().expect("the node runs"),
+            lines: mpsc::channel().1,
+            log: node.log().to_owned(),
+        };
+        let address = node.address().to_owned();
+        Node { process, address }
     }
 
     /// Starts a new node that joins the cluster at `host`.
@@ -284,7 +366,8 @@ impl Node {
     /// Writes a key of the tree `t` through this node.
     #[track_caller]
     pub fn put(&self, key: &str, value: &str) {
-        run_ok(&["put", "t", key, value, "--endpoints", &self.address]);
+        let endpoints = format!("--endpoints={}", self.address);
+        run_ok(&["put", "t", key, value, "--timeout=60", &endpoints]);
     }
 }
 
@@ -340,6 +423,21 @@ impl BackupBed {
 
     pub fn dir(&self, name: &str) -> PathBuf {
         self.temp.path().join(name)
+    }
+
+    /// Forms a cluster of voters, each with its own flags.
+    pub fn cluster<const N: usize>(&self, names: [&str; N], flags: [&[&str]; N]) -> [Node; N] {
+        let mut plan = plan(0, &["--config", text(&self.config)]);
+        for (name, value) in &self.environment {
+            plan.environment.push((name.to_string(), value.clone()));
+        }
+        Node::form(plan, self.temp.path(), names, flags)
+    }
+
+    /// Forms a cluster of one node.
+    pub fn bootstrap(&self, name: &str, flags: &[&str]) -> Node {
+        let [node] = self.cluster([name], [flags]);
+        node
     }
 
     /// Starts a node on a new port and waits until it listens.

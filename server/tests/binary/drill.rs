@@ -6,15 +6,13 @@ use std::path::Path;
 use calamus_harness::process::state;
 use rustix::process::Signal;
 
-use crate::common::{Node, Process, calamus, is_alive, run, stderr, stdout, voters, wait_for};
+use crate::common::{Node, Process, calamus, is_alive, run, stderr, stdout, wait_for};
 
 #[test]
 #[ignore = "long"]
 fn an_interrupted_drill_resumes_a_frozen_node() {
     let temp = tempfile::tempdir().unwrap();
-    let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
-    voters(&n1.address, 2);
+    let [n1, n2] = Node::cluster(temp.path(), ["n1", "n2"]);
     let endpoints = format!("{},{}", n1.address, n2.address);
     let pid_file = temp.path().join("n2/pid");
     let refused = run(&["drill", "--endpoints", &endpoints]);

@@ -21,7 +21,7 @@ impl Bed {
     fn new() -> Bed {
         let temp = tempfile::tempdir().unwrap();
         Bed {
-            node: Node::bootstrap(&temp.path().join("n1"), "n1"),
+            node: Node::bootstrap(&temp.path().join("n1")),
             temp,
         }
     }

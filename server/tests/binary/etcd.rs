@@ -5,8 +5,7 @@ use std::io::{Read, Write};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use calamus_harness::serve::SERVE;
-use calamus_harness::{Cluster, Plan, Wait, lazy_channel};
+use calamus_harness::{Cluster, Wait};
 use calamus_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -22,20 +21,9 @@ use calamus_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use crate::common::{BINARY, BackupBed, LIMIT, Node, free_address, run, run_ok, stderr, text};
-
-const FIRST: [&str; 3] = ["--bootstrap", "--name", "n1"];
-
-fn channel(address: &str) -> Channel {
-    lazy_channel(address, LIMIT).unwrap()
-}
-
-fn start(temp: &tempfile::TempDir, flags: &[&str]) -> Node {
-    Node::start(
-        &temp.path().join("n1"),
-        &[&FIRST[..], &["--listen", &free_address()], flags].concat(),
-    )
-}
+use crate::common::{
+    BackupBed, LIMIT, Node, channel, client, free_address, plan, run, run_ok, stderr, text,
+};
 
 pub fn put_request(key: &str, value: impl Into<Bytes>) -> PutRequest {
     PutRequest {
@@ -114,10 +102,7 @@ fn http(address: &str, first_line: &str, header: &str, body: &str) -> String {
     response
 }
 
-#[tokio::test]
-async fn it_is_off_unless_asked_for() {
-    let temp = tempfile::tempdir().unwrap();
-    let node = start(&temp, &[]);
+pub async fn it_is_off_unless_asked_for(node: &Node) {
     let refusal = all(&channel(&node.address), 0).await.unwrap_err();
     assert!(
         refusal.code() == Code::Unimplemented && refusal.message().contains("--etcd"),
@@ -129,9 +114,9 @@ async fn it_is_off_unless_asked_for() {
 
 #[tokio::test]
 async fn its_own_port_is_published_and_serves_nothing_else() {
-    let temp = tempfile::tempdir().unwrap();
+    let bed = BackupBed::new("");
     let port = free_address();
-    let node = start(&temp, &["--etcd-listen", &port]);
+    let node = bed.bootstrap("n1", &["--etcd-listen", &port]);
     let mut members = ClusterClient::new(channel(&node.address));
     let wait = Wait::until("the URL is published");
     while members
@@ -165,8 +150,8 @@ async fn its_own_port_is_published_and_serves_nothing_else() {
 #[tokio::test]
 #[ignore = "long"]
 async fn json_and_the_own_api_see_the_same_keys() {
-    let temp = tempfile::tempdir().unwrap();
-    let node = start(&temp, &["--etcd-v2"]);
+    let bed = BackupBed::new("");
+    let node = bed.bootstrap("n1", &["--etcd-v2"]);
     let at = &node.address;
     let pair = r#"{"key": "aw==", "value": "d3Jlbg=="}"#;
     assert!(
@@ -197,9 +182,7 @@ async fn json_and_the_own_api_see_the_same_keys() {
         scanned.contains(r#""a b""#) && scanned.contains(r#""wren""#),
         "{scanned}"
     );
-    let client = calamus_client::Client::connect([at], calamus_client::Options::default())
-        .await
-        .unwrap();
+    let client = client(at).await;
     let options = calamus_client::WatchOptions {
         from: calamus_client::WatchFrom::Oldest,
         ..Default::default()
@@ -223,7 +206,7 @@ async fn json_and_the_own_api_see_the_same_keys() {
 #[ignore = "long"]
 async fn each_restore_jumps_past_all_revisions_that_clients_have_seen() {
     let bed = BackupBed::new("");
-    let old = bed.node("old", &["--bootstrap", "--etcd"]);
+    let old = bed.bootstrap("old", &["--etcd"]);
     put(&channel(&old.address), put_request("kept", "1")).await;
     run_ok(&["backup", "full", "--target", "near", "--node", &old.address]);
     let mut seen = put(&channel(&old.address), put_request("lost", "1")).await;
@@ -254,16 +237,13 @@ async fn each_restore_jumps_past_all_revisions_that_clients_have_seen() {
 #[tokio::test]
 #[ignore = "long"]
 async fn retention_compacts_and_releases_the_history() {
-    let temp = tempfile::tempdir().unwrap();
-    let node = start(&temp, &["--etcd", "--etcd-retention", "10revisions"]);
+    let bed = BackupBed::new("");
+    let node = bed.bootstrap("n1", &["--etcd", "--etcd-retention", "10revisions"]);
     let channel = channel(&node.address);
     for round in 0..100 {
         put(&channel, put_request("hot", round.to_string())).await;
     }
-    let client =
-        calamus_client::Client::connect([&node.address], calamus_client::Options::default())
-            .await
-            .unwrap();
+    let client = client(&node.address).await;
     let wait = Wait::until("the log is swept");
     let entries = async |name: &str| {
         let trees = client
@@ -297,8 +277,8 @@ async fn retention_compacts_and_releases_the_history() {
 #[tokio::test]
 #[ignore = "long"]
 async fn slow_watchers_and_large_revisions_lose_nothing() {
-    let temp = tempfile::tempdir().unwrap();
-    let node = start(&temp, &["--etcd"]);
+    let bed = BackupBed::new("");
+    let node = bed.bootstrap("n1", &["--etcd"]);
     let writer = channel(&node.address);
     let reader = channel(&node.address);
     let mut slow = watch(&reader, watch_request("k", "l", 0)).await;
@@ -375,12 +355,7 @@ async fn slow_watchers_and_large_revisions_lose_nothing() {
 #[ignore = "long"]
 async fn a_renewed_lease_outlives_its_leader_and_then_ends_in_one_revision() {
     const TTL: Duration = Duration::from_secs(3);
-    let mut cluster = Cluster::start(Plan {
-        flags: vec!["--etcd".to_owned()],
-        ..Plan::new(BINARY, SERVE)
-    })
-    .await
-    .unwrap();
+    let mut cluster = Cluster::start(plan(3, &["--etcd"])).await.unwrap();
     let leader = cluster.leader().await.unwrap();
     let follower = cluster.nodes()[cluster.others(leader)[0]].channel();
     let mut leases = LeaseClient::new(follower.clone());
@@ -436,8 +411,8 @@ async fn a_renewed_lease_outlives_its_leader_and_then_ends_in_one_revision() {
 #[tokio::test]
 #[ignore = "long"]
 async fn a_write_that_reads_too_much_is_refused() {
-    let temp = tempfile::tempdir().unwrap();
-    let node = start(&temp, &["--etcd"]);
+    let bed = BackupBed::new("");
+    let node = bed.bootstrap("n1", &["--etcd"]);
     let mut kv = KvClient::new(channel(&node.address));
     let one = |number: usize| RequestOp {
         request: Some(request_op::Request::RequestPut(put_request(
@@ -478,10 +453,7 @@ async fn a_write_that_reads_too_much_is_refused() {
     );
 }
 
-#[tokio::test]
-async fn a_watcher_with_too_long_a_range_is_refused() {
-    let temp = tempfile::tempdir().unwrap();
-    let node = start(&temp, &["--etcd"]);
+pub async fn a_watcher_with_too_long_a_range_is_refused(node: &Node) {
     for (end_bytes, reason) in [(2048, ""), (2049, "request is too large")] {
         let key = vec![1; 2048].into();
         let range_end = vec![2; end_bytes].into();
@@ -511,8 +483,8 @@ async fn a_watcher_with_too_long_a_range_is_refused() {
 #[tokio::test]
 #[ignore = "long"]
 async fn a_contender_that_gives_up_leaves_the_queue_unless_its_lease_has_asked_again() {
-    let temp = tempfile::tempdir().unwrap();
-    let node = start(&temp, &["--etcd"]);
+    let bed = BackupBed::new("");
+    let node = bed.bootstrap("n1", &["--etcd"]);
     let channel = channel(&node.address);
     for id in 1..=3 {
         LeaseClient::new(channel.clone())

@@ -46,7 +46,7 @@ fn wait_until_gone(id: u32) {
 #[ignore = "long"]
 fn lock_passes_on_the_fence_signals_and_the_exit_status() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     let lock = |rest: &[&str]| run(&[&["lock", "l", "--endpoints", &node.address], rest].concat());
     let fenced = format!(
         r#"echo '{{"guards": [{{"tree": "'$CALAMUS_LOCK_TREE'", "key": "'$CALAMUS_LOCK_KEY'", "version": {{"equal": '$CALAMUS_FENCE'}}}}],
@@ -102,7 +102,7 @@ fn lock_passes_on_the_fence_signals_and_the_exit_status() {
 #[ignore = "long"]
 fn the_command_does_not_outlive_its_lock() {
     let temp = tempfile::tempdir().unwrap();
-    let mut node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let mut node = Node::bootstrap(&temp.path().join("n1"));
     let log = temp.path().join("lock.log");
     let (mut robbed, ids) = holder(&node, "600", "", &log);
     run_ok(&["del", "locks", "--all", "--endpoints", &node.address]);

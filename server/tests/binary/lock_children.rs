@@ -26,7 +26,7 @@ struct Holder {
 impl Bed {
     fn new() -> Bed {
         let temp = tempfile::tempdir().unwrap();
-        let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+        let node = Node::bootstrap(&temp.path().join("n1"));
         Bed { temp, node }
     }
 

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use rustix::process::Signal;
 
 use crate::common::{
-    BINARY, Node, Process, calamus, free_address, run, serve_command, stderr, wait_for,
+    BINARY, Node, Process, THREE, calamus, free_address, run, serve_command, stderr, wait_for,
 };
 
 const NEW: [&str; 5] = ["--name", "n1", "--listen", "127.0.0.1:0", "--bootstrap"];
@@ -180,21 +180,7 @@ fn an_empty_environment_variable_counts_as_unset() {
 fn a_leader_that_can_accept_no_connection_hands_over() {
     use rustix::process::{Pid, Resource, Rlimit, prlimit};
     let temp = tempfile::tempdir().unwrap();
-    let leader = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let join = |name| Node::join(&temp.path().join(name), name, &leader.address);
-    let others = ["n2", "n3"].map(join);
-    assert!(
-        run(&[
-            "cluster",
-            "wait",
-            "--voters",
-            "3",
-            "--endpoints",
-            &leader.address
-        ])
-        .status
-        .success()
-    );
+    let [leader, follower, _other] = Node::cluster(temp.path(), THREE);
     prlimit(
         Pid::from_raw(leader.process.id() as i32),
         Resource::Nofile,
@@ -212,7 +198,7 @@ fn a_leader_that_can_accept_no_connection_hands_over() {
         "--timeout",
         "3",
         "--endpoints",
-        &others[0].address,
+        &follower.address,
     ];
     wait_for("a write by the others", || {
         run(&write).status.success().then_some(())

@@ -1,5 +1,6 @@
 //! Growing and shrinking a cluster from the command line, with real processes.
 
+use calamus_harness::serve::first_start;
 use calamus_proto::v1::backup_client::BackupClient;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
@@ -56,7 +57,7 @@ fn spawn_joiner(temp: &tempfile::TempDir, name: &str, host: &str, role: &[&str])
 #[ignore = "long"]
 fn nodes_join_concurrently_change_roles_and_are_replaced() {
     let temp = tempfile::tempdir().unwrap();
-    let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let n1 = Node::bootstrap(&temp.path().join("n1"));
     // All three nodes join concurrently.
     let mut joined = [("n2", "learner"), ("n3", "learner"), ("n4", "observer")]
         .map(|(name, role)| spawn_joiner(&temp, name, &n1.address, &["--as", role]));
@@ -140,8 +141,7 @@ fn nodes_join_concurrently_change_roles_and_are_replaced() {
 #[ignore = "long"]
 fn a_node_that_was_removed_is_wiped_and_joins_again() {
     let temp = tempfile::tempdir().unwrap();
-    let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let mut n2 = Node::join(&temp.path().join("n2"), "n2", &n1.address);
+    let [n1, mut n2] = Node::cluster(temp.path(), ["n1", "n2"]);
     done(&n1, &["wait", "--voter", "n2"]);
     let old = called(&n1, "n2")[0]["raft_id"].clone();
     n2.process.signal(Signal::STOP);
@@ -196,14 +196,14 @@ fn recovery_accepts_only_stopped_nodes_of_one_cluster() {
         assert_eq!(output.status.code(), Some(1), "{arguments:?}: {output:?}");
         stderr(&output)
     };
-    let mut n1 = Node::bootstrap(&one, "n1");
+    let mut n1 = Node::start(&one, &first_start("n1", &free_address(), None));
     let said = refused(&["--dir", text(&one)]);
     assert!(
         said.contains("in use by another process") && said.contains("stop the node"),
         "{said}"
     );
     assert!(n1.process.end(Signal::TERM).success());
-    let mut other = Node::bootstrap(&two, "n2");
+    let mut other = Node::bootstrap(&two);
     assert!(other.process.end(Signal::TERM).success());
 
     let before = (content(&one), content(&two));
@@ -243,7 +243,7 @@ fn recovery_accepts_only_stopped_nodes_of_one_cluster() {
 #[test]
 fn a_call_for_another_cluster_is_refused_and_older_tools_find_the_services() {
     let temp = tempfile::tempdir().unwrap();
-    let n1 = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let n1 = Node::bootstrap(&temp.path().join("n1"));
     let ours = done(&n1, &["status"])["cluster_id"]
         .as_str()
         .expect("a cluster id")

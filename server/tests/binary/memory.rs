@@ -29,7 +29,7 @@ use tonic::codegen::{Service, http};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status, Streaming};
 
-use crate::common::{Node, calamus, free_address, text};
+use crate::common::{BackupBed, Node, calamus, text};
 use crate::etcd::{next, put_request};
 
 /// It leaves 40 MiB for requests, 13 for small answers and 47 for large ones.
@@ -41,28 +41,14 @@ const ALL_RESERVED: &str = "calamus_memory_reserved_bytes";
 
 struct Bed {
     node: Node,
-    temp: tempfile::TempDir,
+    home: BackupBed,
 }
 
 impl Bed {
     fn start() -> Bed {
-        let temp = tempfile::tempdir().unwrap();
-        let address = free_address();
-        let budget = BUDGET_MIB.to_string();
-        let flags = [
-            "--bootstrap",
-            "--name",
-            "n1",
-            "--listen",
-            &address,
-            "--etcd",
-            "--memory-mib",
-            &budget,
-        ];
-        Bed {
-            node: Node::start(&temp.path().join("n1"), &flags),
-            temp,
-        }
+        let home = BackupBed::new("");
+        let node = home.bootstrap("n1", &["--etcd", &format!("--memory-mib={BUDGET_MIB}")]);
+        Bed { node, home }
     }
 
     /// A connection of its own.
@@ -465,7 +451,7 @@ fn the_command_txn_needs_little_memory_for_each_operation() {
     const OPERATIONS: usize = 60_000;
     let bed = Bed::start();
     let peak_bytes = |count: usize| {
-        let file = bed.temp.path().join("txn.json");
+        let file = bed.home.dir("txn.json");
         let puts = vec![r#"{"put": {"tree": "t", "key": "k", "value": "v"}}"#; count];
         std::fs::write(&file, format!(r#"{{"operations": [{}]}}"#, puts.join(","))).unwrap();
         let mut command = calamus(&[

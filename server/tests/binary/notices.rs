@@ -8,8 +8,7 @@ use crate::common::{Node, Process, run, stderr, wait_for};
 #[ignore = "long"]
 fn waiting_commands_report_the_reason() {
     let temp = tempfile::tempdir().unwrap();
-    let first = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let mut second = Node::join(&temp.path().join("n2"), "n2", &first.address);
+    let [first, mut second] = Node::cluster(temp.path(), ["n1", "n2"]);
     let start = |line: &[&str]| {
         Process::start(
             &[line, &["--endpoints", &first.address]].concat(),
@@ -36,7 +35,7 @@ fn waiting_commands_report_the_reason() {
 #[test]
 fn endpoints_of_two_clusters_are_refused() {
     let temp = tempfile::tempdir().unwrap();
-    let nodes = ["a", "b"].map(|name| Node::bootstrap(&temp.path().join(name), name));
+    let nodes = ["a", "b"].map(|name| Node::bootstrap(&temp.path().join(name)));
     let both = format!("{},{}", nodes[0].address, nodes[1].address);
     // Retry: the mismatch shows only if both nodes answer in time.
     let refused = wait_for("both answer in time", || {
@@ -52,7 +51,7 @@ fn endpoints_of_two_clusters_are_refused() {
 #[test]
 fn interrupted_and_resumed_loads_both_report_duplicate_keys() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     let [file, position] =
         ["in", "position"].map(|name| temp.path().join(name).display().to_string());
     for (last, named) in [

@@ -3,27 +3,18 @@
 use std::collections::HashSet;
 use std::path::Path;
 
-use calamus_client::{Client, Options};
-use calamus_harness::lazy_channel;
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use calamus_proto::v1::OpenSessionRequest;
 use calamus_proto::v1::kv_client::KvClient as OwnKvClient;
 use rustix::process::Signal;
-use tonic::transport::Channel;
 
-use crate::common::{BackupBed, LIMIT, Node, run, run_json, run_ok, stderr, text};
+use crate::common::{BackupBed, LIMIT, Node, channel, client, run, run_json, run_ok, stderr, text};
 use crate::etcd::put_request;
-
-const NEW: [&str; 2] = ["--bootstrap", "--etcd"];
-
-fn channel(node: &Node) -> Channel {
-    lazy_channel(&node.address, LIMIT).unwrap()
-}
 
 /// Returns the revision.
 async fn put(node: &Node, key: &str) -> i64 {
-    KvClient::new(channel(node))
+    KvClient::new(channel(&node.address))
         .put(put_request(key, ""))
         .await
         .unwrap()
@@ -39,7 +30,7 @@ async fn delete(node: &Node, key: &'static str) -> i64 {
         key: key.into(),
         ..DeleteRangeRequest::default()
     };
-    KvClient::new(channel(node))
+    KvClient::new(channel(&node.address))
         .delete_range(delete)
         .await
         .unwrap()
@@ -60,9 +51,7 @@ struct Seen {
 impl Seen {
     /// Takes numbers of each kind, and checks that they are new.
     async fn take_more(&mut self, node: &Node) {
-        let client = Client::connect([&node.address], Options::default())
-            .await
-            .unwrap();
+        let client = client(&node.address).await;
         for _ in 0..3 {
             let revision = put(node, "k").await;
             assert!(
@@ -83,7 +72,7 @@ impl Seen {
             assert!(self.ids.insert(lock.lease().id()));
             lock.release().await.unwrap();
 
-            let session = OwnKvClient::new(channel(node))
+            let session = OwnKvClient::new(channel(&node.address))
                 .open_session(OpenSessionRequest::default())
                 .await
                 .unwrap();
@@ -131,7 +120,7 @@ fn export(node: &Node, file: &Path) {
 async fn restores_in_any_order_and_a_recovery_repeat_no_number() {
     let bed = BackupBed::new("");
     let mut seen = Seen::default();
-    let old = bed.node("old", &NEW);
+    let old = bed.bootstrap("old", &["--etcd"]);
     old.put("before", "etcd");
     let before_etcd = back_up(&old);
     seen.take_more(&old).await;
@@ -170,12 +159,12 @@ async fn restores_in_any_order_and_a_recovery_repeat_no_number() {
 async fn restores_after_an_import_repeat_no_number() {
     let bed = BackupBed::new("");
     let file = bed.dir("etcd.db");
-    let source = bed.node("source", &NEW);
+    let source = bed.bootstrap("source", &["--etcd"]);
     put(&source, "k").await;
     export(&source, &file);
 
     let mut seen = Seen::default();
-    let moved = bed.node("moved", &NEW);
+    let moved = bed.bootstrap("moved", &["--etcd"]);
     run_ok(&["etcd", "import", text(&file), "--endpoints", &moved.address]);
     let backup = back_up(&moved);
     seen.take_more(&moved).await;
@@ -189,7 +178,7 @@ async fn restores_after_an_import_repeat_no_number() {
 async fn an_import_after_a_trial_continues_above_it() {
     let bed = BackupBed::new("");
     let file = bed.dir("etcd.db");
-    let source = bed.node("source", &NEW);
+    let source = bed.bootstrap("source", &["--etcd"]);
     let mut exported = 0;
     for _ in 0..5 {
         exported = put(&source, "real").await;
@@ -197,7 +186,7 @@ async fn an_import_after_a_trial_continues_above_it() {
     export(&source, &file);
 
     for (name, trial_puts, keeps_revision) in [("short", 1, true), ("long", 10, false)] {
-        let node = bed.node(name, &NEW);
+        let node = bed.bootstrap(name, &["--etcd"]);
         for _ in 0..trial_puts {
             put(&node, "trial").await;
         }
@@ -226,7 +215,7 @@ async fn an_import_after_a_trial_continues_above_it() {
             revision,
             ..RangeRequest::default()
         };
-        let mut kv = KvClient::new(channel(&node));
+        let mut kv = KvClient::new(channel(&node.address));
         assert_eq!(
             kv.range(read(0)).await.unwrap().into_inner().kvs[0].mod_revision,
             exported

@@ -95,7 +95,7 @@ fn an_open_directory_keeps_its_mode_and_open_data_is_reported() {
     let dir = temp.path().join("n1");
     fs::create_dir(&dir).unwrap();
     fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
-    Node::bootstrap(&dir, "n1").process.stop(Signal::TERM);
+    Node::bootstrap(&dir).process.stop(Signal::TERM);
     assert_eq!(open_below(&dir), Vec::<PathBuf>::new());
     let warns = || {
         let mut node = Node::start(&dir, &[]);

@@ -5,17 +5,19 @@
 
 #![allow(deprecated)]
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
 use calamus_engine::env::RealDisk;
 use calamus_engine::{Engine, EngineOptions};
+use calamus_harness::ports;
 use calamus_harness::process::{Process, clean_command};
-use calamus_harness::{LIMIT, ports};
 use clap::CommandFactory;
 use serde_json::Value;
+
+use crate::common::wait_for;
 
 /// A program written against the release. If it stops compiling, fix the server, not this module.
 mod program {
@@ -350,25 +352,9 @@ fn run(dir: &Path, arguments: &str) -> String {
 
 /// Starts a node and waits until its output contains `awaited`.
 fn serve(dir: &Path, arguments: &str, awaited: &str) -> Process {
-    let mut command = calamus(dir, &format!("serve --dir {arguments}"));
+    let command = calamus(dir, &format!("serve --dir {arguments}"));
     let log = dir.join("serve.log");
-    let file = File::options()
-        .create(true)
-        .append(true)
-        .open(&log)
-        .unwrap();
-    command.stdout(file.try_clone().unwrap()).stderr(file);
-    let node = Process::spawn_redirected(command, &log).unwrap();
-    let began = std::time::Instant::now();
-    loop {
-        let output = fs::read_to_string(&log).unwrap();
-        if output.contains(awaited) {
-            return node;
-        }
-        assert!(
-            began.elapsed() < LIMIT,
-            "timed out waiting for {awaited:?}:\n{output}"
-        );
-        std::thread::sleep(std::time::Duration::from_millis(20));
-    }
+    let node = Process::spawn(command, &log).unwrap();
+    wait_for(awaited, || fs::read_to_string(&log).unwrap().find(awaited));
+    node
 }

@@ -3,24 +3,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use calamus_client::{
-    Client, Credentials, KeyRange, Op, OpResult, Options, Transaction, Txn, TxnError,
-};
+use calamus_client::{Client, Credentials, KeyRange, Op, OpResult, Transaction, Txn, TxnError};
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{Operation, ReadCheck, TxnRequest, extension, read_check};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::common::{BackupBed, LIMIT, Node, run_ok};
+use crate::common::{BackupBed, LIMIT, Node, patient, run_ok};
 
 type Model = BTreeMap<Vec<u8>, Vec<u8>>;
 
 async fn connect(node: &Node, credentials: Credentials) -> Client {
-    let options = Options {
-        deadline: LIMIT,
-        ..Options::default()
-    };
-    Client::connect_as([&node.address], options, credentials)
+    Client::connect_as([&node.address], patient(), credentials)
         .await
         .unwrap()
 }
@@ -105,7 +99,7 @@ async fn step(txn: &Transaction, model: &mut Model, random: &mut SmallRng) -> Re
 #[ignore = "long"]
 async fn reads_agree_with_a_model_and_a_lone_client_never_conflicts() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let client = connect(&node, Credentials::default()).await;
     let mut model = Model::new();
     for seed in 0..200 {
@@ -128,7 +122,7 @@ async fn reads_agree_with_a_model_and_a_lone_client_never_conflicts() {
 #[ignore = "long"]
 async fn an_abandoned_snapshot_gives_way_to_writers() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap", "--versions-mib", "32"]);
+    let node = bed.bootstrap("n1", &["--versions-mib", "32"]);
     let client = &connect(&node, Credentials::default()).await;
     let stall = |txn: Transaction| async move {
         txn.get("t", "k").await?;
@@ -152,7 +146,7 @@ async fn an_abandoned_snapshot_gives_way_to_writers() {
 #[tokio::test(flavor = "multi_thread")]
 async fn only_a_transaction_that_writes_is_limited_in_what_it_reads() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let client = connect(&node, Credentials::default()).await;
     for key in ["a", "b", "c"] {
         client.tree("t").put(key, vec![1; 6 << 20]).await.unwrap();

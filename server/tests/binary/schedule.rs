@@ -11,9 +11,7 @@ use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::{
-    BackupBed, LIMIT, Node, run, run_json, run_ok, stderr, text, voters, wait_for,
-};
+use crate::common::{BackupBed, LIMIT, Node, THREE, run, run_json, run_ok, stderr, text, wait_for};
 
 /// The polling interval. Each poll starts a process.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -36,16 +34,6 @@ fn status(node: &Node) -> Option<Value> {
 }
 
 impl BackupBed {
-    /// Three nodes that all vote, called n1, n2 and n3.
-    fn three(&self) -> Vec<Node> {
-        let first = self.node("n1", &["--bootstrap"]);
-        let others = ["n2", "n3"].map(|name| self.node(name, &["--join", &first.address]));
-        let mut nodes = Vec::from([first]);
-        nodes.extend(others);
-        voters(&nodes[0].address, 3);
-        nodes
-    }
-
     fn listed(&self) -> Value {
         run_json(&["backup", "list", "--at", &self.place])
             .expect("a place can be listed at any moment")
@@ -95,7 +83,7 @@ fn applied(node: &Node) -> u64 {
 #[ignore = "long"]
 fn a_single_node_runs_and_reports_its_own_backups() {
     let bed = BackupBed::new("incremental_every = \"1s\"\n");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     node.put("a", "v");
     bed.archived(applied(&node));
     node.put("b", "v");
@@ -131,7 +119,7 @@ fn a_single_node_runs_and_reports_its_own_backups() {
 #[ignore = "long"]
 fn a_follower_runs_backups_and_another_takes_over_when_it_dies() {
     let bed = BackupBed::new("full_every = \"1h\"\nincremental_every = \"1s\"\n");
-    let mut nodes = bed.three();
+    let mut nodes = Vec::from(bed.cluster(THREE, [&[]; 3]));
     // The leader may have run the first backups while it was alone. It now leaves them to the
     // followers.
     let made_by = |nodes: &[Node], not: &[&str]| -> String {
@@ -180,7 +168,7 @@ const MIB: usize = 16;
 #[ignore = "long"]
 fn another_node_takes_over_when_a_node_is_killed_during_a_backup() {
     let bed = BackupBed::new("");
-    let nodes = bed.three();
+    let nodes = bed.cluster(THREE, [&[]; 3]);
     let documents = bed.dir("documents.jsonl");
     // Use random letters, because compressible data would still fit in the write buffer at the time
     // of the kill.
@@ -304,7 +292,7 @@ fn another_node_takes_over_when_a_node_is_killed_during_a_backup() {
 fn the_status_reports_a_failed_backup() {
     let bed = BackupBed::new("full_every = \"1h\"\n");
     std::fs::write(bed.dir("backups"), "a file where a directory should be").unwrap();
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let report = wait_for("it failed", || {
         status(&node).filter(|report| report["backups"][0]["error"].is_string())
     });

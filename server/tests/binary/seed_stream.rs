@@ -78,7 +78,7 @@ fn is_a_chain(frames: &[Frame]) -> bool {
 async fn streamed_pages_and_frames_match_the_files() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
-    let mut node = Node::bootstrap(&dir, "n1");
+    let mut node = Node::bootstrap(&dir);
     for number in 0..30 {
         node.put(&format!("k{number}"), &"v".repeat(5_000));
     }
@@ -141,7 +141,7 @@ async fn streamed_pages_and_frames_match_the_files() {
 #[tokio::test]
 async fn follow_streams_new_frames_and_requires_a_start_index() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     let mut client = client(&node).await;
     let follow = BackupStreamRequest {
         from_index: Some(0),

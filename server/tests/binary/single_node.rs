@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::common::{Node, calamus, run, run_ok, stderr, text, wait_for};
+use crate::common::{BackupBed, Node, calamus, run, run_ok, stderr, text, wait_for};
 
 type Kv = KvClient<Channel>;
 
@@ -95,7 +95,7 @@ fn detail(status: &Status) -> ErrorDetail {
 async fn writes_survive_a_shutdown_and_a_kill() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
-    let mut node = Node::bootstrap(&dir, "n1");
+    let mut node = Node::bootstrap(&dir);
     let mut client = kv(&node).await;
     let first = txn(&mut client, vec![put("t", b"a", "1"), put("t", b"b", "2")])
         .await
@@ -148,7 +148,7 @@ async fn writes_survive_a_shutdown_and_a_kill() {
 #[test]
 fn a_commit_is_reported_on_stderr_when_stdout_is_unwritable() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     let full = || {
         std::fs::File::options()
             .write(true)
@@ -187,7 +187,7 @@ fn a_commit_is_reported_on_stderr_when_stdout_is_unwritable() {
 #[tokio::test]
 async fn scans_come_in_chunks_in_both_directions_and_end_at_their_limit() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     let mut client = kv(&node).await;
     let names: Vec<String> = (0..300)
         .map(|number| format!("{}{number:03}", ["a", "b", "c"][number / 100]))
@@ -284,7 +284,7 @@ async fn scans_come_in_chunks_in_both_directions_and_end_at_their_limit() {
 #[tokio::test]
 async fn the_largest_value_is_accepted_and_requests_over_a_limit_are_rejected() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     let mut client = kv(&node).await;
     let largest: Bytes = (0..8usize << 20).map(|at| (at % 251) as u8).collect();
     txn(&mut client, vec![put("big", b"k", largest.clone())])
@@ -373,17 +373,8 @@ async fn the_largest_value_is_accepted_and_requests_over_a_limit_are_rejected() 
 #[tokio::test]
 #[ignore = "long"]
 async fn an_abandoned_scan_is_aborted_and_does_not_block_writers() {
-    let temp = tempfile::tempdir().unwrap();
-    let new = [
-        "--name",
-        "n1",
-        "--listen",
-        "127.0.0.1:0",
-        "--bootstrap",
-        "--versions-mib",
-        "8",
-    ];
-    let node = Node::start(&temp.path().join("n1"), &new);
+    let bed = BackupBed::new("");
+    let node = bed.bootstrap("n1", &["--versions-mib=8"]);
     let mut client = kv(&node).await;
     let write = |round: u8| {
         (0..16u8).map(move |part| {
@@ -442,8 +433,7 @@ async fn an_abandoned_scan_is_aborted_and_does_not_block_writers() {
     );
 }
 
-#[tokio::test]
-async fn health_follows_readiness_and_reflection_lists_the_services() {
+pub async fn health_follows_readiness_and_reflection_lists_the_services(node: &Node) {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::{HealthCheckRequest, health_client::HealthClient};
     use tonic_reflection::pb::v1::ServerReflectionRequest;
@@ -451,8 +441,6 @@ async fn health_follows_readiness_and_reflection_lists_the_services() {
     use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
     use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
-    let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
     let endpoint = Channel::from_shared(format!("http://{}", node.address)).unwrap();
     let channel = endpoint.connect().await.unwrap();
     let mut health = HealthClient::new(channel.clone());
@@ -497,7 +485,7 @@ async fn health_follows_readiness_and_reflection_lists_the_services() {
 async fn the_membership_records_a_changed_address() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
-    let mut node = Node::bootstrap(&dir, "n1");
+    let mut node = Node::bootstrap(&dir);
     node.process.stop(Signal::TERM);
     let moved = Node::start(&dir, &["--listen", "127.0.0.1:0"]);
     let status = wait_for("the new address in the membership", || {
@@ -513,7 +501,7 @@ async fn the_membership_records_a_changed_address() {
 async fn page_prints_a_page_and_exits_with_4_if_it_is_corrupt() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
-    let mut node = Node::bootstrap(&dir, "n1");
+    let mut node = Node::bootstrap(&dir);
     let page = |number: &str| {
         run(&[
             "page",

@@ -4,13 +4,14 @@
 mod disks;
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::common::{
-    DONE, FAILED, Node, Process, content, free_address, members, run, stderr, voters, wait_for,
+    DONE, FAILED, Node, Process, THREE, content, free_address, members, run, stderr, voters,
+    wait_for,
 };
 
 /// Simulates a first start that was interrupted before its last step.
@@ -48,7 +49,7 @@ fn copy_dir(from: &Path, to: &Path) {
 fn the_only_node_of_a_cluster_can_be_moved_and_others_join_it_there() {
     let temp = tempfile::tempdir().unwrap();
     let [one, two] = ["n1", "n2"].map(|name| temp.path().join(name));
-    let mut node = Node::bootstrap(&one, "n1");
+    let mut node = Node::bootstrap(&one);
     node.put("before", "v");
     node.process.stop(Signal::TERM);
     // Occupy the old port to force a new one.
@@ -71,7 +72,7 @@ fn the_only_node_of_a_cluster_can_be_moved_and_others_join_it_there() {
 fn a_bootstrap_resumes_if_interrupted_after_creating_the_cluster() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("n1");
-    let mut node = Node::bootstrap(&dir, "n1");
+    let mut node = Node::bootstrap(&dir);
     node.put("k", "v");
     node.process.stop(Signal::TERM);
     put_first_start_back(&dir, &node, "n1", &json!("bootstrap"));
@@ -91,12 +92,7 @@ fn a_bootstrap_resumes_if_interrupted_after_creating_the_cluster() {
 fn a_follower_moves_while_the_cluster_is_written_to() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
-    let n1 = Node::bootstrap(&dirs[0], "n1");
-    let mut nodes = vec![
-        Node::join(&dirs[1], "n2", &n1.address),
-        Node::join(&dirs[2], "n3", &n1.address),
-    ];
-    nodes.insert(0, n1);
+    let mut nodes = Node::cluster(temp.path(), THREE);
     let known = voters(&nodes[0].address, 3);
     let moving = known
         .iter()
@@ -135,27 +131,6 @@ fn a_follower_moves_while_the_cluster_is_written_to() {
     assert_eq!(moved["address"], alone.address.as_str());
 }
 
-fn three(dirs: &[PathBuf; 3]) -> Vec<Node> {
-    let n1 = Node::start(
-        &dirs[0],
-        &[
-            "--name",
-            "n1",
-            "--listen",
-            &free_address(),
-            "--bootstrap",
-            "--election-timeout-ms",
-            "200",
-        ],
-    );
-    let others = [
-        Node::join(&dirs[1], "n2", &n1.address),
-        Node::join(&dirs[2], "n3", &n1.address),
-    ];
-    voters(&n1.address, 3);
-    std::iter::once(n1).chain(others).collect()
-}
-
 fn end_all(nodes: &mut [Node]) {
     for node in nodes {
         node.process.stop(Signal::USR1);
@@ -177,7 +152,7 @@ fn addresses(nodes: &[Value]) -> Vec<&str> {
 fn nodes_reconnect_to_their_own_cluster_after_all_addresses_change() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
-    let mut nodes = three(&dirs);
+    let mut nodes = Vec::from(Node::cluster(temp.path(), THREE));
     nodes[0].put("before", "v");
     end_all(&mut nodes);
     let old = nodes[0].address.clone();
@@ -187,14 +162,7 @@ fn nodes_reconnect_to_their_own_cluster_after_all_addresses_change() {
     );
 
     let start = |dir: &Path, more: &[&str]| {
-        Node::spawn(
-            dir,
-            &[
-                &["--listen", &free_address(), "--election-timeout-ms", "200"],
-                more,
-            ]
-            .concat(),
-        )
+        Node::spawn(dir, &[&["--listen", &free_address()], more].concat())
     };
     // The first node gets no `--join`. It learns the new addresses when its peers connect.
     let first = start(&dirs[0], &[]);
@@ -246,7 +214,7 @@ fn nodes_reconnect_to_their_own_cluster_after_all_addresses_change() {
 fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
     let temp = tempfile::tempdir().unwrap();
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
-    let mut nodes = three(&dirs);
+    let mut nodes = Node::cluster(temp.path(), THREE);
     nodes[0].put("k", "v");
     let follower = 1 + nodes[1..]
         .iter()
@@ -305,10 +273,8 @@ fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
 #[ignore = "long"]
 fn a_copied_directory_does_not_run_as_its_original() {
     let temp = tempfile::tempdir().unwrap();
-    let [dir, other, copy, renamed] =
-        ["n1", "n2", "copy", "renamed"].map(|name| temp.path().join(name));
-    let n1 = Node::bootstrap(&dir, "n1");
-    let mut n2 = Node::join(&other, "n2", &n1.address);
+    let [other, copy, renamed] = ["n2", "copy", "renamed"].map(|name| temp.path().join(name));
+    let [n1, mut n2] = Node::cluster(temp.path(), ["n1", "n2"]);
     let before = voters(&n1.address, 2);
     copy_dir(&other, &copy);
     let log = refused(&copy, &["--listen", "127.0.0.1:0"]);
@@ -355,11 +321,8 @@ fn a_copied_directory_does_not_run_as_its_original() {
 fn a_half_joined_node_is_rejected_by_a_new_cluster_at_its_join_address() {
     let temp = tempfile::tempdir().unwrap();
     let [dir, half, early] = ["host", "half", "early"].map(|name| temp.path().join(name));
-    let mut host = Node::bootstrap(&dir, "host");
-    let nodes = [(&half, "half"), (&early, "early")]
-        .map(|(dir, name)| (dir, name, Node::join(dir, name, &host.address)));
-    voters(&host.address, 3);
-    for (dir, name, mut node) in nodes {
+    let [mut host, second, third] = Node::cluster(temp.path(), ["host", "half", "early"]);
+    for (dir, name, mut node) in [(&half, "half", second), (&early, "early", third)] {
         node.process.stop(Signal::TERM);
         put_first_start_back(dir, &node, name, &json!({ "join": host.address }));
     }

@@ -2,9 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use calamus_client::{Client, Options};
-use calamus_harness::serve::SERVE;
-use calamus_harness::{Cluster, Plan, lazy_channel};
+use calamus_harness::Cluster;
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use calamus_proto::etcd::etcdserverpb::{
@@ -13,9 +11,8 @@ use calamus_proto::etcd::etcdserverpb::{
 use calamus_proto::v1::kv_client::KvClient as OwnKvClient;
 use calamus_proto::v1::{OpenSessionRequest, TxnRequest, TxnSession};
 use rustix::process::Signal;
-use tonic::transport::Channel;
 
-use crate::common::{BINARY, LIMIT, Node, free_address, run};
+use crate::common::{LIMIT, Node, channel, client, free_address, plan, run};
 use crate::etcd::{next, put_request};
 
 const TTL: Duration = Duration::from_secs(4);
@@ -98,22 +95,6 @@ impl Promises {
     }
 }
 
-fn channel(address: &str) -> Channel {
-    lazy_channel(address, LIMIT).unwrap()
-}
-
-async fn client(address: &str) -> Client {
-    Client::connect(
-        [address],
-        Options {
-            deadline: LIMIT,
-            ..Options::default()
-        },
-    )
-    .await
-    .unwrap()
-}
-
 async fn sessions(address: &str) -> u64 {
     let trees = client(address)
         .await
@@ -175,15 +156,9 @@ async fn leases_sessions_and_history_end_while_a_node_restarts() {
 async fn leases_and_history_end_while_leaders_change_and_a_renewed_lease_stays() {
     const RENEWED: i64 = 8;
     const RENEWED_TTL: i64 = 10;
-    let flags = ["--etcd", "--etcd-retention", "4s"]
-        .map(str::to_owned)
-        .to_vec();
-    let mut cluster = Cluster::start(Plan {
-        flags,
-        ..Plan::new(BINARY, SERVE)
-    })
-    .await
-    .unwrap();
+    let mut cluster = Cluster::start(plan(3, &["--etcd", "--etcd-retention=4s"]))
+        .await
+        .unwrap();
     cluster.leader().await.unwrap();
     let address = cluster.addresses().remove(0);
     let mut leases = LeaseClient::new(channel(&address));

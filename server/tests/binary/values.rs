@@ -7,7 +7,7 @@ use crate::common::{Node, run, run_ok, stderr, stdout, text};
 #[test]
 fn values_and_previous_values_as_json() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     let file = temp.path().join("txn.json");
     let txn = json!({
         "guards": [{"tree": "m", "key": "k", "lacks_value": 1}],

@@ -1,9 +1,9 @@
 //! Watches of a real node, by the command line and by gRPC.
 
+use std::collections::HashSet;
 use std::path::Path;
-use std::time::Duration;
 
-use calamus_client::{Client, Op, Options, Position, Txn, WatchEvent, WatchFrom, WatchOptions};
+use calamus_client::{Op, Position, Txn, WatchEvent, WatchFrom, WatchOptions};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::watch_batches_response::Content;
 use calamus_proto::v1::watch_client::WatchClient;
@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tonic::{Code, Streaming};
 
-use crate::common::{LIMIT, Node, Process, run, run_ok, stderr, wait_for};
+use crate::common::{BackupBed, LIMIT, Node, Process, client, run, run_ok, stderr, wait_for};
 
 fn put(node: &Node, tree: &str, key: &str, value: &str) {
     run_ok(&["put", tree, key, value, "--endpoints", &node.address]);
@@ -78,7 +78,7 @@ fn a_watch_resumes_from_its_position_file_after_the_node_is_killed() {
     let dir = temp.path().join("n1");
     let position = temp.path().join("position");
     let position = position.to_str().unwrap();
-    let node = Node::bootstrap(&dir, "n1");
+    let node = Node::bootstrap(&dir);
     for number in 1..=5 {
         put(&node, "t", &format!("k{number}"), &format!("v{number}"));
         put(&node, "other", "k", "not watched");
@@ -144,7 +144,7 @@ fn a_watch_resumes_from_its_position_file_after_the_node_is_killed() {
 #[test]
 fn a_watch_saves_its_position_before_its_first_change() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     put(&node, "t", "k0", "before");
     let position = temp.path().join("position");
     let arguments = [
@@ -181,7 +181,7 @@ fn a_watch_saves_its_position_before_its_first_change() {
 #[tokio::test]
 async fn an_idle_stream_reports_progress_and_delivers_each_transaction_once() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     put(&node, "t", "before", "1");
     let now = WatchRequest {
         tree: "t".into(),
@@ -235,10 +235,7 @@ async fn an_idle_stream_reports_progress_and_delivers_each_transaction_once() {
     assert_eq!(progress.txn_id, txn.txn_id);
 }
 
-#[tokio::test]
-async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
-    let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+pub async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason(node: &Node) {
     let after = |database_id: &str, timeline| WatchRequest {
         start: Some(Start::After(WatchPosition {
             database_id: database_id.to_owned(),
@@ -248,7 +245,7 @@ async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
         ..WatchRequest::default()
     };
     for (database, timeline) in [("", 77), ("00000000000000000000000000000001", 1)] {
-        let mut stream = open(&node, after(database, timeline)).await.unwrap();
+        let mut stream = open(node, after(database, timeline)).await.unwrap();
         let Event::End(end) = next(&mut stream).await else {
             panic!("it is of another timeline")
         };
@@ -266,12 +263,12 @@ async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
         ..after("", 0)
     };
     assert_eq!(
-        open(&node, system.clone()).await.unwrap_err().code(),
+        open(node, system.clone()).await.unwrap_err().code(),
         Code::PermissionDenied
     );
     assert!(
         open(
-            &node,
+            node,
             WatchRequest {
                 include_system: true,
                 ..system
@@ -280,7 +277,7 @@ async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
         .await
         .is_ok()
     );
-    let nowhere = open(&node, WatchRequest::default()).await.unwrap_err();
+    let nowhere = open(node, WatchRequest::default()).await.unwrap_err();
     assert!(
         nowhere.code() == Code::InvalidArgument && nowhere.message().contains("oldest"),
         "{nowhere:?}"
@@ -292,19 +289,8 @@ async fn foreign_timelines_and_invalid_requests_are_rejected_with_a_reason() {
 #[tokio::test]
 #[ignore = "long"]
 async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
-    let temp = tempfile::tempdir().unwrap();
-    let flags = [
-        "--name",
-        "n1",
-        "--listen",
-        "127.0.0.1:0",
-        "--bootstrap",
-        "--checkpoint-mib",
-        "1",
-        "--retention-mib",
-        "1",
-    ];
-    let node = Node::start(&temp.path().join("n1"), &flags);
+    let bed = BackupBed::new("");
+    let node = bed.bootstrap("n1", &["--checkpoint-mib=1", "--retention-mib=1"]);
     put(&node, "t", "first", "1");
     let oldest = WatchRequest {
         start: Some(Start::Oldest(WatchOldest {})),
@@ -314,7 +300,8 @@ async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
     let Event::Begin(_) = next(&mut stream).await else {
         panic!("the first event must be Begin")
     };
-    let file = write_large_values(temp.path());
+    let file = bed.dir("large.jsonl");
+    write_large_values(&file);
     let load = || {
         run_ok(&[
             "load",
@@ -398,18 +385,16 @@ async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
 
 /// Writes 16 MB of 200 KB documents. The journal is recycled in whole segments, of up to four times
 /// that size.
-fn write_large_values(dir: &Path) -> std::path::PathBuf {
-    let file = dir.join("large.jsonl");
+fn write_large_values(file: &Path) {
     let line = |id: u32| format!("{{\"id\":\"{id}\",\"text\":\"{}\"}}\n", "x".repeat(200_000));
-    std::fs::write(&file, (0..80).map(line).collect::<String>()).unwrap();
-    file
+    std::fs::write(file, (0..80).map(line).collect::<String>()).unwrap();
 }
 
 /// A shutdown closes open streams with `Unavailable`.
 #[tokio::test]
 async fn a_clean_shutdown_closes_watches() {
     let temp = tempfile::tempdir().unwrap();
-    let mut node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let mut node = Node::bootstrap(&temp.path().join("n1"));
     let request = WatchRequest {
         start: Some(Start::Now(WatchNow {})),
         heartbeat_ms: 60_000,
@@ -421,7 +406,7 @@ async fn a_clean_shutdown_closes_watches() {
     };
     let status = node.process.end(rustix::process::Signal::TERM);
     assert_eq!(status.code(), Some(0));
-    let ended = tokio::time::timeout(Duration::from_secs(30), stream.message())
+    let ended = tokio::time::timeout(LIMIT, stream.message())
         .await
         .expect("it ends");
     assert_eq!(
@@ -433,7 +418,7 @@ async fn a_clean_shutdown_closes_watches() {
 #[test]
 fn a_watch_from_a_future_txn_prints_a_notice_and_waits() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     put(&node, "t", "k", "1");
     let arguments = [
         "watch",
@@ -459,19 +444,24 @@ fn a_watch_from_a_future_txn_prints_a_notice_and_waits() {
 }
 
 #[tokio::test]
-#[ignore = "long"]
 async fn a_watch_begins_although_its_caller_blocks_the_runtime() {
-    const WRITES: u64 = 40;
+    let threads = || -> HashSet<_> {
+        let all = std::fs::read_dir("/proc/self/task").unwrap();
+        all.flatten().map(|thread| thread.path()).collect()
+    };
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let client = Client::connect([&node.address], Options::default())
-        .await
-        .unwrap();
+    let node = Node::bootstrap(&temp.path().join("n1"));
+    let client = client(&node.address).await;
+    let before = threads();
     let mut watch = client.watch("t", WatchOptions::default());
-    (0..WRITES).for_each(|number| put(&node, "t", "k", &number.to_string()));
+    let fetching = &threads() - &before;
+    wait_for("the thread that fetches the position ends", || {
+        threads().is_disjoint(&fetching).then_some(())
+    });
+    put(&node, "t", "k", "v");
     let event = watch.next_event().await.unwrap();
     assert!(
-        matches!(&event, WatchEvent::Began(at) if at.txn_id < WRITES),
+        matches!(&event, WatchEvent::Began(at) if at.txn_id == 0),
         "{event:?}"
     );
 }
@@ -479,10 +469,8 @@ async fn a_watch_begins_although_its_caller_blocks_the_runtime() {
 #[tokio::test]
 async fn batches_deliver_what_single_messages_do() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
-    let client = Client::connect([&node.address], Options::default())
-        .await
-        .unwrap();
+    let node = Node::bootstrap(&temp.path().join("n1"));
+    let client = client(&node.address).await;
     let mut watches = Vec::new();
     // Txn 20 probably lies within a frame.
     for (tree, keys_only, txn_id) in [

@@ -230,7 +230,9 @@ async fn a_hold_buffers_a_bounded_amount_and_then_blocks_the_sender() {
     let (mut client, mut server) = connected(proxy.address(), &target).await;
     proxy.set(HOLD).await.expect("set");
     let piece = many(251 << 8);
-    let mut sent = 0;
+    // This much must fit.
+    let mut sent = (1 << 20) + 1;
+    send(&mut client, &many(sent)).await;
     // Send until the sender blocks.
     while let Ok(written) = tokio::time::timeout(
         Duration::from_millis(200),
@@ -241,7 +243,6 @@ async fn a_hold_buffers_a_bounded_amount_and_then_blocks_the_sender() {
         sent += written.expect("the connection lives");
         assert!(sent < MAX_BYTES, "{sent} bytes were buffered");
     }
-    assert!(sent > 1 << 20, "too little was buffered: {sent}");
     proxy.set(Fault::pass()).await.expect("set");
     receives(&mut server, &many(sent)).await;
 }

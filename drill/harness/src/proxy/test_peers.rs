@@ -9,9 +9,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::FaultProxy;
+use crate::LIMIT;
 
-/// The timeout for an expected event.
-const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to watch for an event that must not happen. A short time can miss a bug, but cannot
 /// fail a correct proxy.
 const SILENCE: Duration = Duration::from_millis(50);
@@ -61,9 +60,9 @@ pub(super) async fn proxy_and_target() -> (FaultProxy, Target) {
 pub(super) fn soon<T>(what: impl Future<Output = T>) -> impl Future<Output = T> {
     let caller = std::panic::Location::caller();
     async move {
-        timeout(TIMEOUT, what)
+        timeout(LIMIT, what)
             .await
-            .unwrap_or_else(|_| panic!("{caller}: timed out after {TIMEOUT:?}"))
+            .unwrap_or_else(|_| panic!("{caller}: timed out after {LIMIT:?}"))
     }
 }
 

@@ -3,10 +3,12 @@
 use std::fs;
 use std::path::Path;
 
+use calamus_harness::proxy::{AtHeal, Directions, Fault, FaultProxy};
+use calamus_harness::serve::first_start;
 use rustix::process::Signal;
 
 use super::{back_up, hang};
-use crate::common::{BackupBed, Node, Process, run, run_ok, text, wait_for};
+use crate::common::{BackupBed, Node, Process, free_address, run, run_ok, text, wait_for};
 
 fn count(folder: &Path) -> usize {
     fs::read_dir(folder).unwrap().count()
@@ -64,12 +66,17 @@ fn handles_term(process: &Process) -> bool {
     u64::from_str_radix(caught.trim(), 16).unwrap() & (1 << (Signal::TERM.as_raw() - 1)) != 0
 }
 
-#[test]
-fn a_dump_without_a_position_removes_its_partial_file() {
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_without_a_position_removes_its_partial_file() {
     let temp = tempfile::tempdir().unwrap();
     let [input, dump, partial] =
         ["in.csv", "t.dump", "t.dump.partial"].map(|name| temp.path().join(name));
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let listen = free_address();
+    let proxy = FaultProxy::start(&listen).await.unwrap();
+    let address = proxy.address().to_string();
+    let mut flags = first_start("n1", &listen, None);
+    flags.extend(["--advertise", &address]);
+    let _node = Node::start(&temp.path().join("n1"), &flags);
     let rows: String = (0..40)
         .map(|number| format!("k{number},{}\n", "x".repeat(500_000)))
         .collect();
@@ -81,24 +88,26 @@ fn a_dump_without_a_position_removes_its_partial_file() {
         "t",
         "--entries",
         "--endpoints",
-        &node.address,
+        &address,
     ]);
-    let arguments = ["dump", "t", text(&dump), "--endpoints", &node.address];
-    wait_for("a dump is interrupted before its end", || {
-        let _ = fs::remove_file(&dump);
-        let mut process = Process::start(&arguments, &temp.path().join("dump.log"));
-        let has_begun = || dump.exists() || partial.metadata().is_ok_and(|found| found.len() > 0);
-        wait_for("the dump begins", || has_begun().then_some(()));
-        process.end(Signal::TERM);
-        assert!(!partial.exists());
-        (!dump.exists()).then_some(())
+    // The dump gets its first rows slowly, and the others never.
+    let slow = Fault::throttle((1 << 20).try_into().unwrap());
+    proxy.set(slow).await.unwrap();
+    let arguments = ["dump", "t", text(&dump), "--endpoints", &address];
+    let mut process = Process::start(&arguments, &temp.path().join("dump.log"));
+    wait_for("the dump begins", || {
+        partial.metadata().ok().filter(|found| found.len() > 0)
     });
+    let held = Fault::blackhole(Directions::ToClient, AtHeal::Deliver);
+    proxy.set(held).await.unwrap();
+    process.end(Signal::TERM);
+    assert!(!partial.exists() && !dump.exists());
 }
 
 #[test]
 fn the_next_backup_removes_an_interrupted_one_that_cannot_resume() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let interrupted = bed.dir("backups/20200101t000000.000000z-00000000");
     fs::create_dir_all(&interrupted).unwrap();
     for name in ["progress", "part-000001", "part-000002.partial"] {

@@ -85,7 +85,7 @@ fn hung_targets_delay_no_other() {
         text(&bed.dir("hung"))
     );
     bed.schedule(&hung);
-    let mut node = bed.node("n1", &["--bootstrap"]);
+    let mut node = bed.bootstrap("n1", &[]);
     for target in ["bucket", "folder"] {
         wait_for("a hung backup", || {
             scheduled(&node, target).filter(|state| state["running_on"] == "n1")
@@ -131,7 +131,7 @@ fn hung_targets_delay_no_other() {
 #[test]
 fn an_expiry_waits_for_a_reader_and_is_made_up_for_after_a_restart() {
     let bed = BackupBed::new("");
-    let mut node = bed.node("n1", &["--bootstrap"]);
+    let mut node = bed.bootstrap("n1", &[]);
     back_up(&node);
     back_up(&node);
     let first = chains(&bed).remove(0);
@@ -155,7 +155,7 @@ fn an_expiry_waits_for_a_reader_and_is_made_up_for_after_a_restart() {
 #[test]
 fn further_full_backups_do_not_use_up_the_kept_weeks() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     for _ in 0..3 {
         back_up(&node);
     }

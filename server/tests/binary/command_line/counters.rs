@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use rustix::process::Signal;
 
 use super::{Bed, checked, feed};
-use crate::common::{LIMIT, Node, calamus, run_ok, voters};
+use crate::common::{LIMIT, Node, THREE, calamus, run_ok, voters};
 
 #[test]
 fn a_counter_is_a_number_only_on_request() {
@@ -34,13 +34,11 @@ fn incr_counts_exactly_through_a_failover() {
     const WORKERS: usize = 8;
     const ROUNDS: usize = 3;
     const LINES: usize = 10;
-    let mut bed = Bed::new();
-    let join = |name| Node::join(&bed.temp.path().join(name), name, &bed.node.address);
-    let mut others = ["n2", "n3"].map(join);
-    let members = voters(&bed.node.address, 3);
+    let temp = tempfile::tempdir().unwrap();
+    let mut all = Node::cluster(temp.path(), THREE);
+    let members = voters(&all[0].address, 3);
     let leader = members.iter().find(|one| one["role"] == "leader").unwrap();
-    let mut nodes = vec![&mut bed.node];
-    nodes.extend(&mut others);
+    let mut nodes = Vec::from(all.each_mut());
     let addresses: Vec<_> = nodes.iter().map(|node| node.address.as_str()).collect();
     let endpoints = format!("--endpoints={}", addresses.join(","));
     nodes.retain(|node| leader["address"] == node.address);

@@ -23,7 +23,7 @@ struct Bed {
 impl Bed {
     fn new() -> Bed {
         let temp = tempfile::tempdir().unwrap();
-        let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+        let node = Node::bootstrap(&temp.path().join("n1"));
         Bed { node, temp }
     }
 

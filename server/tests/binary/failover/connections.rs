@@ -5,7 +5,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use super::{form, plan};
-use crate::common::{run, stderr};
+use crate::common::{Node, free_address, run, stderr};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const DATA: u8 = 0x0;
@@ -116,11 +116,9 @@ async fn calls_that_are_cancelled_or_reset_end_no_connection() {
     }
 }
 
-#[tokio::test]
-async fn each_call_may_have_any_authority() {
-    let cluster = form(plan(1, &[])).await;
+pub async fn each_call_may_have_any_authority(node: &Node) {
     for path in PATHS {
-        let mut socket = connect(cluster.nodes()[0].address()).await;
+        let mut socket = connect(&node.address).await;
         let authorities = [
             "a:1",
             "#initially=[http://a:1;http://b:2]",
@@ -143,7 +141,7 @@ async fn each_call_may_have_any_authority() {
 #[ignore = "long"]
 async fn at_the_limit_of_connections_commands_advise_to_close_some() {
     let temp = tempfile::tempdir().unwrap();
-    let listen = crate::common::free_address();
+    let listen = free_address();
     let flags = [
         "--bootstrap",
         "--name",
@@ -153,7 +151,7 @@ async fn at_the_limit_of_connections_commands_advise_to_close_some() {
         "--client-connections",
         "2",
     ];
-    let node = crate::common::Node::start(&temp.path().join("n1"), &flags);
+    let node = Node::start(&temp.path().join("n1"), &flags);
     let mut held = Vec::new();
     for _ in 0..2 {
         let mut socket = connect(&node.address).await;

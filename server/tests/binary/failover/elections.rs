@@ -12,6 +12,7 @@ use super::{
     GO_CLIENT, OTHER_CLIENT, channel, end_of, form, misses_its_leader, open_watch, plan, watch,
     with_metadata,
 };
+use crate::common::patient;
 use crate::etcd::{next, put_request};
 
 const NO_LEADER: &str = "etcdserver: no leader";
@@ -103,13 +104,7 @@ async fn a_watch_of_the_rust_client_leaves_a_node_that_is_cut_off() {
         ..Options::default()
     };
     let client = Client::connect([first, second], options).await.unwrap();
-    let writer = cluster
-        .client(Options {
-            deadline: LIMIT,
-            ..Options::default()
-        })
-        .await
-        .unwrap();
+    let writer = cluster.client(patient()).await.unwrap();
     let mut changes = client
         .watch_all(WatchFrom::Now)
         .heartbeat(std::time::Duration::from_millis(200));

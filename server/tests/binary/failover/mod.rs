@@ -1,13 +1,12 @@
 //! Clients live through failovers and restarts.
 
-mod connections;
+pub mod connections;
 mod elections;
 mod held_status;
 mod restarts;
 mod sign_ins;
 
-use calamus_harness::serve::SERVE;
-use calamus_harness::{Cluster, LIMIT, Plan, Wait, lazy_channel};
+use calamus_harness::{Cluster, LIMIT, Plan, Wait};
 use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::etcd::etcdserverpb::{WatchRequest, WatchResponse};
 use calamus_proto::v1::Consistency;
@@ -15,7 +14,7 @@ use futures::StreamExt;
 use tonic::transport::Channel;
 use tonic::{Request, Status, Streaming};
 
-use crate::common::BINARY;
+use crate::common::form;
 use crate::etcd::{next, watch_request};
 
 /// The metadata of etcd's Go client, and of another client, for a call that requires a leader.
@@ -24,27 +23,12 @@ const OTHER_CLIENT: &[(&str, &str)] = &[("hasleader", "true")];
 
 /// Nodes that serve etcd's API.
 fn plan(nodes: usize, flags: &[&str]) -> Plan {
-    let flags = flags
-        .iter()
-        .chain(&["--etcd"])
-        .map(|flag| (*flag).to_owned())
-        .collect();
-    Plan {
-        nodes,
-        flags,
-        ..Plan::new(BINARY, SERVE)
-    }
-}
-
-async fn form(plan: Plan) -> Cluster {
-    let mut cluster = Cluster::new(plan).unwrap();
-    cluster.form().await.unwrap();
-    cluster
+    crate::common::plan(nodes, &[flags, &["--etcd"]].concat())
 }
 
 /// A connection of its own.
 fn channel(cluster: &Cluster, node: usize) -> Channel {
-    lazy_channel(cluster.nodes()[node].address(), LIMIT).unwrap()
+    crate::common::channel(cluster.nodes()[node].address())
 }
 
 fn with_metadata<T>(message: T, metadata: &[(&'static str, &str)]) -> Request<T> {

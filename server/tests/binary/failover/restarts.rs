@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use calamus_client::{Options, Txn};
-use calamus_harness::{Cluster, LIMIT, Wait};
+use calamus_harness::{Cluster, Wait};
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use calamus_proto::etcd::etcdserverpb::{LeaseGrantRequest, PutRequest, PutResponse, RangeRequest};
@@ -17,6 +17,7 @@ use tonic::Code;
 use tonic_prost::ProstCodec;
 
 use super::{GO_CLIENT, channel, end_of, form, open_watch, plan, watch, with_metadata};
+use crate::common::patient;
 use crate::etcd::put_request;
 
 /// Elections are slow, so that a busy machine causes none.
@@ -105,13 +106,7 @@ async fn the_go_client_is_told_to_repeat_its_wait_for_a_lock() {
 async fn no_write_of_either_api_fails_when_the_leader_stops() {
     let mut cluster = form(plan(3, STEADY)).await;
     let leader = cluster.leader().await.unwrap();
-    let own = cluster
-        .client(Options {
-            deadline: LIMIT,
-            ..Options::default()
-        })
-        .await
-        .unwrap();
+    let own = cluster.client(patient()).await.unwrap();
     let to_follower = channel(&cluster, cluster.others(leader)[0]);
     let written = AtomicUsize::new(0);
     let is_over = AtomicBool::new(false);

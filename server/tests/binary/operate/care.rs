@@ -46,7 +46,7 @@ fn flip(folder: &Path) {
 fn old_chains_expire_by_number_and_by_age_and_the_newest_is_tested() {
     for keep in ["keep_chains = 2", "keep_for = '2s'"] {
         let bed = BackupBed::new(&format!("full_every = '1s'\ntest_every = '1day'\n{keep}"));
-        let node = bed.node("n1", &["--bootstrap"]);
+        let node = bed.bootstrap("n1", &[]);
         node.put("k", "v");
         let tested = wait_for("a test restore", || {
             Some(state(&node)).filter(|state| state["tested_by"] == "n1")
@@ -88,7 +88,7 @@ fn the_last_good_chain_stays_while_the_newest_is_damaged() {
         ("test_every = '1s'", "the last test restore failed"),
     ] {
         let bed = BackupBed::new("");
-        let node = bed.node("n1", &["--bootstrap"]);
+        let node = bed.bootstrap("n1", &[]);
         // Increments must stay below half of the full backup, or a new chain begins.
         let cities = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/data/cities.jsonl");
         run_ok(&[
@@ -144,7 +144,7 @@ fn the_last_good_chain_stays_while_the_newest_is_damaged() {
 #[ignore = "long"]
 fn a_retention_that_is_withdrawn_during_a_backup_removes_nothing() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     // A backup waits for its key, until the test opens the gate.
     let [gate, place, key] = ["gate", "backups", "key"].map(|name| bed.dir(name));
     let wait = format!("until [ -e {} ]; do sleep 0.05; done", text(&gate));
@@ -198,7 +198,7 @@ fn a_retention_that_is_withdrawn_during_a_backup_removes_nothing() {
 #[ignore = "long"]
 fn a_new_place_gets_a_backup_and_a_test_at_once() {
     let mut bed = BackupBed::new("full_every = '1day'\ntest_every = '1day'");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let tests = || {
         node.process
             .read_log()
@@ -220,7 +220,7 @@ fn a_test_without_a_place_to_restore_to_fails_but_lets_old_chains_expire() {
     let bed = BackupBed::new(
         "full_every = '1s'\nkeep_chains = 1\ntest_every = '1s'\ntest_dir = '/nowhere'",
     );
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     wait_for_metric(&node, TEST_FAILING, |failing| failing == 1.0);
     node.process.wait_for_log("old backups were removed");
     assert!(

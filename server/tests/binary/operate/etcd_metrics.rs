@@ -1,15 +1,13 @@
 //! The values of the metrics that have etcd's names.
 
-use calamus_harness::lazy_channel;
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::maintenance_client::MaintenanceClient;
 use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::etcd::etcdserverpb::{PutRequest, RangeRequest, StatusRequest, StatusResponse};
 use rustix::process::Signal;
-use tonic::transport::Channel;
 
 use super::{http, scrape, wait_for_metric};
-use crate::common::{BackupBed, LIMIT, Node, run_json, run_ok, voters, wait_for};
+use crate::common::{BackupBed, FOLLOWING, Node, THREE, channel, run_json, run_ok, wait_for};
 use crate::etcd::{next, put_request, watch_request};
 
 const SIZE: &str = "etcd_mvcc_db_total_size_in_bytes";
@@ -42,12 +40,8 @@ const READ_BY_ETCD: [&str; 22] = [
     "process_open_fds",
 ];
 
-fn channel(node: &Node) -> Channel {
-    lazy_channel(&node.address, LIMIT).unwrap()
-}
-
 async fn status(node: &Node) -> StatusResponse {
-    MaintenanceClient::new(channel(node))
+    MaintenanceClient::new(channel(&node.address))
         .status(StatusRequest {})
         .await
         .unwrap()
@@ -61,29 +55,18 @@ async fn id_of(node: &Node) -> String {
 
 /// Three voters, of which the first stays the leader however busy the machine is.
 fn three_nodes(bed: &BackupBed) -> [Node; 3] {
-    let leader = bed.node(
-        "n1",
-        &["--bootstrap", "--etcd", "--election-timeout-ms", "700"],
-    );
-    let joining = [
-        "--join",
-        &leader.address,
-        "--etcd",
-        "--election-timeout-ms",
-        "20000",
-    ];
-    let [second, third] = ["n2", "n3"].map(|name| bed.node(name, &joining));
-    voters(&leader.address, 3);
-    [leader, second, third]
+    let leading = ["--etcd", "--election-timeout-ms=700"];
+    let following = ["--etcd", FOLLOWING];
+    bed.cluster(THREE, [&leading, &following, &following])
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn calls_are_counted_by_method_and_code_with_their_bytes() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap", "--etcd"]);
+    let node = bed.bootstrap("n1", &["--etcd"]);
     let before = scrape(&node);
-    let mut kv = KvClient::new(channel(&node));
+    let mut kv = KvClient::new(channel(&node.address));
     for key in ["a", "b", "a"] {
         kv.put(put_request(key, vec![7; 10_000])).await.unwrap();
     }
@@ -100,7 +83,7 @@ async fn calls_are_counted_by_method_and_code_with_their_bytes() {
     .await
     .unwrap();
     let requests = futures::stream::iter([watch_request("z", "", 0)]);
-    let mut watch = WatchClient::new(channel(&node))
+    let mut watch = WatchClient::new(channel(&node.address))
         .watch(requests)
         .await
         .unwrap()
@@ -193,7 +176,7 @@ async fn peers_have_their_traffic_and_the_loss_of_a_member_and_of_the_leader_sho
 
     // A follower forwards the write, and the leader sends its frame to both followers.
     let value: Vec<u8> = (0..200_000).map(|_| rand::random()).collect();
-    KvClient::new(channel(&second))
+    KvClient::new(channel(&second.address))
         .put(put_request("k", value))
         .await
         .unwrap();
@@ -224,7 +207,7 @@ async fn peers_have_their_traffic_and_the_loss_of_a_member_and_of_the_leader_sho
     wait_for_metric(&leader, "etcd_server_has_leader", |has| has == 0.0);
     assert_eq!(scrape(&leader)["etcd_server_is_leader"], 0.0);
     assert_eq!(status(&leader).await.leader, 0);
-    let mut kv = KvClient::new(channel(&leader));
+    let mut kv = KvClient::new(channel(&leader.address));
     let write = tokio::spawn(async move { kv.put(put_request("k", "v")).await });
     wait_for_metric(&leader, "etcd_server_proposals_pending", |count| {
         count == 1.0
@@ -242,7 +225,7 @@ async fn peers_have_their_traffic_and_the_loss_of_a_member_and_of_the_leader_sho
 #[ignore = "long"]
 fn a_follower_that_is_left_alone_has_no_leader() {
     let bed = BackupBed::new("");
-    let mut first = bed.node("n1", &["--bootstrap", "--etcd"]);
+    let mut first = bed.bootstrap("n1", &["--etcd"]);
     let second = bed.node(
         "n2",
         &["--join", &first.address, "--etcd", "--as", "observer"],
@@ -294,16 +277,13 @@ async fn followers_count_the_same_free_pages_as_the_leader() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_quota_is_reached_when_the_disk_admits_no_growth() {
     let bed = BackupBed::new("");
-    let roomy = bed.node("roomy", &["--bootstrap", "--etcd"]);
+    let roomy = bed.bootstrap("roomy", &["--etcd"]);
     let seen = scrape(&roomy);
     assert!(seen[QUOTA] > 2.0 * seen[SIZE]);
     assert!(status(&roomy).await.db_size_quota as f64 > 2.0 * seen[SIZE]);
 
     // No disk has this much free space.
-    let full = bed.node(
-        "full",
-        &["--bootstrap", "--etcd", "--space-high-mib", "4000000000"],
-    );
+    let full = bed.bootstrap("full", &["--etcd", "--space-high-mib", "4000000000"]);
     let seen = scrape(&full);
     assert_eq!(
         (seen[QUOTA], seen["calamus_disk_space_level"]),

@@ -1,25 +1,23 @@
 //! etcd's pages for probes, on every port of a node.
 
-use rustix::process::Signal;
-
 use super::{get, http};
-use crate::common::{BackupBed, Node, free_address, voters, wait_for};
+use crate::common::{BackupBed, FOLLOWING, Node, THREE, free_address, wait_for};
 
 const ALL_READY: &str = "[+]data_corruption ok\n[+]serializable_read ok\n[+]linearizable_read \
                          ok\n[+]non_learner ok\nok\n";
 
 /// A node with its own port, that of `--etcd-listen` and that of `--metrics-listen`.
-struct Member {
-    node: Node,
+pub struct Member {
+    pub node: Node,
     ports: [String; 3],
 }
 
 impl Member {
-    fn start(bed: &BackupBed, name: &str, flags: &[&str]) -> Member {
+    /// `start` gets `flags` and those of the ports.
+    pub fn start(flags: &[&str], start: impl FnOnce(&[&str]) -> Node) -> Member {
         let etcd = free_address();
         let metrics = free_address();
-        let node = bed.node(
-            name,
+        let node = start(
             &[
                 &["--etcd-listen", &etcd, "--metrics-listen", &metrics],
                 flags,
@@ -56,10 +54,7 @@ impl Member {
     }
 }
 
-#[test]
-fn every_port_has_all_pages_with_their_parameters() {
-    let bed = BackupBed::new("");
-    let member = Member::start(&bed, "n1", &["--bootstrap"]);
+pub fn every_port_has_all_pages_with_their_parameters(member: &Member) {
     for (path, body) in [
         ("/health", r#"{"health":"true","reason":""}"#),
         (
@@ -103,7 +98,7 @@ fn every_port_has_all_pages_with_their_parameters() {
 #[test]
 fn an_alarm_fails_the_probes_that_do_not_exclude_it_and_never_the_liveness() {
     let bed = BackupBed::new("");
-    let member = Member::start(&bed, "n1", &["--bootstrap"]);
+    let member = Member::start(&[], |flags| bed.bootstrap("n1", flags));
     member.set_alarm("ACTIVATE", "NOSPACE");
     member.answers("/health", 503, "ALARM NOSPACE");
     member.answers(
@@ -134,12 +129,11 @@ fn an_alarm_fails_the_probes_that_do_not_exclude_it_and_never_the_liveness() {
 #[ignore = "long"]
 fn without_a_quorum_only_the_serializable_checks_pass() {
     let bed = BackupBed::new("");
-    let member = Member::start(&bed, "n1", &["--bootstrap", "--election-timeout-ms", "300"]);
-    let mut others = ["n2", "n3"].map(|name| bed.node(name, &["--join", &member.node.address]));
-    voters(&member.node.address, 3);
-    for other in &mut others {
-        other.process.end(Signal::KILL);
-    }
+    let member = Member::start(&[], |flags| {
+        // Dropping the others kills them.
+        let [survivor, ..] = bed.cluster(THREE, [flags, &[FOLLOWING], &[FOLLOWING]]);
+        survivor
+    });
     wait_for("not ready", || {
         (get(&member.node.address, "/readyz").0 == 503).then_some(())
     });
@@ -159,26 +153,23 @@ fn without_a_quorum_only_the_serializable_checks_pass() {
 #[ignore = "long"]
 fn an_observer_stays_ready_unless_the_probes_are_those_of_etcd() {
     let bed = BackupBed::new("");
-    let first = Member::start(&bed, "n1", &["--bootstrap", "--etcd-probes"]);
+    let first = Member::start(&["--etcd-probes"], |flags| bed.bootstrap("n1", flags));
     first.answers("/livez", 200, "ok\n");
     first.answers("/readyz", 200, "ok\n");
 
     let joining = ["--join", &first.node.address, "--as", "observer"];
-    let observer = Member::start(&bed, "n2", &joining);
+    let observer = Member::start(&joining, |flags| bed.node("n2", flags));
     observer.answers("/readyz", 200, "ready\n");
     observer.answers("/readyz/non_learner", 503, "not supported for learner");
 
-    let learner = Member::start(&bed, "n3", &[&joining[..], &["--etcd-probes"]].concat());
+    let probing = [&joining[..], &["--etcd-probes"]].concat();
+    let learner = Member::start(&probing, |flags| bed.node("n3", flags));
     learner.answers("/readyz", 503, "[-]non_learner failed");
     learner.answers("/readyz?exclude=non_learner", 200, "ok\n");
 }
 
-#[test]
-fn a_node_without_the_api_of_etcd_has_none_of_its_pages() {
-    let bed = BackupBed::new("");
-    let metrics = free_address();
-    let node = bed.node("n1", &["--bootstrap", "--metrics-listen", &metrics]);
-    for port in [&node.address, &metrics] {
+pub fn a_node_without_the_api_of_etcd_has_none_of_its_pages(node: &Node, metrics: &str) {
+    for port in [&node.address, metrics] {
         assert_eq!(
             ["/health", "/version", "/readyz/non_learner"].map(|path| get(port, path).0),
             [404; 3]

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
-use calamus_client::{Client, Options, Txn, WatchFrom};
+use calamus_client::{Txn, WatchFrom};
 use calamus_proto::v1::TxnRequest;
 use prost::Message;
 use rustix::process::Signal;
@@ -13,8 +13,8 @@ use tonic::transport::Endpoint;
 
 use super::{get, http, scrape, wait_for_metric};
 use crate::common::{
-    BINARY, BackupBed, LIMIT, Node, Process, free_address, run, run_json, run_ok, text, voters,
-    wait_for,
+    BINARY, BackupBed, FOLLOWING, Node, Process, THREE, client, free_address, members, run,
+    run_json, run_ok, text, voters, wait_for,
 };
 
 const TXNS_OK: &str = r#"calamus_calls_total{method="Kv.Txn",result="ok"}"#;
@@ -22,7 +22,7 @@ const TXNS_OK: &str = r#"calamus_calls_total{method="Kv.Txn",result="ok"}"#;
 #[tokio::test]
 async fn metrics_count_what_clients_did_and_never_name_their_data() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let before = scrape(&node);
     node.put("k", "v");
     assert!(
@@ -30,15 +30,7 @@ async fn metrics_count_what_clients_did_and_never_name_their_data() {
             .status
             .success()
     );
-    let client = Client::connect(
-        [&node.address],
-        Options {
-            deadline: LIMIT,
-            ..Options::default()
-        },
-    )
-    .await
-    .unwrap();
+    let client = client(&node.address).await;
     let streaming = client.clone().streaming();
     let puts =
         (0..50).map(|number| streaming.txn(Txn::new().put(format!("tree{number}"), "k", "v")));
@@ -96,7 +88,7 @@ async fn metrics_count_what_clients_did_and_never_name_their_data() {
 #[test]
 fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
     let bed = BackupBed::new("full_every = '1day'");
-    let first = bed.node("n1", &["--bootstrap", "--etcd"]);
+    let first = bed.bootstrap("n1", &["--etcd"]);
     let at_first = format!("--endpoints={}", first.address);
     run_ok(&[
         "database",
@@ -159,20 +151,8 @@ fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
 fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
     let bed = BackupBed::new("");
     let probes = free_address();
-    // No election may move the leader, however busy the machine is.
-    let leader = bed.node(
-        "n1",
-        &[
-            "--bootstrap",
-            "--metrics-listen",
-            &probes,
-            "--election-timeout-ms",
-            "700",
-        ],
-    );
-    let joining = ["--join", &leader.address, "--election-timeout-ms", "20000"];
-    let mut followers = ["n2", "n3"].map(|name| bed.node(name, &joining));
-    voters(&leader.address, 3);
+    let leading = ["--metrics-listen", &probes, "--election-timeout-ms=700"];
+    let [leader, mut followers @ ..] = bed.cluster(THREE, [&leading, &[FOLLOWING], &[FOLLOWING]]);
     leader.put("k", "v");
     assert_eq!(
         [get(&leader.address, "/readyz"), get(&probes, "/readyz")],
@@ -239,30 +219,24 @@ fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
 #[ignore = "long"]
 fn a_new_leader_counts_the_lag_of_the_dead_one_from_the_election() {
     let bed = BackupBed::new("");
-    let mut first = bed.node("n1", &["--bootstrap"]);
-    let others = ["n2", "n3"].map(|name| bed.node(name, &["--join", &first.address]));
-    voters(&first.address, 3);
-    (0..10).for_each(|number| first.put("k", &number.to_string()));
-    first.process.end(Signal::KILL);
-    let seen = wait_for("a new leader", || {
-        others
+    let mut nodes = Vec::from(bed.cluster(THREE, [&[]; 3]));
+    (0..10).for_each(|number| nodes[0].put("k", &number.to_string()));
+    let leader = wait_for("a leader", || {
+        members(&nodes[0].address)?
             .iter()
-            .map(scrape)
-            .find(|seen| seen[r#"calamus_peer_lag_entries{peer="n1"}"#] > 0.0)
+            .position(|node| node["role"] == "leader")
     });
-    assert!(
-        seen[r#"calamus_peer_lag_entries{peer="n1"}"#] < 10.0,
-        "{seen:?}"
-    );
+    nodes.remove(leader).process.end(Signal::KILL);
+    let lag = format!(r#"calamus_peer_lag_entries{{peer="{}"}}"#, THREE[leader]);
+    let seen = wait_for("a new leader", || {
+        nodes.iter().map(scrape).find(|seen| seen[&lag] > 0.0)
+    });
+    assert!(seen[&lag] < 10.0, "{seen:?}");
 }
 
-#[test]
-fn the_own_address_serves_neither_the_console_nor_calls() {
-    let bed = BackupBed::new("");
-    let probes = free_address();
-    let node = bed.node("n1", &["--bootstrap", "--metrics-listen", &probes]);
+pub fn the_own_address_serves_neither_the_console_nor_calls(node: &Node, probes: &str) {
     assert_eq!(
-        ["/", "/console/main.js", "/metrics"].map(|path| get(&probes, path).0),
+        ["/", "/console/main.js", "/metrics"].map(|path| get(probes, path).0),
         [404, 404, 200]
     );
     assert_eq!(
@@ -273,13 +247,13 @@ fn the_own_address_serves_neither_the_console_nor_calls() {
         "POST /calamus.v1.Kv/ListTrees HTTP/1.1\r\nHost: {probes}\r\nContent-Type: \
          application/grpc-web"
     );
-    assert_eq!(http(&probes, &call, &[0; 5]).0, 405);
+    assert_eq!(http(probes, &call, &[0; 5]).0, 405);
 }
 
 #[tokio::test]
 async fn an_address_that_reads_no_pages_gets_no_more() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let endpoint = Endpoint::from_shared(format!("http://{}", node.address))
         .unwrap()
         .initial_stream_window_size(1);
@@ -315,7 +289,7 @@ async fn an_address_that_reads_no_pages_gets_no_more() {
 #[test]
 fn a_page_of_another_site_cannot_write() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let message = TxnRequest::encode_to_vec(Txn::new().put("t", "k", "v").request());
     let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     let send = |method: &str, host: &str, content_type: &str| {
@@ -363,10 +337,7 @@ fn a_page_of_another_site_cannot_write() {
     );
 }
 
-#[test]
-fn top_redraws_a_terminal_until_q_and_gives_it_back() {
-    let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+pub fn top_redraws_a_terminal_until_q_and_gives_it_back(bed: &BackupBed, node: &Node) {
     let screen = bed.dir("screen");
     let mut script = Command::new("sh");
     // `script` provides the terminal. The key is typed once two screens have been drawn.
@@ -390,7 +361,7 @@ fn top_redraws_a_terminal_until_q_and_gives_it_back() {
 #[ignore = "long"]
 fn trees_have_their_depth_and_nodes_their_version() {
     let bed = BackupBed::new("");
-    let node = bed.node("n1", &["--bootstrap"]);
+    let node = bed.bootstrap("n1", &[]);
     let described = || run_json(&["trees", "--endpoints", &node.address]).unwrap();
     node.put("k", "v");
     assert_eq!([&described()["depth"], &described()["bytes"]], [1, 8192]);

@@ -4,8 +4,8 @@
 mod care;
 mod config;
 mod etcd_metrics;
-mod etcd_probes;
-mod metrics;
+pub mod etcd_probes;
+pub mod metrics;
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};

@@ -11,11 +11,11 @@ use super::{Bed, client, current, ok, refused, status_when};
 #[ignore = "long"]
 async fn a_dropped_tree_comes_back_through_restarts() {
     let bed = Bed::new();
-    let n1 = bed.node("n1", "--bootstrap");
+    let n1 = bed.bootstrap("n1", "");
     n1.put("early", "1");
     let mut late = bed.replica("late", &n1, "--delay 1h");
     let at = late.address.clone();
-    let client = client(&n1).await;
+    let client = client(&n1.address).await;
     let good = client.put("t", "later", "2").await.unwrap().txn_id;
     client.txn(Txn::new().drop_tree("t")).await.unwrap();
     let newest = client.put("other", "k", "v").await.unwrap().txn_id;
@@ -62,10 +62,15 @@ async fn a_dropped_tree_comes_back_through_restarts() {
 #[ignore = "long"]
 async fn a_transaction_appears_no_earlier_than_its_delay() {
     let bed = Bed::new();
-    let n1 = bed.node("n1", "--bootstrap");
+    let n1 = bed.bootstrap("n1", "");
     let late = bed.replica("late", &n1, "--delay 2s");
     let began = Instant::now();
-    let txn_id = client(&n1).await.put("t", "k", "v").await.unwrap().txn_id;
+    let txn_id = client(&n1.address)
+        .await
+        .put("t", "k", "v")
+        .await
+        .unwrap()
+        .txn_id;
     status_when(&late, "it is applied", |status| {
         status["applied_txn"].as_u64() >= Some(txn_id)
     });

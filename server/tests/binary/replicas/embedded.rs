@@ -23,7 +23,7 @@ fn value(snapshot: &Snapshot) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn it_follows_and_keeps_its_data_without_the_cluster() {
     let bed = Bed::new();
-    let mut n1 = bed.node("n1", "--bootstrap");
+    let mut n1 = bed.bootstrap("n1", "");
     n1.put("k", "1");
     let mut options = ReplicaOptions::new("inside", [&n1.address]);
     options.patience = LIMIT;
@@ -32,7 +32,7 @@ async fn it_follows_and_keeps_its_data_without_the_cluster() {
         .unwrap();
     assert_eq!(value(&replica.snapshot()), b"1");
 
-    let client = client(&n1).await;
+    let client = client(&n1.address).await;
     let written = client.put("t", "k", "2").await.unwrap();
     assert_eq!(
         value(

@@ -20,13 +20,13 @@ use crate::common::{LIMIT, wait_for};
 #[ignore = "long"]
 async fn the_second_hop_serves_both_apis_and_passes_writes_on() {
     let bed = Bed::new();
-    let n1 = bed.node("n1", "--bootstrap --etcd");
+    let n1 = bed.bootstrap("n1", "--etcd");
     n1.put("k", "0");
     let r1 = bed.replica("r1", &n1, "");
     let r2 = bed.replica("r2", &r1, "--etcd --fixed-parent");
     assert_eq!(current(&r2)["depth"], 2);
 
-    let mut kv = KvClient::new(channel(&r2));
+    let mut kv = KvClient::new(channel(&r2.address));
     for number in 1..20 {
         let value = number.to_string();
         kv.txn(Txn::new().put("t", "k", value.clone()).request().clone())
@@ -60,13 +60,13 @@ async fn the_second_hop_serves_both_apis_and_passes_writes_on() {
         request_union: Some(create),
     }])
     .chain(futures::stream::pending());
-    let mut events = etcd::watch_client::WatchClient::new(channel(&r2))
+    let mut events = etcd::watch_client::WatchClient::new(channel(&r2.address))
         .watch(requests)
         .await
         .unwrap()
         .into_inner();
     assert!(events.message().await.unwrap().unwrap().created);
-    let mut keys = etcd::kv_client::KvClient::new(channel(&r2));
+    let mut keys = etcd::kv_client::KvClient::new(channel(&r2.address));
     let put = keys
         .put(etcd::PutRequest {
             key: "e".into(),
@@ -100,7 +100,7 @@ async fn the_second_hop_serves_both_apis_and_passes_writes_on() {
 #[ignore = "long"]
 async fn a_client_reads_its_own_writes_on_a_replica_and_falls_back() {
     let bed = Bed::new();
-    let n1 = bed.node("n1", "--bootstrap");
+    let n1 = bed.bootstrap("n1", "");
     n1.put("k", "old");
     let r1 = bed.replica("r1", &n1, "");
     let r2 = bed.replica("r2", &r1, "--fixed-parent");
@@ -141,7 +141,7 @@ async fn a_client_reads_its_own_writes_on_a_replica_and_falls_back() {
 #[ignore = "long"]
 fn the_tree_forms_by_itself_and_mends_a_killed_parent() {
     let bed = Bed::new();
-    let n1 = bed.node("n1", "--bootstrap");
+    let n1 = bed.bootstrap("n1", "");
     let mut replicas = [1, 2, 3, 4, 5, 6].map(|number| bed.replica(&format!("r{number}"), &n1, ""));
     let parent = wait_for("a member feeds four of six", || {
         let all = tree(&n1)?["replicas"].as_array()?.clone();
@@ -170,7 +170,7 @@ fn the_tree_forms_by_itself_and_mends_a_killed_parent() {
 #[ignore = "long"]
 async fn a_replica_is_seeded_after_an_outage_and_after_damage() {
     let bed = Bed::new();
-    let n1 = bed.node("n1", &format!("--bootstrap {FORGETFUL}"));
+    let n1 = bed.bootstrap("n1", FORGETFUL);
     n1.put("k", "v");
     bed.replica("r1", &n1, "").process.end(Signal::KILL);
     write_until_purged(&n1).await;
@@ -192,10 +192,10 @@ async fn a_replica_is_seeded_after_an_outage_and_after_damage() {
 #[ignore = "long"]
 async fn backups_start_a_replica_without_the_cluster_and_bridge_its_outage() {
     let bed = Bed::new();
-    let mut n1 = bed.node("n1", "--bootstrap");
+    let mut n1 = bed.bootstrap("n1", "");
     let mut ballast = vec![0_u8; 4 << 20];
     rand::fill(ballast.as_mut_slice());
-    super::client(&n1)
+    super::client(&n1.address)
         .await
         .tree("t")
         .put("ballast", ballast)

@@ -11,18 +11,15 @@ mod stored;
 use std::path::PathBuf;
 use std::process::Output;
 
-use calamus_client::{Client, Options};
 use calamus_harness::compare::clean_and_equal;
-use calamus_harness::lazy_channel;
 use calamus_proto::MAX_AGE_METADATA;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{Consistency, GetRequest};
 use rustix::process::Signal;
 use serde_json::Value;
-use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use crate::common::{BINARY, BackupBed, LIMIT, Node, run, run_json, run_ok, wait_for};
+use crate::common::{BINARY, BackupBed, Node, channel, client, run, run_json, run_ok, wait_for};
 
 /// Makes a node purge its journal soon.
 const FORGETFUL: &str = "--checkpoint-mib 1 --retention-mib 0";
@@ -60,6 +57,10 @@ impl Bed {
 
     fn dir(&self, name: &str) -> PathBuf {
         self.0.dir(name)
+    }
+
+    fn bootstrap(&self, name: &str, flags: &str) -> Node {
+        self.0.bootstrap(name, &words(flags))
     }
 
     fn node(&self, name: &str, flags: &str) -> Node {
@@ -121,18 +122,6 @@ fn current(node: &Node) -> Value {
     })
 }
 
-fn channel(node: &Node) -> Channel {
-    lazy_channel(&node.address, LIMIT).unwrap()
-}
-
-async fn client(node: &Node) -> Client {
-    let options = Options {
-        deadline: LIMIT,
-        ..Options::default()
-    };
-    Client::connect([&node.address], options).await.unwrap()
-}
-
 #[derive(Clone, Copy)]
 enum Read {
     Linearizable,
@@ -156,7 +145,7 @@ async fn get(node: &Node, key: &'static str, read: Read) -> Result<Option<String
                 .insert(MAX_AGE_METADATA, millis.into());
         }
     }
-    let entry = KvClient::new(channel(node))
+    let entry = KvClient::new(channel(&node.address))
         .get(request)
         .await?
         .into_inner()
@@ -166,7 +155,7 @@ async fn get(node: &Node, key: &'static str, read: Read) -> Result<Option<String
 
 /// Writes until the node has purged all that it holds now.
 async fn write_until_purged(node: &Node) {
-    let client = client(node).await;
+    let client = client(&node.address).await;
     let own = async || {
         client
             .cluster()

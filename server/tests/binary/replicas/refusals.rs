@@ -17,8 +17,8 @@ use crate::common::{content, free_address};
 #[ignore = "long"]
 fn wrong_flags_and_another_cluster_change_nothing() {
     let bed = Bed::new();
-    let mut n1 = bed.node("n1", "--bootstrap");
-    let other = bed.node("other", "--bootstrap");
+    let mut n1 = bed.bootstrap("n1", "");
+    let other = bed.bootstrap("other", "");
     bed.replica("r1", &n1, "").process.stop(Signal::TERM);
     let own = n1.address.clone();
     let foreign = &other.address;
@@ -72,7 +72,7 @@ fn wrong_flags_and_another_cluster_change_nothing() {
 #[ignore = "long"]
 async fn another_history_is_refused_whether_it_is_shorter_or_longer() {
     let bed = Bed::new();
-    bed.node("n1", "--bootstrap").process.stop(Signal::TERM);
+    bed.bootstrap("n1", "").process.stop(Signal::TERM);
     let copied = std::process::Command::new("cp")
         .arg("-a")
         .arg(bed.dir("n1"))
@@ -103,7 +103,7 @@ async fn another_history_is_refused_whether_it_is_shorter_or_longer() {
 #[test]
 fn a_restore_into_its_directory_ends_a_replica() {
     let bed = Bed::new();
-    let n1 = bed.node("n1", "--bootstrap");
+    let n1 = bed.bootstrap("n1", "");
     n1.put("k", "v");
     ok(&format!("backup full --target near --node {}", n1.address));
     bed.replica("r1", &n1, "").process.stop(Signal::TERM);
@@ -120,9 +120,9 @@ fn a_restore_into_its_directory_ends_a_replica() {
 #[ignore = "long"]
 async fn no_call_makes_a_replica_panic() {
     let bed = Bed::new();
-    let n1 = bed.node("n1", "--bootstrap --etcd");
+    let n1 = bed.bootstrap("n1", "--etcd");
     let r1 = bed.replica("r1", &n1, "--etcd");
-    let mut channel = channel(&r1);
+    let mut channel = channel(&r1.address);
     let mut requests = Vec::from(
         ["/metrics", "/health", "/readyz?verbose"]
             .map(|page| http::Request::get(page).body(Body::empty())),

@@ -44,9 +44,7 @@ fn wait_for_standbys(member: &Node, count: usize) {
 #[ignore = "long"]
 async fn a_switch_and_the_way_back_keep_a_session_and_need_no_copy() {
     let bed = Bed::new();
-    let a1 = bed.node("a1", "--bootstrap");
-    let [a2, a3] = ["a2", "a3"].map(|name| bed.node(name, &format!("--join {}", a1.address)));
-    voters(&a1.address, 3);
+    let [a1, a2, a3] = bed.0.cluster(["a1", "a2", "a3"], [&[]; 3]);
     let [b1, b2, b3] = ["b1", "b2", "b3"].map(|name| bed.replica(name, &a1, "--standby"));
     let r1 = bed.replica("r1", &a1, "");
     refused(
@@ -59,7 +57,7 @@ async fn a_switch_and_the_way_back_keep_a_session_and_need_no_copy() {
         "1 instead of 3",
     );
 
-    let client = client(&a1).await;
+    let client = client(&a1.address).await;
     let session = client.session().await.unwrap();
     let is_done = AtomicBool::new(false);
     let write = async {
@@ -104,7 +102,7 @@ async fn a_switch_and_the_way_back_keep_a_session_and_need_no_copy() {
 #[ignore = "long"]
 async fn a_promotion_names_its_loss_and_all_follow_it() {
     let bed = Bed::new();
-    let mut a1 = bed.node("a1", "--bootstrap");
+    let mut a1 = bed.bootstrap("a1", "");
     let [mut b1, mut b2] = ["b1", "b2"].map(|name| bed.replica(name, &a1, "--standby"));
     wait_for_standbys(&a1, 2);
     let [ahead, mut behind] = ["ahead", "behind"].map(|name| bed.replica(name, &a1, ""));
@@ -113,7 +111,7 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
         wait_until_known(&bed, name, &b1);
         wait_until_known(&bed, name, &b2);
     }
-    let client = client(&a1).await;
+    let client = client(&a1.address).await;
     let keys = client.tree("t");
     let promote = format!("standby promote --to {}", addresses(&[&b1, &b2]));
     refused(&format!("{promote} --yes"), "the old members have a leader");
@@ -201,7 +199,7 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
 #[ignore = "long"]
 async fn a_living_primary_is_fenced_and_keeps_what_it_cannot_export() {
     let bed = Bed::new();
-    let a1 = bed.node("a1", &format!("--bootstrap {FORGETFUL}"));
+    let a1 = bed.bootstrap("a1", FORGETFUL);
     a1.put("k", "shared");
     let mut b1 = bed.replica("b1", &a1, "--standby");
     wait_for_standbys(&a1, 1);
@@ -209,7 +207,7 @@ async fn a_living_primary_is_fenced_and_keeps_what_it_cannot_export() {
     let r1 = bed.replica("r1", &a1, FORGETFUL);
     wait_until_known(&bed, "r1", &b1);
     // Files are recycled by the segment, and the first one has 2 MiB.
-    let client = client(&a1).await;
+    let client = client(&a1.address).await;
     for round in 0..4 {
         client
             .tree("t")
@@ -246,7 +244,7 @@ fn promote(node: &Node) {
 
 /// A member `a1` with a key, and its stand-by nodes `b1` and `b2`, which know of each other.
 fn two_standbys(bed: &Bed) -> [Node; 3] {
-    let a1 = bed.node("a1", "--bootstrap");
+    let a1 = bed.bootstrap("a1", "");
     let [b1, b2] = ["b1", "b2"].map(|name| bed.replica(name, &a1, "--standby"));
     wait_for_standbys(&a1, 2);
     a1.put("k", "shared");
@@ -296,7 +294,12 @@ async fn a_watch_lives_through_two_promotions_and_a_member_may_miss_both() {
     let mut watch = reader.tree("t").watch(.., WatchFrom::Oldest);
     watch.next().await.unwrap();
     let mut write_and_watch = async |node: &Node| {
-        let written = client(node).await.tree("t").put("k", "v").await.unwrap();
+        let written = client(&node.address)
+            .await
+            .tree("t")
+            .put("k", "v")
+            .await
+            .unwrap();
         assert_eq!(watch.next().await.unwrap().txn_id, written.txn_id);
         assert_eq!(watch.position().unwrap().timeline, written.timeline);
         status_when(&b2, "it has the write", |status| {
@@ -335,7 +338,7 @@ async fn a_watch_lives_through_two_promotions_and_a_member_may_miss_both() {
 #[test]
 fn a_stand_by_with_the_name_of_a_member_is_refused() {
     let bed = Bed::new();
-    let a1 = bed.node("a1", "--bootstrap");
+    let a1 = bed.bootstrap("a1", "");
     let flags = format!(
         "--name a1 --listen 127.0.0.1:0 --standby --replica-of {}",
         a1.address
@@ -353,7 +356,7 @@ async fn going_back_from_an_interrupted_switch_restores_a_stand_by_that_was_not_
     let [a1, b1, b2] = two_standbys(&bed);
     let mut first_step = ChangeRoleRequest::default();
     first_step.change = Some(Change::Join(true));
-    ReplicasClient::new(channel(&b1))
+    ReplicasClient::new(channel(&b1.address))
         .change_role(first_step)
         .await
         .unwrap();

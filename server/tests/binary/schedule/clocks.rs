@@ -1,6 +1,5 @@
 //! Backups and point-in-time restores on nodes with wrong clocks.
 
-use std::process::Command;
 use std::time::SystemTime;
 
 use super::{applied, status};
@@ -11,15 +10,6 @@ const YEAR: i64 = 365 * 86_400;
 impl BackupBed {
     /// The first node of a cluster, with a clock that [`Self::shift_clock`] sets.
     fn node_with_a_clock(&self, seconds: i64) -> Node {
-        let [library, link, dir] = ["shift.so", "shift", "n1"].map(|name| self.dir(name));
-        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/binary/shift_clock.c");
-        assert!(
-            Command::new("cc")
-                .args(["-shared", "-fPIC", "-o", text(&library), source])
-                .status()
-                .unwrap()
-                .success()
-        );
         self.shift_clock(seconds);
         let flags = [
             "--name",
@@ -30,11 +20,8 @@ impl BackupBed {
             "--config",
             text(&self.config),
         ];
-        let environment = [
-            ("LD_PRELOAD", text(&library).to_owned()),
-            ("CLOCK_SHIFT", text(&link).to_owned()),
-        ];
-        Node::spawn_with(&dir, &flags, &environment).when_ready()
+        let environment = crate::clocks::environment(&self.dir(""));
+        Node::spawn_with(&self.dir("n1"), &flags, &environment).when_ready()
     }
 
     fn shift_clock(&self, seconds: i64) {
@@ -147,16 +134,7 @@ fn two_correct_clocks_outvote_the_leader() {
 #[ignore = "long"]
 fn the_journal_is_kept_from_one_backup_to_the_next_and_no_longer() {
     let bed = BackupBed::new("");
-    let node = bed.node(
-        "n1",
-        &[
-            "--bootstrap",
-            "--checkpoint-mib",
-            "1",
-            "--retention-mib",
-            "0",
-        ],
-    );
+    let node = bed.bootstrap("n1", &["--checkpoint-mib", "1", "--retention-mib", "0"]);
     let write_until = |what: &str, index: u64| {
         wait_for(what, || {
             let value: String = (0..6_000)

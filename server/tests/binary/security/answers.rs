@@ -269,7 +269,7 @@ async fn a_lease_of_etcd_is_closed_to_a_user_without_rights_on_its_keys() {
 #[test]
 fn an_empty_upper_bound_deletes_nothing_and_other_empty_bounds_are_named() {
     let temp = tempfile::tempdir().unwrap();
-    let node = Node::bootstrap(&temp.path().join("n1"), "n1");
+    let node = Node::bootstrap(&temp.path().join("n1"));
     let command = |arguments: &[&str]| run(&[arguments, &["--endpoints", &node.address]].concat());
     let count = || run_json(&["count", "t", "--endpoints", &node.address]).unwrap()["keys"].clone();
     node.put("a", "1");

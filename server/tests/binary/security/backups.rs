@@ -151,7 +151,7 @@ fn an_encrypted_backup_opens_only_with_its_key_and_restores_its_users() {
 fn a_location_with_plain_backups_takes_no_encrypted_ones() {
     let bed = BackupBed::new("");
     let key = bed.dir("backup.key");
-    let mut node = bed.node("n1", &["--bootstrap"]);
+    let mut node = bed.bootstrap("n1", &[]);
     run_ok(&["backup", "key", text(&key)]);
     run_ok(&[
         "backup",

@@ -8,7 +8,7 @@ use calamus_harness::process::clean_command;
 use rustix::process::Signal;
 
 use crate::common::{
-    BINARY, Node, Process, free_address, run, run_json, stderr, stdout, text, wait_for,
+    BINARY, Node, Process, free_address, run, stderr, stdout, text, voters, wait_for,
 };
 
 /// Runs a line in bash, in `dir`, with `calamus` on the path.
@@ -172,12 +172,9 @@ fn access_control_waits_until_every_member_requires_tls() {
     );
     let _n2 = Node::join(&dir.join("n2"), "n2", &n1.address);
     n1.put("k", "v");
-    let status = run_json(&["cluster", "status", "--endpoints", &n1.address]).unwrap();
+    let nodes = voters(&n1.address, 2);
     assert_eq!(
-        [0, 1].map(|node| status["nodes"][node]["security"]["tls"]
-            .as_str()
-            .unwrap()
-            .to_owned()),
+        [0, 1].map(|node| nodes[node]["security"]["tls"].as_str().unwrap().to_owned()),
         ["optional", "off"]
     );
     let refused = run(&[

@@ -230,7 +230,7 @@ fn files_work_however_they_were_saved_and_a_client_says_what_is_wrong() {
     ]);
 
     Authority::create(&other, in_days(9)).unwrap();
-    let plain = Node::bootstrap(&bed.path("plain"), "p1");
+    let plain = Node::bootstrap(&bed.path("plain"));
     let by_name = node.address.replace("127.0.0.1", "localhost");
     for (address, flags, words) in [
         (&node.address, &[][..], "this node requires TLS"),

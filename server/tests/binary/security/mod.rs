@@ -18,8 +18,7 @@ mod walk;
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_client::{Client, Credentials, Options};
-use calamus_harness::serve::SERVE;
+use calamus_client::{Client, Credentials};
 use calamus_harness::{Cluster, LIMIT, Plan, lazy_channel_with};
 use calamus_proto::ERROR_DETAIL_METADATA;
 use calamus_proto::v1::change_access_request::Change;
@@ -30,7 +29,7 @@ use prost::Message;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::common::BINARY;
+use crate::common::{patient, plan};
 
 const PASSWORD: &str = "open sesame, please";
 
@@ -38,13 +37,6 @@ const PASSWORD: &str = "open sesame, please";
 struct Secure {
     cluster: Cluster,
     admin: Client,
-}
-
-fn patient() -> Options {
-    Options {
-        deadline: LIMIT,
-        ..Options::default()
-    }
 }
 
 fn role(name: &str, tree: Option<&str>, privileges: &[Privilege]) -> AccessRole {
@@ -76,15 +68,7 @@ impl Secure {
             "--election-timeout-ms",
             if nodes > 1 { "1500" } else { "500" },
         ];
-        Plan {
-            nodes,
-            flags: flags
-                .iter()
-                .chain(&slow)
-                .map(|flag| (*flag).to_owned())
-                .collect(),
-            ..Plan::new(BINARY, SERVE)
-        }
+        plan(nodes, &[flags, &slow].concat())
     }
 
     async fn form(plan: Plan) -> Secure {

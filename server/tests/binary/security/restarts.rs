@@ -110,7 +110,7 @@ fn a_target_loses_its_key_neither_by_a_reload_nor_by_a_restart() {
     let key = bed.dir("key");
     run_ok(&["backup", "key", text(&key)]);
     bed.schedule(&format!("key_file = \"{}\"", key.display()));
-    let mut node = bed.node("n1", &["--bootstrap"]);
+    let mut node = bed.bootstrap("n1", &[]);
     bed.schedule("");
     node.process.signal(Signal::HUP);
     node.process

@@ -233,6 +233,7 @@ async fn a_token_expires_is_renewed_by_the_client_and_ends_with_its_password() {
     };
     assert_eq!(reason(&expired), "bad_token");
     let mut watch = client.tree("t").watch(.., WatchFrom::Now);
+    watch.next_event().await.expect("it begins before the put");
     client
         .tree("t")
         .put("k", "w")

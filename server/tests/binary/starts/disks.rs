@@ -10,8 +10,9 @@ use calamus_engine::Database;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
-use super::three;
-use crate::common::{BINARY, DONE, FAILED, Node, members, run, stderr, text, voters, wait_for};
+use crate::common::{
+    BINARY, DONE, FAILED, Node, THREE, members, run, stderr, text, voters, wait_for,
+};
 
 /// A temporary directory and an unprivileged user. If the tests run as root, commands run as
 /// uid 65534.
@@ -171,9 +172,9 @@ fn new_disks_are_empty_and_read_only_ones_can_be_read() {
 
 /// Three nodes that hold the key `k`; the last one is stopped, with all of its pages in its data
 /// file.
-fn with_one_stopped(temp: &Path) -> ([PathBuf; 3], Vec<Node>, File) {
+fn with_one_stopped(temp: &Path) -> ([PathBuf; 3], [Node; 3], File) {
     let dirs = ["n1", "n2", "n3"].map(|name| temp.join(name));
-    let mut nodes = three(&dirs);
+    let mut nodes = Node::cluster(temp, THREE);
     nodes[0].put("k", "v");
     wait_until_it_has(&nodes[2], "k");
     wait_for("the file `cluster` is there", || {
