@@ -236,3 +236,19 @@ impl Database for ListModel {
         }
     }
 }
+
+/// Runs `work`, and also returns the processor time that it has taken, in the kernel's ticks.
+pub(super) fn with_cost<T>(work: impl FnOnce() -> T) -> (T, u64) {
+    /// The place of `utime` among the fields after the thread's name: see `proc_pid_stat(5)`.
+    const USER_TIME: usize = 11;
+    let ticks = || -> u64 {
+        let line = std::fs::read_to_string("/proc/thread-self/stat").expect("/proc is mounted");
+        let (_, fields) = line.rsplit_once(") ").expect("a thread has a name");
+        let field = fields.split(' ').nth(USER_TIME).expect("the field exists");
+        field.parse().expect("it is a number")
+    };
+    let before = ticks();
+    let result = work();
+    // The last tick has begun.
+    (result, ticks() - before + 1)
+}

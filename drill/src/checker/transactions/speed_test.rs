@@ -1,11 +1,13 @@
 //! The checker handles a history of a drill's size in seconds.
 
-use std::time::{Duration, Instant};
-
 use super::super::Conclusion;
-use super::super::simulation::{ListModel, Shape, simulate};
+use super::super::simulation::{ListModel, Shape, simulate, with_cost};
 use super::{Anomaly, transactions};
 use crate::history::{History, Operation, Outcome, TransactionCall};
+
+/// Checking a history may cost this many times as much as generating it, which takes linear time.
+/// The ratio depends neither on the machine's speed nor on its load.
+const COST_FACTOR: u64 = 100;
 
 const SHAPE: Shape = Shape {
     clients: 16,
@@ -18,17 +20,12 @@ const SHAPE: Shape = Shape {
 #[test]
 #[ignore = "long"]
 fn a_hundred_thousand_transactions_with_unknown_ones_are_checked_in_seconds() {
-    let mut operations = simulate(1, ListModel::new(64, 200), SHAPE);
+    let (mut operations, generating) = with_cost(|| simulate(1, ListModel::new(64, 200), SHAPE));
     let check = |operations: &[Operation<TransactionCall>]| {
         let history = History::new(operations.to_vec());
-        let began = Instant::now();
-        let verdict = transactions(&history);
-        println!("{} transactions in {:?}", operations.len(), began.elapsed());
-        assert!(
-            began.elapsed() < Duration::from_secs(30),
-            "it took {:?}",
-            began.elapsed()
-        );
+        let (verdict, cost) = with_cost(|| transactions(&history));
+        println!("the check took {cost} ticks, and generating its history {generating}");
+        assert!(cost < COST_FACTOR * generating);
         verdict
     };
     let verdict = check(&operations);
