@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use calamus_kernel::simulated;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::Consistency;
 use futures::StreamExt;
@@ -42,7 +43,7 @@ fn put() -> Txn {
     Txn::new().put("t", "k", "v")
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_leader_is_found_from_any_one_address() {
     let fakes = cluster(3);
     for seed in &fakes {
@@ -61,7 +62,7 @@ async fn the_leader_is_found_from_any_one_address() {
     assert_eq!((fakes[1].txns(), fakes[2].txns()), (0, 0));
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_change_of_leader_is_followed_by_its_hint_and_remembered() {
     let fakes = cluster(3);
     let client = connect(&fakes, options()).await;
@@ -73,7 +74,7 @@ async fn a_change_of_leader_is_followed_by_its_hint_and_remembered() {
     assert_eq!((fakes[0].txns(), fakes[2].txns()), (1, 2));
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_hint_to_an_unresponsive_leader_is_ignored() {
     let fakes = cluster(3);
     let client = connect(
@@ -95,7 +96,7 @@ async fn a_hint_to_an_unresponsive_leader_is_ignored() {
     assert_eq!((fakes[0].txns(), fakes[1].txns() + fakes[2].txns()), (1, 3));
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_temporary_rejection_is_retried() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
@@ -103,7 +104,7 @@ async fn a_temporary_rejection_is_retried() {
     assert_eq!(client.txn(put()).await.unwrap().attempts, 6);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_permanent_rejection_is_not_committed_and_not_repeated() {
     let fakes = cluster(2);
     let client = connect(&fakes, options()).await;
@@ -116,7 +117,7 @@ async fn a_permanent_rejection_is_not_committed_and_not_repeated() {
     assert_eq!(fakes[0].txns() + fakes[1].txns(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn refusals_to_the_end_of_the_deadline_are_not_committed() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
@@ -131,7 +132,7 @@ async fn refusals_to_the_end_of_the_deadline_are_not_committed() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_connection_that_ends_after_receipt_is_unknown_and_never_sent_again_by_itself() {
     let fakes = cluster(3);
     let client = connect(&fakes, options()).await;
@@ -144,7 +145,7 @@ async fn a_connection_that_ends_after_receipt_is_unknown_and_never_sent_again_by
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_unknown_outcome_reported_by_a_node_stays_unknown() {
     let fakes = cluster(2);
     let client = connect(&fakes, options()).await;
@@ -157,7 +158,7 @@ async fn an_unknown_outcome_reported_by_a_node_stays_unknown() {
     assert_eq!(fakes[0].txns() + fakes[1].txns(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_idempotent_transaction_is_sent_again_elsewhere_and_the_unknown_attempt_is_counted() {
     let fakes = cluster(3);
     let client = connect(&fakes, options()).await;
@@ -167,7 +168,7 @@ async fn an_idempotent_transaction_is_sent_again_elsewhere_and_the_unknown_attem
     assert_eq!((fakes[0].txns(), fakes[1].txns() + fakes[2].txns()), (1, 1));
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_refusal_after_an_unknown_attempt_leaves_the_outcome_unknown() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
@@ -183,7 +184,7 @@ async fn a_refusal_after_an_unknown_attempt_leaves_the_outcome_unknown() {
     assert_eq!(fakes[0].txns(), 2);
 }
 
-#[tokio::test]
+#[simulated]
 async fn silence_to_the_end_of_the_deadline_is_unknown() {
     let fakes = cluster(2);
     let client = connect(&fakes, options()).await;
@@ -204,7 +205,7 @@ async fn silence_to_the_end_of_the_deadline_is_unknown() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn work_that_takes_longer_than_an_attempt_is_done_within_the_deadline() {
     let fakes = cluster(1);
     let client = connect(
@@ -226,7 +227,7 @@ async fn work_that_takes_longer_than_an_attempt_is_done_within_the_deadline() {
     assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn guards_that_fail_after_an_unknown_attempt_leave_the_outcome_unknown() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
@@ -246,7 +247,7 @@ async fn guards_that_fail_after_an_unknown_attempt_leave_the_outcome_unknown() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_answer_that_does_not_say_committed_is_unknown() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
@@ -256,7 +257,7 @@ async fn an_answer_that_does_not_say_committed_is_unknown() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_leader_that_cannot_be_connected_to_was_sent_nothing() {
     let mut fakes = cluster(3);
     let seeds: Vec<String> = fakes.iter().map(|fake| fake.address.clone()).collect();
@@ -268,7 +269,7 @@ async fn a_leader_that_cannot_be_connected_to_was_sent_nothing() {
     assert_eq!(fakes[1].txns() + fakes[2].txns(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn reads_avoid_hung_and_dead_nodes() {
     let mut fakes = cluster(3);
     let client = connect(&fakes, short_attempts()).await;
@@ -279,7 +280,7 @@ async fn reads_avoid_hung_and_dead_nodes() {
     assert_eq!(client.get("t", "k").await.unwrap().unwrap().version, 3);
 }
 
-#[tokio::test]
+#[simulated]
 async fn reads_follow_the_routing_option() {
     let fakes = cluster(3);
     let seeds = [fakes[2].address.clone()];
@@ -316,7 +317,7 @@ async fn reads_follow_the_routing_option() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_permanently_rejected_read_is_not_retried() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
@@ -328,7 +329,7 @@ async fn a_permanently_rejected_read_is_not_retried() {
     assert_eq!(fakes[0].reads(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_scan_is_whole_or_an_error() {
     let fakes = cluster(2);
     let client = connect(&fakes, options()).await;
@@ -371,7 +372,7 @@ async fn a_scan_is_whole_or_an_error() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_unreachable_cluster_is_an_error_that_names_each_address() {
     let mut fakes = cluster(2);
     let seeds: Vec<String> = fakes.iter().map(|fake| fake.address.clone()).collect();
@@ -395,7 +396,7 @@ async fn an_unreachable_cluster_is_an_error_that_names_each_address() {
     ));
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_topology_file_finds_the_cluster_when_the_given_addresses_are_gone() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("topology.json");
@@ -416,7 +417,7 @@ async fn the_topology_file_finds_the_cluster_when_the_given_addresses_are_gone()
     assert_eq!(fakes[1].txns(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_damaged_topology_file_is_an_error_only_if_no_address_is_given() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("topology.json");
@@ -439,7 +440,7 @@ async fn a_damaged_topology_file_is_an_error_only_if_no_address_is_given() {
         .unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_node_of_another_cluster_is_ignored() {
     let fakes = cluster(1);
     let foreign = Fake::start();
@@ -459,7 +460,7 @@ async fn a_node_of_another_cluster_is_ignored() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_transaction_too_large_for_a_message_is_refused_before_it_is_sent() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
@@ -475,7 +476,7 @@ async fn a_transaction_too_large_for_a_message_is_refused_before_it_is_sent() {
     client.put("t", "k", vec![0; 8 << 20]).await.unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn changes_to_the_cluster_go_to_the_leader_and_end_like_transactions() {
     let fakes = cluster(2);
     let client = connect(&fakes, options()).await;
@@ -515,7 +516,7 @@ async fn changes_to_the_cluster_go_to_the_leader_and_end_like_transactions() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn concurrent_calls_survive_the_loss_of_the_leader() {
     let fakes = cluster(3);
     let client = connect(&fakes, options()).await;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use calamus_harness::LIMIT;
+use calamus_kernel::simulated;
 use calamus_proto::v1::Quorum;
 use futures::StreamExt;
 
@@ -40,7 +41,7 @@ async fn node_of_read(client: &Client) -> String {
         .node
 }
 
-#[tokio::test]
+#[simulated]
 async fn reads_avoid_a_hung_node_until_it_recovers() {
     let fakes = cluster(3);
     // No attempt times out before its call does, so only a hedge gets past the hung node.
@@ -68,7 +69,7 @@ async fn reads_avoid_a_hung_node_until_it_recovers() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_write_is_never_hedged() {
     let fakes = cluster(3);
     let client = connect(&fakes, options()).await;
@@ -77,7 +78,7 @@ async fn a_write_is_never_hedged() {
     assert_eq!(fakes.iter().map(Fake::txns).sum::<usize>(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn slowly_consumed_scans_block_no_other_call() {
     let fakes = cluster(1);
     let client = connect(&fakes, options()).await;
@@ -103,7 +104,7 @@ async fn slowly_consumed_scans_block_no_other_call() {
     assert!(scans[0].next().await.unwrap().is_ok());
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_client_never_writes_into_a_cluster_that_took_over_an_address() {
     let mut fakes = cluster(1);
     let address = fakes[0].address.clone();
@@ -143,7 +144,7 @@ async fn a_client_never_writes_into_a_cluster_that_took_over_an_address() {
     client.txn(put()).await.unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_topology_file_knows_its_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("topology.json");
@@ -200,7 +201,7 @@ async fn a_topology_file_knows_its_cluster() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn one_string_may_list_several_addresses() {
     let fakes = cluster(2);
     let typed = format!(" HTTP://{}/, {}\n", fakes[0].address, fakes[1].address);
@@ -226,7 +227,7 @@ fn recorder() -> (Reports, impl Fn(&Waiting) + Send + Sync + 'static) {
     })
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_client_says_within_3_s_that_no_node_answers_and_why() {
     let mut fakes = cluster(1);
     let address = fakes[0].address.clone();
@@ -256,7 +257,7 @@ async fn a_client_says_within_3_s_that_no_node_answers_and_why() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_change_that_waits_for_a_quorum_names_the_nodes_that_are_missing() {
     let fakes = cluster(3);
     for fake in &fakes {
@@ -320,7 +321,7 @@ fn a_client_outlives_the_runtime_that_created_it() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_maximum_duration_is_a_valid_timeout() {
     let fakes = cluster(2);
     let deadline = Duration::MAX;
@@ -360,7 +361,7 @@ async fn the_maximum_duration_is_a_valid_timeout() {
 }
 
 /// As with containers or tunnels: the nodes advertise addresses that the client cannot reach.
-#[tokio::test]
+#[simulated]
 async fn the_given_addresses_are_used_if_the_advertised_ones_are_unreachable() {
     let fakes = cluster(3);
     let mut gone = cluster(3);
@@ -393,7 +394,7 @@ async fn the_given_addresses_are_used_if_the_advertised_ones_are_unreachable() {
     assert!(direct > attempts.len() / 2, "{attempts:?}");
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_topology_file_has_the_new_addresses_once_the_client_is_connected() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("topology");
@@ -424,7 +425,7 @@ async fn the_topology_file_has_the_new_addresses_once_the_client_is_connected() 
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn reads_avoid_a_failed_or_lagging_node_unless_it_is_the_only_endpoint() {
     let fakes = cluster(3);
     let old = ReadPoint {
@@ -443,10 +444,6 @@ async fn reads_avoid_a_failed_or_lagging_node_unless_it_is_the_only_endpoint() {
         node_of_read(&connect(&fakes[..1], options()).await).await,
         "n1"
     );
-    // A new client waits only briefly for each node's status, so a busy machine may need another
-    // try.
-    let begun = Instant::now();
-    while node_of_read(&connect(&fakes, options()).await).await != "n2" {
-        assert!(begun.elapsed() < LIMIT, "new clients stay with it");
-    }
+    let new = connect(&fakes, options()).await;
+    assert_eq!(node_of_read(&new).await, "n2", "a new client stays with it");
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use calamus_kernel::simulated;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -37,7 +38,7 @@ async fn as_shop(node: &Fake) -> String {
     address
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_node_that_knows_no_databases_gets_no_call() {
     let nodes = cluster(1);
     let address = &nodes[0].address;
@@ -54,7 +55,7 @@ async fn a_node_that_knows_no_databases_gets_no_call() {
     assert!(nodes[0].script.lock().unwrap().statuses > 0);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_dropped_database_and_a_reused_name_end_calls_at_once() {
     let node = Fake::start();
     node.script.lock().unwrap().status.cluster_id = "first".into();

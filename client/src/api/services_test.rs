@@ -1,5 +1,6 @@
 //! Calls through a generated client, against a scripted node: which failures lead to a repeat.
 
+use calamus_kernel::simulated;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{GetRequest, TxnRequest, TxnResponse};
 use tonic::transport::Channel;
@@ -21,7 +22,7 @@ async fn send_txn(
     KvClient::new(channel).txn(request).await
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_write_is_repeated_after_a_refusal_but_not_after_an_unknown_outcome() {
     let fakes = cluster(1);
     let client = connect(&fakes[0]).await;
@@ -38,7 +39,7 @@ async fn a_write_is_repeated_after_a_refusal_but_not_after_an_unknown_outcome() 
     assert_eq!(received, [cluster_id.clone(), cluster_id]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_idempotent_call_is_repeated_after_an_unknown_outcome() {
     let fakes = cluster(1);
     let client = connect(&fakes[0]).await;
@@ -52,7 +53,7 @@ async fn an_idempotent_call_is_repeated_after_an_unknown_outcome() {
     assert_eq!(fakes[0].script.lock().unwrap().txns.len(), 2);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_read_is_repeated_until_a_refusal_is_final() {
     let fakes = cluster(1);
     let client = connect(&fakes[0]).await;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use calamus_kernel::simulated;
 use calamus_proto::v1::{TxnResponse, TxnSession};
 
 use crate::scripted_test::{Answer, Fake, cluster, refuse};
@@ -56,7 +57,7 @@ fn resolves(fake: &Fake) -> usize {
     fake.script.lock().unwrap().resolves.len()
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_unknown_outcome_is_retried_with_the_same_sequence() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
@@ -76,7 +77,7 @@ async fn an_unknown_outcome_is_retried_with_the_same_sequence() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn failed_guards_are_final_if_no_copy_is_in_flight() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
@@ -85,7 +86,7 @@ async fn failed_guards_are_final_if_no_copy_is_in_flight() {
     assert_eq!(resolves(&fakes[0]), 0);
 }
 
-#[tokio::test]
+#[simulated]
 async fn guards_that_fail_after_a_lost_response_are_resolved() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
@@ -106,7 +107,7 @@ async fn guards_that_fail_after_a_lost_response_are_resolved() {
     assert_eq!((done.guards_held, done.txn_id), (true, 99));
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_concurrent_run_resolves_a_response_without_a_txn_id() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
@@ -135,7 +136,7 @@ async fn a_concurrent_run_resolves_a_response_without_a_txn_id() {
     assert_eq!(resolves(&fakes[0]), 2);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_refusal_is_not_committed_only_when_no_copy_can_come_after_it() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
@@ -166,7 +167,7 @@ async fn a_refusal_is_not_committed_only_when_no_copy_can_come_after_it() {
     assert!(session.unanswered().is_empty());
 }
 
-#[tokio::test]
+#[simulated]
 async fn at_the_deadline_the_outcome_is_unknown_and_can_be_asked_for_later() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
@@ -193,7 +194,7 @@ async fn at_the_deadline_the_outcome_is_unknown_and_can_be_asked_for_later() {
     assert_eq!(copies(&fakes[0]).last(), Some(&(3, 3)));
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_unsent_transaction_is_not_committed() {
     let mut fakes = cluster(1);
     let (_, session) = session(&fakes).await;
@@ -209,7 +210,7 @@ async fn an_unsent_transaction_is_not_committed() {
     assert_eq!(Outcome::of(&result), Outcome::NotCommitted);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_session_that_is_gone_is_unknown_at_once() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
@@ -222,7 +223,7 @@ async fn a_session_that_is_gone_is_unknown_at_once() {
     assert!(session.close().await.unwrap());
 }
 
-#[tokio::test]
+#[simulated]
 async fn another_process_resumes_from_the_state() {
     let fakes = cluster(1);
     let (client, session) = session(&fakes).await;
@@ -251,7 +252,7 @@ async fn another_process_resumes_from_the_state() {
     assert_eq!(copies(&fakes[0]), [(1, 1), (2, 2), (2, 2), (3, 3)]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_malformed_state_is_rejected() {
     let fakes = cluster(1);
     let (client, session) = session(&fakes).await;
@@ -281,7 +282,7 @@ async fn a_malformed_state_is_rejected() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_window_that_is_full_waits_for_answers() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;
@@ -303,7 +304,7 @@ async fn a_window_that_is_full_waits_for_answers() {
     assert!(taken[0].run().await.is_err(), "it is marked as answered");
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_read_only_transaction_bypasses_the_session() {
     let fakes = cluster(1);
     let (_, session) = session(&fakes).await;

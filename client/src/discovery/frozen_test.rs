@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use calamus_harness::Wait;
+use calamus_kernel::simulated;
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -55,7 +56,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_write_is_not_sent_to_a_leader_that_has_never_answered() {
     let mut fakes = cluster(3);
     fakes[0].end();
@@ -65,7 +66,7 @@ async fn a_write_is_not_sent_to_a_leader_that_has_never_answered() {
     assert_eq!(fakes[1].txns() + fakes[2].txns(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_write_at_a_replaced_leader_is_unknown_at_once_and_is_not_repeated() {
     let fakes = cluster(3);
     let client = connect(&fakes).await;
@@ -82,7 +83,7 @@ async fn a_write_at_a_replaced_leader_is_unknown_at_once_and_is_not_repeated() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_call_that_nobody_polls_and_a_paused_runtime_hold_up_no_other() {
     let fakes = cluster(3);
     let client = connect(&fakes).await;
@@ -104,7 +105,7 @@ async fn a_call_that_nobody_polls_and_a_paused_runtime_hold_up_no_other() {
     paused.shutdown_background();
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_idempotent_write_moves_to_the_new_leader() {
     let fakes = cluster(3);
     let client = connect(&fakes).await;
@@ -124,7 +125,7 @@ async fn an_idempotent_write_moves_to_the_new_leader() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_slow_node_that_follows_the_new_leader_is_waited_for() {
     let fakes = cluster(3);
     let client = connect(&fakes).await;
@@ -133,7 +134,7 @@ async fn a_slow_node_that_follows_the_new_leader_is_waited_for() {
     assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_far_node_that_follows_the_new_leader_is_waited_for() {
     let fakes = cluster(3);
     // Its status takes longer than a near node may take.
@@ -146,7 +147,7 @@ async fn a_far_node_that_follows_the_new_leader_is_waited_for() {
     assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn without_an_election_even_a_silent_leader_is_waited_for() {
     let fakes = cluster(3);
     let client = connect(&fakes).await;
@@ -159,7 +160,7 @@ async fn without_an_election_even_a_silent_leader_is_waited_for() {
     assert_eq!(done.unwrap().attempts, 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn streamed_writes_leave_a_frozen_leader_although_a_third_node_hangs_too() {
     let fakes = cluster(3);
     fakes[0].script.lock().unwrap().streamed = Some(Vec::new());
@@ -179,7 +180,7 @@ async fn streamed_writes_leave_a_frozen_leader_although_a_third_node_hangs_too()
     assert_eq!(fakes[1].txns(), 5);
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_election_ends_the_pause_between_attempts() {
     let fakes = cluster(3);
     let backoff = Backoff {
@@ -198,7 +199,7 @@ async fn an_election_ends_the_pause_between_attempts() {
     assert_eq!(fakes[1].txns(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 #[ignore = "long"]
 async fn slow_calls_share_their_questions_and_ask_less_and_less() {
     let fakes = cluster(3);
@@ -224,7 +225,7 @@ fn cluster_that_holds_questions() -> Vec<Fake> {
     fakes
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_node_that_holds_questions_is_not_polled() {
     let fakes = cluster_that_holds_questions();
     let client = connect(&fakes).await;
@@ -239,7 +240,7 @@ async fn a_node_that_holds_questions_is_not_polled() {
     assert!((1..=allowed).contains(&asked), "{asked} of {allowed}");
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_held_question_moves_a_write_from_a_leader_that_freezes_later() {
     let fakes = cluster_that_holds_questions();
     let client = connect(&fakes).await;
@@ -256,7 +257,7 @@ async fn a_held_question_moves_a_write_from_a_leader_that_freezes_later() {
 }
 
 /// Otherwise the client would be lost if the only member that it knows failed next.
-#[tokio::test]
+#[simulated]
 #[ignore = "long"]
 async fn a_retry_learns_the_members_that_have_joined() {
     let fakes = cluster(3);

@@ -1,5 +1,6 @@
 //! When the client streams its calls, and what it reports when the stream fails.
 
+use calamus_kernel::simulated;
 use calamus_proto::STREAM_SLOTS;
 use futures::future::join_all;
 
@@ -20,7 +21,7 @@ fn messages(node: &Fake) -> Vec<usize> {
     node.script.lock().unwrap().streamed.clone().unwrap()
 }
 
-#[tokio::test]
+#[simulated]
 async fn concurrent_calls_share_a_message_and_get_their_own_answers() {
     let (node, client) = node_and_client(true).await;
     client.put("t", "k", "v").await.unwrap();
@@ -53,7 +54,7 @@ async fn concurrent_calls_share_a_message_and_get_their_own_answers() {
     assert_eq!(messages(&node), [20]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_node_whose_stream_was_cut_gets_single_calls() {
     let (node, client) = node_and_client(true).await;
     node.answer([refuse(false, "cut", "", true)]);
@@ -65,7 +66,7 @@ async fn a_node_whose_stream_was_cut_gets_single_calls() {
     assert_eq!((done.attempts, messages(&node)), (2, vec![1]));
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_node_without_streams_gets_each_call_once() {
     let (node, client) = node_and_client(false).await;
     let client = client.streaming();
@@ -74,7 +75,7 @@ async fn a_node_without_streams_gets_each_call_once() {
     assert_eq!(node.txns(), 20);
 }
 
-#[tokio::test]
+#[simulated]
 async fn calls_beyond_the_slots_take_further_streams_and_then_go_alone() {
     let (node, client) = node_and_client(true).await;
     let client = client.streaming();
@@ -96,7 +97,7 @@ async fn calls_beyond_the_slots_take_further_streams_and_then_go_alone() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn sent_calls_are_unknown_and_not_repeated_however_the_stream_ends() {
     for end in [Answer::Die, refuse(false, "stopping", "", true)] {
         let (node, client) = node_and_client(true).await;

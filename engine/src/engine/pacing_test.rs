@@ -6,12 +6,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use calamus_disk::{CountingDisk, RealDisk};
+use calamus_kernel::simulated;
 
 use super::EngineOptions;
 use crate::Database;
 use crate::engine::checkpoint::Speed;
 
 const TREE: &str = "t";
+/// The simulated time between two commits. The journal never looks idle.
+const COMMIT_INTERVAL: Duration = Duration::from_millis(5);
 
 fn open(directory: &Path, options: EngineOptions) -> (CountingDisk, Database) {
     let disk = CountingDisk::new(Arc::new(RealDisk::new()));
@@ -31,7 +34,7 @@ fn put(database: &Database, from: u64, count: u64) {
     database.write(put_all).unwrap();
 }
 
-#[test]
+#[simulated]
 fn commits_continue_during_checkpoints() {
     let directory = tempfile::tempdir().unwrap();
     let options = EngineOptions {
@@ -49,6 +52,7 @@ fn commits_continue_during_checkpoints() {
         );
         put(&database, commits * 4 % 4_000, 4);
         commits += 1;
+        std::thread::sleep(COMMIT_INTERVAL);
         during += u64::from(database.engine().is_checkpointing());
     }
     // A paced checkpoint takes three quarters of the interval. At full speed it would overlap only
@@ -59,7 +63,7 @@ fn commits_continue_during_checkpoints() {
     );
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn an_explicit_checkpoint_speeds_up_a_paced_one() {
     let directory = tempfile::tempdir().unwrap();
@@ -80,6 +84,7 @@ fn an_explicit_checkpoint_speeds_up_a_paced_one() {
             while !stop.load(Ordering::Relaxed) {
                 put(&database, number % 1_000, 1);
                 number += 1;
+                std::thread::sleep(COMMIT_INTERVAL);
             }
         });
         let spread = scope.spawn(|| database.engine().core.checkpoint_at(Speed::Spread).unwrap());

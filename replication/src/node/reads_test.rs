@@ -2,6 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::LogId;
+use calamus_kernel::simulated;
 
 use super::reads::Reads;
 use crate::error::{Outcome, reason};
@@ -24,7 +25,7 @@ async fn commit(consensus: &Arc<TestConsensus>, key: &str) -> LogId {
     consensus.engine.applied().log_id.unwrap()
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_round_serves_only_readers_that_were_already_waiting() {
     let consensus = TestConsensus::new();
     commit(&consensus, "k").await;
@@ -59,7 +60,7 @@ async fn a_round_serves_only_readers_that_were_already_waiting() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn readers_that_gave_up_are_forgotten_while_rounds_hang() {
     let consensus = TestConsensus::new();
     let reads = Reads::start(consensus.engine.clone(), consensus.clone(), None);
@@ -74,7 +75,7 @@ async fn readers_that_gave_up_are_forgotten_while_rounds_hang() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_hung_round_delays_only_its_own_readers() {
     let consensus = TestConsensus::new();
     let reads = Reads::start(consensus.engine.clone(), consensus.clone(), None);
@@ -99,7 +100,7 @@ async fn a_hung_round_delays_only_its_own_readers() {
     second.await.unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_local_read_requires_the_known_commits_to_be_applied() {
     let consensus = TestConsensus::new();
     let reads = Reads::start(
@@ -113,7 +114,7 @@ async fn a_local_read_requires_the_known_commits_to_be_applied() {
     assert_eq!(reads.local().unwrap().txn_id().0, 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn waiting_reads_fail_when_the_node_stops() {
     let consensus = TestConsensus::new();
     let reads = Arc::new(Reads::start(

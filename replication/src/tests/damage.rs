@@ -2,12 +2,14 @@
 
 use std::time::Instant;
 
+use calamus_kernel::simulated;
+
 use super::cluster::{TIMEOUT, TestCluster, retry};
 use crate::raft::log_store::REPAIR_TIMEOUT;
 
 /// The node's log is whole, so it can be elected. No peer has the page that it needs, and one of
 /// them is down, so it would wait for a minute.
-#[test]
+#[simulated]
 fn a_leader_that_waits_for_a_repair_hands_over() {
     const VALUE: &[u8] = b"a value that is easy to find";
     let mut cluster = TestCluster::start(3);
@@ -59,7 +61,7 @@ fn a_leader_that_waits_for_a_repair_hands_over() {
 }
 
 /// The node is alone, so no copy can come, and it writes too little for a checkpoint.
-#[test]
+#[simulated]
 fn an_idle_node_overwrites_a_damaged_page_that_it_has_reused() {
     const PAGE_BYTES: usize = 8192;
     let large = [7; 5 * PAGE_BYTES];

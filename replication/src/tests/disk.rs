@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use calamus_disk::LosingDisk;
 use calamus_disk::ids::LogId;
 use calamus_engine::replica::FailPoints;
+use calamus_kernel::simulated;
 use calamus_proto::v1::Consistency;
 use futures::FutureExt;
 use openraft::entry::RaftEntry;
@@ -58,24 +59,24 @@ async fn append_while_syncs_hang(fail_points: FailPoints) {
     assert_eq!(engine.vote().map(|vote| vote.term.0), Some(3));
 }
 
-#[tokio::test]
+#[simulated]
 async fn nothing_is_acknowledged_before_its_sync() {
     append_while_syncs_hang(FailPoints::default()).await;
 }
 
-#[tokio::test]
+#[simulated]
 #[should_panic(expected = "an acknowledgement before the sync")]
 async fn acknowledging_before_the_sync_is_found() {
     append_while_syncs_hang(FailPoints::new("acknowledge_before_sync")).await;
 }
 
-#[tokio::test]
+#[simulated]
 #[should_panic(expected = "an acknowledgement before the sync")]
 async fn an_injected_vote_before_its_sync_is_found() {
     append_while_syncs_hang(FailPoints::new("vote_not_synced")).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_duration_of_a_vote_save_is_recorded() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let disk = LosingDisk::new();
@@ -109,7 +110,7 @@ async fn the_duration_of_a_vote_save_is_recorded() {
     );
 }
 
-#[test]
+#[simulated]
 fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     let cluster = TestCluster::start(3);
     cluster.write("before", b"x");
@@ -140,7 +141,7 @@ fn a_leader_whose_disk_hangs_hands_over_and_comes_back() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_leader_stays_while_a_write_waits_for_several_slow_syncs() {
     let election = Duration::from_secs(3);
@@ -202,7 +203,7 @@ fn hung_and_replaced() -> (TestCluster, usize, Instant) {
     (cluster, hung, began)
 }
 
-#[test]
+#[simulated]
 fn a_leader_that_was_replaced_while_its_disk_hung_is_a_follower_when_it_comes_back() {
     let (cluster, hung, began) = hung_and_replaced();
     let node = &cluster.nodes[hung];
@@ -217,7 +218,7 @@ fn a_leader_that_was_replaced_while_its_disk_hung_is_a_follower_when_it_comes_ba
     cluster.close();
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_node_whose_disk_never_recovers_reports_it_and_queues_no_readers() {
     let (cluster, hung, _) = hung_and_replaced();
@@ -242,7 +243,7 @@ fn a_node_whose_disk_never_recovers_reports_it_and_queues_no_readers() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_leader_with_a_hanging_disk_and_no_successor_stops() {
     let cluster = TestCluster::start(1);
@@ -267,7 +268,7 @@ fn a_leader_with_a_hanging_disk_and_no_successor_stops() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_failed_sync_stops_the_node_and_nothing_acknowledged_is_lost() {
     let mut cluster = TestCluster::start(3);
     cluster.write("before", b"x");
@@ -295,7 +296,7 @@ fn a_failed_sync_stops_the_node_and_nothing_acknowledged_is_lost() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_node_that_cannot_sync_its_data_file_stops_and_leadership_moves() {
     let mut cluster = TestCluster::start(3);
     cluster.write("before", b"x");

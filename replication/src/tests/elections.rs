@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use calamus_kernel::simulated;
+
 use super::cluster::{TestCluster, retry};
 use crate::options::NodeConfig;
 
@@ -25,7 +27,7 @@ fn speed_up(cluster: &TestCluster) {
 /// The node with the shortest log grants the pre-votes of both others, and a new leader needs
 /// several round trips before that node has its first entry. So each of the two can depose the
 /// other.
-#[test]
+#[simulated]
 fn two_candidates_on_slow_disks_do_not_depose_each_other_for_ever() {
     let mut cluster = TestCluster::start(3);
     let lagging = (cluster.leader_index() + 1) % 3;
@@ -40,7 +42,7 @@ fn two_candidates_on_slow_disks_do_not_depose_each_other_for_ever() {
 }
 
 /// Each sync takes four fifths of the minimum election timeout.
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_vote_counts_for_the_whole_election_timeout() {
     let mut cluster = TestCluster::start(3);
@@ -50,7 +52,7 @@ fn a_vote_counts_for_the_whole_election_timeout() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_node_whose_votes_take_too_long_says_so_until_they_do_not() {
     let millis = Duration::from_millis;
     let config = NodeConfig {

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use calamus_disk::LosingDisk;
 use calamus_engine::replica::SpaceLevel;
+use calamus_kernel::simulated;
 use calamus_proto::v1::{Consistency, TxnResponse};
 
 use super::cluster::{TREE, TestCluster, TestNode, retry};
-use crate::consensus::Leadership;
+use crate::consensus::{Consensus, Leadership};
 use crate::error::{Outcome, TxnError, reason};
 use crate::test_requests::{delete, txn};
 
@@ -57,7 +58,7 @@ fn wait_for_refusal(cluster: &TestCluster) -> TxnError {
     error
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_full_follower_rejects_frames_blocks_nothing_and_catches_up_later() {
     let cluster = TestCluster::start(3);
@@ -99,7 +100,7 @@ fn a_full_follower_rejects_frames_blocks_nothing_and_catches_up_later() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_leader_that_is_short_of_space_hands_over_to_one_that_is_not() {
     let cluster = TestCluster::start(3);
     cluster.write("before", b"x");
@@ -113,11 +114,14 @@ fn a_leader_that_is_short_of_space_hands_over_to_one_that_is_not() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
     let mut cluster = TestCluster::start(3);
     for key in 0..8 {
         cluster.write(&format!("k{key}"), &VALUE);
+    }
+    for key in ["first", "second"] {
+        cluster.leader().put(key, &VALUE).expect("there is space");
     }
     // The leader has space, so it learns of the shortage from its followers.
     let leader = cluster.leader_index();
@@ -125,6 +129,11 @@ fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
     for node in full {
         cluster.nodes[node].disk.set_space_limit(Some(0));
     }
+    // Writes before that would use up the room for deletes.
+    retry("the leader knows of the shortage", || {
+        let space = cluster.nodes[leader].node().core().quorum_space();
+        (space.level == SpaceLevel::DeletesOnly).then_some(())
+    });
     let error = wait_for_refusal(&cluster);
     assert!(
         error.message.contains("deletes only") && error.message.contains("Free space"),
@@ -139,7 +148,7 @@ fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
     let node = cluster.leader();
     assert!(node.on(node.node().read(Consistency::Linearizable)).is_ok());
     retry("a delete is accepted", || {
-        delete_key(&cluster, "attempt1").ok()
+        delete_key(&cluster, "first").ok()
     });
     // Killed and started again on disks that are still full.
     for node in full {
@@ -149,7 +158,7 @@ fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
         cluster.nodes[node].restart_on(disk);
     }
     retry("a delete is accepted", || {
-        delete_key(&cluster, "attempt2").ok()
+        delete_key(&cluster, "second").ok()
     });
     wait_for_refusal(&cluster);
     for node in full {
@@ -162,7 +171,7 @@ fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
 }
 
 /// All nodes share one disk, as in a local trial, so a leadership transfer would not help.
-#[test]
+#[simulated]
 fn a_full_cluster_keeps_its_leader_and_recovers() {
     let cluster = TestCluster::start(3);
     cluster.write("before", b"x");
@@ -206,7 +215,7 @@ fn a_full_cluster_keeps_its_leader_and_recovers() {
 }
 
 /// The leader cannot tell voters that are down from voters that only it does not hear.
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_leader_whose_quorum_needs_a_full_disk_for_silent_voters_hands_over() {
     let mut cluster = TestCluster::start(5);

@@ -13,6 +13,7 @@ use calamus_disk::ids::{ClusterId, RaftId};
 use calamus_disk::{Disk, LosingDisk, RealDisk};
 use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_harness::ports::free_address;
+use calamus_kernel::simulated;
 use calamus_proto::DATABASE_PATH_PREFIX;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::v1::AddRequest;
@@ -232,7 +233,7 @@ fn close_and_compare(hosts: &[Host], group: usize) {
     assert!(files.iter().all(|file| *file == files[0]), "group {group}");
 }
 
-#[test]
+#[simulated]
 fn groups_share_connections_and_outlive_a_hung_copy_and_a_killed_node() {
     let mut hosts = start(GROUPS);
     let accepted = hosts[2].accepted.load(Ordering::Relaxed);
@@ -262,7 +263,7 @@ fn groups_share_connections_and_outlive_a_hung_copy_and_a_killed_node() {
     }
 }
 
-#[test]
+#[simulated]
 fn copies_close_and_open_alone_and_together() {
     let hosts = start(1);
     let term = hosts[0].node(0).core().term();
@@ -285,7 +286,7 @@ fn copies_close_and_open_alone_and_together() {
     close_and_compare(&hosts, 0);
 }
 
-#[test]
+#[simulated]
 fn a_closed_copy_remembers_what_a_peer_has_promised() {
     let hosts = start(1);
     until("the leader has all promises", || {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use calamus_disk::ids::LogId;
+use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::raft::v1::raft_client::RaftClient;
@@ -16,7 +17,7 @@ use crate::options::NodeConfig;
 use crate::test_requests::{put, txn};
 use crate::types;
 
-#[test]
+#[simulated]
 fn a_late_response_counts_from_the_time_of_its_heartbeat() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let runtime = Runtime::new().expect("threads");
@@ -37,7 +38,7 @@ fn a_late_response_counts_from_the_time_of_its_heartbeat() {
     assert!(age >= delay, "the leader claims an age of {age:?}");
 }
 
-#[test]
+#[simulated]
 fn a_heartbeat_waits_only_for_the_sync_of_the_entry_that_it_names() {
     // No sync counts as hung, and the leader stays.
     let config = NodeConfig {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use calamus_kernel::simulated;
 use calamus_proto::v1::{OpenSessionRequest, ResolveRequest, TxnSession};
 
 use super::cluster::{TestCluster, TestNode, retry};
@@ -108,7 +109,7 @@ fn kill_the_leader(cluster: &mut TestCluster) -> usize {
     cluster.led_by(|leader| leader != old)
 }
 
-#[test]
+#[simulated]
 fn a_repeat_gets_the_first_answer_from_any_node_and_any_leader() {
     let mut cluster = TestCluster::start(3);
     let options = tagged(open(&cluster), 1);
@@ -128,7 +129,7 @@ fn a_repeat_gets_the_first_answer_from_any_node_and_any_leader() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn only_the_same_request_with_the_same_tag_is_a_repeat() {
     let cluster = TestCluster::start(1);
     let node = cluster.leader();
@@ -150,7 +151,7 @@ fn only_the_same_request_with_the_same_tag_is_a_repeat() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn the_leader_repeats_a_refusal_and_an_answer_that_changed_nothing() {
     let cluster = TestCluster::start(1);
     let node = cluster.leader();
@@ -170,7 +171,7 @@ fn the_leader_repeats_a_refusal_and_an_answer_that_changed_nothing() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_resolve_makes_a_refusal_final_for_later_leaders() {
     let mut cluster = TestCluster::start(3);
     let session = open(&cluster);
@@ -191,7 +192,7 @@ fn a_resolve_makes_a_refusal_final_for_later_leaders() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_repeat_does_not_run_if_the_response_was_too_large_to_keep() {
     let cluster = TestCluster::start(1);
     let node = cluster.leader();
@@ -212,7 +213,7 @@ fn a_repeat_does_not_run_if_the_response_was_too_large_to_keep() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn only_the_owner_uses_a_session() {
     let cluster = TestCluster::start(3);
     let session = open(&cluster);
@@ -235,7 +236,7 @@ fn only_the_owner_uses_a_session() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_request_that_timed_out_is_repeated_safely() {
     let cluster = TestCluster::start(1);
     let node = cluster.leader();
@@ -256,7 +257,7 @@ fn a_request_that_timed_out_is_repeated_safely() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_timeout_never_turns_into_the_default() {
     let millis = |timeout| CallOptions::default().timeout(timeout).timeout_ms();
     assert_eq!(CallOptions::default().timeout_ms(), 0);

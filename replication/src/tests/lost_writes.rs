@@ -2,6 +2,7 @@
 
 use calamus_disk::ids::{LogId, RaftId};
 use calamus_engine::journal::{CHAIN_START, Frame, FrameKind, Payload};
+use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use tonic::{Code, Status};
@@ -58,7 +59,7 @@ fn append(node: &TestNode, term: u64, terms: &[u64]) -> Result<(), Status> {
     })
 }
 
-#[test]
+#[simulated]
 fn only_a_current_leader_that_lacks_applied_entries_stops_the_node() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use calamus_kernel::simulated;
 use calamus_proto::v1 as proto;
 use calamus_proto::v1::{AddRequest, RemoveRequest};
 
@@ -34,7 +35,7 @@ fn follower(cluster: &TestCluster) -> usize {
     (cluster.leader_index() + 1) % 3
 }
 
-#[test]
+#[simulated]
 fn a_node_that_answers_is_neither_replaced_nor_moved() {
     let mut cluster = TestCluster::start(3);
     let living = follower(&cluster);
@@ -84,7 +85,7 @@ fn a_node_that_answers_is_neither_replaced_nor_moved() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_learner_is_not_promoted_while_the_node_that_it_replaces_answers() {
     let mut cluster = TestCluster::start(3);
     let replaced = follower(&cluster);
@@ -111,6 +112,7 @@ fn a_learner_is_not_promoted_while_the_node_that_it_replaces_answers() {
     let started = Instant::now();
     let mut round = 0;
     while started.elapsed() < PROMOTION_TICK * 10 {
+        std::thread::sleep(PROMOTION_TICK / 10);
         cluster.write("k", format!("{round}").as_bytes());
         let leader = cluster.leader();
         let votes = leader
@@ -135,7 +137,7 @@ fn a_learner_is_not_promoted_while_the_node_that_it_replaces_answers() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn malformed_add_requests_are_invalid() {
     let cluster = TestCluster::start(1);
     let right = AddRequest {
@@ -177,7 +179,7 @@ fn remove(cluster: &TestCluster, request: &RemoveRequest) -> Result<(), NodeErro
 
 /// With one of three voters dead, removing a live one leaves no quorum. Forcing the change with the
 /// cluster id also removes the dead voter, so the cluster keeps working.
-#[test]
+#[simulated]
 fn a_removal_that_leaves_no_quorum_needs_force_and_removes_the_dead_voters() {
     let mut cluster = TestCluster::start(3);
     let leader = cluster.leader_index();
@@ -259,7 +261,7 @@ fn is_voter(cluster: &TestCluster, raft_id: u64) -> bool {
         .any(|member| member.raft_id == raft_id && member.voter)
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     let mut cluster = TestCluster::start(3);
@@ -275,6 +277,7 @@ fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     let started = Instant::now();
     let mut round = 0;
     while started.elapsed() < PROMOTION_TICK * 10 {
+        std::thread::sleep(PROMOTION_TICK / 10);
         cluster.write("k", format!("{round}").as_bytes());
         assert!(!is_voter(&cluster, 104), "it must stay a learner");
         round += 1;
@@ -319,6 +322,7 @@ fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     );
     let started = Instant::now();
     while started.elapsed() < PROMOTION_TICK * 10 {
+        std::thread::sleep(PROMOTION_TICK / 10);
         cluster.write("k", b"observed");
         assert!(
             !is_voter(&cluster, id),
@@ -328,7 +332,7 @@ fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_demotion_that_leaves_no_quorum_is_rejected() {
     let mut cluster = TestCluster::start(3);
     let leader = cluster.leader_index();
@@ -416,17 +420,17 @@ fn is_replaced(dead: bool) {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_node_that_is_gone_is_replaced_by_one_of_another_name() {
     is_replaced(true);
 }
 
-#[test]
+#[simulated]
 fn a_live_node_is_replaced_only_on_request_and_is_notified() {
     is_replaced(false);
 }
 
-#[test]
+#[simulated]
 fn a_change_that_was_begun_when_the_consensus_ended_is_unknown() {
     let mut cluster = TestCluster::start(3);
     let leader = cluster.leader_index();
@@ -509,12 +513,12 @@ fn learns_of_its_removal(leader_moves: bool) {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_node_removed_while_down_reports_it_after_a_restart() {
     learns_of_its_removal(false);
 }
 
-#[test]
+#[simulated]
 fn a_removed_node_also_learns_it_from_a_new_leader() {
     learns_of_its_removal(true);
 }

@@ -1,4 +1,5 @@
-//! Integration tests of this crate, on real files and loopback connections.
+//! Integration tests of this crate, on real files. Their threads, clocks and sockets are simulated,
+//! except in the large seedings, which mostly compute.
 
 mod cluster;
 mod damage;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use calamus_disk::ids::RaftId;
 use calamus_harness::ports::free_address;
 use calamus_harness::proxy::{AtHeal, Fault, ProxyMesh};
+use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use calamus_proto::v1::Consistency;
@@ -92,7 +93,7 @@ impl Proxied {
     }
 }
 
-#[test]
+#[simulated]
 fn a_leader_that_is_cut_off_is_replaced_and_a_waiting_read_moves_on() {
     let proxied = Proxied::start();
     let leader = proxied.wait_for_pulses(Duration::ZERO);
@@ -113,7 +114,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_a_waiting_read_moves_on() {
 }
 
 /// A pre-vote takes longer than the time between two heartbeats, each of which would abort it.
-#[test]
+#[simulated]
 fn a_deaf_leader_is_replaced_over_long_links() {
     let proxied = Proxied::start();
     let one_way = Duration::from_millis(80);
@@ -133,7 +134,7 @@ fn a_deaf_leader_is_replaced_over_long_links() {
     proxied.close_after_failover(leader);
 }
 
-#[test]
+#[simulated]
 fn a_leader_that_returns_in_time_is_protected_again() {
     let proxied = Proxied::start();
     let leader = proxied.wait_for_pulses(Duration::ZERO);
@@ -171,7 +172,7 @@ fn a_leader_that_returns_in_time_is_protected_again() {
     proxied.cluster.close();
 }
 
-#[test]
+#[simulated]
 fn only_a_leader_of_this_cluster_may_send_pulses() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());

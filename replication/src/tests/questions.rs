@@ -4,6 +4,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use calamus_disk::ids::RaftId;
+use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response::Result as Appended;
 use calamus_proto::raft::v1::raft_client::RaftClient;
@@ -69,7 +70,7 @@ async fn accepts(questions: &Questions, term: u64, leader: u64) -> bool {
 
 /// The core has answered the first stream a moment ago, so only the engine's vote can refuse its
 /// last probe.
-#[test]
+#[simulated]
 fn a_probe_is_refused_as_soon_as_the_node_knows_a_later_vote() {
     let (root, runtime) = setting();
     let node = TestNode::create(root.path(), "n1", 101, &rare_heartbeats());
@@ -81,7 +82,7 @@ fn a_probe_is_refused_as_soon_as_the_node_knows_a_later_vote() {
     });
 }
 
-#[test]
+#[simulated]
 fn a_node_whose_core_hangs_accepts_probes_only_for_a_heartbeat_interval() {
     for (config, accepts_for_long) in [(rare_heartbeats(), true), (NodeConfig::default(), false)] {
         let (root, runtime) = setting();
@@ -108,7 +109,7 @@ fn a_node_whose_core_hangs_accepts_probes_only_for_a_heartbeat_interval() {
     }
 }
 
-#[test]
+#[simulated]
 fn a_followers_vote_confirms_its_read_only_if_it_is_the_leaders() {
     let (root, runtime) = setting();
     let (node, peers) = leader_of_scripted(root.path(), rare_heartbeats(), &runtime);
@@ -135,7 +136,7 @@ fn a_followers_vote_confirms_its_read_only_if_it_is_the_leaders() {
 }
 
 /// Otherwise the follower would be healthy, although no write can commit.
-#[test]
+#[simulated]
 fn a_leader_that_reaches_no_follower_stops_giving_them_read_indexes() {
     let (root, runtime) = setting();
     let (node, peers) = leader_of_scripted(root.path(), NodeConfig::default(), &runtime);
@@ -154,7 +155,7 @@ fn a_leader_that_reaches_no_follower_stops_giving_them_read_indexes() {
     });
 }
 
-#[test]
+#[simulated]
 fn an_answer_to_a_cancelled_question_is_not_taken_for_the_next() {
     let (root, runtime) = setting();
     let node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());
@@ -168,7 +169,7 @@ fn an_answer_to_a_cancelled_question_is_not_taken_for_the_next() {
     });
 }
 
-#[test]
+#[simulated]
 fn a_question_survives_the_restart_of_its_peer() {
     let (root, runtime) = setting();
     let mut node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());
@@ -194,7 +195,7 @@ fn a_question_survives_the_restart_of_its_peer() {
 }
 
 /// A scripted peer has no `Ask`.
-#[test]
+#[simulated]
 fn an_older_peer_gets_single_calls() {
     let runtime = Runtime::new().expect("threads");
     let questions = questions_to(&runtime.block_on(ScriptedPeer::start()).address, &runtime);

@@ -2,6 +2,7 @@
 
 use calamus_disk::ids::{ClusterId, LogId, RaftId};
 use calamus_engine::journal::{CHAIN_START, Frame, FrameKind, Payload};
+use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use tonic::Code;
@@ -106,7 +107,7 @@ fn frames() -> Vec<Frame> {
     vec![first, second]
 }
 
-#[test]
+#[simulated]
 fn messages_of_another_cluster_or_for_another_node_are_refused() {
     let lone = lone();
     let wrong = [
@@ -159,7 +160,7 @@ fn messages_of_another_cluster_or_for_another_node_are_refused() {
     lone.assert_untouched();
 }
 
-#[test]
+#[simulated]
 fn a_vote_that_is_not_the_senders_is_refused() {
     let lone = lone();
     lone.node.on(async {
@@ -196,7 +197,7 @@ fn a_vote_that_is_not_the_senders_is_refused() {
     lone.assert_untouched();
 }
 
-#[test]
+#[simulated]
 fn implausible_terms_and_indexes_are_rejected() {
     let lone = lone();
     lone.node.on(async {
@@ -267,7 +268,7 @@ fn implausible_terms_and_indexes_are_rejected() {
     lone.assert_untouched();
 }
 
-#[test]
+#[simulated]
 fn leadership_is_not_handed_to_a_stranger() {
     let lone = lone();
     lone.node.on(async {
@@ -301,7 +302,7 @@ fn leadership_is_not_handed_to_a_stranger() {
     assert_eq!(lone.node.engine().vote().map(|vote| vote.term.0), Some(5));
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn any_flipped_bit_in_a_frame_is_rejected() {
     let lone = lone();
@@ -328,7 +329,7 @@ fn any_flipped_bit_in_a_frame_is_rejected() {
     lone.assert_untouched();
 }
 
-#[test]
+#[simulated]
 fn frames_that_do_not_follow_are_refused() {
     let lone = lone();
     let [first, second] = <[Frame; 2]>::try_from(frames()).expect("two");
@@ -390,7 +391,7 @@ fn frames_that_do_not_follow_are_refused() {
     lone.assert_untouched();
 }
 
-#[test]
+#[simulated]
 fn a_heartbeat_brings_the_first_entry_of_its_leader() {
     let lone = lone();
     let first = frames().remove(0);
@@ -413,7 +414,7 @@ fn a_heartbeat_brings_the_first_entry_of_its_leader() {
     );
 }
 
-#[test]
+#[simulated]
 fn valid_frames_are_accepted_and_a_diverging_history_is_not() {
     let lone = lone();
     lone.node.on(async {

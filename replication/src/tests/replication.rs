@@ -1,6 +1,7 @@
 //! Replication across restarts, lost leaders, lagging nodes and wiped nodes.
 
 use calamus_disk::ids::Term;
+use calamus_kernel::simulated;
 use calamus_proto::v1::Consistency;
 
 use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
@@ -30,7 +31,7 @@ fn assert_holds(node: &TestNode, numbers: std::ops::Range<u32>) {
     }
 }
 
-#[test]
+#[simulated]
 fn followers_apply_the_same_and_catch_up_after_a_restart() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..30);
@@ -51,7 +52,7 @@ fn followers_apply_the_same_and_catch_up_after_a_restart() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_lost_leader_is_replaced_and_comes_back_as_a_follower() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..20);
@@ -73,7 +74,7 @@ fn a_lost_leader_is_replaced_and_comes_back_as_a_follower() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn all_nodes_killed_at_once_keep_what_was_acknowledged() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..25);
@@ -101,7 +102,7 @@ fn terms_around_a_restart(config: &NodeConfig) -> (Term, Term) {
     (before, after)
 }
 
-#[test]
+#[simulated]
 fn a_restarted_leader_never_leads_the_same_term_again() {
     let (before, after) = terms_around_a_restart(&NodeConfig::default());
     assert!(
@@ -110,7 +111,7 @@ fn a_restarted_leader_never_leads_the_same_term_again() {
     );
 }
 
-#[test]
+#[simulated]
 fn resuming_a_term_after_a_restart_is_detected() {
     let fail_points = calamus_engine::replica::FailPoints::new("enable_leader_restore");
     let config = NodeConfig {
@@ -124,7 +125,7 @@ fn resuming_a_term_after_a_restart_is_detected() {
     );
 }
 
-#[test]
+#[simulated]
 fn a_leader_whose_merger_panics_is_replaced() {
     let fail_points = calamus_engine::replica::FailPoints::new("merger_panics");
     let merger = crate::leader::merger::MergerOptions {
@@ -150,7 +151,7 @@ fn a_leader_whose_merger_panics_is_replaced() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn leadership_moves_to_the_voter_that_is_named() {
     let cluster = TestCluster::start(3);
     write_range(&cluster, 0..5);
@@ -172,7 +173,7 @@ fn leadership_moves_to_the_voter_that_is_named() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn every_node_takes_writes_and_serves_linearizable_reads() {
     let cluster = TestCluster::start(3);
     for (number, writer) in cluster.nodes.iter().enumerate() {
@@ -218,7 +219,7 @@ fn every_node_takes_writes_and_serves_linearizable_reads() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_node_that_is_shut_down_hands_leadership_over_and_opens_without_replay() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..10);
@@ -244,7 +245,7 @@ fn a_node_that_is_shut_down_hands_leadership_over_and_opens_without_replay() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_leader_without_a_quorum_neither_commits_nor_shows_itself_as_leading() {
     let mut cluster = TestCluster::start(3);
@@ -300,7 +301,7 @@ pub(super) fn purge_past(cluster: &TestCluster, index: u64) -> u32 {
     })
 }
 
-#[test]
+#[simulated]
 fn a_lagging_node_is_seeded_while_writes_continue() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..10);
@@ -334,7 +335,7 @@ fn a_lagging_node_is_seeded_while_writes_continue() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_node_that_is_busy_being_seeded_is_asked_again_until_it_is_not() {
     let mut cluster = TestCluster::start(1);
     write_range(&cluster, 0..10);
@@ -369,7 +370,7 @@ fn a_node_that_is_busy_being_seeded_is_asked_again_until_it_is_not() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_wiped_node_replaces_its_old_self_under_a_new_raft_id() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..10);
@@ -413,7 +414,7 @@ fn a_wiped_node_replaces_its_old_self_under_a_new_raft_id() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_removal_never_leaves_the_cluster_without_a_quorum() {
     let mut cluster = TestCluster::start(3);
     write_range(&cluster, 0..5);
@@ -442,7 +443,7 @@ fn a_removal_never_leaves_the_cluster_without_a_quorum() {
         }
     });
     assert!(refused.contains("no quorum"), "{refused}");
-    // On a busy machine, the third node may also lack a recent response, or may lead by now.
+    // The third node may also lack a recent response, or may lead by now.
     retry("the dead one can go", || {
         let leader = cluster.leader();
         leader.on(leader.node().remove(second_request.clone())).ok()
@@ -453,7 +454,7 @@ fn a_removal_never_leaves_the_cluster_without_a_quorum() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_leader_whose_process_is_gone_is_replaced_without_waiting_for_its_lease() {
     // The election timers alone would not fire before the test times out.
     let election_timeout = TIMEOUT * 2..TIMEOUT * 4;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, RealDisk};
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore, NewNode, RestoreOptions};
+use calamus_kernel::simulated;
 
 use super::cluster::{TestCluster, TestNode, retry};
 use super::support;
@@ -12,7 +13,7 @@ use crate::cluster::membership;
 
 /// A restored directory needs no bootstrap. Other nodes join as usual and receive the restored
 /// pages.
-#[test]
+#[simulated]
 fn a_restored_directory_leads_a_cluster_of_its_own_and_others_join_it() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let root = tempfile::tempdir().expect("a temporary directory");

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use calamus_kernel::simulated;
 use futures::{FutureExt, poll};
 use openraft::ReadPolicy;
 use tokio::runtime::Runtime;
@@ -65,7 +66,7 @@ pub(super) fn leader_with_own_timeouts(
     (node, peers)
 }
 
-#[test]
+#[simulated]
 fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let runtime = Runtime::new().expect("threads");
@@ -147,7 +148,7 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
 }
 
 /// With the fault, the leader returns a read index although no peer responds.
-#[test]
+#[simulated]
 fn an_injected_read_index_without_a_quorum_is_found() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let fail_points = calamus_engine::replica::FailPoints::new("read_index_without_quorum");

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use calamus_disk::ids::{LogId, LogIndex};
+use calamus_kernel::simulated;
 use tokio::runtime::Runtime;
 
 use super::cluster::{TestNode, retry};
@@ -83,7 +84,7 @@ fn last(node: &TestNode) -> LogId {
         .expect("it has its own first entry")
 }
 
-#[test]
+#[simulated]
 fn an_up_to_date_peer_receives_the_first_entry_at_once() {
     let (appends, end) = elected_again(ENTRIES, ENTRIES);
     // An empty append may be a late one from before the restart.
@@ -104,7 +105,7 @@ fn an_up_to_date_peer_receives_the_first_entry_at_once() {
     assert!(frames <= 10, "{sent:?}");
 }
 
-#[test]
+#[simulated]
 fn a_peer_is_sent_what_it_lacks_and_little_of_what_it_has() {
     let (appends, _) = elected_again(ENTRIES - 3, ENTRIES - 3);
     let frames: usize = appends.iter().map(|append| append.frames).sum();
@@ -112,7 +113,7 @@ fn a_peer_is_sent_what_it_lacks_and_little_of_what_it_has() {
 }
 
 /// The log end in a vote is only a hint, which the probe verifies.
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn an_overstated_log_end_is_not_trusted() {
     for entries in [0, 10, ENTRIES - 1] {
@@ -120,7 +121,7 @@ fn an_overstated_log_end_is_not_trusted() {
     }
 }
 
-#[test]
+#[simulated]
 fn an_empty_peer_receives_the_whole_log() {
     let (appends, end) = elected_again(0, 0);
     let frames: usize = appends.iter().map(|append| append.frames).sum();

@@ -9,6 +9,7 @@ use calamus_disk::{LosingDisk, RealDisk};
 use calamus_engine::journal::{Frame, FrameKind};
 use calamus_engine::replica::Engine;
 use calamus_engine::replica::seed::{SeedChunk, SeedError};
+use calamus_kernel::simulated;
 use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 
@@ -159,12 +160,12 @@ async fn offers_what_it_installed(held: bool) {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_seeded_node_offers_at_least_what_it_has_purged() {
     offers_what_it_installed(false).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_node_that_held_the_end_of_its_seed_offers_it_too() {
     offers_what_it_installed(true).await;
 }
@@ -256,7 +257,7 @@ fn seeded_with(trouble: impl FnOnce(&LosingDisk, &Path)) -> (TestCluster, usize)
     (cluster, lagging)
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_leader_waits_for_a_verification_that_takes_long() {
     let (cluster, lagging) = seeded_with(|disk, home| disk.delay_reads(home, STALL / 20));
@@ -279,7 +280,7 @@ fn a_leader_waits_for_a_verification_that_takes_long() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_voter_that_verifies_its_seeding_votes() {
     let (mut cluster, lagging) = seeded_with(|disk, home| disk.hang_reads(Some(home)));
     retry("it verifies", || {
@@ -315,7 +316,7 @@ fn a_voter_that_verifies_its_seeding_votes() {
 }
 
 /// A crowded disk, or the limit, has overridden the hold once. It must not come back into force.
-#[test]
+#[simulated]
 fn a_seeding_whose_log_is_gone_prevents_no_further_purge() {
     let cluster = TestCluster::start(1);
     purge_past(&cluster, 1);

@@ -1,6 +1,7 @@
 //! Exactly-once on real engines. Between a lost answer and its retry, every node crashes and loses
 //! its unsynced writes.
 
+use calamus_kernel::simulated;
 use calamus_proto::v1::{
     CloseSessionRequest, Consistency, OpenSessionRequest, ResolveRequest, TxnRequest, TxnResponse,
     TxnSession,
@@ -61,7 +62,7 @@ fn restart_all(cluster: &mut TestCluster) {
     }
 }
 
-#[test]
+#[simulated]
 fn any_node_answers_a_retry_after_all_nodes_crash() {
     let mut cluster = TestCluster::start(3);
     let session = open(cluster.leader());
@@ -89,7 +90,7 @@ fn any_node_answers_a_retry_after_all_nodes_crash() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_resolved_outcome_survives_a_crash_of_all_nodes() {
     let mut cluster = TestCluster::start(3);
     let session = open(cluster.leader());
@@ -131,7 +132,7 @@ fn a_resolved_outcome_survives_a_crash_of_all_nodes() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_closed_session_and_its_outcomes_are_removed_on_every_node() {
     let cluster = TestCluster::start(3);
     let kept = open(cluster.leader());
@@ -168,7 +169,7 @@ fn a_closed_session_and_its_outcomes_are_removed_on_every_node() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_new_leader_answers_what_the_old_one_has_committed() {
     let mut cluster = TestCluster::start(3);
     let session = open(cluster.leader());

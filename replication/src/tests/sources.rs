@@ -9,6 +9,7 @@ use std::time::Duration;
 use calamus_disk::RealDisk;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
+use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 
 use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
@@ -306,7 +307,7 @@ fn instruct(cluster: &TestCluster, node: &TestNode, vote: &RaftVote, at_least: L
 
 /// A seed may contain entries of a later term than its instruction. Installing it would stop
 /// openraft.
-#[test]
+#[simulated]
 fn entries_of_a_later_term_wait_for_its_leader() {
     let mut cluster = TestCluster::start(1);
     cluster.write("before", b"x");
@@ -344,7 +345,7 @@ fn entries_of_a_later_term_wait_for_its_leader() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 fn a_seeding_that_holds_only_an_outdated_manifest_begins_again() {
     let cluster = TestCluster::start(1);
     cluster.write("before", b"x");

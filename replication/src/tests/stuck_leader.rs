@@ -3,6 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use calamus_kernel::simulated;
 use tokio::runtime::Runtime;
 
 use super::cluster::{TestCluster, retry};
@@ -20,7 +21,7 @@ fn long_timeouts() -> NodeConfig {
     }
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_leader_steps_down_after_a_lost_transfer_and_both_nodes_can_start_again() {
     let mut cluster = TestCluster::start(2);
@@ -43,7 +44,7 @@ fn a_leader_steps_down_after_a_lost_transfer_and_both_nodes_can_start_again() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_leader_that_is_too_far_away_to_be_confirmed_falls_silent() {
     let root = tempfile::tempdir().expect("a temporary directory");
@@ -66,7 +67,7 @@ fn a_leader_that_is_too_far_away_to_be_confirmed_falls_silent() {
     retry("it leads again", || node.leading());
 }
 
-#[test]
+#[simulated]
 fn a_leader_with_a_hung_disk_waits_for_a_successor_to_answer() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let runtime = Runtime::new().expect("threads");
@@ -96,7 +97,7 @@ fn a_leader_with_a_hung_disk_waits_for_a_successor_to_answer() {
     node.disk.hang_syncs(false);
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_full_node_that_is_elected_again_soon_hands_over_again() {
     let cluster = TestCluster::start_with(3, &long_timeouts());

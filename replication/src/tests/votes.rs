@@ -1,6 +1,7 @@
 //! A node votes once per term, even across a power loss, and a deposed leader does not block votes.
 
 use calamus_disk::ids::RaftId;
+use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 
@@ -61,7 +62,7 @@ fn votes_twice(config: &NodeConfig) -> bool {
     node.on(is_granted(address, CANDIDATES[1]))
 }
 
-#[test]
+#[simulated]
 fn a_granted_vote_survives_a_power_loss() {
     assert!(
         !votes_twice(&NodeConfig::default()),
@@ -69,7 +70,7 @@ fn a_granted_vote_survives_a_power_loss() {
     );
 }
 
-#[test]
+#[simulated]
 fn an_injected_vote_that_is_not_synced_is_found() {
     let fail_points = calamus_engine::replica::FailPoints::new("vote_not_synced");
     let config = NodeConfig {
@@ -82,7 +83,7 @@ fn an_injected_vote_that_is_not_synced_is_found() {
     );
 }
 
-#[test]
+#[simulated]
 fn a_campaigning_node_refuses_the_pre_vote_only_of_an_equal_rival_with_a_higher_id() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let node = TestNode::create(root.path(), "n1", VOTER, &NodeConfig::default());
@@ -111,7 +112,7 @@ fn a_campaigning_node_refuses_the_pre_vote_only_of_an_equal_rival_with_a_higher_
 
 /// Two candidates can collide so that one wins and is deposed at once, while a third voter already
 /// follows it.
-#[test]
+#[simulated]
 fn followers_of_a_deposed_leader_vote_without_waiting_for_their_leases() {
     // No lease ends while the test waits.
     let config = NodeConfig {

@@ -5,6 +5,7 @@
 //!
 //! | module | job |
 //! | --- | --- |
+//! | `scenarios` | tests of whole nodes, with chosen faults |
 //! | `search` | runs many seeds, each in a process |
 //! | `run` | the phases of one run |
 //! | `databases` | the operator, the clients and the checks of a run with `--databases` |
@@ -14,17 +15,20 @@
 //! | `faults` | what goes wrong, and when |
 //! | `cluster` | the nodes, their disks, and the rules between them |
 //! | `plan` | the sizes and timeouts that a seed draws |
-//! | `kernel` | threads, clocks and sockets in place of the real ones |
+//! | `heap` | the allocator |
+//! | `kernel` | the crate `calamus-kernel`: threads, clocks and sockets in place of the real ones |
 //! | `trace` | the record of a run |
 
 mod cluster;
 mod databases;
 mod faults;
-mod kernel;
+mod heap;
 mod load;
 mod operator;
 mod plan;
 mod run;
+#[cfg(test)]
+mod scenarios;
 mod search;
 mod sites;
 mod trace;
@@ -33,6 +37,7 @@ use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
 use calamus_disk::FailPoints;
+use calamus_kernel as kernel;
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use tracing_subscriber::filter::Targets;

@@ -170,6 +170,24 @@ impl Plan {
         }
     }
 
+    /// Three voters with the default timeouts, on a fast network, and without faults.
+    #[cfg(test)]
+    pub fn calm() -> Plan {
+        Plan {
+            voters: 3,
+            election_timeout_ms: 500,
+            latency: Duration::from_micros(200),
+            loss: 0.0,
+            sync_time: Duration::from_millis(1),
+            faults: Vec::new(),
+            tears_overwrites_in: None,
+            changes_membership: false,
+            takes_backups: false,
+            upgrades_layers: false,
+            ..Plan::draw()
+        }
+    }
+
     /// A refill would change the membership beside the operator, so no disk rots or fills up.
     pub fn with_replicas(mut self) -> Plan {
         self.faults

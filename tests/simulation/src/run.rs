@@ -24,7 +24,7 @@ use crate::faults::Faults;
 use crate::load::{self, Loads};
 use crate::plan::{Given, Plan};
 use crate::trace::{self, require};
-use crate::{databases, kernel, operator, sites};
+use crate::{databases, heap, kernel, operator, sites};
 
 /// How soon a healthy quorum must commit a write.
 const PROGRESS_LIMIT: Duration = Duration::from_secs(10);
@@ -34,8 +34,14 @@ const STEP_LIMIT: Duration = Duration::from_secs(100);
 const RUN_LIMIT: Duration = Duration::from_secs(300);
 
 /// Simulates one seed, prints its trace and its report, and ends the program.
+#[expect(unsafe_code, reason = "it changes the allocator")]
 pub fn simulate(seed: u64, given: Given, planted: String, log: Targets) -> ! {
     trace::capture(log);
+    let threads = std::fs::read_dir("/proc/self/task").expect("/proc is mounted");
+    assert_eq!(threads.count(), 1, "a simulation needs a program to itself");
+    // SAFETY: there is no other thread, and so no earlier simulation. The kernel's further threads
+    // allocate nothing.
+    unsafe { heap::take_over() };
     kernel::run(seed, &machine_names(), move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().expect("a runtime can start");
@@ -156,7 +162,7 @@ fn applied_index(member: &Member) -> Option<u64> {
 }
 
 /// Waits until all nodes vote, and have applied what is committed now.
-async fn catch_up() {
+pub async fn catch_up() {
     let committed = cluster().ledger.lock().last_committed();
     let has_caught_up = |member| applied_index(member) >= committed.map(|index| index.0);
     wait_until("all nodes have caught up", STEP_LIMIT, || {
@@ -199,7 +205,8 @@ fn is_lost_for_good(member: &Member, part: DamagedPart) -> bool {
     })
 }
 
-async fn stop_and_compare() {
+/// Stops all nodes, checks their directories, and compares their data files.
+pub async fn stop_and_compare() {
     let members = cluster().members();
     for member in &members {
         let mut state = member.state();

@@ -18,8 +18,6 @@ use crate::trace::Report;
 const REAL_TIME_LIMIT: Duration = Duration::from_secs(300);
 /// How many lines of its trace a failure shows.
 const LAST_LINES: usize = 40;
-/// Otherwise the C library would map an arena for each simulated thread.
-const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1";
 
 struct Run {
     trace: String,
@@ -93,7 +91,7 @@ fn run_child(arguments: &Arguments, seed: u64) -> io::Result<Run> {
         .arg("--in-this-process")
         .args(arguments.flags_for(seed))
         .env_clear()
-        .env("GLIBC_TUNABLES", ALLOCATOR_SETTINGS)
+        .env("GLIBC_TUNABLES", calamus_kernel::ALLOCATOR_SETTINGS)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()?;

@@ -1,13 +1,10 @@
-//! The record of one run: lines for a person, and a hash that tells two runs apart.
-//!
-//! The hash covers the lines, and also each turn of a thread and each byte on the network.
+//! The record of one run: the log lines of its nodes, its counts, and its report.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
-use std::io::{self, Write as _};
-use std::os::fd::AsFd;
-use std::sync::LazyLock;
 
+pub use calamus_kernel::trace::note;
+use calamus_kernel::trace::{hash, print};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tracing::field::Field;
@@ -16,7 +13,6 @@ use tracing::{Event, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::registry::LookupSpan;
-use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::kernel;
 
@@ -31,36 +27,7 @@ pub struct Report {
     pub counts: BTreeMap<String, u64>,
 }
 
-static HASHER: Mutex<Xxh3Default> = Mutex::new(Xxh3Default::new());
 static COUNTS: Mutex<BTreeMap<String, u64>> = Mutex::new(BTreeMap::new());
-/// Standard output without its lock, which a simulated thread may hold.
-static OUTPUT: LazyLock<std::fs::File> = LazyLock::new(|| {
-    let copy = io::stdout().as_fd().try_clone_to_owned();
-    copy.expect("standard output is open").into()
-});
-
-pub fn mix(numbers: &[u64]) {
-    for number in numbers {
-        mix_bytes(&number.to_le_bytes());
-    }
-}
-
-pub fn mix_bytes(bytes: &[u8]) {
-    HASHER.lock().update(bytes);
-}
-
-fn print(line: &str) {
-    // If the reader is gone, so is the interest in this run.
-    let _ = kernel::as_carrier(|| (&*OUTPUT).write_all(line.as_bytes()));
-}
-
-/// Adds a line, with the time and the calling machine.
-pub fn note(text: impl fmt::Display) {
-    let seconds = kernel::now().as_secs_f64();
-    let line = format!("{seconds:10.6} {:7} {text}\n", kernel::machine_name());
-    mix_bytes(line.as_bytes());
-    print(&line);
-}
 
 /// Counts an event for the summary, which shows what the runs have covered.
 pub fn count(event: &str, times: u64) {
@@ -91,7 +58,7 @@ pub(crate) use require;
 pub fn finish(violation: Option<String>) -> ! {
     let report = Report {
         violation,
-        hash: HASHER.lock().digest(),
+        hash: hash(),
         simulated_seconds: kernel::now().as_secs_f64(),
         counts: COUNTS.lock().clone(),
     };

@@ -29,6 +29,8 @@ use crate::acknowledged::Ledger;
 use crate::compare;
 use crate::wait::{LIMIT, until};
 
+const ELECTION_TIMEOUT: &str = "CALAMUS_ELECTION_TIMEOUT_MS";
+
 /// Builds the plan of a test cluster.
 #[derive(Clone, Debug)]
 pub struct Setup(Plan);
@@ -42,6 +44,12 @@ impl Setup {
     /// Uses disks that lose unsynced writes when the process is killed.
     pub fn losing(self) -> Self {
         self.environment("CALAMUS_DISK", "losing")
+    }
+
+    /// Uses ten times the default election timeout, so that a busy machine causes no election. It
+    /// suits a test that expects each call to succeed, and that waits for no election timer.
+    pub fn steady(self) -> Self {
+        self.environment(ELECTION_TIMEOUT, "5000")
     }
 
     /// Adds a `serve` flag to every start of every node.
@@ -136,6 +144,14 @@ impl Cluster {
             .iter()
             .map(|&(name, value)| (name.into(), value.into()))
             .collect();
+    }
+
+    /// Undoes [`Setup::steady`] for later starts, before a step that waits for an election timer.
+    pub fn end_steady(&mut self) {
+        for node in 0..self.len() {
+            let default = (ELECTION_TIMEOUT.to_owned(), "500".to_owned());
+            self.node_mut(node).environment.push(default);
+        }
     }
 
     /// Connects a client that knows all addresses.

@@ -1,10 +1,10 @@
-//! Leases, locks and elections.
+//! Locks and elections. The simulation's scenarios test when their leases end.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use calamus_client::{Change, Client, Op, Tree, Txn, WatchFrom};
+use calamus_client::{Client, Op, Tree, Txn};
 use calamus_tests::acknowledged::Ledger;
 use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::until;
@@ -26,102 +26,6 @@ async fn until_keys(tree: &Tree, count: u64) {
         (tree.count(..).await == Ok(count)).then_some(())
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn a_renewed_lease_survives_its_leaders_and_an_abandoned_one_ends_whole() {
-    let mut cluster = super::start().await;
-    let client = cluster.client().await;
-    let ttl = Duration::from_secs(6);
-    let kept = client.lease(ttl).await.unwrap();
-    client
-        .txn(Txn::new().put_leased("kept", "k", "v", &kept))
-        .await
-        .unwrap();
-    replace_leader(&mut cluster).await;
-    replace_leader(&mut cluster).await;
-
-    let granted = Instant::now();
-    let abandoned = client.lease(ttl).await.unwrap();
-    let puts = Txn::new()
-        .put_leased("t", "a", "v", &abandoned)
-        .put_leased("u", "b", "v", &abandoned);
-    let id = abandoned.id();
-    client
-        .txn(
-            puts.put_leased("u", "rewritten", "v", &abandoned)
-                .idempotent(),
-        )
-        .await
-        .unwrap();
-    let written = client.tree("u").put("rewritten", "w").await.unwrap();
-    let keys = client.describe_lease(id).await.unwrap().unwrap().keys;
-    assert_eq!(
-        keys,
-        [("t".to_owned(), "a".into()), ("u".to_owned(), "b".into())]
-    );
-    drop(abandoned);
-    let end = client
-        .watch_all(WatchFrom::After(written.position().unwrap()))
-        .next()
-        .await
-        .unwrap();
-    assert!(
-        granted.elapsed() >= ttl,
-        "it ended after {:?}",
-        granted.elapsed()
-    );
-    let mut deleted: Vec<_> = end.changes().collect();
-    deleted.sort_by_key(|(tree, _)| *tree);
-    assert_eq!(
-        deleted,
-        [
-            ("t", Change::Delete { key: "a".into() }),
-            ("u", Change::Delete { key: "b".into() })
-        ]
-    );
-    assert_eq!(client.describe_lease(id).await, Ok(None));
-    let late = client
-        .txn(Txn::new().then(Op::put_leased("t", "a", "v", id)))
-        .await
-        .unwrap_err();
-    assert_eq!(late.failure().reason, "no_such_lease");
-
-    // The last leader has led for longer than the time to live, so only renewals explain this.
-    assert!(client.tree("kept").get("k").await.unwrap().is_some() && !kept.remaining().is_zero());
-    client.revoke_lease(kept.id()).await.unwrap();
-    assert_eq!(kept.lost().await.reason, "no_such_lease");
-    cluster.close(&Ledger::default()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn a_lease_that_cannot_be_renewed_is_lost_within_its_time() {
-    let mut cluster = super::start().await;
-    let client = cluster.client().await;
-    let ttl = Duration::from_secs(2);
-    assert_eq!(
-        client
-            .lease(Duration::from_millis(999))
-            .await
-            .unwrap_err()
-            .failure()
-            .reason,
-        "bad_operation"
-    );
-    let lease = client.lease(ttl).await.unwrap();
-    cluster.kill_all().await;
-    assert!(lease.remaining() < ttl);
-    assert_eq!(lease.lost().await.reason, "lease_not_renewed");
-    // The cluster gives the lease its full time again, but the client has given it up.
-    cluster.restart_all();
-    until("the lease's end", LIMIT, async || {
-        (client.describe_lease(lease.id()).await == Ok(None)).then_some(())
-    })
-    .await;
-    assert!(lease.remaining().is_zero());
-    cluster.close(&Ledger::default()).await;
 }
 
 /// Takes the lock again and again, and notes each fencing number while it holds it.

@@ -20,7 +20,7 @@ use calamus_tests::acknowledged::Ledger;
 use calamus_tests::cluster::{Cluster, Setup};
 
 async fn start() -> Cluster {
-    Cluster::start(Setup::new(env!("CARGO_BIN_EXE_calamus-fault"))).await
+    Cluster::start(Setup::new(env!("CARGO_BIN_EXE_calamus-fault")).steady()).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

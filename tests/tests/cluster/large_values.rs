@@ -15,7 +15,7 @@ const MAX_VALUE_BYTES: usize = 8 << 20;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn the_largest_value_round_trips_and_a_larger_one_is_rejected() {
-    let mut cluster = Cluster::start(setup()).await;
+    let mut cluster = Cluster::start(setup().steady()).await;
     let mut ledger = Ledger::default();
     // Write once through each node. Followers forward the request.
     for node in 0..cluster.len() {
@@ -70,7 +70,7 @@ async fn the_largest_value_round_trips_and_a_larger_one_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn documents_of_all_sizes() {
-    let cluster = Cluster::start(setup().flag("--checkpoint-mib", 8)).await;
+    let cluster = Cluster::start(setup().steady().flag("--checkpoint-mib", 8)).await;
     let load = Load::begin(
         &cluster.addresses(),
         8,

@@ -11,7 +11,7 @@ use crate::cluster::LOAD_LIMIT;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn a_load_is_on_each_node_and_followers_execute_nothing() {
-    let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 1)).await;
+    let mut cluster = Cluster::start(setup().steady().flag("--checkpoint-mib", 1)).await;
     let documents = cities(share(4_000, 34_006));
     let leader = cluster.leader().await;
     let load = Load::begin(&cluster.addresses(), 8, documents.clone()).await;

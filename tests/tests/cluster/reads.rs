@@ -1,11 +1,8 @@
 //! Follower reads: linearizable reads, and local reads that wait for a given transaction.
 
-use std::time::Duration;
-
 use calamus_client::{Client, Options, ReadAs, ReadFrom, SeenTxn};
 use calamus_tests::acknowledged::{DOCUMENTS, Ledger};
 use calamus_tests::cluster::Cluster;
-use calamus_tests::wait::{LIMIT, until};
 use tonic::Code;
 
 use super::setup;
@@ -15,7 +12,7 @@ use super::setup;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
-    let mut cluster = Cluster::start(setup()).await;
+    let mut cluster = Cluster::start(setup().steady()).await;
     let shut = cluster.follower().await;
     cluster.terminate(shut, rustix::process::Signal::TERM).await;
     cluster.set_environment(shut, &[("CALAMUS_PLANTED_KV", "shut")]);
@@ -64,7 +61,7 @@ async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn local_reads_see_the_clients_own_writes() {
-    let cluster = Cluster::start(setup()).await;
+    let cluster = Cluster::start(setup().steady()).await;
     let writer = cluster.client().await;
     let mut readers = Vec::new();
     for address in cluster.addresses() {
@@ -148,63 +145,5 @@ async fn local_reads_see_the_clients_own_writes() {
             .reason,
         "other_timeline"
     );
-    cluster.close(&ledger).await;
-}
-
-/// A node without a leader keeps serving local reads, and reports how stale they may be.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "long"]
-async fn local_reads_on_an_isolated_node_report_growing_staleness() {
-    let mut cluster = Cluster::start(setup()).await;
-    let writer = cluster.client().await;
-    let done = writer
-        .put(DOCUMENTS, "key", "value")
-        .await
-        .expect("committed");
-    let mut ledger = Ledger::default();
-    ledger.note("key".to_owned(), b"value", done.txn_id);
-    let alone = cluster.follower().await;
-    let options = Options {
-        read_from: ReadFrom::Endpoints,
-        ..Options::default()
-    };
-    let reader = Client::connect([cluster.address(alone).to_owned()], options)
-        .await
-        .expect("the node responds");
-    let age = async || {
-        let read = ReadAs::local().at_least(done.seen());
-        let got = reader
-            .get_with(DOCUMENTS, "key", read)
-            .await
-            .expect("a local read needs no peer");
-        assert_eq!(got.entry.expect("it was applied").value, "value");
-        Duration::from_micros(got.read_point.expect("a read point").age_micros)
-    };
-    // A heartbeat must have arrived within the maximum election timeout, or the node would start an
-    // election.
-    until("a recent heartbeat", LIMIT, async || {
-        (age().await < Duration::from_secs(1)).then_some(())
-    })
-    .await;
-    let left = std::time::Instant::now();
-    for node in cluster.others(alone) {
-        cluster.terminate(node, rustix::process::Signal::TERM).await;
-    }
-    let (grown, found) = until("reads become stale", LIMIT, async || {
-        let age = age().await;
-        (age > Duration::from_secs(2)).then_some((left.elapsed(), age))
-    })
-    .await;
-    assert!(
-        found < grown + Duration::from_secs(2),
-        "{found:?} old, {grown:?} after the others began to end"
-    );
-    for node in cluster.others(alone) {
-        cluster.restart(node);
-    }
-    until("heartbeats resume", LIMIT, async || {
-        (age().await < Duration::from_secs(1)).then_some(())
-    })
-    .await;
     cluster.close(&ledger).await;
 }

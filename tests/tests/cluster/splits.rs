@@ -12,7 +12,7 @@ use crate::cluster::LOAD_LIMIT;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn nodes_with_different_split_points_end_up_identical() {
-    let mut cluster = Cluster::start(setup().flag("--checkpoint-mib", 1)).await;
+    let mut cluster = Cluster::start(setup().steady().flag("--checkpoint-mib", 1)).await;
     for (node, percent) in [(0, "20"), (1, "80"), (2, "50")] {
         cluster.terminate(node, rustix::process::Signal::TERM).await;
         cluster.set_environment(node, &[("CALAMUS_PLANTED_SPLIT_PERCENT", percent)]);

@@ -221,8 +221,8 @@ async fn proxy(listener: std::net::TcpListener, node: String) {
 #[ignore = "long"]
 async fn a_leader_that_dies_behind_a_proxy_is_replaced_before_its_lease_ends() {
     // A group's lease is six times the flag.
-    const LEASE: Duration = Duration::from_secs(18);
-    let setup = Setup::new(BINARY).flag("--election-timeout-ms", 3000);
+    const LEASE: Duration = Duration::from_secs(60);
+    let setup = Setup::new(BINARY).flag("--election-timeout-ms", 10_000);
     let add_proxies = |cluster: &mut Cluster| {
         for node in 0..cluster.len() {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

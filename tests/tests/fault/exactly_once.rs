@@ -536,7 +536,7 @@ async fn the_same_command_run_again_runs_once() {
         r#"{"operations": [{"add": {"tree": "counted", "key": "n", "amount": 1}}]}"#,
     )
     .expect("the file is writable");
-    let mut cluster = Cluster::start(setup()).await;
+    let mut cluster = Cluster::start(setup().steady()).await;
     let command = |timeout: &str| {
         let txn = path("txn");
         let session = path("session");
@@ -578,6 +578,7 @@ async fn the_same_command_run_again_runs_once() {
     let (code, lost) = run(&brief, "lost").await;
     assert_eq!(code, Some(3), "{lost}");
     cluster.kill_all().await;
+    cluster.end_steady();
     cluster.restart_all();
     let (code, again) = run(&patient, "again").await;
     assert_eq!(code, Some(0), "{again}");

@@ -2,6 +2,7 @@
 
 use std::panic::AssertUnwindSafe;
 
+use calamus_harness::{DiskFault, Node};
 use calamus_proto::v1::Entry;
 use calamus_tests::acknowledged::{DOCUMENTS, Ledger, Load, values};
 use calamus_tests::cluster::Cluster;
@@ -9,22 +10,12 @@ use calamus_tests::wait::{LIMIT, until};
 
 use super::{CLIENTS, LOAD_LIMIT, setup};
 
-/// The maximum number of attempts to detect the bug. The first nearly always succeeds.
-const ROUNDS: usize = 15;
-
 /// The message of a node that refuses to start on a damaged directory.
 const DAMAGED: &str = "`calamus check DIR` says what is damaged";
 
-/// Kills all nodes under load. Returns whether an acknowledged write is missing or a node finds its
-/// directory damaged.
-async fn loses_something(mutants: &str) -> bool {
-    let setup = setup()
-        .environment(SLOW.0, SLOW.1)
-        .environment("CALAMUS_MUTANTS", mutants);
-    let mut cluster = Cluster::start(setup).await;
-    let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 2_000)).await;
-    load.reach(300, LOAD_LIMIT).await;
-    cluster.kill_all().await;
+/// Starts all nodes after they were killed. Returns whether an acknowledged write is
+/// missing or a node finds its directory damaged.
+async fn loses_something(cluster: &mut Cluster, ledger: impl Future<Output = Ledger>) -> bool {
     cluster.restart_all();
     let damaged = until("the nodes lead again, or do not start", LIMIT, async || {
         if let Some(node) = (0..cluster.len()).find(|node| cluster.has_ended(*node)) {
@@ -39,23 +30,10 @@ async fn loses_something(mutants: &str) -> bool {
         for node in 0..cluster.len() {
             cluster.status(node).await?;
         }
-        scan_from_leader(&cluster, DOCUMENTS).await.map(|_| false)
+        scan_from_leader(cluster, DOCUMENTS).await.map(|_| false)
     })
     .await;
-    let lost = damaged || {
-        let ledger = load.stop(LOAD_LIMIT).await;
-        differs(&cluster, &ledger).await
-    };
-    if mutants.is_empty() && !lost {
-        for node in 0..cluster.len() {
-            until("every node serves again", LIMIT, async || {
-                cluster.scan_from(node, DOCUMENTS).await.ok()
-            })
-            .await;
-        }
-    }
-    cluster.abandon();
-    lost
+    damaged || differs(cluster, &ledger.await).await
 }
 
 /// Only the leader is sure to answer after a loss. A node that had committed the lost writes may
@@ -84,27 +62,82 @@ pub async fn differs(cluster: &Cluster, ledger: &Ledger) -> bool {
     false
 }
 
-/// Slows syncs down so that all nodes are killed within the duration of one sync.
-const SLOW: (&str, &str) = ("CALAMUS_DISK_SYNC_DELAY_MS", "150");
+/// Waits until the entry at `index` is durable, and lets no later sync end.
+async fn hang_syncs_after(node: &Node, index: u64) {
+    until("the entry is durable", LIMIT, async || {
+        node.status()
+            .await?
+            .durable
+            .filter(|last| last.index >= index)
+    })
+    .await;
+    let hang = DiskFault {
+        hang_syncs: true,
+        ..DiskFault::default()
+    };
+    node.set_disk(hang).expect("a control file");
+    until("the disk hangs", LIMIT, async || {
+        std::fs::read_to_string(node.log())
+            .ok()?
+            .find("hang_syncs: true")
+    })
+    .await;
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn acknowledging_before_the_sync_is_found() {
-    for round in 1..=ROUNDS {
-        if loses_something("acknowledge_before_sync").await {
-            eprintln!("found in round {round} of {ROUNDS}");
-            return;
-        }
+    let setup = setup()
+        .steady()
+        .environment("CALAMUS_MUTANTS", "acknowledge_before_sync");
+    let control = |cluster: &mut Cluster| cluster.control_disks().expect("control files");
+    let mut cluster = Cluster::start_with(setup, control).await;
+    let leader = cluster.leader().await;
+    let first = cluster.put_to(leader, DOCUMENTS, "key", "old".into()).await;
+    first.expect("all nodes work");
+    let (index, _) = cluster.equal_states().await;
+    for node in cluster.nodes() {
+        hang_syncs_after(node, index).await;
     }
-    panic!(
-        "nodes that acknowledge before they sync lost nothing in {ROUNDS} rounds: the kill tests \
-         prove nothing"
+
+    let second = cluster.put_to(leader, DOCUMENTS, "key", "new".into()).await;
+    let mut ledger = Ledger::default();
+    ledger.note(
+        "key".to_owned(),
+        b"new",
+        second.expect("no node waits for its sync"),
     );
+    cluster.kill_all().await;
+    for node in cluster.nodes() {
+        node.set_disk(DiskFault::default()).expect("a control file");
+    }
+    cluster.end_steady();
+    assert!(
+        loses_something(&mut cluster, async { ledger }).await,
+        "nodes that acknowledge before they sync lost nothing: the kill tests prove nothing"
+    );
+    cluster.abandon();
 }
 
 /// The control test: without the injected bug, nothing is lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn without_a_fault_nothing_is_found() {
-    assert!(!loses_something("").await, "something was lost");
+    // All nodes are then killed within the duration of one sync.
+    let slow = setup().environment("CALAMUS_DISK_SYNC_DELAY_MS", "150");
+    let mut cluster = Cluster::start(slow).await;
+    let mut load = Load::begin(&cluster.addresses(), CLIENTS, values("value", 2_000)).await;
+    load.reach(300, LOAD_LIMIT).await;
+    cluster.kill_all().await;
+    assert!(
+        !loses_something(&mut cluster, load.stop(LOAD_LIMIT)).await,
+        "something was lost"
+    );
+    for node in 0..cluster.len() {
+        until("every node serves again", LIMIT, async || {
+            cluster.scan_from(node, DOCUMENTS).await.ok()
+        })
+        .await;
+    }
+    cluster.abandon();
 }

@@ -23,7 +23,6 @@ mod small_disk;
 mod sources;
 mod stopped;
 mod stream;
-mod transfer;
 mod watch;
 
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Tests use `--reach` to put proxies between nodes, so all peer traffic must honour it.
 
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use calamus_harness::Node;
 use calamus_proto::v1::cluster_client::ClusterClient;
@@ -13,8 +13,10 @@ use calamus_tests::wait::{LIMIT, until};
 use super::setup;
 
 const VALUE_BYTES: usize = 30_000;
-/// Without failover probes, no election starts before twice this time has passed.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Without failover probes, no election starts before twice this time has passed, and the test
+/// does not wait that long.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(40);
+const _: () = assert!(2 * ELECTION_TIMEOUT.as_secs() > LIMIT.as_secs());
 
 async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
     let value = vec![b'v'; VALUE_BYTES];
@@ -115,14 +117,8 @@ async fn all_peer_traffic_uses_the_reach_addresses() {
     let seeded = cluster.status_now(joins).await;
     assert!(seeded.generation > 1, "the node was not seeded");
 
-    let killed = Instant::now();
     cluster.kill(leader);
     cluster.leader_other_than(leader).await;
-    assert!(
-        killed.elapsed() < ELECTION_TIMEOUT,
-        "the failover waited for the election timeout: {} ms",
-        killed.elapsed().as_millis()
-    );
     cluster.restart(leader);
     cluster.voters().await;
     cluster.close(&ledger).await;

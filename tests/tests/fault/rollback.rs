@@ -47,7 +47,7 @@ async fn put(cluster: &Cluster, node: usize, ledger: &mut Ledger, key: String) {
 /// Copies a follower's directory while it is frozen or stopped. Then commits writes on only that
 /// follower and the leader, and rolls the follower back.
 async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
-    let mut cluster = Cluster::start(setup()).await;
+    let mut cluster = Cluster::start(setup().steady()).await;
     let leader = cluster.leader().await;
     let node = cluster.others(leader)[0];
     let lagging = cluster.others(leader)[1];

@@ -135,7 +135,7 @@ async fn counter(cluster: &Cluster) -> i64 {
 #[tokio::test]
 #[ignore = "long"]
 async fn a_bad_call_fails_alone_and_a_message_past_a_limit_ends_the_stream() {
-    let cluster = Cluster::start(setup()).await;
+    let cluster = Cluster::start(setup().steady()).await;
     for node in [cluster.leader().await, cluster.follower().await] {
         let mut stream = RawStream::open(cluster.address(node)).await;
         stream.send([None, get(""), txn(&increment().delete("missing", "k"))]);
@@ -189,7 +189,7 @@ async fn a_bad_call_fails_alone_and_a_message_past_a_limit_ends_the_stream() {
 #[tokio::test]
 #[ignore = "long"]
 async fn a_client_that_does_not_read_stops_only_its_own_stream() {
-    let cluster = Cluster::start(setup()).await;
+    let cluster = Cluster::start(setup().steady()).await;
     let client = cluster.client().await;
     let leader = cluster.leader().await;
     client
@@ -241,7 +241,7 @@ async fn a_client_that_does_not_read_stops_only_its_own_stream() {
 
 #[tokio::test]
 async fn calls_of_a_session_run_once_when_a_cut_stream_is_repeated() {
-    let cluster = Cluster::start(setup()).await;
+    let cluster = Cluster::start(setup().steady()).await;
     let id = cluster.client().await.session().await.unwrap().id();
     let call = |sequence| {
         let session = Some(TxnSession {
@@ -285,7 +285,7 @@ async fn calls_of_a_session_run_once_when_a_cut_stream_is_repeated() {
 #[tokio::test]
 #[ignore = "long"]
 async fn a_thousand_transactions_in_flight_run_once_when_the_leader_is_killed() {
-    let mut cluster = Cluster::start(setup()).await;
+    let mut cluster = Cluster::start(setup().steady()).await;
     let client = cluster.client().await.streaming();
     let leader = cluster.leader().await;
     let mut pending = Vec::new();
@@ -356,7 +356,7 @@ async fn a_thousand_transactions_in_flight_run_once_when_the_leader_is_killed() 
 #[tokio::test]
 #[ignore = "long"]
 async fn a_stopping_node_answers_the_accepted_calls_and_ends_an_open_stream() {
-    let mut cluster = Cluster::start(setup()).await;
+    let mut cluster = Cluster::start(setup().steady()).await;
     assert_eq!(counter(&cluster).await, 0);
     let leader = cluster.leader().await;
     let mut stream = RawStream::open(cluster.address(leader)).await;

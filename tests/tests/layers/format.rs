@@ -183,7 +183,9 @@ fn hashes(folder: &Path) -> BTreeMap<PathBuf, u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_finds_a_skipped_hook_in_a_killed_node_and_changes_nothing() {
-    let setup = Setup::new(BINARY).environment("CALAMUS_MUTANTS", "index_hook_skipped");
+    let setup = Setup::new(BINARY)
+        .steady()
+        .environment("CALAMUS_MUTANTS", "index_hook_skipped");
     let mut cluster = indexed_cluster(setup).await;
     let client = cluster.client().await;
     client.tree("birds").delete("heron").await.unwrap();

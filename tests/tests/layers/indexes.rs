@@ -153,7 +153,9 @@ async fn a_build_continues_through_killed_leaders_and_agrees_with_sqlite() {
 
 #[tokio::test]
 async fn the_model_catches_a_skipped_hook() {
-    let setup = Setup::new(BINARY).environment("CALAMUS_MUTANTS", "index_hook_skipped");
+    let setup = Setup::new(BINARY)
+        .steady()
+        .environment("CALAMUS_MUTANTS", "index_hook_skipped");
     let cluster = Cluster::start(setup).await;
     let model = Model::load(&cluster, 100).await;
     model
@@ -175,7 +177,7 @@ async fn the_model_catches_a_skipped_hook() {
 #[ignore = "long"]
 async fn a_query_sees_its_transaction_and_guards_a_run_against_phantoms() {
     const DOCUMENT: &str = r#"{"group": 1}"#;
-    let cluster = Cluster::start(Setup::new(BINARY)).await;
+    let cluster = Cluster::start(Setup::new(BINARY).steady()).await;
     let client = cluster.client().await;
     client
         .tree("t")
@@ -214,7 +216,7 @@ fn calamus(cluster: &Cluster, line: &str) -> Output {
 #[tokio::test]
 #[ignore = "long"]
 async fn the_commands_create_query_export_and_import() {
-    let cluster = Cluster::start(Setup::new(BINARY)).await;
+    let cluster = Cluster::start(Setup::new(BINARY).steady()).await;
     let prints = |line: &str| {
         let output = calamus(&cluster, line);
         assert!(output.status.success(), "{line}: {output:?}");

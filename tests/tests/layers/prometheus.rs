@@ -267,7 +267,7 @@ async fn followers_and_replicas_write_and_read_exact_samples_through_a_failover(
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn invalid_series_are_counted_and_the_others_are_stored() {
-    let cluster = Cluster::start(Setup::new(BINARY)).await;
+    let cluster = Cluster::start(Setup::new(BINARY).steady()).await;
     let sender = Sender::to(&cluster, 0);
     let one = |name: &str| Series::new(name, [(1, 1)]);
     // More than one append.
@@ -314,7 +314,7 @@ async fn invalid_series_are_counted_and_the_others_are_stored() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn a_wrong_request_gets_a_final_status_and_changes_nothing() {
-    let cluster = Cluster::start(Setup::new(BINARY).flag("--memory-mib", 64)).await;
+    let cluster = Cluster::start(Setup::new(BINARY).steady().flag("--memory-mib", 64)).await;
     let sender = Sender::to(&cluster, 0);
     let valid = [Series::new("a", [(1, 1)])];
     let version_2 = "application/x-protobuf;proto=io.prometheus.write.v2.Request";
@@ -398,7 +398,7 @@ async fn a_wrong_request_gets_a_final_status_and_changes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn a_certificate_or_a_token_has_only_the_rights_of_its_user() {
-    let cluster = Cluster::start_with(Setup::new(BINARY), |cluster| {
+    let cluster = Cluster::start_with(Setup::new(BINARY).steady(), |cluster| {
         cluster.secure().unwrap();
         let file = format!("--audit={}", cluster.home().join("audit").display());
         cluster

@@ -67,7 +67,7 @@ impl Terminal<'_> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn a_table_is_imported_queried_changed_and_dropped() {
-    let cluster = Cluster::start(Setup::new(BINARY)).await;
+    let cluster = Cluster::start(Setup::new(BINARY).steady()).await;
     let user = Terminal(&cluster);
     user.save(WEATHER);
     let summary = "imported 11 samples from 6 rows; skipped 1 cell without a value\n";
@@ -128,7 +128,7 @@ async fn a_table_is_imported_queried_changed_and_dropped() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn an_export_restores_the_same_samples() {
-    let cluster = Cluster::start(Setup::new(BINARY)).await;
+    let cluster = Cluster::start(Setup::new(BINARY).steady()).await;
     let client = cluster.client().await;
     let user = Terminal(&cluster);
     let stale = f64::from_bits(0x7ff0_0000_0000_0002);
@@ -182,7 +182,7 @@ async fn an_export_restores_the_same_samples() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn a_file_is_read_as_it_was_meant_or_changes_nothing() {
-    let cluster = Cluster::start(Setup::new(BINARY)).await;
+    let cluster = Cluster::start(Setup::new(BINARY).steady()).await;
     let user = Terminal(&cluster);
     // These rows fill more than a batch.
     let rows: String = (0..2_100)

@@ -139,7 +139,9 @@ async fn builds_and_folds_continue_through_killed_leaders_and_agree_with_fts5() 
 
 #[tokio::test]
 async fn the_model_catches_a_skipped_hook() {
-    let setup = Setup::new(BINARY).environment("CALAMUS_MUTANTS", "index_hook_skipped");
+    let setup = Setup::new(BINARY)
+        .steady()
+        .environment("CALAMUS_MUTANTS", "index_hook_skipped");
     let cluster = Cluster::start(setup).await;
     let mut model = Model::new(&cluster).await;
     model.change(20).await;
@@ -181,7 +183,7 @@ impl Shell<'_> {
 #[tokio::test]
 #[ignore = "long"]
 async fn the_commands_create_search_export_and_import() {
-    let cluster = Cluster::start(Setup::new(BINARY)).await;
+    let cluster = Cluster::start(Setup::new(BINARY).steady()).await;
     let shell = Shell(&cluster);
     let tree = cluster.client().await.tree("t");
     tree.put("a\x1b", r#"{"name": "São Paulo Falls"}"#)
@@ -245,8 +247,10 @@ async fn reader(cluster: &Cluster, name: &str, range: Option<Range>) -> Client {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn a_search_needs_to_read_the_whole_tree_and_a_definition_to_write_it() {
-    let cluster =
-        Cluster::start_with(Setup::new(BINARY), |cluster| cluster.secure().unwrap()).await;
+    let cluster = Cluster::start_with(Setup::new(BINARY).steady(), |cluster| {
+        cluster.secure().unwrap()
+    })
+    .await;
     let admin = cluster.client().await;
     let index = |client: &Client| client.tree("t").text_index("i");
     let search = || Op::search_text("t", "i", "wren");

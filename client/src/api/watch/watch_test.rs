@@ -1,5 +1,6 @@
 //! Watches against scripted nodes. Like version 0.1.0, these have no `WatchBatches`.
 
+use calamus_kernel::simulated;
 use calamus_proto::v1::watch_change::Kind;
 use calamus_proto::v1::{
     PutChange, WatchBatch, WatchBatchList, WatchBegin, WatchChange, WatchNotHeld, WatchPosition,
@@ -196,7 +197,7 @@ async fn watch(fakes: &[Fake], from: WatchFrom) -> Watch {
     )
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_watch_resumes_when_a_stream_breaks() {
     let fakes = cluster(1);
     // The second stream breaks within a transaction, whose first part must be discarded.
@@ -242,7 +243,7 @@ async fn a_watch_resumes_when_a_stream_breaks() {
 
 /// An application needs a position to save before the first transaction. Otherwise a restart would
 /// skip changes.
-#[tokio::test]
+#[simulated]
 async fn a_watch_reports_its_start_before_the_first_transaction() {
     let fakes = cluster(1);
     will_send(&fakes[0], [vec![begin(7), progress(8), txn(8, 9)]]);
@@ -263,7 +264,7 @@ async fn a_watch_reports_its_start_before_the_first_transaction() {
 }
 
 /// The read point of the scripted nodes is txn 7 of timeline 1.
-#[tokio::test]
+#[simulated]
 async fn a_watch_from_now_sees_the_clients_next_write() {
     let fakes = cluster(1);
     let late = Duration::from_millis(150);
@@ -293,7 +294,7 @@ async fn a_watch_from_now_sees_the_clients_next_write() {
     client.put("t", "k", "v").await.unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_repeated_late_or_skipped_transaction_is_an_error() {
     let bad = [
         vec![begin(5), txn(5, 7), txn(5, 7)],
@@ -330,7 +331,7 @@ async fn a_repeated_late_or_skipped_transaction_is_an_error() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_purged_position_is_tried_on_all_other_nodes() {
     let fakes = cluster(3);
     for (fake, oldest) in fakes.iter().zip([90, 70, 80]) {
@@ -435,7 +436,7 @@ async fn assert_moves_to_the_second(watch: &mut Watch, fakes: &[Fake]) {
     assert_eq!(starts(&fakes[1]), [Some(Start::After(at(5)))]);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_watch_whose_heartbeat_is_late_leaves_a_replaced_leader() {
     let fakes = cluster(3);
     let mut watch = watch_of_a_silent_leader(&fakes, Duration::from_millis(50)).await;
@@ -443,7 +444,7 @@ async fn a_watch_whose_heartbeat_is_late_leaves_a_replaced_leader() {
     assert_moves_to_the_second(&mut watch, &fakes).await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_watch_moves_before_its_heartbeat_if_a_write_has_found_the_new_leader() {
     let fakes = cluster(3);
     let mut watch = watch_of_a_silent_leader(&fakes, Duration::from_secs(600)).await;

@@ -11,6 +11,7 @@ use calamus_disk::ids::{LogIndex, PageNumber, TxnId};
 use calamus_disk::{
     BLOCK_BYTES, CrashChoice, Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk,
 };
+use calamus_kernel::simulated;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -169,7 +170,7 @@ fn a_page_that_the_scrub_skips_is_rewritten_whole() {
     check(&reopen().expect("the block was rewritten").0);
 }
 
-#[test]
+#[simulated]
 fn a_temporary_read_error_needs_no_repair() {
     let (disk, leaf) = BadSectorDisk::filled();
     let engine = disk.engine();
@@ -182,11 +183,10 @@ fn a_temporary_read_error_needs_no_repair() {
         .expect_err("unreadable");
     assert_eq!(parts(&engine).len(), 2);
     disk.1.lock().clear();
-    // On a busy machine the failed read may have counted as a slow one.
-    let began = std::time::Instant::now();
-    while is_rejected(&engine.read(), leaf) {
-        assert!(began.elapsed().as_secs() < 60, "the read is never retried");
-    }
+    assert!(
+        !is_rejected(&engine.read(), leaf),
+        "the read is not retried"
+    );
     engine.scrub_now().unwrap();
     assert_eq!(parts(&engine), []);
 }

@@ -2,6 +2,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use calamus_kernel::simulated;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{CreateTree, Put, TxnRequest};
 use tokio::task::JoinHandle;
@@ -42,7 +43,7 @@ fn big(key: &str, length: usize) -> TxnRequest {
     }))])
 }
 
-#[tokio::test]
+#[simulated]
 async fn an_invalid_request_does_not_reach_the_queue() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, options());
@@ -57,7 +58,7 @@ async fn an_invalid_request_does_not_reach_the_queue() {
     assert_eq!(merger.stats().batches, 0);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_timeout_is_unknown() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, options());
@@ -83,7 +84,7 @@ async fn a_timeout_is_unknown() {
     );
 }
 
-#[tokio::test]
+#[simulated]
 async fn frozen_admits_nothing_and_finishes_what_was_admitted() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, options());
@@ -110,7 +111,7 @@ async fn frozen_admits_nothing_and_finishes_what_was_admitted() {
         .unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn stopping_answers_every_client() {
     let consensus = TestConsensus::new();
     let merger = start(
@@ -149,7 +150,7 @@ async fn stopping_answers_every_client() {
     merger.drained().await;
 }
 
-#[tokio::test]
+#[simulated]
 async fn the_queue_is_bounded_in_bytes_and_waiting_clients_are_admitted_later() {
     let consensus = TestConsensus::new();
     let merger = start(
@@ -192,7 +193,7 @@ async fn the_queue_is_bounded_in_bytes_and_waiting_clients_are_admitted_later() 
     consensus.pump(merger.submit(large, None)).await.unwrap();
 }
 
-#[tokio::test]
+#[simulated]
 async fn large_transactions_are_spread_over_batches() {
     let consensus = TestConsensus::with_segments(32 << 20);
     let merger = start(&consensus, options());
@@ -226,7 +227,7 @@ async fn large_transactions_are_spread_over_batches() {
     }
 }
 
-#[tokio::test]
+#[simulated]
 async fn only_the_oversized_transaction_is_rejected() {
     let consensus = TestConsensus::new();
     let record_bytes = 256 << 10;
@@ -259,7 +260,7 @@ async fn only_the_oversized_transaction_is_rejected() {
 }
 
 /// A record can name only a limited number of trees. The merger survives the rejection.
-#[tokio::test]
+#[simulated]
 async fn only_the_transaction_with_too_many_trees_is_rejected() {
     let consensus = TestConsensus::new();
     let merger = start(
@@ -294,7 +295,7 @@ async fn only_the_transaction_with_too_many_trees_is_rejected() {
     assert_eq!(consensus.engine.read().trees().unwrap().len(), 1);
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_cancelled_transaction_is_not_executed() {
     let consensus = TestConsensus::new();
     let merger = start(
@@ -319,7 +320,7 @@ async fn a_cancelled_transaction_is_not_executed() {
     assert!(consensus.engine.read().get("t", b"gone").unwrap().is_none());
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_refused_batch_names_the_leader_if_it_is_known() {
     let consensus = TestConsensus::new();
     let merger = start(&consensus, options());

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use calamus_kernel::simulated;
 use calamus_proto::v1::{ReadPoint, SeenTxn};
 use tokio::sync::watch;
 
@@ -21,7 +22,7 @@ fn reason_of(result: Result<(), TxnError>) -> (&'static str, bool) {
     (error.reason, error.retryable)
 }
 
-#[tokio::test]
+#[simulated]
 async fn a_read_waits_for_the_seen_transaction_until_its_timeout() {
     let consensus = TestConsensus::new();
     let engine = consensus.engine.clone();

@@ -1,12 +1,14 @@
 //! What a process learns of itself and its machine: its environment, its id, and random bytes.
 
 use std::ffi::{CStr, CString, c_char, c_int, c_uint};
+use std::sync::atomic::Ordering;
 
 use rand::RngCore;
 
 use super::{replace, returned};
-use crate::kernel::fiber::is_fiber;
-use crate::kernel::{DIRECTORY, ProcessState, Variables, call, exit};
+use crate::fiber::is_fiber;
+use crate::processes::is_test;
+use crate::{DIRECTORY, HAS_BEGUN, ProcessState, Variables, call, exit};
 
 /// The number of processors of every machine.
 const PROCESSORS: usize = 2;
@@ -15,9 +17,13 @@ unsafe extern "C" {
     static mut environ: *const *const c_char;
 }
 
-/// Outside a fiber it gives zeros. The carrier's hash maps then have the same order in every run.
+/// It gives the carrier zeros, whose hash maps then have the same order in every run.
 #[unsafe(no_mangle)]
-unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: c_uint) -> isize {
+unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: c_uint) -> isize {
+    if !HAS_BEGUN.load(Ordering::Relaxed) {
+        // SAFETY: the arguments are the caller's.
+        return unsafe { libc::syscall(libc::SYS_getrandom, buffer, length, flags) } as isize;
+    }
     // SAFETY: the caller passes a buffer and its length.
     unsafe { fill_at_random(buffer, length) }
 }
@@ -62,7 +68,7 @@ replace! {
         flags: c_int,
         mask: c_uint,
         found: *mut libc::statx,
-    ) -> c_int where (directory == libc::AT_FDCWD) {
+    ) -> c_int where (directory == libc::AT_FDCWD && !is_test()) {
         // SAFETY: the caller passes a C string, and a place for the result. All of the result's
         // fields are numbers.
         unsafe {

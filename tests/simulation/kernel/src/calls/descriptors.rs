@@ -1,4 +1,4 @@
-//! Sockets, `epoll` and `eventfd`. Every simulated descriptor is non-blocking.
+//! Sockets, `epoll` and `eventfd`. Only the sockets of a pair block.
 
 use std::ffi::{c_int, c_uint, c_ulong, c_void};
 use std::net::{Ipv4Addr, SocketAddrV4};
@@ -8,10 +8,10 @@ use std::time::Duration;
 use libc::{epoll_event, iovec, sockaddr_in, socklen_t};
 
 use super::{replace, returned};
-use crate::kernel::scheduler::{self, Signal};
-use crate::kernel::sockets::{FIRST_DESCRIPTOR, Outcome};
-use crate::kernel::{call, now};
-use crate::trace;
+use crate::processes::is_test;
+use crate::scheduler::{self, Signal};
+use crate::sockets::{FIRST_DESCRIPTOR, Outcome};
+use crate::{call, now, trace};
 
 fn is_simulated(descriptor: c_int) -> bool {
     descriptor >= FIRST_DESCRIPTOR
@@ -27,24 +27,32 @@ fn done(outcome: Outcome<()>) -> c_int {
 }
 
 replace! {
+    /// A test may also bind a UDP socket, to reserve a port. It cannot send on it.
     fn socket(domain: c_int, kind: c_int, protocol: c_int) -> c_int {
         let is_stream = kind & !(libc::SOCK_CLOEXEC | libc::SOCK_NONBLOCK) == libc::SOCK_STREAM;
-        if domain == libc::AF_INET && is_stream {
+        if domain == libc::AF_INET && (is_stream || is_test()) {
             call(|kernel| kernel.open_socket())
         } else {
             returned(Err(libc::EAFNOSUPPORT))
         }
     }
 
+    /// The write queue of a faulty disk uses a blocking pair. tokio's pair for signals stays real.
+    fn socketpair(domain: c_int, kind: c_int, protocol: c_int, pair: *mut [c_int; 2]) -> c_int
+    where (kind & libc::SOCK_NONBLOCK == 0 && is_test()) {
+        // SAFETY: the caller passes a place for two descriptors.
+        unsafe { pair.write(call(|kernel| kernel.open_pair())) };
+        0
+    }
+
     fn bind(socket: c_int, address: *const sockaddr_in, length: socklen_t) -> c_int {
         // SAFETY: all sockets are of IPv4, so the caller passes such an address.
         let address = unsafe { read_address(address) };
-        done(call(|kernel| kernel.listen(socket, address)))
+        done(call(|kernel| kernel.bind(socket, address)))
     }
 
-    /// The socket listens since `bind`.
     fn listen(socket: c_int, backlog: c_int) -> c_int {
-        0
+        done(call(|kernel| kernel.listen(socket)))
     }
 
     fn accept4(
@@ -113,6 +121,9 @@ replace! {
         // only writes to it.
         let buffer = unsafe { slice::from_raw_parts_mut(buffer, length) };
         let peek = flags & libc::MSG_PEEK != 0;
+        while call(|kernel| kernel.blocks_reader(socket)) {
+            scheduler::wait(Signal::Paired(socket), None);
+        }
         let received = call(|kernel| kernel.receive(socket, buffer, peek));
         returned(received.map(usize::cast_signed))
     }

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::ffi::c_int;
 use std::io::{self, ErrorKind};
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Wake, Waker};
@@ -29,6 +29,8 @@ const READABLE: u32 = libc::EPOLLIN as u32;
 const WRITABLE: u32 = libc::EPOLLOUT as u32;
 /// A port in the stack on which nothing ever listens.
 const CLOSED_PORT: u16 = 1;
+/// Sockets that ask for any port get the ports from here on, each once.
+const FIRST_CHOSEN_PORT: u16 = 1024;
 
 /// The result of a system call; an error is a value of `errno`.
 pub type Outcome<T> = Result<T, c_int>;
@@ -40,6 +42,11 @@ enum Kind {
     Connecting(LocalBoxFuture<'static, io::Result<TcpStream>>),
     Failed(c_int),
     Stream(TcpStream),
+    /// One socket of a pair. `other` is `None` once that socket is closed.
+    Paired {
+        other: Option<c_int>,
+        unread: Vec<u8>,
+    },
     EventFd,
     /// The number of its queue of events, which its duplicates share.
     Epoll(usize),
@@ -48,6 +55,8 @@ enum Kind {
 struct Descriptor {
     owner: ProcessId,
     kind: Kind,
+    /// How many duplicates share its number.
+    duplicates: u32,
     /// The addresses as the process sees them.
     local: Option<SocketAddrV4>,
     peer: Option<SocketAddrV4>,
@@ -80,6 +89,7 @@ pub struct Descriptors {
     /// The port in the stack for each address that a process listens on.
     listening: BTreeMap<SocketAddrV4, u16>,
     listeners_so_far: u16,
+    ports_chosen: u16,
     reported: Reported,
 }
 
@@ -129,6 +139,7 @@ impl Kernel {
         let descriptor = Descriptor {
             owner: self.current_process(),
             kind,
+            duplicates: 0,
             local: None,
             peer: None,
             watched_by: None,
@@ -155,8 +166,21 @@ impl Kernel {
 
     pub(super) fn close(&mut self, number: c_int) -> Outcome<()> {
         let descriptor = self.descriptor(number)?;
+        if descriptor.duplicates > 0 {
+            descriptor.duplicates -= 1;
+            return Ok(());
+        }
         if let (Kind::Listener(_), Some(address)) = (&descriptor.kind, descriptor.local) {
             self.descriptors.listening.remove(&address);
+        } else if let Kind::Paired {
+            other: Some(remaining),
+            ..
+        } = descriptor.kind
+        {
+            if let Kind::Paired { other, .. } = &mut self.descriptor(remaining)?.kind {
+                *other = None;
+            }
+            self.pass_to_paired(remaining, &[])?;
         }
         self.unwatch(number)?;
         self.descriptors.open.remove(place_of(number));
@@ -180,6 +204,34 @@ impl Kernel {
         self.open(Kind::Unused)
     }
 
+    pub(super) fn open_pair(&mut self) -> [c_int; 2] {
+        let paired_with = |other| Kind::Paired {
+            other: Some(other),
+            unread: Vec::new(),
+        };
+        let first = self.open(Kind::Unused);
+        let second = self.open(paired_with(first));
+        self.descriptors.open[place_of(first)].kind = paired_with(second);
+        [first, second]
+    }
+
+    /// Gives bytes to one socket of a pair, and wakes its readers.
+    fn pass_to_paired(&mut self, number: c_int, bytes: &[u8]) -> Outcome<usize> {
+        if let Kind::Paired { unread, .. } = &mut self.descriptor(number)?.kind {
+            unread.extend_from_slice(bytes);
+        }
+        self.announce(number, READABLE);
+        self.signal(Signal::Paired(number), usize::MAX);
+        Ok(bytes.len())
+    }
+
+    /// Whether a read of this descriptor must wait.
+    pub(super) fn blocks_reader(&self, number: c_int) -> bool {
+        let descriptor = self.descriptors.open.get(place_of(number));
+        let kind = descriptor.map(|descriptor| &descriptor.kind);
+        matches!(kind, Some(Kind::Paired { other: Some(_), unread }) if unread.is_empty())
+    }
+
     pub(super) fn open_event_fd(&mut self) -> c_int {
         self.open(Kind::EventFd)
     }
@@ -189,18 +241,43 @@ impl Kernel {
         self.open(Kind::Epoll(self.descriptors.epoll_queues.len() - 1))
     }
 
-    /// Only an `epoll` descriptor can be duplicated.
+    /// Only an `epoll` descriptor and a socket of a pair can be duplicated.
     pub(super) fn duplicate(&mut self, number: c_int) -> Outcome<c_int> {
+        let descriptor = self.descriptor(number)?;
+        if matches!(descriptor.kind, Kind::Paired { .. }) {
+            descriptor.duplicates += 1;
+            return Ok(number);
+        }
         let queue = self.epoll_queue(number)?;
         Ok(self.open(Kind::Epoll(queue)))
     }
 
-    /// Binds a socket and makes it listen.
-    pub(super) fn listen(&mut self, number: c_int, address: SocketAddrV4) -> Outcome<()> {
+    /// Replaces 127.0.0.1 with the address of the caller's machine.
+    fn resolve(&mut self, mut address: SocketAddrV4) -> SocketAddrV4 {
+        if *address.ip() == Ipv4Addr::LOCALHOST {
+            address.set_ip(self.process(self.current_process()).machine.address());
+        }
+        address
+    }
+
+    /// Gives a socket its address. Sockets may share one, as long as only one of them listens.
+    pub(super) fn bind(&mut self, number: c_int, address: SocketAddrV4) -> Outcome<()> {
+        let mut address = self.resolve(address);
         let machine = self.process(self.current_process()).machine;
         if *address.ip() != machine.address() {
             return Err(libc::EADDRNOTAVAIL);
         }
+        if address.port() == 0 {
+            address.set_port(FIRST_CHOSEN_PORT + self.descriptors.ports_chosen);
+            self.descriptors.ports_chosen += 1;
+        }
+        self.descriptor(number)?.local = Some(address);
+        Ok(())
+    }
+
+    pub(super) fn listen(&mut self, number: c_int) -> Outcome<()> {
+        let machine = self.process(self.current_process()).machine;
+        let address = self.local_address(number)?;
         if self.descriptors.listening.contains_key(&address) {
             return Err(libc::EADDRINUSE);
         }
@@ -210,7 +287,6 @@ impl Kernel {
         let bound = TcpListener::bind(SocketAddr::new(machine.address_in_stack(), port));
         let listener = bound.now_or_never().expect("binding never waits");
         descriptor.kind = Kind::Listener(listener.expect("the port is fresh"));
-        descriptor.local = Some(address);
         self.descriptors.listening.insert(address, port);
         Ok(())
     }
@@ -233,6 +309,7 @@ impl Kernel {
 
     /// Begins to connect. The socket becomes writable when that has succeeded or failed.
     pub(super) fn connect(&mut self, number: c_int, peer: SocketAddrV4) -> Outcome<()> {
+        let peer = self.resolve(peer);
         let machine = MachineId::of((*peer.ip()).into()).ok_or(libc::ENETUNREACH)?;
         if !self.network.exists(machine) {
             return Err(libc::ENETUNREACH);
@@ -265,6 +342,14 @@ impl Kernel {
     /// Reads from a socket. With `peek`, the bytes stay there.
     pub(super) fn receive(&mut self, number: c_int, into: &mut [u8], peek: bool) -> Outcome<usize> {
         let descriptor = self.descriptor(number)?;
+        if let Kind::Paired { unread, .. } = &mut descriptor.kind {
+            let length = unread.len().min(into.len());
+            into[..length].copy_from_slice(&unread[..length]);
+            if !peek {
+                unread.drain(..length);
+            }
+            return Ok(length);
+        }
         let Kind::Stream(stream) = &descriptor.kind else {
             return Err(libc::ENOTCONN);
         };
@@ -290,6 +375,10 @@ impl Kernel {
         let descriptor = self.descriptor(number)?;
         let stream = match &mut descriptor.kind {
             Kind::Stream(stream) => stream,
+            Kind::Paired { other, .. } => {
+                let other = other.ok_or(libc::EPIPE)?;
+                return self.pass_to_paired(other, bytes);
+            }
             Kind::EventFd => {
                 self.announce(number, READABLE);
                 return Ok(bytes.len());

@@ -7,9 +7,9 @@ use libc::{clockid_t, pthread_attr_t, pthread_t, timespec};
 
 use super::process::fill_at_random;
 use super::{duration_of, replace, returned};
-use crate::kernel::scheduler::{self, Signal};
-use crate::kernel::sockets::Outcome;
-use crate::kernel::{call, fairness, now};
+use crate::scheduler::{self, Signal};
+use crate::sockets::Outcome;
+use crate::{call, fairness, now};
 
 /// What the monotonic clock shows at the start. Programs subtract from it.
 const UPTIME_AT_START: Duration = Duration::from_secs(1_000_000);
@@ -88,8 +88,12 @@ replace! {
         fourth: usize,
         fifth: usize,
         sixth: usize,
-    ) -> c_long where (number == libc::SYS_futex || number == libc::SYS_getrandom) {
-        if number == libc::SYS_getrandom {
+    ) -> c_long
+    where (matches!(number, libc::SYS_futex | libc::SYS_getrandom | libc::SYS_io_uring_setup)) {
+        if number == libc::SYS_io_uring_setup {
+            // Its writes would end in real time.
+            returned(Err(libc::ENOSYS))
+        } else if number == libc::SYS_getrandom {
             // SAFETY: the arguments are a buffer and its length.
             unsafe { fill_at_random(first as *mut u8, second) as c_long }
         } else {

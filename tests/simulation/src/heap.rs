@@ -4,6 +4,8 @@
 //! of threads take turns on it, and mimalloc also reads the real clock. A run is short and has one
 //! real thread, so this one only keeps a list of free blocks for each size, in huge pages.
 
+#![expect(unsafe_code, reason = "it is an allocator")]
+
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::ptr;

@@ -105,7 +105,7 @@ pub fn as_carrier<R>(work: impl FnOnce() -> R) -> R {
 fn with_thread_pointer(other: usize, work: &mut dyn FnMut()) {
     let own = thread_pointer();
     // SAFETY: `other` belongs to the carrier or to a donor. Neither ever exits, and no other real
-    // thread uses their variables. A panic ends the program before it could unwind to here.
+    // thread uses their variables. A panic is caught, or ends the program, before it gets here.
     unsafe { set_thread_pointer(other) };
     run_apart(std::hint::black_box(work));
     // SAFETY: this restores the caller's own pointer.

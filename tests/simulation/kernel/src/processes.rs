@@ -52,6 +52,8 @@ pub(super) struct Process {
     pub machine: MachineId,
     pub state: ProcessState,
     pub variables: Variables,
+    /// Whether it runs the body of a test. It then sees the real files.
+    pub is_test: bool,
     /// The threads that could run if it were not frozen.
     pub held_back: Vec<ThreadId>,
 }
@@ -62,6 +64,11 @@ pub fn exit() -> ! {
     loop {
         scheduler::wait(Signal::None, None);
     }
+}
+
+/// Whether the calling thread's process runs the body of a test.
+pub(super) fn is_test() -> bool {
+    call(|kernel| kernel.process(kernel.current_process()).is_test)
 }
 
 impl Kernel {
@@ -89,6 +96,7 @@ impl Kernel {
             machine,
             state: ProcessState::Running,
             variables,
+            is_test: false,
             held_back: Vec::new(),
         });
         self.network.set_power(machine, true);

@@ -1,6 +1,6 @@
 //! A simulated operating system, on which the unchanged product runs.
 //!
-//! This program defines the functions of the C library through which Rust reaches threads, clocks,
+//! This crate defines the functions of the C library through which Rust reaches threads, clocks,
 //! random numbers and sockets, so the linker takes them instead of the real ones. For a simulated
 //! thread they ask the [`Kernel`]. For any other caller they pass the call on.
 //!
@@ -11,34 +11,42 @@
 //! | --- | --- |
 //! | `fiber` | the stack and the thread-local variables of a thread |
 //! | `fairness` | keeps the locks of `parking_lot` from depending on their addresses |
-//! | `heap` | the allocator |
 //! | `scheduler` | which thread runs next; timers and futexes |
 //! | `processes` | machines and their clocks; starting, freezing and killing a process |
 //! | `network` | packets on their way: delays, losses and cuts |
 //! | `sockets` | descriptors and `epoll`, over turmoil's TCP stack |
 //! | `calls/` | the functions of the C library |
+//! | `trace` | the lines and the hash of a run |
+//! | `testing` | runs a test that is marked `#[simulated]` |
 //!
 //! A thread must not hold a lock that other processes share while it waits, because it may be
 //! killed at any wait.
 
 #![expect(unsafe_code, reason = "it stands in for the C library")]
 
+#[cfg(test)]
+extern crate self as calamus_kernel;
+
 mod calls;
 mod fairness;
 mod fiber;
-mod heap;
 mod network;
 mod processes;
 mod scheduler;
 mod sockets;
+pub mod testing;
+#[cfg(test)]
+mod testing_test;
+pub mod trace;
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ffi::CStr;
 use std::mem::ManuallyDrop;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+pub use calamus_kernel_macros::simulated;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
@@ -52,7 +60,11 @@ use self::sockets::Descriptors;
 
 /// The directory of a node, on every machine.
 pub const DIRECTORY: &CStr = c"/simulated-node";
+/// The value of `GLIBC_TUNABLES`. Otherwise the C library would map an arena for each simulated thread.
+pub const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1";
 
+/// Whether this program runs a simulation.
+static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
 /// The simulated time since the start, in nanoseconds.
 static NOW: AtomicU64 = AtomicU64::new(0);
 
@@ -99,13 +111,10 @@ pub fn call<R>(work: impl FnOnce(&mut Kernel) -> R) -> R {
 /// Simulates machines with these names, and starts `main` as a process on the first of them.
 /// Returns only when nothing can ever happen again, so `main` usually ends the program.
 ///
-/// # Panics
-/// If the program has another thread.
+/// A program may call it once, and its other threads must do nothing meanwhile. A run repeats only
+/// if the calling thread has not yet created a hash map.
 pub fn run(seed: u64, names: &[String], main: impl FnOnce() + 'static) {
-    let threads = std::fs::read_dir("/proc/self/task").expect("/proc is mounted");
-    assert_eq!(threads.count(), 1, "a simulation needs a program to itself");
-    // SAFETY: there is no other thread, and so no earlier simulation. Donors allocate nothing.
-    unsafe { heap::take_over() };
+    HAS_BEGUN.store(true, Ordering::Relaxed);
     let mut random = SmallRng::seed_from_u64(seed);
     let mut kernel = Kernel {
         entropy: SmallRng::from_rng(&mut random),

@@ -31,7 +31,7 @@ macro_rules! replace {
             use std::sync::atomic::{AtomicPtr, Ordering};
             static REAL: AtomicPtr<std::ffi::c_void> = AtomicPtr::new(std::ptr::null_mut());
 
-            if $crate::kernel::fiber::is_fiber() $(&& $condition)? {
+            if $crate::fiber::is_fiber() $(&& $condition)? {
                 #[allow(unreachable_code, reason = "`execvp` does not return")]
                 return $body;
             }

@@ -1,6 +1,7 @@
 //! Decides which thread runs next, and moves time.
 
 use std::collections::BTreeMap;
+use std::ffi::c_int;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ pub enum Signal {
     Futex(usize),
     /// An event of the `epoll` instance with this number.
     Epoll(usize),
+    /// Bytes for the socket of a pair that has this descriptor, or the close of the other socket.
+    Paired(c_int),
     /// The end of a thread.
     End(ThreadId),
 }
