@@ -20,9 +20,14 @@ pub fn environment(home: &Path) -> [(&'static str, String); 3] {
     ]
 }
 
+/// Lets no timer of the process expire from now on.
+pub fn stop(home: &Path) {
+    std::fs::write(home.join("stop"), "").unwrap();
+}
+
 /// Lets no timer of the node expire until `work` is done. Works once for each process.
 pub async fn stop_during<T>(home: &Path, work: impl Future<Output = T>) -> T {
-    std::fs::write(home.join("stop"), "").unwrap();
+    stop(home);
     let done = tokio::time::timeout(LIMIT, work).await;
     std::fs::remove_file(home.join("stop")).unwrap();
     done.expect("the work waits for no timer")

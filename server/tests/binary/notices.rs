@@ -2,7 +2,8 @@
 
 use rustix::process::Signal;
 
-use crate::common::{Node, Process, run, stderr, wait_for};
+use crate::clocks;
+use crate::common::{Node, Process, calamus, run};
 
 #[test]
 #[ignore = "long"]
@@ -37,11 +38,13 @@ fn endpoints_of_two_clusters_are_refused() {
     let temp = tempfile::tempdir().unwrap();
     let nodes = ["a", "b"].map(|name| Node::bootstrap(&temp.path().join(name)));
     let both = format!("{},{}", nodes[0].address, nodes[1].address);
-    // Retry: the mismatch shows only if both nodes answer in time.
-    let refused = wait_for("both answer in time", || {
-        Some(run(&["trees", "--endpoints", &both])).filter(|output| !output.status.success())
-    });
-    let said = stderr(&refused);
+    // The mismatch shows only if both nodes answer in time, so the command's time does not pass.
+    let mut command = calamus(&["trees", "--endpoints", &both]);
+    command.envs(clocks::environment(temp.path()));
+    clocks::stop(temp.path());
+    let mut refused = Process::spawn(command, &temp.path().join("trees.log"));
+    assert_eq!(refused.wait().code(), Some(1));
+    let said = refused.read_log();
     assert!(
         said.contains("more than one cluster") && said.contains(&nodes[1].address),
         "{said}"

@@ -1,7 +1,6 @@
 //! A database from its creation to the deletion of its files.
 
 use std::fs;
-use std::time::Duration;
 
 use calamus_client::Txn;
 use calamus_tests::cluster::{Cluster, request_for};
@@ -138,7 +137,7 @@ async fn a_drop_can_be_undone_and_a_reused_name_refuses_the_old_client() {
     let new_client = cluster.client_of("shop").await;
     put(&new_client, "new").await;
     let stray = Txn::new().put("t", "k", "stray");
-    let refused = old_client.txn(stray.deadline(Duration::from_secs(1))).await;
+    let refused = old_client.txn(stray.deadline(LIMIT)).await;
     assert_eq!(refused.unwrap_err().failure().reason, "other_cluster");
     assert_eq!(get(&new_client).await, "new");
 

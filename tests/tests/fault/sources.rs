@@ -29,7 +29,7 @@ async fn half_has_come(cluster: &mut Cluster, node: usize) -> String {
 #[ignore = "long"]
 async fn the_source_of_a_joining_node_is_killed_half_way() {
     let setup = setup().flag("--retention-mib", 16).flag("--seed-mib-s", 8);
-    let mut cluster = Cluster::start(setup).await;
+    let mut cluster = Cluster::start(setup.steady()).await;
     let mut load = Load::begin(&cluster.addresses(), WRITERS, values("value", VALUE_BYTES)).await;
     load.reach(share(1_200, 8_000), LOAD_LIMIT).await;
     let leader = cluster.leader().await;
