@@ -47,7 +47,9 @@ async fn append_while_syncs_hang(fail_points: FailPoints) {
         let vote = openraft::impls::Vote::new(3, 1);
         store.save_vote(&vote).await.expect("saved");
     });
-    let early = (&mut flushed).now_or_never().is_some() || (&mut vote).now_or_never().is_some();
+    // Simulated time passes only once the journal's thread has done all that it can.
+    let voted = tokio::time::timeout(Duration::from_secs(1), &mut vote).await;
+    let early = voted.is_ok() || (&mut flushed).now_or_never().is_some();
     let durable = engine.log_state().durable;
     // Release the syncs before asserting, or a failing test would hang.
     disk.hang_syncs(false);

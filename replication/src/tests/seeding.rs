@@ -196,10 +196,15 @@ fn seed_under_load(cluster: &mut TestCluster, node: usize) -> bool {
     checkpointed.is_none_or(|checkpointed| checkpointed.index < declared.index)
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_seeded_node_that_leads_seeds_the_next() {
-    let mut cluster = TestCluster::start(5);
+    // Without a limit, the pages are copied in no simulated time, and no checkpoint comes between.
+    let config = NodeConfig {
+        seed_bytes_per_second: 32 << 20,
+        ..NodeConfig::default()
+    };
+    let mut cluster = TestCluster::start_with(5, &config);
     // Write more than the stream can buffer, so that copying the pages takes a while.
     for number in 0..320 {
         cluster.write(&format!("large{number}"), &[b'x'; 64 << 10]);
@@ -208,7 +213,7 @@ fn a_seeded_node_that_leads_seeds_the_next() {
     let seeded = (leader + 1) % 5;
     let lagging = (leader + 2) % 5;
     cluster.nodes[lagging].kill();
-    let above = (0..20).any(|_| seed_under_load(&mut cluster, seeded));
+    let above = seed_under_load(&mut cluster, seeded);
     assert!(above, "no checkpoint finished while pages were copied");
     let name = cluster.nodes[seeded].identity.name.clone();
     retry("the seeded node leads", || {

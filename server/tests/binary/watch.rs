@@ -445,9 +445,18 @@ fn a_watch_from_a_future_txn_prints_a_notice_and_waits() {
 
 #[tokio::test]
 async fn a_watch_begins_although_its_caller_blocks_the_runtime() {
+    // A new thread has its parent's name until it sets its own. Other tests start threads too.
+    let name_of = |thread: &Path| std::fs::read_to_string(thread.join("comm")).unwrap_or_default();
+    let names = [
+        name_of(Path::new("/proc/thread-self")),
+        "calamus-watch\n".to_owned(),
+    ];
     let threads = || -> HashSet<_> {
         let all = std::fs::read_dir("/proc/self/task").unwrap();
-        all.flatten().map(|thread| thread.path()).collect()
+        let folders = all.flatten().map(|thread| thread.path());
+        folders
+            .filter(|thread| names.contains(&name_of(thread)))
+            .collect()
     };
     let temp = tempfile::tempdir().unwrap();
     let node = Node::bootstrap(&temp.path().join("n1"));

@@ -114,12 +114,12 @@ async fn acknowledging_before_the_sync_is_found() {
     cluster.end_steady();
     assert!(
         loses_something(&mut cluster, async { ledger }).await,
-        "nodes that acknowledge before they sync lost nothing: the kill tests prove nothing"
+        "nodes that acknowledge before they sync lost nothing: the comparison proves nothing"
     );
     cluster.abandon();
 }
 
-/// The control test: without the injected bug, nothing is lost.
+/// Without the injected bug, the same comparison finds nothing, even after a kill during a sync.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn without_a_fault_nothing_is_found() {

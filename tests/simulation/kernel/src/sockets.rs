@@ -23,8 +23,8 @@ use turmoil_net::shim::tokio::net::{TcpListener, TcpStream};
 use super::scheduler::Signal;
 use super::{Kernel, MachineId, ProcessId};
 
-/// Simulated descriptors begin here. Lower ones are real.
-pub const FIRST_DESCRIPTOR: c_int = 512;
+/// Simulated descriptors begin here. Lower ones are real, and a test may have thousands of those.
+pub const FIRST_DESCRIPTOR: c_int = 1 << 30;
 const READABLE: u32 = libc::EPOLLIN as u32;
 const WRITABLE: u32 = libc::EPOLLOUT as u32;
 /// A port in the stack on which nothing ever listens.
