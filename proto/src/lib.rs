@@ -43,6 +43,31 @@ mod unary;
 /// ```
 pub use calamus_proto_macros::service;
 
+/// Compiles an `async fn` in its own crate, and not again in each crate that awaits it.
+///
+/// The signature stays, and each call allocates its future. That future must be `Send`. The function
+/// is not generic, and without `self` it cannot name `Self`.
+///
+/// ```
+/// use std::task::{Context, Poll, Waker};
+///
+/// struct Greeter(String);
+///
+/// impl Greeter {
+///     #[calamus_proto::compiled_once]
+///     pub async fn greet(&self, name: &str) -> String {
+///         format!("{}, {name}", self.0)
+///     }
+/// }
+///
+/// let greeter = Greeter("Hello".into());
+/// let greeting = std::pin::pin!(greeter.greet("Ann"));
+/// let polled = greeting.poll(&mut Context::from_waker(Waker::noop()));
+/// assert_eq!(polled, Poll::Ready("Hello, Ann".into()));
+/// ```
+#[doc(hidden)]
+pub use calamus_proto_macros::compiled_once;
+
 pub use self::database::{
     DATABASE_PATH_PREFIX, DEFAULT_DATABASE, check_database_name, is_database_id,
 };

@@ -142,11 +142,21 @@ impl Dialer {
         endpoint: Endpoint,
         check: Option<ServerCheck>,
     ) -> Result<Channel, tonic::transport::Error> {
+        self.connect_boxed(endpoint, check).await
+    }
+
+    /// Without the box, each crate that connects would compile HTTP/2 and TLS again.
+    fn connect_boxed(
+        &self,
+        endpoint: Endpoint,
+        check: Option<ServerCheck>,
+    ) -> BoxFuture<Channel, tonic::transport::Error> {
         if *self == Dialer::default() {
-            return endpoint.connect().await;
+            return Box::pin(async move { endpoint.connect().await });
         }
         let endpoint = self.with_origin(endpoint);
-        Box::pin(endpoint.connect_with_connector(self.connector(check))).await
+        let connector = self.connector(check);
+        Box::pin(async move { endpoint.connect_with_connector(connector).await })
     }
 
     /// As [`Self::connect`], but the channel connects on first use.

@@ -143,6 +143,7 @@ impl Site {
     ///
     /// # Errors
     /// See [`SiteError`].
+    #[calamus_proto::compiled_once]
     pub async fn switch(&self, tell: Tell<'_>) -> Result<(), SiteError> {
         self.plan_switch().await?;
         self.take_steps(true, tell).await
@@ -158,6 +159,7 @@ impl Site {
     ///
     /// # Errors
     /// If the cluster has no leader, or a node of the site is not ready for it.
+    #[calamus_proto::compiled_once]
     pub async fn plan_switch(&self) -> Result<Vec<Member>, SiteError> {
         insist(CHECK_PATIENCE, || self.check_switch())
             .await
@@ -168,6 +170,7 @@ impl Site {
     ///
     /// # Errors
     /// If a node of the site does not answer, or is no stand-by.
+    #[calamus_proto::compiled_once]
     pub async fn plan_promotion(&self) -> Result<PromotionPlan, SiteError> {
         let began = Instant::now();
         let look = || async {
@@ -220,6 +223,7 @@ impl Site {
     ///
     /// # Errors
     /// See [`SiteError`].
+    #[calamus_proto::compiled_once]
     pub async fn promote(&self, plan: &PromotionPlan, tell: Tell<'_>) -> Result<(), SiteError> {
         if !plan.is_promoted {
             let NodeView {

@@ -41,6 +41,7 @@ impl Discovery {
 
     /// Runs a diagnosis, unless one is running or has just ended. Reports [`WaitingReason::Slow`]
     /// only with `report_slow`.
+    #[calamus_proto::compiled_once]
     pub async fn diagnose(self: &Arc<Self>, report_slow: bool) {
         let Ok(mut last) = self.diagnostics.diagnosed_at.try_lock() else {
             return;

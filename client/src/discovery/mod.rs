@@ -165,6 +165,7 @@ impl Discovery {
         self.refresh_with(FRESH_IN_RETRIES_FOR).await;
     }
 
+    #[calamus_proto::compiled_once]
     async fn refresh_with(self: &Arc<Self>, members_fresh_for: Duration) -> FailedProbes {
         let before = self.routing().rounds;
         let _one_at_a_time = self.refreshing.lock().await;
@@ -258,6 +259,7 @@ impl Discovery {
 
     /// Requests a node's status. The request names no cluster, because this is how the client
     /// learns the cluster id.
+    #[calamus_proto::compiled_once]
     async fn request_status(
         &self,
         address: &str,

@@ -29,6 +29,7 @@ const FOREIGN_GRACE: Duration = Duration::from_secs(2);
 
 impl Discovery {
     /// Finds the cluster. One reachable address is enough.
+    #[calamus_proto::compiled_once]
     pub async fn start(
         seeds: Vec<String>,
         options: &Options,
@@ -71,6 +72,7 @@ impl Discovery {
         Ok(discovery)
     }
 
+    #[calamus_proto::compiled_once]
     async fn find(self: &Arc<Self>, options: &Options) -> Result<(), ConnectError> {
         let begun = Instant::now();
         let mut rng = rand::rngs::SmallRng::from_os_rng();

@@ -418,6 +418,7 @@ impl Pool {
         self.caller.request(message, true)
     }
 
+    #[calamus_proto::compiled_once]
     async fn dial(&self, address: &str) -> Result<Channel, AttemptError> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|e| AttemptError::unreachable(address, &e))?

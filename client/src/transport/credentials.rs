@@ -153,6 +153,7 @@ impl Credentials {
         }
     }
 
+    #[calamus_proto::compiled_once]
     pub(crate) async fn sign_in_if_due(&self, channel: &Channel) -> Result<(), Status> {
         let Some(account) = &self.account else {
             return Ok(());

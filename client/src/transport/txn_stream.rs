@@ -96,12 +96,13 @@ impl Connection {
         let _in_flight = self.multiplexer().in_flight.clone();
         match self.multiplexer().submit(self, request, open).await {
             Ok(Delivery::Answered(result)) => Ok(result.map(detached)),
-            Ok(Delivery::NotSent(request)) => Box::pin(self.single_call(request)).await.map(Some),
+            Ok(Delivery::NotSent(request)) => self.single_call(request).await.map(Some),
             Ok(Delivery::Lost(why)) => Err(Status::unavailable(why)),
             Err(_) => Err(Status::unavailable("the stream's runtime has shut down")),
         }
     }
 
+    #[calamus_proto::compiled_once]
     async fn single_call(&self, request: CallRequest) -> Result<CallResult, Status> {
         match request {
             CallRequest::Txn(txn) => {

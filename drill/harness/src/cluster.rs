@@ -119,6 +119,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If a node does not start or the wait fails.
+    #[calamus_proto::compiled_once]
     pub async fn form(&mut self) -> Result<()> {
         if self.plan.proxied {
             let nodes: Vec<_> = self

@@ -98,6 +98,7 @@ pub enum Measurement {
 ///
 /// # Errors
 /// If etcd is not installed or does not recover.
+#[calamus_proto::compiled_once]
 pub async fn run(scenario: &Scenario, trial: &Trial) -> Result<Measurement> {
     match scenario.measure {
         None => Ok(Measurement::NotMeasured(

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use calamus_harness::secure::ADMIN;
 use calamus_harness::{Cluster, Error, Plan, Result};
+use futures::future::LocalBoxFuture;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
@@ -124,6 +125,25 @@ pub async fn run_monitored(
 /// # Errors
 /// As [`run`].
 pub async fn run_measured(
+    scenario: &Scenario,
+    settings: Settings,
+    extras: &Extras,
+    begun: &(dyn Fn(&Arc<Timeline>) + Send + Sync),
+) -> Result<Measured> {
+    run_boxed(scenario, settings, extras, begun).await
+}
+
+/// Does the job of `compiled_once` for a future that is not `Send`.
+fn run_boxed<'a>(
+    scenario: &'a Scenario,
+    settings: Settings,
+    extras: &'a Extras,
+    begun: &'a (dyn Fn(&Arc<Timeline>) + Send + Sync),
+) -> LocalBoxFuture<'a, Result<Measured>> {
+    Box::pin(run_on_new_cluster(scenario, settings, extras, begun))
+}
+
+async fn run_on_new_cluster(
     scenario: &Scenario,
     settings: Settings,
     extras: &Extras,

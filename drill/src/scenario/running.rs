@@ -63,6 +63,7 @@ pub async fn run_running(
 ///
 /// # Errors
 /// As [`run_running`].
+#[calamus_proto::compiled_once]
 pub async fn run_running_as(
     cluster: RunningCluster,
     credentials: Credentials,

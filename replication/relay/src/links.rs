@@ -113,6 +113,7 @@ pub struct Ids {
 }
 
 /// Asks each source once which cluster it belongs to.
+#[calamus_proto::compiled_once]
 async fn identify_each(dialer: &Dialer, sources: &[String]) -> Vec<Result<Ids, Status>> {
     let links = Links {
         dialer: dialer.clone(),

@@ -111,6 +111,7 @@ pub async fn forget_standby(node: &Node, name: &str) -> Result<(), TxnError> {
 }
 
 /// Puts `value`, or deletes the key.
+#[calamus_proto::compiled_once]
 async fn write(node: &Node, key: String, value: Option<Vec<u8>>) -> Result<(), TxnError> {
     let tree = TREE.to_owned();
     let key = key.into();

@@ -129,29 +129,12 @@ impl Node {
     ///
     /// # Errors
     /// Fails as [`Self::start`] does, or if a layer refuses the recovered state.
+    #[calamus_proto::compiled_once]
     pub async fn start_with_layers(
         engine: Engine,
         config: NodeConfig,
-        layers: Layers,
-    ) -> Result<Self, NodeError> {
-        Self::start_boxed(engine, config, layers).await
-    }
-
-    /// An `async fn` is compiled in each crate that awaits it. This border keeps openraft's core, and
-    /// all tasks of a node, in this crate.
-    fn start_boxed(
-        engine: Engine,
-        config: NodeConfig,
-        layers: Layers,
-    ) -> BoxFuture<'static, Result<Self, NodeError>> {
-        Self::start_member(engine, config, layers).boxed()
-    }
-
-    async fn start_member(
-        engine: Engine,
-        config: NodeConfig,
         mut layers: Layers,
-    ) -> Result<Self, NodeError> {
+    ) -> Result<Node, NodeError> {
         let config = config.adapted();
         let _feeds = layers::recover(&engine, &mut layers)?;
         let public_trees = layers.public_trees();
@@ -220,7 +203,7 @@ impl Node {
             standing: Standing::Member(Box::new(member)),
             _feeds,
         };
-        let node = Self {
+        let node = Node {
             inner: Arc::new(parts),
         };
         if let Some(group) = &node.inner.config.reach.group {
@@ -340,6 +323,7 @@ impl Node {
     ///
     /// # Errors
     /// See [`Self::txn`].
+    #[calamus_proto::compiled_once]
     pub async fn system_txn(&self, request: TxnRequest) -> Result<TxnResponse, TxnError> {
         self.run_on_leader(request, true).await
     }
@@ -354,11 +338,11 @@ impl Node {
         if self.leads() {
             return self.member().merger.submit_as(request, None, system).await;
         }
-        // Boxed, so that the future of every transaction on the leader does not have the size of a
-        // gRPC call.
-        Box::pin(self.find_leader_and_run(request, system)).await
+        self.find_leader_and_run(request, system).await
     }
 
+    /// Its box also keeps the size of a gRPC call out of the future of every transaction on the leader.
+    #[calamus_proto::compiled_once]
     async fn find_leader_and_run(
         &self,
         request: TxnRequest,
@@ -420,6 +404,7 @@ impl Node {
     ///
     /// # Errors
     /// When this node does not lead, or the request contradicts the membership.
+    #[calamus_proto::compiled_once]
     pub async fn add(&self, request: AddRequest) -> Result<AddResponse, NodeError> {
         self.check_is_member()?;
         membership::add(self.core(), &request).await?;
@@ -435,6 +420,7 @@ impl Node {
     ///
     /// # Errors
     /// When this node does not lead, there is no such member, or too few live voters would be left.
+    #[calamus_proto::compiled_once]
     pub async fn remove(&self, request: RemoveRequest) -> Result<RemoveResponse, NodeError> {
         self.check_is_member()?;
         membership::remove(self.core(), &request).await?;
@@ -447,6 +433,7 @@ impl Node {
     ///
     /// # Errors
     /// When this node does not lead, or there is no such member.
+    #[calamus_proto::compiled_once]
     pub async fn promote(&self, request: PromoteRequest) -> Result<ChangeResponse, NodeError> {
         self.check_is_member()?;
         let progress = membership::promote(self.core(), &request).await?;
@@ -458,6 +445,7 @@ impl Node {
     ///
     /// # Errors
     /// When this node does not lead, there is no such member, or too few live voters would be left.
+    #[calamus_proto::compiled_once]
     pub async fn observe(&self, request: ObserveRequest) -> Result<ChangeResponse, NodeError> {
         self.check_is_member()?;
         let core = self.core();
@@ -482,6 +470,7 @@ impl Node {
     ///
     /// # Errors
     /// When this node does not lead, or the request is unsafe or conflicts with the membership.
+    #[calamus_proto::compiled_once]
     pub async fn replace(&self, request: ReplaceRequest) -> Result<ChangeResponse, NodeError> {
         self.check_is_member()?;
         let progress = membership::replace(self.core(), &request).await?;
@@ -500,6 +489,7 @@ impl Node {
     ///
     /// # Errors
     /// When this node does not lead, or the voter is unresponsive or lags.
+    #[calamus_proto::compiled_once]
     pub async fn transfer(&self, request: TransferRequest) -> Result<TransferResponse, NodeError> {
         self.check_is_member()?;
         Ok(TransferResponse {
@@ -669,6 +659,7 @@ impl Node {
     ///
     /// # Errors
     /// If the final checkpoint fails. The node is stopped regardless.
+    #[calamus_proto::compiled_once]
     pub async fn shutdown(&self, hand_over: bool) -> Result<(), NodeError> {
         if let Some(upstream) = self.upstream() {
             upstream.stop().await;

@@ -255,6 +255,7 @@ async fn run_rounds(shared: Arc<ReadQueue>, consensus: Arc<dyn Consensus>) {
 ///
 /// # Errors
 /// If that takes longer than `limit`.
+#[calamus_proto::compiled_once]
 pub(crate) async fn wait_for_txn(
     engine: &Engine,
     mut applied: watch::Receiver<Option<LogId>>,

@@ -35,7 +35,7 @@ impl Node {
         if consistency == Consistency::Local && seen.txn_id > 0 {
             let applied = self.applied();
             let patience = self.inner.config.read_patience;
-            Box::pin(reads::wait_for_txn(self.engine(), applied, seen, patience)).await?;
+            reads::wait_for_txn(self.engine(), applied, seen, patience).await?;
         }
         let (txn, point) = self.snapshot(consistency).await?;
         if let Err(error) = reads::check_read_point(seen, &point)
@@ -86,6 +86,7 @@ impl Node {
     ///
     /// # Errors
     /// As for a linearizable read.
+    #[calamus_proto::compiled_once]
     pub async fn ensure_age(&self, max_age: Duration) -> Result<(), TxnError> {
         if self.proven_age().is_some_and(|age| age < max_age) {
             return Ok(());
@@ -110,7 +111,7 @@ impl Node {
         if own_txn > Some(self.engine().applied().txn_id.0) {
             millis = 0;
         }
-        Box::pin(self.ensure_age(Duration::from_millis(millis))).await?;
+        self.ensure_age(Duration::from_millis(millis)).await?;
         Ok(true)
     }
 

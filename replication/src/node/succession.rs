@@ -20,6 +20,7 @@ const SILENT_HEARTBEATS: u32 = 2;
 impl Node {
     /// Like [`Self::wait_for_leader`], but returns another node as the leader only if it has just
     /// been heard.
+    #[calamus_proto::compiled_once]
     pub(super) async fn wait_for_live_leader(&self) -> Result<Leadership, TxnError> {
         let core = self.core();
         loop {

@@ -51,6 +51,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails as [`Self::txn`] does.
+    #[calamus_proto::compiled_once]
     pub async fn begin_named_database(&self) -> Result<(), TxnError> {
         self.system_txn(sessions::layout::draw_counter()).await?;
 

@@ -92,9 +92,10 @@ impl Questions {
         {
             return Ok(answer);
         }
-        Box::pin(self.ask_in_new_call(request)).await
+        self.ask_in_new_call(request).await
     }
 
+    #[calamus_proto::compiled_once]
     async fn ask_in_new_call(&self, request: wire::AskRequest) -> Result<Answer, Status> {
         let mut client = self.client.clone();
         let single_calls_until = *self.single_calls_until.lock();

@@ -110,6 +110,7 @@ impl ClientArgs {
     /// - No node responds in time.
     /// - The nodes that respond belong to a different cluster than the topology file.
     /// - The endpoints belong to several clusters, and no topology file selects one.
+    #[calamus_proto::compiled_once]
     pub async fn connect(&self, options: Options) -> Result<Client, Failure> {
         let new_file = options.topology_file.clone().filter(|file| !file.exists());
         let is_decided = options.topology_file.is_some() && new_file.is_none();

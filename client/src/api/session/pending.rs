@@ -59,6 +59,7 @@ impl Pending {
     ///
     /// # Errors
     /// As [`Session::txn`].
+    #[calamus_proto::compiled_once]
     pub async fn run(&self) -> Result<Committed, TxnError> {
         let end = Instant::now() + self.deadline.min(MAX_TIMEOUT);
         let Some((request, earlier)) = self.begin_run() else {

@@ -255,8 +255,7 @@ impl Watch {
             if let Some(event) = self.next_unpacked()? {
                 return Ok(event);
             }
-            // The box keeps this future small for the many calls that end above.
-            if let Some(event) = Box::pin(self.receive()).await? {
+            if let Some(event) = self.receive().await? {
                 return Ok(event);
             }
         }
@@ -277,6 +276,7 @@ impl Watch {
 
     /// Receives one message, and reconnects as needed. Returns `None` for batches, and for a part
     /// of a transaction.
+    #[calamus_proto::compiled_once]
     async fn receive(&mut self) -> Result<Option<WatchEvent>, WatchError> {
         let mut failures = 0;
         let mut failed = None;

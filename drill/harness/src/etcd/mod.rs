@@ -64,6 +64,7 @@ impl Etcd {
     }
 
     /// As [`Etcd::start`], but all Raft messages pass through the proxies of [`Etcd::links`].
+    #[calamus_proto::compiled_once]
     pub async fn start_proxied(
         within: Option<&Path>,
         count: usize,

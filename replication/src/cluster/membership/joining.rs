@@ -84,6 +84,7 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
 ///
 /// A move or a repeated join keeps the current aim. A node that has moved does not know its aim,
 /// and an operator may have changed the aim since the first join.
+#[calamus_proto::compiled_once]
 async fn set_node(
     core: &Core,
     membership: &Membership,

@@ -74,6 +74,7 @@ pub(super) fn keeps_raft_id(
 }
 
 /// Gives the member that is called `old` the name and the address of `new`. Its role stays.
+#[calamus_proto::compiled_once]
 pub(super) async fn amend(core: &Core, old: &str, new: &AddRequest) -> Result<(), NodeError> {
     let _lock = core.membership_lock.lock().await;
     // The metrics could still show an entry that the previous change has claimed.

@@ -70,6 +70,7 @@ impl Host {
     ///
     /// # Errors
     /// `draining`, which is retryable, until they have moved; `refused` if the member cannot leave.
+    #[calamus_proto::compiled_once]
     pub async fn drain(&self, node: &Node, departure: Departure<'_>) -> Result<(), TxnError> {
         let Some(named) = self.named() else {
             return Ok(());

@@ -14,14 +14,14 @@ use crate::database::{Database, Dialect, IndexReader, OfFeatures, Report};
 use crate::failure::Failure;
 use crate::port::health::Health;
 use crate::port::post::{self, Posted};
-use crate::port::router::{GrpcServer, Shortcut};
+use crate::port::router::{BoxServer, GrpcServer};
 use crate::service::Reply;
 
 /// What the features add to a database as they start.
 #[derive(Default)]
 pub struct Running {
     routes: Routes,
-    shortcuts: Vec<Shortcut>,
+    shortcuts: Vec<BoxServer>,
     tasks: Vec<BoxFuture<'static, Infallible>>,
     last_work: Vec<BoxFuture<'static, ()>>,
     of_features: OfFeatures,
@@ -30,7 +30,8 @@ pub struct Running {
 impl Running {
     /// Serves a gRPC service, whose calls the feature has declared.
     pub fn serve(&mut self, server: impl GrpcServer) {
-        self.serve_routes(|routes| routes.add_service(server));
+        let server = BoxServer::new(server);
+        self.serve_routes(|routes| server.add_to(routes));
     }
 
     /// Serves the gRPC services that `add` adds.
@@ -58,7 +59,7 @@ impl Running {
     /// Lets the calls of a service, which is served already, bypass the router. Each shortcut costs
     /// all other calls a comparison, so it is only for the most frequent ones.
     pub fn add_shortcut(&mut self, server: impl GrpcServer) {
-        self.shortcuts.push(Shortcut::new(server));
+        self.shortcuts.push(BoxServer::new(server));
     }
 
     /// Adds metrics, or other figures for operators.
@@ -94,7 +95,7 @@ impl Running {
 /// The services and tasks of the host and of all features.
 pub struct Assembled {
     pub routes: Routes,
-    pub shortcuts: Vec<Shortcut>,
+    pub shortcuts: Vec<BoxServer>,
     /// It starts as NOT_SERVING.
     pub health: Health,
     pub tasks: Vec<BoxFuture<'static, Infallible>>,

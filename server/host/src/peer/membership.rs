@@ -23,6 +23,7 @@ use crate::status::{of_node_error, of_txn_error, with_detail};
 macro_rules! on_leader {
     ($call:ident, $request:ty, $response:ty) => {
         #[doc = concat!("Runs [`Node::", stringify!($call), "`] on the leader.")]
+        #[calamus_proto::compiled_once]
         pub async fn $call(
             node: &Node,
             request: Request<$request>,

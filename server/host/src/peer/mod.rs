@@ -58,6 +58,7 @@ impl Peers {
     }
 
     /// Opens a channel to the node at `address` (HOST:PORT).
+    #[calamus_proto::compiled_once]
     pub async fn channel(&self, address: &str, within: Duration) -> Result<Channel, Status> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| {
@@ -128,6 +129,7 @@ impl Peers {
 
     /// Fetches the activity of the node at `address`, or with `all_nodes` that of every member that
     /// answers it.
+    #[calamus_proto::compiled_once]
     pub async fn activity(
         &self,
         address: &str,
@@ -141,6 +143,7 @@ impl Peers {
     }
 
     /// Fetches the status of the node at `address`, and with `all_nodes` that of every member it knows.
+    #[calamus_proto::compiled_once]
     pub async fn status(
         &self,
         address: &str,

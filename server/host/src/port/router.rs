@@ -18,11 +18,11 @@ use super::pass_on::Passage;
 
 type Answer = BoxFuture<Response<Body>, Infallible>;
 
-/// A service that gets its calls without the router.
-pub struct Shortcut {
+/// A server of any type. Through it, the router is compiled once for all features.
+pub struct BoxServer {
     /// `/SERVICE/`.
     prefix: String,
-    call: Box<dyn Fn(Request<Body>) -> Answer + Send + Sync>,
+    call: Arc<dyn Fn(Request<Body>) -> Answer + Send + Sync>,
 }
 
 /// A server that tonic has generated for a service.
@@ -46,24 +46,33 @@ impl<S> GrpcServer for S where
 {
 }
 
-impl Shortcut {
-    pub fn new<S: GrpcServer>(server: S) -> Shortcut {
-        Shortcut {
+impl BoxServer {
+    pub fn new<S: GrpcServer>(server: S) -> BoxServer {
+        BoxServer {
             prefix: format!("/{}/", S::NAME),
             // A generated server is a handle, so its clone allocates nothing.
-            call: Box::new(move |request| server.clone().call(request)),
+            call: Arc::new(move |request| server.clone().call(request)),
         }
+    }
+
+    /// Routes all calls of the service to this server, as [`Routes::add_service`] does.
+    pub fn add_to(self, routes: Routes) -> Routes {
+        let BoxServer { prefix, call } = self;
+        let pattern = prefix + "{*rest}";
+        let service = tower::service_fn(move |request: Request<_>| call(request.map(Body::new)));
+        let router = routes.into_axum_router();
+        router.route_service(&pattern, service).into()
     }
 }
 
 #[derive(Clone)]
 pub struct Router {
-    shortcuts: Arc<[Shortcut]>,
+    shortcuts: Arc<[BoxServer]>,
     others: Routes,
 }
 
 impl Router {
-    pub fn new(shortcuts: Vec<Shortcut>, others: Routes) -> Router {
+    pub fn new(shortcuts: Vec<BoxServer>, others: Routes) -> Router {
         Router {
             shortcuts: shortcuts.into(),
             others: others.prepare(),

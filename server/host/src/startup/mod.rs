@@ -81,6 +81,7 @@ pub struct Opened {
 }
 
 /// Opens or creates the directory that `config` names.
+#[calamus_proto::compiled_once]
 pub async fn open(config: &ServeConfig, disk: Arc<dyn Disk>) -> Result<Opened, Failure> {
     directory::must_be_writable(&config.dir)?;
     exposure::warn_if_open(&config.dir);
