@@ -23,8 +23,9 @@ use turmoil_net::shim::tokio::net::{TcpListener, TcpStream};
 use super::scheduler::Signal;
 use super::{Kernel, MachineId, ProcessId};
 
-/// Simulated descriptors begin here. Lower ones are real, and a test may have thousands of those.
-pub const FIRST_DESCRIPTOR: c_int = 1 << 30;
+/// Simulated descriptors begin here. Lower ones are real, and a test may have hundreds of those. A
+/// node refuses a connection whose descriptor is near the hard limit, which Linux sets to 4,096.
+pub const FIRST_DESCRIPTOR: c_int = 2048;
 const READABLE: u32 = libc::EPOLLIN as u32;
 const WRITABLE: u32 = libc::EPOLLOUT as u32;
 /// A port in the stack on which nothing ever listens.
