@@ -47,6 +47,7 @@ pub fn expand(mut function: ImplItemFn) -> Result<TokenStream> {
         #body
 
         #[inline(never)]
+        #[allow(clippy::needless_arbitrary_self_type, clippy::needless_lifetimes)]
         fn #boxed_name<#call>(#(#parameters),*) -> #future {
             ::std::boxed::Box::pin(#scope #body_name(#(#names),*))
         }
