@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use calamus_harness::ports::free_address;
 use calamus_harness::process::clean_command;
-use calamus_harness::{Cluster, Context, Error, Node, Result, Wait};
+use calamus_harness::{Cluster, Context, Error, LIMIT, Node, Result};
 use rustix::process::Signal;
 use serde::Serialize;
 use serde_json::Value;
@@ -145,9 +145,9 @@ impl Testbed {
         was_running
     }
 
-    /// Signals all processes before it waits for any, so that none misses the others for long. Any
-    /// exit status counts, because etcd ends by raising the signal again.
-    async fn stop(&mut self, names: &[String], how: Stop) -> Result<()> {
+    /// Signals all processes before it waits for any, so that none misses the others for long.
+    /// Returns the exit codes for the caller to judge, because etcd ends by raising the signal again.
+    async fn stop(&mut self, names: &[String], how: Stop) -> Result<Vec<Option<i32>>> {
         let signal = match how {
             Stop::Term => Signal::TERM,
             Stop::Usr1 => Signal::USR1,
@@ -157,15 +157,14 @@ impl Testbed {
             node.check_running()?;
             node.running()?.signal(signal)?;
         }
+        let mut codes = Vec::new();
         for name in names {
-            let node = self.node(name)?;
-            let wait = Wait::until(format!("{name} exits"));
-            while node.process().is_some() && node.check_running().is_ok() {
-                wait.pause().await?;
+            if let Some(mut process) = self.node(name)?.take_process() {
+                let status = process.end(LIMIT).await.context(name)?;
+                codes.push(status.code());
             }
-            node.kill();
         }
-        Ok(())
+        Ok(codes)
     }
 }
 

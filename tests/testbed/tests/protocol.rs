@@ -145,6 +145,20 @@ async fn a_signal_ends_the_processes_while_stdin_is_open() {
 }
 
 #[tokio::test]
+async fn stop_returns_the_exit_codes() {
+    let mut testbed = Testbed::new();
+    testbed.start_idler().await;
+    let text = "trap 'exit 7' TERM; : >ready; while :; do sleep 0.05; done";
+    testbed.call(script("failing", text));
+    let wait = Wait::until("the trap is set");
+    while !testbed.folder().join("ready").exists() {
+        wait.pause().await.unwrap();
+    }
+    let stop = json!({"command": "stop", "names": ["idler", "failing"], "signal": "term"});
+    assert_eq!(testbed.call(stop), json!([null, 7]));
+}
+
+#[tokio::test]
 async fn an_exit_is_reported_with_the_log() {
     let mut testbed = Testbed::new();
     testbed.call(script("brief", "echo last words"));
