@@ -4,12 +4,13 @@
 use std::fs;
 use std::io::Write;
 use std::net::TcpListener;
-use std::process::Stdio;
+use std::process::{Output, Stdio};
 
 use calamus_harness::serve::first_start;
 use rustix::process::Signal;
 
-use crate::common::{Node, calamus, content, free_address, run, stderr, text};
+use crate::clocks;
+use crate::common::{Node, calamus, content, free_address, run, stderr, text, wait_for};
 
 const DONE: i32 = 0;
 const FAILED: i32 = 1;
@@ -18,8 +19,28 @@ const USAGE: i32 = 2;
 /// Runs the binary. Asserts that it exits with `code` and that stderr contains all of `words`.
 #[track_caller]
 fn refused(arguments: &[&str], code: i32, words: &[&str]) {
-    let output = run(arguments);
-    let text = stderr(&output);
+    assert_refusal(arguments, &run(arguments), code, words);
+}
+
+/// Like [`refused`], for a command that first waits for its deadline. Its clock runs fast.
+#[track_caller]
+fn gives_up(arguments: &[&str], words: &[&str]) {
+    let temp = tempfile::tempdir().unwrap();
+    let mut command = calamus(arguments);
+    command.envs(clocks::environment(temp.path()));
+    let running = std::thread::spawn(move || command.output().unwrap());
+    let mut seconds = 0;
+    wait_for("the end of the command", || {
+        seconds += 1;
+        clocks::set_ahead(temp.path(), seconds);
+        running.is_finished().then_some(())
+    });
+    assert_refusal(arguments, &running.join().unwrap(), FAILED, words);
+}
+
+#[track_caller]
+fn assert_refusal(arguments: &[&str], output: &Output, code: i32, words: &[&str]) {
+    let text = stderr(output);
     assert_eq!(output.status.code(), Some(code), "{arguments:?}: {text}");
     for word in words {
         assert!(
@@ -245,7 +266,6 @@ fn a_port_in_use() {
 }
 
 #[test]
-#[ignore = "long"]
 fn unreachable_endpoints() {
     let unused = free_address();
     refused(
@@ -253,9 +273,8 @@ fn unreachable_endpoints() {
         FAILED,
         &[&unused, "--endpoints"],
     );
-    refused(
+    gives_up(
         &["cluster", "remove", "n1", "--endpoints", &unused],
-        FAILED,
         &["n1", &unused],
     );
 }

@@ -1,14 +1,14 @@
-//! Controls the clocks of a node, through files in a folder `home`.
+//! Controls the clocks of a process, through files in a folder `home`.
 
 use std::path::Path;
 use std::process::Command;
 
 use crate::common::{LIMIT, text};
 
-/// The environment of a node whose clocks obey this module.
-pub fn environment(home: &Path) -> [(&'static str, String); 3] {
-    let [library, shift, stop] =
-        ["shift.so", "shift", "stop"].map(|name| text(&home.join(name)).to_owned());
+/// The environment of a process whose clocks obey this module.
+pub fn environment(home: &Path) -> [(&'static str, String); 4] {
+    let [library, shift, ahead, stop] =
+        ["shift.so", "shift", "ahead", "stop"].map(|name| text(&home.join(name)).to_owned());
     let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/binary/shift_clock.c");
     let arguments = ["-shared", "-fPIC", "-o", &library, source];
     let compiled = Command::new("cc").args(arguments).status().unwrap();
@@ -16,8 +16,17 @@ pub fn environment(home: &Path) -> [(&'static str, String); 3] {
     [
         ("LD_PRELOAD", library),
         ("CLOCK_SHIFT", shift),
+        ("CLOCK_AHEAD", ahead),
         ("CLOCK_STOP", stop),
     ]
+}
+
+/// Sets the monotonic clock ahead of the real one, so that tokio's timers expire. `seconds` must not
+/// decrease. A timed wait on a channel or condition variable of `std` then takes that much longer.
+pub fn set_ahead(home: &Path, seconds: u64) {
+    let next = home.join("next-ahead");
+    std::os::unix::fs::symlink(seconds.to_string(), &next).unwrap();
+    std::fs::rename(next, home.join("ahead")).unwrap();
 }
 
 /// Lets no timer of the process expire from now on.

@@ -4,10 +4,18 @@ use std::path::Path;
 
 use rustix::process::Signal;
 
+use crate::clocks;
 use crate::common::{BINARY, DONE, Node, Process, run, run_ok, stderr, stdout, wait_for};
 
+/// A time to live in seconds that passes only if a test moves the holder's clock.
+pub const HOUR: &str = "3600";
+/// The seconds of that hour after which the command has had TERM, and KILL. Each leaves more time
+/// until the next event than a test waits.
+const AFTER_TERM: u64 = 2_700;
+pub const AFTER_KILL: u64 = 3_300;
+
 /// Starts a holder whose shell runs `script` and then waits for a child. Returns it with the ids of
-/// both processes.
+/// both processes. Its clock obeys the folder of `log`.
 fn holder(node: &Node, ttl: &str, script: &str, log: &Path) -> (Process, [u32; 2]) {
     let script = format!("{script}\nsleep 600 & echo $$ $!; while kill -0 $!; do wait; done");
     let arguments = [
@@ -23,6 +31,7 @@ fn holder(node: &Node, ttl: &str, script: &str, log: &Path) -> (Process, [u32; 2
         &script,
     ];
     let mut command = crate::common::calamus(&arguments);
+    command.envs(clocks::environment(log.parent().unwrap()));
     command.stdin(std::process::Stdio::null());
     let mut process = Process::spawn(command, log);
     let ids = process.line("process ids", |line| {
@@ -129,9 +138,11 @@ fn the_command_does_not_outlive_its_lock() {
     wait_until_gone(id);
 
     // This one waits for the lease of the killed one, and its command outlasts SIGTERM.
-    let (mut cut_off, ids) = holder(&node, "4", "trap 'echo warned; sleep 600' TERM", &log);
+    let (mut cut_off, ids) = holder(&node, HOUR, "trap 'echo warned; sleep 600' TERM", &log);
     node.process.end(Signal::KILL);
+    clocks::set_ahead(temp.path(), AFTER_TERM);
     cut_off.line("the warning", |line| (line == "warned").then_some(()));
+    clocks::set_ahead(temp.path(), AFTER_KILL);
     assert_eq!(cut_off.wait().code(), Some(3));
     assert!(cut_off.read_log().contains("could not be renewed in time"));
     ids.into_iter().for_each(wait_until_gone);

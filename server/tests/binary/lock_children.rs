@@ -1,10 +1,14 @@
 //! While one program runs under `calamus lock`, no child of an earlier holder runs.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
+use calamus_harness::process::state;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::common::{DONE, Node, Process, run, run_ok, stderr, wait_for};
+use crate::clocks;
+use crate::common::{DONE, Node, Process, calamus, is_alive, run, run_ok, stderr, wait_for};
+use crate::lock::{AFTER_KILL, HOUR};
 
 /// Leaves an orphan in a session of its own, which ignores TERM. It prints its id, and the id of
 /// the keeper.
@@ -21,6 +25,15 @@ struct Holder {
     process: Process,
     worker: u32,
     keeper: Pid,
+    lease: String,
+}
+
+impl Holder {
+    fn freeze(&self) {
+        self.process.signal(Signal::STOP);
+        let is_frozen = || state(self.process.id()) == Some('T');
+        wait_for("a frozen holder", || is_frozen().then_some(()));
+    }
 }
 
 impl Bed {
@@ -44,8 +57,11 @@ impl Bed {
     }
 
     fn holder(&self, flags: &[&str], then: &str) -> Holder {
-        let script = format!("{DETACH}; {then}");
-        let mut process = Process::start(&self.arguments(flags, &script), &self.log("holder.log"));
+        let script = format!("echo $CALAMUS_LEASE; {DETACH}; {then}");
+        let mut command = calamus(&self.arguments(flags, &script));
+        command.envs(clocks::environment(self.temp.path()));
+        let mut process = Process::spawn(command, &self.log("holder.log"));
+        let lease = process.line("its lease", |line| Some(line.to_owned()));
         let (worker, keeper) = process.line("process ids", |line| {
             let (worker, keeper) = line.strip_prefix("ids ")?.split_once(' ')?;
             Some((worker.parse().ok()?, Pid::from_raw(keeper.parse().ok()?)?))
@@ -54,14 +70,29 @@ impl Bed {
             process,
             worker,
             keeper,
+            lease,
         }
+    }
+
+    /// Ends the lease in place of its expiry. Fails unless it has outlived the worker.
+    fn end_lease_after_worker(&self, holder: &Holder) {
+        wait_for("the end of the worker", || {
+            (!is_alive(holder.worker)).then_some(())
+        });
+        run_ok(&[
+            "lease",
+            "revoke",
+            &holder.lease,
+            "--endpoints",
+            &self.node.address,
+        ]);
     }
 
     /// Joins the queue with a command that fails if the worker of `holder` exists.
     fn successor(&self, holder: &Holder) -> Process {
         let script = format!("! kill -0 {}", holder.worker);
         let log = self.log(&format!("after-{}.log", holder.worker));
-        let successor = Process::start(&self.arguments(&[], &script), &log);
+        let successor = Process::start(&self.arguments(&["--ttl", HOUR], &script), &log);
         let keys = || run_ok(&["count", "locks", "--endpoints", &self.node.address]);
         wait_for("a queue", || (keys() == "2\n").then_some(()));
         successor
@@ -113,11 +144,17 @@ fn a_child_gets_one_term_and_the_time_to_finish() {
 #[test]
 #[ignore = "long"]
 fn children_end_if_the_holder_is_killed_or_stopped() {
-    let bed = Bed::new();
     for signal in [Signal::KILL, Signal::STOP] {
-        let mut holder = bed.holder(&["--ttl", "5"], "exec sleep 120");
+        let bed = Bed::new();
+        let mut holder = bed.holder(&["--ttl", HOUR], "exec sleep 120");
         let mut successor = bed.successor(&holder);
-        holder.process.signal(signal);
+        if signal == Signal::STOP {
+            holder.freeze();
+            clocks::set_ahead(bed.temp.path(), AFTER_KILL);
+        } else {
+            holder.process.signal(signal);
+        }
+        bed.end_lease_after_worker(&holder);
         assert_eq!(successor.wait().code(), DONE, "after {signal:?}");
         if signal == Signal::STOP {
             assert_eq!(holder.process.end(Signal::CONT).code(), Some(3));
@@ -141,7 +178,7 @@ fn children_end_if_the_keeper_is_killed() {
 fn a_successor_waits_for_a_holder_that_has_not_noticed_the_loss_of_its_key() {
     let bed = Bed::new();
     let mut holder = bed.holder(
-        &["--ttl", "5"],
+        &["--ttl", HOUR],
         r#"echo "$CALAMUS_LOCK_KEY" >&2; exec sleep 120"#,
     );
     let mut successor = bed.successor(&holder);
@@ -149,12 +186,17 @@ fn a_successor_waits_for_a_holder_that_has_not_noticed_the_loss_of_its_key() {
         holder.process.read_log().lines().next().map(str::to_owned)
     });
     successor.wait_for_log("waiting for the lock");
-    holder.process.signal(Signal::STOP);
+    holder.freeze();
     run_ok(&["del", "locks", &key, "--endpoints", &bed.node.address]);
+    // A successor that does not wait meets the worker in this time.
+    std::thread::sleep(Duration::from_secs(4));
+    clocks::set_ahead(bed.temp.path(), AFTER_KILL);
+    bed.end_lease_after_worker(&holder);
     assert_eq!(successor.wait().code(), DONE);
     assert_eq!(holder.process.end(Signal::CONT).code(), Some(3));
 }
 
+/// The first lease runs in real time, to show that the keeper learns of renewals.
 #[test]
 #[ignore = "long"]
 fn an_election_shows_its_leader_and_ends_its_children_before_the_next_one_runs() {
@@ -178,7 +220,9 @@ fn an_election_shows_its_leader_and_ends_its_children_before_the_next_one_runs()
     let script = format!("kill -0 {worker} || echo alone; echo started; exec sleep 120");
     let arguments = [
         &elect[..],
-        &["--value", "second", "--", "sh", "-c", &script],
+        &[
+            "--value", "second", "--ttl", HOUR, "--", "sh", "-c", &script,
+        ],
     ]
     .concat();
     let mut second = Process::start(&arguments, &bed.log("second.log"));
