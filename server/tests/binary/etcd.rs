@@ -2,19 +2,18 @@
 //! etcd's clients.
 
 use std::io::{Read, Write};
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use calamus_harness::{Cluster, Wait};
+use calamus_harness::Wait;
 use calamus_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use calamus_proto::etcd::etcdserverpb::{
-    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest,
-    PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, WatchCreateRequest,
-    WatchRequest, WatchResponse, request_op,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, MemberListRequest, PutRequest, RangeRequest,
+    RangeResponse, RequestOp, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
+    request_op,
 };
 use calamus_proto::etcd::v3lockpb::lock_client::LockClient;
 use calamus_proto::etcd::v3lockpb::{LockRequest, UnlockRequest};
@@ -22,7 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use crate::common::{
-    BackupBed, LIMIT, Node, channel, client, free_address, plan, run, run_ok, stderr, text,
+    BackupBed, LIMIT, Node, channel, client, free_address, run, run_ok, stderr, text,
 };
 
 pub fn put_request(key: &str, value: impl Into<Bytes>) -> PutRequest {
@@ -349,63 +348,6 @@ async fn slow_watchers_and_large_revisions_lose_nothing() {
             .flat_map(|revision| [revision; 100])
             .chain([15; 1300]))
     );
-}
-
-#[tokio::test]
-#[ignore = "long"]
-async fn a_renewed_lease_outlives_its_leader_and_then_ends_in_one_revision() {
-    const TTL: Duration = Duration::from_secs(3);
-    let mut cluster = Cluster::start(plan(3, &["--etcd"])).await.unwrap();
-    let leader = cluster.leader().await.unwrap();
-    let follower = cluster.nodes()[cluster.others(leader)[0]].channel();
-    let mut leases = LeaseClient::new(follower.clone());
-    let id = leases
-        .lease_grant(LeaseGrantRequest { ttl: 3, id: 0 })
-        .await
-        .unwrap()
-        .into_inner()
-        .id;
-    let one = |key| RequestOp {
-        request: Some(request_op::Request::RequestPut(PutRequest {
-            lease: id,
-            ..put_request(key, "")
-        })),
-    };
-    KvClient::new(follower.clone())
-        .txn(TxnRequest {
-            success: vec![one("a"), one("b")],
-            ..Default::default()
-        })
-        .await
-        .unwrap();
-    let mut events = watch(&follower, watch_request("a", "c", 0)).await;
-
-    cluster.kill(leader);
-    let sent = Instant::now();
-    let mut renewed = leases
-        .lease_keep_alive(futures::stream::iter([LeaseKeepAliveRequest { id }]))
-        .await
-        .unwrap()
-        .into_inner();
-    assert_eq!(next(&mut renewed).await.ttl, 3);
-    let ended = next(&mut events).await;
-    assert!(
-        sent.elapsed() >= TTL,
-        "it ended {:?} after its renewal",
-        sent.elapsed()
-    );
-    assert_eq!(
-        ended
-            .events
-            .iter()
-            .map(|event| event.kv.as_ref().unwrap().mod_revision)
-            .collect::<Vec<_>>(),
-        [3, 3]
-    );
-    cluster.restart(leader).unwrap();
-    cluster.redundant().await.unwrap();
-    cluster.settle().await.unwrap();
-    cluster.end().await.unwrap();
 }
 
 #[tokio::test]

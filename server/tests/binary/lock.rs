@@ -123,21 +123,23 @@ fn the_command_does_not_outlive_its_lock() {
             "lock",
             "l",
             "--ttl",
-            "3",
+            HOUR,
             "--endpoints",
             &node.address,
             "--",
             "sh",
             "-c",
-            "echo $$; exec sleep 600",
+            "echo $CALAMUS_LEASE; echo $$; exec sleep 600",
         ],
         &log,
     );
+    let lease = killed.line("its lease", |line| Some(line.to_owned()));
     let id = killed.line("a process id", |line| line.parse().ok());
     killed.end(Signal::KILL);
     wait_until_gone(id);
+    node.end_lease(&lease);
 
-    // This one waits for the lease of the killed one, and its command outlasts SIGTERM.
+    // This command outlasts SIGTERM.
     let (mut cut_off, ids) = holder(&node, HOUR, "trap 'echo warned; sleep 600' TERM", &log);
     node.process.end(Signal::KILL);
     clocks::set_ahead(temp.path(), AFTER_TERM);

@@ -8,6 +8,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clocks;
 use crate::common::{DONE, Node, Process, calamus, is_alive, run, run_ok, stderr, wait_for};
+use crate::leases::RENEWAL_STEP;
 use crate::lock::{AFTER_KILL, HOUR};
 
 /// Leaves an orphan in a session of its own, which ignores TERM. It prints its id, and the id of
@@ -75,17 +76,11 @@ impl Bed {
     }
 
     /// Ends the lease in place of its expiry. Fails unless it has outlived the worker.
-    fn end_lease_after_worker(&self, holder: &Holder) {
+    fn end_lease_after_worker(&self, lease: &str, worker: u32) {
         wait_for("the end of the worker", || {
-            (!is_alive(holder.worker)).then_some(())
+            (!is_alive(worker)).then_some(())
         });
-        run_ok(&[
-            "lease",
-            "revoke",
-            &holder.lease,
-            "--endpoints",
-            &self.node.address,
-        ]);
+        self.node.end_lease(lease);
     }
 
     /// Joins the queue with a command that fails if the worker of `holder` exists.
@@ -154,7 +149,7 @@ fn children_end_if_the_holder_is_killed_or_stopped() {
         } else {
             holder.process.signal(signal);
         }
-        bed.end_lease_after_worker(&holder);
+        bed.end_lease_after_worker(&holder.lease, holder.worker);
         assert_eq!(successor.wait().code(), DONE, "after {signal:?}");
         if signal == Signal::STOP {
             assert_eq!(holder.process.end(Signal::CONT).code(), Some(3));
@@ -191,12 +186,37 @@ fn a_successor_waits_for_a_holder_that_has_not_noticed_the_loss_of_its_key() {
     // A successor that does not wait meets the worker in this time.
     std::thread::sleep(Duration::from_secs(4));
     clocks::set_ahead(bed.temp.path(), AFTER_KILL);
-    bed.end_lease_after_worker(&holder);
+    bed.end_lease_after_worker(&holder.lease, holder.worker);
     assert_eq!(successor.wait().code(), DONE);
     assert_eq!(holder.process.end(Signal::CONT).code(), Some(3));
 }
 
-/// The first lease runs in real time, to show that the keeper learns of renewals.
+#[test]
+#[ignore = "long"]
+fn renewals_keep_the_command_running_beyond_the_time_to_live() {
+    let bed = Bed::new();
+    let home = bed.temp.path();
+    let script = "trap 'echo alive' USR1; echo $CALAMUS_LEASE; while :; do sleep 0.05; done";
+    let mut command = calamus(&bed.arguments(&["--ttl", HOUR], script));
+    command.envs(clocks::environment(home));
+    command.stdin(std::process::Stdio::null());
+    let mut holder = Process::spawn(command, &bed.log("holder.log"));
+    let lease = holder.line("its lease", |line| Some(line.to_owned()));
+    for renewal in 1..=4 {
+        let ahead = renewal * RENEWAL_STEP;
+        bed.node
+            .expect_renewal(&lease, || clocks::set_ahead(home, ahead));
+        // The keeper asks for the time left once a second. A signal takes the same path as the
+        // holder's answers, so the clock cannot outrun them.
+        for second in 1..=4 {
+            clocks::set_ahead(home, ahead + second);
+            holder.signal(Signal::USR1);
+            holder.line("a sign of life", |line| (line == "alive").then_some(()));
+        }
+    }
+    assert_eq!(holder.end(Signal::TERM).code(), Some(143));
+}
+
 #[test]
 #[ignore = "long"]
 fn an_election_shows_its_leader_and_ends_its_children_before_the_next_one_runs() {
@@ -205,13 +225,14 @@ fn an_election_shows_its_leader_and_ends_its_children_before_the_next_one_runs()
     let show = [&elect[..], &["--show"]].concat();
     assert_eq!(run(&show).status.code(), Some(4));
 
-    let script = format!("{DETACH}; exec sleep 120");
+    let script = format!("echo $CALAMUS_LEASE; {DETACH}; exec sleep 120");
     let arguments = [
         &elect[..],
-        &["--value", "first", "--ttl", "5", "--", "sh", "-c", &script],
+        &["--value", "first", "--ttl", HOUR, "--", "sh", "-c", &script],
     ]
     .concat();
     let mut first = Process::start(&arguments, &bed.log("first.log"));
+    let lease = first.line("its lease", |line| Some(line.to_owned()));
     let worker: u32 = first.line("process ids", |line| {
         line.strip_prefix("ids ")?.split_once(' ')?.0.parse().ok()
     });
@@ -229,6 +250,7 @@ fn an_election_shows_its_leader_and_ends_its_children_before_the_next_one_runs()
     second.wait_for_log(&format!("held by process {} on ", first.id()));
     assert_eq!(run_ok(&show), "first\n");
     first.signal(Signal::KILL);
+    bed.end_lease_after_worker(&lease, worker);
     assert_eq!(
         second.line("any text", |line| Some(line.to_owned())),
         "alone"

@@ -16,6 +16,7 @@ mod dump;
 mod etcd;
 mod etcd_serve;
 mod failover;
+mod leases;
 mod links;
 mod lock;
 mod lock_children;

@@ -12,6 +12,7 @@ use calamus_proto::v1::kv_client::KvClient as OwnKvClient;
 use calamus_proto::v1::{OpenSessionRequest, TxnRequest, TxnSession};
 use rustix::process::Signal;
 
+use crate::clocks;
 use crate::common::{LIMIT, Node, channel, client, free_address, plan, run};
 use crate::etcd::{next, put_request};
 
@@ -95,6 +96,27 @@ impl Promises {
     }
 }
 
+async fn open_and_use_a_session(address: &str) {
+    let mut own = OwnKvClient::new(channel(address));
+    let id = own
+        .open_session(OpenSessionRequest { ttl_ms: 4_000 })
+        .await
+        .unwrap()
+        .into_inner()
+        .session_id;
+    let session = Some(TxnSession {
+        id,
+        sequence: 1,
+        lowest_unanswered: 1,
+    });
+    own.txn(TxnRequest {
+        session,
+        ..TxnRequest::default()
+    })
+    .await
+    .unwrap();
+}
+
 async fn sessions(address: &str) -> u64 {
     let trees = client(address)
         .await
@@ -118,29 +140,15 @@ async fn leases_sessions_and_history_end_while_a_node_restarts() {
     let dir = temp.path().join("n1");
     let address = free_address();
     let flags = ["--etcd", "--etcd-retention", "4s", "--listen", &address];
-    let mut node = Node::start(
+    let mut node = Node::spawn_with(
         &dir,
         &[&flags[..], &["--bootstrap", "--name", "n1"]].concat(),
-    );
+        &clocks::environment(temp.path()),
+    )
+    .when_ready();
     let promises = Promises::make(&address).await;
-    let mut own = OwnKvClient::new(channel(&address));
-    let id = own
-        .open_session(OpenSessionRequest { ttl_ms: 4_000 })
-        .await
-        .unwrap()
-        .into_inner()
-        .session_id;
-    let session = Some(TxnSession {
-        id,
-        sequence: 1,
-        lowest_unanswered: 1,
-    });
-    own.txn(TxnRequest {
-        session,
-        ..TxnRequest::default()
-    })
-    .await
-    .unwrap();
+    // The session must not end before its first use.
+    clocks::stop_during(temp.path(), open_and_use_a_session(&address)).await;
     for signal in [Signal::KILL, Signal::USR1].into_iter().cycle() {
         if promises.are_kept(&address).await && sessions(&address).await == 0 {
             break;
@@ -155,7 +163,8 @@ async fn leases_sessions_and_history_end_while_a_node_restarts() {
 #[ignore = "long"]
 async fn leases_and_history_end_while_leaders_change_and_a_renewed_lease_stays() {
     const RENEWED: i64 = 8;
-    const RENEWED_TTL: i64 = 10;
+    // The time left shows each renewal. The simulation has a lease that would end without them.
+    const RENEWED_TTL: i64 = 3_600;
     let mut cluster = Cluster::start(plan(3, &["--etcd", "--etcd-retention=4s"]))
         .await
         .unwrap();

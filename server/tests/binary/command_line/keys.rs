@@ -3,7 +3,9 @@
 use serde_json::{Value, json};
 
 use super::{Bed, checked, feed};
+use crate::clocks;
 use crate::common::{Process, wait_for};
+use crate::leases::RENEWAL_STEP;
 
 fn wait_until_gone(bed: &Bed, key: &str) {
     let is_gone = || bed.json(&format!("get t {key}"))["found"] == false;
@@ -88,17 +90,24 @@ fn a_lease_is_shown_listed_and_revoked() {
 #[ignore = "long"]
 fn a_kept_lease_outlives_a_younger_one() {
     let bed = Bed::new();
-    let grant = || bed.works("lease grant 5s").trim().to_owned();
-    let kept = grant();
-    let log = bed.temp.path().join("keep.log");
-    let mut keeper = Process::spawn(bed.command(&format!("lease keep {kept}")), &log);
-    keeper.line("a renewal", |line| (line == "renewed for 5s").then_some(()));
+    let home = bed.temp.path();
+    let kept = bed.works("lease grant 1h").trim().to_owned();
+    let mut command = bed.command(&format!("lease keep {kept}"));
+    command.envs(clocks::environment(home));
+    let mut keeper = Process::spawn(command, &home.join("keep.log"));
+    keeper.line("a renewal", |line| (line == "renewed for 1h").then_some(()));
     bed.works(&format!("put t kept v --lease {kept}"));
-    bed.works(&format!("put t younger v --lease {}", grant()));
+    let younger = bed.works("lease grant 1s");
 
-    wait_until_gone(&bed, "younger");
+    bed.node
+        .expect_renewal(&kept, || clocks::set_ahead(home, RENEWAL_STEP));
+    wait_for("the end of a lease", || {
+        let shown = bed.run(&format!("lease show {}", younger.trim()));
+        (shown.status.code() == Some(4)).then_some(())
+    });
     bed.works("get t kept");
     bed.works(&format!("lease revoke {kept}"));
+    clocks::set_ahead(home, 2 * RENEWAL_STEP);
     assert_eq!(keeper.wait().code(), Some(4));
 }
 

@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 use calamus_client::{Change, Op, Txn, WatchFrom};
 use calamus_kernel::simulated;
 use futures::future::join_all;
+use tokio::time::{sleep, timeout};
 
-use super::{close, kill, leader, restart, start, until};
+use super::{LIMIT, TREE, close, kill, leader, restart, start, until};
 use crate::cluster::cluster;
 use crate::load;
 use crate::run::catch_up;
@@ -112,5 +113,66 @@ async fn a_lease_that_cannot_be_renewed_is_lost_within_its_time() {
     })
     .await;
     assert!(lease.remaining().is_zero());
+    close().await;
+}
+
+#[simulated]
+#[ignore = "long"]
+async fn a_lease_that_another_client_keeps_outlives_a_younger_one() {
+    start("").await;
+    let client = load::connect().await;
+    let ttl = Duration::from_secs(3);
+    let put_with_a_lease = async |key: &str| {
+        let lease = client.lease(ttl).await.unwrap();
+        let put = Txn::new().put_leased(TREE, key, "v", &lease);
+        client.txn(put).await.unwrap();
+        lease.id()
+    };
+    let id = put_with_a_lease("kept").await;
+    let kept = load::connect().await.keep_lease(id).await.unwrap();
+    sleep(ttl / 2).await;
+    put_with_a_lease("younger").await;
+
+    let tree = client.tree(TREE);
+    until("the end of a key", async || {
+        tree.get("younger").await.unwrap().is_none().then_some(())
+    })
+    .await;
+    assert!(tree.get("kept").await.unwrap().is_some());
+    kept.revoke().await.unwrap();
+    close().await;
+}
+
+#[simulated]
+#[ignore = "long"]
+async fn a_lock_and_a_leadership_pass_on_when_the_lease_of_a_dead_holder_ends() {
+    const TTL: Duration = Duration::from_secs(3);
+    start("").await;
+    let began = Instant::now();
+    // The end of its runtime stops the renewals, and releases nothing.
+    let hold_and_die = || {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_all().build().unwrap().block_on(async {
+            let tree = load::connect().await.tree(TREE);
+            let lock = tree.lock("l", TTL).await.unwrap();
+            let leadership = tree.election("e").campaign("first", TTL).await.unwrap();
+            std::mem::forget((lock, leadership));
+        });
+    };
+    tokio::task::spawn_blocking(hold_and_die).await.unwrap();
+
+    let tree = load::connect().await.tree(TREE);
+    let successors = [false, true].map(async |is_election| {
+        let lock = if is_election {
+            let leadership = tree.election("e").campaign("second", TTL).await;
+            leadership.unwrap().into_lock()
+        } else {
+            tree.lock("l", TTL).await.unwrap()
+        };
+        let waited = began.elapsed();
+        assert!((TTL..2 * TTL).contains(&waited), "after {waited:?}");
+        lock.release().await.unwrap();
+    });
+    timeout(LIMIT, join_all(successors)).await.unwrap();
     close().await;
 }

@@ -3,6 +3,7 @@
 //! Each has three voters, and only the faults that it causes itself.
 
 mod elections;
+mod etcd;
 mod leases;
 mod reads;
 
