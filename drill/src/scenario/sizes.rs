@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
+use calamus_client::TxnError;
 use calamus_client::proto::{AddRequest, Aim, ReplaceRequest};
-use calamus_harness::{Context, Error, LIMIT, Result};
+use calamus_harness::{Context, Error, LIMIT, Result, Wait};
 
 use super::{Stage, changes, kills};
 
@@ -96,7 +97,7 @@ async fn replace(stage: &mut Stage, old: usize) -> Result<()> {
         while !stage.client.cluster().replace(request.clone()).await?.done {
             tokio::time::sleep(POLL).await;
         }
-        Ok::<(), calamus_client::TxnError>(())
+        Ok::<(), TxnError>(())
     };
     let done = tokio::time::timeout(LIMIT, done).await;
     let done = done.map_err(|_| {
@@ -127,16 +128,39 @@ async fn remove_one(stage: &mut Stage) -> Result<()> {
     let node = stage.draw_follower().await?;
     let name = stage.cluster.name(node).to_owned();
     let since = stage.note(format!("{name} is removed"));
-    let members = stage
-        .client
-        .cluster()
-        .remove(&name, "")
-        .await
-        .context(format!("cannot remove {name}"))?;
-    if members.iter().any(|member| member.name == name) {
-        stage.finding(format!("{name} was removed but is still a member"));
+    match stage.client.cluster().remove(&name, "").await {
+        Err(TxnError::Unknown(failure)) => {
+            stage.remark(format!(
+                "the removal of {name} had an unknown outcome: {failure}"
+            ));
+            finish_removal(stage, &name).await?;
+        }
+        answer => {
+            let members = answer.context(format!("cannot remove {name}"))?;
+            if members.iter().any(|member| member.name == name) {
+                stage.finding(format!("{name} was removed but is still a member"));
+            }
+        }
     }
     retire(stage, node, since).await
+}
+
+/// Resolves an unknown outcome as an operator does: requests the removal for as long as the status
+/// lists the member.
+async fn finish_removal(stage: &Stage, name: &str) -> Result<()> {
+    let admin = stage.client.cluster();
+    let wait = Wait::until(format!("{name} is no longer a member")).every_ms(100);
+    loop {
+        if let Ok(status) = admin.status(true).await
+            && !status.members.is_empty()
+            && status.members.iter().all(|member| member.name != name)
+        {
+            return Ok(());
+        }
+        // The leader refuses this request if the first one takes effect meanwhile.
+        let _ = admin.remove(name, "").await;
+        wait.pause().await?;
+    }
 }
 
 /// Stops a removed node and excludes it from the final comparison.
