@@ -4,7 +4,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use calamus_harness::Result;
+use calamus_harness::{Result, Wait};
 use rand::Rng;
 use rand::seq::SliceRandom;
 
@@ -179,6 +179,12 @@ impl fmt::Display for Cut {
 }
 
 async fn heal(stage: &mut Stage, since: u64) -> Result<()> {
+    if let Some(is_met) = stage.cut_until {
+        let wait = Wait::until("the partition has its effect");
+        while !stage.cluster.statuses().await.iter().flatten().any(is_met) {
+            wait.pause().await?;
+        }
+    }
     stage.hold().await;
     stage.repair("all nodes reach each other again");
     stage.cluster.heal().await?;

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use calamus_client::proto::NodeStatus;
 use calamus_harness::secure::ADMIN;
 use calamus_harness::{Cluster, Error, Plan, Result};
 use futures::future::LocalBoxFuture;
@@ -51,6 +52,10 @@ pub struct Extras {
     pub monitoring: Monitoring,
     /// How long the condition of a calm scenario lasts.
     pub calm_time: Duration,
+    /// Prolongs each partition until the status of some node meets this condition. A test awaits
+    /// the effect of a planted bug with it.
+    #[doc(hidden)]
+    pub cut_until: Option<fn(&NodeStatus) -> bool>,
 }
 
 impl Default for Extras {
@@ -59,6 +64,7 @@ impl Default for Extras {
             prepare: |_| Ok(()),
             monitoring: Monitoring::default(),
             calm_time: CALM_TIME,
+            cut_until: None,
         }
     }
 }
@@ -210,6 +216,7 @@ async fn run_on_new_cluster(
         round: 0,
         pause: load.pause(),
         calm_time: extras.calm_time,
+        cut_until: extras.cut_until,
         calm: None,
     };
     monitoring.publish(&stage.cluster.copies())?;

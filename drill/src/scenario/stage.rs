@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_client::proto::NodeStatus;
 use calamus_client::{Client, Txn};
 use calamus_harness::{Cluster, Context, Result, Wait};
 use rand::rngs::SmallRng;
@@ -42,6 +43,7 @@ pub struct Stage {
     /// How long the condition of a calm scenario lasts, and what it has measured.
     pub(super) calm_time: Duration,
     pub(super) calm: Option<Calm>,
+    pub(super) cut_until: Option<fn(&NodeStatus) -> bool>,
 }
 
 impl Stage {

@@ -1,8 +1,9 @@
 //! A drill finds an injected consensus bug. The simulation's scenarios show that the nodes hold no
 //! such election without the bug.
 
-use calamus_drill::scenario::{self, Settings};
+use calamus_drill::scenario::{self, Extras, Settings};
 use calamus_harness::Plan;
+use calamus_proto::v1::Role;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
@@ -18,8 +19,11 @@ async fn elections_without_a_pre_vote_are_found() {
         rate: 100,
         keep: false,
     };
-    let run = scenario::run(&scenario, settings, &|_| ()).await;
-    let findings = run.expect("the scenario runs").verdict.findings;
+    // A candidate has raised its term, so it cannot return without an election.
+    let mut extras = Extras::default();
+    extras.cut_until = Some(|node| node.role() == Role::Candidate);
+    let measured = scenario::run_measured(&scenario, settings, &extras, &|_| ()).await;
+    let findings = measured.expect("the scenario runs").run.verdict.findings;
     let is_election = |finding: &String| finding.contains("an unnecessary election");
     assert!(findings.iter().any(is_election), "{findings:?}");
 }
