@@ -46,14 +46,6 @@ async fn backed_up(cluster: &Cluster, place: &str, database: &str, txn_id: u64) 
     .await
 }
 
-async fn closed(cluster: &Cluster) {
-    until("the database is closed", LIMIT, async || {
-        let info = cluster.client().await.database_info("shop").await.ok()?;
-        info.copies.iter().all(|copy| !copy.is_open).then_some(())
-    })
-    .await;
-}
-
 async fn value(client: &Client) -> bytes::Bytes {
     client.get("t", "k").await.unwrap().unwrap().value
 }
@@ -105,7 +97,7 @@ async fn the_schedule_opens_a_closed_database_and_its_past_is_restored_beside_it
     let early = client.put("t", "k", "early").await.unwrap().txn_id;
     let late = client.put("t", "k", "late").await.unwrap().txn_id;
     drop(client);
-    closed(&cluster).await;
+    cluster.all_closed().await;
     backed_up(&cluster, &place, "shop", late).await;
 
     let restore = "restore --target cold --as";
@@ -157,7 +149,7 @@ async fn the_schedules_own_notes_cause_no_further_backup() {
     cluster.create_with(request).await;
     let place = format!("{}/cold", home.path().display());
     backed_up(&cluster, &place, "shop", 0).await;
-    closed(&cluster).await;
+    cluster.all_closed().await;
 
     let at_rest = backed_up(&cluster, &place, "shop", 0).await;
     // The default database never rests, so its backups count the periods.

@@ -4,9 +4,10 @@ use calamus_proto::CLUSTER_METADATA;
 use calamus_proto::etcd::etcdserverpb::{self as etcd, PutRequest};
 use calamus_proto::v1::StatusRequest;
 use calamus_proto::v1::cluster_client::ClusterClient;
+use calamus_tests::cluster::{Cluster, Setup};
 use tonic::{Code, Request};
 
-use super::start;
+use super::BINARY;
 
 fn for_cluster<T>(id: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
@@ -19,7 +20,8 @@ fn for_cluster<T>(id: &str, message: T) -> Request<T> {
 #[tokio::test]
 #[ignore = "long"]
 async fn a_call_reaches_the_database_that_it_names_or_none() {
-    let cluster = start(&[("--etcd-listen", "127.0.0.1:0")]).await;
+    let setup = Setup::new(BINARY).flag("--etcd-listen", "127.0.0.1:0");
+    let cluster = Cluster::start(setup.steady()).await;
     let shop = cluster.create("shop").await;
     let unbound = cluster.nodes()[0].channel();
     let reached = async |channel, prefix: &str, id: &str| {

@@ -185,24 +185,33 @@ async fn a_database_closes_only_after_its_last_lease_has_ended() {
     cluster.create("plane").await;
     let channel = cluster.channel_to(0, "plane");
     let mut leases = LeaseClient::new(channel.clone());
+    let request = RangeRequest {
+        key: "k".into(),
+        ..RangeRequest::default()
+    };
+    let read = async || {
+        let mut client = KvClient::new(channel.clone());
+        client.range(request.clone()).await.ok()
+    };
+
+    // A stream keeps the database open until the lease does.
+    let stream = until("the database is open", LIMIT, async || {
+        let mut client = LeaseClient::new(cluster.channel_to(0, "plane"));
+        let (sender, renewals) = futures::channel::mpsc::unbounded();
+        let answers = client.lease_keep_alive(renewals).await.ok()?;
+        Some((sender, answers))
+    })
+    .await;
+    until("the database has a leader", LIMIT, &read).await;
     let granted = leases
         .lease_grant(LeaseGrantRequest { ttl: 8, id: 0 })
         .await
         .unwrap();
     put(&channel, "brief", granted.get_ref().id).await.unwrap();
+    drop(stream);
 
     cluster.all_closed().await;
-    let request = RangeRequest {
-        key: "k".into(),
-        ..RangeRequest::default()
-    };
-    let found = until("the database is open again", LIMIT, async || {
-        KvClient::new(channel.clone())
-            .range(request.clone())
-            .await
-            .ok()
-    })
-    .await;
+    let found = until("the database is open again", LIMIT, read).await;
     assert_eq!(found.get_ref().count, 0);
     cluster.close_with_databases().await;
 }

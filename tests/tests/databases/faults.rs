@@ -12,6 +12,14 @@ use calamus_tests::wait::{LIMIT, until};
 
 use super::{BINARY, get, put, start};
 
+async fn leader_of(cluster: &Cluster, database: &str) -> usize {
+    until("a leader", LIMIT, async || {
+        let leader = cluster.settled(database).await.leader;
+        (!leader.is_empty()).then(|| cluster.number_of(&leader))
+    })
+    .await
+}
+
 async fn raft_id(cluster: &Cluster, node: usize, database: &str) -> u64 {
     until("the node's own copy answers", LIMIT, async || {
         let status = node_status(cluster.channel_to(node, database), LIMIT).await?;
@@ -29,11 +37,7 @@ async fn kills_lose_no_write_and_lost_copies_are_filled_again() {
     cluster.create("busy").await;
     let mut load = cluster.load("busy").await;
     load.progress(10, LIMIT).await;
-    let victim = until("a leader", LIMIT, async || {
-        let leader = cluster.settled("busy").await.leader;
-        (!leader.is_empty()).then(|| cluster.number_of(&leader))
-    })
-    .await;
+    let victim = leader_of(&cluster, "busy").await;
     let mut lost = Vec::new();
     for name in ["deleted", "damaged"] {
         put(&cluster.client_of(name).await, name).await;
@@ -42,6 +46,7 @@ async fn kills_lose_no_write_and_lost_copies_are_filled_again() {
 
     cluster.kill(victim);
     load.progress(10, LIMIT).await;
+    cluster.leader_other_than(victim).await;
     let survivor = cluster.name(cluster.others(victim)[0]);
     let refused = cluster
         .client()
@@ -188,7 +193,11 @@ async fn a_closed_database_seeds_a_copy_that_has_missed_too_much() {
             .await
             .ok()?
             .copies;
-        copies.iter().all(|copy| !copy.is_open).then_some(())
+        // A copy whose node answers too late is not listed as open either.
+        let closed = copies
+            .iter()
+            .filter(|copy| copy.is_reachable && !copy.is_open);
+        (closed.count() == 2).then_some(())
     })
     .await;
 
@@ -232,7 +241,8 @@ async fn a_leader_that_dies_behind_a_proxy_is_replaced_before_its_lease_ends() {
         }
     };
     let mut cluster = Cluster::start_with(setup, add_proxies).await;
-    let victim = cluster.number_of(&cluster.create("shop").await.leader);
+    cluster.create("shop").await;
+    let victim = leader_of(&cluster, "shop").await;
 
     cluster.kill(victim);
     let survivor = cluster.channel_to(cluster.others(victim)[0], "shop");

@@ -3,6 +3,7 @@
 use std::fs;
 
 use calamus_client::Txn;
+use calamus_harness::node_status;
 use calamus_tests::cluster::{Cluster, request_for};
 use calamus_tests::wait::{LIMIT, until};
 use serde_json::json;
@@ -55,7 +56,11 @@ async fn databases_keep_their_own_data_through_closing_and_restarts() {
     for name in ["shop", "blog"] {
         put(&cluster.client_of(name).await, name).await;
     }
-    assert!(uses_files_of(process, &blog.id));
+    until("a call has opened the files", LIMIT, async || {
+        node_status(cluster.channel_to(0, "blog"), LIMIT).await?;
+        uses_files_of(process, &blog.id).then_some(())
+    })
+    .await;
 
     for (name, reason) in [
         ("", "invalid"),
