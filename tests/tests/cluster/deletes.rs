@@ -13,12 +13,13 @@ use crate::cluster::LOAD_LIMIT;
 /// Deletes a large range under load, in parts or in one transaction. The leader must not change,
 /// and the replicas must be identical.
 async fn delete_under_load(at_once: bool) {
-    let cluster = Cluster::start(
-        setup()
-            .flag("--checkpoint-mib", 8)
-            .flag("--election-timeout-ms", 2000),
-    )
-    .await;
+    // Only the long run deletes enough to take as long as an election timeout. In the short run, a
+    // tight timeout would measure only the machine.
+    let setup = share(
+        setup().steady(),
+        setup().flag("--election-timeout-ms", 2000),
+    );
+    let cluster = Cluster::start(setup.flag("--checkpoint-mib", 8)).await;
     let client = cluster.client().await;
     let entries = share(6_000, 100_000);
     for first in (0..entries).step_by(500) {
