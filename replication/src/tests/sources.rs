@@ -127,7 +127,7 @@ fn a_follower_is_the_source_and_another_resumes_when_it_dies() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_seeding_resumes_under_the_next_leader() {
     let (mut cluster, lagging) = slow(5);
@@ -146,7 +146,7 @@ fn a_seeding_resumes_under_the_next_leader() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn an_abandoned_seeding_is_dropped_after_a_while() {
     let config = NodeConfig {
@@ -177,7 +177,7 @@ fn an_abandoned_seeding_is_dropped_after_a_while() {
     cluster.close();
 }
 
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn the_operator_chooses_the_source_even_in_the_middle() {
     let (mut cluster, lagging) = slow(3);
@@ -414,7 +414,7 @@ fn a_source_with_a_damaged_page_does_not_block_seeding() {
 }
 
 /// The source's process responds, but its disk hangs.
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_hung_source_does_not_block_seeding() {
     let stall = Duration::from_secs(2);
@@ -486,7 +486,7 @@ fn several_nodes_are_seeded_at_once() {
 
 /// A stalled leader sends nothing and closes no connection. The seeding resumes under the next
 /// leader, and the callback runs only once the node is seeded.
-#[test]
+#[simulated]
 #[ignore = "long"]
 fn a_seeding_survives_a_stalled_leader() {
     let config = NodeConfig {

@@ -12,12 +12,13 @@ use super::setup;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn followers_serve_reads_while_kv_is_disabled_on_the_leader() {
-    let mut cluster = Cluster::start(setup().steady()).await;
-    let shut = cluster.follower().await;
-    cluster.terminate(shut, rustix::process::Signal::TERM).await;
-    cluster.set_environment(shut, &[("CALAMUS_PLANTED_KV", "shut")]);
-    cluster.restart(shut);
-    cluster.ready(shut).await;
+    // The first node leads from the start. A transfer to a node that has just restarted can get
+    // lost, and the cluster then waits for its long timers.
+    let shut = 0;
+    let disable_kv = |cluster: &mut Cluster| {
+        cluster.set_environment(shut, &[("CALAMUS_PLANTED_KV", "shut")]);
+    };
+    let mut cluster = Cluster::start_with(setup().steady(), disable_kv).await;
     cluster.lead(shut).await;
     let refused = cluster
         .get_from(shut, DOCUMENTS, b"key")

@@ -9,9 +9,9 @@ use super::{LOAD_LIMIT, setup};
 const WRITERS: usize = 4;
 const VALUE_BYTES: usize = 30_000;
 
-/// Waits until `node` has received half of its pages. Returns the name of its source.
-async fn half_has_come(cluster: &mut Cluster, node: usize) -> String {
-    until("half of the pages have come", LIMIT, async || {
+/// Waits until `node` has received a quarter of its pages. Returns the name of its source.
+async fn a_quarter_has_come(cluster: &mut Cluster, node: usize) -> String {
+    until("a quarter of the pages have come", LIMIT, async || {
         cluster.assert_running();
         let status = cluster.status(node).await?;
         assert_eq!(
@@ -19,7 +19,7 @@ async fn half_has_come(cluster: &mut Cluster, node: usize) -> String {
             "seeding finished too quickly for this test"
         );
         let seeding = status.seeding?;
-        (seeding.total_bytes > 0 && seeding.received_bytes > seeding.total_bytes / 2)
+        (seeding.total_bytes > 0 && seeding.received_bytes > seeding.total_bytes / 4)
             .then_some(seeding.from)
     })
     .await
@@ -27,9 +27,14 @@ async fn half_has_come(cluster: &mut Cluster, node: usize) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
-async fn the_source_of_a_joining_node_is_killed_half_way() {
-    let setup = setup().flag("--retention-mib", 16).flag("--seed-mib-s", 8);
-    let mut cluster = Cluster::start(setup.steady()).await;
+async fn the_source_of_a_joining_node_is_killed_during_the_seeding() {
+    // Only the first source is slow. A limit on the next one would let a fast load outrun it.
+    let source = 1;
+    let slow_down = |cluster: &mut Cluster| {
+        cluster.set_environment(source, &[("CALAMUS_SEED_MIB_S", "4")]);
+    };
+    let setup = setup().flag("--retention-mib", 16).steady();
+    let mut cluster = Cluster::start_with(setup, slow_down).await;
     let mut load = Load::begin(&cluster.addresses(), WRITERS, values("value", VALUE_BYTES)).await;
     load.reach(share(1_200, 8_000), LOAD_LIMIT).await;
     let leader = cluster.leader().await;
@@ -38,14 +43,14 @@ async fn the_source_of_a_joining_node_is_killed_half_way() {
         cluster.status(leader).await?.purged
     })
     .await;
-    let source = cluster.others(leader)[0];
+    assert_ne!(source, leader, "the source is a follower");
     let preferred = format!("node:{}", cluster.name(source));
     let joins = cluster.add_node().expect("a free port");
     cluster
         .first_start(joins, Some(leader), &["--seed-from", &preferred])
         .expect("the node starts");
     assert_eq!(
-        half_has_come(&mut cluster, joins).await,
+        a_quarter_has_come(&mut cluster, joins).await,
         cluster.name(source),
         "the operator's choice"
     );
