@@ -31,10 +31,11 @@ pub(super) struct LocalCopy {
 /// What a request finds.
 #[derive(Clone)]
 pub(super) enum Phase {
-    /// It is closed, or closing.
     Closed,
     Opening,
     Open(Arc<Open>),
+    /// It takes no more calls, but still writes its files.
+    Closing,
     /// Its last job has failed, and will be repeated.
     Failed(TxnError),
 }
@@ -192,7 +193,8 @@ impl LocalCopy {
                 report.bytes = open.database.node.engine().used_bytes();
             }
             Phase::Failed(error) => report.problem = error.message,
-            Phase::Closed | Phase::Opening => {}
+            Phase::Opening | Phase::Closing => report.is_open = true,
+            Phase::Closed => {}
         }
         report
     }

@@ -56,7 +56,7 @@ impl Copies {
             database.node.resign(true).await;
         }
         match &ended {
-            Ok(()) => drop(copy.phase.send_replace(Phase::Closed)),
+            Ok(()) => drop(copy.phase.send_replace(Phase::Closing)),
             Err(problem) => self.refuse_calls(copy, entry, problem),
         }
         running.drain.stop();
@@ -177,7 +177,7 @@ impl Copies {
                 let mut facts = copy.facts.lock();
                 if facts.time_left().is_zero() {
                     // A call makes its wish under this lock, and then looks at the phase.
-                    copy.phase.send_replace(Phase::Closed);
+                    copy.phase.send_replace(Phase::Closing);
                     return;
                 }
                 facts.note.due_micros = 0;

@@ -264,7 +264,7 @@ impl Copies {
         let open = match copy.phase_within(OPEN_LIMIT, is_final).await {
             Phase::Open(open) => open,
             Phase::Failed(error) => return Err(error),
-            Phase::Closed | Phase::Opening => return Err(not_open(&entry.name)),
+            Phase::Closed | Phase::Opening | Phase::Closing => return Err(not_open(&entry.name)),
         };
         if !*open.is_ready.borrow() {
             let mut readiness = open.is_ready.subscribe();
