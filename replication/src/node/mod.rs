@@ -45,7 +45,7 @@ use calamus_proto::v1::{
 };
 use calamus_tls::Dialer;
 use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, Either};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -329,16 +329,16 @@ impl Node {
     }
 
     /// Submits a transaction to the local merger if this node leads, and forwards it to the leader
-    /// otherwise.
-    async fn run_on_leader(
+    /// otherwise. As an `async fn`, it would add a copy of the request to each call's future.
+    fn run_on_leader(
         &self,
         request: TxnRequest,
         system: bool,
-    ) -> Result<TxnResponse, TxnError> {
+    ) -> impl Future<Output = Result<TxnResponse, TxnError>> {
         if self.leads() {
-            return self.member().merger.submit_as(request, None, system).await;
+            return Either::Left(self.member().merger.submit_as(request, None, system));
         }
-        self.find_leader_and_run(request, system).await
+        Either::Right(self.find_leader_and_run(request, system))
     }
 
     /// Its box also keeps the size of a gRPC call out of the future of every transaction on the leader.

@@ -207,7 +207,8 @@ impl Merger {
         let deadline = arrived + timeout;
         read_ahead(&self.engine, &request, timeout).await?;
         if !self.inbox.try_reserve(bytes) {
-            match timeout_at(deadline, self.inbox.reserve(bytes)).await {
+            // Boxed, so that the future of a transaction that finds room stays small.
+            match Box::pin(timeout_at(deadline, self.inbox.reserve(bytes))).await {
                 Ok(true) => {}
                 Ok(false) => return Err(stopping()),
                 Err(_) => return Err(overloaded(timeout)),

@@ -16,22 +16,24 @@ use calamus_proto::v1::{
 };
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
+use futures::future::Either;
 
 use crate::withheld::{self, Masks};
 
 /// How many writes of a transaction the audit log names.
 const AUDITED_WRITES: usize = 16;
 
-pub async fn txn(
+/// As an `async fn`, this would add a copy of the request to each call's future.
+pub fn txn(
     node: &Node,
     caller: &Caller,
     request: TxnRequest,
-) -> Result<TxnResponse, TxnError> {
+) -> impl Future<Output = Result<TxnResponse, TxnError>> {
     if !caller.is_active() {
-        return node.txn(request).await;
+        return Either::Left(node.txn(request));
     }
     // Boxed, so that the future of an unchecked transaction stays small.
-    Box::pin(checked_txn(node, caller, request)).await
+    Either::Right(Box::pin(checked_txn(node, caller, request)))
 }
 
 async fn checked_txn(
