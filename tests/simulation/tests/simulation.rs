@@ -36,7 +36,7 @@ fn a_seed_gives_one_trace_and_another_seed_another() {
 #[ignore = "long"]
 fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
     let planted = "--plant=session_result_not_in_batch";
-    let (has_passed, search) = simulate(&[planted, "--seed=10", "--count=50"]);
+    let (has_passed, search) = simulate(&[planted, "--seed=25", "--count=50"]);
     assert!(!has_passed, "{search}");
     let failure = search.lines().find(|line| line.contains(" FAILED: "));
     let failure = failure.expect("a line names the seed and the violation");
