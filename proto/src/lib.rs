@@ -62,11 +62,14 @@ pub use calamus_proto_macros::service;
 ///
 /// let greeter = Greeter("Hello".into());
 /// let greeting = std::pin::pin!(greeter.greet("Ann"));
+/// let _: &(dyn Send + Sync) = &greeting;
 /// let polled = greeting.poll(&mut Context::from_waker(Waker::noop()));
 /// assert_eq!(polled, Poll::Ready("Hello, Ann".into()));
 /// ```
 #[doc(hidden)]
 pub use calamus_proto_macros::compiled_once;
+#[doc(hidden)]
+pub use sync_wrapper::SyncFuture;
 
 pub use self::database::{
     DATABASE_PATH_PREFIX, DEFAULT_DATABASE, check_database_name, is_database_id,

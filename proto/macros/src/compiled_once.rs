@@ -52,7 +52,9 @@ pub fn expand(mut function: ImplItemFn) -> Result<TokenStream> {
             ::std::boxed::Box::pin(#scope #body_name(#(#names),*))
         }
     };
-    let awaited = quote!(#scope #boxed_name(#(#names),*).await);
+    // A boxed future is not `Sync`, and a caller may rely on that of the original.
+    let boxed = quote!(#scope #boxed_name(#(#names),*));
+    let awaited = quote!(::calamus_proto::SyncFuture::new(#boxed).await);
     if is_method {
         function.block = parse_quote!({ #awaited });
         return Ok(quote!(#function #added));
