@@ -158,8 +158,10 @@ async fn finish_removal(stage: &Stage, name: &str) -> Result<()> {
             return Ok(());
         }
         // The leader refuses this request if the first one takes effect meanwhile.
-        let _ = admin.remove(name, "").await;
-        wait.pause().await?;
+        match admin.remove(name, "").await {
+            Ok(_) => wait.pause().await?,
+            Err(refusal) => wait.pause().await.context(refusal)?,
+        }
     }
 }
 
