@@ -143,6 +143,11 @@ impl Cluster {
     /// Stops all nodes, and compares the copies of `default` and of each ready database byte for
     /// byte. Every member must run.
     pub async fn close_with_databases(mut self) {
+        // A member that holds no database may only just have been started.
+        for member in self.members() {
+            let what = format!("{} answers", member.name());
+            until(&what, LIMIT, async || member.status().await).await;
+        }
         let admin = self.client().await;
         let mut databases = until("no database moves", LIMIT, async || {
             let all = admin.databases().await.ok()?;
