@@ -53,7 +53,13 @@ async fn corrupt_pages_and_frames_are_repaired_from_peers() {
 
     // Corrupt frames on a running follower and on the leader.
     let leader = cluster.leader().await;
-    for (node, count) in [(node, 2), (leader, 1)] {
+    // The node that has repaired its page may have won an election since.
+    let repairs = if leader == node {
+        [(cluster.others(leader)[0], 1), (leader, 2)]
+    } else {
+        [(node, 2), (leader, 1)]
+    };
+    for (node, count) in repairs {
         let frame = compare::damage_a_frame(cluster.directory(node));
         eprintln!("frame {frame} of {} is damaged", cluster.name(node));
         repaired(&mut cluster, node, count, &ledger).await;

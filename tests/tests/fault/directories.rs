@@ -66,6 +66,8 @@ async fn a_flipped_bit_is_detected_and_the_node_is_rebuilt() {
     let mut cluster = Cluster::start(setup()).await;
     let load = Load::begin(&cluster.addresses(), CLIENTS, cities(500)).await;
     let ledger = load.finish(LOAD_LIMIT).await;
+    // A follower that lags may have no page to damage yet.
+    cluster.equal_states().await;
     let node = cluster.follower().await;
     cluster.terminate(node, Signal::TERM).await;
     assert!(compare::report(cluster.directory(node)).is_clean());

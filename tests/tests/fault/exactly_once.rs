@@ -434,7 +434,9 @@ async fn round(
 /// Checks every node's counters and marks against the reported outcomes.
 async fn check_outcomes(cluster: &Cluster, workers: &[Worker], seed: u64) {
     for node in 0..cluster.len() {
-        let marks = cluster.scan_from(node, MARKS).await.expect("a scan");
+        // A round needs only a quorum, so one node may still be starting.
+        let scan = async || cluster.scan_from(node, MARKS).await.ok();
+        let marks = until("a scan of the marks", LIMIT, scan).await;
         let found: BTreeSet<String> = marks
             .into_iter()
             .map(|mark| String::from_utf8(mark.key.to_vec()).expect("UTF-8"))
@@ -454,10 +456,9 @@ async fn check_outcomes(cluster: &Cluster, workers: &[Worker], seed: u64) {
             "seed {seed}: reported as committed, but missing: {lost:?}"
         );
         for worker in workers {
-            let counter = cluster
-                .get_from(node, COUNTERS, worker.counter().as_bytes())
-                .await
-                .expect("a read");
+            let key = worker.counter();
+            let read = async || cluster.get_from(node, COUNTERS, key.as_bytes()).await.ok();
+            let counter = until("a read of a counter", LIMIT, read).await;
             let value = counter.entry.map_or(0, |entry| {
                 i64::from_le_bytes(entry.value[..].try_into().expect("8 bytes"))
             });

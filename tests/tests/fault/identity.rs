@@ -30,10 +30,10 @@ async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
     for number in 0..WRITES {
         let key = format!("key {number}");
         let value = format!("value {number}");
-        let put = cluster
-            .put_to(leader, DOCUMENTS, &key, value.clone().into())
-            .await;
-        ledger.note(key, value.as_bytes(), put.expect("a quorum is available"));
+        // Retry, because the quorum is lost while one of its two nodes is delayed.
+        let written = || cluster.put_to(leader, DOCUMENTS, &key, value.clone().into());
+        let txn_id = until("a write succeeds", LIMIT, async || written().await.ok()).await;
+        ledger.note(key, value.as_bytes(), txn_id);
     }
     cluster.wipe(wiped);
     cluster.kill(leader);

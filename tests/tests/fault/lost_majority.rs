@@ -120,10 +120,13 @@ async fn the_only_survivor_forms_a_new_cluster() {
         cluster.ready(node).await;
     }
     cluster.voters().await;
-    let read = cluster
-        .get_from(left, DOCUMENTS, b"acknowledged by those that are lost")
-        .await
-        .expect("it reads");
+    let read = until("a read succeeds", LIMIT, async || {
+        cluster
+            .get_from(left, DOCUMENTS, b"acknowledged by those that are lost")
+            .await
+            .ok()
+    })
+    .await;
     assert!(read.entry.is_none(), "only the lost nodes had this write");
     let key = "after";
     ledger.note(

@@ -79,16 +79,17 @@ async fn all_peer_traffic_uses_the_reach_addresses() {
     let mut asked = ClusterClient::connect(format!("http://{}", cluster.address(follower)))
         .await
         .expect("the node listens");
-    let all = asked
-        .status(StatusRequest { all_nodes: true })
-        .await
-        .expect("the node responds")
-        .into_inner()
-        .members;
-    assert!(
-        all.len() == 3 && all.iter().all(|node| !node.unreachable),
-        "{all:?}"
-    );
+    // Retry, because a member that answers late counts as unreachable.
+    until("the follower reaches all three nodes", LIMIT, async || {
+        let all = asked
+            .status(StatusRequest { all_nodes: true })
+            .await
+            .expect("the node responds")
+            .into_inner()
+            .members;
+        (all.len() == 3 && all.iter().all(|node| !node.unreachable)).then_some(())
+    })
+    .await;
     let to = cluster.name(follower).to_owned();
     until(
         "the leader accepts a forwarded transfer",

@@ -30,7 +30,11 @@ async fn wipe_during_a_load(leader: bool) {
     cluster.voters().await;
     let ledger = load.stop(LOAD_LIMIT).await;
 
-    let status = cluster.status_now(node).await;
+    // The leader can count the node as a voter before the node learns of it.
+    let status = until("it votes again", LIMIT, async || {
+        cluster.status(node).await.filter(|status| status.voter)
+    })
+    .await;
     assert_ne!(
         status.raft_id, old,
         "a raft id was reused with a different log"
@@ -40,7 +44,6 @@ async fn wipe_during_a_load(leader: bool) {
         "the node was not seeded: its data is of generation {}",
         status.generation
     );
-    assert!(status.voter, "it votes again");
     cluster.close(&ledger).await;
 }
 

@@ -16,7 +16,7 @@ use calamus_client::{
 };
 use calamus_tests::acknowledged::{COUNTERS, DOCUMENTS, Ledger, Load, values};
 use calamus_tests::cluster::Cluster;
-use calamus_tests::wait::{share, until};
+use calamus_tests::wait::{LIMIT, share, until};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -209,8 +209,8 @@ async fn changes_arrive_once_and_in_order_across_failovers_seeding_and_crashes()
     }
     // Reseed a follower, which may be serving a watch.
     let follower = cluster.follower().await;
-    let host = cluster.leader().await;
     cluster.wipe(follower);
+    let host = cluster.leader_other_than(follower).await;
     until(
         "the journal's beginning is purged",
         LOAD_LIMIT,
@@ -248,10 +248,9 @@ async fn changes_arrive_once_and_in_order_across_failovers_seeding_and_crashes()
     );
     assert_matches_ledger(&spread, &ledger, "the watch");
     for tree in [DOCUMENTS, COUNTERS] {
-        let scanned = cluster
-            .scan_from(host, tree)
-            .await
-            .expect("the node answers");
+        // The load and the watches need only a quorum, so this node may still be starting.
+        let scan = async || cluster.scan_from(host, tree).await.ok();
+        let scanned = until("the node answers", LIMIT, scan).await;
         assert!(
             scanned == spread.entries(tree),
             "{tree}: the watch differs from the scan"
