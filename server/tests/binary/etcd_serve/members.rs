@@ -11,7 +11,7 @@ use tonic::Status;
 use tonic::transport::Channel;
 
 use super::{Bed, Seat, initial_cluster, members_when, voters};
-use crate::common::free_address;
+use crate::common::{free_address, wait_for};
 
 pub const EXISTING: &str = "--initial-cluster-state=existing";
 
@@ -226,6 +226,10 @@ async fn a_running_member_does_not_undo_its_update() {
     let alias = a.peer_url().replace("127.0.0.1", "localhost");
     update(&a, id, &alias).await.unwrap();
     first.wait_for_log("this member's address was changed");
+    wait_for("the address is stored", || {
+        let meta = std::fs::read(bed.path("a/node.meta")).ok()?;
+        memchr::memmem::find(&meta, b"localhost")
+    });
     first.stop(Signal::TERM);
     let _first = bed.start(&a, &["--initial-advertise-peer-urls="]);
     a.put("k").await;

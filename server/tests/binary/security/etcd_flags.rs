@@ -174,7 +174,15 @@ async fn three_nodes_run_on_the_files_of_kubeadm_and_no_client_becomes_a_node() 
     for server in others.iter().chain([&first]) {
         put(channel(&server.clients, "api")).await.unwrap();
     }
-    let listed = members(channel(&first.clients, "api")).await.unwrap();
+    let wait = calamus_harness::Wait::until("the URL is published");
+    let listed = loop {
+        let listed = members(channel(&first.clients, "api")).await.unwrap();
+        let is_published = |one: &Member| one.name == "n1" && one.client_ur_ls != one.peer_ur_ls;
+        if listed.iter().any(is_published) {
+            break listed;
+        }
+        wait.pause().await.unwrap();
+    };
     let own = listed.iter().find(|member| member.name == "n1").unwrap();
     assert_eq!(listed.len(), 3);
     assert_eq!(own.peer_ur_ls, [format!("https://{}", first.node.address)]);
@@ -244,6 +252,11 @@ async fn the_certificates_that_etcd_takes_are_taken_and_each_refusal_is_logged()
     put(open.clone()).await.unwrap();
     std::fs::copy(fixture("revoked.crl"), &list).unwrap();
     server.logs("ending a connection");
+    // The node logs before it cuts.
+    let wait = calamus_harness::Wait::until("the connection is cut");
+    while put(open.clone()).await.is_ok() {
+        wait.pause().await.unwrap();
+    }
     put(open).await.unwrap_err();
     server.logs("is on the revocation list");
     put(channel(&server.clients, "api")).await.unwrap();

@@ -83,7 +83,12 @@ async fn calls_streams_and_bytes_are_limited_for_each_user() {
     };
 
     let stall = || begin(greedy.clone(), "/calamus.v1.Kv/Txn", vec![0], true);
-    let stalled = futures::future::join_all(std::iter::repeat_with(stall).take(40)).await;
+    let mut stalled = futures::future::join_all(std::iter::repeat_with(stall).take(40)).await;
+    // A get that overtook them would take one of the places, and then leave it free.
+    tokio::time::timeout(LIMIT, futures::future::select_all(stalled.iter_mut()))
+        .await
+        .map(drop)
+        .expect("a call beyond the limit is refused");
     until(&greedy, Some("32 calls in flight")).await;
     others_go_on().await;
     drop((stalled, greedy));
