@@ -75,6 +75,18 @@ async fn end(cluster: Cluster, home: &Path) {
         (have_reloaded && is_idle).then_some(())
     })
     .await;
+    // Each database has its own claims, and a restored one may be in its first backup.
+    let admin = cluster.client().await;
+    for database in admin.databases().await.unwrap() {
+        let mut client = ClusterClient::new(cluster.channel_to(0, &database.name));
+        until("the database's backup has ended", LIMIT, async || {
+            let request = StatusRequest { all_nodes: true };
+            let backups = client.status(request).await.ok()?.into_inner().backups;
+            let is_idle = backups.iter().all(|one| one.running_on.is_empty());
+            is_idle.then_some(())
+        })
+        .await;
+    }
     cluster.close_with_databases().await;
 }
 

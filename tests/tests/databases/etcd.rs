@@ -38,9 +38,13 @@ fn add_addresses(cluster: &mut Cluster) {
 }
 
 /// The two ports of a node, from its log.
-fn ports_of(cluster: &Cluster, node: usize) -> Vec<u16> {
-    let log = std::fs::read_to_string(cluster.nodes()[node].log()).unwrap();
-    let (_, rest) = log.split_once("databases_at=").unwrap();
+async fn ports_of(cluster: &Cluster, node: usize) -> Vec<u16> {
+    let rest = until("the log names the ports", LIMIT, async || {
+        let log = std::fs::read_to_string(cluster.nodes()[node].log()).unwrap();
+        let (_, rest) = log.split_once("databases_at=")?;
+        Some(rest.split_once('\n')?.0.to_owned())
+    })
+    .await;
     let addresses = rest.split_whitespace().next().unwrap().split(',');
     addresses
         .map(|address| address.rsplit_once(':').unwrap().1.parse().unwrap())
@@ -88,7 +92,8 @@ async fn each_route_leads_to_its_own_keys_revisions_and_leases() {
     let mut cluster = Cluster::start_with(Setup::new(BINARY), add_addresses).await;
     let [guest, plane] = ["guest", "plane"].map(|name| cluster.certify_user(name).unwrap());
     // The second of these nodes has no copy.
-    let [near, far] = [0, 2].map(|node| ports_of(&cluster, node));
+    let near = ports_of(&cluster, 0).await;
+    let far = ports_of(&cluster, 2).await;
     let by_port = format!("--etcd-port {},{}", near[0], far[0]);
     let ways = [
         ("ported", by_port.as_str(), &guest, "127.0.0.1", 0),
