@@ -99,7 +99,10 @@ fn nodes_join_concurrently_change_roles_and_are_replaced() {
         &n1,
         &["wait", "--voters", "3", "--voter", "n2", "--voter", "n3"],
     );
-    assert_eq!(done(&n1, &["status"])["quorum"]["tolerates"], 1);
+    // A voter that answers late counts as unreachable in that status.
+    wait_for("the quorum tolerates one failure", || {
+        (done(&n1, &["status"])["quorum"]["tolerates"] == 1).then_some(())
+    });
 
     done(&n2, &["observe", "n3"]);
     let observers = called(&n1, "n3");

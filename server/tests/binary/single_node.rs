@@ -2,6 +2,7 @@
 //! a shutdown or kill -9.
 
 use bytes::Bytes;
+use calamus_harness::Wait;
 use calamus_proto::v1::error_detail::OutcomeClass;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::operation::Kind;
@@ -445,14 +446,21 @@ pub async fn health_follows_readiness_and_reflection_lists_the_services(node: &N
     let channel = endpoint.connect().await.unwrap();
     let mut health = HealthClient::new(channel.clone());
     for service in ["", "calamus.v1.Kv", "calamus.v1.Cluster"] {
-        let answer = health
-            .check(HealthCheckRequest {
-                service: service.to_owned(),
-            })
-            .await
-            .unwrap()
-            .into_inner();
-        assert_eq!(answer.status(), ServingStatus::Serving, "{service}");
+        // The node sets the health of its services after its own.
+        let wait = Wait::until(format!("{service:?} serves"));
+        loop {
+            let answer = health
+                .check(HealthCheckRequest {
+                    service: service.to_owned(),
+                })
+                .await
+                .unwrap()
+                .into_inner();
+            if answer.status() == ServingStatus::Serving {
+                break;
+            }
+            wait.pause().await.unwrap();
+        }
     }
     let request = ServerReflectionRequest {
         host: String::new(),

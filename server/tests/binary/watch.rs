@@ -342,7 +342,7 @@ async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
     }
     let mut received = 0;
     let mut reached = 0;
-    let oldest = loop {
+    let mut oldest = loop {
         match next(&mut stream).await {
             Event::Transaction(txn) => {
                 assert!(
@@ -367,20 +367,34 @@ async fn a_stalled_watcher_pins_nothing_and_learns_of_the_purge() {
         received > 0 && reached < oldest.txn_id,
         "{received} received, up to txn {reached}; {oldest:?}"
     );
-    // A watch from the reported oldest position succeeds.
-    let request = WatchRequest {
-        start: Some(Start::After(oldest.clone())),
-        ..WatchRequest::default()
-    };
-    let mut stream = open(&node, request).await.unwrap();
-    let Event::Begin(begin) = next(&mut stream).await else {
-        panic!("the oldest position must be retained")
-    };
-    assert_eq!(begin.position, Some(oldest));
-    assert!(matches!(
-        next(&mut stream).await,
-        Event::Transaction(_) | Event::Progress(_)
-    ));
+    // A watch from the reported oldest position succeeds, unless a further purge has passed it.
+    loop {
+        let request = WatchRequest {
+            start: Some(Start::After(oldest.clone())),
+            ..WatchRequest::default()
+        };
+        let mut stream = open(&node, request).await.unwrap();
+        let mut event = next(&mut stream).await;
+        if let Event::Begin(begin) = &event {
+            assert_eq!(begin.position.as_ref(), Some(&oldest));
+            event = next(&mut stream).await;
+            if matches!(event, Event::Transaction(_) | Event::Progress(_)) {
+                break;
+            }
+        }
+        let Event::End(end) = event else {
+            panic!("{event:?}")
+        };
+        let Some(watch_end::Why::NotHeld(not_held)) = end.why else {
+            panic!("{end:?}")
+        };
+        let later = not_held.oldest.unwrap();
+        assert!(
+            later.txn_id > oldest.txn_id,
+            "the oldest position must be retained"
+        );
+        oldest = later;
+    }
 }
 
 /// Writes 16 MB of 200 KB documents. The journal is recycled in whole segments, of up to four times

@@ -5,7 +5,7 @@ use std::sync::mpsc;
 use rustix::process::Signal;
 
 use super::{Bed, checked, feed};
-use crate::common::{LIMIT, Node, THREE, calamus, run_ok, voters};
+use crate::common::{LIMIT, Node, THREE, calamus, run_ok, voters, wait_for};
 
 #[test]
 fn a_counter_is_a_number_only_on_request() {
@@ -36,8 +36,10 @@ fn incr_counts_exactly_through_a_failover() {
     const LINES: usize = 10;
     let temp = tempfile::tempdir().unwrap();
     let mut all = Node::cluster(temp.path(), THREE);
-    let members = voters(&all[0].address, 3);
-    let leader = members.iter().find(|one| one["role"] == "leader").unwrap();
+    let leader = wait_for("a leader", || {
+        let members = voters(&all[0].address, 3);
+        members.into_iter().find(|one| one["role"] == "leader")
+    });
     let mut nodes = Vec::from(all.each_mut());
     let addresses: Vec<_> = nodes.iter().map(|node| node.address.as_str()).collect();
     let endpoints = format!("--endpoints={}", addresses.join(","));
