@@ -132,7 +132,8 @@ fn a_follower_runs_backups_and_another_takes_over_when_it_dies() {
                 .as_str()
                 .unwrap_or_default()
                 .to_owned();
-            if made_by != report["leader"].as_str().unwrap_or(&made_by)
+            if !made_by.is_empty()
+                && made_by != report["leader"].as_str().unwrap_or(&made_by)
                 && !not.contains(&made_by.as_str())
             {
                 return made_by;

@@ -37,8 +37,9 @@ fn copy_dir(from: &Path, to: &Path) {
         let target = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
             copy_dir(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
+        } else if let Err(error) = fs::copy(entry.path(), target) {
+            // A running node may have renamed a temporary file since the listing.
+            assert_eq!(error.kind(), std::io::ErrorKind::NotFound, "{error}");
         }
     }
 }
@@ -216,15 +217,14 @@ fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
     let dirs = ["n1", "n2", "n3"].map(|name| temp.path().join(name));
     let mut nodes = Node::cluster(temp.path(), THREE);
     nodes[0].put("k", "v");
-    let follower = 1 + nodes[1..]
-        .iter()
-        .position(|node| {
+    let follower = 1 + wait_for("a node follows", || {
+        nodes[1..].iter().position(|node| {
             let known = members(&node.address).expect("the process runs");
             known.iter().any(|other| {
                 other["address"] == node.address.as_str() && other["role"] == "follower"
             })
         })
-        .expect("two nodes follow");
+    });
     let before = members(&nodes[0].address).expect("the process runs")[follower]["raft_id"].clone();
     wait_for("the file `cluster` is there", || {
         dirs[follower].join("cluster").exists().then_some(())
@@ -254,6 +254,11 @@ fn a_damaged_member_is_reseeded_only_if_a_quorum_remains() {
     assert_eq!(got.stdout, b"v", "{}", stderr(&got));
 
     // With two of three nodes damaged, no quorum remains.
+    for dir in &dirs[1..] {
+        wait_for("the file `cluster` is there", || {
+            dir.join("cluster").exists().then_some(())
+        });
+    }
     end_all(&mut nodes);
     let last = Node::spawn(&dirs[0], &[]);
     for dir in &dirs[1..] {

@@ -1,11 +1,13 @@
 //! What one connection bears, and what a command says if it gets none.
 
-use calamus_harness::LIMIT;
+use calamus_harness::{LIMIT, Wait};
+use calamus_proto::v1::StatusRequest;
+use calamus_proto::v1::cluster_client::ClusterClient;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use super::{form, plan};
-use crate::common::{Node, free_address, run, stderr};
+use crate::common::{Node, channel, free_address, run, stderr};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const DATA: u8 = 0x0;
@@ -153,11 +155,16 @@ async fn at_the_limit_of_connections_commands_advise_to_close_some() {
     ];
     let node = Node::start(&temp.path().join("n1"), &flags);
     let mut held = Vec::new();
-    for _ in 0..2 {
-        let mut socket = connect(&node.address).await;
-        socket.write_all(&call(1, PATHS[1], "a:1")).await.unwrap();
-        expect_answer(&mut socket, 1).await;
-        held.push(socket);
+    // At its start the node calls its own address, which takes a place for a moment.
+    let wait = Wait::until("two connections are admitted");
+    while held.len() < 2 {
+        let mut client = ClusterClient::new(channel(&node.address));
+        if client.status(StatusRequest::default()).await.is_ok() {
+            held.push(client);
+        } else {
+            drop(client);
+            wait.pause().await.unwrap();
+        }
     }
     for command in [
         &["put", "t", "k", "v", "--timeout", "2"][..],

@@ -88,11 +88,12 @@ async fn the_second_hop_serves_both_apis_and_passes_writes_on() {
     );
     assert_eq!(events.message().await.unwrap().unwrap().events.len(), 1);
 
-    let shown = ok(&format!(
-        "cluster status --endpoints {},{}",
-        r2.address, n1.address
-    ));
-    assert!(shown.contains("replicas: 2; not current: 0"), "{shown}");
+    let show = format!("cluster status --endpoints {},{}", r2.address, n1.address);
+    wait_for("the status shows two current replicas", || {
+        ok(&show)
+            .contains("replicas: 2; not current: 0")
+            .then_some(())
+    });
     bed.end([n1, r1, r2]);
 }
 

@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use calamus_client::{Client, Op, Options, ReadFrom, Txn, WatchError, WatchFrom};
-use calamus_proto::v1::ChangeRoleRequest;
 use calamus_proto::v1::change_role_request::Change;
 use calamus_proto::v1::replicas_client::ReplicasClient;
+use calamus_proto::v1::{ChangeRoleRequest, ListReplicasRequest};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -29,6 +29,14 @@ fn wait_until_known(bed: &Bed, replica: &str, standby: &Node) {
         role.contains(&format!("{:?}", standby.address))
             .then_some(())
     });
+}
+
+async fn last_index(node: &Node) -> u64 {
+    let listed = ReplicasClient::new(channel(&node.address))
+        .list(ListReplicasRequest::default())
+        .await
+        .unwrap();
+    listed.into_inner().node.unwrap().last_log.unwrap().index
 }
 
 fn wait_for_standbys(member: &Node, count: usize) {
@@ -125,10 +133,16 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
     });
     b2.process.stop(Signal::TERM);
     let lost = keys.put("lost", "only at the old site").await.unwrap();
+    let end = last_index(&a1).await;
     for replica in [&ahead, &late] {
-        status_when(replica, "it has the lost write", |status| {
+        status_when(replica, "it has heard of the lost write", |status| {
             status["newest_txn"].as_u64() >= Some(lost.txn_id)
         });
+        // A beacon may tell of a transaction before its frame is sent.
+        let wait = calamus_harness::Wait::until("it has the lost write");
+        while last_index(replica).await < end {
+            wait.pause().await.unwrap();
+        }
     }
     a1.process.end(Signal::KILL);
     let config = format!("--config {}", bed.0.config.display());
