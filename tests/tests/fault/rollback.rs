@@ -51,6 +51,7 @@ async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
     let leader = cluster.leader().await;
     let node = cluster.others(leader)[0];
     let lagging = cluster.others(leader)[1];
+    let old = cluster.status_now(node).await.raft_id;
     let mut ledger = Ledger::default();
     for number in 0..20 {
         put(&cluster, leader, &mut ledger, format!("before {number}")).await;
@@ -111,7 +112,6 @@ async fn is_refused_after_it_was_put_back(while_it_runs: bool) {
         "the others continue".to_owned(),
     )
     .await;
-    let old = cluster.status_now(leader).await.raft_id;
     cluster.wipe(node);
     cluster.rejoin(node, leader);
     cluster.voters().await;
