@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 
 use calamus_client::Client;
 use calamus_harness::Node;
-use calamus_proto::v1::StatusRequest;
 use calamus_proto::v1::cluster_client::ClusterClient;
+use calamus_proto::v1::{DatabaseState, StatusRequest};
 use calamus_tests::cluster::{Cluster, request_for};
 use calamus_tests::wait::{LIMIT, until};
 use rustix::process::Signal;
@@ -77,7 +77,9 @@ async fn end(cluster: Cluster, home: &Path) {
     .await;
     // Each database has its own claims, and a restored one may be in its first backup.
     let admin = cluster.client().await;
-    for database in admin.databases().await.unwrap() {
+    let mut databases = admin.databases().await.unwrap();
+    databases.retain(|database| database.state() == DatabaseState::Ready);
+    for database in databases {
         let mut client = ClusterClient::new(cluster.channel_to(0, &database.name));
         until("the database's backup has ended", LIMIT, async || {
             let request = StatusRequest { all_nodes: true };
