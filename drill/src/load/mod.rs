@@ -164,6 +164,8 @@ impl Caller {
 pub struct Load {
     shared: Arc<LoadState>,
     clients: JoinSet<Result<()>>,
+    /// A clone of each client, which shows what it knows of the cluster.
+    pub(crate) handles: Vec<Client>,
 }
 
 /// Everything that the clients of a load recorded.
@@ -244,6 +246,7 @@ impl Load {
             pace: Duration::from_secs(1) * clients / options.rate.max(1),
         });
         let mut running = JoinSet::new();
+        let mut handles = Vec::new();
         for number in 0..options.clients {
             for kind in 0..2 {
                 let client = Client::connect_as(
@@ -262,6 +265,7 @@ impl Load {
                     options.seed ^ u64::from(id.0).wrapping_mul(0x9e37_79b9_7f4a_7c15),
                 );
                 let shared = Arc::clone(&shared);
+                handles.push(client.clone());
                 let caller = Caller { client, session };
                 if kind == 0 {
                     running.spawn(registers::run(caller, shared, id, rng));
@@ -273,6 +277,7 @@ impl Load {
         Ok(Load {
             shared,
             clients: running,
+            handles,
         })
     }
 

@@ -215,6 +215,7 @@ async fn run_on_new_cluster(
         monitoring: monitoring.clone(),
         round: 0,
         pause: load.pause(),
+        load_clients: load.handles.clone(),
         calm_time: extras.calm_time,
         cut_until: extras.cut_until,
         calm: None,
@@ -226,6 +227,7 @@ async fn run_on_new_cluster(
     monitoring.publish(&[])?;
     // The nodes must not stop before the monitoring has let go of them.
     stage.hold().await;
+    stage.load_clients.clear();
     let (histories, errors) = load.stop().await;
     stage
         .findings

@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use calamus_client::TxnError;
 use calamus_client::proto::{AddRequest, Aim, ReplaceRequest};
+use calamus_client::{Client, TxnError};
 use calamus_harness::{Context, Error, LIMIT, Result, Wait};
 
 use super::{Stage, changes, kills};
@@ -35,6 +35,7 @@ pub(super) async fn script(stage: &mut Stage) -> Result<()> {
             votes(stage, new).await?;
             stage.wait_for_recovery(since).await?;
         }
+        clients_know_all_members(stage).await?;
         kills::leader(stage).await?;
         kills::follower(stage).await?;
     }
@@ -45,10 +46,29 @@ pub(super) async fn script(stage: &mut Stage) -> Result<()> {
     kills::leader(stage).await?;
     let leader = stage.cluster.leader().await?;
     replace(stage, leader).await?;
+    clients_know_all_members(stage).await?;
     while stage.cluster.members().len() > 3 {
         kills::leader(stage).await?;
         remove_one(stage).await?;
         kills::follower(stage).await?;
+    }
+    Ok(())
+}
+
+/// A client learns of new members only every few seconds. Until then, a kill could take the only
+/// node that it knows.
+async fn clients_know_all_members(stage: &Stage) -> Result<()> {
+    let members = stage.cluster.members();
+    let knows_all = |client: &Client| {
+        let known = client.topology().nodes;
+        let mut names = members.iter().map(|member| member.name());
+        names.all(|name| known.iter().any(|node| node.name == name))
+    };
+    let wait = Wait::until("every client knows all members").every_ms(100);
+    while !knows_all(&stage.client) || !stage.load_clients.iter().all(knows_all) {
+        // An idle client does not look for members.
+        let _ = stage.client.cluster().status(false).await;
+        wait.pause().await?;
     }
     Ok(())
 }

@@ -32,6 +32,8 @@ pub struct Stage {
     pub rng: SmallRng,
     /// A client for administrative calls.
     pub client: Client,
+    /// The clients of the load, while it runs.
+    pub(super) load_clients: Vec<Client>,
     pub(super) poller: RolePoller,
     pub(super) redundancy_us: Vec<u64>,
     pub(super) findings: Vec<String>,
