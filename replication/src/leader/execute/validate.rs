@@ -122,7 +122,10 @@ fn check_queries(request: &TxnRequest) -> Result<(), TxnError> {
     }
     let is_query = |operation: &&Operation| match operation.extension() {
         Some(Extension::QueryIndex(_) | Extension::SearchText(_)) => true,
-        Some(Extension::Unchanged(check)) => matches!(check.keys, Some(read_check::Keys::Query(_))),
+        Some(Extension::Unchanged(check)) => matches!(
+            check.keys,
+            Some(read_check::Keys::Query(_) | read_check::Keys::Search(_))
+        ),
         _ => false,
     };
     let operations = request.operations.iter().chain(&request.otherwise);
