@@ -69,6 +69,7 @@ impl Operation {
                     ..ScanOperation::default()
                 }),
                 Keys::Query(query) => read_all(query.tree),
+                Keys::Search(query) => read_all(query.tree),
             },
             extension::Kind::Discard(delete) => Kind::Delete(delete),
             extension::Kind::DiscardRange(delete) => Kind::DeleteRange(delete),

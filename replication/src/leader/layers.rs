@@ -8,24 +8,32 @@ use bytes::Bytes;
 use calamus_disk::ids::{Term, TxnId};
 use calamus_engine::ReadTxn;
 use calamus_engine::txn::Batch;
-use calamus_proto::v1::{
-    LayerOperation, Put, PutLeased, SessionOperation, SessionResult, TxnResponse,
-};
+use calamus_proto::v1::{LayerOperation, PutLeased, SessionOperation, SessionResult, TxnResponse};
 use tokio::sync::oneshot;
 
 use super::expiry::Expiry;
 use super::leases::Leases;
-
+use super::load::{self, Load};
 use super::sessions::Sessions;
 use crate::error::{Outcome, TxnError, reason};
 use crate::layer::erased::{Setting, Slot, no_such_layer};
 use crate::layer::{Agenda, Layer, LayerError, LayerTxn, Layers};
 
+/// With this weight, the most work that one transaction's queries may do fills a batch.
+const STEP_COST_BYTES: usize = 16;
+
 pub(crate) struct Hosted {
     sessions: Slot<Sessions>,
     leases: Slot<Leases>,
     expiry: Slot<Expiry>,
+    load: Slot<Load>,
     others: Layers,
+    /// The term that the layers lead.
+    term: Option<Term>,
+    /// The [`load::last_finish`] of the state with which they lead.
+    known_load: Option<TxnId>,
+    /// False only if no later load is staged. It spares each request a lookup.
+    may_have_loaded: bool,
     /// The layers' caches are valid only for a batch that builds on this transaction.
     builds_on: Option<TxnId>,
     setting: Setting,
@@ -50,7 +58,11 @@ impl Hosted {
             sessions,
             leases,
             expiry: Slot::new(Expiry::default()),
+            load: Slot::new(Load::new(others.state_kinds().clone())),
             others,
+            term: None,
+            known_load: None,
+            may_have_loaded: false,
             builds_on: None,
             setting,
             is_involved: false,
@@ -65,7 +77,12 @@ impl Hosted {
     }
 
     fn all(&mut self) -> impl Iterator<Item = &mut Slot> {
-        let own: [&mut Slot; 3] = [&mut self.sessions, &mut self.leases, &mut self.expiry];
+        let own: [&mut Slot; 4] = [
+            &mut self.sessions,
+            &mut self.leases,
+            &mut self.expiry,
+            &mut self.load,
+        ];
         own.into_iter()
             .chain(self.others.0.iter_mut().map(|slot| &mut **slot))
     }
@@ -81,6 +98,9 @@ impl Hosted {
         state: &ReadTxn,
         now: Duration,
     ) {
+        self.term = Some(term);
+        // The chores try again after an error.
+        self.may_have_loaded |= self.notice_load(state).is_err();
         for slot in self.all() {
             slot.previous_term = previous_term;
             slot.must_lead = Some(term);
@@ -88,6 +108,37 @@ impl Hosted {
                 report(slot, &error);
             }
         }
+    }
+
+    /// Lets the layers begin again if a load has replaced their trees. It leaves sessions alone.
+    fn notice_load(&mut self, applied: &ReadTxn) -> Result<(), LayerError> {
+        let last_load = load::last_finish(applied)?;
+        if last_load == self.known_load {
+            return Ok(());
+        }
+        self.known_load = last_load;
+        self.may_have_loaded = false;
+        // Within a term it would keep its clock.
+        self.expiry.layer = Expiry::default();
+        let term = self.term;
+        for slot in self.all().filter(|slot| slot.name != Sessions::NAME) {
+            let _ = slot.guarded(|layer| {
+                layer.follow();
+                Ok(())
+            });
+            slot.forget();
+            slot.must_lead = term;
+        }
+        Ok(())
+    }
+
+    /// Fails between the end of a load and the next [`Self::notice_load`].
+    fn check_no_new_load(&self, batch: &Batch) -> Result<(), LayerError> {
+        if self.may_have_loaded && load::last_finish(batch)? != self.known_load {
+            let text = "a database was just loaded; nothing was changed, send it again";
+            return Err(TxnError::not_committed(reason::RECOVERING, text).into());
+        }
+        Ok(())
     }
 
     pub(crate) fn follow(&mut self) {
@@ -147,6 +198,11 @@ impl Hosted {
         batch: &mut Batch,
         operation: &LayerOperation,
     ) -> Result<Bytes, LayerError> {
+        self.check_no_new_load(batch)?;
+        if operation.layer == Load::NAME {
+            self.may_have_loaded = true;
+            self.setting.distrust_caches();
+        }
         let mut setting = std::mem::take(&mut self.setting);
         let result = match self.all().find(|slot| slot.name == operation.layer) {
             Some(slot) => slot.in_txn(batch, &mut setting, |layer, txn| {
@@ -175,22 +231,18 @@ impl Hosted {
 
     /// Binds the key that the open transaction has just put to its lease.
     pub(crate) fn bind(&mut self, batch: &mut Batch, put: &PutLeased) -> Result<(), LayerError> {
-        let result = self.leases.in_txn(batch, &mut self.setting, |_, txn| {
-            super::leases::bind(txn, put)
-        });
-        self.ran(result)
+        self.with_leases(batch, |txn| super::leases::bind(txn, put))
     }
 
-    /// Undoes [`Self::bind`].
-    pub(super) fn unbind(
+    /// Changes the bindings of leases in the open transaction.
+    pub(super) fn with_leases(
         &mut self,
         batch: &mut Batch,
-        lease_id: u64,
-        put: &Put,
+        call: impl FnOnce(&mut LayerTxn<'_>) -> Result<(), LayerError>,
     ) -> Result<(), LayerError> {
-        let result = self.leases.in_txn(batch, &mut self.setting, |_, txn| {
-            super::leases::unbind(txn, lease_id, put)
-        });
+        let result = self
+            .leases
+            .in_txn(batch, &mut self.setting, |_, txn| call(txn));
         self.ran(result)
     }
 
@@ -200,6 +252,7 @@ impl Hosted {
         batch: &mut Batch,
         call: impl FnOnce(&mut Expiry, &mut LayerTxn<'_>) -> Result<T, LayerError>,
     ) -> Result<T, LayerError> {
+        self.check_no_new_load(batch)?;
         let result = self.expiry.in_txn(batch, &mut self.setting, call);
         self.ran(result)
     }
@@ -236,6 +289,8 @@ impl Hosted {
     pub(crate) fn end_txn(&mut self, is_kept: bool) {
         self.setting.takes_long = false;
         self.setting.hooked_bytes = 0;
+        let query_steps = std::mem::take(&mut self.setting.query_steps);
+        self.checked_bytes += query_steps as usize * STEP_COST_BYTES;
         if !self.is_involved {
             return;
         }
@@ -283,6 +338,11 @@ impl Hosted {
         now: Duration,
         mut submit: impl FnMut(LayerOperation) -> oneshot::Receiver<Result<TxnResponse, TxnError>>,
     ) {
+        if self.may_have_loaded
+            && let Err(error) = self.notice_load(state)
+        {
+            return report(&mut self.load, &error);
+        }
         for slot in self.all().filter(|slot| slot.chores.is_empty()) {
             let due = try_to_lead(slot, state, now)
                 .and_then(|()| slot.guarded(|layer| layer.chores(state, now)));

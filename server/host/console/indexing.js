@@ -20,7 +20,14 @@ export const isBuilding = ({ status }) => status.state === "STATE_BUILDING";
 export const isReady = ({ status }) => status.state === "STATE_READY";
 
 /** @type {(index: Message) => Child[]} */
-export function describeStatus(index) {
+export const describeStatus = (index) => [...describeState(index), ...describeWarnings(index.status)];
+
+/** @type {(message: Message) => Child[]} */
+export const describeWarnings = ({ warnings }) =>
+  warnings.map((/** @type {string} */ text) => small(badge("warn", "warning"), ` ${visible(text)}`));
+
+/** @type {(index: Message) => Child[]} */
+function describeState(index) {
   const { built_keys, tree_keys, skipped, bytes } = index.status;
   const keys = counted(tree_keys, "key");
   if (isBuilding(index)) {
@@ -38,7 +45,7 @@ export function whyNotReady(index) {
     "bad",
     h("strong", {}, "The build has failed."),
     h("p", {}, visible(index.status.failure)),
-    h("p", {}, "Correct or delete that document. Then create the index again, with the same definition."),
+    h("p", {}, "Remove that cause. Then create the index again, with the same definition."),
   );
 }
 

@@ -20,7 +20,7 @@ pub enum IndexState {
     Building,
     /// It answers queries.
     Ready,
-    /// The build has met a document that the index cannot hold. The text names it.
+    /// The build has met a document that the index cannot hold, or the quota. The text says which.
     Failed(String),
 }
 
@@ -38,6 +38,8 @@ pub struct IndexStatus {
     pub skipped: u64,
     /// The size of its pages.
     pub bytes: u64,
+    /// Why it may not do its job, such as a field that no document has.
+    pub warnings: Vec<String>,
 }
 
 #[doc(hidden)]
@@ -54,6 +56,7 @@ impl From<v1::IndexStatus> for IndexStatus {
             tree_keys: status.tree_keys,
             skipped: status.skipped,
             bytes: status.bytes,
+            warnings: status.warnings,
         }
     }
 }

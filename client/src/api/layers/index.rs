@@ -179,8 +179,8 @@ impl Index {
         self.define(definition, false).await
     }
 
-    /// As [`Index::create`], with the consent that the first index of a database needs. It raises
-    /// the format, so that older versions of Calamus can never open the database again.
+    /// As [`Index::create`], but raises the version of a database that is too old for indexes.
+    /// Older versions of Calamus can then never open it again. A new database does not need this.
     ///
     /// # Errors
     /// As [`Index::create`]. The reason is still `upgrade_needed` while a member is too old or down.
@@ -238,7 +238,8 @@ impl Index {
     }
 
     /// Reads all matching documents into memory, up to the query's limit. Each page comes from a
-    /// snapshot of its own; [`crate::Transaction::query`] reads all from one.
+    /// snapshot of its own; [`crate::Transaction::query`] reads all from one. Both log each of
+    /// [`IndexPage::warnings`] once, with `tracing`.
     ///
     /// # Errors
     /// With the reason `no_such_index`, `index_not_ready` or `bad_query`, or if no node responds
@@ -259,6 +260,6 @@ impl Index {
         let call = rpc!(indexes.query, request.clone());
         let response = self.tree.client.layer_read(call).await?;
         let page = response.page.unwrap_or_default();
-        Ok(IndexPage::new(page.entries, page.next_page))
+        Ok(IndexPage::new(page.entries, page.next_page).with_warnings(page.warnings))
     }
 }

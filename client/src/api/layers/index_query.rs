@@ -1,6 +1,7 @@
 //! Queries of a secondary index, and their pages.
 
 use std::ops::{Bound, RangeBounds};
+use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use calamus_proto::v1::{self, extension::Kind as Extension};
@@ -13,6 +14,8 @@ use crate::model::key_range::copy;
 
 /// The most documents of a page.
 const PAGE_DOCUMENTS: u64 = 1_000;
+/// So many logged warnings are remembered.
+const REMEMBERED_WARNINGS: usize = 100;
 
 /// A value in an [`IndexQuery`]. It converts from booleans, numbers, strings, and options of them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +87,9 @@ pub struct IndexPage {
     pub entries: Vec<KeyValue>,
     /// `None` after the last page. An earlier page may be short, or even empty.
     pub next_page: Option<Bytes>,
+    /// Why the query may miss what it is meant to find, such as a number for a field that holds
+    /// strings. Only the first page has any.
+    pub warnings: Vec<String>,
 }
 
 impl IndexPage {
@@ -91,7 +97,12 @@ impl IndexPage {
         IndexPage {
             entries: entries.into_iter().map(KeyValue::from).collect(),
             next_page: next_page(token),
+            warnings: Vec::new(),
         }
+    }
+
+    pub(crate) fn with_warnings(self, warnings: Vec<String>) -> IndexPage {
+        IndexPage { warnings, ..self }
     }
 }
 
@@ -154,7 +165,7 @@ impl IndexQuery {
         message
     }
 
-    /// Joins the pages that `read_page` returns, up to the limit.
+    /// Joins the pages that `read_page` returns, up to the limit, and logs their warnings.
     pub(crate) async fn read_all<E, F>(
         mut self,
         read_page: impl Fn(IndexQuery) -> F,
@@ -169,6 +180,7 @@ impl IndexQuery {
                 *limit = limit.saturating_sub(page.entries.len() as u64);
             }
             entries.extend(page.entries);
+            page.warnings.into_iter().for_each(log_once);
             match page.next_page {
                 Some(token) => self.message.page = token,
                 None => break,
@@ -176,6 +188,20 @@ impl IndexQuery {
         }
         Ok(entries)
     }
+}
+
+/// A program repeats its queries, and must not fill its log with their warnings.
+fn log_once(warning: String) {
+    static LOGGED: Mutex<Vec<String>> = Mutex::new(Vec::new());
+    let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+    if logged.contains(&warning) {
+        return;
+    }
+    if logged.len() == REMEMBERED_WARNINGS {
+        logged.remove(0);
+    }
+    tracing::warn!("{warning}");
+    logged.push(warning);
 }
 
 fn bound(end: Bound<IndexValue>) -> Option<v1::IndexBound> {
@@ -200,7 +226,7 @@ impl Committed {
     /// has no result.
     pub fn index_page(&self, operation: usize) -> Option<IndexPage> {
         let page: v1::IndexPage = self.layer_result(operation)?;
-        Some(IndexPage::new(page.entries, page.next_page))
+        Some(IndexPage::new(page.entries, page.next_page).with_warnings(page.warnings))
     }
 }
 

@@ -46,6 +46,10 @@ pub struct TextIndexInfo {
     pub status: IndexStatus,
     /// The changed documents that are not yet folded into the postings. Searches include them.
     pub unfolded: u64,
+    /// The version of the rules by which it finds words. Its status warns if a better one exists.
+    pub analysis: u32,
+    /// The state of a [rebuild](TextIndex::rebuild) that runs, or that has failed.
+    pub rebuild: Option<IndexStatus>,
 }
 
 /// A search. It converts from its text, and then returns the best ten matches.
@@ -61,6 +65,9 @@ pub struct TextMatches {
     pub matches: Vec<TextMatch>,
     /// All documents that match, whatever the limit and the offset.
     pub total: u64,
+    /// Why the search may miss what it is meant to find, such as a field that no document has, or
+    /// a query that was taken as plain words.
+    pub warnings: Vec<String>,
 }
 
 /// A document that matches a search.
@@ -114,11 +121,21 @@ impl TextDefinition {
 
 impl TextQuery {
     /// Takes words, which must all occur; `AND`, `OR`, `NOT` and parentheses; `"a phrase"`;
-    /// `prefi*`; and `field:word`.
+    /// `prefi*`; and `field:word`. A text that breaks this syntax is taken as plain words.
     pub fn new(query: impl Into<String>) -> TextQuery {
         let mut message = v1::TextQuery::default();
         message.query = query.into();
         TextQuery(message)
+    }
+
+    /// Takes words that must all occur, without any operators: `DO NOT DISTURB` and `sale -20%`
+    /// exclude nothing.
+    pub fn plain(text: impl AsRef<str>) -> TextQuery {
+        let is_separator = |letter: char| letter.is_whitespace() || "\"“”„*".contains(letter);
+        let words = text.as_ref().split(is_separator);
+        let words = words.filter(|word| !word.is_empty());
+        let quoted: Vec<String> = words.map(|word| format!("\"{word}\"")).collect();
+        TextQuery::new(quoted.join(" "))
     }
 
     /// Returns at most this many matches, up to 1,000. The default, 0, means 10.
@@ -139,7 +156,11 @@ impl TextQuery {
         self
     }
 
-    fn message(mut self, tree: impl Into<String>, index: impl Into<String>) -> v1::TextQuery {
+    pub(crate) fn message(
+        mut self,
+        tree: impl Into<String>,
+        index: impl Into<String>,
+    ) -> v1::TextQuery {
         self.0.tree = tree.into();
         self.0.index = index.into();
         self.0
@@ -166,6 +187,8 @@ impl From<v1::TextIndex> for TextIndexInfo {
             },
             status: index.status.unwrap_or_default().into(),
             unfolded: index.unfolded,
+            analysis: index.analysis.max(1),
+            rebuild: index.rebuild.map(Into::into),
         }
     }
 }
@@ -180,6 +203,7 @@ impl From<v1::TextMatches> for TextMatches {
         TextMatches {
             matches: found.matches.into_iter().map(convert).collect(),
             total: found.total,
+            warnings: found.warnings,
         }
     }
 }
@@ -250,15 +274,42 @@ impl TextIndex {
 
     /// As [`crate::Index::status`], with the same errors.
     pub async fn status(&self) -> Result<Option<IndexStatus>, ReadError> {
+        Ok(self.info().await?.map(|index| index.status))
+    }
+
+    async fn info(&self) -> Result<Option<TextIndexInfo>, ReadError> {
         let mut indexes = self.tree.list_text_indexes().await?.into_iter();
-        let found = indexes.find(|index| index.tree == self.tree.name && index.name == self.name);
-        Ok(found.map(|index| index.status))
+        Ok(indexes.find(|index| index.tree == self.tree.name && index.name == self.name))
     }
 
     /// As [`crate::Index::wait_until_ready`], with the same errors.
     pub async fn wait_until_ready(&self, limit: Duration) -> Result<IndexStatus, ReadError> {
         let exact = self.tree.exact().text_index(&self.name);
         wait_until_ready(&self.tree.name, &self.name, limit, || exact.status()).await
+    }
+
+    /// Builds the index again in the background, with the newest analysis. The old one answers
+    /// until the new one is ready, and stays if that fails.
+    ///
+    /// # Errors
+    /// As [`Client::txn`]. The reasons include `no_such_index` and `upgrade_needed`.
+    pub async fn rebuild(&self) -> Result<TextIndexInfo, TxnError> {
+        let mut request = v1::RebuildTextIndexRequest::default();
+        request.tree = self.tree.name.clone();
+        request.name = self.name.clone();
+        let call = rpc!(text_indexes.rebuild, request.clone());
+        let client = &self.tree.client;
+        Ok(client.layer_change(IfUnknown::Repeat, call).await?.into())
+    }
+
+    /// As [`Self::wait_until_ready`], but also waits for a rebuild, and returns its failure.
+    pub async fn wait_until_rebuilt(&self, limit: Duration) -> Result<IndexStatus, ReadError> {
+        let exact = self.tree.exact().text_index(&self.name);
+        let newest_status = || async {
+            let info = exact.info().await?;
+            Ok(info.map(|index| index.rebuild.unwrap_or(index.status)))
+        };
+        wait_until_ready(&self.tree.name, &self.name, limit, newest_status).await
     }
 
     /// As [`crate::Index::drop`], with the same errors.

@@ -1,6 +1,7 @@
 //! What the closure of [`Client::run`] calls.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -9,13 +10,14 @@ use calamus_proto::v1::extension::Kind as Extension;
 use calamus_proto::v1::snapshot_request::Keys;
 use calamus_proto::v1::{self, Range, SnapshotRequest, SnapshotResponse, read_check};
 use futures::future::BoxFuture;
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::Setback;
 use super::snapshot::{Snapshot, has_ended};
 use super::writes::{Writes, integer};
 use crate::api::client::Client;
-use crate::api::layers::{IndexPage, IndexQuery, Series};
+use crate::api::layers::{IndexPage, IndexQuery, Series, TextMatches, TextQuery};
 use crate::api::lease::Lease;
 use crate::api::txn::{Op, Txn};
 use crate::model::entries::KeyValue;
@@ -23,11 +25,17 @@ use crate::model::key_range::{KeyRange, copy};
 use crate::model::outcome::{Failure, TxnError};
 
 const LATE_WRITE: &str = "a transaction takes no write after its closure has returned";
+/// How long a commit waits for clones that outlive the closure.
+const CLONE_WAIT: Duration = Duration::from_millis(100);
 
 /// One attempt of [`Client::run`]. Clones are cheap, and stand for the same attempt.
 ///
 /// It reads plain trees, and concurrent reads share a round trip. A missing tree is empty, and an
 /// entry that the attempt has written has version 0. Its writes make no call before the commit.
+///
+/// The closure must await each task to which it gives a clone. If a clone outlives the closure, the
+/// commit waits up to 0.1 s for its drop. Any use in that time fails the run with the reason
+/// `unawaited_work`, and nothing is committed.
 ///
 /// # Errors
 /// A read fails if its arguments are invalid or not permitted, or if the snapshot is lost. Return
@@ -44,6 +52,8 @@ struct Attempt {
     snapshot: Snapshot,
     /// `None` once the closure has returned.
     buffer: Mutex<Option<Buffer>>,
+    /// Whether a read or a write has come after that.
+    was_used_late: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -65,6 +75,7 @@ impl Transaction {
             client: client.clone(),
             snapshot: Snapshot::default(),
             buffer: Mutex::new(Some(Buffer::default())),
+            was_used_late: AtomicBool::new(false),
         }))
     }
 
@@ -72,6 +83,9 @@ impl Transaction {
     pub(super) async fn end(self) -> Result<Option<Txn>, Setback> {
         let writes = self.buffer().take().unwrap_or_default().operations;
         let checks = self.0.snapshot.end(&self.0.client).await?;
+        if self.has_unawaited_work().await {
+            return Err(Setback::Final(unawaited_work()));
+        }
         if writes.is_empty() {
             return Ok(None);
         }
@@ -79,6 +93,24 @@ impl Transaction {
             .into_iter()
             .map(|check| Op(Extension::Unchanged(check).into()));
         Ok(Some(checks.chain(writes).fold(Txn::new(), Txn::then)))
+    }
+
+    /// A clone may belong to a task that has not started yet, or may merely be kept. Only its use
+    /// tells these apart.
+    async fn has_unawaited_work(self) -> bool {
+        let end = Instant::now() + CLONE_WAIT;
+        let mut attempt = self.0;
+        loop {
+            attempt = match Arc::try_unwrap(attempt) {
+                Ok(only) => return only.was_used_late.into_inner(),
+                Err(shared) => shared,
+            };
+            sleep(Duration::from_millis(1)).await;
+            let was_used = attempt.was_used_late.load(Ordering::Relaxed);
+            if was_used || Instant::now() >= end {
+                return was_used;
+            }
+        }
     }
 
     /// Reads a key.
@@ -150,17 +182,38 @@ impl Transaction {
         index: &str,
         query: IndexQuery,
     ) -> Result<IndexPage, TxnError> {
-        if !self.with_writes(tree, Writes::is_empty)? {
-            let text = format!(
-                "the index {index:?} cannot show what this transaction has written to the tree \
-                 {tree:?}; query before the first write to that tree"
-            );
-            let failure = Failure::new("query_after_write", text, Code::FailedPrecondition);
-            return Err(TxnError::NotCommitted(failure));
-        }
+        self.check_unwritten(tree, index)?;
         let keys = Keys::Query(query.message(tree, index));
         let answer = self.read(request(tree, keys)).await?;
-        Ok(IndexPage::new(answer.entries, answer.next_page))
+        Ok(IndexPage::new(answer.entries, answer.next_page).with_warnings(answer.warnings))
+    }
+
+    /// As [`crate::TextIndex::search`]. A write conflicts with it if it changes the matches, their
+    /// order or their total. The scores are not checked, because each write to the tree moves them.
+    ///
+    /// Like [`Transaction::query`], it must come before the attempt's writes to the tree.
+    pub async fn search(
+        &self,
+        tree: &str,
+        index: &str,
+        query: impl Into<TextQuery>,
+    ) -> Result<TextMatches, TxnError> {
+        self.check_unwritten(tree, index)?;
+        let keys = Keys::Search(query.into().message(tree, index));
+        let answer = self.read(request(tree, keys)).await?;
+        Ok(answer.found.unwrap_or_default().into())
+    }
+
+    fn check_unwritten(&self, tree: &str, index: &str) -> Result<(), TxnError> {
+        if self.with_writes(tree, Writes::is_empty)? {
+            return Ok(());
+        }
+        let text = format!(
+            "the index {index:?} cannot show what this transaction has written to the tree \
+             {tree:?}; query before the first write to that tree"
+        );
+        let failure = Failure::new("query_after_write", text, Code::FailedPrecondition);
+        Err(TxnError::NotCommitted(failure))
     }
 
     /// As [`Op::put`].
@@ -243,7 +296,11 @@ impl Transaction {
     }
 
     fn buffer(&self) -> MutexGuard<'_, Option<Buffer>> {
-        self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner)
+        let buffer = self.0.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+        if buffer.is_none() {
+            self.0.was_used_late.store(true, Ordering::Relaxed);
+        }
+        buffer
     }
 
     fn write(&self, tree: &str, operation: Op, note: impl FnOnce(&mut Writes)) {
@@ -267,7 +324,11 @@ impl Transaction {
     }
 
     async fn read(&self, request: SnapshotRequest) -> Result<SnapshotResponse, TxnError> {
-        self.0.snapshot.read(&self.0.client, request).await
+        let answer = self.0.snapshot.read(&self.0.client, request).await;
+        if self.buffer().is_none() {
+            return Err(has_ended());
+        }
+        answer
     }
 
     async fn page(&self, tree: &str, request: SnapshotRequest) -> Result<Page, TxnError> {
@@ -288,6 +349,13 @@ impl Transaction {
             rest: answer.rest,
         })
     }
+}
+
+fn unawaited_work() -> TxnError {
+    let text = "the closure has returned while a task still used its transaction; nothing was \
+                changed; await each task inside the closure";
+    let failure = Failure::new("unawaited_work", text, Code::FailedPrecondition);
+    TxnError::NotCommitted(failure)
 }
 
 fn request(tree: &str, keys: Keys) -> SnapshotRequest {

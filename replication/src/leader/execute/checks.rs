@@ -9,13 +9,16 @@
 //!
 //! A range is read again as a whole, which finds inserts and deletes. The digest includes the
 //! values, because renames can swap two trees with the same keys and versions.
+//!
+//! A query or a search is answered again. The scores of a search are left out: they depend on every
+//! document of the tree, so any two writers of that tree would conflict.
 
 use bytes::Bytes;
 use calamus_engine::replica::FailPoints;
 use calamus_engine::tree::btree::{ReadError, Value};
 use calamus_engine::txn::{Batch, BatchError};
 use calamus_proto::v1::read_check::Keys;
-use calamus_proto::v1::{Entry, Extension, IndexPage, IndexQuery, ReadCheck, extension};
+use calamus_proto::v1::{Entry, Extension, IndexPage, ReadCheck, TextMatches, extension};
 use prost::Message;
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128_with_seed};
 
@@ -53,8 +56,22 @@ pub fn digest_of(entries: &[Entry]) -> Bytes {
 /// The digest of a query that has returned this page. The order of its entries counts.
 #[must_use]
 pub fn digest_of_page(page: &IndexPage) -> Bytes {
-    let mut digest = hash(&page.next_page, 0, &[]);
-    for entry in &page.entries {
+    digest_in_order(&page.next_page, page.entries.iter())
+}
+
+/// The digest of a search that has found this: the total, and the entries in their order.
+#[must_use]
+pub fn digest_of_matches(found: &TextMatches) -> Bytes {
+    digest_in_order(&found.total.to_le_bytes(), entries_of(found))
+}
+
+fn entries_of(found: &TextMatches) -> impl Iterator<Item = &Entry> {
+    found.matches.iter().flat_map(|one| &one.entry)
+}
+
+fn digest_in_order<'a>(seed: &[u8], entries: impl Iterator<Item = &'a Entry>) -> Bytes {
+    let mut digest = hash(seed, 0, &[]);
+    for entry in entries {
         let of_entry = hash(&entry.key, entry.version, &entry.value);
         digest = hash(&digest.to_le_bytes(), 0, &of_entry.to_le_bytes());
     }
@@ -103,8 +120,8 @@ pub(super) fn verify(
     work: &mut Work,
     layers: &mut Hosted,
 ) -> Result<(), Fault> {
-    if let Some(Keys::Query(query)) = &check.keys {
-        return verify_query(batch, check, query, work, layers);
+    if let Some(Keys::Query(_) | Keys::Search(_)) = &check.keys {
+        return verify_query(batch, check, work, layers);
     }
     let mut digest = 0_u128;
     let mut newer_key = None;
@@ -160,26 +177,42 @@ pub(super) fn verify(
 fn verify_query(
     batch: &mut Batch,
     check: &ReadCheck,
-    query: &IndexQuery,
     work: &mut Work,
     layers: &mut Hosted,
 ) -> Result<(), Fault> {
-    let kind = extension::Kind::QueryIndex(query.clone());
-    let (layer, _) = kind.layer_and_name().expect("a layer answers queries");
-    let mut request = Extension::default();
-    request.kind = Some(kind);
-    layers.checked_bytes += QUERY_COST_BYTES;
-    let response = run_in_layer(batch, layer, request.encode_to_vec().into(), layers)?;
-    let page = IndexPage::decode(response)
-        .map_err(|error| Fault::new(reason::OTHER, error.to_string()))?;
-    for entry in &page.entries {
+    let (index, digest, entries) = match &check.keys {
+        Some(Keys::Query(query)) => {
+            let page = ask(batch, extension::Kind::QueryIndex(query.clone()), layers)?;
+            (&query.index, digest_of_page(&page), page.entries)
+        }
+        Some(Keys::Search(query)) => {
+            let found = ask(batch, extension::Kind::SearchText(query.clone()), layers)?;
+            let entries = entries_of(&found).cloned().collect();
+            (&query.index, digest_of_matches(&found), entries)
+        }
+        _ => unreachable!("the caller has seen a query"),
+    };
+    for entry in entries {
         work.count(entry.key.len() + entry.value.len(), layers)?;
     }
-    if check.digest != digest_of_page(&page) {
-        let what = format!("changed what a query finds in the index {:?}", query.index);
+    if check.digest != digest {
+        let what = format!("changed what a query finds in the index {index:?}");
         return Err(conflict(check, &what));
     }
     Ok(())
+}
+
+fn ask<Answer: Message + Default>(
+    batch: &mut Batch,
+    query: extension::Kind,
+    layers: &mut Hosted,
+) -> Result<Answer, Fault> {
+    let (layer, _) = query.layer_and_name().expect("a layer answers queries");
+    let mut request = Extension::default();
+    request.kind = Some(query);
+    layers.checked_bytes += QUERY_COST_BYTES;
+    let response = run_in_layer(batch, layer, request.encode_to_vec().into(), layers)?;
+    Answer::decode(response).map_err(|error| Fault::new(reason::OTHER, error.to_string()))
 }
 
 fn key_conflict(check: &ReadCheck, key: &[u8]) -> Fault {

@@ -45,8 +45,9 @@ use self::validate::{MAX_SCAN_ENTRIES, NUMBER_BYTES};
 use super::layers::Hosted;
 use crate::error::{TxnError, reason};
 use crate::layer::erased::Setting;
+use crate::version::{self, Capability};
 
-pub use checks::{digest_of, digest_of_page};
+pub use checks::{digest_of, digest_of_matches, digest_of_page};
 pub(crate) use fault::{batch_fault, batch_run_error};
 pub use validate::{Limits, validate};
 
@@ -360,6 +361,9 @@ fn run_operation(
         Kind::RemoveValues(operation) => values::remove_range(batch, operation),
         Kind::GetValues(operation) => values::get(batch, operation, budget),
         Kind::KeepPrevious(operation) => {
+            if operation.keep {
+                version::require(&*batch, Capability::PreviousValues)?;
+            }
             let changed = setting
                 .keepers
                 .set(batch, &operation.tree, operation.keep)?;

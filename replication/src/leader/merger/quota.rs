@@ -8,7 +8,9 @@
 //! - **The rate** is kept in the leader's memory, so a new leader begins with a full burst. The
 //!   refusal is retryable, and a session remembers no such error: the next copy runs as a new one.
 //!
-//! What a database needs to shrink or to keep running is neither refused nor counted.
+//! What a database needs to shrink or to keep running is neither refused nor counted. That includes
+//! all chores, which have no caller to refuse. A chore that adds data, such as the build of an index,
+//! [asks](crate::layer::LayerTxn::check_quota) for itself, and its layer reports the refusal.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU32, AtomicU64};
@@ -36,7 +38,7 @@ pub(super) struct WantedQuota {
 /// The quota of the open batch.
 #[derive(Default)]
 pub(super) struct Quota {
-    max_bytes: u64,
+    pub(super) max_bytes: u64,
     max_writes_per_second: u32,
     /// The uptime at which the admitted writes would end if they came exactly at the rate.
     spent_until: Duration,
@@ -50,18 +52,6 @@ impl Quota {
 
     pub(super) fn is_set(&self) -> bool {
         self.max_bytes > 0 || self.max_writes_per_second > 0
-    }
-
-    fn check_bytes(&self, used_bytes: u64) -> Result<(), TxnError> {
-        let max_bytes = self.max_bytes;
-        if max_bytes == 0 || used_bytes <= max_bytes {
-            return Ok(());
-        }
-        let text = format!(
-            "the database would use {used_bytes} bytes, and its quota is {max_bytes}; nothing was \
-             changed; delete data, or raise the quota with `calamus database set NAME --max-mib N`"
-        );
-        Err(TxnError::invalid(reason::QUOTA_EXCEEDED, text))
     }
 
     fn count_write(&mut self, now: Duration) -> Result<(), TxnError> {
@@ -80,6 +70,18 @@ impl Quota {
         );
         Err(TxnError::not_committed(reason::RATE_EXCEEDED, text))
     }
+}
+
+/// A `max_bytes` of 0 means no limit.
+pub(crate) fn check_bytes(used_bytes: u64, max_bytes: u64) -> Result<(), TxnError> {
+    if max_bytes == 0 || used_bytes <= max_bytes {
+        return Ok(());
+    }
+    let text = format!(
+        "the database would use {used_bytes} bytes, and its quota is {max_bytes}; nothing was \
+         changed; delete data, or raise the quota with `calamus database set NAME --max-mib N`"
+    );
+    Err(TxnError::invalid(reason::QUOTA_EXCEEDED, text))
 }
 
 impl Merger {
@@ -108,7 +110,7 @@ impl Worker {
         {
             return Ok(());
         }
-        self.quota.check_bytes(batch.used_bytes())?;
+        check_bytes(batch.used_bytes(), self.quota.max_bytes)?;
         let now = Duration::from_micros(self.uptime_micros());
         self.quota.count_write(now)
     }

@@ -203,6 +203,7 @@ impl Worker {
         let wall_micros = self.options.clock.micros();
         self.layers
             .describe_batch(now, wall_micros, runs_on == RunsOn::Runtime);
+        self.layers.setting().quota_bytes = self.quota.max_bytes;
         let began = Instant::now();
         let mut answers = BatchAnswers {
             began: Some(began),
@@ -242,6 +243,7 @@ impl Worker {
         answers.bytes() >= self.options.batch_bytes
             || answers.result_bytes + self.layers.checked_bytes >= self.options.limits.result_bytes
             || batch.record_bytes_bound() >= self.options.record_bytes / 4 * 3
+            || batch.has_skipped_txn_ids()
             || must_run_alone
     }
 

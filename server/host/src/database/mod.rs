@@ -24,7 +24,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use calamus_engine::ReadTxn;
-use calamus_proto::v1::{IndexPage, IndexQuery, Setting};
+use calamus_proto::v1::{IndexPage, IndexQuery, Setting, TextMatches, TextQuery};
 use calamus_relay::follow::Follower;
 use calamus_relay::serve::Relay;
 use calamus_replication::layer::LayerError;
@@ -84,10 +84,13 @@ pub(crate) struct OfFeatures {
     pub reports: Vec<Box<dyn Report>>,
     pub dialect: Option<Arc<dyn Dialect>>,
     pub index_reader: Option<IndexReader>,
+    pub text_reader: Option<TextReader>,
 }
 
 /// Answers the query of an index from a snapshot. It may block.
 pub type IndexReader = fn(&ReadTxn, &IndexQuery) -> Result<IndexPage, LayerError>;
+/// Answers a search from a snapshot. It may block.
+pub type TextReader = fn(&ReadTxn, &TextQuery) -> Result<TextMatches, LayerError>;
 
 impl Database {
     pub fn new(
@@ -161,6 +164,11 @@ impl Database {
     /// What answers the queries of transactions that retry, if a feature does.
     pub fn index_reader(&self) -> Option<IndexReader> {
         self.of_features.get()?.index_reader
+    }
+
+    /// What answers their searches, if a feature does.
+    pub fn text_reader(&self) -> Option<TextReader> {
+        self.of_features.get()?.text_reader
     }
 
     pub(crate) fn set_relay(&self, relay: Arc<Relay>) {

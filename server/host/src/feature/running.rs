@@ -10,7 +10,7 @@ use tonic::service::Routes;
 
 use super::{Feature, reflection};
 use crate::access::calls::Call;
-use crate::database::{Database, Dialect, IndexReader, OfFeatures, Report};
+use crate::database::{Database, Dialect, IndexReader, OfFeatures, Report, TextReader};
 use crate::failure::Failure;
 use crate::port::health::Health;
 use crate::port::post::{self, Posted};
@@ -80,6 +80,11 @@ impl Running {
     /// Lets the snapshots of transactions that retry answer queries of indexes.
     pub fn read_indexes(&mut self, reader: IndexReader) {
         self.of_features.index_reader = Some(reader);
+    }
+
+    /// Lets those snapshots answer searches.
+    pub fn read_texts(&mut self, reader: TextReader) {
+        self.of_features.text_reader = Some(reader);
     }
 
     /// Turns the feature's foreign API on.

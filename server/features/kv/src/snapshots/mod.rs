@@ -123,8 +123,10 @@ impl Snapshot {
 
     async fn answer(&self, request: SnapshotRequest) -> Result<SnapshotResponse, TxnError> {
         self.caller.check_token_time()?;
-        if let Some(Keys::Query(query)) = request.keys {
-            return Box::pin(self.answer_query(query)).await;
+        match request.keys {
+            Some(Keys::Query(query)) => return Box::pin(self.answer_query(query)).await,
+            Some(Keys::Search(query)) => return Box::pin(self.answer_search(query)).await,
+            _ => {}
         }
         let wanted = Wanted::of(request)?;
         self.caller.require(|rights| wanted.is_allowed_by(rights))?;
