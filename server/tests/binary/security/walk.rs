@@ -179,12 +179,15 @@ fn request(path: &str, sessions: [u64; 2], leases: [u64; 2], peer: &NodeStatus) 
             tree.encode_to_vec()
         }
         // Field 1 of these is the tree, or a message that begins with it.
-        "Indexes/List" | "Indexes/Drop" | "TextIndexes/List" | "TextIndexes/Drop" => {
-            tree.encode_to_vec()
-        }
+        "Indexes/List"
+        | "Indexes/Drop"
+        | "TextIndexes/List"
+        | "TextIndexes/Drop"
+        | "TextIndexes/Rebuild" => tree.encode_to_vec(),
         "Indexes/Create" | "Indexes/Query" | "TextIndexes/Create" | "TextIndexes/Search" => {
             tree.encode_to_vec().encode_to_vec()
         }
+        "TreeDumps/Read" => tree.encode_to_vec(),
         "Ranges/Split" => v1::SplitRequest { tree, range: None }.encode_to_vec(),
         "Ranges/Count" => v1::CountRequest {
             tree,
@@ -250,6 +253,7 @@ fn needs(path: &str) -> &'static str {
         ("TimeSeries", "ListCollections") => "any user",
         ("TimeSeries", _) => "data",
         ("Indexes" | "TextIndexes", _) => "data",
+        ("TreeDumps", _) => "data",
         ("LeaseList", "List") => "any user",
         ("Kv" | "Ranges" | "Values" | "Snapshots" | "Leases" | "Watch", _) => "data",
         ("Cluster", "Status") | ("Monitor", "Activity") | ("History", "Read") => "status",
