@@ -8,7 +8,10 @@ Each call is the method `call_NAME`. With the blocking client, these coroutines 
 import argparse
 import asyncio
 import json
+import os
 import sys
+import threading
+from contextlib import suppress
 from typing import Any
 
 import driver_layers as layers
@@ -29,14 +32,18 @@ class Driver:
         self.db: Any = None
         # The session, lease, lock, leadership, observer, watch and last transaction.
         self.held: Json = {}
+        self.addresses: list[str] = []
 
     async def serve(self) -> None:
         while request := await self.receive():
-            try:
-                reply(ok=await self.dispatch(request))
-            except Exception as error:
-                reply(error=wire.error(error))
+            reply(**await self.outcome(request))
         await self.call_close()
+
+    async def outcome(self, request: Json) -> Json:
+        try:
+            return {"ok": await self.dispatch(request)}
+        except Exception as error:
+            return {"error": wire.error(error)}
 
     async def dispatch(self, request: Json) -> object:
         if request["call"].startswith(layers.PREFIXES):
@@ -60,6 +67,7 @@ class Driver:
         return await anext(self.held[name]) if self.is_async else next(self.held[name])
 
     async def call_connect(self, addresses: list[str], timeout: float, max_age: float | None = None) -> None:
+        self.addresses = addresses
         options: Json = {"timeout": timeout, "read_from": "leader" if max_age is None else "endpoints"}
         self.db = await aio.Client(addresses, **options).connect() if self.is_async else Client(addresses, **options)
         if max_age is not None:
@@ -70,6 +78,39 @@ class Driver:
             if opened:
                 await settled(opened.close())
         self.db, self.held = None, {}
+
+    async def call_close_client(self) -> None:
+        await settled(self.db.close())
+
+    async def call_misspell(self, of: str, tree: str, key: bytes, option: str) -> None:
+        calls: Json = {
+            "connect": (type(self.db), self.addresses),
+            "put": (self.db.put, tree, key, ""),
+            "txn": (self.db.txn, op.put(tree, key, "")),
+        }
+        function, *arguments = calls[of]
+        await settled(function(*arguments, **{option: 1}))
+
+    async def call_fork(self, calls: list[Json]) -> object:
+        reading, writing = os.pipe()
+        child = os.fork()
+        if not child:
+            try:
+                work = self.as_child(calls)
+                replies = asyncio.run(work) if self.is_async else finish(work)
+                os.write(writing, json.dumps(replies).encode())
+            finally:
+                os._exit(0)
+        os.close(writing)
+        os.waitpid(child, 0)
+        with open(reading) as pipe:
+            return json.load(pipe)
+
+    async def as_child(self, calls: list[Json]) -> list[Json]:
+        replies = [await self.outcome(call) for call in calls]
+        for opened in (*self.held.values(), self.db):
+            await settled(opened.__aexit__() if self.is_async else opened.__exit__())
+        return replies
 
     async def call_get(self, **named: Any) -> object:
         return wire.entry(await settled(self.db.get(**named)))
@@ -181,7 +222,26 @@ class Driver:
             self.held["txn"] = txn
             return self.converse(txn) if self.is_async else finish(self.converse(txn))
 
-        return await settled(self.db.run(function))
+        self.run_ended = threading.Event()
+        try:
+            return await settled(self.db.run(function))
+        finally:
+            self.run_ended.set()
+
+    def abandon(self, txn: Any, tree: str, key: bytes) -> None:
+        run_ended = self.run_ended
+
+        async def credit() -> None:
+            if not self.is_async:
+                run_ended.wait()
+            with suppress(RuntimeError):
+                await settled(txn.get(tree, key))
+                txn.add(tree, key, 1)
+
+        if self.is_async:
+            asyncio.create_task(credit())
+        else:
+            threading.Thread(target=finish, args=(credit(),)).start()
 
     async def converse(self, txn: Any) -> object:
         last_error = Exception("no call has failed")
@@ -190,6 +250,9 @@ class Driver:
             match request["call"]:
                 case "return":
                     return request["value"]
+                case "abandon":
+                    self.abandon(txn, **self.arguments(request))
+                    return None
                 case "rethrow":
                     raise last_error
                 case "raise":

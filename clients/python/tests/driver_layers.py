@@ -22,6 +22,7 @@ from calamus_client import (
 )
 
 PREFIXES = ("index_", "text_", "counter_", "series_")
+SEARCH_FIELDS = ("query", "limit", "offset", "keys_only", "plain")
 BUILD_SECONDS = 30
 ROLLUP_FIELDS = ("start_ms", "count", "sum", "minimum", "maximum", "variance")
 
@@ -55,9 +56,12 @@ async def call_index(index: Any, verb: str, fields: Json) -> object:
         case "wait":
             await settled(index.wait_until_ready(BUILD_SECONDS))
             return None
+        case "rebuild":
+            await settled(index.rebuild())
+            return state(await settled(index.wait_until_rebuilt(BUILD_SECONDS)))
         case "status":
             status = await settled(index.status())
-            return status and {"state": state(status), "skipped": status.skipped}
+            return status and {"state": state(status), "skipped": status.skipped, "warnings": list(status.warnings)}
         case "drop":
             return await settled(index.drop())
         case "query":
@@ -66,7 +70,7 @@ async def call_index(index: Any, verb: str, fields: Json) -> object:
         case "page":
             return index_page(await settled(index.query_page(*fields.get("equal", []), **query_options(fields))))
         case "search":
-            return matches(await settled(index.search(**pick(fields, "query", "limit", "offset", "keys_only"))))
+            return matches(await settled(index.search(**pick(fields, *SEARCH_FIELDS))))
     raise LookupError(verb)
 
 
@@ -92,7 +96,7 @@ async def call_counters(db: Any, verb: str, fields: Json) -> object:
 
 async def call_series(collection: Any, verb: str, fields: Json) -> object:
     matchers = [tuple(matcher) for matcher in fields.get("matchers", [])]
-    options = pick(fields, "start_ms", "end_ms", "resolution", "limit")
+    options = pick(fields, "start_ms", "end_ms", "resolution", "limit", "allow_unknown_labels", "at_once")
     match verb:
         case "append":
             return await settled(collection.append(*to_series(fields)))
@@ -105,7 +109,8 @@ async def call_series(collection: Any, verb: str, fields: Json) -> object:
             return await settled(collection.delete(*matchers, **options))
         case "retention":
             seconds = wire.arguments(pick(fields, "samples_ms", "rollups_ms"), lease=None)
-            return await settled(collection.set_retention(**seconds))
+            done = await settled(collection.set_retention(**seconds, **options))
+            return {"removed": done.removal.samples, "can_undo": done.HasField("grace")}
         case "drop":
             return await settled(collection.drop())
     raise LookupError(verb)
@@ -116,6 +121,8 @@ async def inside_run(txn: Any, fields: Json) -> object:
         case "index_query":
             found = txn.query(fields["tree"], fields["index"], *fields.get("equal", []), **query_options(fields))
             return [wire.entry(entry) for entry in await settled(found)]
+        case "text_search":
+            return matches(await settled(txn.search(**pick(fields, "tree", "index", *SEARCH_FIELDS))))
         case "counter_add":
             return txn.add_to_counter(fields["collection"], fields["counter"], int(fields["amount"]))
         case "series_append":
@@ -128,7 +135,7 @@ def operation(fields: Json) -> object:
         case "index_page":
             return op.query_index(fields["tree"], fields["index"], *fields.get("equal", []), **query_options(fields))
         case "text_search":
-            return op.search_text(**pick(fields, "tree", "index", "query", "limit", "offset", "keys_only"))
+            return op.search_text(**pick(fields, "tree", "index", *SEARCH_FIELDS))
         case "counter_add":
             return op.add_to_counter(fields["collection"], fields["counter"], int(fields["amount"]))
         case "counter_reset":
@@ -198,12 +205,16 @@ def from_series(series: Series) -> Json:
 
 
 def index_page(page: IndexPage) -> Json:
-    return {"entries": list(map(wire.entry, page.entries)), "next_page": wire.text(page.next_page) or None}
+    return {
+        "entries": list(map(wire.entry, page.entries)),
+        "warnings": list(page.warnings),
+        "next_page": wire.text(page.next_page) or None,
+    }
 
 
 def matches(found: TextMatches) -> Json:
     scored = [{"score": one.score} | (wire.entry(one.entry) or {}) for one in found.matches]
-    return {"matches": scored, "total": found.total}
+    return {"matches": scored, "total": found.total, "warnings": list(found.warnings)}
 
 
 def state(status: IndexStatus) -> str:

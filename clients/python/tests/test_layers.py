@@ -66,3 +66,12 @@ def test_the_parts_of_an_append_keep_each_limit_and_the_order() -> None:
         assert sum(series.ByteSize() for series in part) < 2 * samples.APPEND_BYTES
         times_ms += (time_ms for series in part for time_ms in series.times_ms)
     assert times_ms == list(range(280_000))
+
+
+def test_a_query_logs_its_warning_once(db: Client, tree: str, caplog: pytest.LogCaptureFixture) -> None:
+    db.put(tree, "k", '{"postcode": "7"}')
+    index = db.index(tree, "i")
+    index.create("postcode")
+    index.wait_until_ready(60)
+    assert index.query(above=1) == db.run(lambda txn: txn.query(tree, "i", above=1)) == []
+    assert sum("postcode" in message for message in caplog.messages) == 1

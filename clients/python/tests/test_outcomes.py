@@ -1,6 +1,5 @@
 """What is sent again, and what is reported, when a relay loses requests and answers."""
 
-import copy
 import time
 from collections.abc import Callable
 
@@ -11,6 +10,7 @@ from relay import Refusal, Relay, Step, lose_answer, lose_request, refuse
 from calamus_client import Client, NotCommitted, OutcomeUnknown, guard, op
 from calamus_client._io.threads import Threads, finish
 from calamus_client._nodes import GRACE_SECONDS, Nodes
+from calamus_client._session import close_session
 from calamus_client.v1.kv_pb2 import ErrorDetail
 
 BUSY = refuse(ErrorDetail(reason="overloaded", retryable=True))
@@ -147,7 +147,7 @@ def test_a_search_waits_for_a_distant_node_if_the_near_one_has_failed(
 def test_a_session_that_the_cluster_has_dropped_runs_nothing(db: Client, tree: str) -> None:
     session = db.session()
     session.keep_alive()
-    copy.copy(session).close()
+    finish(close_session(db._inner._nodes, 60, session.id))
     with pytest.raises(OutcomeUnknown, match="no_such_session"):
         session.txn(op.add(tree, "n", 1))
     with pytest.raises(NotCommitted, match="open a new one"):

@@ -12,6 +12,7 @@ from ._client import NO_DEFAULT
 from ._election import Leader
 from ._io.threads import Threads, finish
 from ._nodes import ReadFrom
+from ._run.holders import Proxy
 from ._types import Data, Position
 from ._watch import WatchedTxn
 from .v1 import kv_pb2 as kv
@@ -60,6 +61,7 @@ class _Context:
     _inner: Any
 
     def __enter__(self) -> Self:
+        finish(self._inner.__aenter__())
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -124,9 +126,6 @@ class Session(_Wrapper[aio.Session], _Context):
     def id(self) -> int:
         """The cluster never reuses it."""
         return self._inner.id
-
-    def __copy__(self) -> Self:
-        return type(self)(copy.copy(self._inner))
 
 
 class Lease(_Wrapper[aio.Lease], _Context):
@@ -193,6 +192,8 @@ class TextIndex(_Wrapper[aio.TextIndex]):
     wait_until_ready = _blocking(aio.TextIndex.wait_until_ready)
     drop = _blocking(aio.TextIndex.drop)
     search = _blocking(aio.TextIndex.search)
+    rebuild = _blocking(aio.TextIndex.rebuild)
+    wait_until_rebuilt = _blocking(aio.TextIndex.wait_until_rebuilt)
 
 
 class Counters(_Wrapper[aio.Counters]):
@@ -231,13 +232,14 @@ class Databases(_Wrapper[aio.Databases]):
     configure = _blocking(aio.Databases.configure)
 
 
-class Transaction(_Wrapper[aio.Transaction]):
+class Transaction(_Wrapper[aio.Transaction], Proxy):
     __doc__ = aio.Transaction.__doc__
     get = _blocking(aio.Transaction.get)
     get_int = _blocking(aio.Transaction.get_int)
     scan = _blocking(aio.Transaction.scan)
     count = _blocking(aio.Transaction.count)
     query = _blocking(aio.Transaction.query)
+    search = _blocking(aio.Transaction.search)
     put = _plain(aio.Transaction.put)
     add = _plain(aio.Transaction.add)
     delete = _plain(aio.Transaction.delete)
@@ -321,7 +323,8 @@ class Client(_Wrapper[aio.Client]):
         """Runs `function` as a serializable transaction, again after each conflict, and commits it exactly once.
 
         No attempt begins after `timeout` seconds, by default the client's. Raises `NotCommitted`, `OutcomeUnknown`,
-        or the function's own exception, after which nothing commits.
+        or the function's own exception, after which nothing commits. It fails with "unawaited_work" if the function
+        returns before a task, a thread or a coroutine that uses the transaction.
         """
 
         async def attempt(txn: aio.Transaction) -> T:

@@ -36,6 +36,7 @@ from ._types import (
     Position,
     check_limit,
     range_to_delete,
+    required,
     to_bytes,
     to_operation,
     to_range,
@@ -126,7 +127,8 @@ class Client:
         """Runs `function` as a serializable transaction, again after each conflict, and commits it exactly once.
 
         No attempt begins after `timeout` seconds, by default the client's. Raises `NotCommitted`, `OutcomeUnknown`,
-        or the function's own exception, after which nothing commits.
+        or the function's own exception, after which nothing commits. It fails with "unawaited_work" if the function
+        returns before a task, a thread or a coroutine that uses the transaction.
         """
         within = self._timeout if timeout is None else timeout
         return await run_attempts(self._nodes, self._timeout, self._commits, function, within)
@@ -270,7 +272,7 @@ class Client:
         `previous` asks for `Change.previous`. Raises `ReadError`.
         """
         request = watch_pb2.WatchRequest(
-            tree=tree,
+            tree=required("tree", tree),
             range=to_range(prefix, start, end),
             keys_only=keys_only,
             include_system=include_system,

@@ -27,6 +27,7 @@ class Leadership(Lock):
 
     async def proclaim(self, value: Data) -> None:
         """Replaces the leader's value. Raises as `Client.txn`, with the reason "lock_lost" if it no longer leads."""
+        self.lease._owner.check("leadership", NotCommitted)
         queue = self._queue
         write = op.put(queue.tree, self.key + VALUE_SUFFIX, value, lease=self.lease)
         done = await run_alone(queue.nodes, queue.timeout, kv.TxnRequest(guards=[self.guard()], operations=[write]))

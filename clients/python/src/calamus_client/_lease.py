@@ -13,10 +13,11 @@ from dataclasses import dataclass
 from typing import Self
 
 from ._errors import CalamusError, Failure, NotCommitted, ReadError, closed
+from ._fork import Owner, forked
 from ._io import left
 from ._nodes import Nodes
 from ._retry import ATTEMPT_SECONDS, Tries, read, write_repeatable
-from ._types import to_ttl_ms
+from ._types import required, to_ttl_ms
 from .v1 import lease_pb2 as pb
 
 # The pause before a failed call is repeated, beyond its own retries.
@@ -46,6 +47,7 @@ class Lease:
     def __init__(self, nodes: Nodes, timeout: float, granted: pb.LeaseState, sent_at: float) -> None:
         self.id, self.ttl = granted.lease_id, granted.ttl_ms / 1000
         self._nodes, self._timeout = nodes, timeout
+        self._owner = Owner()
         self._renewed_at = sent_at
         # Why the lease has ended, and why its last renewal failed.
         self._end_cause: Failure | None = None
@@ -58,13 +60,15 @@ class Lease:
     @property
     def remaining(self) -> float:
         """The seconds that the lease lives at least, unless another client revokes it. 0 once it is lost."""
+        if not self._owner.is_here():
+            return 0.0
         with self._lock:
             return 0.0 if self._end_cause else left(self._renewed_at + self.ttl * TRUSTED_PART)
 
     async def wait_lost(self, timeout: float | None = None, *, margin: float = 0.0) -> CalamusError | None:
         """Waits until at most `margin` seconds remain, and returns why. Returns None after `timeout` seconds.
 
-        The reason is "no_such_lease" if the lease has ended, and "lease_not_renewed" or "closed" if it may have.
+        The reason is "no_such_lease" if the lease has ended, and "lease_not_renewed", "closed" or "forked" if it may.
         """
         until = math.inf if timeout is None else time.monotonic() + timeout
         while (safe := self.remaining - max(margin, 0.0)) > 0:
@@ -78,6 +82,8 @@ class Lease:
         await self._revoke_within(self._timeout)
 
     async def __aenter__(self) -> Self:
+        if not self.remaining:
+            raise self._loss()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -86,10 +92,13 @@ class Lease:
             await self.revoke()
 
     async def _revoke_within(self, seconds: float) -> None:
+        self._owner.check("lease", NotCommitted)
         self._end(Failure("no_such_lease", "this client has revoked the lease; take a new one"))
         await revoke_lease(self._nodes, seconds, self.id)
 
     def _loss(self) -> NotCommitted:
+        if not self._owner.is_here():
+            return forked("lease").to(NotCommitted)
         if self._end_cause:
             return self._end_cause.to(NotCommitted)
         return NOT_RENEWED.to(NotCommitted, self._trouble)
@@ -136,10 +145,12 @@ async def grant_lease(nodes: Nodes, timeout: float, ttl: float) -> Lease:
 
 
 async def revoke_lease(nodes: Nodes, timeout: float, lease_id: int) -> None:
-    await write_repeatable(nodes, timeout, "Leases/Revoke", pb.LeaseRequest(lease_id=lease_id), pb.RevokeLeaseResponse)
+    request = pb.LeaseRequest(lease_id=required("lease_id", lease_id))
+    await write_repeatable(nodes, timeout, "Leases/Revoke", request, pb.RevokeLeaseResponse)
 
 
 async def describe_lease(nodes: Nodes, timeout: float, lease_id: int) -> LeaseInfo | None:
+    required("lease_id", lease_id)
     try:
         state = await read(nodes, timeout, "Leases/Describe", pb.LeaseRequest(lease_id=lease_id), pb.LeaseState)
     except ReadError as error:

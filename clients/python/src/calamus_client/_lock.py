@@ -7,6 +7,7 @@ A lease serves one attempt only, so a delayed copy of the write cannot join the 
 
 import math
 import re
+import threading
 import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
@@ -50,7 +51,7 @@ OnWait: TypeAlias = Callable[[Sequence[Contender]], object]
 
 
 class Lock:
-    """A lock that this client holds. Created by `Client.lock`. A `with` block releases it.
+    """A lock that this client holds. Created by `Client.lock`. It serves one `with` block, which releases it.
 
     A process can stall beyond its lease. So guard each write with `guard()`, and pass `fence` to other systems.
     """
@@ -66,6 +67,7 @@ class Lock:
         self.key, self.fence, self.lease = holder.key, holder.fence, lease
         self._queue = queue
         self._is_watched = False
+        self._entered = threading.Lock()
 
     def guard(self) -> kv.Guard:
         """A guard that holds only as long as this lock is held."""
@@ -76,7 +78,7 @@ class Lock:
 
         The reason is one of `Lease.wait_lost`, or "lock_lost" if the key is gone. The lease is then left to expire.
         """
-        if not self._is_watched:
+        if self.lease.remaining and not self._is_watched:
             self._is_watched = True
             self._queue.nodes.io.spawn(self._watch_key())
         return await self.lease.wait_lost(timeout)
@@ -86,6 +88,9 @@ class Lock:
         await self.lease.revoke()
 
     async def __aenter__(self) -> Self:
+        await self.lease.__aenter__()
+        if not self._entered.acquire(blocking=False):
+            raise RuntimeError("the lock is in another `with` block, which it does not exclude; call `lock` for each")
         return self
 
     async def __aexit__(self, *_: object) -> None:

@@ -12,6 +12,7 @@ import grpc
 from google.protobuf.message import Message
 
 from ._errors import Failure, closed, reused_name
+from ._fork import Owner
 from ._io import Call, Holding, Inbox, Link, M, Metadata, Runtime, Stream, left
 from ._lookout import LOOK_AFTER_SECONDS, QUESTION_SECONDS, QUICK_ROUND_SECONDS, Lookout
 from .v1.auth_pb2 import SignInRequest, SignInResponse
@@ -89,14 +90,21 @@ class Nodes:
         self.database = database
         # The highest txn id that this client has committed.
         self.own_txn = 0
-        # What to call when the client closes.
-        self.on_close: set[Callable[[], None]] = set()
         self._seeds, self._tls, self._account = seeds, tls, account
         self._read_from, self._turns = read_from, itertools.count()
         self._members: list[str] = []
         self._standbys: list[str] = []
         self._era = 0
         self._cluster_id = ""
+        self._closed = False
+        self._owner = Owner()
+        # The parent's connections, whose destructors must not run here.
+        self._inherited: list[object] = []
+        self._begin_in_process()
+
+    def _begin_in_process(self) -> None:
+        # What to call when the client closes.
+        self.on_close: set[Callable[[], None]] = set()
         self._lookout = Lookout()
         # For each node, the time until which its last answer counts as a sign of life.
         self._alive: dict[str, float] = {}
@@ -104,19 +112,29 @@ class Nodes:
         self._suspects: dict[str, float] = {}
         self._slow_calls: set[object] = set()
         self._links: dict[str, Link] = {}
-        self._closed = False
         self._lock = threading.Lock()
         # Each of these is a value and the time until which it is used.
         self._choice = self._token = ("", 0.0)
         self._last_search = Search("", frozenset())
-        self._searching, self._checking, self._signing_in = io.mutex(), io.mutex(), io.mutex()
+        self._searching, self._checking, self._signing_in = self.io.mutex(), self.io.mutex(), self.io.mutex()
+
+    def _leave_parent(self) -> None:
+        self._inherited += [self.io, self._links]
+        self.io = type(self.io)()
+        self._begin_in_process()
+
+    def follow_fork(self) -> None:
+        """Each call begins with this. A child keeps what is known of the cluster, and connects again."""
+        self._owner.adopt(self._leave_parent)
 
     async def close(self) -> None:
+        self.follow_fork()
         with self._lock:
             self._closed = True
+            links, self._links = self._links, {}
         for callback in self.on_close.copy():
             callback()
-        for link in self._links.values():
+        for link in links.values():
             await link.close()
         await self.io.close()
 
@@ -207,6 +225,8 @@ class Nodes:
 
     async def pick(self, avoid: Collection[str], end: float) -> str:
         """The leader, or else any node that answers. One of `avoid` only if no other answers."""
+        if self._closed:
+            raise closed()
         node = _fresh(self._choice)
         if node and node not in avoid:
             return node

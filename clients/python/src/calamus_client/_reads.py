@@ -6,7 +6,8 @@ from dataclasses import dataclass, replace
 from typing import Self, TypeAlias
 
 from ._errors import Failure, ReadError
-from ._io import MAX_AGE_KEY, M, Metadata
+from ._fork import Owner
+from ._io import MAX_AGE_KEY, Holding, M, Metadata, Mutex
 from ._nodes import Nodes, NodeStream
 from ._retry import Tries, read
 from ._types import Position
@@ -58,7 +59,7 @@ class Reader:
 
         async def attempt(node: str, end: float) -> Scan:
             stream, first = await self.nodes.stream(node, "Kv/Scan", request, kv.ScanResponse, end, self._hints())
-            return Scan(stream, first, self.timeout)
+            return Scan(stream, first, self.timeout, self.nodes.io.mutex())
 
         try:
             return await Tries(self.nodes, self.timeout, is_read=True).run(attempt)
@@ -91,10 +92,13 @@ class Scan:
     read_point: kv.ReadPoint
     """Has the name of the `node` that serves the scan, and the `age_micros` of a local read."""
 
-    def __init__(self, stream: NodeStream[kv.ScanResponse], first: kv.ScanResponse, timeout: float) -> None:
+    def __init__(
+        self, stream: NodeStream[kv.ScanResponse], first: kv.ScanResponse, timeout: float, reading: Mutex
+    ) -> None:
         self.position = Position(first.read_point.txn_id, first.read_point.timeline)
         self.read_point = first.read_point
         self._stream, self._timeout = stream, timeout
+        self._owner, self._reading = Owner(), reading
         self._entries = deque(first.entries)
         self._has_ended = False
         self._broken: Failure | None = None
@@ -115,7 +119,11 @@ class Scan:
                 raise self._broken.to(ReadError, "the scan broke off: start a new one after the last key received")
             if self._has_ended:
                 raise StopAsyncIteration
-            await self._read_chunk()
+            self._owner.check("scan", ReadError)
+            async with Holding(self._reading):
+                # Another thread or task may have read meanwhile.
+                if not self._entries and not self._has_ended:
+                    await self._read_chunk()
         return self._entries.popleft()
 
     async def __aenter__(self) -> Self:
@@ -148,6 +156,7 @@ class Values:
     def __init__(self, reader: Reader, request: ListValuesRequest) -> None:
         self._reader, self._request = reader, request
         self._keys: deque[kv.KeyValues] = deque()
+        self._owner, self._reading = Owner(), reader.nodes.io.mutex()
         self._has_ended = False
 
     def close(self) -> None:
@@ -162,7 +171,10 @@ class Values:
         while not self._keys:
             if self._has_ended:
                 raise StopAsyncIteration
-            await self._read_page()
+            self._owner.check("list of values", ReadError)
+            async with Holding(self._reading):
+                if not self._keys and not self._has_ended:
+                    await self._read_page()
         return self._keys.popleft()
 
     async def __aenter__(self) -> Self:

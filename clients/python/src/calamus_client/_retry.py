@@ -29,6 +29,7 @@ class Tries:
         is_read: bool = False,
         attempt_seconds: float = ATTEMPT_SECONDS,
     ) -> None:
+        nodes.follow_fork()
         self._pick = nodes.pick if repeat_unknown else nodes.pick_alive
         if is_read:
             self._pick = nodes.pick_reader

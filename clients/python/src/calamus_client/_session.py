@@ -5,6 +5,7 @@ from contextlib import suppress
 from typing import Self
 
 from ._errors import GONE, CalamusError, Failure, NotCommitted, OutcomeUnknown
+from ._fork import Owner
 from ._io import Holding, left
 from ._nodes import Nodes
 from ._retry import Tries, only_reads, run_alone, to_committed, write_repeatable
@@ -21,6 +22,7 @@ class Session:
     def __init__(self, nodes: Nodes, timeout: float, session_id: int) -> None:
         self._nodes, self._timeout, self._id = nodes, timeout, session_id
         self._lock = nodes.io.mutex()
+        self._owner = Owner()
         self._sequence = 0
         # The outcome of the last sequence is open. It stays so if a KeyboardInterrupt or a cancellation ends the call.
         self._unanswered = False
@@ -52,6 +54,7 @@ class Session:
 
         Raises `OutcomeUnknown` past the timeout, or if the session is gone.
         """
+        self._owner.check("session", OutcomeUnknown)
         async with Holding(self._lock):
             if not self._unanswered:
                 raise RuntimeError("no outcome is unknown in this session; call `resolve` only after OutcomeUnknown")
@@ -64,8 +67,13 @@ class Session:
 
     async def close(self) -> None:
         """Ends the session: none of its transactions runs afterwards. If this raises, the session expires later."""
+        self._owner.check("session", NotCommitted)
         self._gone = True
         await close_session(self._nodes, self._timeout, self._id)
+
+    def __copy__(self) -> Self:
+        """A copy would repeat the sequences, and the cluster would take its transactions for retries."""
+        return self
 
     async def __aenter__(self) -> Self:
         return self
@@ -79,6 +87,7 @@ class Session:
             await self.close()
 
     async def _run(self, request: kv.TxnRequest) -> Committed:
+        self._owner.check("session", NotCommitted)
         async with Holding(self._lock):
             if self._gone:
                 message = "nothing was sent, because the session has ended; open a new one"

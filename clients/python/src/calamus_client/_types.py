@@ -5,7 +5,7 @@ import re
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol, Self, TypeAlias
+from typing import Protocol, Self, TypeAlias, TypeVar
 
 from .v1 import kv_pb2 as kv
 from .v1.counters_pb2 import Counter
@@ -13,6 +13,8 @@ from .v1.indexes_pb2 import IndexPage
 from .v1.series_pb2 import AppendSamplesResponse
 from .v1.text_pb2 import TextMatches
 from .v1.transactions_pb2 import Extension
+
+T = TypeVar("T")
 
 # The `layer` of an operation that holds an `Extension`.
 EXTENSION_LAYER = "calamus.v1"
@@ -27,6 +29,13 @@ class _Omitted(bytes):
 
 # The default bound of a delete. With None as the default, a variable that is None would delete all keys.
 OMITTED = _Omitted()
+
+
+def required(name: str, value: T) -> T:
+    """protobuf would take None as 0, false or empty, and the call would succeed with that."""
+    if value is None:
+        raise TypeError(f"`{name}` is None, but the call needs it; give a value")
+    return value
 
 
 def to_bytes(data: Data) -> bytes:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Self
 
 from ._errors import Failure, PositionLost, ReadError
+from ._fork import Owner
 from ._io import left
 from ._nodes import Nodes, NodeStream
 from ._retry import ATTEMPT_SECONDS, Tries
@@ -50,6 +51,7 @@ class Watch:
     def __init__(
         self, nodes: Nodes, timeout: float, request: pb.WatchRequest, after: Position | None, previous: bool = False
     ) -> None:
+        self._owner = Owner()
         self._previous = previous
         self._nodes, self._timeout, self._request, self._position = nodes, timeout, request, after
         # Two heartbeats may be late on a slow machine.
@@ -88,6 +90,7 @@ class Watch:
 
         Moving to another node can take longer than `timeout`.
         """
+        self._owner.check("watch", ReadError)
         until = math.inf if timeout is None else time.monotonic() + timeout
         if self._tries:
             # The time that the caller spent elsewhere does not count.

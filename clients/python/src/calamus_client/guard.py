@@ -2,7 +2,7 @@
 
 from typing import Literal
 
-from ._types import Data, to_bytes
+from ._types import Data, required, to_bytes
 from .v1.kv_pb2 import Guard, VersionCompare
 
 _OPERATORS = {
@@ -29,7 +29,8 @@ def version(tree: str, key: Data, operator: Literal["==", "!=", "<", ">"], versi
     """Compares the id of the transaction that last wrote the key. A missing key has version 0."""
     if operator not in _OPERATORS:
         raise ValueError(f"{operator!r} is not a comparison of versions; use one of {', '.join(_OPERATORS)}")
-    return Guard(tree=tree, key=to_bytes(key), version=VersionCompare(operator=_OPERATORS[operator], version=version))
+    comparison = VersionCompare(operator=_OPERATORS[operator], version=required("version", version))
+    return Guard(tree=tree, key=to_bytes(key), version=comparison)
 
 
 def has_value(tree: str, key: Data, value: Data) -> Guard:

@@ -2,13 +2,23 @@
 
 from typing import Unpack
 
-from ._layers.queries import IndexValue, QueryOptions, to_query
+from ._layers.queries import IndexValue, QueryOptions, SearchOptions, to_query, to_search
 from ._layers.samples import Series, to_message
-from ._types import OMITTED, AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range, to_ttl_ms
+from ._types import (
+    OMITTED,
+    AnyLease,
+    Data,
+    check_limit,
+    range_to_delete,
+    required,
+    to_bytes,
+    to_operation,
+    to_range,
+    to_ttl_ms,
+)
 from .v1 import kv_pb2 as kv
 from .v1.counters_pb2 import CounterAdd, CounterName
 from .v1.series_pb2 import AppendSamplesRequest
-from .v1.text_pb2 import TextQuery
 from .v1.transactions_pb2 import AddExpiring, Extension, PutExpiring
 
 
@@ -72,7 +82,7 @@ def add(tree: str, key: Data, amount: int, *, ttl: float | None = None) -> kv.Op
 
     The key gets a lifetime of `ttl` seconds, unless it has one.
     """
-    write = kv.Add(tree=tree, key=to_bytes(key), amount=amount)
+    write = kv.Add(tree=tree, key=to_bytes(key), amount=required("amount", amount))
     if ttl is not None:
         return to_operation(Extension(add_expiring=AddExpiring(add=write, ttl_ms=to_ttl_ms(ttl))))
     return kv.Operation(add=write)
@@ -100,7 +110,7 @@ def rename_tree(tree: str, new_name: str) -> kv.Operation:
 
 def keep_previous(tree: str, keep: bool = True) -> kv.Operation:
     """Sets whether watches can see the values that writes replace in this tree. Result: `tree.changed`."""
-    return kv.Operation(keep_previous=kv.KeepPrevious(tree=tree, keep=keep))
+    return kv.Operation(keep_previous=kv.KeepPrevious(tree=tree, keep=required("keep", keep)))
 
 
 def add_value(tree: str, key: Data, value: Data) -> kv.Operation:
@@ -143,18 +153,15 @@ def query_index(tree: str, index: str, *equal: IndexValue, **options: Unpack[Que
     return to_operation(Extension(query_index=to_query(tree, index, equal, **options)))
 
 
-def search_text(
-    tree: str, index: str, query: str, *, limit: int = 10, offset: int = 0, keys_only: bool = False
-) -> kv.Operation:
+def search_text(tree: str, index: str, query: str, **options: Unpack[SearchOptions]) -> kv.Operation:
     """As `TextIndex.search`. Result: `Committed.text_matches`."""
-    check_limit(limit)
-    search = TextQuery(tree=tree, index=index, query=query, limit=limit, offset=offset, keys_only=keys_only)
-    return to_operation(Extension(search_text=search))
+    return to_operation(Extension(search_text=to_search(tree, index, query, **options)))
 
 
 def add_to_counter(collection: str, name: str, amount: int = 1) -> kv.Operation:
     """Adds a signed integer of 64 bits. Result: `Committed.counter_value`, after the add."""
-    return to_operation(Extension(add_to_counter=CounterAdd(collection=collection, name=name, amount=amount)))
+    write = CounterAdd(collection=collection, name=name, amount=required("amount", amount))
+    return to_operation(Extension(add_to_counter=write))
 
 
 def reset_counter(collection: str, name: str) -> kv.Operation:

@@ -1,6 +1,8 @@
 """The runtime of the asyncio client, on `grpc.aio`."""
 
 import asyncio
+import gc
+import os
 import time
 import weakref
 from collections.abc import AsyncIterator, Coroutine
@@ -10,6 +12,7 @@ import grpc
 from google.protobuf.message import Message
 
 from .._errors import Failure, cancelled, classify, closed
+from .._fork import Owner
 from ..v1 import kv_pb2 as kv
 from . import MAX_AGE_KEY, OPTIONS, M, Metadata, encode, left, path
 from .txn_stream import MAX_CALL_BYTES, Queued, TxnStream
@@ -17,6 +20,30 @@ from .waiting import Call, Event, Inbox, Mutex
 
 # How long a node gets single calls after its `TxnStream` broke or did not open.
 REOPEN_SECONDS = 5.0
+
+# `grpc.aio` has one thread for all its channels. If a channel exists during a fork, the child lacks that thread, and
+# even a new channel hangs or crashes there.
+_channels: weakref.WeakSet[grpc.aio.Channel] = weakref.WeakSet()
+_closed_channels: weakref.WeakSet[grpc.aio.Channel] = weakref.WeakSet()
+_inherited_channels: list[grpc.aio.Channel] = []
+
+
+def _free_closed_channels() -> None:
+    if _channels and len(_closed_channels) == len(_channels):
+        gc.collect()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_free_closed_channels, after_in_child=lambda: _inherited_channels.extend(_channels))
+
+
+def _check_not_forked() -> None:
+    if _inherited_channels:
+        message = (
+            "gRPC for asyncio does not work here, because this process was forked while such a client was connected; "
+            'connect only after the fork, use the blocking client before it, or start processes with "spawn"'
+        )
+        raise Failure("forked", message, retryable=False)
 
 
 class Stream(Generic[M]):
@@ -47,10 +74,11 @@ class Stream(Generic[M]):
             messages.put(cancelled(node))
 
         self._call, self._requests, self._messages, self._room = call, requests, messages, room
+        self._owner = Owner()
         self._pump = tasks.spawn(pump())
         self._pump.add_done_callback(clean_up)
         # The task does not refer to the stream, so dropping it ends the call.
-        weakref.finalize(self, _cancel_from_any_thread, self._pump)
+        weakref.finalize(self, _cancel_from_any_thread, self._pump, self._owner)
 
     def send(self, request: Message) -> None:
         self._requests.put_nowait(request)
@@ -63,13 +91,14 @@ class Stream(Generic[M]):
         return message
 
     def close(self) -> None:
-        self._call.cancel()
-        self._pump.cancel()
+        if self._owner.is_here():
+            self._call.cancel()
+            self._pump.cancel()
 
 
-def _cancel_from_any_thread(task: asyncio.Task[None]) -> None:
+def _cancel_from_any_thread(task: asyncio.Task[None], owner: Owner) -> None:
     loop = task.get_loop()
-    if not task.done() and not loop.is_closed():
+    if owner.is_here() and not task.done() and not loop.is_closed():
         loop.call_soon_threadsafe(task.cancel)
 
 
@@ -82,6 +111,8 @@ class Link:
     def __init__(self, tasks: "Tasks", node: str, channel: grpc.aio.Channel, database: str | None) -> None:
         self._tasks, self._node, self._channel = tasks, node, channel
         self._database = database
+        _channels.add(channel)
+        self._loop = asyncio.get_running_loop()
         self._closed = False
         self._shared: TxnStream | None = None
         self._reopen_at = 0.0
@@ -89,6 +120,7 @@ class Link:
         self._alone: set[Call[Any]] = set()
 
     def call(self, method: str, request: Message, response: type[M], end: float, metadata: Metadata) -> Call[M]:
+        self._check_loop()
         call: Call[M] = Call()
         if isinstance(request, (kv.TxnRequest, kv.GetRequest)) and request.ByteSize() <= MAX_CALL_BYTES:
             if shared := self._stream_for(metadata):
@@ -99,6 +131,7 @@ class Link:
         return call
 
     def stream(self, method: str, request: Message, response: type[M], metadata: Metadata, duplex: bool) -> Stream[M]:
+        self._check_loop()
         requests: asyncio.Queue[Message | None] = asyncio.Queue()
         if duplex:
             requests.put_nowait(request)
@@ -110,6 +143,12 @@ class Link:
     async def close(self) -> None:
         self._closed = True
         await self._channel.close(None)
+        _closed_channels.add(self._channel)
+
+    def _check_loop(self) -> None:
+        if asyncio.get_running_loop() is not self._loop:
+            message = "the client belongs to another event loop; create one in each thread and in each `asyncio.run`"
+            raise Failure("other_loop", message, retryable=False)
 
     def _stream_for(self, metadata: Metadata) -> TxnStream | None:
         """Opens a stream once calls overlap. A new token or era needs a new one."""
@@ -160,6 +199,7 @@ class Tasks:
         self._running: set[asyncio.Task[None]] = set()
 
     def link(self, node: str, tls: grpc.ChannelCredentials | None, database: str | None) -> Link:
+        _check_not_forked()
         target = f"dns:///{node}"
         if tls:
             return Link(self, node, grpc.aio.secure_channel(target, tls, OPTIONS), database)

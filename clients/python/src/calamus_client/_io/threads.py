@@ -12,6 +12,7 @@ import grpc
 from google.protobuf.message import Message
 
 from .._errors import Failure, cancelled, classify, closed
+from .._fork import Owner
 from . import OPTIONS, M, Metadata, T, encode, left, path
 
 
@@ -101,6 +102,7 @@ class Stream(Generic[M]):
     def __init__(self, node: str, call: "grpc._CallIterator[M]", requests: queue.SimpleQueue[Message | None]) -> None:
         messages: Inbox[M | Failure | None] = Inbox()
         room = threading.Semaphore(0)
+        owner = Owner()
 
         def pump() -> None:
             try:
@@ -112,6 +114,8 @@ class Stream(Generic[M]):
                 messages.put(classify(error, node))
 
         def stop() -> None:
+            if not owner.is_here():
+                return
             call.cancel()
             requests.put(None)
             room.release()

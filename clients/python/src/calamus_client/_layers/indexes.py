@@ -10,12 +10,11 @@ from .._errors import Failure, ReadError
 from .._io import left
 from .._reads import Reader
 from .._retry import write_once, write_repeatable
-from .._types import check_limit
 from ..v1 import indexes_pb2 as indexes
 from ..v1 import text_pb2 as text
 from ..v1.indexes_pb2 import IndexField, IndexPage, IndexStatus
 from ..v1.kv_pb2 import Entry
-from .queries import IndexValue, QueryOptions, read_all, to_query
+from .queries import IndexValue, QueryOptions, read_all, to_query, to_search
 
 FIRST_PAUSE_SECONDS = 0.005
 MAX_PAUSE_SECONDS = 0.2
@@ -55,11 +54,14 @@ class _AnyIndex(ABC):
 
         Raises `ReadError`, with the reason "index_not_ready" if the build has failed, "no_such_index" or "timeout".
         """
+        return await self._wait(timeout, of_rebuild=False)
+
+    async def _wait(self, timeout: float, of_rebuild: bool) -> IndexStatus:
         end = time.monotonic() + timeout
         exact = Reader(self._nodes, self._timeout)
         pause = FIRST_PAUSE_SECONDS
         while True:
-            status = await self._status(exact)
+            status = await self._status(exact, of_rebuild)
             if status is None:
                 raise self._error("no_such_index", "does not exist; create it")
             if status.state == IndexStatus.STATE_READY:
@@ -82,10 +84,13 @@ class _AnyIndex(ABC):
     @abstractmethod
     async def _list(self, reader: Reader) -> Sequence[indexes.Index | text.TextIndex]: ...
 
-    async def _status(self, reader: Reader) -> IndexStatus | None:
+    async def _status(self, reader: Reader, of_rebuild: bool = False) -> IndexStatus | None:
         for index in await self._list(reader):
-            if index.definition.tree == self._tree and index.definition.name == self._name:
-                return index.status
+            if index.definition.tree != self._tree or index.definition.name != self._name:
+                continue
+            if of_rebuild and isinstance(index, text.TextIndex) and index.HasField("rebuild"):
+                return index.rebuild
+            return index.status
         return None
 
     def _error(self, reason: str, what: str) -> ReadError:
@@ -107,8 +112,8 @@ class Index(_AnyIndex):
     ) -> IndexStatus:
         """Creates the index on paths such as "address.city" or `descending("size")`. It is built in the background.
 
-        `skip_other_values` leaves out values that are not JSON objects, whose puts otherwise fail. The first index of a
-        database needs `upgrade_format`, after which older versions of Calamus can never open that database again.
+        `skip_other_values` leaves out values that are not JSON objects, whose puts otherwise fail. In a database from
+        version 0.1, the first index needs an upgrade or `upgrade_format`. Neither can be undone.
         Raises as `Client.txn`, and is safe to repeat.
         """
         definition = indexes.IndexDefinition(
@@ -126,7 +131,7 @@ class Index(_AnyIndex):
         """Reads the documents whose leading fields have the values `equal`, where None is null. Raises `ReadError`.
 
         `at_least` or `above`, and `at_most` or `below`, limit the next field unless they are None. `reverse`, `limit`
-        and `keys_only` are as in a scan. Each page comes from a snapshot of its own.
+        and `keys_only` are as in a scan. Each page comes from a snapshot of its own. Its `warnings` are logged.
         """
         query = to_query(self._tree, self._name, equal, **options)
         return await read_all(query, options.get("limit"), self._read_page)
@@ -160,17 +165,27 @@ class TextIndex(_AnyIndex):
         created = await write_repeatable(self._nodes, self._timeout, "TextIndexes/Create", request, text.TextIndex)
         return created.status
 
+    async def rebuild(self) -> text.TextIndex:
+        """Builds the index again in the background, with the newest analysis. Raises as `create`.
+
+        The old index answers until the new one is ready, and stays if that fails.
+        """
+        request = text.RebuildTextIndexRequest(tree=self._tree, name=self._name)
+        return await write_repeatable(self._nodes, self._timeout, "TextIndexes/Rebuild", request, text.TextIndex)
+
+    async def wait_until_rebuilt(self, timeout: float = math.inf) -> IndexStatus:
+        """As `wait_until_ready`, but also waits for a rebuild, and raises its failure."""
+        return await self._wait(timeout, of_rebuild=True)
+
     async def search(
-        self, query: str, *, limit: int = 10, offset: int = 0, keys_only: bool = False
+        self, query: str, *, limit: int = 10, offset: int = 0, keys_only: bool = False, plain: bool = False
     ) -> text.TextMatches:
-        """Returns the best `matches`, each with `entry` and `score`, and the `total` of all. Raises `ReadError`.
+        """Returns the best `matches`, each with `entry` and `score`, their `total`, and `warnings`. Raises `ReadError`.
 
         A query has words, which must all occur; AND, OR, NOT and parentheses; "a phrase"; prefi*; and field:word.
+        A text that breaks this syntax is taken as plain words, and with `plain` every text is.
         """
-        check_limit(limit)
-        search = text.TextQuery(
-            tree=self._tree, index=self._name, query=query, limit=limit, offset=offset, keys_only=keys_only
-        )
+        search = to_search(self._tree, self._name, query, limit=limit, offset=offset, keys_only=keys_only, plain=plain)
         request = text.SearchTextRequest(query=search)
         response = await self._reader.call("TextIndexes/Search", request, text.SearchTextResponse)
         return response.found

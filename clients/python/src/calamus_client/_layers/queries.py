@@ -1,14 +1,17 @@
-"""Queries of secondary indexes."""
+"""Queries of secondary indexes and of text indexes."""
 
 import json
+import re
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import TypeAlias, TypedDict
 
-from .._types import check_limit
+from .._types import check_limit, required
 from ..v1.indexes_pb2 import IndexBound, IndexPage, IndexQuery
 from ..v1.kv_pb2 import Entry
+from ..v1.text_pb2 import TextQuery
 from ..v1.transactions_pb2 import SnapshotResponse
+from .notices import warn_once
 
 PAGE_DOCUMENTS = 1000
 
@@ -34,6 +37,26 @@ class QueryOptions(TypedDict, total=False):
     limit: int | None
     keys_only: bool
     page: bytes
+
+
+class SearchOptions(TypedDict, total=False):
+    """The keyword arguments of a search. `TextIndex.search` explains them."""
+
+    limit: int
+    offset: int
+    keys_only: bool
+    plain: bool
+
+
+def to_search(
+    tree: str, index: str, query: str, *, limit: int = 10, offset: int = 0, keys_only: bool = False, plain: bool = False
+) -> TextQuery:
+    check_limit(limit)
+    required("query", query)
+    if plain:
+        words = re.findall(r'[^\s"“”„*]+', query)
+        query = " ".join(f'"{word}"' for word in words)
+    return TextQuery(tree=tree, index=index, query=query, limit=limit, offset=offset, keys_only=keys_only)
 
 
 def to_query(
@@ -72,6 +95,8 @@ async def read_all(
     while True:
         page = await read_page(query)
         found.extend(page.entries)
+        for warning in page.warnings:
+            warn_once(warning)
         if not page.next_page or len(found) == limit:
             return found
         query.page = page.next_page

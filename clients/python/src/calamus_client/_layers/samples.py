@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
+from .._types import required
 from ..v1 import series_pb2 as pb
 
 # The node's limits for one append.
@@ -24,11 +25,22 @@ class Series:
     """From a query for hours or days. Each has `start_ms`, `count`, `sum`, `minimum`, `maximum` and `variance`."""
 
 
+def check(series: Series) -> None:
+    """Refuses what an append would leave out."""
+    if series.rollups:
+        raise ValueError(f"the series {series.labels} has rollups, which cannot be appended; query its samples")
+    for name, value in series.labels.items():
+        required(f"labels[{name!r}]", value)
+
+
 def to_message(series: Series) -> pb.Series:
+    check(series)
+    # An iterator can be read only once.
+    samples = list(series.samples)
     return pb.Series(
         labels=[pb.SeriesLabel(name=name, value=value) for name, value in series.labels.items()],
-        times_ms=[time_ms for time_ms, _ in series.samples],
-        values=[value for _, value in series.samples],
+        times_ms=[time_ms for time_ms, _ in samples],
+        values=[value for _, value in samples],
     )
 
 

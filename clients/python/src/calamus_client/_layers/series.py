@@ -11,7 +11,8 @@ from .._types import check_limit, to_operation
 from ..v1 import kv_pb2 as kv
 from ..v1 import series_pb2 as pb
 from ..v1.transactions_pb2 import Extension
-from .samples import Series, from_message, split
+from .notices import warn_once
+from .samples import Series, check, from_message, split
 
 # A name, the values of some labels, or a label with an operator and a value.
 Matcher: TypeAlias = str | Mapping[str, str] | tuple[str, Literal["=", "!=", "=~", "!~"], str]
@@ -55,9 +56,17 @@ class SeriesCollection:
         Raises as `Client.txn`. Beyond 10,000 series, 100,000 samples or about 2 MiB, earlier parts then stay written.
         The last write for a time wins, so it is safe to repeat.
         """
+        for one in series:
+            check(one)
         too_old = 0
         for part in split(series):
-            too_old += await self._append(pb.AppendSamplesRequest(collection=self._name, series=part))
+            done = await self._append(pb.AppendSamplesRequest(collection=self._name, series=part))
+            too_old += done.too_old
+            if done.HasField("expired_before_ms"):
+                warn_once(
+                    f"a much newer sample has made all samples of {self._name!r} before {done.expired_before_ms} ms "
+                    "expire; a longer retention brings them back within an hour"
+                )
         return too_old
 
     async def query(
@@ -105,26 +114,42 @@ class SeriesCollection:
         response = await self._reader.call("TimeSeries/Query", request, pb.QuerySeriesResponse)
         return SeriesPage([from_message(series) for series in response.series], response.next_page)
 
-    async def delete(self, *matchers: Matcher, start_ms: int | None = None, end_ms: int | None = None) -> int:
+    async def delete(
+        self,
+        *matchers: Matcher,
+        start_ms: int | None = None,
+        end_ms: int | None = None,
+        allow_unknown_labels: bool = False,
+    ) -> int:
         """Deletes the samples that `query` would return, corrects their rollups, and returns their number.
 
-        Raises as `Client.txn`, and earlier parts then stay deleted.
+        Raises as `Client.txn`, and earlier parts then stay deleted. If a matcher such as ("cty", "!=", "Oslo") holds
+        only because no series has its label, it fails with "bad_query", unless `allow_unknown_labels` is set.
         """
-        request = pb.DeleteSamplesRequest(selection=self._select(matchers, start_ms, end_ms))
+        selection = self._select(matchers, start_ms, end_ms)
+        request = pb.DeleteSamplesRequest(selection=selection, allow_unknown_labels=allow_unknown_labels)
         deleted = 0
         while True:
             part = await write_once(self._nodes, self._timeout, "TimeSeries/Delete", request, pb.DeleteSamplesResponse)
             self._nodes.note_own_txn(part.txn.txn_id)
             deleted += part.deleted
+            if part.unknown_labels and not allow_unknown_labels:
+                warn_once(f"a delete names labels that no series of {self._name!r} has: {list(part.unknown_labels)}")
             if not part.next_page:
                 return deleted
             request.page = part.next_page
 
-    async def set_retention(self, *, samples: float | None = None, rollups: float | None = None) -> None:
-        """Keeps samples and rollups for so many seconds, or for ever with None. Raises as `Client.txn`."""
+    async def set_retention(
+        self, *, samples: float | None = None, rollups: float | None = None, at_once: bool = False
+    ) -> pb.SeriesCollection:
+        """Keeps samples and rollups for so many seconds, or for ever with None. Raises as `Client.txn`.
+
+        The result's `removal` counts what a shorter retention hides. During its `grace` of an hour, a longer retention
+        brings that data back. `at_once` frees the space now instead.
+        """
         retention = pb.SeriesRetention(samples_ms=_to_kept_ms(samples), rollups_ms=_to_kept_ms(rollups))
-        request = pb.SetRetentionRequest(collection=self._name, retention=retention)
-        await write_once(self._nodes, self._timeout, "TimeSeries/SetRetention", request, pb.SeriesCollection)
+        request = pb.SetRetentionRequest(collection=self._name, retention=retention, at_once=at_once)
+        return await write_once(self._nodes, self._timeout, "TimeSeries/SetRetention", request, pb.SeriesCollection)
 
     async def drop(self) -> bool:
         """Drops the collection with all its data, and returns whether it existed. Raises as `Client.txn`."""
@@ -134,16 +159,17 @@ class SeriesCollection:
         )
         return done.dropped
 
-    async def _append(self, request: pb.AppendSamplesRequest) -> int:
+    async def _append(self, request: pb.AppendSamplesRequest) -> pb.AppendSamplesResponse:
         if request.ByteSize() <= STREAMED_BYTES:
             txn = kv.TxnRequest(operations=[to_operation(Extension(append_samples=request))])
             response = await write_repeatable(self._nodes, self._timeout, "Kv/Txn", txn, kv.TxnResponse)
-            return to_committed(self._nodes, response).samples_too_old(0)
+            committed = to_committed(self._nodes, response)
+            return pb.AppendSamplesResponse.FromString(committed._of_layer(0))
         done = await write_repeatable(
             self._nodes, self._timeout, "TimeSeries/Append", request, pb.AppendSamplesResponse
         )
         self._nodes.note_own_txn(done.txn.txn_id)
-        return done.too_old
+        return done
 
     def _select(self, matchers: Iterable[Matcher], start_ms: int | None, end_ms: int | None) -> pb.SeriesSelection:
         selection = pb.SeriesSelection(collection=self._name, start_ms=start_ms, end_ms=end_ms)

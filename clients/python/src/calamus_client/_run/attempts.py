@@ -5,11 +5,13 @@ import random
 import time
 from collections.abc import Awaitable, Callable
 
-from .._errors import NotCommitted
+from .._errors import Failure, NotCommitted, OutcomeUnknown
 from .._io import T
 from .._nodes import Nodes
 from .._types import to_operation
 from ..v1.transactions_pb2 import Extension
+from . import holders
+from .body import Body
 from .commits import Commits
 from .snapshot import Snapshot
 from .transaction import Transaction
@@ -17,6 +19,9 @@ from .writes import Writes
 
 FIRST_PAUSE_SECONDS = 0.002
 MAX_PAUSE_SECONDS = 0.1
+UNAWAITED = Failure(
+    "unawaited_work", "the function has returned before some work that uses its transaction", retryable=False
+)
 
 
 class _RunAgain(Exception):
@@ -34,7 +39,7 @@ async def run_attempts(
     longest_pause = FIRST_PAUSE_SECONDS
     while True:
         try:
-            return await _attempt(Snapshot(nodes, timeout), commits, function)
+            return await _attempt(nodes, timeout, commits, function)
         except _RunAgain as again:
             pause = random.uniform(0, longest_pause)
             if time.monotonic() + pause >= deadline:
@@ -43,33 +48,51 @@ async def run_attempts(
         longest_pause = min(longest_pause * 2, MAX_PAUSE_SECONDS)
 
 
-async def _attempt(snapshot: Snapshot, commits: Commits, function: Callable[[Transaction], Awaitable[T]]) -> T:
-    writes = Writes()
+async def _attempt(
+    nodes: Nodes, timeout: float, commits: Commits, function: Callable[[Transaction], Awaitable[T]]
+) -> T:
+    nodes.follow_fork()
+    body = Body()
+    snapshot, writes = Snapshot(nodes, timeout, body), Writes(body)
     try:
-        work = function(Transaction(snapshot, writes))
-        if not inspect.isawaitable(work):
-            raise TypeError("`run` of the asyncio client got a plain function; define it with `async def`")
-        result = await work
+        result = await _call(function, body, Transaction(body, snapshot, writes))
+        if snapshot.failure:
+            # The function has swallowed the error, so its result rests on a read that it never got.
+            raise snapshot.failure.to(NotCommitted)
+        if not await body.is_complete(nodes.io):
+            raise UNAWAITED.to(NotCommitted, "nothing was committed: await or join all such work inside the function")
     except Exception:
         # The function may have wrapped the error of a read in its own.
-        if snapshot.failure and snapshot.failure.retryable:
+        if snapshot.failure and snapshot.failure.retryable and body.owner.is_here():
             raise _RunAgain(snapshot.failure.to(NotCommitted)) from None
         raise
     finally:
-        snapshot.end()
+        snapshot.close()
 
-    if snapshot.failure:
-        # The function has swallowed the error, so its result rests on a read that it never got.
-        failed = snapshot.failure.to(NotCommitted)
-        raise _RunAgain(failed) if snapshot.failure.retryable else failed
-    if not writes.operations:
+    operations = writes.operations()
+    if not operations:
         return result
-
     checks = [to_operation(Extension(unchanged=check)) for check in snapshot.checks]
     try:
-        await commits.commit(checks + writes.operations)
+        await commits.commit(checks + operations)
     except NotCommitted as error:
         if error.reason in ("conflict", "no_such_session"):
             raise _RunAgain(error) from None
         raise
+    if body.has_lost_work:
+        raise UNAWAITED.to(OutcomeUnknown, "the earlier writes have committed without that work: check the data")
+    return result
+
+
+async def _call(function: Callable[[Transaction], Awaitable[T]], body: Body, txn: Transaction) -> T:
+    with body.running(txn):
+        work = function(txn)
+        if not inspect.isawaitable(work):
+            raise TypeError("`run` of the asyncio client got a plain function; define it with `async def`")
+        result = await work
+    # If the function has forked, both processes arrive here.
+    body.owner.check("transaction", NotCommitted)
+    if holders.in_result(result, txn):
+        advice = "nothing was committed: await or iterate the coroutine or generator that it returns"
+        raise UNAWAITED.to(NotCommitted, advice)
     return result

@@ -5,6 +5,7 @@ import time
 from contextlib import suppress
 
 from .._errors import CalamusError, Failure, NotCommitted, OutcomeUnknown
+from .._fork import Owner
 from .._io import Event, Holding, left
 from .._nodes import Nodes
 from .._retry import Tries
@@ -53,8 +54,12 @@ class _Sequences:
 class Commits:
     def __init__(self, nodes: Nodes, timeout: float) -> None:
         self._nodes, self._timeout = nodes, timeout
+        self._owner = Owner()
+        self._reset()
+
+    def _reset(self) -> None:
         self._current: _Sequences | None = None
-        self._admitting = nodes.io.mutex()
+        self._admitting = self._nodes.io.mutex()
 
     async def commit(self, operations: list[kv.Operation]) -> Committed:
         """Raises `OutcomeUnknown` or `NotCommitted`. After "no_such_session", the next commit takes a new session."""
@@ -86,12 +91,14 @@ class Commits:
             sequences.answer(sequence)
 
     async def close(self) -> None:
+        self._owner.adopt(self._reset)
         current, self._current = self._current, None
         if current:
             with suppress(CalamusError):
                 await close_session(self._nodes, min(self._timeout, CLOSE_SECONDS), current.session_id)
 
     async def _admit(self) -> tuple[_Sequences, int]:
+        self._owner.adopt(self._reset)
         end = time.monotonic() + self._timeout
         async with Holding(self._admitting, end):
             current = self._current

@@ -7,34 +7,34 @@ from .._io import Holding
 from .._nodes import Nodes, NodeStream
 from .._retry import ATTEMPT_SECONDS, Tries
 from ..v1.transactions_pb2 import ReadCheck, SnapshotRequest, SnapshotResponse
+from .body import Body
 
 
 class Snapshot:
     """Reads may be concurrent. The node answers them in order."""
 
-    def __init__(self, nodes: Nodes, timeout: float) -> None:
+    def __init__(self, nodes: Nodes, timeout: float, body: Body) -> None:
         self.checks: list[ReadCheck] = []
         # The first read that failed. The attempt then never commits.
         self.failure: Failure | None = None
         self._nodes, self._timeout = nodes, timeout
         self._stream: NodeStream[SnapshotResponse] | None = None
-        self._has_ended = False
+        self._body = body
         # Requests are numbered from 0, and `checks` has one entry for each that is answered.
         self._requests_sent = 0
         self._unclaimed: dict[int, SnapshotResponse] = {}
         self._sending = threading.Lock()
         self._opening, self._receiving = nodes.io.mutex(), nodes.io.mutex()
 
-    def check_open(self) -> None:
-        if self._has_ended:
-            raise RuntimeError("the transaction's attempt has ended; use it only inside the function given to `run`")
-
-    def end(self) -> None:
-        self._has_ended = True
+    def close(self) -> None:
         if self._stream:
             self._stream.close()
 
     async def read(self, request: SnapshotRequest) -> SnapshotResponse:
+        with self._body.reading():
+            return await self._read(request)
+
+    async def _read(self, request: SnapshotRequest) -> SnapshotResponse:
         async with Holding(self._opening):
             self._check_usable()
             if self._stream is None:
@@ -57,7 +57,7 @@ class Snapshot:
             self._stream, first = await Tries(self._nodes, self._timeout, is_read=True).run(attempt)
         except Failure as failure:
             raise self._fail(failure) from None
-        if self._has_ended:
+        if self._body.has_ended:
             self._stream.close()
         self._requests_sent = 1
         self._note_check(first, self._stream.node)
@@ -67,7 +67,7 @@ class Snapshot:
         try:
             response = await self._nodes.expect(stream, min(self._timeout, ATTEMPT_SECONDS))
         except Failure as failure:
-            if failure.retryable and not self._has_ended:
+            if failure.retryable and not self._body.has_ended:
                 self._nodes.failed(failure)
             raise self._fail(failure) from None
         number = len(self.checks)
@@ -75,7 +75,7 @@ class Snapshot:
         self._unclaimed[number] = response
 
     def _note_check(self, response: SnapshotResponse, node: str) -> None:
-        self.check_open()
+        self._body.check_open()
         if not response.HasField("check"):
             message = f"{node} answered a read without its check; this is a defect: report it"
             raise self._fail(Failure("bad_answer", message, node, retryable=False))
@@ -85,11 +85,11 @@ class Snapshot:
         self.checks.append(check)
 
     def _check_usable(self) -> None:
-        self.check_open()
+        self._body.check_open()
         if self.failure:
             raise self.failure.to(NotCommitted)
 
     def _fail(self, failure: Failure) -> NotCommitted:
-        self.check_open()
+        self._body.check_open()
         self.failure = failure
         return failure.to(NotCommitted)

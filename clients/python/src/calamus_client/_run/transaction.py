@@ -4,12 +4,14 @@ from typing import Unpack
 
 from .. import op
 from .._errors import Failure, NotCommitted
-from .._layers.queries import IndexValue, QueryOptions, read_all, to_query
+from .._layers.queries import IndexValue, QueryOptions, SearchOptions, read_all, to_query, to_search
 from .._layers.samples import Series
 from .._types import OMITTED, AnyLease, Data, check_limit, range_to_delete, to_bytes, to_operation, to_range
 from ..v1 import kv_pb2 as kv
 from ..v1.indexes_pb2 import IndexQuery
+from ..v1.text_pb2 import TextMatches
 from ..v1.transactions_pb2 import Extension, SnapshotRequest, SnapshotResponse
+from .body import Body
 from .snapshot import Snapshot
 from .writes import Writes, to_int
 
@@ -23,12 +25,12 @@ class Transaction:
     raises `RuntimeError` after the attempt.
     """
 
-    def __init__(self, snapshot: Snapshot, writes: Writes) -> None:
-        self._snapshot, self._writes = snapshot, writes
+    def __init__(self, body: Body, snapshot: Snapshot, writes: Writes) -> None:
+        self._body, self._snapshot, self._writes = body, snapshot, writes
 
     async def get(self, tree: str, key: Data) -> kv.Entry | None:
         """Reads one key. Returns None if it is missing."""
-        self._snapshot.check_open()
+        self._body.check_open()
         key = to_bytes(key)
         pending = self._writes.pending(tree, key)
         if pending and pending.replaces:
@@ -54,6 +56,7 @@ class Transaction:
     ) -> list[kv.Entry]:
         """Reads the keys with `prefix`, or from `start` to before `end`. Only the part that was read can conflict."""
         check_limit(limit)
+        self._body.check_open()
         own = self._writes.so_far(tree)
         keys = to_range(prefix, start, end)
         found: list[kv.Entry] = []
@@ -78,6 +81,7 @@ class Transaction:
 
     async def count(self, tree: str, *, prefix: Data = b"", start: Data = b"", end: Data | None = None) -> int:
         """Counts the keys of a range. Only an insert or a delete conflicts with that."""
+        self._body.check_open()
         own = self._writes.so_far(tree)
         keys = to_range(prefix, start, end)
         total = 0
@@ -94,32 +98,37 @@ class Transaction:
 
         An index cannot show the attempt's own writes. So after a write to that tree, it fails with "query_after_write".
         """
-        self._snapshot.check_open()
-        if self._writes.has_written(tree):
-            message = f"the index {index!r} cannot show what this transaction has written to the tree {tree!r}"
-            raise Failure("query_after_write", message).to(NotCommitted, "query before the first write to that tree")
+        self._check_unwritten(tree, index)
 
         async def read_page(query: IndexQuery) -> SnapshotResponse:
             return await self._snapshot.read(SnapshotRequest(tree=tree, query=query))
 
         return await read_all(to_query(tree, index, equal, **options), options.get("limit"), read_page)
 
+    async def search(self, tree: str, index: str, query: str, **options: Unpack[SearchOptions]) -> TextMatches:
+        """As `TextIndex.search`. A change of the matches, their order or their total conflicts. Fails as `query`."""
+        self._check_unwritten(tree, index)
+        response = await self._snapshot.read(
+            SnapshotRequest(tree=tree, search=to_search(tree, index, query, **options))
+        )
+        return response.found
+
     def put(
         self, tree: str, key: Data, value: Data, *, ttl: float | None = None, lease: AnyLease | int | None = None
     ) -> None:
         """Writes one value. The key is deleted `ttl` seconds after the commit, or at the end of `lease`."""
-        self._snapshot.check_open()
+        self._body.check_open()
         operation = op.put(tree, key, value, ttl=ttl, lease=lease)
         self._writes.replace(operation, tree, to_bytes(key), to_bytes(value))
 
     def add(self, tree: str, key: Data, amount: int, *, ttl: float | None = None) -> None:
         """As `op.add`. It conflicts with nothing, unless the transaction also reads the key."""
-        self._snapshot.check_open()
+        self._body.check_open()
         self._writes.add(op.add(tree, key, amount, ttl=ttl), tree, to_bytes(key), amount)
 
     def delete(self, tree: str, key: Data) -> None:
         """Deletes one key, if it exists."""
-        self._snapshot.check_open()
+        self._body.check_open()
         key = to_bytes(key)
         operation = to_operation(Extension(discard=kv.Delete(tree=tree, key=key)))
         self._writes.replace(operation, tree, key, None)
@@ -128,17 +137,23 @@ class Transaction:
         self, tree: str, *, prefix: Data = OMITTED, start: Data = OMITTED, end: Data | None = None
     ) -> None:
         """Deletes the keys with `prefix`, or from `start` to before `end`."""
-        self._snapshot.check_open()
+        self._body.check_open()
         keys = range_to_delete(prefix, start, end)
         operation = to_operation(Extension(discard_range=kv.DeleteRange(tree=tree, range=keys)))
         self._writes.delete_range(operation, tree, keys)
 
     def add_to_counter(self, collection: str, name: str, amount: int = 1) -> None:
         """As `op.add_to_counter`. It conflicts with nothing."""
-        self._snapshot.check_open()
+        self._body.check_open()
         self._writes.add_unseen(op.add_to_counter(collection, name, amount))
 
     def append_samples(self, collection: str, *series: Series) -> None:
         """As `op.append_samples`. It conflicts with nothing."""
-        self._snapshot.check_open()
+        self._body.check_open()
         self._writes.add_unseen(op.append_samples(collection, *series))
+
+    def _check_unwritten(self, tree: str, index: str) -> None:
+        self._body.check_open()
+        if self._writes.has_written(tree):
+            message = f"the index {index!r} cannot show what this transaction has written to the tree {tree!r}"
+            raise Failure("query_after_write", message).to(NotCommitted, "query before the first write to that tree")

@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 from .._errors import Failure, NotCommitted
 from ..v1 import kv_pb2 as kv
+from .body import Body
 
 INTEGER_BYTES = 8
 INTEGERS = range(-(2**63), 2**63)
@@ -72,26 +73,31 @@ class TreeWrites:
 
 
 class Writes:
-    def __init__(self) -> None:
-        self.operations: list[kv.Operation] = []
+    def __init__(self, body: Body) -> None:
+        self._body = body
+        self._operations: list[kv.Operation] = []
         self._trees: dict[str, TreeWrites] = {}
         self._lock = threading.Lock()
 
+    def operations(self) -> list[kv.Operation]:
+        with self._lock:
+            return self._operations.copy()
+
     def replace(self, operation: kv.Operation, tree: str, key: bytes, value: bytes | None) -> None:
         with self._lock:
-            self.operations.append(operation)
+            self._append(operation)
             self._of(tree).keys[key] = Pending(replaces=True, value=value)
 
     def add(self, operation: kv.Operation, tree: str, key: bytes, amount: int) -> None:
         with self._lock:
-            self.operations.append(operation)
+            self._append(operation)
             writes = self._of(tree)
             before = writes.pending(key) or Pending()
             writes.keys[key] = Pending(before.replaces, before.value, (*before.amounts, amount))
 
     def delete_range(self, operation: kv.Operation, tree: str, keys: kv.Range) -> None:
         with self._lock:
-            self.operations.append(operation)
+            self._append(operation)
             writes = self._of(tree)
             writes.keys = {key: pending for key, pending in writes.keys.items() if not contains(keys, key)}
             writes.deleted.append(keys)
@@ -99,7 +105,7 @@ class Writes:
     def add_unseen(self, operation: kv.Operation) -> None:
         """Buffers a write that no read of the attempt can see."""
         with self._lock:
-            self.operations.append(operation)
+            self._append(operation)
 
     def has_written(self, tree: str) -> bool:
         with self._lock:
@@ -115,6 +121,11 @@ class Writes:
         with self._lock:
             writes = self._of(tree)
             return TreeWrites(writes.keys.copy(), writes.deleted.copy())
+
+    def _append(self, operation: kv.Operation) -> None:
+        """The check is under the lock, so another thread's write either fails or is a part of the commit."""
+        self._body.check_open()
+        self._operations.append(operation)
 
     def _of(self, tree: str) -> TreeWrites:
         return self._trees.setdefault(tree, TreeWrites())

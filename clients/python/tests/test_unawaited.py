@@ -1,0 +1,143 @@
+"""Work that the function of `run` leaves behind commits nothing, and unrelated work does not disturb it."""
+
+import asyncio
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+import pytest
+from cluster import Cluster
+from looped import looped
+from relay import Relay
+
+from calamus_client import Client, NotCommitted, OutcomeUnknown, Transaction, aio
+
+GRACE = "calamus_client._run.body.GRACE_SECONDS"
+
+
+async def credit(txn: aio.Transaction, tree: str, after: float = 0) -> None:
+    await asyncio.sleep(after)
+    with suppress(RuntimeError):
+        txn.add(tree, "payee", 1 + await txn.get_int(tree, "bonus"))
+
+
+@dataclass
+class Accounts:
+    txn: aio.Transaction
+
+    async def credit(self, tree: str) -> None:
+        await asyncio.sleep(600)
+        self.txn.add(tree, "payee", 1)
+
+
+SLIPS: dict[str, Callable[[aio.Transaction, str], object]] = {
+    "task": lambda txn, tree: asyncio.create_task(credit(txn, tree)),
+    "sleeping task": lambda txn, tree: asyncio.create_task(credit(txn, tree, after=600)),
+    "task of an object": lambda txn, tree: asyncio.create_task(Accounts(txn).credit(tree)),
+    "timer": lambda txn, tree: asyncio.get_running_loop().call_later(600, txn.add, tree, "payee", 1),
+    "forgotten await": credit,
+    "forgotten await of a decorated function": aio.transactional(credit),
+    "forgotten await of a read": lambda txn, tree: bool(txn.get(tree, "payee")),
+}
+
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+@pytest.mark.parametrize("slip", SLIPS)
+@pytest.mark.parametrize("is_returned", [False, True])
+@looped
+async def test_work_on_the_loop(
+    cluster: Cluster, tree: str, slip: str, is_returned: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(GRACE, 0.01)
+
+    async def transfer(txn: aio.Transaction) -> object:
+        txn.add(tree, "payer", -1)
+        work = SLIPS[slip](txn, tree)
+        return work if is_returned else None
+
+    async with aio.Client(cluster.endpoints, timeout=60) as db:
+        with pytest.raises(NotCommitted, match="unawaited_work"):
+            await db.run(transfer)
+        assert await db.get(tree, "payer", default=None) is None
+
+
+@looped
+async def test_cancelled_and_unrelated_tasks_do_not_count(
+    cluster: Cluster, tree: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(GRACE, 60)
+    kept = None
+
+    async def write(txn: aio.Transaction) -> None:
+        nonlocal kept
+        kept = txn
+        asyncio.create_task(asyncio.sleep(600))
+        await asyncio.gather(credit(txn, tree), asyncio.to_thread(txn.add, tree, "payer", -1))
+        asyncio.create_task(credit(txn, tree)).cancel()
+
+    async with aio.Client(cluster.endpoints, timeout=60) as db:
+        await asyncio.create_task(db.run(write))
+        assert kept and await db.count(tree) == 2
+
+
+@pytest.mark.parametrize("slip", ["thread", "running job", "queued job", "generator", "map"])
+def test_work_of_the_blocking_client(db: Client, tree: str, slip: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GRACE, 0.01)
+    started, finished = threading.Event(), threading.Event()
+
+    def hold(_: object) -> None:
+        started.set()
+        finished.wait()
+
+    def transfer(txn: Transaction) -> object:
+        txn.add(tree, "payer", -1)
+        match slip:
+            case "thread":
+                threading.Thread(target=lambda: hold(txn)).start()
+            case "running job":
+                pool.submit(hold, txn)
+            case "queued job":
+                pool.submit(hold, None)
+                pool.submit(txn.add, tree, "payee", 1)
+            case "generator":
+                return (txn.get(tree, key) for key in "ab")
+            case "map":
+                return map(lambda key: txn.add(tree, key, 1), "ab")
+        return started.wait()
+
+    with ThreadPoolExecutor(1) as pool, pytest.raises(NotCommitted, match="unawaited_work"):
+        try:
+            db.run(transfer)
+        finally:
+            finished.set()
+    assert db.get(tree, "payer", default=None) is None
+
+
+def test_a_generator_may_be_the_result_but_not_the_function(db: Client, tree: str) -> None:
+    def write(txn: Transaction) -> Iterator[None]:
+        txn.put(tree, "k", "v")
+        yield
+
+    with pytest.raises(NotCommitted, match="generator"):
+        db.run(write)
+    assert list(db.run(lambda txn: (entry.key for entry in txn.scan(tree)))) == []
+
+
+def test_a_write_during_the_commit_is_no_success(relay: Relay, relayed: Client, tree: str) -> None:
+    kept: list[Any] = []
+
+    def write(txn: Transaction) -> None:
+        txn.add(tree, "payer", -1)
+        kept.append(txn)
+
+    def write_late(forward: Callable[[], bytes]) -> bytes:
+        with suppress(RuntimeError):
+            kept[0].add(tree, "payee", 1)
+        return forward()
+
+    relay.txns = [write_late]
+    with pytest.raises(OutcomeUnknown, match="have committed without"):
+        relayed.run(write)
