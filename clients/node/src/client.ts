@@ -85,6 +85,8 @@ export class Client implements AsyncDisposable {
    * If the body throws, nothing commits. After `timeoutMs` no further attempt begins, and a
    * `NotCommittedError` names the key that conflicted. `OutcomeUnknownError` means that the commit
    * was aborted, lost its session, or had no answer within the client's timeout.
+   *
+   * It fails with `unawaited_work` if the body returns before other work that uses its transaction.
    */
   run<T>(body: (txn: Transaction) => T | PromiseLike<T>, options: CallOptions = {}): Promise<T> {
     return this.#runner.run(body, options);
@@ -102,7 +104,9 @@ export class Client implements AsyncDisposable {
     value: Bytes,
     options: PutOptions & TxnOptions = {},
   ): Promise<Committed> {
-    return this.txn([op.put(tree, key, value, options)], options);
+    const { ttlMs, lease, treeMustExist } = options;
+    const put = op.put(tree, key, value, { ttlMs, lease, treeMustExist });
+    return txn(this.#cluster, [put], options);
   }
 
   /** Adds to an integer, and returns the sum. A missing key counts as 0. */
@@ -112,7 +116,8 @@ export class Client implements AsyncDisposable {
     amount: bigint | number,
     options: AddOptions & CallOptions = {},
   ): Promise<bigint> {
-    const { results } = await this.txn([op.add(tree, key, amount, options)], options);
+    const add = op.add(tree, key, amount, { ttlMs: options.ttlMs });
+    const { results } = await txn(this.#cluster, [add], options);
     if (results[0]?.kind === "add") return results[0].value;
     throw new Failure("bad_answer", "the response has no sum; read the key").to(
       OutcomeUnknownError,

@@ -9,7 +9,10 @@
  * - `api` has reads, writes, sessions, watches, leases, locks and databases.
  * - `run` has the transactions that retry.
  * - `layers` has secondary indexes, text indexes, counters and time series.
+ * - `arguments` checks the arguments of all public calls.
  */
+
+import "./arguments/calls.js";
 
 export type { CreateDatabaseOptions, DatabaseSource, Databases } from "./api/databases.js";
 export type { Election, Leader, Leadership } from "./api/election.js";
@@ -26,10 +29,14 @@ export type { Counter, CounterCell, Counters, ListCountersOptions } from "./laye
 export type { Index, IndexDefinition, IndexField, IndexInfo } from "./layers/indexes.js";
 export type { LabelCondition, Selection, SeriesQuery } from "./layers/selection.js";
 export type {
+  DeleteSamplesOptions,
   Retention,
+  RetentionGrace,
+  RetentionRemoval,
   SeriesCollection,
   SeriesCollectionInfo,
   SeriesPage,
+  SetRetentionOptions,
 } from "./layers/series.js";
 export type { TextDefinition, TextIndex, TextIndexInfo } from "./layers/text.js";
 export { type Bytes, decodeInt, encodeInt } from "./model/bytes.js";

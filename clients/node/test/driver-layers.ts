@@ -21,6 +21,9 @@ export interface LayerMessage extends Message {
   keys_only?: boolean;
   page?: string;
   query: string;
+  plain?: boolean;
+  at_once?: boolean;
+  allow_unknown_labels?: boolean;
   offset?: number;
   collection: string;
   source: string;
@@ -63,6 +66,8 @@ export function layerCalls(db: () => calamus.Client): Calls {
 export function layerCallsInRun(txn: () => calamus.Transaction): Calls {
   return {
     index_query: async (m) => (await txn().query(m.tree, m.index, indexQueryOf(m))).map(showEntry),
+    text_search: async (m) =>
+      showMatches(await txn().search(m.tree, m.index, m.query, searchOf(m))),
     counter_add: (m) => txn().addToCounter(m.collection, m.counter, BigInt(m.amount)),
     series_append: (m) => txn().appendSamples(m.collection, m.series),
   };
@@ -82,7 +87,7 @@ function indexCalls(db: () => calamus.Client): Calls {
     async index_wait(m) {
       await index(m).waitUntilReady(WAIT);
     },
-    index_status: (m) => index(m).status(),
+    index_status: async (m) => showStatus(await index(m).status()),
     index_drop: (m) => index(m).drop(),
     index_list: async () => (await db().listIndexes()).map(showIndex),
     index_query: async (m) => (await index(m).query(indexQueryOf(m)).toArray()).map(showEntry),
@@ -104,7 +109,11 @@ function textCalls(db: () => calamus.Client): Calls {
     async text_wait(m) {
       await index(m).waitUntilReady(WAIT);
     },
-    text_status: (m) => index(m).status(),
+    text_status: async (m) => showStatus(await index(m).status()),
+    async text_rebuild(m) {
+      await index(m).rebuild();
+      return (await index(m).waitUntilRebuilt(WAIT)).state;
+    },
     text_drop: (m) => index(m).drop(),
     text_list: async () => (await db().listTextIndexes()).map(showIndex),
     text_search: async (m) => showMatches(await index(m).search(m.query, searchOf(m))),
@@ -134,9 +143,12 @@ function seriesCalls(db: () => calamus.Client): Calls {
       const page = await series(m).queryPage(seriesQueryOf(m));
       return { series: page.series.map(showSeries), next_page: showToken(page.nextPage) };
     },
-    series_delete: (m) => series(m).delete(selectionOf(m)),
+    series_delete: (m) =>
+      series(m).delete(selectionOf(m), { allowUnknownLabels: m.allow_unknown_labels }),
     async series_retention(m) {
-      await series(m).setRetention({ samplesMs: m.samples_ms, rollupsMs: m.rollups_ms });
+      const retention = { samplesMs: m.samples_ms, rollupsMs: m.rollups_ms };
+      const { removal, grace } = await series(m).setRetention(retention, { atOnce: m.at_once });
+      return { removed: removal?.samples ?? 0, can_undo: grace !== undefined };
     },
     series_drop: (m) => series(m).drop(),
     series_collections: async () => (await db().listSeriesCollections()).map(showCollection),
@@ -159,7 +171,7 @@ function indexQueryOf(m: LayerMessage): calamus.IndexQuery {
 }
 
 function searchOf(m: LayerMessage): calamus.SearchOptions {
-  return { limit: m.limit, offset: m.offset, keysOnly: m.keys_only };
+  return { limit: m.limit, offset: m.offset, plain: m.plain, keysOnly: m.keys_only };
 }
 
 function selectionOf(m: LayerMessage): calamus.Selection {
@@ -205,6 +217,10 @@ export function showLayerResult(result: calamus.OpResult) {
   }
 }
 
+function showStatus(status: calamus.IndexStatus | undefined) {
+  return status && { warnings: [], ...status };
+}
+
 function showToken(nextPage: Buffer | undefined) {
   return nextPage ? text(nextPage) : null;
 }
@@ -213,12 +229,16 @@ function showIndex({ tree, name, definition, status }: calamus.IndexInfo | calam
   return { tree, name, ...definition, state: status.state };
 }
 
-function showIndexPage({ entries, nextPage }: calamus.IndexPage) {
-  return { entries: entries.map(showEntry), next_page: showToken(nextPage) };
+function showIndexPage({ entries, nextPage, warnings = [] }: calamus.IndexPage) {
+  return { entries: entries.map(showEntry), next_page: showToken(nextPage), warnings };
 }
 
-function showMatches({ matches, total }: calamus.TextMatches) {
-  return { matches: matches.map((match) => ({ ...showEntry(match), score: match.score })), total };
+function showMatches({ matches, total, warnings = [] }: calamus.TextMatches) {
+  return {
+    matches: matches.map((match) => ({ ...showEntry(match), score: match.score })),
+    total,
+    warnings,
+  };
 }
 
 function showCounter(counter: calamus.Counter) {

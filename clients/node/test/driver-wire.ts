@@ -8,6 +8,8 @@ export interface Message {
   call: string;
   op: string;
   guard: string;
+  of: string;
+  option: string;
   tree: string;
   key: string;
   keys: string[];

@@ -44,6 +44,7 @@ const txn = () => needed(held.txn);
 const election = (m: Message) => db().election(m.tree, bytes(m.name));
 const getInRun = async (tree: string, key: string) => showEntry(await txn().get(tree, bytes(key)));
 const operation = (m: Message) => LAYER_OPERATIONS[m.op]?.(m) ?? operationOf(m, held.lease);
+const pageOf = ({ limit, reverse }: Message) => ({ limit, reverse });
 const show = (result: calamus.OpResult) => showLayerResult(result) ?? showResult(result);
 
 const CALLS: Calls = {
@@ -54,8 +55,15 @@ const CALLS: Calls = {
     held.client = await calamus.Client.connect(m.addresses, options);
   },
   close,
+  close_client: () => db().close(),
+  async misspell(m) {
+    const options = { [m.option]: 1 };
+    if (m.of === "connect") await calamus.Client.connect(db().topology().members, options);
+    else if (m.of === "put") await db().put(m.tree, m.key, "", options);
+    else await db().txn([calamus.op.put(m.tree, m.key, "")], options);
+  },
   get: async (m) => showEntry(await db().get(m.tree, bytes(m.key))),
-  scan: async (m) => (await db().scan(m.tree, rangeOf(m), m).toArray()).map(showEntry),
+  scan: async (m) => (await db().scan(m.tree, rangeOf(m), pageOf(m)).toArray()).map(showEntry),
   count: (m) => db().count(m.tree, rangeOf(m)),
   trees: async () => (await db().trees()).map(({ name, entries }) => ({ name, entries })),
   async list_values(m) {
@@ -132,7 +140,7 @@ const CALLS_IN_RUN: Calls = {
   get: (m) => getInRun(m.tree, m.key),
   get_int: async (m) => `${await txn().getInt(m.tree, bytes(m.key))}`,
   get_many: (m) => Promise.all(m.keys.map((key) => getInRun(m.tree, key))),
-  scan: async (m) => (await txn().scan(m.tree, rangeOf(m), m)).map(showEntry),
+  scan: async (m) => (await txn().scan(m.tree, rangeOf(m), pageOf(m))).map(showEntry),
   count: (m) => txn().count(m.tree, rangeOf(m)),
   put: (m) => txn().put(m.tree, bytes(m.key), bytes(m.value), putOptions(m, held.lease)),
   delete: (m) => txn().delete(m.tree, bytes(m.key)),
@@ -167,12 +175,21 @@ async function serve(calls: Calls, message: Message): Promise<void> {
   }
 }
 
+async function credit(transaction: calamus.Transaction, { tree, key }: Message): Promise<void> {
+  await transaction.get(tree, bytes(key));
+  transaction.add(tree, bytes(key), 1);
+}
+
 async function serveAttempt(): Promise<string> {
   for (;;) {
     const message = await receive();
     if (!message || message.call === "raise") throw new Error("the body has failed");
     if (message.call === "rethrow") throw lastError;
     if (message.call === "return") return message.value;
+    if (message.call === "abandon") {
+      credit(txn(), message).catch(() => {});
+      return "";
+    }
     await serve(CALLS_IN_RUN, message);
   }
 }

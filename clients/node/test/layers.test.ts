@@ -1,6 +1,7 @@
 /** What the conformance suite does not cover of indexes, counters and time series. */
 
 import assert from "node:assert/strict";
+import { once } from "node:events";
 import { after, test } from "node:test";
 import grpc from "@grpc/grpc-js";
 import { Client, guard, op, type Sample } from "calamus-client";
@@ -119,4 +120,12 @@ test("a mistaken selection or sample changes nothing", async () => {
   await assert.rejects(collection.append([{ labels, samples: [[1.5, 1]] }]), /whole milliseconds/);
   await assert.rejects(collection.append([{ labels, samples: [[2, null as never]] }]), TypeError);
   assert.equal(await collection.delete({ labels }), 1);
+});
+
+test("a query that returns only entries emits its warning", async () => {
+  const index = await indexOf("warned", ['"7"']);
+  const warned = once(process, "warning");
+  assert.deepEqual(await index.query({ gt: 1 }).toArray(), []);
+  const [warning] = await warned;
+  assert.equal(warning.name, "CalamusWarning");
 });

@@ -36,6 +36,8 @@ import { CLEAN_UP_MS, txn } from "./writes.js";
 export interface LockOptions {
   /** If the holder dies, the next contender gets the lock after this time: 1 s to 30 days. */
   ttlMs: number;
+  /** Limits only the taking of the lease. To limit the wait, pass `AbortSignal.timeout(ms)`. */
+  timeoutMs?: number;
   /** Leaves the queue, with the reason `aborted`. It has no effect once the lock is held. */
   signal?: AbortSignal;
   /** Tells other contenders and operators who this is. */

@@ -20,10 +20,10 @@ import {
   accept,
   onlyReads,
   repeatable,
+  runAlone,
   sendTxn,
   type TxnOptions,
   toRequest,
-  txn,
 } from "./writes.js";
 
 /** A sequence is less than this above the lowest unanswered one. */
@@ -92,9 +92,10 @@ export class Session implements AsyncDisposable {
    * session is gone. The transaction then stays in `unanswered()`.
    */
   async txn(operations: readonly Operation[], options: TxnOptions = {}): Promise<Committed> {
-    if (onlyReads(toRequest(operations, options))) return txn(this.#cluster, operations, options);
+    const request = toRequest(operations, options);
+    if (onlyReads(request)) return runAlone(this.#cluster, request, options);
     const { end, signal } = this.#cluster.limit(options);
-    const pending = await this.begin(operations, options);
+    const pending = await this.#begin(request, options);
     try {
       const committed = await pending.run({ timeoutMs: leftMs(end), signal });
       this.answered(pending.sequence);
@@ -116,7 +117,10 @@ export class Session implements AsyncDisposable {
    * than 255 above an unanswered one, and throws `NotCommittedError` after the timeout.
    */
   async begin(operations: readonly Operation[], options: TxnOptions = {}): Promise<Pending> {
-    const request = toRequest(operations, options);
+    return this.#begin(toRequest(operations, options), options);
+  }
+
+  async #begin(request: pb.TxnRequest, options: CallOptions): Promise<Pending> {
     if (this.#hasRoom()) return this.#add(this.#next++, request, false);
     const limit = this.#cluster.limit(options);
     const turn = deferred<Pending>();

@@ -2,6 +2,7 @@
 
 import type { Cluster } from "../discovery/cluster.js";
 import { type Attempt, Tries } from "../discovery/tries.js";
+import { checkFields } from "../model/bytes.js";
 import { Failure, NotCommittedError, OutcomeUnknownError } from "../model/errors.js";
 import { TAG, tagOf } from "../model/extension.js";
 import type { Guard } from "../model/guard.js";
@@ -27,15 +28,36 @@ const NODE_MARGIN_MS = 100;
 /** The time limit for ending a session or a lease that would also expire by itself. */
 export const CLEAN_UP_MS = 2000;
 
+const GUARD = { builder: "guard", needed: "condition", fields: ["tree", "key", "condition"] };
+const OPERATION = { builder: "op", needed: "kind", fields: ["kind"] };
+
+/** The encoder would send any other object as an empty message, and drop any further field. */
+function toList<T extends object>(name: string, given: Iterable<T>, kind: typeof GUARD): T[] {
+  if (typeof given !== "object" || !given?.[Symbol.iterator]) {
+    throw new TypeError(`${name} must be a list; pass an array, also for one item`);
+  }
+  const items = [...given];
+  for (const item of items) {
+    if (!(kind.needed in Object(item))) {
+      throw new TypeError(
+        `an item of ${name} is of another kind; build it with \`${kind.builder}\``,
+      );
+    }
+    checkFields(`an item of ${name}`, item, kind.fields);
+  }
+  return items;
+}
+
+/** Call it only once for a transaction, because a caller's list may be an iterator. */
 export function toRequest(
   operations: readonly Operation[],
   options: TxnOptions = {},
 ): pb.TxnRequest {
   const { when = [], otherwise = [] } = options;
   return {
-    guards: [...when],
-    operations: [...operations],
-    otherwise: [...otherwise],
+    guards: toList("when", when, GUARD),
+    operations: toList("the operations", operations, OPERATION),
+    otherwise: toList("otherwise", otherwise, OPERATION),
     timeoutMs: 0,
   };
 }
@@ -77,7 +99,14 @@ export async function txn(
   operations: readonly Operation[],
   options: TxnOptions = {},
 ): Promise<Committed> {
-  const request = toRequest(operations, options);
+  return runAlone(cluster, toRequest(operations, options), options);
+}
+
+export async function runAlone(
+  cluster: Cluster,
+  request: pb.TxnRequest,
+  options: TxnOptions,
+): Promise<Committed> {
   const writes = !onlyReads(request);
   const kind = writes && !options.idempotent ? "once" : "repeatable";
   const tries = new Tries(cluster, kind, cluster.limit(options));

@@ -3,6 +3,7 @@
 import type { ReadOptions } from "../api/reads.js";
 import { toText, treeName } from "../model/bytes.js";
 import { type CalamusError, Failure, ReadError } from "../model/errors.js";
+import { warningsOf } from "../model/notices.js";
 import type { CallOptions } from "../model/options.js";
 import { leftMs, sleep } from "../model/time.js";
 import * as pb from "../proto.js";
@@ -23,18 +24,22 @@ export interface IndexStatus {
   readonly skipped: number;
   /** The size of its pages. */
   readonly bytes: number;
+  /** Why it may not do its job, such as a field that no document has. Absent if nothing is known. */
+  readonly warnings?: string[];
 }
 
 export interface ListedIndex {
   readonly tree: string;
   readonly name: string;
   readonly status: IndexStatus;
+  /** For a text index: a rebuild that runs, or that has failed. */
+  readonly rebuild?: IndexStatus;
 }
 
 export interface CreateIndexOptions extends CallOptions {
   /**
-   * The consent that the first index of a database needs. It raises the format, so that older
-   * versions of Calamus can never open the database again.
+   * The consent that the first index needs in a database from version 0.1, unless that is upgraded.
+   * It raises the format, which cannot be undone.
    */
   upgradeFormat?: boolean;
 }
@@ -48,6 +53,7 @@ export function toIndexStatus(status: pb.IndexStatus | undefined): IndexStatus {
     treeKeys: Number(treeKeys),
     skipped: Number(skipped),
     bytes: Number(bytes),
+    ...warningsOf(status),
   };
 }
 
@@ -75,8 +81,13 @@ export abstract class IndexHandle {
 
   /** Describes the index. Returns undefined if it does not exist. */
   async status(options: ReadOptions = {}): Promise<IndexStatus | undefined> {
+    const index = await this.#find(options);
+    return index?.status;
+  }
+
+  async #find(options: ReadOptions): Promise<ListedIndex | undefined> {
     const indexes = await this.list(options);
-    return indexes.find(({ tree, name }) => tree === this.tree && name === this.name)?.status;
+    return indexes.find(({ tree, name }) => tree === this.tree && name === this.name);
   }
 
   /**
@@ -84,10 +95,18 @@ export abstract class IndexHandle {
    * Throws `ReadError` with `index_not_ready` if the build has failed, `no_such_index` or `timeout`.
    */
   async waitUntilReady(options: CallOptions = {}): Promise<IndexStatus> {
+    return this.waitFor((index) => index.status, options);
+  }
+
+  protected async waitFor(
+    statusOf: (index: ListedIndex) => IndexStatus,
+    options: CallOptions,
+  ): Promise<IndexStatus> {
     const { end, signal } = this.calls.cluster.limit(options);
     for (let pauseMs = FIRST_PAUSE_MS; ; pauseMs = Math.min(2 * pauseMs, LONGEST_PAUSE_MS)) {
-      const status = await this.status({ signal, maxAgeMs: 0 });
-      if (!status) throw this.#error("no_such_index", "does not exist; create it");
+      const index = await this.#find({ signal, maxAgeMs: 0 });
+      if (!index) throw this.#error("no_such_index", "does not exist; create it");
+      const status = statusOf(index);
       const { state, failure, builtKeys, treeKeys } = status;
       if (state === "ready") return status;
       if (state === "failed")

@@ -1,7 +1,7 @@
 /** Secondary indexes on the fields of JSON documents. */
 
 import type { ReadOptions } from "../api/reads.js";
-import { checkFields, toText, treeName } from "../model/bytes.js";
+import { toText, treeName } from "../model/bytes.js";
 import type { CallOptions } from "../model/options.js";
 import type { Paged } from "../model/paged.js";
 import {
@@ -47,7 +47,6 @@ export class Index extends IndexHandle {
    * but starts a failed build again. Fails with `bad_definition`, `index_exists` or `upgrade_needed`.
    */
   async create(definition: IndexDefinition, options: CreateIndexOptions = {}): Promise<IndexInfo> {
-    checkFields("the definition", definition, ["fields", "unique", "skipOtherValues"]);
     const { tree, name } = this;
     const { fields = [], unique = false, skipOtherValues = false } = definition;
     const request = {
@@ -90,7 +89,6 @@ export async function listIndexes(calls: LayerCalls, tree: string, options: Read
 
 function toField(field: string | IndexField): pb.IndexField {
   if (typeof field === "string") return { path: field, descending: false };
-  checkFields("an index's field", field, ["path", "descending"]);
   return { path: toText("a field's path", field.path), descending: field.descending ?? false };
 }
 

@@ -26,7 +26,6 @@ export interface SeriesQuery extends Selection, PageRequest {
 }
 
 const SELECTION_FIELDS = ["labels", "startMs", "endMs"];
-const QUERY_FIELDS = [...SELECTION_FIELDS, "resolution", "limit", "page"];
 
 const OPERATORS = new Map([
   ["not", pb.LabelMatcher_Operator.OPERATOR_NOT_EQUAL],
@@ -43,7 +42,6 @@ const RESOLUTIONS = new Map([
 
 /** The fields that ask for one page. */
 export function toSeriesQuery(collection: string, query: SeriesQuery) {
-  checkFields("the query", query, QUERY_FIELDS);
   const resolution = RESOLUTIONS.get(query.resolution ?? "samples");
   if (resolution === undefined) {
     throw new TypeError(`resolution is "${query.resolution}"; pass samples, hours, days or labels`);

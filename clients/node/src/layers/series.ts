@@ -8,8 +8,9 @@
 import { isDeepStrictEqual } from "node:util";
 import type { ReadOptions } from "../api/reads.js";
 import { txn } from "../api/writes.js";
-import { checkFields, collectionName, EMPTY, toWhole } from "../model/bytes.js";
+import { collectionName, EMPTY, toWhole } from "../model/bytes.js";
 import { extension } from "../model/extension.js";
+import { warnOnce } from "../model/notices.js";
 import type { CallOptions } from "../model/options.js";
 import { nextPageOf, Paged } from "../model/paged.js";
 import {
@@ -18,6 +19,7 @@ import {
   type Series,
   type SeriesSamples,
   split,
+  toAppended,
   toSeries,
   toSeriesMessage,
 } from "../model/samples.js";
@@ -39,6 +41,35 @@ export interface Retention {
   rollupsMs?: number;
 }
 
+export interface SetRetentionOptions extends CallOptions {
+  /** Frees the space of all that has expired now. Nothing brings that data back. */
+  atOnce?: boolean;
+}
+
+/** The hour in which expired data is hidden but still stored. */
+export interface RetentionGrace {
+  /** It lasts at least so long. */
+  readonly leftMs: number;
+  /** The retention that brings all of the data back. */
+  readonly undo: Retention;
+  /** The database's version admits a leader that would end the grace early. */
+  readonly needsUpgrade: boolean;
+}
+
+/** What a retention removes, counted just before it was set. */
+export interface RetentionRemoval {
+  readonly samples: number;
+  /** The samples, expired now or earlier, whose rollups are removed too. */
+  readonly rolledUpSamples: number;
+  /** The numbers are projected from a part of a large collection. */
+  readonly isEstimate: boolean;
+}
+
+export interface DeleteSamplesOptions extends CallOptions {
+  /** Without it, a condition that holds only because no series has its label is a `bad_query`. */
+  allowUnknownLabels?: boolean;
+}
+
 export interface SeriesPage {
   /** In the order of their creation. The last one may continue on the next page. */
   readonly series: Series[];
@@ -58,6 +89,11 @@ export interface SeriesCollectionInfo {
   readonly blockBytes: number;
   /** The latest time that was ever written. */
   readonly newestMs: number | undefined;
+  /** The samples before this time have expired. */
+  readonly expiredBeforeMs?: number;
+  readonly grace?: RetentionGrace;
+  /** Only from `setRetention`, if the retention is shorter or is set during a grace. */
+  readonly removal?: RetentionRemoval;
 }
 
 /** A collection of time series, which the first append creates. `Client.series` returns it. */
@@ -76,12 +112,12 @@ export class SeriesCollection {
    * its own timeout. After an error, the earlier parts stay.
    */
   async append(series: Iterable<SeriesSamples>, options: CallOptions = {}): Promise<Appended> {
-    let tooOld = 0;
+    let total: Appended = { tooOld: 0 };
     for (const part of split([...series].map(toSeriesMessage))) {
       const appended = await this.#appendPart(part, options);
-      tooOld += appended.tooOld;
+      total = { ...total, ...appended, tooOld: total.tooOld + appended.tooOld };
     }
-    return { tooOld };
+    return total;
   }
 
   /**
@@ -108,28 +144,40 @@ export class SeriesCollection {
    * Deletes the selected samples, corrects their rollups, and returns their number. It runs in
    * parts, each with its own timeout. After an error, the earlier parts stay deleted.
    */
-  async delete(selected: Selection, options: CallOptions = {}): Promise<number> {
+  async delete(selected: Selection, options: DeleteSamplesOptions = {}): Promise<number> {
     const selection = selectionToDelete(this.collection, selected);
+    const allowUnknownLabels = Boolean(options.allowUnknownLabels);
     let deleted = 0;
     let page = EMPTY;
     do {
-      const part = await this.#calls.once(rpc.deleteSamples, { selection, page }, options);
+      const request = { selection, page, allowUnknownLabels };
+      const part = await this.#calls.once(rpc.deleteSamples, request, options);
       this.#calls.cluster.noteTxn(part.txn);
       deleted += Number(part.deleted);
+      if (part.unknownLabels.length > 0 && !allowUnknownLabels) {
+        const labels = part.unknownLabels.join(", ");
+        warnOnce(`a delete names labels that no series of "${this.collection}" has: ${labels}`);
+      }
       page = part.nextPage;
     } while (page.length > 0);
     return deleted;
   }
 
-  /** Sets how long data is kept, and creates the collection if it is missing. */
+  /**
+   * Sets how long data is kept, and creates the collection if it is missing. The result's `removal`
+   * counts what a shorter retention hides. For an hour, setting `grace.undo` brings that back.
+   */
   async setRetention(
     retention: Retention,
-    options: CallOptions = {},
+    options: SetRetentionOptions = {},
   ): Promise<SeriesCollectionInfo> {
-    checkFields("the retention", retention, ["samplesMs", "rollupsMs"]);
     const samplesMs = BigInt(toWhole("samplesMs", retention.samplesMs ?? 0));
     const rollupsMs = BigInt(toWhole("rollupsMs", retention.rollupsMs ?? 0));
-    const request = { collection: this.collection, retention: { samplesMs, rollupsMs } };
+    const request = {
+      collection: this.collection,
+      retention: { samplesMs, rollupsMs },
+      atOnce: Boolean(options.atOnce),
+    };
     return toCollectionInfo(await this.#calls.once(rpc.setRetention, request, options));
   }
 
@@ -146,12 +194,13 @@ export class SeriesCollection {
     if (bytes > STREAMED_BYTES) {
       const response = await this.#calls.repeatable(rpc.appendSamples, request, options);
       cluster.noteTxn(response.txn);
-      return { tooOld: Number(response.tooOld) };
+      return toAppended(response);
     }
     const operation = extension({ $case: "appendSamples", value: request });
     const { results } = await txn(cluster, [operation], { ...options, idempotent: true });
     if (results[0]?.kind !== "appendSamples") throw missingResult();
-    return results[0];
+    const { kind: _, ...appended } = results[0];
+    return appended;
   }
 }
 
@@ -184,16 +233,27 @@ export async function listSeriesCollections(calls: LayerCalls, options: ReadOpti
 }
 
 function toCollectionInfo(collection: pb.SeriesCollection): SeriesCollectionInfo {
-  const { name, retention, newestMs } = collection;
-  const kept = (ms?: bigint) => (ms ? Number(ms) : undefined);
+  const { name, retention, newestMs, expiredBeforeMs, grace, removal } = collection;
   return {
     name,
-    retention: { samplesMs: kept(retention?.samplesMs), rollupsMs: kept(retention?.rollupsMs) },
+    retention: toRetention(retention),
     series: Number(collection.series),
     foldedSamples: Number(collection.foldedSamples),
     unfoldedSamples: Number(collection.unfoldedSamples),
     bytes: Number(collection.bytes),
     blockBytes: Number(collection.blockBytes),
     newestMs: newestMs === undefined ? undefined : Number(newestMs),
+    expiredBeforeMs: expiredBeforeMs === undefined ? undefined : Number(expiredBeforeMs),
+    grace: grace && { ...grace, leftMs: Number(grace.leftMs), undo: toRetention(grace.undo) },
+    removal: removal && {
+      ...removal,
+      samples: Number(removal.samples),
+      rolledUpSamples: Number(removal.rolledUpSamples),
+    },
   };
+}
+
+function toRetention(retention: pb.SeriesRetention | undefined): Retention {
+  const kept = (ms?: bigint) => (ms ? Number(ms) : undefined);
+  return { samplesMs: kept(retention?.samplesMs), rollupsMs: kept(retention?.rollupsMs) };
 }

@@ -1,7 +1,7 @@
 /** Full-text indexes. */
 
 import type { ReadOptions } from "../api/reads.js";
-import { checkFields, toText, treeName } from "../model/bytes.js";
+import { toText, treeName } from "../model/bytes.js";
 import type { CallOptions } from "../model/options.js";
 import {
   type SearchOptions,
@@ -11,7 +11,13 @@ import {
 } from "../model/queries.js";
 import type * as pb from "../proto.js";
 import { rpc } from "../transport/methods.js";
-import { type CreateIndexOptions, IndexHandle, type ListedIndex, toIndexStatus } from "./build.js";
+import {
+  type CreateIndexOptions,
+  IndexHandle,
+  type IndexStatus,
+  type ListedIndex,
+  toIndexStatus,
+} from "./build.js";
 import type { LayerCalls } from "./calls.js";
 
 export interface TextDefinition {
@@ -27,6 +33,8 @@ export interface TextIndexInfo extends ListedIndex {
   readonly definition: Required<TextDefinition>;
   /** The changed documents that are not yet folded into the postings. Searches include them. */
   readonly unfolded: number;
+  /** The version of the rules by which it finds words. Its status warns if a better one exists. */
+  readonly analysis?: number;
 }
 
 /** A text index of a tree. `Client.textIndex` returns it. */
@@ -36,7 +44,6 @@ export class TextIndex extends IndexHandle {
     definition: TextDefinition = {},
     options: CreateIndexOptions = {},
   ): Promise<TextIndexInfo> {
-    checkFields("the definition", definition, ["fields", "language", "skipOtherValues"]);
     const { tree, name } = this;
     const { fields = [], language = "", skipOtherValues = false } = definition;
     const paths = fields.map((path) => toText("a field's path", path));
@@ -45,6 +52,20 @@ export class TextIndex extends IndexHandle {
       upgradeFormat: options.upgradeFormat === true,
     };
     return toTextIndexInfo(await this.calls.repeatable(rpc.createTextIndex, request, options));
+  }
+
+  /**
+   * Builds the index again in the background, with the newest analysis. The old one answers until
+   * the new one is ready, and stays if that fails. Fails with `no_such_index` or `upgrade_needed`.
+   */
+  async rebuild(options: CallOptions = {}): Promise<TextIndexInfo> {
+    const request = { tree: this.tree, name: this.name };
+    return toTextIndexInfo(await this.calls.repeatable(rpc.rebuildTextIndex, request, options));
+  }
+
+  /** As `waitUntilReady`, but also waits for a rebuild, and throws its failure. */
+  waitUntilRebuilt(options: CallOptions = {}): Promise<IndexStatus> {
+    return this.waitFor((index) => index.rebuild ?? index.status, options);
   }
 
   /** Drops the index, and returns whether it existed. The documents stay. */
@@ -56,7 +77,8 @@ export class TextIndex extends IndexHandle {
 
   /**
    * Finds the best matches. A query has words, which must all occur; `AND`, `OR`, `NOT` and
-   * parentheses; `"a phrase"`; `prefi*`; and `field:word`. It fails as `Index.query` does.
+   * parentheses; `"a phrase"`; `prefi*`; and `field:word`. A text that breaks this syntax is taken as
+   * plain words. It fails as `Index.query` does.
    */
   async search(query: string, options: SearchOptions & ReadOptions = {}): Promise<TextMatches> {
     const request = { query: toTextQuery(this.tree, this.name, query, options) };
@@ -76,7 +98,13 @@ export async function listTextIndexes(calls: LayerCalls, tree: string, options: 
   return listed.indexes.map(toTextIndexInfo);
 }
 
-function toTextIndexInfo({ definition, status, unfolded }: pb.TextIndex): TextIndexInfo {
+function toTextIndexInfo({
+  definition,
+  status,
+  unfolded,
+  analysis,
+  rebuild,
+}: pb.TextIndex): TextIndexInfo {
   const {
     tree = "",
     name = "",
@@ -90,5 +118,7 @@ function toTextIndexInfo({ definition, status, unfolded }: pb.TextIndex): TextIn
     definition: { fields, language, skipOtherValues },
     status: toIndexStatus(status),
     unfolded: Number(unfolded),
+    analysis: analysis || 1,
+    rebuild: rebuild && toIndexStatus(rebuild),
   };
 }

@@ -1,7 +1,8 @@
 /** Queries of secondary and text indexes, and their answers. */
 
 import type * as pb from "../proto.js";
-import { checkFields, EMPTY, toBytes, toText, toUint32, treeName } from "./bytes.js";
+import { EMPTY, toBytes, toText, toUint32, treeName } from "./bytes.js";
+import { warningsOf, warnOnce } from "./notices.js";
 import { nextPageOf, PAGE_ITEMS, Paged, type PageRequest, pageLimit } from "./paged.js";
 import type { Entry } from "./results.js";
 
@@ -29,6 +30,8 @@ export interface IndexPage {
   readonly entries: Entry[];
   /** Undefined after the last page. An earlier page may be short, or even empty. */
   readonly nextPage: Buffer | undefined;
+  /** Why the answer may miss what it is meant to find. Absent if nothing is known. */
+  readonly warnings?: string[];
 }
 
 export interface SearchOptions {
@@ -36,6 +39,8 @@ export interface SearchOptions {
   limit?: number;
   /** Skips so many better matches, up to 10,000. */
   offset?: number;
+  /** Takes the query as words without operators, so that `DO NOT DISTURB` excludes nothing. */
+  plain?: boolean;
   /** Omits the values and the versions. */
   keysOnly?: boolean;
 }
@@ -50,13 +55,12 @@ export interface TextMatches {
   readonly matches: TextMatch[];
   /** All documents that match, whatever the limit and the offset. */
   readonly total: number;
+  /** Why the answer may miss what it is meant to find. Absent if nothing is known. */
+  readonly warnings?: string[];
 }
-
-const QUERY_FIELDS = ["equal", "gt", "gte", "lt", "lte", "reverse", "keysOnly", "limit", "page"];
 
 /** The message that asks for one page. */
 export function toIndexQuery(tree: string, index: string, query: IndexQuery): pb.IndexQuery {
-  checkFields("the query", query, QUERY_FIELDS);
   const { equal = [], reverse = false, keysOnly = false, page = EMPTY } = query;
   if (!Array.isArray(equal)) throw new TypeError("equal is not an array; pass [value]");
   return {
@@ -87,7 +91,11 @@ function toJson(field: string, value: unknown): string {
 }
 
 export function toIndexPage(page: pb.IndexPage | undefined): IndexPage {
-  return { entries: page?.entries ?? [], nextPage: nextPageOf(page?.nextPage) };
+  return {
+    entries: page?.entries ?? [],
+    nextPage: nextPageOf(page?.nextPage),
+    ...warningsOf(page),
+  };
 }
 
 export function toTextQuery(
@@ -99,11 +107,16 @@ export function toTextQuery(
   return {
     tree: treeName(tree),
     index: toText("an index's name", index),
-    query: toText("the query", query),
+    query: options.plain ? quoteWords(query) : query,
     limit: pageLimit(options.limit),
     offset: toUint32("offset", options.offset ?? 0),
     keysOnly: options.keysOnly ?? false,
   };
+}
+
+function quoteWords(text: string): string {
+  const words = text.match(/[^\s"“”„*]+/g) ?? [];
+  return words.map((word) => `"${word}"`).join(" ");
 }
 
 export function toTextMatches(found: pb.TextMatches | undefined): TextMatches {
@@ -111,6 +124,7 @@ export function toTextMatches(found: pb.TextMatches | undefined): TextMatches {
   return {
     matches: matches.flatMap(({ entry, score }) => (entry ? [{ ...entry, score }] : [])),
     total: Number(total),
+    ...warningsOf(found),
   };
 }
 
@@ -119,13 +133,13 @@ export function documentsOf(
   query: IndexQuery,
   readPage: (query: IndexQuery) => Promise<IndexPage>,
 ): Paged<Entry> {
-  checkFields("the query", query, QUERY_FIELDS);
   const kept = structuredClone(query);
   return new Paged({
     limit: kept.limit,
     first: kept.page,
     async read(page, limit) {
-      const { entries, nextPage } = await readPage({ ...kept, page, limit });
+      const { entries, nextPage, warnings = [] } = await readPage({ ...kept, page, limit });
+      for (const warning of warnings) warnOnce(warning);
       return { items: entries, next: nextPage };
     },
   });

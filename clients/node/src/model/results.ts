@@ -6,7 +6,7 @@ import { type CalamusError, Failure } from "./errors.js";
 import { TAG, tagOf } from "./extension.js";
 import type { Position } from "./position.js";
 import { type IndexPage, type TextMatches, toIndexPage, toTextMatches } from "./queries.js";
-import type { Appended } from "./samples.js";
+import { type Appended, toAppended } from "./samples.js";
 
 export interface Entry {
   readonly key: Buffer;
@@ -117,7 +117,7 @@ function toLayerResult(response: Buffer, operation?: pb.Operation): OpResult {
     case TAG.appendSamples:
       return {
         kind: "appendSamples",
-        tooOld: Number(pb.AppendSamplesResponse.decode(response).tooOld),
+        ...toAppended(pb.AppendSamplesResponse.decode(response)),
       };
     default:
       return { kind: "layer", response };

@@ -1,7 +1,7 @@
 /** The data of time series, and its division into requests. Times are milliseconds since 1970. */
 
 import type * as pb from "../proto.js";
-import { entriesOf, toText } from "./bytes.js";
+import { checkFields, entriesOf, toText } from "./bytes.js";
 
 /** They identify a series. `__name__` names what is measured. An empty value is no label. */
 export type Labels = Readonly<Record<string, string>>;
@@ -37,6 +37,16 @@ export interface Rollup {
 export interface Appended {
   /** The samples that were left out, because they are older than the retention. */
   readonly tooOld: number;
+  /**
+   * Set if a much newer sample has made all before this time expire at one stroke. A longer
+   * retention brings them back within an hour.
+   */
+  readonly expiredBeforeMs?: number;
+}
+
+export function toAppended({ tooOld, expiredBeforeMs }: pb.AppendSamplesResponse): Appended {
+  if (expiredBeforeMs === undefined) return { tooOld: Number(tooOld) };
+  return { tooOld: Number(tooOld), expiredBeforeMs: Number(expiredBeforeMs) };
 }
 
 /** The node's limits for one append. */
@@ -53,12 +63,20 @@ export function toTime(field: string, timeMs: number): bigint {
   throw new RangeError(`${field} is ${timeMs}; pass whole milliseconds, such as Date.now()`);
 }
 
-export function toSeriesMessage({ labels, samples }: SeriesSamples): pb.Series {
+export function toSeriesMessage(series: SeriesSamples & { rollups?: Rollup[] }): pb.Series {
+  checkFields("a series", series, ["labels", "samples", "rollups"]);
+  const { labels, samples, rollups } = series;
+  if (rollups?.length) {
+    throw new TypeError("a series has rollups, which cannot be appended; query its samples");
+  }
   const message: pb.Series = { labels: [], timesMs: [], values: [], rollups: [] };
   for (const [name, value] of entriesOf("labels", labels)) {
     message.labels.push({ name, value: toText(`the label ${name}`, value) });
   }
-  for (const [timeMs, value] of samples) {
+  for (const [timeMs, value, surplus] of samples as Iterable<[...Sample, unknown?]>) {
+    if (surplus !== undefined) {
+      throw new TypeError(`the sample at ${timeMs} has over two items; pass [timeMs, value]`);
+    }
     if (typeof value !== "number") {
       throw new TypeError(`the sample at ${timeMs} has the type ${typeof value}; pass a number`);
     }

@@ -9,6 +9,7 @@ import {
   hasReason,
   ignore,
   NotCommittedError,
+  OutcomeUnknownError,
 } from "../model/errors.js";
 import { extension } from "../model/extension.js";
 import type { Operation } from "../model/op.js";
@@ -17,11 +18,16 @@ import type { Committed } from "../model/results.js";
 import { type Limit, leftMs, now, sleep, within } from "../model/time.js";
 import { Snapshot } from "./snapshot.js";
 import { Transaction } from "./transaction.js";
+import { Work } from "./work.js";
 
 const SESSION_TTL_MS = 60_000;
 /** A session that was unused for this long is replaced, so it cannot expire during a commit. */
 const SESSION_IDLE_MS = 30_000;
 const LONGEST_PAUSE_MS = 100;
+const UNAWAITED = new Failure(
+  "unawaited_work",
+  "the body has returned before some work that uses its transaction",
+);
 
 type Body<T> = (txn: Transaction) => T | PromiseLike<T>;
 
@@ -69,9 +75,10 @@ export class Runner {
   async #attempt<T>(body: Body<T>, signal?: AbortSignal): Promise<T | Again> {
     const snapshot = new Snapshot(this.cluster, signal);
     const writes: Operation[] = [];
+    const work = new Work();
     let value: T;
     try {
-      value = await body(new Transaction(snapshot, writes));
+      value = await body(new Transaction(work, snapshot, writes));
       // The body may have swallowed the error of a read.
       if (snapshot.failure) throw snapshot.failure.to(NotCommittedError);
     } catch (error) {
@@ -79,13 +86,23 @@ export class Runner {
       this.cluster.nodes.noteFailure(snapshot.failure);
       return new Again(snapshot.failure.to(NotCommittedError));
     } finally {
+      work.hasEnded = true;
       snapshot.end();
+    }
+    if (!(await work.isComplete())) {
+      const advice = "nothing was committed: await all such work, which `forEach` does not do";
+      throw UNAWAITED.to(NotCommittedError, advice);
     }
     if (writes.length === 0) return value;
 
     const checks = snapshot.checks.map((check) => extension({ $case: "unchanged", value: check }));
     const result = await this.#commit([...checks, ...writes], signal);
-    return result instanceof Again ? result : value;
+    if (result instanceof Again) return result;
+    if (work.wasUsedLate) {
+      const advice = "the earlier writes have committed without that work: check the data";
+      throw UNAWAITED.to(OutcomeUnknownError, advice);
+    }
+    return value;
   }
 
   /** Without an `end`, each step has the client's timeout. */

@@ -7,14 +7,10 @@ import type * as pb from "../proto.js";
 import { noAnswer } from "../transport/classify.js";
 import { rpc } from "../transport/methods.js";
 import type { Stream } from "../transport/stream.js";
+import { ENDED } from "./work.js";
 
 type Page = pb.SnapshotResponse & { check: pb.ReadCheck };
 type SnapshotStream = Stream<pb.SnapshotRequest, pb.SnapshotResponse>;
-
-const ENDED = new Failure(
-  "transaction_ended",
-  "the transaction's attempt has ended; use it only inside `run`, and await its reads",
-);
 
 /** The reads of one attempt. They share a stream, which can change nodes until its first answer. */
 export class Snapshot {
@@ -34,12 +30,8 @@ export class Snapshot {
     private readonly signal?: AbortSignal,
   ) {}
 
-  checkOpen(): void {
-    if (this.#hasEnded) throw ENDED.to(NotCommittedError);
-  }
-
   async read(request: pb.SnapshotRequest): Promise<Page> {
-    this.checkOpen();
+    if (this.#hasEnded) throw ENDED.to(NotCommittedError);
     try {
       if (this.failure) throw this.failure;
       this.#stream?.send(request);

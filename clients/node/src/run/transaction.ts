@@ -1,5 +1,5 @@
 import { type Bytes, keyIn, toBytes, toInt64, toWhole, treeName } from "../model/bytes.js";
-import { Failure, ignore, NotCommittedError } from "../model/errors.js";
+import { Failure, NotCommittedError } from "../model/errors.js";
 import { extension } from "../model/extension.js";
 import {
   type AddOptions,
@@ -9,13 +9,23 @@ import {
   type PutOptions,
 } from "../model/op.js";
 import { PAGE_ITEMS } from "../model/paged.js";
-import { documentsOf, type IndexQuery, toIndexPage, toIndexQuery } from "../model/queries.js";
+import {
+  documentsOf,
+  type IndexQuery,
+  type SearchOptions,
+  type TextMatches,
+  toIndexPage,
+  toIndexQuery,
+  toTextMatches,
+  toTextQuery,
+} from "../model/queries.js";
 import { type KeyRange, rangeToDelete, toRange } from "../model/range.js";
 import { type Entry, integerOf } from "../model/results.js";
 import type { SeriesSamples } from "../model/samples.js";
 import type * as pb from "../proto.js";
 import { entryOf, Overlay, type Row } from "./overlay.js";
 import type { Snapshot } from "./snapshot.js";
+import type { Work } from "./work.js";
 
 /**
  * One attempt of `Client.run`, on plain trees. A missing tree is empty.
@@ -24,33 +34,37 @@ import type { Snapshot } from "./snapshot.js";
  * `NotCommittedError`: let it pass, and `run` decides whether to try again.
  */
 export class Transaction {
+  readonly #work: Work;
   readonly #snapshot: Snapshot;
   readonly #writes: Operation[];
   readonly #overlays = new Map<string, Overlay>();
 
-  constructor(snapshot: Snapshot, writes: Operation[]) {
+  constructor(work: Work, snapshot: Snapshot, writes: Operation[]) {
+    this.#work = work;
     this.#snapshot = snapshot;
     this.#writes = writes;
   }
 
   /** Reads a key. Returns undefined if it is missing. */
   get(tree: string, key: Bytes): Promise<Entry | undefined> {
-    return handled(this.#get(tree, key));
+    return this.#work.track(this.#get(tree, key));
   }
 
   /** Reads an integer. A missing key counts as 0, and another value throws `not_an_integer`. */
   getInt(tree: string, key: Bytes): Promise<bigint> {
-    return handled(this.#get(tree, key).then((entry) => integerOf(entry, NotCommittedError)));
+    return this.#work.track(
+      this.#get(tree, key).then((entry) => integerOf(entry, NotCommittedError)),
+    );
   }
 
   /** Reads a range. Any change to the part that was read conflicts, also a new key. */
   scan(tree: string, range: KeyRange = {}, options: PageOptions = {}): Promise<Entry[]> {
-    return handled(this.#scan(tree, range, options));
+    return this.#work.track(this.#scan(tree, range, options));
   }
 
   /** Counts the keys of a range. Only an insert or a delete conflicts. */
   count(tree: string, range: KeyRange = {}): Promise<number> {
-    return handled(this.#count(tree, range));
+    return this.#work.track(this.#count(tree, range));
   }
 
   /**
@@ -58,7 +72,20 @@ export class Transaction {
    * show own writes, so after a write to the same tree it fails with `query_after_write`.
    */
   query(tree: string, index: string, query: IndexQuery = {}): Promise<Entry[]> {
-    return handled(this.#query(tree, index, query));
+    return this.#work.track(this.#query(tree, index, query));
+  }
+
+  /**
+   * As `TextIndex.search`. A change of the matches, their order or their total conflicts. It must
+   * come before any write to the tree, as `query` must.
+   */
+  search(
+    tree: string,
+    index: string,
+    query: string,
+    options: SearchOptions = {},
+  ): Promise<TextMatches> {
+    return this.#work.track(this.#search(tree, index, query, options));
   }
 
   /** Writes a value at the commit. */
@@ -91,18 +118,18 @@ export class Transaction {
 
   /** Adds to a counter at the commit. That conflicts with nothing. */
   addToCounter(collection: string, name: string, amount: bigint | number): void {
-    this.#snapshot.checkOpen();
+    this.#work.checkOpen();
     this.#writes.push(op.addToCounter(collection, name, amount));
   }
 
   /** Appends samples at the commit. That conflicts with nothing. */
   appendSamples(collection: string, series: Iterable<SeriesSamples>): void {
-    this.#snapshot.checkOpen();
+    this.#work.checkOpen();
     this.#writes.push(op.appendSamples(collection, series));
   }
 
   #overlay(tree: string): Overlay {
-    this.#snapshot.checkOpen();
+    this.#work.checkOpen();
     const overlay = this.#overlays.get(treeName(tree)) ?? new Overlay();
     this.#overlays.set(tree, overlay);
     return overlay;
@@ -134,12 +161,23 @@ export class Transaction {
     return count;
   }
 
+  #checkUnwritten(tree: string, index: string): void {
+    if (this.#overlay(tree).isEmpty) return;
+    const message = `the index "${index}" cannot show this transaction's writes to "${tree}"`;
+    const advice = "query before the first write to that tree";
+    throw new Failure("query_after_write", message).to(NotCommittedError, advice);
+  }
+
+  async #search(tree: string, index: string, query: string, options: SearchOptions) {
+    this.#checkUnwritten(tree, index);
+    const keys = { $case: "search", value: toTextQuery(tree, index, query, options) } as const;
+    const request = { tree, keys, limit: 0, reverse: false, keysOnly: false };
+    const { found } = await this.#snapshot.read(request);
+    return toTextMatches(found);
+  }
+
   async #query(tree: string, index: string, query: IndexQuery): Promise<Entry[]> {
-    if (!this.#overlay(tree).isEmpty) {
-      const message = `the index "${index}" cannot show this transaction's writes to "${tree}"`;
-      const advice = "query before the first write to that tree";
-      throw new Failure("query_after_write", message).to(NotCommittedError, advice);
-    }
+    this.#checkUnwritten(tree, index);
     const documents = documentsOf(query, async (part) => {
       const keys = { $case: "query", value: toIndexQuery(tree, index, part) } as const;
       const request = { tree, keys, limit: 0, reverse: false, keysOnly: false };
@@ -173,13 +211,4 @@ export class Transaction {
       rest = page.rest;
     }
   }
-}
-
-/**
- * A failover fails all running reads, and the body may await only the first of them. The others
- * must not end the process as unhandled rejections.
- */
-function handled<T>(read: Promise<T>): Promise<T> {
-  read.catch(ignore);
-  return read;
 }

@@ -60,6 +60,7 @@ export const rpc = {
   listIndexes: method("Indexes", pb.IndexesDefinition.methods.list),
   queryIndex: method("Indexes", pb.IndexesDefinition.methods.query),
   createTextIndex: method("TextIndexes", pb.TextIndexesDefinition.methods.create),
+  rebuildTextIndex: method("TextIndexes", pb.TextIndexesDefinition.methods.rebuild),
   dropTextIndex: method("TextIndexes", pb.TextIndexesDefinition.methods.drop),
   listTextIndexes: method("TextIndexes", pb.TextIndexesDefinition.methods.list),
   searchText: method("TextIndexes", pb.TextIndexesDefinition.methods.search),

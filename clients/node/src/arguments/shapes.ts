@@ -1,0 +1,180 @@
+/** The fields of all options. */
+
+import { isDate } from "node:util/types";
+import type * as api from "../index.js";
+import {
+  bigint,
+  type Check,
+  callback,
+  converted,
+  expect,
+  type Fields,
+  flag,
+  listOf,
+  number,
+  shape,
+  text,
+} from "./checks.js";
+
+const signal = expect("an AbortSignal", (value) => "aborted" in Object(value));
+/** False is the result of `isLeased && lease`. */
+const heldLease = expect(
+  "a lease",
+  (value) => value === false || typeof Object(value).id === "bigint",
+);
+const position = expect("a position", (value) => typeof Object(value).txnId === "bigint");
+const watchStart = expect(
+  '"now", "oldest" or a position',
+  (value) => value === "now" || value === "oldest" || typeof Object(value).txnId === "bigint",
+);
+
+function textOr(check: Check): Check {
+  return (value, place) => {
+    if (typeof value !== "string") check(value, place);
+  };
+}
+
+const CALL: Fields<api.CallOptions> = { timeoutMs: number, signal };
+const READ: Fields<api.ReadOptions> = { ...CALL, maxAgeMs: number, local: flag, atLeast: position };
+const TXN: Fields<api.TxnOptions> = {
+  ...CALL,
+  when: converted,
+  otherwise: converted,
+  idempotent: flag,
+};
+const PUT: Fields<api.PutOptions> = { ttlMs: number, lease: heldLease, treeMustExist: flag };
+const PAGE: Fields<api.PageOptions> = { limit: number, reverse: flag };
+const SEARCH: Fields<api.SearchOptions> = {
+  limit: number,
+  offset: number,
+  keysOnly: flag,
+  plain: flag,
+};
+const SETTINGS: Fields<api.DatabaseSettings> = {
+  maxBytes: number,
+  maxWritesPerSecond: number,
+  etcd: shape<api.EtcdRoutes>({
+    ports: listOf(number),
+    serverNames: listOf(text),
+    certificates: listOf(text),
+  }),
+};
+
+export const client = shape<api.ClientOptions>({
+  ...CALL,
+  database: text,
+  certs: textOr(shape<api.Certificates>({ ca: converted, cert: converted, key: converted })),
+  user: text,
+  password: text,
+  readFrom: text,
+  maxAgeMs: number,
+  streams: flag,
+});
+
+export const call = shape(CALL);
+/** A read that is always exact takes these too, because it fulfils them. */
+export const read = shape(READ);
+export const txn = shape(TXN);
+export const page = shape(PAGE);
+export const put = shape(PUT);
+export const putCall = shape({ ...PUT, ...TXN });
+export const add = shape<api.AddOptions>({ ttlMs: number });
+export const callWithTtl = shape({ ...CALL, ttlMs: number });
+export const scan = shape<api.ScanOptions>({ ...READ, ...PAGE, keysOnly: flag });
+export const listValues = shape<api.ListValuesOptions>({
+  ...READ,
+  values: converted,
+  keysOnly: flag,
+});
+export const watch = shape<api.WatchOptions>({
+  ...CALL,
+  from: watchStart,
+  keysOnly: flag,
+  previous: flag,
+  heartbeatMs: number,
+});
+export const lock = shape<api.LockOptions>({
+  ...CALL,
+  ttlMs: number,
+  description: text,
+  onWait: callback,
+});
+
+export const createIndex = shape<api.CreateIndexOptions>({ ...CALL, upgradeFormat: flag });
+export const indexDefinition = shape<api.IndexDefinition>({
+  fields: listOf(textOr(shape<api.IndexField>({ path: text, descending: flag }))),
+  unique: flag,
+  skipOtherValues: flag,
+});
+export const indexQuery = shape<api.IndexQuery>({
+  ...PAGE,
+  equal: converted,
+  gt: converted,
+  gte: converted,
+  lt: converted,
+  lte: converted,
+  keysOnly: flag,
+  page: converted,
+});
+export const textDefinition = shape<api.TextDefinition>({
+  fields: listOf(text),
+  language: text,
+  skipOtherValues: flag,
+});
+export const search = shape(SEARCH);
+export const searchCall = shape({ ...SEARCH, ...READ });
+export const listCounters = shape<api.ListCountersOptions>({ ...READ, after: text, limit: number });
+
+export const seriesQuery = shape<api.SeriesQuery>({
+  labels: converted,
+  startMs: converted,
+  endMs: converted,
+  resolution: text,
+  limit: number,
+  page: converted,
+});
+export const deleteSamples = shape<api.DeleteSamplesOptions>({ ...CALL, allowUnknownLabels: flag });
+export const retention = shape<api.Retention>({ samplesMs: number, rollupsMs: number });
+export const setRetention = shape<api.SetRetentionOptions>({ ...CALL, atOnce: flag });
+
+export const createDatabase = shape<api.CreateDatabaseOptions>({
+  ...CALL,
+  ...SETTINGS,
+  copies: number,
+  nodes: listOf(text),
+  admin: text,
+  source: shape<api.DatabaseSource>({
+    target: text,
+    database: text,
+    toTxn: bigint,
+    toTime: expect("a Date", isDate),
+    backup: text,
+  }),
+});
+export const dropDatabase = shape({ ...CALL, keepMs: number });
+export const undropDatabase = shape({ ...CALL, newName: text });
+
+const settings = shape({ ...CALL, ...SETTINGS });
+const changedInfo = shape<api.DatabaseInfo & api.CallOptions>({
+  ...CALL,
+  ...SETTINGS,
+  name: text,
+  id: text,
+  clusterId: text,
+  state: text,
+  isMoving: flag,
+  isPinned: flag,
+  wantedCopies: number,
+  copies: converted,
+  leader: text,
+  bytes: number,
+  createdAt: converted,
+  deleteAt: converted,
+  failure: text,
+});
+
+/** A `DatabaseInfo` is a `DatabaseSettings`, so `{ ...info, maxBytes }` is valid. */
+export const configureDatabase: Check = (value, place) => {
+  const check = "clusterId" in Object(value) ? changedInfo : settings;
+  check(value, place);
+};

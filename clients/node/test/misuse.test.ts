@@ -1,0 +1,115 @@
+/** Slips that only JavaScript allows. None of them may look like a success. */
+
+import assert from "node:assert/strict";
+import { after, test } from "node:test";
+import grpc from "@grpc/grpc-js";
+import { Client, guard, op, type Transaction } from "calamus-client";
+import { Cluster } from "./cluster.js";
+
+const cluster = await Cluster.start({ nodes: 1 });
+const db = await Client.connect(cluster.endpoints, { timeoutMs: 60_000 });
+const ttlMs = 600_000;
+
+after(async () => {
+  await db.close();
+  await cluster[Symbol.asyncDispose]();
+});
+
+// biome-ignore lint/suspicious/noExplicitAny: plain JavaScript has no types
+const untyped = (value: unknown): any => value;
+
+test("a misspelt, misplaced or mistyped argument is refused", async () => {
+  const js = untyped(db);
+  const put = op.put("slips", "k", "v");
+  const when = [guard.missing("slips", "k")];
+  const series = { labels: { a: "b" }, samples: [[1, 1]] };
+  const slips = [
+    () => Client.connect(cluster.endpoints, untyped("shop")),
+    () => Client.connect(cluster.endpoints, untyped({ certs: { ca: "", crt: "" } })),
+    () => js.put("slips", "k", "v", ttlMs),
+    () => js.put("slips", "k", "v", new Map([["ttlMs", ttlMs]])),
+    () => js.put("slips", "k", "v", { ttlMs }, { when }),
+    () => js.put("slips", "k", "v", { lease: 7n }),
+    () => js.put("slips", "k", "v", { idempotent: "false" }),
+    () => js.put("slips", "k", "v", { signal: new AbortController() }),
+    () => js.add("slips", "k", 1, { lease: { id: 7n } }),
+    () => js.deleteRange("slips", {}, { when }),
+    () => js.txn([put], when),
+    () => js.txn([put], { ttlMs }),
+    () => js.txn([put], { when: when[0] }),
+    () => js.txn([...when, put]),
+    () => js.txn([{ ...put, ttlMs }]),
+    () => js.run(() => {}, { when }),
+    () => js.run(function* () {}),
+    () => db.run((txn) => untyped(txn).delete("slips", "k", { when })),
+    () => db.run((txn) => untyped(txn.getInt("slips", "k")) < 40n),
+    () => untyped(op).put("slips", "k", "v", { when }),
+    () => untyped(op).putNext("slips", "k", "v", { ttlMs }),
+    () => untyped(op).keepPrevious("slips", { keep: false }),
+    () => untyped(guard).exists("slips", "k", false),
+    () => js.watch("slips", {}, { from: "/0/7" }),
+    () => js.index("slips", "i").create({ fields: ["n"] }, { unique: true }),
+    () => js.index("slips", "i").create({ fields: [{ path: "n", desc: true }] }),
+    () => js.series("slips").append([{ ...series, name: "wind" }]),
+    () => js.series("slips").append([{ ...series, rollups: [{}] }]),
+    () => js.series("slips").append([{ ...series, samples: [[1, 1, 2, 2]] }]),
+    () => js.series("slips").delete({}, { endMs: 7 }),
+    () => js.series("slips").drop({ labels: { a: "b" } }),
+    () => js.counters("slips").drop("one"),
+    () => js.databases().create("slips", { source: { target: "t", database: "d", time: 7 } }),
+    () => js.databases().configure("slips", { etcd: { serverNames: "one" } }),
+    () => js.databases().drop("slips", { keep: 7 }),
+  ];
+  for (const slip of slips) await assert.rejects(async () => slip(), TypeError, `${slip}`);
+  await assert.rejects(db.count("slips"), { reason: "no_such_tree" });
+});
+
+test("unset options, and the extra arguments of map, are accepted", async () => {
+  await db.txn(["lenient"].map(op.createTree), { when: undefined });
+  await db.put("lenient", "k", "v", untyped({ lease: null, signal: null }));
+  assert.equal(await db.count("lenient", undefined, undefined), 1);
+});
+
+test("a session keeps operations and guards that come from an iterator", async () => {
+  await using session = await db.session();
+  await session.txn(untyped([op.add("iterated", "n", 1)].values()));
+  const when = untyped([guard.missing("iterated", "n")].values());
+  const { guardsHeld } = await session.txn([op.add("iterated", "n", 10)], { when });
+  assert.deepEqual([guardsHeld, await db.getInt("iterated", "n")], [false, 1n]);
+});
+
+test("work that the body has not awaited commits nothing", async () => {
+  const waits: ((txn: Transaction) => Promise<unknown>)[] = [
+    (txn) => txn.getInt("half", "payee"),
+    (txn) => txn.get("half", "payee").catch((error) => Promise.reject(error)),
+    async (txn) => await txn.scan("half"),
+    (txn) => Promise.all([txn.count("half")]),
+    () => new Promise((resolve) => setImmediate(resolve)),
+  ];
+  for (const wait of waits) {
+    const run = db.run((txn) => {
+      txn.add("half", "payer", -1);
+      const credit = wait(txn).then(() => txn.add("half", "payee", 1));
+      credit.catch(() => {});
+    });
+    await assert.rejects(run, { name: "NotCommittedError", reason: "unawaited_work" }, `${wait}`);
+  }
+  await assert.rejects(db.count("half"), { reason: "no_such_tree" });
+});
+
+test("a write during the commit is no success", async (t) => {
+  await using client = await Client.connect(cluster.endpoints, { timeoutMs: 60_000 });
+  const send = grpc.Client.prototype.makeUnaryRequest;
+  const run = client.run((txn) => {
+    txn.add("late", "payer", -1);
+    t.mock.method(
+      grpc.Client.prototype,
+      "makeUnaryRequest",
+      function (this: unknown, ...args: unknown[]) {
+        if (`${args[0]}`.endsWith("/Txn")) assert.throws(() => txn.add("late", "payee", 1));
+        return Reflect.apply(send, this, args);
+      },
+    );
+  });
+  await assert.rejects(run, { name: "OutcomeUnknownError", reason: "unawaited_work" });
+});
