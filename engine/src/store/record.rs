@@ -3,7 +3,7 @@
 //! ```text
 //! offset  size  field (little endian)
 //!      0     4  magic "CREC"
-//!      4     2  format version: 2; 3 in the record of a promotion; 4 in that of the first index
+//!      4     2  format version: 2; 3 in the record of a promotion; 4 or 5 in one that raises page 0 to it
 //!      6     2  zero
 //!      8     8  builds on: the txn id of the state that it changes
 //!     16     8  first txn id
@@ -69,9 +69,9 @@ const FORMAT_VERSION: u16 = 2;
 /// The version of a record that changes the timeline in the middle of a log. Its layout is the same.
 /// A program that knows only version 2 would skip it as void, and so must stop at it.
 const PROMOTION_VERSION: u16 = 3;
-/// The version of the record that creates the first index. Its layout is the same too. A program that
-/// keeps no indexes must stop at it: see `txn/indexed.rs`.
-const FIRST_INDEX_VERSION: u16 = 4;
+/// A record that raises the format of the database has that format as its version. Its layout is the
+/// same too. An older program must stop at it: see `txn/format.rs`.
+const NEWEST_VERSION: u16 = crate::tree::page::superblock::NEWEST_FORMAT as u16;
 
 /// The fixed part of a record, without the counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -336,7 +336,7 @@ impl Record {
             return None;
         }
         let version = reader.u16().ok()?;
-        let is_known = matches!(version, FORMAT_VERSION..=FIRST_INDEX_VERSION);
+        let is_known = matches!(version, FORMAT_VERSION..=NEWEST_VERSION);
         (!is_known).then_some(version)
     }
 
@@ -345,9 +345,9 @@ impl Record {
         Self::with_version(bytes, PROMOTION_VERSION)
     }
 
-    /// A copy of an encoded record, marked as that of the first index.
-    pub(crate) fn as_first_index(bytes: &[u8]) -> Bytes {
-        Self::with_version(bytes, FIRST_INDEX_VERSION)
+    /// A copy of an encoded record, marked as one that raises the database to `format`.
+    pub(crate) fn as_raising(bytes: &[u8], format: u32) -> Bytes {
+        Self::with_version(bytes, format as u16)
     }
 
     fn with_version(bytes: &[u8], version: u16) -> Bytes {
@@ -373,7 +373,7 @@ impl Record {
         if reader.take(4)? != MAGIC {
             return reader.fail("no record magic");
         }
-        if !matches!(reader.u16()?, FORMAT_VERSION..=FIRST_INDEX_VERSION) {
+        if !matches!(reader.u16()?, FORMAT_VERSION..=NEWEST_VERSION) {
             return reader.fail("unknown format version");
         }
         reader.u16()?;

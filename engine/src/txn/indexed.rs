@@ -1,31 +1,19 @@
 //! Keeps programs that maintain no indexes away from indexed trees. The leader of a cluster
 //! maintains them. The engine knows only the system tree that lists the indexed trees.
 //!
-//! # Older programs
-//!
-//! The batch that adds [`INDEXED_TREES`] raises the format version in page 0, and its record has a
-//! version of its own.
-//!
-//! - Sealing decides this from the batch's final state, so a rollback leaves no trace. A batch that
-//!   never commits takes its page 0 with it.
-//! - A state with an index has that page 0, or is reached only through that record. An older program
-//!   refuses both, whether it follows, recovers, is seeded or restores. So it builds no batch on one.
-//! - No other batch touches the version. Restores and promotions are batches, and a seeding copies
-//!   pages. Only a salvage makes a new page 0, and it creates the tree again.
+//! Older programs stay away because the first index raises the [format](super::format).
 //!
 //! # The embedded database
 //!
 //! It reads everything, but commits no change to an indexed tree or to an index. Every change is in
 //! the batch's list of operations, so one check before the commit covers all ways to write.
 
-use calamus_disk::ids::PageNumber;
-
 use super::batch::Batch;
 use super::error::BatchError;
+use super::format;
 use super::operations::PendingValue;
 use crate::store::record::OperationKind;
 use crate::tree::btree::{PageSource, ReadError};
-use crate::tree::page::superblock::Superblock;
 
 /// The system tree that has a key for each indexed tree. Creating it raises the format of the
 /// database for good.
@@ -36,10 +24,9 @@ pub(crate) fn is_derived(tree: &str) -> bool {
     tree.starts_with('$') && tree.contains(".derived.")
 }
 
-/// Whether a state has, or has had, an index.
+/// Whether a state may have indexes.
 pub(crate) fn has_indexed_format(state: &impl PageSource) -> Result<bool, ReadError> {
-    let page = state.page(PageNumber(0))?;
-    Ok(Superblock::has_indexed_format(&page))
+    Ok(format::stored(state)? >= format::INDEXED)
 }
 
 impl Batch {

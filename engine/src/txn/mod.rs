@@ -9,6 +9,7 @@
 //! | `trees` | the tree of trees, and the trees that a batch has opened |
 //! | `operations` | the operations that the record will list |
 //! | `seal` | turning a batch into a record and staged page versions |
+//! | `format` | the format version, which shuts older programs out |
 //! | `indexed` | keeps programs that maintain no indexes away from indexed trees |
 //! | `diff` | finding the bytes of a page that changed |
 //! | `read` | snapshots, and all read operations |
@@ -17,6 +18,8 @@ mod batch;
 mod diff;
 mod dirty;
 mod error;
+#[doc(hidden)]
+pub mod format;
 mod in_place;
 mod indexed;
 mod operations;

@@ -163,16 +163,16 @@ impl Batch {
         // in a batch.
         self.pages.limit_memory(usize::MAX);
         self.compact();
-        let raises_format = self.trees.adds_first_index();
+        let raised_format = self.raised_format()?;
         self.trees.store(&mut self.pages, self.last_txn)?;
         self.pages.trim_tail()?;
-        self.write_superblock(wall_time_micros, raises_format)?;
+        self.write_superblock(wall_time_micros, raised_format)?;
 
         let locations = self.locate_values()?;
         let plan = self.plan(&self.value_parts(&locations))?;
         let mut bytes = self.write_record(&plan, locations);
-        if raises_format {
-            bytes = Record::as_first_index(&bytes);
+        if let Some(format) = raised_format {
+            bytes = Record::as_raising(&bytes, format);
         }
         if bytes.len() > self.record_limit {
             return Err(BatchError::TooLarge {
@@ -186,7 +186,7 @@ impl Batch {
     fn write_superblock(
         &mut self,
         wall_time_micros: u64,
-        raises_format: bool,
+        raised_format: Option<u32>,
     ) -> Result<(), BatchError> {
         self.superblock.txn_id = self.last_txn;
         self.superblock.page_count = self.pages.page_count;
@@ -198,8 +198,8 @@ impl Batch {
         }
         let fields = self.pages.part_mut(PageNumber(0), Superblock::USED)?;
         self.superblock.encode_fields(fields);
-        if raises_format {
-            Superblock::raise_to_indexed_format(fields);
+        if let Some(format) = raised_format {
+            Superblock::set_format(fields, format);
         }
         Ok(())
     }
@@ -234,7 +234,10 @@ impl Batch {
             };
             let (version, location) = found.expect("deleting a key saves its value");
             let written_by = TxnId(self.builds_on.0 + 1 + u64::from(pending.txn));
-            assert_eq!(version, written_by, "an overwritten value was not saved");
+            assert!(
+                version == written_by || self.has_copies,
+                "an overwritten value was not saved"
+            );
             locations.push(Some(location));
         }
         Ok(locations)

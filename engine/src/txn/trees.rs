@@ -8,7 +8,6 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::TxnId;
 
 use super::error::BatchError;
-use super::indexed::INDEXED_TREES;
 use super::pages::BatchPages;
 use crate::tree::btree::{self, Cursor, Edge, PageSource, ReadError, TreeKind, TreeState};
 
@@ -256,11 +255,11 @@ impl OpenTrees {
         Ok(found.into_iter().collect())
     }
 
-    /// Whether [`Self::store`] will add `$indexed` to the tree of trees.
-    pub(super) fn adds_first_index(&self) -> bool {
+    /// Whether [`Self::store`] will add `name` to the tree of trees.
+    pub(super) fn adds(&self, name: &str) -> bool {
         self.open.iter().any(|tree| {
             let is_new = tree.stored.is_none() && tree.state.is_some();
-            is_new && &*tree.name == INDEXED_TREES
+            is_new && &*tree.name == name
         })
     }
 

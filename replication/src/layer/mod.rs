@@ -79,6 +79,10 @@
 //!
 //! A timer in memory begins again with each leader, and never runs out if leaders change often
 //! enough. [`LedTime`] and [`IdleTimes`] count across leaders.
+//!
+//! # Copies
+//!
+//! [`Layers::with_state`] declares what dumps, salvages and the like do with a layer's trees.
 
 mod agenda;
 mod call;
@@ -87,7 +91,9 @@ pub(crate) mod erased;
 pub(crate) mod feed;
 mod hook;
 mod idle;
+mod kinds;
 mod led_time;
+mod lost;
 mod public;
 mod state;
 mod txn;
@@ -113,7 +119,9 @@ pub use self::feed::FeedReader;
 pub use self::hook::{Hook, INDEXED_TREES, TreeChange, index_count};
 pub use self::idle::IdleTimes;
 pub(crate) use self::idle::time_left;
+pub use self::kinds::{Adopt, OnDump, OnLostWrite, OnRename, StateKind, StateKinds, replaced_tree};
 pub use self::led_time::LedTime;
+pub use self::lost::{LossReader, LostTxn, note_in};
 pub use self::public::{PublicTree, PublicTrees};
 pub use self::state::State;
 pub use self::txn::LayerTxn;
@@ -161,7 +169,7 @@ pub trait Layer: Send + 'static {
     fn succeed(&mut self, _previous_term: Option<Term>) {}
 
     /// Called when this node begins to lead, with a state that has all commits of earlier terms.
-    /// After a lost quorum, it may be called again for the same term.
+    /// After a lost quorum or the load of a database, it may be called again for the same term.
     ///
     /// # Errors
     /// After an error, the layer's requests are refused until a later call succeeds.
@@ -258,10 +266,11 @@ impl From<LayerError> for TxnError {
 
 /// The layers of a node, beside sessions and leases, which every node has.
 #[derive(Default)]
-pub struct Layers(pub(crate) Vec<Box<Slot>>);
+pub struct Layers(pub(crate) Vec<Box<Slot>>, StateKinds);
 
 /// The names of the system's own trees.
-const RESERVED: [&str; 12] = [
+const RESERVED: &[&str] = &[
+    "load",
     "indexed",
     "sessions",
     "leases",
@@ -273,6 +282,7 @@ const RESERVED: [&str; 12] = [
     "links",
     "relay",
     "timelines",
+    "version",
     "withheld",
 ];
 
@@ -303,14 +313,30 @@ impl Layers {
         self
     }
 
+    /// Declares the state of the layers, in place of an earlier declaration.
+    #[must_use]
+    pub fn with_state(mut self, kinds: StateKinds) -> Self {
+        self.1 = kinds;
+        self
+    }
+
+    pub(crate) fn state_kinds(&self) -> &StateKinds {
+        &self.1
+    }
+
+    /// The names of the layers whose state is not declared.
+    #[must_use]
+    pub fn undeclared(&self) -> Vec<&'static str> {
+        let mut names: Vec<_> = self.0.iter().map(|slot| slot.name).collect();
+        names.retain(|name| self.state_kinds().of_tree(&format!("${name}")).is_none());
+        names
+    }
+
     /// The trees that these layers publish.
     #[must_use]
     pub fn public_trees(&self) -> PublicTrees {
-        self.0
-            .iter()
-            .flat_map(|slot| slot.public_trees)
-            .copied()
-            .collect()
+        let trees = self.0.iter().flat_map(|slot| slot.public_trees);
+        PublicTrees::new(trees.copied().collect(), self.state_kinds().clone())
     }
 }
 

@@ -24,6 +24,12 @@ pub trait State {
     /// The kind and size of a tree, or `None` if it is missing.
     fn tree_info(&self, tree: &str) -> Result<Option<TreeInfo>, LayerError>;
 
+    /// The format in page 0. Layers ask the [version](crate::version) instead.
+    #[doc(hidden)]
+    fn format(&self) -> Result<u32, LayerError> {
+        Ok(calamus_engine::txn::format::FIRST)
+    }
+
     /// A copy of the value of a key.
     fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Vec<u8>>, LayerError> {
         match self.get(tree, key)? {
@@ -37,6 +43,10 @@ macro_rules! implement {
     ($state:ty, $pages:ty) => {
         impl State for $state {
             type Pages = $pages;
+
+            fn format(&self) -> Result<u32, LayerError> {
+                Ok(<$state>::format(self)?)
+            }
 
             fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, LayerError> {
                 Ok(<$state>::get(self, tree, key)?)

@@ -10,6 +10,7 @@ use super::LayerError;
 use super::hook::{Hook, Unindexed};
 use crate::error::{TxnError, reason};
 use crate::leader::previous::Keepers;
+use crate::version::{self, Capability};
 
 /// What the merger knows about a batch, and what it learns from the layers in the open transaction.
 #[derive(Default)]
@@ -20,6 +21,10 @@ pub(crate) struct Setting {
     pub(crate) is_short: bool,
     pub(crate) frees_space: bool,
     pub(crate) is_exempt_from_quota: bool,
+    /// The most bytes of pages in use; 0 for no limit.
+    pub(crate) quota_bytes: u64,
+    /// See [`LayerTxn::query_steps`].
+    pub(crate) query_steps: u64,
     /// A layer has asked for a thread of its own.
     pub(crate) takes_long: bool,
     pub(crate) keepers: Keepers,
@@ -89,6 +94,19 @@ impl<'a> LayerTxn<'a> {
         }
     }
 
+    /// Whether the database's [version] includes `capability`.
+    pub fn allows(&self, capability: Capability) -> Result<bool, LayerError> {
+        version::allows(self.state(), capability)
+    }
+
+    /// Call this before anything that an older node would get wrong.
+    ///
+    /// # Errors
+    /// As [`version::require`].
+    pub fn require(&self, capability: Capability) -> Result<(), LayerError> {
+        version::require(self.state(), capability)
+    }
+
     /// Declares that the request releases space, now or later. A disk that accepts only deletes
     /// then accepts it, and so does a database beyond its quotas.
     pub fn frees_space(&mut self) {
@@ -99,6 +117,28 @@ impl<'a> LayerTxn<'a> {
     /// quotas of a named database then neither refuse nor count it. Chores need not say so.
     pub fn exempt_from_quota(&mut self) {
         self.setting.is_exempt_from_quota = true;
+    }
+
+    /// Checks that the database stays within its quota if it grows by `more_bytes`. The merger
+    /// refuses no chore, so a chore that adds data asks here.
+    ///
+    /// # Errors
+    /// With the reason `quota_exceeded`.
+    pub fn check_quota(&self, more_bytes: u64) -> Result<(), TxnError> {
+        let used_bytes = self.batch.used_bytes().saturating_add(more_bytes);
+        crate::leader::merger::check_bytes(used_bytes, self.setting.quota_bytes)
+    }
+
+    /// The work of this transaction's queries so far, in steps of about 25 ns. Other writers wait
+    /// for all of them, so the layers that answer them share one limit.
+    #[must_use]
+    pub fn query_steps(&self) -> u64 {
+        self.setting.query_steps
+    }
+
+    /// Adds to [`Self::query_steps`].
+    pub fn count_query_steps(&mut self, steps: u64) {
+        self.setting.query_steps += steps;
     }
 
     /// Writes a value. Creates the tree if it is missing.

@@ -11,9 +11,10 @@ use calamus_engine::ReadTxn;
 use calamus_engine::engine::{Engine, EngineOptions};
 use calamus_engine::journal::{Frame, FrameKind, JournalMode};
 use calamus_engine::replica::NodeIdentity;
+use calamus_engine::txn::{INDEXED_TREES, format};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
-use calamus_proto::v1::{LayerOperation, Operation, TxnRequest};
+use calamus_proto::v1::{CreateTree, LayerOperation, OlderNode, Operation, TxnRequest};
 use prost::Message;
 use tokio::sync::oneshot;
 
@@ -22,6 +23,7 @@ use super::layers::Hosted;
 use super::sessions::{SessionLimits, Sessions};
 use crate::error::TxnError;
 use crate::layer::{Layer, Layers};
+use crate::version::{self, Capability};
 
 /// An engine with the layers of a leader.
 pub struct Rig {
@@ -32,6 +34,8 @@ pub struct Rig {
     pub now: Duration,
     /// The wall time, in microseconds since 1970.
     pub wall_micros: u64,
+    /// The quota that the layers see; 0 for none. The rig itself refuses no write.
+    pub quota_bytes: u64,
 }
 
 fn hosted(layers: Layers) -> Hosted {
@@ -40,8 +44,12 @@ fn hosted(layers: Layers) -> Hosted {
 }
 
 impl Rig {
-    /// Creates a database in the empty `directory`.
+    /// Creates a database in the empty `directory`, at the newest version.
     pub fn new(directory: &Path, layers: Layers) -> Rig {
+        Rig::create(format::mark_as_newest(1), directory, layers)
+    }
+
+    fn create(id: DatabaseId, directory: &Path, layers: Layers) -> Rig {
         let identity = NodeIdentity {
             cluster_id: ClusterId(1),
             raft_id: RaftId(1),
@@ -52,7 +60,7 @@ impl Rig {
         let mut options = EngineOptions::default();
         options.journal.mode = JournalMode::Inline;
         let disk = Arc::new(RealDisk::new());
-        let engine = Engine::create(disk, directory, &identity, DatabaseId(1), options);
+        let engine = Engine::create(disk, directory, &identity, id, options);
         let mut rig = Rig {
             engine: engine.expect("the directory is empty"),
             layers: hosted(Layers::default()),
@@ -62,9 +70,35 @@ impl Rig {
             },
             now: Duration::ZERO,
             wall_micros: 1_800_000_000_000_000,
+            quota_bytes: 0,
         };
         rig.change_leader(layers);
         rig
+    }
+
+    /// Like [`Rig::new`], at the last version that lacks `capability`. A member called `old` holds
+    /// it there.
+    pub fn before(capability: Capability, directory: &Path, layers: Layers) -> Rig {
+        let mut member = OlderNode::default();
+        member.name = "old".to_owned();
+        member.version = capability.version().0 - 1;
+        let has_indexes = member.version >= format::INDEXED;
+        let mut request = version::listing(vec![member]);
+        if has_indexes {
+            let tree = INDEXED_TREES.to_owned();
+            let kind = Some(Kind::CreateTree(CreateTree { tree }));
+            request.operations.push(Operation { kind });
+        }
+        let mut rig = Rig::create(DatabaseId(1), directory, layers);
+        rig.txn(&request).expect("the database is empty");
+        rig
+    }
+
+    /// Raises the database to the newest version.
+    pub fn upgrade(&mut self) {
+        for request in version::raising() {
+            self.txn(&request).expect("nothing refuses an upgrade");
+        }
     }
 
     /// Continues with these layers, which know only what the trees hold.
@@ -98,6 +132,7 @@ impl Rig {
         let executed = loop {
             self.layers
                 .describe_batch(self.now, self.wall_micros, is_short);
+            self.layers.setting().quota_bytes = self.quota_bytes;
             let result = execute::run_with(&mut batch, request, &limits, Some(&mut self.layers));
             let takes_long = self.layers.takes_long();
             self.layers.end_txn(result.is_ok());

@@ -127,7 +127,7 @@ fn of_engine(engine: &Engine, counters: &EngineStatus, damaged: &[Damage]) -> No
         space_level: counters.space.level.words().to_owned(),
         reserve_bytes: counters.space.reserve_bytes,
         needed_bytes: counters.space.needed_bytes,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: crate::version::release().to_owned(),
         process_id: u64::from(std::process::id()),
         damaged: counters.damage.open,
         damage_found: counters.damage.found,

@@ -9,7 +9,7 @@ use calamus_engine::EngineOptions;
 use calamus_engine::replica::{Engine, NodeIdentity};
 
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xca1a);
-pub(crate) const DATABASE: DatabaseId = DatabaseId(0xdb);
+pub(crate) const DATABASE: DatabaseId = calamus_engine::txn::format::mark_as_newest(0xdb);
 
 /// Small segments and little retention, so that a test's worth of data purges something.
 pub(crate) fn options() -> EngineOptions {

@@ -20,6 +20,7 @@
 //! | [`metrics`] | the figures of calls and of the process, and Prometheus' formats |
 //! | [`access`] | who calls, what they may do, and the audit log |
 //! | [`config`] | flags, environment variables, the configuration file, fault injection |
+//! | [`version`] | asks the nodes what they support, and raises the version of a database |
 //! | [`peer`] | calls to other nodes: status, membership, addresses, clocks |
 //! | [`status`] | errors as gRPC statuses |
 //! | [`places`] | directories and buckets that hold backups, from which a node can be seeded |
@@ -49,3 +50,4 @@ pub mod service;
 pub mod startup;
 pub mod status;
 pub mod text;
+pub mod version;

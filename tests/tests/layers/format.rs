@@ -1,5 +1,6 @@
-//! The first index raises the format. Indexes survive seeding, restores and salvages, and
-//! `calamus check` proves them. `tests/upgrade` tests what an older program does.
+//! The first index raises an older format. Indexes and the format survive seeding, restores and
+//! salvages, and `calamus check` proves them.
+//! `tests/upgrade` tests what an older program does.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -73,7 +74,7 @@ async fn assert_index_lives_on(mut cluster: Cluster) {
     cluster.lead(1).await;
     cluster.equal_states().await;
     cluster.terminate(2, Signal::USR1).await;
-    assert_eq!(stored_format(cluster.directory(2)), 4);
+    assert_eq!(stored_format(cluster.directory(2)), 5);
     assert!(run(&cluster, "check n3", 0).contains(&format!("verified: {INDEX}")));
     cluster.restart(2);
     cluster.close(&Ledger::default()).await;
@@ -82,8 +83,8 @@ async fn assert_index_lives_on(mut cluster: Cluster) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn the_first_index_needs_consent_and_every_member_also_with_tls_and_users() {
-    let mut cluster =
-        Cluster::start_with(Setup::new(BINARY), |cluster| cluster.secure().unwrap()).await;
+    let setup = Setup::new(BINARY).environment("CALAMUS_MUTANTS", "release_0_1_2");
+    let mut cluster = Cluster::start_with(setup, |cluster| cluster.secure().unwrap()).await;
     let birds = cluster.client().await.tree("birds");
     let index = birds.index("by_colour");
     let error = index.create(by_colour()).await.unwrap_err().to_string();

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use calamus_disk::Disk;
+use calamus_disk::ids::{NEVER_REACHED, TxnId};
 
 use crate::database::Database;
 use crate::engine::EngineOptions;
@@ -20,12 +21,16 @@ const TXN_BYTES: usize = 2 << 20;
 const TXN_ENTRIES: usize = 4096;
 /// The pages that one transaction frees.
 const TXN_FREED_PAGES: u64 = 10_000;
+/// A higher version is damage, and would leave the new database no txn ids.
+const MAX_VERSION: TxnId = TxnId(NEVER_REACHED / 2);
 
 struct PendingEntry {
     tree: String,
     key: Vec<u8>,
     value: Vec<u8>,
     kind: TreeKind,
+    /// Only a plain tree keeps it.
+    version: TxnId,
 }
 
 pub(super) struct Copier {
@@ -63,12 +68,23 @@ impl Copier {
         kind: TreeKind,
         report: &mut SalvageReport,
     ) -> Result<(), SalvageError> {
-        self.database.write(|txn| match kind {
-            TreeKind::Plain => txn.create_tree(name),
-            TreeKind::Multi => txn.create_multi_tree(name),
+        self.database.write(|txn| {
+            txn.skip_txn_ids_at_commit(report.txn_id.min(MAX_VERSION));
+            match kind {
+                TreeKind::Plain => txn.create_tree(name),
+                TreeKind::Multi => txn.create_multi_tree(name),
+            }
         })?;
         self.copied.entry(name.to_owned()).or_default();
         report.trees.entry(name.to_owned()).or_default();
+        Ok(())
+    }
+
+    /// Gives the new database the newest format.
+    pub fn raise_format(&mut self) -> Result<(), SalvageError> {
+        let marker = crate::txn::format::NEWEST_MARKER;
+        self.database.write(|txn| txn.create_tree(marker))?;
+        self.database.write(|txn| txn.drop_tree(marker))?;
         Ok(())
     }
 
@@ -83,9 +99,9 @@ impl Copier {
     /// Adds an entry to an existing tree. An earlier entry with the same key wins, because it was
     /// reached from the tree's root.
     pub fn take(&mut self, tree: &str, found: FoundItem<'_>) -> Result<(), SalvageError> {
-        let (key, value, kind) = match found {
-            FoundItem::Entry(_, key, value) => (key, value, TreeKind::Plain),
-            FoundItem::Value(key, value) => (key, value, TreeKind::Multi),
+        let (key, value, kind, version) = match found {
+            FoundItem::Entry(_, key, value, version) => (key, value, TreeKind::Plain, version),
+            FoundItem::Value(key, value) => (key, value, TreeKind::Multi, TxnId(0)),
         };
         let is_valid = match kind {
             TreeKind::Plain => check_entry(key, value.len()).is_ok(),
@@ -111,6 +127,7 @@ impl Copier {
             key: key.to_vec(),
             value: value.to_vec(),
             kind,
+            version: version.clamp(TxnId(1), MAX_VERSION),
         });
         if self.waiting_bytes >= TXN_BYTES || self.waiting.len() >= TXN_ENTRIES {
             self.flush()?;
@@ -124,7 +141,10 @@ impl Copier {
         }
         let waiting = std::mem::take(&mut self.waiting);
         self.waiting_bytes = 0;
+        // In a mixture of states, an entry may be newer than the state.
+        let newest = waiting.iter().map(|entry| entry.version).max();
         let copied = self.database.write(|txn| {
+            txn.skip_txn_ids_at_commit(newest.unwrap_or_default());
             let mut copied: BTreeMap<&str, usize> = BTreeMap::new();
             for entry in &waiting {
                 let PendingEntry {
@@ -132,11 +152,12 @@ impl Copier {
                     key,
                     value,
                     kind,
+                    version,
                 } = entry;
                 let bytes = match kind {
                     TreeKind::Plain if txn.get(tree, key)?.is_some() => 0,
                     TreeKind::Plain => {
-                        txn.put(tree, key, value)?;
+                        txn.put_copy(tree, key, value, *version)?;
                         key.len() + value.len()
                     }
                     TreeKind::Multi => {

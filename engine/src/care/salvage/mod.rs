@@ -3,7 +3,8 @@
 //! Salvage only reads the damaged directory. It builds a state in memory from the data file and the
 //! readable frames. It walks every tree, skipping damaged pages ([`walk`]). It then collects the
 //! pages below lost branches ([`orphans`]). Ordinary transactions write the entries to the new
-//! database ([`copy`]), so only keys and values carry over.
+//! database ([`copy`]). The entries of plain trees keep their versions, because lifetimes and leases
+//! name them. The txn ids of the new database continue after those of the old one.
 //!
 //! # Limits
 //!
@@ -13,7 +14,7 @@
 //! - A page in a tree of values does not record its key, and looks like a plain leaf with empty
 //!   values. If it cannot be placed, it becomes a plain tree with the values as keys.
 //! - A page of a long value does not record its entry. If the entry is lost, so is the value.
-//! - Every entry gets a new version (the id of the transaction that wrote it).
+//! - The keys of a multi-value tree get new, higher versions.
 //! - If frames of an interrupted checkpoint are missing, the data file may mix several states. Each
 //!   entry then existed at some time, but not all at the same time. [`SalvageReport::is_mixture`]
 //!   reports this.
@@ -61,7 +62,7 @@ use crate::journal::{Survey, survey};
 use crate::store::meta::{NodeMeta, SLOT_BYTES};
 use crate::store::slots::SlotFile;
 use crate::tree::btree::{ReadError, TreeKind};
-use crate::txn::{INDEXED_TREES, has_indexed_format};
+use crate::txn::{INDEXED_TREES, format};
 use copy::Copier;
 use place::Hole;
 use walk::SalvageWalk;
@@ -404,8 +405,12 @@ fn fill(
                 copy.tree(name, tree.kind, report)?;
                 walk.tree(name, tree, &mut copy, report)?;
             }
+            let format = format::stored(state)?;
+            if format == format::NEWEST {
+                copy.raise_format()?;
+            }
             // The format stays raised even if the name of this tree is lost.
-            if has_indexed_format(state)? && !report.trees.contains_key(INDEXED_TREES) {
+            if format == format::INDEXED && !report.trees.contains_key(INDEXED_TREES) {
                 copy.tree(INDEXED_TREES, TreeKind::Plain, report)?;
             }
         }

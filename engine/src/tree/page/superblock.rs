@@ -4,7 +4,7 @@
 //! offset  size  field (little endian)
 //!      0    16  the header of every page; kind 1
 //!     16     8  magic "CALAMUS\0"
-//!     24     4  format version: 3, or 4 from the first index on (see `txn/indexed.rs`)
+//!     24     4  format version: 3 to 5 (see `txn/format.rs`)
 //!     28     4  page count: the length of the data file in pages
 //!     32     8  txn id: the last transaction of this state
 //!     40     8  timeline
@@ -25,9 +25,8 @@ use crate::tree::btree::{TreeKind, TreeState};
 use super::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 
 const MAGIC: [u8; 8] = *b"CALAMUS\0";
-const FORMAT_VERSION: u32 = 3;
-/// The version of a database that has, or has had, an index. The layout is the same.
-const INDEXED_VERSION: u32 = 4;
+pub(crate) const FIRST_FORMAT: u32 = 3;
+pub(crate) const NEWEST_FORMAT: u32 = 5;
 const TREES_OFFSET: usize = 72;
 const END_OFFSET: usize = TREES_OFFSET + TreeState::ENCODED_BYTES;
 const _: () = assert!(PAGE_HEADER_BYTES == 16 && END_OFFSET == 104);
@@ -109,24 +108,24 @@ impl Superblock {
             return None;
         }
         let version = u32_at(bytes, 24);
-        (version > INDEXED_VERSION).then_some(version)
+        (version > NEWEST_FORMAT).then_some(version)
     }
 
-    /// Whether page 0 has the format version of a database with indexes.
-    pub(crate) fn has_indexed_format(page: &Page) -> bool {
-        u32_at(page.bytes(), 24) == INDEXED_VERSION
+    /// The format version of page 0.
+    pub(crate) fn format(page: &Page) -> u32 {
+        u32_at(page.bytes(), 24)
     }
 
-    /// Writes that version into the first bytes of page 0.
-    pub(crate) fn raise_to_indexed_format(bytes: &mut [u8]) {
-        bytes[24..28].copy_from_slice(&INDEXED_VERSION.to_le_bytes());
+    /// Writes a format version into the first bytes of page 0.
+    pub(crate) fn set_format(bytes: &mut [u8], format: u32) {
+        bytes[24..28].copy_from_slice(&format.to_le_bytes());
     }
 
     /// Encodes page 0. Does not update the checksum, and keeps a format version that was raised.
     pub fn encode(&self, page: &mut Page) {
         page.set_kind(PageKind::Superblock);
-        if !Self::has_indexed_format(page) {
-            page.bytes_mut()[24..28].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        if !has_known_version(page.bytes()) {
+            Self::set_format(page.bytes_mut(), FIRST_FORMAT);
         }
         self.encode_fields(page.bytes_mut());
     }
@@ -152,7 +151,7 @@ impl Superblock {
 }
 
 fn has_known_version(bytes: &[u8]) -> bool {
-    matches!(u32_at(bytes, 24), FORMAT_VERSION | INDEXED_VERSION)
+    matches!(u32_at(bytes, 24), FIRST_FORMAT..=NEWEST_FORMAT)
 }
 
 #[cfg(test)]

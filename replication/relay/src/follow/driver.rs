@@ -9,6 +9,7 @@ use calamus_engine::StorageError;
 use calamus_engine::replica::{RaftId, Term};
 use calamus_proto::relay::v1::refusal::Reason;
 use calamus_proto::relay::v1::{GossipRequest, Wish};
+use calamus_replication::version::Version;
 use calamus_replication::{LeaderInfo, Leadership};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -328,6 +329,7 @@ impl Driver {
             insists,
             needs_root,
             era,
+            supported_version: Version::supported().0,
         };
         let links = self.links.clone();
         self.asks.push(Box::pin(async move {

@@ -117,7 +117,9 @@ async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), TxnError> {
         if !child.wish.is_standby || votes(&child.wish.name) {
             continue;
         }
-        let standby = registry::new_standby(node.engine(), &child.wish.name, &child.wish.address);
+        let mut standby =
+            registry::new_standby(node.engine(), &child.wish.name, &child.wish.address);
+        standby.supported_version = child.wish.supported_version;
         let is_listed = recorded.iter().any(|other| other.name == standby.name);
         // Two stand-by nodes with one name must not overwrite each other for ever.
         if is_listed && child.was_recorded.load(Ordering::Relaxed) {

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_disk::ids::{ClusterId, DatabaseId, LogId, RaftId, Term};
+use calamus_disk::ids::{ClusterId, LogId, RaftId, Term};
 use calamus_disk::{Disk, RealDisk};
 use calamus_engine::Batch;
 use calamus_engine::engine::{Engine, EngineOptions};
@@ -84,7 +84,7 @@ fn open(disk: Arc<dyn Disk>, directory: &Path, raft_id: u64, segment_bytes: u64)
         disk,
         &directory.join(format!("n{raft_id}")),
         &identity,
-        DatabaseId(5),
+        calamus_engine::txn::format::mark_as_newest(5),
         options,
     )
     .unwrap()

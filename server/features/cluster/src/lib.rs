@@ -1,9 +1,10 @@
-//! The status and the membership: the service `Cluster`, the commands `cluster` and `top`, and the
-//! console's page of the cluster.
+//! The status, the membership and the version: the services `Cluster` and `Versions`, the commands
+//! `cluster` and `top`, and the console's page of the cluster.
 
 mod command;
 mod service;
 mod top;
+mod versions;
 
 use std::sync::Arc;
 
@@ -17,9 +18,11 @@ use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::Privilege::{Membership, Status};
 use calamus_proto::v1::cluster_server::ClusterServer;
+use calamus_proto::v1::versions_server::VersionsServer;
 use clap::{ArgMatches, Command, Subcommand};
 
 use self::service::ClusterService;
+use self::versions::{VersionReport, VersionsService};
 
 /// Creates the feature.
 pub fn feature() -> Box<dyn Feature> {
@@ -51,6 +54,10 @@ static CALLS: &[Call] = &[
         .only_for_default()
         .audited()
         .for_new_nodes(),
+    call("/calamus.v1.Versions/Describe", Right(Status)),
+    call("/calamus.v1.Versions/Upgrade", Right(Membership))
+        .only_for_default()
+        .audited(),
 ];
 
 #[derive(Subcommand)]
@@ -97,6 +104,8 @@ impl Feature for Cluster {
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         running.serve(server);
+        running.serve(VersionsServer::new(VersionsService(database.clone())));
+        running.report(VersionReport);
         Ok(())
     }
 }

@@ -158,6 +158,7 @@ impl Cluster for ClusterService {
     async fn add(&self, request: Request<AddRequest>) -> Result<Response<AddResponse>, Status> {
         check_own_name(&request)?;
         permit_change(described(&request)).await?;
+        self.check_version(request.get_ref()).await?;
         membership::add(&self.node, request).await
     }
 
@@ -195,6 +196,9 @@ impl Cluster for ClusterService {
     ) -> Result<Response<ChangeResponse>, Status> {
         permit_change(described(&request)).await?;
         let change = request.get_ref();
+        if let Some(newcomer) = &change.new {
+            self.check_version(newcomer).await?;
+        }
         if change.old_may_be_alive && change.new.is_some() {
             self.drain(&change.old, change.new.as_ref()).await?;
         }
@@ -246,6 +250,11 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
+    async fn check_version(&self, newcomer: &AddRequest) -> Result<(), Status> {
+        let checked = calamus_host::version::check_newcomer(&self.node, newcomer).await;
+        checked.map_err(|error| of_txn_error(&error))
+    }
+
     /// Fails until the databases have moved off the member `name`.
     async fn drain(&self, name: &str, successor: Option<&AddRequest>) -> Result<(), Status> {
         let departure = Departure { name, successor };

@@ -8,7 +8,6 @@ use calamus_host::database::{Database, NamedDatabases};
 use calamus_proto::copies::v1::ExchangeRequest;
 use calamus_proto::v1::{DatabaseCopy, DatabaseInfo, Member};
 use futures::future::join_all;
-use tonic::Code;
 
 /// The time for a member that has missed its last exchange, so that a hung node delays calls little.
 const SILENT_MEMBER_LIMIT: Duration = Duration::from_millis(200);
@@ -37,8 +36,6 @@ pub struct Survey {
     members: Vec<Member>,
     /// For each node that has answered, its reports by the database's id.
     reports: BTreeMap<String, BTreeMap<String, CopyReport>>,
-    /// The members whose release knows only `default`.
-    pub older: Vec<String>,
 }
 
 impl Survey {
@@ -68,15 +65,10 @@ impl Survey {
 
         let mut survey = Survey::default();
         for (member, answer) in members.iter().zip(answers) {
-            let name = member.name.clone();
-            match answer {
-                Ok(Ok(response)) => {
-                    let copies = response.copies.into_iter();
-                    let by_id = copies.map(|report| (report.id.clone(), report));
-                    survey.reports.insert(name, by_id.collect());
-                }
-                Ok(Err(status)) if status.code() == Code::Unimplemented => survey.older.push(name),
-                _ => {}
+            if let Ok(Ok(response)) = answer {
+                let copies = response.copies.into_iter();
+                let by_id = copies.map(|report| (report.id.clone(), report));
+                survey.reports.insert(member.name.clone(), by_id.collect());
             }
         }
         survey.members = members;

@@ -10,6 +10,7 @@ use calamus_host::access::first_user::first_policy;
 use calamus_host::catalog::{Catalog, Change, Entry, EntryRules, State};
 use calamus_host::database::{Database, NamedDatabases};
 use calamus_host::service::{Reply, reply};
+use calamus_host::version::Upkeep;
 use calamus_proto::copies::v1::ExchangeRequest;
 use calamus_proto::v1::databases_server::Databases;
 use calamus_proto::v1::{
@@ -18,6 +19,7 @@ use calamus_proto::v1::{
     UndropDatabaseRequest,
 };
 use calamus_replication::error::{TxnError, reason};
+use calamus_replication::version::{self, Capability};
 use tokio::sync::Mutex;
 use tonic::Request;
 
@@ -78,15 +80,11 @@ impl DatabasesService {
         let mut draft = rules::draft(&request)?;
         draft.first_policy = first_policy(&self.database.access, &caller, &request.admin)?.into();
 
+        let node = &self.database.node;
+        Upkeep::Default(node).refresh().await;
+        version::require(&node.engine().read(), Capability::NamedDatabases)?;
+
         let survey = self.ask_members().await?;
-        if !survey.older.is_empty() {
-            let text = format!(
-                "the release on {} knows only the database `default`; nothing was changed; upgrade \
-                 all members first",
-                survey.older.join(", ")
-            );
-            return Err(TxnError::invalid(reason::UPGRADE_NEEDED, text));
-        }
         let rule = |catalog: &Catalog| {
             rules::create(catalog, &self.nodes(catalog, &survey), &draft, self.now())
         };

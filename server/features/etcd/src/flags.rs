@@ -28,7 +28,7 @@ pub(crate) struct EtcdConfig {
     #[arg(long, env = "CALAMUS_ETCD_RETENTION", value_name = "LIMIT")]
     pub etcd_retention: Option<Retention>,
     /// Store only what differs between the versions of a value. The first write under this node's
-    /// lead switches the whole cluster for good, so set it only when every node knows this flag.
+    /// lead switches the whole cluster for good, unless a node is too old for it.
     #[arg(long, env = "CALAMUS_ETCD_DELTAS", value_parser = FalseyValueParser::new())]
     pub etcd_deltas: bool,
     /// The interval of progress notifications for idle watchers that ask for them, in milliseconds.

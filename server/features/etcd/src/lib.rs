@@ -42,7 +42,7 @@ use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
 use calamus_proto::etcd::etcdserverpb::auth_server::AuthServer;
 use calamus_replication::Node;
-use calamus_replication::layer::Layers;
+use calamus_replication::layer::{Layers, StateKind};
 use clap::{ArgMatches, Args, Command, Subcommand};
 use tokio::task::JoinSet;
 
@@ -71,6 +71,10 @@ struct EtcdFeature;
 impl Feature for EtcdFeature {
     fn calls(&self) -> &'static [Call] {
         CALLS
+    }
+
+    fn state(&self) -> &'static [StateKind] {
+        calamus_etcd::STATE_KINDS
     }
 
     fn commands(&self, program: Command) -> Command {

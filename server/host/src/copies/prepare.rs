@@ -27,6 +27,7 @@ use crate::catalog::{Entry, EntryRules, Founding, Holder, Stage, State};
 use crate::config::overrides::CopyStep;
 use crate::places::restore;
 use crate::startup::new_raft_id;
+use crate::version;
 
 /// How often the other holders are asked for their leader, and the pause before each question.
 const QUESTIONS: usize = 8;
@@ -119,9 +120,8 @@ impl Copies {
         blocking(move || folder.set_aside()).await?;
         copy.facts.lock().files = Files::Unlisted;
         let Some(source) = entry.source.clone() else {
-            return self
-                .create(copy, ClusterId(rand::random()), DatabaseId(rand::random()))
-                .await;
+            let id = version::new_database_id(version::is_newest(&self.default.node));
+            return self.create(copy, ClusterId(rand::random()), id).await;
         };
 
         let copies = self.clone();

@@ -23,6 +23,7 @@ use crate::config::overrides::CopyStep;
 use crate::database::Database;
 use crate::places::targets::Targets;
 use crate::port::health::Health;
+use crate::version::Upkeep;
 
 /// How long an opening waits for an election, a move, a repair or a lagging member.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
@@ -129,12 +130,18 @@ impl Copies {
         while node.wait_ready(SETTLE_TIME).await.is_err() {
             tokio::time::sleep(TICK).await;
         }
+        let default = &self.default.node;
+        let upkeep = Upkeep::Named { node, default };
+        upkeep.refresh().await;
         access.set_ready();
         health.set(true).await;
         open.is_ready.send_replace(true);
-        health
-            .monitor(node, config.election_timeout().end * HEALTH_FACTOR)
-            .await
+        let period = config.election_timeout().end * HEALTH_FACTOR;
+        tokio::select! {
+            biased;
+            never = health.monitor(node, period) => never,
+            never = upkeep.run() => never,
+        }
     }
 
     async fn follow_targets(&self, entry: &Entry, targets: &watch::Sender<Targets>) -> Infallible {

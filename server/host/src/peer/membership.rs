@@ -43,7 +43,7 @@ macro_rules! on_leader {
                 .connect(address, CONNECT_TIMEOUT)
                 .await
                 .map_err(|error| leader_unreachable(&leader.address, &error))?;
-            let forwarded = request_for_leader(node, message);
+            let forwarded = request_for_member(node, message);
             let call = tokio::time::timeout(FORWARD_TIMEOUT, client.$call(forwarded));
             let in_time = tokio::select! {
                 in_time = call => in_time,
@@ -68,9 +68,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// change.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Names this node's cluster in the request, because another cluster may answer at the leader's
+/// Names this node's cluster in the request, because another cluster may answer at a member's
 /// address by now.
-fn request_for_leader<T>(node: &Node, message: T) -> Request<T> {
+pub fn request_for_member<T>(node: &Node, message: T) -> Request<T> {
     let mut request = mark_forwarded(message);
     let cluster = node.engine().identity().cluster_id.to_string();
     request.metadata_mut().insert(

@@ -18,6 +18,7 @@ use crate::port::health::Health;
 use crate::process::{notify, output, restart};
 use crate::startup::first_start::{FirstStart, How};
 use crate::startup::{self, cluster_file, join};
+use crate::version::Upkeep;
 
 /// How often a node logs that it is not ready yet.
 const READY_LIMIT: Duration = Duration::from_secs(10);
@@ -100,6 +101,8 @@ impl LocalMember<'_> {
             }
         }
 
+        let upkeep = Upkeep::Default(self.node);
+        upkeep.refresh().await;
         let status = self.node.status();
         self.access.set_ready();
         self.health.set(true).await;
@@ -109,7 +112,11 @@ impl LocalMember<'_> {
             "calamus: {} is ready; {} leads",
             status.name, status.leader
         ));
-        self.monitor().await
+        tokio::select! {
+            biased;
+            ended = self.monitor() => ended,
+            never = upkeep.run() => match never {},
+        }
     }
 
     async fn bootstrap_or_join(&self, first_start: &FirstStart) -> Result<(), Failure> {

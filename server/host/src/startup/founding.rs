@@ -38,9 +38,12 @@
 use std::time::Duration;
 
 use calamus_disk::Disk;
+use calamus_disk::ids::DatabaseId;
+use calamus_engine::txn::format;
 use calamus_proto::v1::{Member, NodeStatus};
 use calamus_replication::Node;
 use calamus_replication::cluster::membership::unstarted_name;
+use calamus_replication::version::Version;
 use futures::future::join_all;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
@@ -54,6 +57,7 @@ use crate::config::as_etcd::AsEtcd;
 use crate::failure::Failure;
 use crate::peer::Peers;
 use crate::process::{log, restart};
+use crate::version::new_database_id;
 use calamus_engine::small_file;
 
 const PAUSE: Duration = Duration::from_millis(100);
@@ -85,6 +89,8 @@ pub(super) struct Standing {
     /// It has this node's token and list.
     pub is_akin: bool,
     is_proposer: bool,
+    /// Its release lacks the newest version of a database.
+    is_older: bool,
     has_voted: bool,
     /// Its log is not empty.
     pub has_begun: bool,
@@ -101,6 +107,7 @@ impl Standing {
             database_id: u128::from_str_radix(&status.database_id, 16).unwrap_or_default(),
             is_akin: (cluster_id >> 64) as u64 == start.fingerprint(),
             is_proposer: cluster_id == proposed_id(start, status.raft_id),
+            is_older: Version::of_release(&status.version) < Version::NEWEST,
             has_voted: status.term > 0,
             has_begun: status.last_log.is_some(),
             is_founded: status.last_log.is_some_and(|last| last.index > 0),
@@ -174,7 +181,7 @@ pub(super) fn ids_among(start: &AsEtcd, peers: &[Standing]) -> Ids {
         },
         None => Ids {
             cluster_id: proposed_id(start, raft_id),
-            database_id: rand::random(),
+            database_id: new_database_id(!peers.iter().any(|peer| peer.is_older)).0,
             raft_id,
         },
     }
@@ -223,6 +230,10 @@ fn decide(own: &Standing, peers: &[Standing], listed: usize) -> Step {
     }
     if proposers.any(|peer| peer.has_begun || peer.name < own.name) {
         return Step::StartOver("another member proposes the cluster too, and comes first");
+    }
+    let proposes_newest = format::is_marked(DatabaseId(own.database_id));
+    if proposes_newest && peers.iter().any(|peer| peer.is_older) {
+        return Step::StartOver("a listed member needs an older version of the database");
     }
 
     let supporters = fellows.len() + 1;
@@ -427,6 +438,21 @@ mod tests {
             ..own
         };
         assert_eq!(decide(&begun, &[supporter("b", 1)], 3), Step::WaitPatiently);
+    }
+
+    #[test]
+    fn a_cluster_with_an_older_founder_does_not_begin_at_the_newest_version() {
+        let older = [Standing {
+            is_older: true,
+            ..supporter("b", 1)
+        }];
+        let newest = Standing {
+            database_id: new_database_id(true).0,
+            ..proposer("a", 1)
+        };
+        assert!(starts_over(&newest, &older));
+        assert!(!starts_over(&newest, &[supporter("b", 1)]));
+        assert!(!starts_over(&proposer("a", 1), &older));
     }
 
     #[test]

@@ -277,7 +277,7 @@ async fn create(
     } = match entry {
         Entry::Bootstrap => Ids {
             cluster_id: rand::random(),
-            database_id: rand::random(),
+            database_id: crate::version::new_database_id(true).0,
             raft_id: new_raft_id(),
         },
         Entry::Found(ids) => ids,

@@ -11,6 +11,7 @@
 mod recover;
 pub(super) mod rows;
 pub(super) mod status;
+mod version;
 mod wait;
 
 use std::time::{Duration, Instant};
@@ -161,6 +162,15 @@ enum ClusterCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
+    /// Raises all databases to the newest version, which turns its features on. There is no way back.
+    ///
+    /// Run it when all members, stand-by nodes and replicas have the new release. Older releases can
+    /// then neither open the data, nor follow the cluster, nor restore its later backups. If a member
+    /// or a stand-by is too old, or a member is down, the command names it and changes nothing.
+    Upgrade {
+        #[command(flatten)]
+        client: ClientArgs,
+    },
 }
 
 pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
@@ -211,6 +221,7 @@ pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
             } => remove(&client, &name, &force).await,
             ClusterCommand::Recover(args) => recover::run(&args),
             ClusterCommand::Transfer { to, client } => transfer(&client, to).await,
+            ClusterCommand::Upgrade { client } => version::upgrade(&client).await,
         }
     })
 }

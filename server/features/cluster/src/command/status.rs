@@ -10,14 +10,14 @@ use calamus_commands::table::role_word;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::{self, clock};
 use calamus_proto::v1::{
-    Aim, BackupCare, NodeStatus, Position, Quorum, Role, ScheduledBackup, Security, StatusResponse,
-    security,
+    Aim, BackupCare, DescribeVersionResponse, NodeStatus, Position, Quorum, Role, ScheduledBackup,
+    Security, StatusResponse, security,
 };
 use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
-use super::{STATUS_TIMEOUT, rows, unreachable_advice};
+use super::{STATUS_TIMEOUT, rows, unreachable_advice, version};
 
 /// The delay before the next endpoint is also asked, while earlier endpoints have not responded.
 const STAGGER: Duration = Duration::from_millis(100);
@@ -29,7 +29,9 @@ const REPLICAS_SHOWN: usize = 20;
 
 /// Fetches and prints the cluster status.
 pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
-    let mut found = ask(client).await.map_err(|error| failed(client, &error))?;
+    let (endpoint, mut found) = ask_any(client)
+        .await
+        .map_err(|error| failed(client, &error))?;
     if let Some(asked) = &found.node
         && asked.version.is_empty()
     {
@@ -40,7 +42,8 @@ pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Fail
             .filter(|node| node.raft_id != relay && !node.unreachable);
         futures::future::join_all(others.map(ask_version)).await;
     }
-    let exit = show(client, found, wide)?;
+    let versions = version::fetch(endpoint, &found).await;
+    let exit = show(client, found, versions.as_ref(), wide)?;
     if !client.json
         && let Ok(tree) = Tree::fetch(client).await
         && !tree.is_empty()
@@ -94,8 +97,15 @@ pub(super) fn refused(client: &ClientArgs, error: &Status) -> Failure {
 
 /// Fetches the status from any endpoint, and says so if that takes long.
 pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
+    let (_, found) = ask_any(client).await?;
+    Ok(found)
+}
+
+/// As [`ask`], with the endpoint that has answered.
+pub(super) async fn ask_any(client: &ClientArgs) -> Result<(&str, StatusResponse), Status> {
     let first = first_answer(client, |address| async move {
-        user_peers().status(address, true, STATUS_TIMEOUT).await
+        let found = user_peers().status(address, true, STATUS_TIMEOUT).await?;
+        Ok((address, found))
     });
     let mut first = std::pin::pin!(first);
     match tokio::time::timeout(NOTICE_DELAY, &mut first).await {
@@ -180,7 +190,12 @@ pub(crate) fn quorum_line(quorum: &Quorum) -> String {
     }
 }
 
-fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, Failure> {
+fn show(
+    client: &ClientArgs,
+    found: StatusResponse,
+    versions: Option<&DescribeVersionResponse>,
+    wide: bool,
+) -> Result<Exit, Failure> {
     let asked = found.node.clone().unwrap_or_default();
     let members = if found.members.is_empty() {
         vec![asked.clone()]
@@ -208,6 +223,7 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
         let all = json!({
             "cluster_id": asked.cluster_id,
             "database_id": asked.database_id,
+            "database_version": versions.map(version::to_json),
             "leader": asked.leader,
             "asked": asked.name,
             "quorum": quorum,
@@ -232,6 +248,7 @@ fn show(client: &ClientArgs, found: StatusResponse, wide: bool) -> Result<Exit, 
         }
     }
     text += &version_line(&members);
+    text += &versions.map(version::to_line).unwrap_or_default();
     text += &clock_lines(&members);
     text += &security_lines(&members);
     text += &backup_lines(&found, &asked);
@@ -267,7 +284,7 @@ fn version_line(members: &[NodeStatus]) -> String {
         .collect();
     format!(
         "mixed versions: {}. Reads, writes, failovers, backups and membership changes work; \
-         finish the upgrade before you use a newer feature\n",
+         newer features are refused until the upgrade is finished\n",
         versions.join("; ")
     )
 }

@@ -154,6 +154,7 @@ pub fn status_of(error: impl Into<TxnError>) -> Status {
         reason::TXN_TOO_LARGE | reason::VALUE_TOO_LARGE => Refusal::TOO_LARGE,
         reason::RESULT_TOO_LARGE => Refusal::RESPONSE_TOO_LARGE,
         reason::BAD_CREDENTIALS => Refusal::AUTH_FAILED,
+        reason::UPGRADE_NEEDED => return Status::failed_precondition(error.message),
         _ if error.retryable => return Status::unavailable(error.message),
         _ => return Status::internal(error.message),
     };

@@ -16,6 +16,7 @@
 //! | `watch` | watch streams, and the hub that feeds them |
 //! | `front`, `rights` | [`Etcd`]: snapshots, calls of the layer, retries; the rights that they need |
 //! | `quorum`, `wording` | whether this node has a leader; errors after which etcd's Go client continues |
+//! | `copies` | what dumps and other copies do with the trees |
 //! | `layer` | writes, leases and compaction, on the leader |
 //! | `check` | what makes a request invalid |
 //! | `store` | the trees, and reading them at a revision |
@@ -23,6 +24,7 @@
 //! | `host`, `span`, `error` | the host's traits, key ranges, etcd's errors |
 
 mod check;
+mod copies;
 mod error;
 mod figures;
 mod front;
@@ -40,6 +42,7 @@ mod wording;
 
 use bytes::Bytes;
 
+pub use copies::STATE_KINDS;
 pub use error::{Refusal, status_of};
 pub use figures::{Figures, ProposalCounts};
 pub use front::{Etcd, Options, through_failover};

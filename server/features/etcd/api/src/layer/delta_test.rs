@@ -101,3 +101,19 @@ async fn deltas_give_the_same_history_in_a_tenth_of_the_space() {
         deltas.shutdown(false).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn deltas_wait_for_the_last_older_member_while_writes_continue() {
+    let home = tempfile::tempdir().unwrap();
+    let node = start_with(&home, layer().with_deltas(true)).await;
+    let mut member = calamus_proto::v1::OlderNode::default();
+    member.version = 2;
+    for (older, format) in [(vec![member], 1), (Vec::new(), 2)] {
+        let listing = calamus_replication::version::listing(older);
+        node.system_txn(listing).await.unwrap();
+        call(&node, write(operations(0).remove(0))).await.unwrap();
+        let snapshot = Snapshot::new(node.engine().read()).unwrap();
+        assert_eq!(snapshot.state.format, format);
+    }
+    node.shutdown(false).await.unwrap();
+}

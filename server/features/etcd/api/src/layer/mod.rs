@@ -46,6 +46,7 @@ use calamus_engine::ReadTxn;
 use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use calamus_replication::layer::{Agenda, Layer, LayerError, LayerTxn, PublicTree};
+use calamus_replication::version::Capability;
 
 use self::compaction::Compactor;
 pub use self::compaction::Retention;
@@ -72,6 +73,9 @@ pub struct EtcdLayer {
     compactor: Compactor,
     upkeep: Upkeep,
     begins_deltas: bool,
+    has_warned_of_deltas: bool,
+    /// Only the first write asks the version, so that the others cost no more.
+    is_api_allowed: bool,
     policy: (&'static str, &'static [u8]),
 }
 
@@ -94,13 +98,15 @@ impl EtcdLayer {
             compactor: Compactor::new(retention),
             upkeep: Upkeep::default(),
             begins_deltas: false,
+            has_warned_of_deltas: false,
+            is_api_allowed: false,
             policy,
         }
     }
 
     /// If `wanted`, the first write or import under this node's lead changes the store's format for
-    /// good: the history then holds only what differs between two values. A node that does not know
-    /// this format cannot read the store.
+    /// good: the history then holds only what differs between two values. The change waits until the
+    /// version of the database has [`Capability::EtcdDeltas`].
     #[must_use]
     pub fn with_deltas(mut self, wanted: bool) -> Self {
         self.begins_deltas = wanted;
@@ -120,10 +126,17 @@ impl EtcdLayer {
                 return Err(Refusal::DELETING.into());
             }
         }
+        match command {
+            Command::Write(_) | Command::Grant(_) if !self.is_api_allowed => {
+                writer.txn.require(Capability::EtcdApi)?;
+                self.is_api_allowed = true;
+            }
+            Command::Import(_) => writer.txn.require(Capability::EtcdImport)?,
+            _ => {}
+        }
         let adds_history = matches!(command, Command::Write(_) | Command::Import(_));
         if adds_history && self.begins_deltas && !writer.state.has_deltas() {
-            tracing::info!("etcd's history switches to deltas, which older versions cannot read");
-            writer.state.begin_deltas(writer.txn)?;
+            self.try_to_begin_deltas(writer)?;
         }
         match command {
             Command::Write(operation) => reply.response = Some(txn::run(writer, operation)?),
@@ -152,6 +165,20 @@ impl EtcdLayer {
             }
         }
         Ok(reply)
+    }
+
+    /// While a node is too old for deltas, writes continue without them.
+    fn try_to_begin_deltas(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
+        if let Err(why) = writer.txn.require(Capability::EtcdDeltas) {
+            if !self.has_warned_of_deltas {
+                tracing::warn!(%why, "etcd's history stays without deltas for now");
+                self.has_warned_of_deltas = true;
+            }
+            return Ok(());
+        }
+        tracing::info!("etcd's history switches to deltas, which older versions cannot read");
+        writer.state.begin_deltas(writer.txn)?;
+        Ok(())
     }
 
     fn keep_up(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {

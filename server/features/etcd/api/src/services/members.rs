@@ -18,10 +18,11 @@ use calamus_proto::etcd::etcdserverpb::{
 };
 use calamus_proto::v1::{self, Aim, Privilege};
 use calamus_replication::cluster::membership::{is_unstarted, unstarted_name};
+use calamus_replication::version::{self, Capability};
 use tonic::{Code, Request, Response, Status};
 
 use super::Answer;
-use crate::error::Refusal;
+use crate::error::{Refusal, status_of};
 use crate::front::Etcd;
 use crate::host::MemberChange;
 
@@ -34,6 +35,8 @@ impl Cluster for Etcd {
             is_learner,
         } = request;
         self.require(&permit, Privilege::Membership).await?;
+        version::require(&self.node().engine().read(), Capability::UnstartedMembers)
+            .map_err(status_of)?;
         let address = peer_address(&peer_ur_ls)?;
         let members = self.node().members();
         check_address(&members, 0, &address)?;

@@ -1,0 +1,75 @@
+//! What each version adds. The manual has the same table in `docs/operations/running.md`.
+
+use super::Version;
+
+/// Something that a node of an older release would get wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Capability {
+    /// Leases, and so locks.
+    Leases,
+    /// Trees that keep previous values for watchers.
+    PreviousValues,
+    /// Writes through etcd's API.
+    EtcdApi,
+    /// Importing etcd's data.
+    EtcdImport,
+    /// A history of etcd's keys that holds only differences.
+    EtcdDeltas,
+    /// Members that are listed before their node starts.
+    UnstartedMembers,
+    /// Keys that expire.
+    Lifetimes,
+    /// Counters that merge.
+    Counters,
+    /// Time series.
+    TimeSeries,
+    /// Databases besides `default`.
+    NamedDatabases,
+    /// Secondary and text indexes.
+    Indexes,
+    /// The second analysis of text.
+    TextAnalysis2,
+    /// Text search inside a transaction that retries.
+    SearchInTransactions,
+    /// The hour in which a shorter retention can be taken back.
+    RetentionGrace,
+    /// Loading the dump of a whole database.
+    DatabaseLoad,
+}
+
+impl Capability {
+    /// The first version that has it.
+    #[must_use]
+    pub fn version(self) -> Version {
+        let (number, _) = self.row();
+        Version(number)
+    }
+
+    /// Its name, as the subject of a refusal.
+    #[must_use]
+    pub fn subject(self) -> &'static str {
+        let (_, subject) = self.row();
+        subject
+    }
+
+    fn row(self) -> (u32, &'static str) {
+        match self {
+            Self::Leases => (2, "a lease"),
+            Self::PreviousValues => (2, "keeping previous values"),
+            Self::EtcdApi => (2, "etcd's API"),
+            Self::EtcdImport => (3, "an import from etcd"),
+            Self::EtcdDeltas => (3, "--etcd-deltas"),
+            Self::UnstartedMembers => (3, "adding a member through etcd's API"),
+            Self::Lifetimes => (3, "a lifetime"),
+            Self::Counters => (3, "a counter"),
+            Self::TimeSeries => (3, "a time series"),
+            Self::NamedDatabases => (3, "a named database"),
+            Self::Indexes => (4, "an index"),
+            Self::TextAnalysis2 => (5, "the newer analysis of text"),
+            Self::SearchInTransactions => (5, "a search in a transaction"),
+            Self::RetentionGrace => (5, "a retention that can be taken back"),
+            Self::DatabaseLoad => (5, "loading a whole database"),
+        }
+    }
+}
