@@ -118,6 +118,12 @@ impl Passage {
             return Err(TxnError::invalid(reason::BEHIND, text));
         }
         let Some(headers) = self.headers else {
+            // The sender of a POST follows no referral, and would repeat it here for ever.
+            if self.call.post.is_some() {
+                let text = "a replica cannot pass on a write that comes with a certificate; \
+                            nothing was changed; name a member, or use a token";
+                return Err(TxnError::invalid(reason::BAD_OPERATION, text));
+            }
             return Err(self.way.node.refer_to_members());
         };
         let Ok(Some(channel)) = timeout(WAY_LIMIT, self.way.channel()).await else {
