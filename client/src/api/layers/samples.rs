@@ -51,6 +51,9 @@ pub struct Rollup {
 pub struct Appended {
     /// The samples that were left out, because they are older than the retention.
     pub too_old: u64,
+    /// Set if the append is so much newer than all earlier ones that the samples before this time
+    /// have expired at one stroke. A longer retention brings them back within an hour.
+    pub expired_before_ms: Option<i64>,
 }
 
 impl Rollup {
@@ -194,6 +197,7 @@ impl Committed {
         let response: v1::AppendSamplesResponse = self.layer_result(operation)?;
         Some(Appended {
             too_old: response.too_old,
+            expired_before_ms: response.expired_before_ms,
         })
     }
 }

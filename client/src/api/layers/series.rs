@@ -73,6 +73,56 @@ pub struct SeriesCollectionInfo {
     pub block_bytes: u64,
     /// The latest time that was ever written, in milliseconds since 1970.
     pub newest_ms: Option<i64>,
+    /// The samples before this time have expired. `None` if none has.
+    pub expired_before_ms: Option<i64>,
+    /// Set while expired data can be brought back.
+    pub grace: Option<RetentionGrace>,
+    /// Only in the result of setting a retention that is shorter, or of setting one during a grace.
+    pub removal: Option<RetentionRemoval>,
+}
+
+/// The hour in which expired data is hidden but still stored. A longer retention brings it back.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RetentionGrace {
+    /// It lasts at least so long. Time without a leader does not count.
+    pub left: Duration,
+    /// The retention that brings all of the data back.
+    pub undo: Retention,
+    /// The database's version admits a leader that would end the grace early.
+    pub needs_upgrade: bool,
+}
+
+/// What a retention removes, counted just before it was set.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RetentionRemoval {
+    /// The samples that expire.
+    pub samples: u64,
+    /// The samples, expired now or earlier, whose rollups are removed too.
+    pub rolled_up_samples: u64,
+    /// The collection is large, so the numbers are projected from a part of its series.
+    pub is_estimate: bool,
+}
+
+/// What a delete does if a condition such as `cty!="Oslo"` holds only because no series has the label.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UnknownLabels {
+    /// It fails with the reason `bad_query`, and deletes nothing. A node of 0.1 does not check.
+    Refuse,
+    /// The label counts as empty, as it does in a query.
+    Allow,
+}
+
+/// The result of [`SeriesCollection::delete_with`]. It is empty for a caller who may not read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeletedSamples {
+    /// Their number.
+    pub count: u64,
+    /// The labels of the selection that no series had.
+    pub unknown_labels: Vec<String>,
 }
 
 impl Retention {
@@ -94,25 +144,40 @@ impl Retention {
         self.rollups = Some(kept);
         self
     }
+
+    fn of(message: Option<v1::SeriesRetention>) -> Retention {
+        let message = message.unwrap_or_default();
+        let kept = |millis| (millis > 0).then(|| Duration::from_millis(millis));
+        Retention {
+            samples: kept(message.samples_ms),
+            rollups: kept(message.rollups_ms),
+        }
+    }
 }
 
 #[doc(hidden)]
 impl From<v1::SeriesCollection> for SeriesCollectionInfo {
     fn from(collection: v1::SeriesCollection) -> SeriesCollectionInfo {
-        let retention = collection.retention.unwrap_or_default();
-        let kept = |millis| (millis > 0).then(|| Duration::from_millis(millis));
         SeriesCollectionInfo {
             name: collection.name,
-            retention: Retention {
-                samples: kept(retention.samples_ms),
-                rollups: kept(retention.rollups_ms),
-            },
+            retention: Retention::of(collection.retention),
             series: collection.series,
             folded_samples: collection.folded_samples,
             unfolded_samples: collection.unfolded_samples,
             bytes: collection.bytes,
             block_bytes: collection.block_bytes,
             newest_ms: collection.newest_ms,
+            expired_before_ms: collection.expired_before_ms,
+            grace: collection.grace.map(|grace| RetentionGrace {
+                left: Duration::from_millis(grace.left_ms),
+                undo: Retention::of(grace.undo),
+                needs_upgrade: grace.needs_upgrade,
+            }),
+            removal: collection.removal.map(|removal| RetentionRemoval {
+                samples: removal.samples,
+                rolled_up_samples: removal.rolled_up_samples,
+                is_estimate: removal.is_estimate,
+            }),
         }
     }
 }
@@ -133,7 +198,22 @@ impl Client {
     /// # Errors
     /// If no node responds within the deadline.
     pub async fn list_series_collections(&self) -> Result<Vec<SeriesCollectionInfo>, ReadError> {
-        let request = v1::ListSeriesCollectionsRequest::default();
+        self.list_series_collections_as(ReadAs::linearizable())
+            .await
+    }
+
+    /// As [`Client::list_series_collections`], but the read may be a local one.
+    ///
+    /// # Errors
+    /// If no node responds within the deadline.
+    #[doc(hidden)]
+    pub async fn list_series_collections_as(
+        &self,
+        read: ReadAs,
+    ) -> Result<Vec<SeriesCollectionInfo>, ReadError> {
+        let mut request = v1::ListSeriesCollectionsRequest::default();
+        request.consistency = read.consistency.into();
+        request.at_least = Some(read.at_least);
         let call = rpc!(time_series.list_collections, request);
         let listed = self.layer_read(call).await?;
         Ok(listed.collections.into_iter().map(Into::into).collect())
@@ -161,7 +241,9 @@ impl SeriesCollection {
     ) -> Result<Appended, TxnError> {
         let mut appended = Appended::default();
         for part in split(series) {
-            appended.too_old += self.append_part(part).await?.too_old;
+            let part = self.append_part(part).await?;
+            appended.too_old += part.too_old;
+            appended.expired_before_ms = appended.expired_before_ms.max(part.expired_before_ms);
         }
         Ok(appended)
     }
@@ -186,6 +268,7 @@ impl SeriesCollection {
         self.client.note_change(response.txn);
         Ok(Appended {
             too_old: response.too_old,
+            expired_before_ms: response.expired_before_ms,
         })
     }
 
@@ -235,15 +318,31 @@ impl SeriesCollection {
     ///
     /// # Errors
     /// As [`Client::txn`]. They are deleted in parts, and the earlier parts stay deleted.
+    /// An ambiguous selection is [refused](UnknownLabels::Refuse).
     pub async fn delete(&self, selection: Selection) -> Result<u64, TxnError> {
+        let deleted = self.delete_with(selection, UnknownLabels::Refuse).await?;
+        Ok(deleted.count)
+    }
+
+    /// As [`SeriesCollection::delete`], with a choice about labels that no series has.
+    ///
+    /// # Errors
+    /// As [`SeriesCollection::delete`].
+    pub async fn delete_with(
+        &self,
+        selection: Selection,
+        unknown_labels: UnknownLabels,
+    ) -> Result<DeletedSamples, TxnError> {
         let mut request = v1::DeleteSamplesRequest::default();
         request.selection = Some(selection.message(&self.name));
-        let mut deleted = 0;
+        request.allow_unknown_labels = unknown_labels == UnknownLabels::Allow;
+        let mut deleted = DeletedSamples::default();
         loop {
             let call = rpc!(time_series.delete, request.clone());
             let part = self.client.layer_change(IfUnknown::Stop, call).await?;
             self.client.note_change(part.txn);
-            deleted += part.deleted;
+            deleted.count += part.deleted;
+            deleted.unknown_labels.extend(part.unknown_labels);
             if part.next_page.is_empty() {
                 return Ok(deleted);
             }
@@ -251,7 +350,8 @@ impl SeriesCollection {
         }
     }
 
-    /// Sets how long data is kept, and creates the collection if it is missing.
+    /// Sets how long data is kept, and creates the collection if it is missing. What a shorter
+    /// retention removes leaves queries at once, and can be [brought back](RetentionGrace) for an hour.
     ///
     /// # Errors
     /// As [`Client::txn`].
@@ -259,12 +359,33 @@ impl SeriesCollection {
         &self,
         retention: Retention,
     ) -> Result<SeriesCollectionInfo, TxnError> {
+        self.send_retention(retention, false).await
+    }
+
+    /// As [`SeriesCollection::set_retention`], but frees the space of all that has expired now.
+    /// Nothing brings that data back.
+    ///
+    /// # Errors
+    /// As [`Client::txn`].
+    pub async fn set_retention_at_once(
+        &self,
+        retention: Retention,
+    ) -> Result<SeriesCollectionInfo, TxnError> {
+        self.send_retention(retention, true).await
+    }
+
+    async fn send_retention(
+        &self,
+        retention: Retention,
+        at_once: bool,
+    ) -> Result<SeriesCollectionInfo, TxnError> {
         let mut message = v1::SeriesRetention::default();
         message.samples_ms = retention.samples.map_or(0, millis);
         message.rollups_ms = retention.rollups.map_or(0, millis);
         let mut request = v1::SetRetentionRequest::default();
         request.collection = self.name.clone();
         request.retention = Some(message);
+        request.at_once = at_once;
         let call = rpc!(time_series.set_retention, request.clone());
         let collection = self.client.layer_change(IfUnknown::Stop, call).await?;
         Ok(collection.into())
