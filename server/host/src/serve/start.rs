@@ -143,11 +143,7 @@ impl Prepared {
         let name = engine.identity().name;
         let mut config = self.config;
 
-        let mut layers = Layers::default();
-        for feature in &mut self.features {
-            feature.before_start(&engine, &config, &self.targets);
-            layers = feature.layers(layers, &config);
-        }
+        let layers = crate::feature::layers_of(&mut self.features, &engine, &config, &self.targets);
         let clock = AgreedClock::default();
         let has_new_role = replica::change_role(&mut config, &disk, &engine, &layers)?;
         let follower = replica::follow(&config, &disk, &engine, &layers, &self.targets)?;
