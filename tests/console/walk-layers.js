@@ -105,7 +105,7 @@ export const steps = {
     assert.ok(Number(await matches.getByRole("cell").last().innerText()) > 1);
     await tab.look("text");
     await tab.submit({ Words: "(port" });
-    await shows(matches.getByRole("alert"), "query");
+    await shows(matches, "taken as plain words");
     await tab.submit({ Words: "atlantis" });
     await shows(matches, "No document matches");
   },
