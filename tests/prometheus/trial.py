@@ -12,8 +12,10 @@ import time
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 
+import patterns
 from rig import fetch, wait_for
 from testbed import Testbed, clean_environment
 
@@ -38,6 +40,7 @@ class Exporter(BaseHTTPRequestHandler):
         tick = next(self.ticks)
         lines = [f"ticks_total {tick}", f'temp{{city="Oslo"}} {tick / 7}', f'temp{{city="Tromsø"}} {1 - tick / 3}']
         lines.append(f"odd {['NaN', '+Inf', '-Inf', '5e-324'][tick % 4]}")
+        lines += [f"text{{v={json.dumps(value, ensure_ascii=False)}}} 1" for value in patterns.VALUES]
         if tick % 6 < 3:
             lines.append(f"blinking {tick}")
         self.send_response(200)
@@ -143,6 +146,23 @@ def compare(writer: str, reader: str, start: float, end: float) -> None:
     print(f"{len(EXPRESSIONS)} expressions agree, and so do {samples} samples of {len(expected)} series")
 
 
+def compare_patterns(writer: str, reader: str, end: float) -> None:
+    # Prometheus takes shortcuts for simple patterns, so random ones are only for the pinned version.
+    further = patterns.at_random(1000) if "--random-patterns" in sys.argv else []
+    compared = 0
+    for pattern in patterns.KNOWN + further:
+        query = f"count_over_time(text{{v=~`{pattern}`}}[1h])"
+        try:
+            expected = ask(writer, "query", query=query, time=end)
+        except HTTPError as error:
+            assert error.code == 400 and pattern in further, f"{pattern}: {error}"
+            continue
+        found = ask(reader, "query", query=query, time=end)
+        assert found == expected, f"{pattern}:\n{found}\ninstead of\n{expected}"
+        compared += 1
+    print(f"{compared} regular expressions agree")
+
+
 def run(trial: Trial) -> None:
     trial.add_users()
     leader = trial.having("leader")[0]
@@ -165,6 +185,7 @@ def run(trial: Trial) -> None:
     for reader in readers:
         wait_for_samples(reader, end)
         compare(writer, reader, start, end)
+    compare_patterns(writer, readers[0], end)
     assert ask(writer, "query", query="prometheus_remote_storage_samples_retried_total > 0"), "nothing was repeated"
     dropped = ask(writer, "query", query='{__name__=~"prometheus_remote_storage_.*_failed_total"} > 0')
     assert not dropped, dropped
