@@ -55,6 +55,9 @@ pub struct Batch {
     pub(super) operation_bytes: usize,
     pub(super) record_limit: usize,
     pub(super) open: Option<OpenTxn>,
+    /// Whether an entry may have another version than the id of its transaction.
+    pub(super) has_copies: bool,
+    has_skipped_txn_ids: bool,
     /// User code holds the batch, and must not begin or end transactions.
     pub(super) lent: bool,
     /// The first forbidden method that was called while the batch was lent.
@@ -86,6 +89,8 @@ impl Batch {
             operation_bytes: 0,
             record_limit: 0,
             open: None,
+            has_copies: false,
+            has_skipped_txn_ids: false,
             lent: false,
             misused: None,
             exclusive,
@@ -107,6 +112,25 @@ impl Batch {
             "ids are skipped after the last transaction"
         );
         self.last_txn = self.last_txn.max(last);
+        self.has_skipped_txn_ids = true;
+    }
+
+    /// Leaves the txn ids up to `last` unused, if the open transaction commits a change. No
+    /// transaction may then follow in this batch.
+    ///
+    /// # Panics
+    /// If no transaction is open.
+    #[doc(hidden)]
+    pub fn skip_txn_ids_at_commit(&mut self, last: TxnId) {
+        let open = self.open.as_mut().expect("a transaction is open");
+        open.skips_to = Some(last);
+    }
+
+    /// Whether the batch must be sealed before the next transaction.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_skipped_txn_ids(&self) -> bool {
+        self.has_skipped_txn_ids
     }
 
     /// Limits the size of the record; [`Self::seal`] enforces the limit. It is capped at 16 MiB and
@@ -244,6 +268,7 @@ impl Batch {
             savepoints: Vec::new(),
             changed: false,
             pages_in_use,
+            skips_to: None,
         });
         self.last_txn.next()
     }
@@ -264,8 +289,12 @@ impl Batch {
         if !open.changed {
             return None;
         }
-        self.last_txn = self.last_txn.next();
-        Some(self.last_txn)
+        let txn_id = self.last_txn.next();
+        self.last_txn = txn_id;
+        if let Some(last) = open.skips_to {
+            self.skip_txn_ids(last);
+        }
+        Some(txn_id)
     }
 
     /// What the open transaction has done, and not undone.
@@ -431,4 +460,5 @@ pub(super) struct OpenTxn {
     pub(super) changed: bool,
     /// Pages in use when it began.
     pages_in_use: u64,
+    skips_to: Option<TxnId>,
 }

@@ -88,11 +88,34 @@ impl Batch {
         key: &[u8],
         value: &[u8],
     ) -> Result<Option<TxnId>, BatchError> {
+        self.put_version(tree, key, value, self.last_txn.next())
+    }
+
+    /// Like [`Self::put`], for an entry of another database that keeps its version. The txn ids of
+    /// this batch must reach that version: see [`Self::skip_txn_ids_at_commit`].
+    #[doc(hidden)]
+    pub fn put_copy(
+        &mut self,
+        tree: &str,
+        key: &[u8],
+        value: &[u8],
+        version: TxnId,
+    ) -> Result<Option<TxnId>, BatchError> {
+        self.has_copies = true;
+        self.put_version(tree, key, value, version)
+    }
+
+    fn put_version(
+        &mut self,
+        tree: &str,
+        key: &[u8],
+        value: &[u8],
+        version: TxnId,
+    ) -> Result<Option<TxnId>, BatchError> {
         check_key(key)?;
         if value.len() > MAX_VALUE_BYTES {
             return Err(BatchError::ValueLength(value.len()));
         }
-        let version = self.last_txn.next();
         let (state, edge) = self.trees.for_put(&self.pages, tree)?;
         let appended = btree::append(&mut self.pages, state, edge, key, value, version)?;
         // A key above all others is new, so there is no earlier value to save.
@@ -278,9 +301,20 @@ impl Batch {
     /// [`BatchError::OneValue`] if the tree is plain. [`BatchError::SortedValueLength`] if the
     /// value is empty or longer than a key may be.
     pub fn add(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<bool, BatchError> {
+        self.add_copy(tree, key, value, self.last_txn.next())
+    }
+
+    /// Like [`Self::put_copy`], for a multi-value tree.
+    #[doc(hidden)]
+    pub fn add_copy(
+        &mut self,
+        tree: &str,
+        key: &[u8],
+        value: &[u8],
+        version: TxnId,
+    ) -> Result<bool, BatchError> {
         check_key(key)?;
         check_value(value)?;
-        let version = self.last_txn.next();
         let state = self
             .trees
             .existing(&self.pages, tree, Some(TreeKind::Multi))?;

@@ -78,6 +78,12 @@ pub(crate) enum Unindexed {
 }
 
 impl Setting {
+    /// Turns off what this batch knows about trees, before a load replaces them.
+    pub(crate) fn distrust_caches(&mut self) {
+        self.unindexed = Unindexed::Changing;
+        self.keepers = crate::leader::previous::Keepers::Changing;
+    }
+
     /// As [`Batch::put`].
     pub(crate) fn put(
         &mut self,

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::StateKinds;
+
 /// A tree of a layer that clients may read and watch like their own, and that a grant may name.
 /// Only the layer writes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,21 +40,35 @@ impl PublicTree {
     }
 }
 
-/// The [`PublicTree`]s of all layers of a node.
+/// The [`PublicTree`]s of all layers of a node, and what they declare about their other trees.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PublicTrees(Arc<[PublicTree]>);
+pub struct PublicTrees {
+    trees: Arc<[PublicTree]>,
+    kinds: Arc<StateKinds>,
+}
 
 impl PublicTrees {
+    pub(super) fn new(trees: Arc<[PublicTree]>, kinds: StateKinds) -> PublicTrees {
+        let kinds = Arc::new(kinds);
+        PublicTrees { trees, kinds }
+    }
+
+    /// The kinds of state in the system trees.
+    #[must_use]
+    pub fn state_kinds(&self) -> &StateKinds {
+        &self.kinds
+    }
+
     /// Whether `tree` is one of them.
     #[must_use]
     pub fn contains(&self, tree: &str) -> bool {
-        self.0.iter().any(|public| public.name == tree)
+        self.trees.iter().any(|public| public.name == tree)
     }
 
     /// What a client sees of a value that is stored in `tree`, which may be any tree.
     #[must_use]
     pub fn value_of(&self, tree: &str, mut stored: Bytes) -> Bytes {
-        if let Some(public) = self.0.iter().find(|public| public.name == tree) {
+        if let Some(public) = self.trees.iter().find(|public| public.name == tree) {
             stored.truncate(stored.len().saturating_sub(public.trailer_bytes));
         }
         stored
@@ -61,7 +77,7 @@ impl PublicTrees {
 
 impl FromIterator<PublicTree> for PublicTrees {
     fn from_iter<I: IntoIterator<Item = PublicTree>>(trees: I) -> PublicTrees {
-        PublicTrees(trees.into_iter().collect())
+        PublicTrees::new(trees.into_iter().collect(), StateKinds::default())
     }
 }
 

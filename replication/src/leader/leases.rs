@@ -16,6 +16,9 @@
 //! A database that is restored beside its original *disowns* the leases of the backup. No client can
 //! use them there, and they end with their keys after their time to live.
 
+pub(super) mod held;
+pub(super) mod state;
+
 use std::ops::Bound::Included;
 use std::time::Duration;
 
@@ -29,6 +32,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::error::{TxnError, reason};
 use crate::layer::{Agenda, IdleTimes, Layer, LayerError, LayerTxn, LeaseClock};
+use crate::version::Capability;
 
 pub(crate) const TREE: &str = "$leases";
 const KEYS: &str = "$leases.keys";
@@ -234,6 +238,7 @@ impl Layer for Leases {
 
 impl Leases {
     fn grant(&mut self, txn: &mut LayerTxn<'_>, lease: Stored) -> Result<LeaseState, LayerError> {
+        txn.require(Capability::Leases)?;
         if !TTL_MILLIS.contains(&lease.ttl_millis) {
             let text = format!(
                 "a lease cannot live {} ms; give 1 s to 30 days",
@@ -356,7 +361,7 @@ pub(crate) fn bind(
 ) -> Result<(), LayerError> {
     let put = put.as_ref().expect("validated");
     living(txn, *id)?;
-    let place = place_of(*id, put);
+    let place = place_of(*id, &put.tree, &put.key);
     if txn.get(KEYS, &place)?.is_none() && count(txn, *id)? >= MAX_KEYS {
         for binding in bindings(txn, *id)? {
             if !binding.holds {
@@ -380,15 +385,12 @@ pub(crate) fn bind(
 }
 
 pub(crate) fn unbind(txn: &mut LayerTxn<'_>, id: u64, put: &Put) -> Result<(), LayerError> {
-    txn.delete(KEYS, &place_of(id, put))?;
+    txn.delete(KEYS, &place_of(id, &put.tree, &put.key))?;
     Ok(())
 }
 
-fn place_of(id: u64, put: &Put) -> Vec<u8> {
-    place(
-        id,
-        xxh3_128_with_seed(&put.key, xxh3_64(put.tree.as_bytes())),
-    )
+fn place_of(id: u64, tree: &str, key: &[u8]) -> Vec<u8> {
+    place(id, xxh3_128_with_seed(key, xxh3_64(tree.as_bytes())))
 }
 
 pub(crate) fn no_such_lease(id: u64) -> TxnError {

@@ -267,13 +267,21 @@ pub fn unless_gone(written: io::Result<()>) -> io::Result<()> {
 /// # Errors
 /// If the file cannot be written, or its directory cannot be synced.
 pub fn replace_private_file(path: &Path, content: &[u8]) -> io::Result<()> {
-    let mut file = AtomicWriteFile::options()
+    let mut file = new_private_file(path)?;
+    file.write_all(content)?;
+    file.commit()
+}
+
+/// Begins a file that replaces `path` on its commit, as [`replace_private_file`] does.
+///
+/// # Errors
+/// If the file cannot be created.
+pub fn new_private_file(path: &Path) -> io::Result<AtomicWriteFile> {
+    AtomicWriteFile::options()
         .mode(calamus_disk::private::FILE_MODE)
         .preserve_mode(false)
         .preserve_owner(false)
-        .open(path)?;
-    file.write_all(content)?;
-    file.commit()
+        .open(path)
 }
 
 /// Replaces a JSON file atomically and durably.

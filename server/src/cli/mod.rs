@@ -166,7 +166,7 @@ fn run(given: &ArgMatches) -> Result<Exit, Failure> {
         OwnCommand::Check(args) => check::run(&args, FEATURES),
         OwnCommand::Journal(args) => journal::run(&args),
         OwnCommand::Page(args) => page::run(&args),
-        OwnCommand::Salvage(args) => salvage::run(&args),
+        OwnCommand::Salvage(args) => salvage::run(&args, FEATURES),
     }
 }
 

@@ -4,7 +4,7 @@
 //! outside its bounds. The walk records each hole with the key range that its parents define. In a
 //! multi-value tree, it walks each key's tree of values in the same way.
 
-use calamus_disk::ids::PageNumber;
+use calamus_disk::ids::{PageNumber, TxnId};
 
 use crate::care::verify::{PageNumberSet, page_damage};
 use crate::tree::btree::multi::check_bare;
@@ -19,8 +19,8 @@ use super::place::{Hole, Owner};
 use super::{Lost, SalvageError, SalvageReport};
 
 pub(super) enum FoundItem<'k> {
-    /// An entry of a plain tree, and its page.
-    Entry(PageNumber, &'k [u8], &'k [u8]),
+    /// An entry of a plain tree, with its page and its version.
+    Entry(PageNumber, &'k [u8], &'k [u8], TxnId),
     /// A key of a multi-value tree, and one of its values.
     Value(&'k [u8], &'k [u8]),
 }
@@ -76,7 +76,7 @@ impl<'s, S: PageSource + ?Sized> SalvageWalk<'s, S> {
         let mut valid = Vec::new();
         let mut invalid = Vec::new();
         let sink = &mut |found: FoundItem<'_>| {
-            let FoundItem::Entry(page, name, state) = found else {
+            let FoundItem::Entry(page, name, state, _) = found else {
                 unreachable!("the tree of trees is a plain tree")
             };
             match (String::from_utf8(name.to_vec()), TreeState::decode(state)) {
@@ -339,12 +339,12 @@ impl<S: PageSource + ?Sized> SubtreeWalk<'_, '_, S> {
     ) -> Result<(), SalvageError> {
         let (first, length) = match cell.payload {
             CellPayload::Inline(value) => {
-                return (self.sink)(FoundItem::Entry(number, cell.key, value));
+                return (self.sink)(FoundItem::Entry(number, cell.key, value, cell.version));
             }
             CellPayload::Overflow(first, length) => (first, length as usize),
         };
         match self.long_value(first, length)? {
-            Ok(value) => (self.sink)(FoundItem::Entry(number, cell.key, &value)),
+            Ok(value) => (self.sink)(FoundItem::Entry(number, cell.key, &value, cell.version)),
             Err((page, reason)) => {
                 let key = Some(cell.key);
                 self.lose(owner, KeyWindow { from: key, to: key }, page, reason);

@@ -5,34 +5,21 @@
 //! ends with `.partial.jsonl`, and a stand-by keeps its database too.
 
 use std::io::IoSlice;
-use std::ops::Bound;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use calamus_engine::replica::feed::{
-    Change, ChangeKind, FeedError, FeedPlace, FrameChanges, KeyBounds,
-};
+use calamus_engine::replica::feed::{FeedError, FeedPlace, FrameChanges};
 use calamus_engine::replica::{DiskFile, Engine, LogIndex, OpenMode};
 use calamus_engine::{StorageError, TxnId};
 use calamus_replication::layer::PublicTrees;
-use serde_json::{Value, json};
 
+use super::lost_lines::LostLines;
 use super::{ChangeError, Directory};
 use crate::disk_work::READ_BYTES;
 use crate::history::{self, Fork};
 
 const PREFIX: &str = "lost-";
 const UNFINISHED: &str = "lost.new";
-/// These trees mean nothing outside the history that has written them.
-const BOOKKEEPING: [&str; 7] = [
-    "$sessions",
-    "$leases",
-    "$clock",
-    "$backup",
-    "$backup-care",
-    "$withheld",
-    "$timelines",
-];
 
 impl Directory {
     /// The files with lost transactions.
@@ -116,25 +103,32 @@ fn write_changes(
     let end = history::end_of(engine).next_index();
     let applied = engine.applied().txn_id;
     let kept = surely_kept(engine, fork);
+    let mut report = LostLines::new(public, engine.read());
     let mut written = 0;
     while place.next() < end {
         let mut lines = String::new();
         for frame in engine.read_frames(place.next(), end, READ_BYTES)? {
             let index = frame.log_id().index.0;
             let frame = FrameChanges::decode(frame).map_err(unreadable)?;
-            for change in place.take(&frame).map_err(unreadable)? {
-                let tree = &frame.trees()[usize::from(change.tree)];
-                let family = tree.split('.').next().unwrap_or_default();
-                if index < kept || BOOKKEEPING.contains(&family) {
-                    continue;
-                }
-                let mut line = describe(change, tree, public);
-                line["time_micros"] = frame.wall_time_micros().into();
-                line["known_committed"] = (change.txn <= applied).into();
-                if index < fork.kept_entries {
-                    line["maybe_kept"] = true.into();
-                }
-                lines += &format!("{line}\n");
+            let changes = place.take(&frame).map_err(unreadable)?;
+            if index < kept {
+                continue;
+            }
+            for of_txn in changes.chunk_by(|first, second| first.txn == second.txn) {
+                let txn_id = of_txn[0].txn;
+                let trees = frame.trees();
+                let named = of_txn
+                    .iter()
+                    .map(|change| (&*trees[usize::from(change.tree)], &change.kind));
+                report.write(&named.collect::<Vec<_>>(), |mut line| {
+                    line["txn_id"] = txn_id.0.into();
+                    line["time_micros"] = frame.wall_time_micros().into();
+                    line["known_committed"] = (txn_id <= applied).into();
+                    if index < fork.kept_entries {
+                        line["maybe_kept"] = true.into();
+                    }
+                    lines += &format!("{line}\n");
+                });
             }
         }
         if !lines.is_empty() {
@@ -143,58 +137,4 @@ fn write_changes(
         }
     }
     Ok(written)
-}
-
-fn describe(change: &Change, tree: &str, public: &PublicTrees) -> Value {
-    let mut line = json!({ "txn_id": change.txn.0, "tree": tree });
-    if tree.starts_with('$') && !public.contains(tree) {
-        line["internal"] = true.into();
-    }
-    let (operation, key, value, range) = match &change.kind {
-        ChangeKind::Put { key, value } => ("put", Some(key), Some(value), None),
-        ChangeKind::Delete { key } => ("delete", Some(key), None, None),
-        ChangeKind::DeleteRange { range } => ("delete_range", None, None, Some(range)),
-        ChangeKind::CreateTree { multi: false } => ("create_tree", None, None, None),
-        ChangeKind::CreateTree { multi: true } => ("create_multi_tree", None, None, None),
-        ChangeKind::DropTree => ("drop_tree", None, None, None),
-        ChangeKind::RenameTree { new_name } => {
-            line["new_name"] = new_name.as_str().into();
-            ("rename_tree", None, None, None)
-        }
-        ChangeKind::AddValue { key, value } => ("add_value", Some(key), Some(value), None),
-        ChangeKind::RemoveValue { key, value } => ("remove_value", Some(key), Some(value), None),
-        ChangeKind::RemoveValues { key, range } => ("remove_values", Some(key), None, Some(range)),
-    };
-    line["op"] = operation.into();
-    if let Some(key) = key {
-        set_bytes(&mut line, "key", key);
-    }
-    if let Some(value) = value {
-        set_bytes(&mut line, "value", &public.value_of(tree, value.to_bytes()));
-    }
-    if let Some(range) = range {
-        set_range(&mut line, range);
-    }
-    line
-}
-
-fn set_range(line: &mut Value, range: &KeyBounds) {
-    for (bound, included, excluded) in [
-        (&range.start, "from", "after"),
-        (&range.end, "through", "before"),
-    ] {
-        match bound {
-            Bound::Included(bytes) => set_bytes(line, included, bytes),
-            Bound::Excluded(bytes) => set_bytes(line, excluded, bytes),
-            Bound::Unbounded => {}
-        }
-    }
-}
-
-/// Sets the field `name` to a text, or else `name_hex` to hex digits.
-fn set_bytes(line: &mut Value, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => line[name] = text.into(),
-        Err(_) => line[format!("{name}_hex")] = hex::encode(bytes).into(),
-    }
 }

@@ -10,6 +10,7 @@ mod change;
 #[cfg(test)]
 mod change_test;
 pub(crate) mod lost;
+mod lost_lines;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -9,14 +9,14 @@ use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::{
     Add, DeleteRangeResult, DeleteResult, GetOperation, LayerOperation, LayerResult, Lifetime,
-    Operation, PutLeased,
+    Operation, PutLeased, RenameTree,
 };
 use prost::Message;
 
 use super::fault::Fault;
 use super::{ResultBudget, add, checks, delete, delete_range, put, run_operation};
-use crate::leader::expiry;
 use crate::leader::layers::Hosted;
+use crate::leader::{expiry, leases};
 
 /// A query may do much work for a small result, so it fills a batch like a whole page.
 pub(super) const QUERY_COST_BYTES: usize = 1 << 20;
@@ -72,6 +72,9 @@ impl Extensions {
             _ => {}
         }
         let result = run_operation(batch, operation, budget, Some(layers))?;
+        if let Kind::RenameTree(rename) = kind {
+            self.move_leases(batch, rename, layers)?;
+        }
         // Within one transaction the version stays the same, so it cannot end the lifetime.
         if self.has_lifetimes
             && let Some((tree, key)) = key_that_was_put(kind, &result)
@@ -106,7 +109,7 @@ impl Extensions {
                 let operation = expiring.put.expect("validated");
                 let key = (operation.tree.clone(), operation.key.clone());
                 for lease_id in self.leased.remove(&key).unwrap_or_default() {
-                    layers.unbind(batch, lease_id, &operation)?;
+                    layers.with_leases(batch, |txn| leases::unbind(txn, lease_id, &operation))?;
                 }
                 self.give_lifetime(
                     batch,
@@ -139,6 +142,23 @@ impl Extensions {
             }
             _ => unreachable!("validated"),
         }
+    }
+
+    fn move_leases(
+        &mut self,
+        batch: &mut Batch,
+        rename: &RenameTree,
+        layers: &mut Hosted,
+    ) -> Result<(), Fault> {
+        let of_tree = self
+            .leased
+            .extract_if(.., |(tree, _), _| *tree == rename.tree);
+        for ((_, key), leases) in of_tree.collect::<Vec<_>>() {
+            self.leased.insert((rename.new_name.clone(), key), leases);
+        }
+        Ok(layers.with_leases(batch, |txn| {
+            leases::state::rename(txn, &rename.tree, &rename.new_name)
+        })?)
     }
 
     fn give_lifetime(

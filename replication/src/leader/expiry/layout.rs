@@ -18,7 +18,7 @@ use std::time::Duration;
 use calamus_engine::tree::btree::Entry;
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::layer::{LayerError, LayerTxn};
+use crate::layer::{LayerError, LayerTxn, State};
 
 pub(super) const ROOT: &str = "$leases.expiry";
 pub(super) const KEYS: &str = "$leases.expiry.keys";
@@ -30,7 +30,7 @@ const NUMBER_BYTES: usize = 8;
 const SHORT_KEY_BYTES: usize = 256;
 
 /// The number at the start of `bytes`, and what follows it.
-fn split_number(bytes: &[u8]) -> Result<(u64, &[u8]), LayerError> {
+pub(super) fn split_number(bytes: &[u8]) -> Result<(u64, &[u8]), LayerError> {
     match bytes.split_first_chunk::<NUMBER_BYTES>() {
         Some((number, rest)) => Ok((u64::from_be_bytes(*number), rest)),
         None => Err(LayerError::unreadable(ROOT, "a number has 8 bytes")),
@@ -104,7 +104,15 @@ pub(super) struct Place {
 impl Place {
     /// `None` if no key of the tree has had a lifetime.
     pub fn find(txn: &LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<Option<Place>, LayerError> {
-        let number = number_in(txn.get(ROOT, &name_key(tree))?)?;
+        Place::find_in(&**txn, tree, key)
+    }
+
+    pub fn find_in(
+        state: &impl State,
+        tree: &str,
+        key: &[u8],
+    ) -> Result<Option<Place>, LayerError> {
+        let number = number_in(state.get(ROOT, &name_key(tree))?)?;
         Ok(number.map(|tree_number| Place {
             tree_number,
             key: key.to_vec(),
@@ -136,6 +144,27 @@ impl Place {
         Ok(Place { tree_number, key })
     }
 
+    /// Reads an entry of [`KEYS`]. Only [`DUE`] has all of a long key.
+    pub fn of_stored(state: &impl State, place: &[u8], value: &[u8]) -> Result<Place, LayerError> {
+        let (_deadline, rest) = split_number(value)?;
+        let (sweep, _) = split_number(rest)?;
+        let due_key = [&sweep.to_be_bytes()[..], place].concat();
+        let mut long_key = Vec::new();
+        if place.len() > NUMBER_BYTES + SHORT_KEY_BYTES {
+            long_key = state.value(DUE, &due_key)?.unwrap_or_default();
+        }
+        Place::of_due(&due_key, long_key)
+    }
+
+    /// The start of a key, by which its place is ordered.
+    pub fn ordered_part(key: &[u8]) -> &[u8] {
+        &key[..key.len().min(SHORT_KEY_BYTES)]
+    }
+
+    pub fn shares_tree_with(&self, other: &Place) -> bool {
+        self.tree_number == other.tree_number
+    }
+
     /// The current name of its tree; `None` if that was dropped.
     pub fn tree(&self, txn: &LayerTxn<'_>) -> Result<Option<String>, LayerError> {
         let Some(entry) = txn.get(ROOT, &number_key(self.tree_number))? else {
@@ -150,7 +179,7 @@ impl Place {
         self.key.len() > SHORT_KEY_BYTES
     }
 
-    fn encode(&self) -> Vec<u8> {
+    pub fn encode(&self) -> Vec<u8> {
         let number = self.tree_number.to_be_bytes();
         if !self.is_long() {
             return [&number[..], &self.key].concat();
@@ -164,7 +193,11 @@ impl Place {
     }
 
     pub fn read(&self, txn: &LayerTxn<'_>) -> Result<Option<Stored>, LayerError> {
-        let Some(entry) = txn.get(KEYS, &self.encode())? else {
+        self.read_in(&**txn)
+    }
+
+    pub fn read_in(&self, state: &impl State) -> Result<Option<Stored>, LayerError> {
+        let Some(entry) = state.get(KEYS, &self.encode())? else {
             return Ok(None);
         };
         let value = entry.value.to_vec()?;

@@ -19,6 +19,8 @@
 //! - **A leader of an older version** deletes nothing, and its adds end a lifetime as puts do.
 
 mod layout;
+pub(super) mod lifetimes;
+pub(super) mod state;
 
 use std::ops::Bound::{Included, Unbounded};
 use std::ops::RangeInclusive;
@@ -30,6 +32,7 @@ use calamus_engine::{ReadTxn, TreeKind};
 
 use self::layout::{DUE, End, Place, ROOT, TIME, encode_time, sweep_of, time_in};
 use crate::layer::{Agenda, Layer, LayerError, LayerTxn, LedTime};
+use crate::version::Capability;
 
 /// From a millisecond to ten years.
 pub(super) const TTL_MILLIS: RangeInclusive<u64> = 1..=3653 * 86_400_000;
@@ -141,6 +144,7 @@ impl Expiry {
         key: &[u8],
         ttl_millis: u64,
     ) -> Result<(), LayerError> {
+        txn.require(Capability::Lifetimes)?;
         let ttl = Duration::from_millis(ttl_millis);
         let deadline = self.store_time(txn)? + ttl + ttl / 1000;
         // With powers of two, keys of different lifetimes share sweeps.

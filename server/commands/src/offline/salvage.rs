@@ -1,10 +1,12 @@
 //! `calamus salvage DIR TO`: copies the readable data of a damaged directory into a new database.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use calamus_engine::TreeKind;
 use calamus_engine::care::{Lost, SalvageError, SalvageReport, salvage_until};
 use calamus_host::failure::{Exit, Failure};
+use calamus_host::feature::{Features, state_of};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -31,7 +33,7 @@ pub struct SalvageArgs {
     _database: super::NoDatabase,
 }
 
-pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {
+pub fn run(args: &SalvageArgs, features: Features) -> Result<Exit, Failure> {
     let what = format!("cannot salvage {}", args.dir.display());
     let disk = node_disk(&args.dir, &what)?;
     let bad_path = |error: std::io::Error| {
@@ -48,11 +50,12 @@ pub fn run(args: &SalvageArgs) -> Result<Exit, Failure> {
         interrupt::is_requested,
     )
     .map_err(|error| Failure::new(what, &error, advice(&error)))?;
+    let consequences = consequences(&report, features);
     print_report(
         if args.json {
-            format!("{:#}", to_json(&report))
+            format!("{:#}", to_json(&report, &consequences))
         } else {
-            to_text(&report)
+            to_text(&report, &consequences)
         },
         report.is_complete(),
     )
@@ -81,7 +84,17 @@ fn advice(error: &SalvageError) -> &'static str {
     }
 }
 
-fn to_text(report: &SalvageReport) -> String {
+/// What the losses in system trees mean, as their layers declare it.
+fn consequences(report: &SalvageReport, features: Features) -> BTreeSet<String> {
+    let kinds = state_of(&features.create());
+    let trees = report.lost.iter().filter_map(|lost| lost.tree.as_deref());
+    let harmed = trees.filter_map(|tree| kinds.of_tree(tree));
+    harmed
+        .map(|kind| format!("{}: {}", kind.noun, kind.salvage_advice))
+        .collect()
+}
+
+fn to_text(report: &SalvageReport, consequences: &BTreeSet<String>) -> String {
     let mut lines = vec![format!(
         "copied as of {}, txn {}",
         table::or_dash(report.state_at),
@@ -108,6 +121,7 @@ fn to_text(report: &SalvageReport) -> String {
             report.ownerless_value_pages
         ));
     }
+    lines.extend(consequences.iter().map(|text| format!("CHECK {text}")));
     let verdict = if report.is_complete() {
         "everything was copied"
     } else {
@@ -143,7 +157,7 @@ fn lost_line(lost: &Lost) -> String {
     line + ": " + &lost.reason
 }
 
-fn to_json(report: &SalvageReport) -> Value {
+fn to_json(report: &SalvageReport, consequences: &BTreeSet<String>) -> Value {
     let hex = |key: &Option<Vec<u8>>| key.as_deref().map(to_hex);
     let lost = |lost: &Lost| {
         json!({
@@ -176,6 +190,7 @@ fn to_json(report: &SalvageReport) -> Value {
         "state_at": table::log_id_json(report.state_at),
         "trees": trees.collect::<Vec<_>>(),
         "lost": report.lost.iter().map(lost).collect::<Vec<_>>(),
+        "check": consequences,
         "ownerless_value_pages": report.ownerless_value_pages,
     })
 }

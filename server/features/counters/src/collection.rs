@@ -21,6 +21,7 @@
 //! | a restore, or `cluster recover` | Each draws a random timeline, so two restores of one backup are two new sites. |
 //! | a forced promotion | It keeps the cluster id, but draws a timeline. The old members may go on under the old name. |
 //! | salvage | It begins again at timeline 1, but draws a database id. |
+//! | the load of a dump | It erases where each name was drawn, even in the database that was dumped. |
 //! | a drop | One transaction removes the name with all its cells. The next add begins a new life. |
 //!
 //! The cells of an earlier name are like those of any other site. A merge may raise them, and so
@@ -39,8 +40,8 @@ use prost::Message;
 
 use crate::rules::{MAX_COLLECTIONS, refusal};
 
-const CATALOG: &str = "$counters";
-const DROPPED: &str = "$counters.dropped";
+pub const CATALOG: &str = "$counters";
+pub const DROPPED: &str = "$counters.dropped";
 const VERSION: u32 = 1;
 /// The pages of a dropped collection that one chore frees.
 const SWEEP_PAGES: u64 = 512;
@@ -68,7 +69,7 @@ fn random_name() -> String {
 }
 
 impl Collection {
-    fn read(stored: &[u8]) -> Result<Collection, LayerError> {
+    pub fn read(stored: &[u8]) -> Result<Collection, LayerError> {
         match Collection::decode(stored) {
             Ok(collection) if collection.version == VERSION => Ok(collection),
             _ => Err(LayerError::unreadable(CATALOG, "a collection is malformed")),
@@ -132,6 +133,15 @@ impl Collection {
         txn.put(DROPPED, collection.tree.as_bytes(), &[])?;
         entries_of(txn.state(), &collection.tree)
     }
+}
+
+/// Lets the next add to each collection draw a new site.
+pub fn leave_sites(txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+    for (name, mut collection) in Collection::all(txn.state())? {
+        collection.database.clear();
+        txn.put(CATALOG, name.as_bytes(), &collection.encode_to_vec())?;
+    }
+    Ok(())
 }
 
 fn entries_of(state: &impl State, tree: &str) -> Result<u64, LayerError> {

@@ -10,6 +10,7 @@ use calamus_host::access::rights::quote;
 use calamus_proto::v1::{CounterAdd, CounterName, MergeCountersRequest};
 use calamus_replication::error::reason;
 use calamus_replication::layer::{Agenda, Layer, LayerError, LayerTxn, State};
+use calamus_replication::version::Capability;
 use prost::{Message, Oneof};
 
 use crate::cells::Cells;
@@ -68,6 +69,9 @@ impl Layer for CounterLayer {
     type Response = Response;
 
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Request) -> Result<Response, LayerError> {
+        if let Some(Change::Add(_) | Change::Reset(_) | Change::Merge(_)) = request.change {
+            txn.require(Capability::Counters)?;
+        }
         let mut response = Response::default();
         match request.change {
             Some(Change::Add(add)) => {

@@ -6,6 +6,7 @@
 //! | `cells` | one counter, and how an add, a reset and a merge change it |
 //! | `collection` | the catalog, and what a site is |
 //! | `layer`, `read` | the changes on the leader, and the reads on any node |
+//! | `state` | what copies do with counters |
 //! | `service`, `commands` | the service `Counters`, and `calamus counter` |
 
 mod cells;
@@ -15,6 +16,7 @@ mod layer;
 mod read;
 mod rules;
 mod service;
+mod state;
 
 #[cfg(test)]
 mod model_test;
@@ -38,7 +40,7 @@ use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
 use calamus_host::metrics::exposition::Page;
 use calamus_host::places::targets::Targets;
 use calamus_proto::v1::counters_server::CountersServer;
-use calamus_replication::layer::Layers;
+use calamus_replication::layer::{Layers, StateKind};
 use clap::{ArgMatches, Command, Subcommand};
 
 use self::collection::Collection;
@@ -96,6 +98,10 @@ impl Feature for Counters {
 
     fn before_start(&mut self, engine: &Engine, _: &ServeConfig, _: &Targets) {
         self.database = Some(engine.database_id());
+    }
+
+    fn state(&self) -> &'static [StateKind] {
+        state::KINDS
     }
 
     fn layers(&self, layers: Layers, _: &ServeConfig) -> Layers {

@@ -6,6 +6,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `command` | `calamus database` |
+//! | `dumps` | the dump and the load of a whole database, also of `default` |
 //! | `service` | checks the caller, commits a change, and waits for its effect |
 //! | `rules` | what each request makes of the catalog |
 //! | `planner` | what the cluster changes by itself: moves, and the end of drops |
@@ -14,6 +15,7 @@
 //! | `nodes` | the members as places for copies |
 
 mod command;
+mod dumps;
 mod info;
 mod metrics;
 mod nodes;
@@ -35,11 +37,14 @@ use calamus_host::database::console::ConsolePage;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
 use calamus_proto::MAX_MESSAGE_BYTES;
-use calamus_proto::v1::Privilege::{Membership, Status};
+use calamus_proto::v1::Privilege::{Backup, Membership, Status, Users};
+use calamus_proto::v1::database_dumps_server::DatabaseDumpsServer;
 use calamus_proto::v1::databases_server::DatabasesServer;
+use calamus_replication::layer::{OnDump, OnLostWrite, OnRename, StateKind};
 use clap::{ArgMatches, Command, Subcommand};
 use tokio::sync::Mutex;
 
+use self::dumps::service::DumpService;
 use self::service::DatabasesService;
 
 /// Creates the feature.
@@ -54,7 +59,30 @@ static CALLS: &[Call] = &[
     change("/calamus.v1.Databases/Undrop"),
     change("/calamus.v1.Databases/Move"),
     change("/calamus.v1.Databases/Configure").shaped(&CONFIGURE),
+    call("/calamus.v1.DatabaseDumps/DumpDatabase", Right(Backup))
+        .stream()
+        .reads()
+        .audited(),
+    call("/calamus.v1.DatabaseDumps/LoadDatabase", Right(Users))
+        .passed_on()
+        .shaped(&LOAD_STEP),
 ];
+
+static STATE: &[StateKind] = &[StateKind::new(
+    "$databases",
+    "the named databases",
+    OnDump::LeftOut("dump each with --database"),
+    None,
+    "the catalog lacks some; salvage each from its folder in `databases`",
+    OnRename::Unrelated,
+    OnLostWrite::Internal,
+)];
+
+/// Each kind of step has a list.
+static LOAD_STEP: Shape = Shape {
+    has_entries: false,
+    of_field: |_| Some(&FLAT),
+};
 
 const fn change(path: &'static str) -> Call {
     call(path, Right(Membership)).audited().only_for_default()
@@ -98,11 +126,17 @@ impl Feature for Databases {
         Some(console_page!["databases"])
     }
 
+    fn state(&self) -> &'static [StateKind] {
+        STATE
+    }
+
     fn start(
         self: Box<Self>,
         database: &Arc<Database>,
         running: &mut Running,
     ) -> Result<(), Failure> {
+        let dumps = DatabaseDumpsServer::new(DumpService(database.layer_calls()));
+        running.serve(dumps.max_decoding_message_size(dumps::file::MAX_PART_BYTES));
         if database.config.named.is_some() {
             return Ok(());
         }

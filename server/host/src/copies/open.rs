@@ -4,7 +4,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use calamus_engine::replica::Engine;
-use calamus_replication::layer::Layers;
 use calamus_replication::{Node, NodeError};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
@@ -121,12 +120,8 @@ impl Copies {
         });
         config.peers = self.peers_of(entry);
         let mut features = self.features.create();
-        let mut layers = Layers::default();
         let targets = self.targets_of(entry);
-        for feature in &mut features {
-            feature.before_start(&engine, &config, &targets);
-            layers = feature.layers(layers, &config);
-        }
+        let layers = crate::feature::layers_of(&mut features, &engine, &config, &targets);
 
         let clock = self.default.node.wall_clock().clone();
         let mut options =

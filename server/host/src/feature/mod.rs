@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use calamus_engine::ReadTxn;
 use calamus_engine::replica::Engine;
-use calamus_replication::layer::{LayerError, Layers};
+use calamus_replication::layer::{LayerError, Layers, StateKind, StateKinds};
 use clap::{ArgMatches, Command, Subcommand};
 
 pub use self::running::{Assembled, Running};
@@ -85,6 +85,11 @@ pub trait Feature: Send {
     /// Called when the engine is open, and the consensus has not begun to change it.
     fn before_start(&mut self, _engine: &Engine, _config: &ServeConfig, _targets: &Targets) {}
 
+    /// What each way of copying does with its system trees. Each of its layers needs a kind here.
+    fn state(&self) -> &'static [StateKind] {
+        &[]
+    }
+
     /// Adds its layers. Every node must have the same ones, because any node may lead.
     fn layers(&self, layers: Layers, _config: &ServeConfig) -> Layers {
         layers
@@ -139,6 +144,36 @@ impl Features {
 /// The calls of the host and of these features.
 pub fn calls_of(features: &[Box<dyn Feature>]) -> CallTable {
     CallTable::new(features.iter().map(|feature| feature.calls()))
+}
+
+/// The kinds of state of every node and of these features.
+pub fn state_of(features: &[Box<dyn Feature>]) -> StateKinds {
+    let mut kinds = StateKinds::default();
+    for feature in features {
+        kinds.add(feature.state());
+    }
+    kinds
+}
+
+/// Shows the features their engine, and collects their layers.
+pub(crate) fn layers_of(
+    features: &mut [Box<dyn Feature>],
+    engine: &Engine,
+    config: &ServeConfig,
+    targets: &Targets,
+) -> Layers {
+    let mut layers = Layers::default().with_state(state_of(features));
+    for feature in features {
+        feature.before_start(engine, config, targets);
+        layers = feature.layers(layers, config);
+    }
+    for layer in layers.undeclared() {
+        tracing::warn!(
+            layer,
+            "a layer does not declare its state, so a dump leaves it out; implement `Feature::state`"
+        );
+    }
+    layers
 }
 
 /// The console, with the pages of these features.

@@ -1,4 +1,4 @@
-//! `calamus database`. Its calls go to `default`, whatever `--database` says.
+//! `calamus database`. Except for a dump and a load, its calls go to `default`, whatever `--database` says.
 
 mod flags;
 mod show;
@@ -20,6 +20,7 @@ use clap::{Args, Subcommand, value_parser};
 use serde_json::json;
 
 use self::flags::{Settings, keep_time};
+use crate::dumps::{dump, load};
 use crate::rules::DEFAULT_KEEP_SECONDS;
 
 /// The time for one call. A move may take any time.
@@ -27,10 +28,10 @@ const DEADLINE: Duration = Duration::from_secs(30);
 /// A move that takes longer says that it waits.
 const NOTICE_DELAY: Duration = Duration::from_secs(5);
 
-/// Creates, lists, moves and drops the databases of a cluster.
+/// Creates, lists, moves, dumps and drops the databases of a cluster.
 ///
-/// Each database has its own data, users and leader. Other commands choose one with --database,
-/// which has no effect here.
+/// Each database has its own data, users and leader. Other commands choose one with --database.
+/// Here only `dump` and `load` do.
 #[derive(Debug, Args)]
 pub struct DatabaseArgs {
     #[command(subcommand)]
@@ -97,6 +98,8 @@ enum DatabaseCommand {
         #[arg(long)]
         clear_etcd: bool,
     },
+    Dump(dump::DumpArgs),
+    Load(load::LoadArgs),
 }
 
 #[derive(Debug, Args)]
@@ -141,9 +144,15 @@ fn name_or_id(text: &str) -> Result<String, String> {
 }
 
 pub fn run(args: DatabaseArgs) -> Outcome {
-    args.credentials.apply()?;
-    let credentials = user_peers().credentials().clone();
-    act_as(credentials.for_database(DEFAULT_DATABASE));
+    let has_own_database = matches!(
+        args.command,
+        DatabaseCommand::Dump(_) | DatabaseCommand::Load(_)
+    );
+    if !has_own_database {
+        args.credentials.apply()?;
+        let credentials = user_peers().credentials().clone();
+        act_as(credentials.for_database(DEFAULT_DATABASE));
+    }
     block_on(async {
         match args.command {
             DatabaseCommand::Create(args) => create(args).await,
@@ -158,6 +167,8 @@ pub fn run(args: DatabaseArgs) -> Outcome {
                 settings,
                 clear_etcd,
             } => set(&target, &settings, clear_etcd).await,
+            DatabaseCommand::Dump(args) => dump::run(&args).await,
+            DatabaseCommand::Load(args) => load::run(&args).await,
         }
     })
 }

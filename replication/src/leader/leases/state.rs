@@ -1,0 +1,191 @@
+//! What copies and renames do with leases.
+
+use calamus_engine::ReadTxn;
+use prost::Message;
+
+use super::{Bound, KEYS, TREE, id_in, place_of};
+use crate::error::reason;
+use crate::layer::{
+    LayerError, LayerTxn, LossReader, LostTxn, OnDump, OnLostWrite, OnRename, StateKind,
+};
+
+pub(crate) const KIND: StateKind = StateKind::new(
+    TREE,
+    "leases",
+    OnDump::Copied {
+        listed_in: &[TREE],
+        adopt: None,
+    },
+    None,
+    "some keys and locks no longer end with their lease; delete those whose holder is gone",
+    OnRename::Follows,
+    OnLostWrite::Described(|| Box::new(LostBindings)),
+);
+
+/// Bindings are not ordered by tree, so other writers wait while a rename looks at them all.
+const MAX_SEARCHED: u64 = 250_000;
+/// Each binding that moves may change two pages.
+const MAX_MOVED: usize = 3_000;
+
+/// Lets the leases hold their keys under the tree's new name. A rename keeps the versions.
+pub(crate) fn rename(txn: &mut LayerTxn<'_>, tree: &str, new_name: &str) -> Result<(), LayerError> {
+    // A binding with the new name is left from an earlier tree, and must hold no key of this one.
+    let found = bindings_in(txn, [tree, new_name])?;
+    for (place, _) in &found {
+        txn.delete(KEYS, place)?;
+    }
+    for (place, mut bound) in found {
+        if bound.tree == tree {
+            new_name.clone_into(&mut bound.tree);
+            let new_place = place_of(lease_of(&place)?, new_name, &bound.key);
+            txn.put(KEYS, &new_place, &bound.encode_to_vec())?;
+        }
+    }
+    Ok(())
+}
+
+/// The bindings that name one of these trees, with their places.
+fn bindings_in(txn: &LayerTxn<'_>, trees: [&str; 2]) -> Result<Vec<(Vec<u8>, Bound)>, LayerError> {
+    let mut found = Vec::new();
+    let Some(mut cursor) = txn.cursor(KEYS)? else {
+        return Ok(found);
+    };
+    if txn
+        .tree_info(KEYS)?
+        .is_some_and(|info| info.entries > MAX_SEARCHED)
+    {
+        return Err(too_many("the database", MAX_SEARCHED));
+    }
+    // The tree is the first field, so most bindings need no decoding.
+    let beginnings = trees.map(|tree| {
+        let tree = tree.to_owned();
+        Bound {
+            tree,
+            ..Bound::default()
+        }
+        .encode_to_vec()
+    });
+    while cursor.next()? {
+        let stored = cursor.value().to_vec()?;
+        if !beginnings.iter().any(|start| stored.starts_with(start)) {
+            continue;
+        }
+        if found.len() == MAX_MOVED {
+            return Err(too_many("this tree", MAX_MOVED as u64));
+        }
+        found.push((cursor.key().to_vec(), decode(&stored)?));
+    }
+    Ok(found)
+}
+
+fn too_many(scope: &str, limit: u64) -> LayerError {
+    let text = format!(
+        "leases have bound more than {limit} keys in {scope}, which is the limit for a rename; \
+         revoke some leases first; nothing was changed"
+    );
+    LayerError::invalid(reason::LIMIT_REACHED, text)
+}
+
+fn decode(stored: &[u8]) -> Result<Bound, LayerError> {
+    Bound::decode(stored).map_err(|error| LayerError::unreadable(KEYS, error))
+}
+
+fn lease_of(place: &[u8]) -> Result<u64, LayerError> {
+    id_in(place.get(..size_of::<u64>()).unwrap_or_default())
+}
+
+/// Names the lease of a lost put, so that nobody repeats it as a permanent one.
+struct LostBindings;
+
+impl LossReader for LostBindings {
+    fn read(&mut self, _: &ReadTxn, txn: &mut LostTxn<'_>) -> Result<(), LayerError> {
+        for (_, place, stored) in txn.puts(KEYS) {
+            let bound = decode(&stored)?;
+            let lease = lease_of(place)?.to_string();
+            txn.add_field(&bound.tree, bound.key, "lease", lease.into());
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_proto::v1::operation::Kind;
+    use calamus_proto::v1::{DropTree, Operation, Put, PutLeased, RenameTree};
+
+    use super::super::{Kind as Ask, Leases, Request, Response, Stored};
+    use super::*;
+    use crate::layer::Layers;
+    use crate::leader::rig::Rig;
+    use crate::test_requests::{op, txn};
+
+    fn ask(rig: &mut Rig, kind: Ask) -> Response {
+        rig.call::<Leases>(&Request { kind: Some(kind) }).unwrap()
+    }
+
+    fn grant(rig: &mut Rig) -> u64 {
+        ask(rig, Ask::Grant(Stored::new(1_000, 0))).state.lease_id
+    }
+
+    fn put(tree: &str, key: &str) -> Put {
+        Put {
+            tree: tree.to_owned(),
+            key: key.to_owned().into(),
+            ..Put::default()
+        }
+    }
+
+    fn leased(tree: &str, key: &str, lease_id: u64) -> Operation {
+        let put = Some(put(tree, key));
+        op(Kind::PutLeased(PutLeased { put, lease_id }))
+    }
+
+    fn rename_a_to_b() -> Operation {
+        op(Kind::RenameTree(RenameTree {
+            tree: "a".to_owned(),
+            new_name: "b".to_owned(),
+        }))
+    }
+
+    #[test]
+    fn a_lease_holds_exactly_its_own_keys_after_a_rename_in_their_transaction() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut rig = Rig::new(directory.path(), Layers::default());
+        let id = grant(&mut rig);
+        let operations = vec![
+            leased("a", "held", id),
+            leased("ab", "held", id),
+            op(Kind::Put(put("a", "free"))),
+            leased("b", "free", id),
+            op(Kind::DropTree(DropTree {
+                tree: "b".to_owned(),
+            })),
+            rename_a_to_b(),
+            op(Kind::Put(put("a", "held"))),
+        ];
+        rig.txn(&txn(operations)).unwrap();
+        let keys = ask(&mut rig, Ask::Describe(id)).state.keys;
+        let held: Vec<_> = keys
+            .iter()
+            .map(|one| (&one.tree[..], &one.key[..]))
+            .collect();
+        assert_eq!(held, [("ab", &b"held"[..]), ("b", b"held")]);
+    }
+
+    #[test]
+    fn a_rename_is_refused_only_beyond_its_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut rig = Rig::new(directory.path(), Layers::default());
+        let mut id = 0;
+        let keys: Vec<_> = (0..=MAX_MOVED).map(|key| key.to_string()).collect();
+        for part in keys.chunks(100) {
+            id = grant(&mut rig);
+            let puts = part.iter().map(|key| leased("a", key, id));
+            rig.txn(&txn(puts.collect())).unwrap();
+        }
+        let rename = txn(vec![rename_a_to_b()]);
+        assert_eq!(rig.txn(&rename).unwrap_err().reason, reason::LIMIT_REACHED);
+        assert_eq!(ask(&mut rig, Ask::Revoke(id)).revoked.deleted_keys, 1);
+        rig.txn(&rename).unwrap();
+    }
+}

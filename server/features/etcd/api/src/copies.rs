@@ -1,0 +1,80 @@
+//! What copies do with etcd's keys, history and leases.
+
+use calamus_engine::ReadTxn;
+use calamus_replication::layer::{
+    LayerError, LayerTxn, LossReader, LostTxn, OnDump, OnLostWrite, OnRename, StateKind,
+    replaced_tree,
+};
+use prost::Message;
+
+use crate::store::{IDLE, KEYS, LEASES, LOG, Position, Record, STATE, State, Trees};
+
+/// The declaration of the trees of [`EtcdLayer`](crate::EtcdLayer).
+pub static STATE_KINDS: &[StateKind] = &[
+    StateKind::new(
+        KEYS,
+        "etcd's keys and leases",
+        OnDump::Copied {
+            listed_in: &[KEYS, LEASES],
+            adopt: Some(adopt),
+        },
+        Some("etcd export"),
+        "keys, their history and their leases may disagree; move what can be read into a new cluster \
+         with `calamus etcd export` and `import`",
+        OnRename::Unrelated,
+        OnLostWrite::Described(|| Box::new(LostLeases)),
+    ),
+    StateKind::bookkeeping(IDLE, "the idle times of etcd's leases"),
+];
+
+/// No database has it, so the revision jumps as after a restore.
+const NO_TIMELINE: u64 = 0;
+
+/// Keeps the revisions of the dump, unless this database has handed out some of its own.
+fn adopt(txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+    let replaced = replaced_state(txn)?;
+    let mut state = State::read(txn.state())?;
+    if state.format == 0 && replaced.format == 0 {
+        return Ok(());
+    }
+    // A state gets its timeline when it is first stored.
+    state.store(txn)?;
+    state.urls = replaced.urls;
+    state.alarms = replaced.alarms;
+    state.timeline = txn.timeline().0;
+    if replaced.revision > 1 {
+        state.timeline = NO_TIMELINE;
+        state.ahead_of_clock = state.ahead_of_clock.max(replaced.ahead_of_clock);
+    }
+    state.store(txn)
+}
+
+fn replaced_state(txn: &LayerTxn<'_>) -> Result<State, LayerError> {
+    let stored = txn.state().value(&replaced_tree(txn, STATE), b"state")?;
+    let mut state = State::decode(stored.unwrap_or_default())
+        .map_err(|error| LayerError::unreadable(STATE, error))?;
+    if let Some(mut log) = txn.state().cursor(&replaced_tree(txn, LOG))?
+        && log.last()?
+    {
+        state.revision = state.revision.max(Position::decode(log.key())?.revision);
+    }
+    Ok(state)
+}
+
+/// Names the lease of a lost put.
+struct LostLeases;
+
+impl LossReader for LostLeases {
+    fn read(&mut self, _: &ReadTxn, txn: &mut LostTxn<'_>) -> Result<(), LayerError> {
+        for (tree, key, stored) in txn.puts(KEYS) {
+            if tree != KEYS {
+                continue;
+            }
+            let lease = Record::decode(stored)?.lease;
+            if lease != 0 {
+                txn.add_field(KEYS, key.clone(), "lease", lease.to_string().into());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,191 @@
+//! The ways in which state is copied or moved.
+
+use calamus_replication::layer::OnRename;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use super::table::{ROWS, TREE, check_all, make_all};
+use super::{Place, lone_node, path};
+use crate::common::{BackupBed, Node, run, run_json, run_ok, stderr, stdout, wait_for};
+
+#[test]
+fn every_layer_declares_its_state() {
+    let bed = BackupBed::new("");
+    let (mut node, place) = lone_node(&bed, "n1");
+    make_all(&place);
+    place.create("shop");
+    let report = place.ok(&format!("database dump {} --json", path(&bed, "all")));
+    let report: Value = serde_json::from_str(&report).unwrap();
+    assert_eq!(
+        report["left_out"],
+        Value::from(["the named databases: dump each with --database"])
+    );
+
+    node.process.stop(Signal::TERM);
+    let log = node.process.read_log();
+    assert!(!log.contains("does not declare"), "{log}");
+}
+
+#[test]
+fn the_dump_and_load_of_a_database() {
+    let bed = BackupBed::new("");
+    let (_n1, source) = lone_node(&bed, "n1");
+    let (_n2, target) = lone_node(&bed, "n2");
+    make_all(&source);
+    let file = path(&bed, "all");
+    let named = source.create("between");
+    for (from, to) in [(&source, &named), (&named, &target)] {
+        from.ok(&format!("database dump {file}"));
+        to.ok(&format!("database load {file}"));
+    }
+
+    for query in [
+        "scan users --json",
+        "values list tags",
+        "index query users by_mail",
+        "index export",
+        "text search users jobs rowing",
+        "text export",
+        "counter export views",
+        "series query weather --by hour",
+        "series export weather",
+    ] {
+        assert_eq!(target.ok(query), source.ok(query), "{query}");
+    }
+    check_all(&target);
+}
+
+#[test]
+fn a_delayed_replica() {
+    let bed = BackupBed::new("");
+    let (n1, source) = lone_node(&bed, "n1");
+    let (_n2, target) = lone_node(&bed, "n2");
+    make_all(&source);
+    let replica = bed.node("late", &["--replica-of", &n1.address, "--delay", "1h"]);
+    let late = Place::of(&replica);
+    source.ok("drop users --yes");
+
+    let file = path(&bed, "all");
+    for [export, _] in ROWS.iter().filter_map(|row| row.export) {
+        // A replica does not serve etcd's API.
+        if !export.starts_with("etcd") {
+            let printed = late.ok(&format!("{} --local", export.replace("FILE", &file)));
+            assert!(export.contains("FILE") || !printed.is_empty(), "{export}");
+        }
+    }
+    late.ok(&format!("database dump {file} --local"));
+    target.ok(&format!("database load {file}"));
+    check_all(&target);
+}
+
+#[test]
+fn exports_and_imports() {
+    let bed = BackupBed::new("");
+    let (_n1, source) = lone_node(&bed, "n1");
+    let (_n2, target) = lone_node(&bed, "n2");
+    make_all(&source);
+
+    let mut warnings = String::new();
+    for (number, [export, import]) in ROWS.iter().filter_map(|row| row.export).enumerate() {
+        let file = path(&bed, &format!("export-{number}"));
+        let exported = source.run(&export.replace("FILE", &file));
+        assert!(exported.status.success(), "{export}: {exported:?}");
+        warnings += &stderr(&exported);
+        if !export.contains("FILE") {
+            std::fs::write(&file, exported.stdout).unwrap();
+        }
+        target.ok(&import.replace("FILE", &file));
+    }
+    for row in ROWS {
+        match row.export_says {
+            Some(words) => assert!(warnings.contains(words), "{words}: {warnings}"),
+            None => (row.check)(&target, TREE),
+        }
+    }
+}
+
+#[test]
+fn a_salvage() {
+    let bed = BackupBed::new("");
+    let (mut n1, source) = lone_node(&bed, "n1");
+    make_all(&source);
+    n1.process.stop(Signal::TERM);
+
+    let saved = path(&bed, "saved");
+    run_ok(&["salvage", &path(&bed, "n1"), &saved]);
+    run_ok(&[
+        "cluster",
+        "recover",
+        "--dir",
+        &saved,
+        "--i-accept-loss",
+        &"0".repeat(32),
+    ]);
+    let node = Node::start(saved.as_ref(), &["--listen", "127.0.0.1:0", "--etcd"]);
+    check_all(&Place::of(&node));
+}
+
+#[test]
+fn a_rename() {
+    let bed = BackupBed::new("");
+    let (_n1, place) = lone_node(&bed, "n1");
+    make_all(&place);
+    let file = path(&bed, "rename.json");
+    let rename = r#"{"operations": [{"rename_tree": {"tree": "users", "new_name": "staff"}}]}"#;
+    std::fs::write(&file, rename).unwrap();
+    place.ok(&format!("txn {file}"));
+
+    for row in ROWS {
+        let follows = row.kind().rename == OnRename::Follows;
+        (row.check)(&place, if follows { "staff" } else { TREE });
+    }
+}
+
+#[test]
+fn the_report_of_lost_writes() {
+    let bed = BackupBed::new("");
+    let (mut n1, old_site) = lone_node(&bed, "n1");
+    let mut standby = bed.node("s1", &["--replica-of", &n1.address, "--standby"]);
+    wait_for("the stand-by is recorded", || {
+        let status = run_json(&["replica", "status", "--endpoints", &n1.address])?;
+        (status["standbys"][0]["is_missing"] == false).then_some(())
+    });
+    standby.process.stop(Signal::TERM);
+    make_all(&old_site);
+    n1.process.end(Signal::KILL);
+
+    standby = Node::spawn(&bed.dir("s1"), &[]);
+    wait_for("the promotion", || {
+        let promoted = run(&[
+            "standby",
+            "promote",
+            "--to",
+            &standby.address,
+            "--fewer-voters",
+            "--yes",
+        ]);
+        promoted.status.success().then_some(())
+    });
+    n1 = Node::spawn(&bed.dir("n1"), &["--etcd"]);
+    let report = wait_for("the old member has saved its writes", || {
+        let listed = run(&["standby", "lost", &n1.address]);
+        listed.status.success().then(|| stdout(&listed))
+    });
+    for texts in ROWS.iter().flat_map(|row| row.lost) {
+        let has_all = |line: &str| texts.iter().all(|text| line.contains(text));
+        assert!(report.lines().any(has_all), "{texts:?}: {report}");
+    }
+
+    let counts = path(&bed, "counts");
+    std::fs::write(
+        &counts,
+        report
+            .lines()
+            .find(|line| line.contains(r#""op":"count""#))
+            .unwrap(),
+    )
+    .unwrap();
+    let new_site = Place::of(&standby);
+    new_site.ok(&format!("counter merge views {counts}"));
+    assert_eq!(new_site.ok("counter get views home"), "100\n");
+}
