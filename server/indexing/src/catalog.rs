@@ -2,7 +2,7 @@
 //!
 //! | tree | key | value |
 //! | --- | --- | --- |
-//! | `$KIND` | the indexed tree, the byte 255, the index's name | `Stored` (protobuf) |
+//! | `$KIND` | the indexed tree, the byte 255, the index's name; for a successor, 255 again | `Stored` (protobuf) |
 //! | `$KIND.ids` | `last` | the last id that was given (protobuf) |
 //! | `$KIND.retired` | the name of a tree that is to be removed | empty |
 //! | `$KIND.derived.ID`, also with suffixes | as the kind defines | |
@@ -20,7 +20,7 @@ use calamus_replication::layer::{LayerError, LayerTxn, State};
 use calamus_replication::leader::execute::text::key_text;
 use prost::Message;
 
-use crate::{Definition, Flaw, Kind};
+use crate::{Definition, Flaw, Kind, survey};
 
 const LAST_ID: &[u8] = b"last";
 
@@ -30,7 +30,7 @@ pub(crate) struct Stored {
     pub id: u64,
     #[prost(bytes = "bytes", tag = "2")]
     definition: Bytes,
-    /// [`Kind::VERSION`] at the start of the build.
+    /// [`Kind::version_to_build`] at the start of the build.
     #[prost(uint32, tag = "3")]
     version: u32,
     #[prost(enumeration = "Stage", tag = "4")]
@@ -44,6 +44,9 @@ pub(crate) struct Stored {
     pub skipped: u64,
     #[prost(string, tag = "8")]
     pub failure: String,
+    /// Whether it is to replace the index of the same name.
+    #[prost(bool, tag = "9")]
+    pub is_successor: bool,
 }
 
 /// An index, as one state has it. Its methods fail if the trees cannot be read or written.
@@ -69,6 +72,11 @@ fn catalog_key(tree: &str, name: &str) -> Vec<u8> {
     [tree.as_bytes(), &[255], name.as_bytes()].concat()
 }
 
+/// No name has the byte 255, because it is UTF-8.
+fn successor_key(tree: &str, name: &str) -> Vec<u8> {
+    [catalog_key(tree, name), vec![255]].concat()
+}
+
 impl<K: Kind> Index<K> {
     /// The index of this name, in any stage.
     pub fn find(state: &impl State, tree: &str, name: &str) -> Result<Option<Self>, LayerError> {
@@ -76,18 +84,38 @@ impl<K: Kind> Index<K> {
         value.map(Self::decode).transpose()
     }
 
-    /// The index of this name, for a query. Fails unless it exists and is ready.
-    pub fn ready(state: &impl State, tree: &str, name: &str) -> Result<Self, LayerError> {
-        let command = K::NAME;
-        let Some(index) = Self::find(state, tree, name)? else {
+    /// The index that is being built to replace this one, or that has failed to.
+    pub fn successor(&self, state: &impl State) -> Result<Option<Self>, LayerError> {
+        Self::find_successor(state, self.definition.tree(), self.definition.name())
+    }
+
+    pub(crate) fn find_successor(
+        state: &impl State,
+        tree: &str,
+        name: &str,
+    ) -> Result<Option<Self>, LayerError> {
+        let value = state.value(&catalog_tree::<K>(), &successor_key(tree, name))?;
+        value.map(Self::decode).transpose()
+    }
+
+    /// As [`Index::find`], but fails unless it exists.
+    pub(crate) fn existing(state: &impl State, tree: &str, name: &str) -> Result<Self, LayerError> {
+        Self::find(state, tree, name)?.ok_or_else(|| {
             let text = format!(
-                "the tree {} has no {} {}; `calamus {command} list` shows those of all trees",
+                "the tree {} has no {} {}; `calamus {} list` shows those of all trees",
                 key_text(tree.as_bytes()),
                 K::NOUN,
                 key_text(name.as_bytes()),
+                K::NAME,
             );
-            return Err(LayerError::invalid(reason::NO_SUCH_INDEX, text));
-        };
+            LayerError::invalid(reason::NO_SUCH_INDEX, text)
+        })
+    }
+
+    /// The index of this name, for a query. Fails unless it exists and is ready.
+    pub fn ready(state: &impl State, tree: &str, name: &str) -> Result<Self, LayerError> {
+        let command = K::NAME;
+        let index = Self::existing(state, tree, name)?;
         let text = match index.stored.stage() {
             Stage::Ready if !index.is_stale(state)? => return Ok(index),
             Stage::Failed => format!(
@@ -103,15 +131,25 @@ impl<K: Kind> Index<K> {
 
     /// The indexes of one tree, by name.
     pub fn of_tree(state: &impl State, tree: &str) -> Result<Vec<Self>, LayerError> {
-        Self::with_prefix(state, &catalog_key(tree, ""))
+        Self::with_successors(state, Some(tree)).map(Self::without_successors)
     }
 
     /// All indexes of this kind.
     pub fn all(state: &impl State) -> Result<Vec<Self>, LayerError> {
-        Self::with_prefix(state, &[])
+        Self::with_successors(state, None).map(Self::without_successors)
     }
 
-    fn with_prefix(state: &impl State, prefix: &[u8]) -> Result<Vec<Self>, LayerError> {
+    fn without_successors(mut indexes: Vec<Self>) -> Vec<Self> {
+        indexes.retain(|index| !index.stored.is_successor);
+        indexes
+    }
+
+    /// The indexes of one tree or of all, and their successors.
+    pub(crate) fn with_successors(
+        state: &impl State,
+        tree: Option<&str>,
+    ) -> Result<Vec<Self>, LayerError> {
+        let prefix = &tree.map(|tree| catalog_key(tree, "")).unwrap_or_default();
         let mut indexes = Vec::new();
         if let Some(mut cursor) = state.cursor(&catalog_tree::<K>())? {
             let mut at_entry = cursor.seek(prefix)?;
@@ -138,6 +176,11 @@ impl<K: Kind> Index<K> {
     /// A number that no other index of this kind has had. It changes when the build starts again.
     pub fn id(&self) -> u64 {
         self.stored.id
+    }
+
+    /// The [version](Kind::VERSION) in which it stores documents.
+    pub fn version(&self) -> u32 {
+        self.stored.version
     }
 
     /// The name of its first tree.
@@ -167,17 +210,21 @@ impl<K: Kind> Index<K> {
         self.stored.stage() == Stage::Failed
     }
 
-    /// Whether it must be built again: after a salvage, or because another version has built it.
+    pub(crate) fn is_ready(&self, state: &impl State) -> Result<bool, LayerError> {
+        Ok(self.stored.stage() == Stage::Ready && !self.is_stale(state)?)
+    }
+
+    /// Whether it must be built again: after a salvage, or because a later version has built it.
     pub(crate) fn is_stale(&self, state: &impl State) -> Result<bool, LayerError> {
         if self.has_failed() {
             return Ok(false);
         }
-        Ok(self.stored.version != K::VERSION || state.cursor(&self.home)?.is_none())
+        Ok(self.stored.version > K::VERSION || state.cursor(&self.home)?.is_none())
     }
 
     /// The document of a value, or `None` if the index skips it. Fails if it cannot hold it.
     pub fn document(&self, key: &[u8], value: &[u8]) -> Result<Option<K::Document>, LayerError> {
-        let why = match K::parse(&self.definition, key, value) {
+        let why = match K::parse(self, key, value) {
             Ok(document) => return Ok(Some(document)),
             Err(Flaw::OtherValue(_)) if self.definition.skips_other_values() => return Ok(None),
             Err(Flaw::OtherValue(why)) => {
@@ -227,15 +274,38 @@ impl<K: Kind> Index<K> {
         Ok(status)
     }
 
+    /// As [`Index::status`], with warnings. They may take a look at some thousand documents.
+    pub fn status_with_warnings(&self, state: &impl State) -> Result<IndexStatus, LayerError> {
+        let mut status = self.status(state)?;
+        if !self.has_failed() {
+            status.warnings = survey::warnings(state, self)?;
+        }
+        Ok(status)
+    }
+
     /// Stores an empty index under a new id, in place of any with the same name.
     pub(crate) fn begin(
         txn: &mut LayerTxn<'_>,
         definition: K::Definition,
     ) -> Result<Self, LayerError> {
+        Self::begin_as(txn, definition, false)
+    }
+
+    /// Stores an empty successor, in place of any that has failed.
+    pub(crate) fn begin_successor(self, txn: &mut LayerTxn<'_>) -> Result<Self, LayerError> {
+        Self::begin_as(txn, self.definition, true)
+    }
+
+    fn begin_as(
+        txn: &mut LayerTxn<'_>,
+        definition: K::Definition,
+        is_successor: bool,
+    ) -> Result<Self, LayerError> {
         let id = Self::next_id(txn)?;
         let stored = Stored {
             id,
-            version: K::VERSION,
+            version: K::version_to_build(txn)?,
+            is_successor,
             ..Stored::default()
         };
         let mut index = Self {
@@ -267,7 +337,10 @@ impl<K: Kind> Index<K> {
     }
 
     fn highest_id_in_use(state: &impl State) -> Result<u64, LayerError> {
-        let mut highest = Self::all(state)?.iter().map(Self::id).max();
+        let mut highest = Self::with_successors(state, None)?
+            .iter()
+            .map(Self::id)
+            .max();
         if let Some(mut retired) = state.cursor(&retired_tree::<K>())? {
             while retired.next()? {
                 let name = String::from_utf8_lossy(retired.key());
@@ -281,7 +354,19 @@ impl<K: Kind> Index<K> {
     /// Gives up what was built, and begins with an empty index.
     pub(crate) fn start_again(self, txn: &mut LayerTxn<'_>) -> Result<Self, LayerError> {
         self.retire_trees(txn)?;
-        Self::begin(txn, self.definition)
+        Self::begin_as(txn, self.definition, self.stored.is_successor)
+    }
+
+    /// Stores a successor in the place of the old index.
+    pub(crate) fn succeed(mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+        let tree = self.definition.tree();
+        if let Some(old) = Self::find(txn.state(), tree, self.definition.name())? {
+            old.retire_trees(txn)?;
+        }
+        txn.delete(&catalog_tree::<K>(), &self.key())?;
+        self.stored.is_successor = false;
+        self.save(txn)?;
+        self.declare(txn)
     }
 
     pub(crate) fn save(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
@@ -305,6 +390,13 @@ impl<K: Kind> Index<K> {
         self.declare(txn)
     }
 
+    pub(crate) fn remove_successor(&self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+        match self.successor(txn.state())? {
+            Some(successor) => successor.remove(txn),
+            None => Ok(()),
+        }
+    }
+
     pub(crate) fn retire_trees(&self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
         for tree in self.trees() {
             txn.put(&retired_tree::<K>(), tree.as_bytes(), &[])?;
@@ -320,6 +412,9 @@ impl<K: Kind> Index<K> {
     }
 
     fn key(&self) -> Vec<u8> {
+        if self.stored.is_successor {
+            return successor_key(self.definition.tree(), self.definition.name());
+        }
         catalog_key(self.definition.tree(), self.definition.name())
     }
 }

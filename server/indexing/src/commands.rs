@@ -6,8 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use calamus_client::{Client, IndexState, IndexStatus, ReadError, Tree, TxnError};
+use calamus_commands::args::ReadArgs;
 use calamus_commands::bytes::escape;
 use calamus_commands::common::{print, waits_for};
+use calamus_commands::credentials::warn;
 use calamus_commands::data::DataArgs;
 use calamus_commands::input::{Documents, Input, InputError};
 use calamus_commands::{question, table};
@@ -51,8 +53,8 @@ pub trait Spec: Serialize + DeserializeOwned {
 /// The options of the commands that create indexes.
 #[derive(Args)]
 pub struct BuildArgs {
-    /// Consent to the new format that the first index of a database needs. There is no way back:
-    /// older versions of Calamus cannot open the database afterwards. A terminal asks instead.
+    /// Raise the version of a database that is too old for indexes. There is no way back: older
+    /// versions of Calamus cannot open the database afterwards. A terminal asks instead.
     #[arg(long)]
     upgrade_format: bool,
     /// Return at once, while the index is built in the background.
@@ -78,6 +80,8 @@ pub enum Manage {
 pub struct ListArgs {
     /// Only those of this tree.
     tree: Option<String>,
+    #[command(flatten)]
+    read: ReadArgs,
     #[command(flatten)]
     data: DataArgs,
 }
@@ -108,6 +112,9 @@ impl Manage {
             Manage::Drop(args) => drop_index::<S>(&args).await,
             Manage::Export(args) => {
                 let indexes = args.fetch::<S>().await?;
+                if indexes.is_empty() && !args.data.json() {
+                    eprintln!("calamus: there is no {} to export", S::Kind::NOUN);
+                }
                 let lines = indexes.iter().map(|(spec, _)| format!("{}\n", json!(spec)));
                 print(lines.collect::<String>(), Exit::Done)
             }
@@ -123,39 +130,67 @@ pub async fn create<S: Spec>(specs: &[S], args: &BuildArgs) -> Result<Exit, Fail
         let definition = spec.message();
         let index = title::<S>(definition.tree(), definition.name());
         let mut status = define(&client, spec, &index, args).await?;
-        let needs_wait = |status: &IndexStatus| match status.state {
-            IndexState::Ready => false,
-            IndexState::Building => !args.no_wait,
-            // The wait returns the failure.
-            _ => true,
-        };
-        while needs_wait(&status) {
-            match spec.wait_until_ready(&client, PROGRESS_INTERVAL).await {
-                Ok(ready) => status = ready,
-                Err(ReadError(why)) if why.reason == reason::TIMEOUT => {
-                    waits_for(
-                        why.message.trim_end_matches("; wait longer"),
-                        "the build continues if you interrupt this command",
-                    );
-                }
-                Err(error) => return Err(args.data.read_failed("waiting for the build", &error)),
-            }
+        if needs_wait(&status, args.no_wait) {
+            status = wait(&args.data, |limit| spec.wait_until_ready(&client, limit)).await?;
         }
-        if args.data.json() {
-            args.data.tell(&as_json(spec, &status));
-        } else {
-            let size = table::bytes(status.bytes);
-            print(
-                format!(
-                    "{index} is {}: {} keys, {size}\n",
-                    progress(&status),
-                    status.tree_keys
-                ),
-                Exit::Done,
-            )?;
-        }
+        report(spec, &status, &args.data)?;
     }
     Ok(Exit::Done)
+}
+
+/// Whether a command must [`wait`] for a build, which also returns its failure.
+pub fn needs_wait(status: &IndexStatus, no_wait: bool) -> bool {
+    match status.state {
+        IndexState::Ready => false,
+        IndexState::Building => !no_wait,
+        _ => true,
+    }
+}
+
+/// Repeats a wait of the client until the build has ended, and reports its progress in between.
+pub async fn wait<F>(
+    data: &DataArgs,
+    wait_for: impl Fn(Duration) -> F,
+) -> Result<IndexStatus, Failure>
+where
+    F: Future<Output = Result<IndexStatus, ReadError>>,
+{
+    loop {
+        match wait_for(PROGRESS_INTERVAL).await {
+            Ok(status) => return Ok(status),
+            Err(ReadError(why)) if why.reason == reason::TIMEOUT => waits_for(
+                why.message.trim_end_matches("; wait longer"),
+                "the build continues if you interrupt this command",
+            ),
+            Err(error) => return Err(data.read_failed("waiting for the build", &error)),
+        }
+    }
+}
+
+/// Prints the state of an index, and its warnings.
+pub fn report<S: Spec>(spec: &S, status: &IndexStatus, data: &DataArgs) -> Result<Exit, Failure> {
+    if data.json() {
+        data.tell(&as_json(spec, status));
+        return Ok(Exit::Done);
+    }
+    let definition = spec.message();
+    let index = title::<S>(definition.tree(), definition.name());
+    let size = table::bytes(status.bytes);
+    let line = format!(
+        "{index} is {}: {} keys, {size}\n",
+        progress(status),
+        status.tree_keys
+    );
+    let printed = print(line, Exit::Done);
+    print_warnings(&status.warnings);
+    printed
+}
+
+/// Prints the warnings of an index or of a query to stderr.
+pub fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        warn(warning);
+    }
 }
 
 async fn define(
@@ -164,25 +199,24 @@ async fn define(
     index: &str,
     args: &BuildArgs,
 ) -> Result<IndexStatus, Failure> {
-    const NO_WAY_BACK: &str = "the first index raises the format of the database, and there is no way back: \
-                               older versions of Calamus cannot open it, follow it, or restore its later backups";
     let failed = |error| {
         args.data
             .txn_failed(&format!("creating the {index}"), &error)
     };
     match spec.create(client, args.upgrade_format).await {
         Err(error) if error.failure().reason == reason::UPGRADE_NEEDED && !args.upgrade_format => {
+            let why = &error.failure().message;
             if question::can_ask() {
-                eprintln!("calamus: {NO_WAY_BACK}");
-                if question::confirms("Raise the format?") {
+                eprintln!("calamus: {why}");
+                if question::confirms("Raise the version now?") {
                     return spec.create(client, true).await.map_err(failed);
                 }
             }
-            args.data.tell(&json!({ "outcome": "not_committed", "error": reason::UPGRADE_NEEDED, "message": NO_WAY_BACK }));
-            let next = "when all nodes and replicas run this version, add --upgrade-format";
+            args.data.tell(&json!({ "outcome": "not_committed", "error": reason::UPGRADE_NEEDED, "message": why }));
+            let next = "run `calamus cluster upgrade`, or add --upgrade-format";
             Err(Failure::new(
                 format!("the {index} was not created"),
-                NO_WAY_BACK,
+                why,
                 next,
             ))
         }
@@ -193,7 +227,8 @@ async fn define(
 impl ListArgs {
     async fn fetch<S: Spec>(&self) -> Result<Vec<(S, IndexStatus)>, Failure> {
         let client = self.data.connect().await?;
-        let listed = S::list(&client.tree(self.tree.as_deref().unwrap_or_default())).await;
+        let tree = self.tree.as_deref().unwrap_or_default();
+        let listed = S::list(&self.read.tree(&client, tree)).await;
         listed.map_err(|error| self.data.read_failed("listing the indexes", &error))
     }
 }
@@ -222,7 +257,11 @@ async fn list<S: Spec>(args: &ListArgs) -> Result<Exit, Failure> {
             failures += &format!("failed: {why}\n");
         }
     }
-    print(format!("{}\n{failures}", rows.trim_fmt()), Exit::Done)
+    let printed = print(format!("{}\n{failures}", rows.trim_fmt()), Exit::Done);
+    for (_, status) in &indexes {
+        print_warnings(&status.warnings);
+    }
+    printed
 }
 
 async fn drop_index<S: Spec>(args: &DropArgs) -> Result<Exit, Failure> {
@@ -306,5 +345,8 @@ fn as_json(spec: &impl Spec, status: &IndexStatus) -> Value {
     document["tree_keys"] = status.tree_keys.into();
     document["skipped"] = status.skipped.into();
     document["bytes"] = status.bytes.into();
+    if !status.warnings.is_empty() {
+        document["warnings"] = json!(status.warnings);
+    }
     document
 }

@@ -12,7 +12,7 @@ pub fn changed<K: Kind>(
     tree: &str,
     change: TreeChange<'_>,
 ) -> Result<(), LayerError> {
-    for index in Index::<K>::of_tree(txn.state(), tree)? {
+    for index in Index::<K>::with_successors(txn.state(), Some(tree))? {
         match change {
             TreeChange::Key { key, old, new } => key_changed(txn, index, key, old, new)?,
             TreeChange::Renamed(new_name) => index.move_to(txn, new_name)?,

@@ -18,10 +18,12 @@ use serde_json::value::RawValue;
 use crate::Flaw;
 
 const MAX_FIELDS: usize = 8;
-const MAX_PATH_BYTES: usize = 255;
+pub(crate) const MAX_PATH_BYTES: usize = 255;
 const MAX_PATH_NAMES: usize = 16;
 /// The most elements of an array on a path, and the most values of a field.
 const MAX_VALUES: usize = 10_000;
+pub(crate) const PARSED_BYTES_PER_STEP: u64 = 16;
+const VALUE_STEPS: u64 = 4;
 
 /// Checks the paths of a definition. The error names the field, and says what to do.
 pub fn validate_paths<'a>(paths: impl IntoIterator<Item = &'a str>) -> Result<(), String> {
@@ -110,6 +112,18 @@ pub fn fields<'a, 'p>(
         fields.push(values);
     }
     Ok(fields)
+}
+
+/// About the most [steps](crate::Work) that it takes to find and encode the values at these paths.
+pub fn steps<'p>(document: &[u8], paths: impl IntoIterator<Item = &'p str>) -> u64 {
+    // Each further name of a path parses a part of the document again.
+    let further_names: usize = paths
+        .into_iter()
+        .map(|path| path.matches('.').count())
+        .sum();
+    let passes = 1 + further_names as u64;
+    let values = document.iter().filter(|byte| **byte == b',').count() as u64;
+    passes * document.len() as u64 / PARSED_BYTES_PER_STEP + values * VALUE_STEPS
 }
 
 /// The content of a JSON string.

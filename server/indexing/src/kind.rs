@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use calamus_engine::ReadTxn;
 use calamus_proto::v1::{IndexDefinition, TextIndexDefinition};
-use calamus_replication::layer::{LayerError, LayerTxn};
+use calamus_replication::layer::{LayerError, LayerTxn, State};
 use prost::Message;
 
-use crate::Index;
+use crate::{Index, Work};
 
 /// A kind of index. Only [`Kind::needs_upkeep`] has a memory, which lasts as long as the process.
 pub trait Kind: Default + Send + 'static {
@@ -15,8 +15,8 @@ pub trait Kind: Default + Send + 'static {
     const NAME: &'static str;
     /// Its name in messages, such as "text index".
     const NOUN: &'static str;
-    /// Changes whenever the same document would be stored differently. An index of another version
-    /// is built again.
+    /// Changes whenever the same document would be stored differently. An index keeps its version
+    /// until it is rebuilt, so the kind supports all from 1 to this one.
     const VERSION: u32;
     /// The suffixes of an index's trees beside its [home](Index::home), such as ".docs". All its trees
     /// exist from its creation.
@@ -36,12 +36,16 @@ pub trait Kind: Default + Send + 'static {
     /// Checks a new definition, but for its tree and name. The error says what is wrong, and what to do.
     fn validate(definition: &Self::Definition) -> Result<(), String>;
 
+    /// A definition as an export has it.
+    fn export(definition: &Self::Definition) -> serde_json::Value;
+
+    /// The version of a new index, which every node of the database must know.
+    fn version_to_build(_txn: &LayerTxn<'_>) -> Result<u32, LayerError> {
+        Ok(Self::VERSION)
+    }
+
     /// Analyses the value of a key.
-    fn parse(
-        definition: &Self::Definition,
-        key: &[u8],
-        value: &[u8],
-    ) -> Result<Self::Document, Flaw>;
+    fn parse(index: &Index<Self>, key: &[u8], value: &[u8]) -> Result<Self::Document, Flaw>;
 
     /// The work of adding a document, in any unit.
     fn weight(document: &Self::Document) -> usize;
@@ -70,7 +74,18 @@ pub trait Kind: Default + Send + 'static {
     }
 
     /// Answers a query inside a transaction.
-    fn answer(txn: &LayerTxn<'_>, query: &Self::Query) -> Result<Self::Answer, LayerError>;
+    fn answer(
+        txn: &LayerTxn<'_>,
+        query: &Self::Query,
+        work: &Work,
+    ) -> Result<Self::Answer, LayerError>;
+
+    /// Whether a ready index holds any value of the field at this place, if a few reads can tell.
+    fn holds_field(
+        state: &impl State,
+        index: &Index<Self>,
+        place: usize,
+    ) -> Result<Option<bool>, LayerError>;
 
     /// Whether [`Kind::upkeep`] should run. A build pauses meanwhile. `now` is the monotonic clock.
     fn needs_upkeep(
@@ -82,9 +97,10 @@ pub trait Kind: Default + Send + 'static {
         Ok(false)
     }
 
-    /// One bounded step of its own work in the background. It must check that there is any.
-    fn upkeep(_txn: &mut LayerTxn<'_>, _index: &Index<Self>) -> Result<(), LayerError> {
-        Ok(())
+    /// One bounded step of its own work in the background. It must check that there is any, and
+    /// that the quota has room for it. Returns whether it has done any.
+    fn upkeep(_txn: &mut LayerTxn<'_>, _index: &Index<Self>) -> Result<bool, LayerError> {
+        Ok(false)
     }
 
     /// Compares an index with its [documents](Index::visit_documents), and describes each kind of
@@ -106,11 +122,12 @@ pub trait Definition: Message + Default + Clone + PartialEq + 'static {
     fn tree(&self) -> &str;
     fn set_tree(&mut self, tree: &str);
     fn name(&self) -> &str;
+    fn paths(&self) -> impl Iterator<Item = &str>;
     fn skips_other_values(&self) -> bool;
 }
 
 macro_rules! implement {
-    ($message:ty) => {
+    ($message:ty, $path_of:expr) => {
         impl Definition for $message {
             fn tree(&self) -> &str {
                 &self.tree
@@ -124,6 +141,10 @@ macro_rules! implement {
                 &self.name
             }
 
+            fn paths(&self) -> impl Iterator<Item = &str> {
+                self.fields.iter().map($path_of)
+            }
+
             fn skips_other_values(&self) -> bool {
                 self.skip_other_values
             }
@@ -131,5 +152,5 @@ macro_rules! implement {
     };
 }
 
-implement!(IndexDefinition);
-implement!(TextIndexDefinition);
+implement!(IndexDefinition, |field| field.path.as_str());
+implement!(TextIndexDefinition, String::as_str);

@@ -7,15 +7,15 @@ use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::TreeKind;
 use calamus_proto::v1::index_status::State as Stage;
 use calamus_replication::error::reason;
-use calamus_replication::layer::{
-    Agenda, Hook, INDEXED_TREES, Layer, LayerError, LayerTxn, index_count,
-};
+use calamus_replication::layer::{Agenda, Hook, Layer, LayerError, LayerTxn, index_count};
 use calamus_replication::leader::execute::text::key_text;
 use calamus_replication::leader::execute::validate::check_tree;
+use calamus_replication::version::Capability;
 use prost::{Message, Oneof};
+use serde_json::{Value, json};
 
 use crate::catalog::{catalog_tree, retired_tree};
-use crate::{Definition, Index, Kind, build, hook};
+use crate::{Definition, Index, Kind, Work, build, hook};
 
 /// Of all kinds together. With the limit of entries, one document then fits a batch.
 const MAX_INDEXES_PER_TREE: usize = 16;
@@ -28,12 +28,16 @@ const REMOVED_PAGES: u64 = 1000;
 /// The layer of the kind `K`. Only a query has a response. Other requests change nothing if there is
 /// nothing to do.
 #[derive(Default)]
-pub struct IndexLayer<K>(K);
+pub struct IndexLayer<K> {
+    kind: K,
+    /// The id of the index that has had the last chore.
+    last_served: u64,
+}
 
 /// A request of an [`IndexLayer`].
 #[derive(Message)]
 pub struct Request {
-    #[prost(oneof = "Task", tags = "7, 8, 100, 101, 102, 103, 104, 105")]
+    #[prost(oneof = "Task", tags = "7, 8, 100, 101, 102, 103, 104, 105, 106")]
     task: Option<Task>,
 }
 
@@ -56,6 +60,8 @@ enum Task {
     Upkeep(Name),
     #[prost(message, tag = "105")]
     RemoveRetired(()),
+    #[prost(message, tag = "106")]
+    Rebuild(Name),
 }
 
 #[derive(Message)]
@@ -64,6 +70,8 @@ struct Name {
     tree: String,
     #[prost(string, tag = "2")]
     index: String,
+    #[prost(bool, tag = "3")]
+    is_successor: bool,
 }
 
 impl Name {
@@ -71,16 +79,27 @@ impl Name {
         Name {
             tree: tree.to_owned(),
             index: index.to_owned(),
+            is_successor: false,
+        }
+    }
+
+    fn of<K: Kind>(index: &Index<K>) -> Name {
+        Name {
+            is_successor: index.stored.is_successor,
+            ..Name::new(index.definition.tree(), index.definition.name())
         }
     }
 
     fn find<K: Kind>(&self, txn: &LayerTxn<'_>) -> Result<Option<Index<K>>, LayerError> {
+        if self.is_successor {
+            return Index::find_successor(txn.state(), &self.tree, &self.index);
+        }
         Index::find(txn.state(), &self.tree, &self.index)
     }
 }
 
 impl Request {
-    /// Creates an index. Without `may_upgrade`, the first one of a database is refused.
+    /// Creates an index. Without `may_upgrade`, the database's version must have indexes.
     pub fn create(definition: &impl Definition, may_upgrade: bool) -> Request {
         let definition = definition.encode_to_vec().into();
         if may_upgrade {
@@ -92,6 +111,11 @@ impl Request {
     /// Drops an index.
     pub fn drop(tree: &str, name: &str) -> Request {
         Request::of(Task::Drop(Name::new(tree, name)))
+    }
+
+    /// Builds an index again in the newest version, while the old one answers.
+    pub fn rebuild(tree: &str, name: &str) -> Request {
+        Request::of(Task::Rebuild(Name::new(tree, name)))
     }
 
     fn of(task: Task) -> Request {
@@ -107,13 +131,12 @@ impl<K: Kind> Layer for IndexLayer<K> {
 
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Request) -> Result<K::Answer, LayerError> {
         match request.task.ok_or_else(unknown_request)? {
-            Task::Query(query) | Task::Search(query) => return K::answer(txn, &decode(query)?),
+            Task::Query(query) | Task::Search(query) => return answer::<K>(txn, &decode(query)?),
             Task::Create(definition) => create::<K>(txn, decode(definition)?, false)?,
             Task::UpgradeAndCreate(definition) => create::<K>(txn, decode(definition)?, true)?,
             Task::Drop(name) => {
                 if let Some(index) = name.find::<K>(txn)? {
-                    txn.frees_space();
-                    index.remove(txn)?;
+                    drop_index(txn, index)?;
                 }
             }
             Task::Build(name) => {
@@ -126,9 +149,14 @@ impl<K: Kind> Layer for IndexLayer<K> {
                     && !index.has_failed()
                     && !index.is_stale(txn.state())?
                 {
-                    K::upkeep(txn, &index)?;
+                    let has_worked = K::upkeep(txn, &index)?;
+                    // An upkeep that waits for room in the quota must not stall the build.
+                    if !has_worked {
+                        build::step(txn, index)?;
+                    }
                 }
             }
+            Task::Rebuild(name) => rebuild::<K>(txn, &name)?,
             Task::RemoveRetired(()) => remove_retired::<K>(txn)?,
         }
         Ok(K::Answer::default())
@@ -143,28 +171,37 @@ impl<K: Kind> Layer for IndexLayer<K> {
     }
 
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
-        let mut tasks = Vec::new();
+        let mut due = Vec::new();
         let mut builds = Vec::new();
-        for index in Index::<K>::all(state)? {
-            let name = Name::new(index.definition.tree(), index.definition.name());
+        for index in Index::<K>::with_successors(state, None)? {
             if index.has_failed() {
                 continue;
             }
             if index.is_stale(state)? {
-                builds.push((0, name));
-            } else if self.0.needs_upkeep(state, &index, now)? {
-                tasks.push(Task::Upkeep(name));
+                builds.push((0, index));
+            } else if self.kind.needs_upkeep(state, &index, now)? {
+                due.push((index.id(), Task::Upkeep(Name::of(&index))));
             } else if index.stored.stage() == Stage::Building {
-                builds.push((index.stored.built_keys, name));
+                builds.push((index.stored.built_keys, index));
             }
         }
-        // One build advances at a time. A small tree does not wait for a large one.
-        if let Some((_, name)) = builds.into_iter().min_by_key(|(built_keys, _)| *built_keys) {
-            tasks.push(Task::Build(name));
-        }
+
+        let mut tasks = Vec::new();
         let retired = state.tree_info(&retired_tree::<K>())?;
         if retired.is_some_and(|tree| tree.entries > 0) {
+            // Builds wait, because these pages still count against the quota.
             tasks.push(Task::RemoveRetired(()));
+        } else if let Some((_, index)) = builds.iter().min_by_key(|(built_keys, _)| *built_keys) {
+            // One build advances at a time. A small tree does not wait for a large one.
+            due.push((index.id(), Task::Build(Name::of(index))));
+        }
+        // Writers wait for all chores of a round, so the indexes take turns.
+        let next = due
+            .into_iter()
+            .min_by_key(|(id, _)| (*id <= self.last_served, *id));
+        if let Some((id, task)) = next {
+            self.last_served = id;
+            tasks.push(task);
         }
         Ok(tasks.into_iter().map(Request::of).collect())
     }
@@ -179,6 +216,29 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, LayerError> {
     M::decode(bytes).map_err(|_| unknown_request())
 }
 
+fn answer<K: Kind>(txn: &mut LayerTxn<'_>, query: &K::Query) -> Result<K::Answer, LayerError> {
+    txn.may_take_long()?;
+    let work = Work::in_transaction(txn);
+    let answer = K::answer(txn, query, &work);
+    txn.count_query_steps(work.spent());
+    answer
+}
+
+fn rebuild<K: Kind>(txn: &mut LayerTxn<'_>, name: &Name) -> Result<(), LayerError> {
+    txn.may_take_long()?;
+    // An older leader would take a successor for an index of its own.
+    txn.require(Capability::TextAnalysis2)?;
+    let index = Index::<K>::existing(txn.state(), &name.tree, &name.index)?;
+    let successor = index.successor(txn.state())?;
+    if successor.is_some_and(|successor| !successor.has_failed()) {
+        return Ok(());
+    }
+    let line = note::<K>("rebuild_index", &index.definition);
+    let successor = index.begin_successor(txn)?;
+    build::step(txn, successor)?;
+    txn.note(&catalog_tree::<K>(), &line)
+}
+
 fn create<K: Kind>(
     txn: &mut LayerTxn<'_>,
     definition: K::Definition,
@@ -187,7 +247,7 @@ fn create<K: Kind>(
     txn.may_take_long()?;
     validate::<K>(&definition)?;
     match Index::<K>::find(txn.state(), definition.tree(), definition.name())? {
-        Some(index) if index.has_failed() => {}
+        Some(index) if index.has_failed() => index.remove_successor(txn)?,
         Some(index) if index.definition == definition => return Ok(()),
         Some(index) => {
             let text = format!(
@@ -197,15 +257,33 @@ fn create<K: Kind>(
         }
         None => check_room::<K>(txn, definition.tree())?,
     }
-    if !may_upgrade && !txn.tree_exists(INDEXED_TREES)? {
-        let text = "the first index raises the format of the database, and there is no way back: \
-                    older versions of Calamus cannot open or follow it, or restore its later backups; \
-                    upgrade all nodes and replicas, and then consent with the option `upgrade_format`";
-        return Err(LayerError::invalid(reason::UPGRADE_NEEDED, text));
+    if !may_upgrade {
+        txn.require(Capability::Indexes)?;
     }
+    let line = note::<K>("create_index", &definition);
     // The index of a small tree is ready at once.
     let index = Index::<K>::begin(txn, definition)?;
-    build::step(txn, index)
+    build::step(txn, index)?;
+    txn.note(&catalog_tree::<K>(), &line)
+}
+
+fn drop_index<K: Kind>(txn: &mut LayerTxn<'_>, index: Index<K>) -> Result<(), LayerError> {
+    txn.frees_space();
+    let line = note::<K>("drop_index", &index.definition);
+    index.remove_successor(txn)?;
+    index.remove(txn)?;
+    txn.note(&catalog_tree::<K>(), &line)
+}
+
+/// A line for the report of lost writes.
+fn note<K: Kind>(operation: &str, definition: &K::Definition) -> Value {
+    json!({
+        "op": operation,
+        "kind": K::NAME,
+        "tree": definition.tree(),
+        "name": definition.name(),
+        "definition": K::export(definition),
+    })
 }
 
 pub(crate) fn validate<K: Kind>(definition: &K::Definition) -> Result<(), LayerError> {

@@ -9,7 +9,10 @@
 //! | `hook` | keeps the indexes of a tree through its changes |
 //! | `build` | one step of a build |
 //! | `json` | finds the values of fields |
-//! | `service`, `members` | the calls that all kinds have, and the check before the first index |
+//! | `survey` | finds the fields that no document has |
+//! | `work` | limits the work of queries |
+//! | `service` | the calls that all kinds have |
+//! | `state` | what copies do with indexes |
 //! | `report` | metrics, and `calamus check` |
 //! | `commands` | what the commands of all kinds share |
 //!
@@ -23,6 +26,8 @@
 //! - Neither remembers anything. So a new leader continues from whatever was committed.
 //! - An index that fails, is dropped or starts again gives up its id, and with it its trees. No id is
 //!   used twice, so a chore can remove those trees at leisure.
+//! - A rebuild makes a *successor*: a further index with the same definition, which no query sees. All
+//!   of the above holds for it. The last step of its build puts it in the place of the old index.
 
 mod build;
 mod catalog;
@@ -31,10 +36,14 @@ mod hook;
 pub mod json;
 mod kind;
 mod layer;
-mod members;
 pub mod report;
 pub mod service;
+mod state;
+pub mod survey;
+mod work;
 
 pub use self::catalog::Index;
 pub use self::kind::{Definition, Flaw, Kind};
 pub use self::layer::{IndexLayer, Request};
+pub use self::state::state_kind;
+pub use self::work::Work;

@@ -42,14 +42,14 @@ pub fn add_metrics<K: Kind>(state: &ReadTxn, prefix: &str, page: &mut Page) {
 }
 
 fn statuses<K: Kind>(state: &ReadTxn) -> Result<Vec<IndexStatus>, LayerError> {
-    let indexes = Index::<K>::all(state)?;
+    let indexes = Index::<K>::with_successors(state, None)?;
     indexes.iter().map(|index| index.status(state)).collect()
 }
 
 /// Compares each index with its tree, as far as it is built.
 pub fn verify<K: Kind>(state: &ReadTxn) -> Result<Vec<Verified>, LayerError> {
     let mut results = Vec::new();
-    for index in Index::<K>::all(state)? {
+    for index in Index::<K>::with_successors(state, None)? {
         if index.has_failed() || index.is_stale(state)? {
             continue;
         }

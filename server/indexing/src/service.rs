@@ -4,14 +4,16 @@ use calamus_engine::ReadTxn;
 use calamus_host::access::Caller;
 use calamus_host::access::rights::{Action, Rights, Verdict, quote};
 use calamus_host::database::Database;
+use calamus_host::version::require_support;
 use calamus_proto::v1::{
     Consistency, DropIndexRequest, DropIndexResponse, ListIndexesRequest, Privilege, ReadPoint,
 };
-use calamus_replication::error::{TxnError, reason};
-use calamus_replication::layer::{INDEXED_TREES, LayerError};
+use calamus_replication::error::TxnError;
+use calamus_replication::layer::LayerError;
+use calamus_replication::version::{self, Capability};
 use prost::Message;
 
-use crate::{Definition, Index, IndexLayer, Kind, Request, members};
+use crate::{Definition, Index, IndexLayer, Kind, Request};
 
 /// The failure of a build names keys, so a definition needs the right to read too.
 fn may_define(rights: &Rights, tree: &str) -> Verdict {
@@ -29,7 +31,7 @@ fn audit_line<K: Kind>(verb: &str, tree: &str, name: &str) -> String {
 }
 
 /// Creates an index, and returns what `describe` makes of it.
-pub async fn create<K: Kind, R>(
+pub async fn create<K: Kind, R: Send + 'static>(
     database: &Database,
     caller: &Caller,
     definition: K::Definition,
@@ -49,7 +51,7 @@ pub async fn create<K: Kind, R>(
                 })
             })
             .await?;
-        members::require_support(database).await?;
+        require_support(&database.node, Capability::Indexes.version()).await?;
     }
 
     let request = Request::create(&definition, upgrades);
@@ -58,28 +60,55 @@ pub async fn create<K: Kind, R>(
     calls
         .change::<IndexLayer<K>>(caller, &request, None, is_allowed, line)
         .await?;
+    describe_changed(database, tree, name, describe).await
+}
 
-    // From here on, no error may claim that nothing was committed.
+/// Starts to build an index again, and returns what `describe` makes of it.
+pub async fn rebuild<K: Kind, R: Send + 'static>(
+    database: &Database,
+    caller: &Caller,
+    tree: &str,
+    name: &str,
+    describe: fn(&ReadTxn, Index<K>) -> Result<R, LayerError>,
+) -> Result<R, TxnError> {
+    let request = Request::rebuild(tree, name);
+    let is_allowed = |rights: &Rights| may_define(rights, tree);
+    caller.require_current(&is_allowed).await?;
+    // An older leader would refuse the request without naming the nodes to upgrade.
+    let (state, _) = database.node.read(Consistency::Linearizable).await?;
+    version::require(&state, Capability::TextAnalysis2)?;
+    std::mem::drop(state);
+
+    let line = || audit_line::<K>("rebuild", tree, name);
+    let calls = database.layer_calls();
+    calls
+        .change::<IndexLayer<K>>(caller, &request, None, is_allowed, line)
+        .await?;
+    describe_changed(database, tree, name, describe).await
+}
+
+/// It follows a commit, so none of its errors claims that nothing was committed.
+async fn describe_changed<K: Kind, R: Send + 'static>(
+    database: &Database,
+    tree: &str,
+    name: &str,
+    describe: fn(&ReadTxn, Index<K>) -> Result<R, LayerError>,
+) -> Result<R, TxnError> {
     let unknown = |error: TxnError| TxnError::unknown(error.reason, error.message);
     let (state, _) = database
         .node
         .read(Consistency::Linearizable)
         .await
         .map_err(unknown)?;
-    let described = Index::find(&state, tree, name).and_then(|found| match found {
-        Some(index) => describe(&state, index),
-        None => Err(LayerError::invalid(
-            reason::NO_SUCH_INDEX,
-            "the index was dropped right after its creation",
-        )),
-    });
+    let found = Index::existing(&state, tree, name);
+    let look = move || describe(&state, found?);
+    let described = database.host.reads.run(look).await.map_err(unknown)?;
     described.map_err(|error| unknown(error.into()))
 }
 
 async fn has_new_format(database: &Database) -> Result<bool, TxnError> {
     let (state, _) = database.node.read(Consistency::Linearizable).await?;
-    let tree = state.tree_info(INDEXED_TREES).map_err(LayerError::from)?;
-    Ok(tree.is_some())
+    Ok(version::allows(&state, Capability::Indexes)?)
 }
 
 /// Drops an index.

@@ -5,7 +5,7 @@ import { escape } from "./bytes.js";
 import { Catalog } from "./catalog.js";
 import { VERBATIM, empty, field, form, h, panel, select, small, table } from "./dom.js";
 import { counted, treeName, visible } from "./format.js";
-import { describeStatus, isBuilding, isReady, namesOf, preview, whyNotReady } from "./indexing.js";
+import { describeStatus, describeWarnings, isBuilding, isReady, namesOf, preview, whyNotReady } from "./indexing.js";
 
 /** @typedef {import("./protobuf.js").Message} Message */
 /** What the user has typed for one field. @typedef {{path: string, equal: string, least: string, most: string}} Condition */
@@ -96,7 +96,8 @@ class QueryForm {
 
   /** @param {Message} query */
   async #readPage(query) {
-    const { entries, next_page } = (await this.read("Indexes/Query", { query })).page;
+    const found = (await this.read("Indexes/Query", { query })).page;
+    const { entries, next_page } = found;
     const next = next_page.length ? next_page.slice() : undefined;
     const rows = table(
       "found cards",
@@ -107,7 +108,8 @@ class QueryForm {
       entries,
     );
     const ifNone = next || query.page ? "This page has no further documents." : "No document matches.";
-    return { content: [entries.length ? rows : empty(ifNone)], extent: counted(entries.length, "document"), next };
+    const content = [...describeWarnings(found), entries.length ? rows : empty(ifNone)];
+    return { content, extent: counted(entries.length, "document"), next };
   }
 }
 

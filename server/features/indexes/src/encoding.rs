@@ -16,12 +16,12 @@
 use calamus_indexing::json;
 
 pub const NULL: u8 = 1;
-const FALSE: u8 = 2;
-const TRUE: u8 = 3;
-const NEGATIVE: u8 = 4;
+pub const FALSE: u8 = 2;
+pub const TRUE: u8 = 3;
+pub const NEGATIVE: u8 = 4;
 const ZERO: u8 = 5;
-const POSITIVE: u8 = 6;
-const STRING: u8 = 7;
+pub const POSITIVE: u8 = 6;
+pub const STRING: u8 = 7;
 
 /// Encodes a well-formed JSON text. The error completes "the field ...".
 pub fn encode(value: &str) -> Result<Vec<u8>, &'static str> {

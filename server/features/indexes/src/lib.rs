@@ -7,22 +7,28 @@
 //! | `entries` | the entries of a document |
 //! | `secondary` | writes and checks those entries |
 //! | `span`, `query` | the entries that a query asks for, and a page of their documents |
+//! | `mismatch` | warns of conditions that do not fit what their fields hold |
 //! | `service`, `commands` | the service `Indexes`, and `calamus index` |
 
 mod commands;
 mod encoding;
 mod entries;
+mod mismatch;
 mod query;
 mod secondary;
 mod service;
 mod span;
 
 #[cfg(test)]
+mod limits_test;
+#[cfg(test)]
 mod model_test;
 #[cfg(test)]
 mod rig_test;
 #[cfg(test)]
 mod rules_test;
+#[cfg(test)]
+mod warnings_test;
 
 use std::sync::Arc;
 
@@ -37,9 +43,9 @@ use calamus_host::database::{Database, Report};
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, Verified, chosen};
 use calamus_host::metrics::exposition::Page;
-use calamus_indexing::{IndexLayer, report};
+use calamus_indexing::{IndexLayer, report, state_kind};
 use calamus_proto::v1::indexes_server::IndexesServer;
-use calamus_replication::layer::{LayerError, Layers};
+use calamus_replication::layer::{LayerError, Layers, StateKind};
 use clap::{ArgMatches, Command, Subcommand};
 
 use self::commands::Commands;
@@ -58,6 +64,8 @@ static CALLS: &[Call] = &[
     call("/calamus.v1.Indexes/Query", Data).reads(),
 ];
 
+static STATE: &[StateKind] = &[state_kind(&["$index"], "indexes", "index export")];
+
 /// Any valid request is smaller.
 const REQUEST_BYTES: usize = 64 << 10;
 
@@ -66,6 +74,10 @@ struct Indexes;
 impl Feature for Indexes {
     fn calls(&self) -> &'static [Call] {
         CALLS
+    }
+
+    fn state(&self) -> &'static [StateKind] {
+        STATE
     }
 
     fn commands(&self, program: Command) -> Command {

@@ -1,66 +1,64 @@
 //! Answers one page of a query, from a snapshot or inside a transaction.
 
+use std::collections::HashMap;
+
 use bytes::Bytes;
 use calamus_engine::tree::btree::{Cursor, PageSource, ReadError};
 use calamus_host::service::layers::PAGE_BYTES;
-use calamus_indexing::Index;
+use calamus_indexing::{Definition, Index, Work, json};
 use calamus_proto::v1::{Entry, IndexPage, IndexQuery};
 use calamus_replication::error::reason;
 use calamus_replication::layer::{LayerError, State};
 
-use crate::entries;
 use crate::secondary::Secondary;
 use crate::span::Span;
+use crate::{entries, mismatch};
 
 const MAX_DOCUMENTS: u32 = 1000;
 /// A page ends once it has analysed so many bytes of documents with arrays, even if it is empty.
 const MAX_ANALYSED_BYTES: usize = 1 << 20;
+/// The work of reading an entry, or of computing it from its document.
+const ENTRY_STEPS: u64 = 10;
+const ENTRY_BYTES_PER_STEP: u64 = 32;
 
-/// The page depends only on the data, so the leader can repeat it to check a transaction.
+/// Answers from a snapshot.
 pub fn page<S: State>(state: &S, query: &IndexQuery) -> Result<IndexPage, LayerError> {
+    page_within(state, query, &Work::on_snapshot())
+}
+
+/// The page depends only on the data, so the leader can repeat it to check a transaction. For the
+/// same reason, all versions must end it at the same entry.
+pub fn page_within(
+    state: &impl State,
+    query: &IndexQuery,
+    work: &Work,
+) -> Result<IndexPage, LayerError> {
     let index = Index::<Secondary>::ready(state, &query.tree, &query.index)?;
     let (span, limit) =
         check(&index, query).map_err(|text| LayerError::invalid(reason::BAD_QUERY, text))?;
     let mut cursor = state.cursor(index.home())?.ok_or_else(|| differs(&index))?;
-    let mut documents = state.cursor(&query.tree)?.ok_or_else(|| differs(&index))?;
+    let mut documents = Documents {
+        cursor: state.cursor(&query.tree)?.ok_or_else(|| differs(&index))?,
+        index: &index,
+        span: &span,
+        query,
+        work,
+        sizes: HashMap::new(),
+        analysed_bytes: 0,
+    };
 
     let mut page = IndexPage::default();
     let mut bytes = 0;
-    let mut analysed_bytes = 0;
     let mut last_entry = Vec::new();
     let mut at_entry = seek_first(&mut cursor, &span, query)?;
     while at_entry && span.contains(cursor.key()) {
-        if page.entries.len() == limit || analysed_bytes > MAX_ANALYSED_BYTES {
+        if page.entries.len() == limit || documents.analysed_bytes > MAX_ANALYSED_BYTES {
             page.next_page = last_entry.into();
             break;
         }
-        let key = entries::document_key(&index.definition, cursor.key())
-            .ok_or_else(|| differs(&index))?;
+        work.spend(steps_of(cursor.key()))?;
         let has_several = !cursor.value().is_empty();
-        let mut found = Entry {
-            key: Bytes::copy_from_slice(key),
-            ..Entry::default()
-        };
-        if has_several || !query.keys_only {
-            if !documents.seek(key)? || documents.key() != key {
-                return Err(differs(&index));
-            }
-            found.value = documents.value().to_vec()?.into();
-            found.version = documents.version().0;
-        }
-
-        let mut is_first_match = true;
-        if has_several {
-            analysed_bytes += found.value.len();
-            is_first_match = first_match(&index, &span, query, &found)? == cursor.key();
-        }
-        if query.keys_only {
-            found = Entry {
-                key: found.key,
-                ..Entry::default()
-            };
-        }
-        if is_first_match {
+        if let Some(found) = documents.at(cursor.key(), has_several)? {
             bytes += found.key.len() + found.value.len();
             if bytes > PAGE_BYTES && !page.entries.is_empty() {
                 page.next_page = last_entry.into();
@@ -75,7 +73,14 @@ pub fn page<S: State>(state: &S, query: &IndexQuery) -> Result<IndexPage, LayerE
             cursor.next()?
         };
     }
+    if query.page.is_empty() {
+        page.warnings = mismatch::warnings(state, &index, query, !page.entries.is_empty(), work)?;
+    }
     Ok(page)
+}
+
+fn steps_of(entry: &[u8]) -> u64 {
+    ENTRY_STEPS + entry.len() as u64 / ENTRY_BYTES_PER_STEP
 }
 
 fn check(index: &Index<Secondary>, query: &IndexQuery) -> Result<(Span, usize), String> {
@@ -108,23 +113,73 @@ fn seek_first(
     Ok(cursor.seek(passed)? && (cursor.key() > passed || cursor.next()?))
 }
 
-/// The entry of a document that the query meets first, on whichever page.
-fn first_match(
-    index: &Index<Secondary>,
-    span: &Span,
-    query: &IndexQuery,
-    document: &Entry,
-) -> Result<Vec<u8>, LayerError> {
-    let all = index
-        .document(&document.key, &document.value)?
-        .unwrap_or_default();
-    let mut matching = all.into_iter().filter(|entry| span.contains(&entry.key));
-    let first = if query.reverse {
-        matching.next_back()
-    } else {
-        matching.next()
-    };
-    first.map(|entry| entry.key).ok_or_else(|| differs(index))
+/// Reads the documents of the entries of one page.
+struct Documents<'a, P: PageSource> {
+    cursor: Cursor<'a, P>,
+    index: &'a Index<Secondary>,
+    span: &'a Span,
+    query: &'a IndexQuery,
+    work: &'a Work,
+    /// The documents with several entries that the page has met, by their keys.
+    sizes: HashMap<Bytes, usize>,
+    /// Their sizes, once for each entry.
+    analysed_bytes: usize,
+}
+
+impl<P: PageSource> Documents<'_, P> {
+    /// The document of an entry, unless the query meets it at an earlier one.
+    fn at(&mut self, entry: &[u8], has_several: bool) -> Result<Option<Entry>, LayerError> {
+        let key = entries::document_key(&self.index.definition, entry);
+        let key = key.ok_or_else(|| differs(self.index))?;
+        if let Some(size) = self.sizes.get(key) {
+            self.analysed_bytes += size;
+            return Ok(None);
+        }
+        let mut found = Entry {
+            key: Bytes::copy_from_slice(key),
+            ..Entry::default()
+        };
+        if self.query.keys_only && !has_several {
+            return Ok(Some(found));
+        }
+
+        if !self.cursor.seek(key)? || self.cursor.key() != key {
+            return Err(differs(self.index));
+        }
+        self.work.spend_on_value(self.cursor.value().len())?;
+        let value = self.cursor.value().to_vec()?;
+        if has_several {
+            self.analysed_bytes += value.len();
+            self.sizes.insert(found.key.clone(), value.len());
+            if !self.is_first_match(entry, key, &value)? {
+                return Ok(None);
+            }
+        }
+        if !self.query.keys_only {
+            found.value = value.into();
+            found.version = self.cursor.version().0;
+        }
+        Ok(Some(found))
+    }
+
+    /// Whether the query meets this entry of a document first, on whichever page.
+    fn is_first_match(&self, entry: &[u8], key: &[u8], value: &[u8]) -> Result<bool, LayerError> {
+        let definition = &self.index.definition;
+        if self.query.equal.len() == definition.fields.len() {
+            return Ok(true);
+        }
+        self.work.spend(json::steps(value, definition.paths()))?;
+        let all = self.index.document(key, value)?.unwrap_or_default();
+        self.work
+            .spend(all.iter().map(|one| steps_of(&one.key)).sum())?;
+        let mut matching = all.iter().filter(|one| self.span.contains(&one.key));
+        let first = if self.query.reverse {
+            matching.next_back()
+        } else {
+            matching.next()
+        };
+        Ok(first.ok_or_else(|| differs(self.index))?.key == entry)
+    }
 }
 
 fn differs(index: &Index<Secondary>) -> LayerError {

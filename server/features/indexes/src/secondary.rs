@@ -1,14 +1,14 @@
 //! Secondary indexes as a kind of index: how their entries are written, and checked.
 
 use calamus_engine::ReadTxn;
-use calamus_indexing::{Flaw, Index, Kind, json};
+use calamus_indexing::{Flaw, Index, Kind, Work, json};
 use calamus_proto::v1::{IndexDefinition, IndexPage, IndexQuery};
 use calamus_replication::error::reason;
 use calamus_replication::layer::{LayerError, LayerTxn, State};
 use calamus_replication::leader::execute::text::key_text;
 
 use crate::entries::{self, Entry};
-use crate::query;
+use crate::{mismatch, query};
 
 /// A document with more entries needs a thread of its own.
 const SHORT_ENTRIES: usize = 32;
@@ -34,8 +34,12 @@ impl Kind for Secondary {
         json::validate_paths(definition.fields.iter().map(|field| field.path.as_str()))
     }
 
-    fn parse(definition: &IndexDefinition, key: &[u8], value: &[u8]) -> Result<Vec<Entry>, Flaw> {
-        entries::of(definition, key, value)
+    fn export(definition: &IndexDefinition) -> serde_json::Value {
+        crate::commands::export(definition)
+    }
+
+    fn parse(index: &Index<Self>, key: &[u8], value: &[u8]) -> Result<Vec<Entry>, Flaw> {
+        entries::of(&index.definition, key, value)
     }
 
     fn weight(entries: &Vec<Entry>) -> usize {
@@ -98,9 +102,23 @@ impl Kind for Secondary {
         Ok(())
     }
 
-    fn answer(txn: &LayerTxn<'_>, query: &IndexQuery) -> Result<IndexPage, LayerError> {
-        txn.may_take_long()?;
-        query::page(txn.state(), query)
+    fn answer(
+        txn: &LayerTxn<'_>,
+        query: &IndexQuery,
+        work: &Work,
+    ) -> Result<IndexPage, LayerError> {
+        query::page_within(txn.state(), query, work)
+    }
+
+    fn holds_field(
+        state: &impl State,
+        index: &Index<Self>,
+        place: usize,
+    ) -> Result<Option<bool>, LayerError> {
+        if place > 0 {
+            return Ok(None);
+        }
+        mismatch::holds_first_field(state, index).map(Some)
     }
 
     fn verify(state: &ReadTxn, index: &Index<Self>) -> Result<Vec<String>, LayerError> {

@@ -74,7 +74,7 @@ impl Indexes for IndexService {
 
 fn describe(state: &ReadTxn, index: Index<Secondary>) -> Result<v1::Index, LayerError> {
     let mut described = v1::Index::default();
-    described.status = Some(index.status(state)?);
+    described.status = Some(index.status_with_warnings(state)?);
     described.definition = Some(index.definition);
     Ok(described)
 }

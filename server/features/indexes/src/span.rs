@@ -62,6 +62,21 @@ impl Span {
         })
     }
 
+    /// The entries that continue `prefix` with a value of `field`, which begins with anything from
+    /// `least` to `greatest`.
+    pub fn between(prefix: &[u8], field: &IndexField, least: &[u8], greatest: &[u8]) -> Span {
+        let mut ends = [least.to_vec(), greatest.to_vec()];
+        if field.descending {
+            ends.reverse();
+            ends.iter_mut().for_each(|end| encoding::invert(end));
+        }
+        let [start, last] = ends.map(|end| [prefix, &end].concat());
+        Span {
+            start,
+            end: after_all(last),
+        }
+    }
+
     pub fn contains(&self, entry: &[u8]) -> bool {
         &self.start[..] <= entry && entry < &self.end[..]
     }
@@ -93,7 +108,8 @@ fn limits(field: &IndexField, query: &IndexQuery) -> Result<(Limit, Limit), Stri
     Ok((upper, lower))
 }
 
-fn encode(field: &IndexField, value: &str) -> Result<Vec<u8>, String> {
+/// The value of a condition, in ascending order.
+pub fn encode(field: &IndexField, value: &str) -> Result<Vec<u8>, String> {
     let wrong = |why: &str| {
         format!(
             "the condition {} for the field {:?} {why}",

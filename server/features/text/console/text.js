@@ -5,7 +5,7 @@ import { escape } from "./bytes.js";
 import { Catalog } from "./catalog.js";
 import { VERBATIM, empty, field, form, h, panel, small, table } from "./dom.js";
 import { count, counted, treeName, visible } from "./format.js";
-import { describeStatus, isBuilding, isReady, namesOf, preview, whyNotReady } from "./indexing.js";
+import { describeStatus, describeWarnings, isBuilding, isReady, namesOf, preview, whyNotReady } from "./indexing.js";
 
 /** @typedef {import("./protobuf.js").Message} Message */
 
@@ -87,9 +87,13 @@ class SearchBox {
   /** @param {string} words */
   async #readPage(words, offset = 0) {
     const query = { ...this.names, query: words, limit: PAGE_ROWS, offset };
-    const { matches, total } = (await this.read("TextIndexes/Search", { query })).found;
+    const { found } = await this.read("TextIndexes/Search", { query });
+    const { matches, total } = found;
+    const warnings = describeWarnings(found);
     const all = counted(total, "match", "matches");
-    if (!matches.length) return { content: [empty("No document matches. Try fewer words, or a prefi*.")], extent: all };
+    if (!matches.length) {
+      return { content: [...warnings, empty("No document matches. Try fewer words, or a prefi*.")], extent: all };
+    }
 
     const rows = table(
       "found cards",
@@ -102,6 +106,6 @@ class SearchBox {
     );
     const end = offset + matches.length;
     const extent = matches.length < total ? `${count(offset + 1)} to ${count(end)} of ${all}` : all;
-    return { content: [rows], extent, next: end < total && end <= LARGEST_OFFSET ? end : undefined };
+    return { content: [...warnings, rows], extent, next: end < total && end <= LARGEST_OFFSET ? end : undefined };
   }
 }

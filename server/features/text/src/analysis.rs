@@ -5,6 +5,7 @@
 //! whole form, by which `runni*` finds "running".
 //!
 //! Indexes store these terms. Any change of them needs a new [`VERSION`](calamus_indexing::Kind::VERSION).
+//! Version 2 adds the rules of [`scripts`], and gives the stemmers no soft hyphens or marks of stress.
 
 use std::collections::HashMap;
 use std::panic::catch_unwind;
@@ -14,6 +15,8 @@ use calamus_replication::leader::execute::text::key_text;
 use rust_stemmers::{Algorithm, Stemmer};
 use unicode_normalization::UnicodeNormalization;
 use unicode_segmentation::UnicodeSegmentation;
+
+use crate::scripts;
 
 /// The last byte of a stem. Without a language, each word is its own stem.
 pub const STEM: u8 = 0;
@@ -46,13 +49,13 @@ pub const LANGUAGES: [(&str, Algorithm); 17] = [
     ("turkish", Algorithm::Turkish),
 ];
 
-/// The terms of recent words, by language and word. Most words of a text are common ones.
+/// The terms of recent words, by analysis and word. Most words of a text are common ones.
 type Cache = HashMap<Box<[u8]>, Box<[u8]>>;
 static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
 
 /// The words of a text, by Unicode's annex 29. That keeps "d'Ivoire" and "example.com" whole. They are
 /// split here, so that their parts can be found.
-pub fn words(text: &str) -> impl Iterator<Item = &str> {
+fn unicode_words(text: &str) -> impl Iterator<Item = &str> {
     let parts = text.unicode_words().flat_map(|word| {
         let is_number = word.starts_with(|letter: char| letter.is_ascii_digit());
         word.split(move |letter| match letter {
@@ -64,9 +67,9 @@ pub fn words(text: &str) -> impl Iterator<Item = &str> {
     parts.filter(|part| !part.chars().all(is_ignored))
 }
 
-/// A word in lower case and without accents.
-pub fn plain(word: &str) -> String {
-    without_accents(lower_case(word))
+/// Whether a text is more than punctuation.
+pub fn has_words(text: &str) -> bool {
+    unicode_words(text).next().is_some()
 }
 
 fn lower_case(word: &str) -> String {
@@ -119,36 +122,77 @@ fn term(word: &str, last_byte: u8) -> Vec<u8> {
     [word.as_bytes(), &[last_byte]].concat()
 }
 
-/// The stemmer of an index, if it has one.
+/// How an index finds its terms.
 #[derive(Clone, Copy)]
-pub struct Language(Option<Algorithm>);
+pub struct Analysis {
+    version: u32,
+    stemmer: Option<Algorithm>,
+}
 
-impl Language {
-    /// The error lists the known names.
-    pub fn named(name: &str) -> Result<Language, String> {
-        if name.is_empty() {
-            return Ok(Language(None));
+impl Analysis {
+    /// An empty language has no stemmer. The error lists the known ones.
+    pub fn new(version: u32, language: &str) -> Result<Analysis, String> {
+        let found = LANGUAGES.iter().find(|(known, _)| *known == language);
+        let stemmer = found.map(|(_, algorithm)| *algorithm);
+        if stemmer.is_some() || language.is_empty() {
+            return Ok(Analysis { version, stemmer });
         }
-        if let Some((_, algorithm)) = LANGUAGES.iter().find(|(known, _)| *known == name) {
-            return Ok(Language(Some(*algorithm)));
-        }
-        let name = key_text(name.as_bytes());
+        let name = key_text(language.as_bytes());
         let known = LANGUAGES.map(|(known, _)| known).join(", ");
         Err(format!(
             "the `language` {name} has no stemmer; leave it out, or give one of {known}"
         ))
     }
 
+    pub fn words(self, text: &str) -> Vec<&str> {
+        if self.version == 1 || text.is_ascii() {
+            return unicode_words(text).collect();
+        }
+        let mut words = scripts::split(unicode_words(text));
+        words.retain(|word| !word.chars().all(is_ignored));
+        words
+    }
+
+    /// A word in lower case and without accents.
+    pub fn plain(self, word: &str) -> String {
+        self.bare(self.usual_spelling(word))
+    }
+
+    /// A word in lower case, as a stemmer expects it.
+    fn usual_spelling(self, word: &str) -> String {
+        // The Turkish stemmer goes by the vowels, and the small form of its `I` has no dot.
+        let word = if self.version > 1 && self.stemmer == Some(Algorithm::Turkish) {
+            lower_case(&word.nfc().collect::<String>().replace('I', "ı"))
+        } else {
+            lower_case(word)
+        };
+        if self.version == 1 || word.is_ascii() {
+            return word;
+        }
+        let letters = word.chars().filter(|letter| !is_ignored(*letter));
+        letters.filter_map(scripts::unify).collect()
+    }
+
+    fn bare(self, word: String) -> String {
+        let word = without_accents(word);
+        if self.version == 1 || word.is_ascii() {
+            return word;
+        }
+        word.chars().map(scripts::without_dots).collect()
+    }
+
     /// Appends the terms of a text. A whole form comes before its stem.
     pub fn append_terms(self, text: &str, terms: &mut Vec<u8>) {
-        let (Some(algorithm), Ok(mut cache)) = (self.0, CACHE.try_lock()) else {
-            words(text).for_each(|word| self.append_word(word, terms));
+        let (Some(algorithm), Ok(mut cache)) = (self.stemmer, CACHE.try_lock()) else {
+            for word in self.words(text) {
+                self.append_word(word, terms);
+            }
             return;
         };
-        let mut key = Vec::with_capacity(1 + MAX_CACHED_WORD_BYTES);
-        for word in words(text) {
+        let mut key = Vec::with_capacity(2 + MAX_CACHED_WORD_BYTES);
+        for word in self.words(text) {
             key.clear();
-            key.push(algorithm as u8);
+            key.extend([self.version as u8, algorithm as u8]);
             key.extend_from_slice(word.as_bytes());
             if let Some(known) = cache.get(&key[..]) {
                 terms.extend_from_slice(known);
@@ -166,7 +210,12 @@ impl Language {
     }
 
     fn append_word(self, word: &str, terms: &mut Vec<u8>) {
-        let whole = plain(word);
+        if scripts::is_plain_syllable(word) {
+            terms.extend_from_slice(word.as_bytes());
+            terms.push(STEM);
+            return;
+        }
+        let whole = self.plain(word);
         terms.extend_from_slice(whole.as_bytes());
         if let Some(stem) = self.stem(word)
             && stem != whole
@@ -179,7 +228,7 @@ impl Language {
 
     /// The terms that a word of a query matches.
     pub fn terms_to_find(self, word: &str) -> Vec<Vec<u8>> {
-        let whole = plain(word);
+        let whole = self.plain(word);
         let Some(stem) = self.stem(word) else {
             return vec![term(&whole, STEM)];
         };
@@ -193,17 +242,17 @@ impl Language {
     }
 
     fn stems_need_accents(self) -> bool {
-        self.0 != Some(Algorithm::English)
+        self.stemmer != Some(Algorithm::English)
     }
 
     fn stem(self, word: &str) -> Option<String> {
-        let stemmer = Stemmer::create(self.0?);
-        let mut word = lower_case(word);
+        let stemmer = Stemmer::create(self.stemmer?);
+        let mut word = self.usual_spelling(word);
         if !self.stems_need_accents() {
             word = without_accents(word);
         }
         // A word on which a stemmer panics must not stop a build. It stays whole.
         let stem = catch_unwind(|| stemmer.stem(&word).into_owned()).unwrap_or_default();
-        Some(without_accents(if stem.is_empty() { word } else { stem }))
+        Some(self.bare(if stem.is_empty() { word } else { stem }))
     }
 }

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use calamus_indexing::{Flaw, json};
 use calamus_proto::v1::TextIndexDefinition;
 
-use crate::analysis::{Language, STEM, WHOLE};
+use crate::analysis::{Analysis, STEM, WHOLE};
 
 const END_OF_VALUE: u8 = 2;
 const END_OF_FIELD: u8 = 3;
@@ -30,8 +30,12 @@ pub fn stride(definition: &TextIndexDefinition) -> u64 {
 }
 
 impl Document {
-    pub fn parse(definition: &TextIndexDefinition, value: &[u8]) -> Result<Document, Flaw> {
-        let language = Language::named(&definition.language).map_err(Flaw::Field)?;
+    pub fn parse(
+        definition: &TextIndexDefinition,
+        version: u32,
+        value: &[u8],
+    ) -> Result<Document, Flaw> {
+        let analysis = Analysis::new(version, &definition.language).map_err(Flaw::Field)?;
         let mut document = Document(Vec::with_capacity(256));
         let mut text_bytes = 0;
         for (field, texts) in texts(definition, value)?.iter().enumerate() {
@@ -40,7 +44,7 @@ impl Document {
                 return Err(too_long(definition, field));
             }
             for text in texts {
-                language.append_terms(text, &mut document.0);
+                analysis.append_terms(text, &mut document.0);
                 document.0.push(END_OF_VALUE);
             }
             document.0.push(END_OF_FIELD);

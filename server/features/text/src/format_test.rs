@@ -8,8 +8,9 @@ use calamus_replication::layer::LayerError;
 use prost::Message;
 use rand::prelude::*;
 
+use crate::document::Document;
 use crate::kind::Text;
-use crate::rig_test::{Leader, query, seeded};
+use crate::rig_test::{Leader, definition, query, seeded};
 use crate::store::{self, Agenda, KEYS, Merge, PARTS, Segment};
 use crate::upkeep;
 
@@ -57,7 +58,7 @@ fn other_libraries_of_the_analysis_need_another_version() {
         r#"unicode-normalization = "=0.1.26""#,
         r#"unicode-segmentation = "=1.13.3""#,
     ];
-    assert_eq!(Text::VERSION, 1);
+    assert_eq!(Text::VERSION, 2);
     for pin in pins {
         assert!(
             manifest.contains(pin),
@@ -67,7 +68,26 @@ fn other_libraries_of_the_analysis_need_another_version() {
 }
 
 #[test]
-fn the_bytes_of_version_1() {
+fn the_terms_of_each_version() {
+    // A bar ends a stem, and a slash ends a whole form.
+    let golden = [
+        ("", "ｶﾞﾑ USBハブ", ["ガム|usb|ハブ|", "ガ|ム|usb|ハ|ブ|"]),
+        ("", "내일 3시에", ["내일|3시에|", "내|일|3|시|에|"]),
+        ("", "새 집", ["새|집|", "새| |집|"]),
+        ("", "a：b ۱۲", ["a:b|۱۲|", "a|b|12|"]),
+        ("russian", "мёда", ["меда|", "меда/мед|"]),
+    ];
+    for (language, text, terms) in golden {
+        for (version, terms) in (1..).zip(terms) {
+            let document = Document::parse(&definition(&[], language), version, text.as_bytes());
+            let expected = terms.replace('|', "\0").replace('/', "\x01") + "\x02\x03";
+            assert_eq!(String::from_utf8(document.unwrap().0).unwrap(), expected);
+        }
+    }
+}
+
+#[test]
+fn the_bytes_of_the_trees() {
     let one = 1_u64.to_be_bytes();
     let two = 2_u64.to_be_bytes();
     let blocks: [&[u8]; _] = [
@@ -150,7 +170,7 @@ fn no_stored_bytes_cause_a_panic() {
         .run([Op::delete("t", "y"), Op::put("t", "w", r#"{"a": "e"}"#)])
         .unwrap();
     leader
-        .as_layer(|txn, index| upkeep::step(txn, index, 1))
+        .as_layer(|txn, index| upkeep::step(txn, index, 1).map(drop))
         .unwrap();
     leader.rig.now += Duration::from_secs(1);
 

@@ -3,19 +3,30 @@
 use std::time::Duration;
 
 use calamus_engine::ReadTxn;
-use calamus_indexing::{Flaw, Index, Kind, json};
+use calamus_indexing::{Flaw, Index, Kind, Work, json};
 use calamus_proto::v1::{TextIndexDefinition, TextMatches, TextQuery};
-use calamus_replication::layer::{LayerError, LayerTxn};
+use calamus_replication::layer::{LayerError, LayerTxn, State};
+use calamus_replication::version::Capability;
 
-use crate::analysis::Language;
+use crate::analysis::Analysis;
 use crate::document::Document;
-use crate::search::{self, Work};
-use crate::{store, upkeep, verify, write};
+use crate::store::{self, Record, Totals};
+use crate::{search, upkeep, verify, write};
 
 /// To store a document takes about as long as to analyse so many bytes.
 const DOCUMENT_WEIGHT: usize = 100;
 
 pub type TextIndex = Index<Text>;
+
+/// The warning of an index that has an older analysis.
+pub fn older_analysis(index: &TextIndex) -> Option<String> {
+    (index.version() < Text::VERSION).then(|| {
+        format!(
+            "{index} has an older analysis, which misses words in Japanese, Korean, Russian, Romanian \
+             and other languages; `calamus text rebuild` gives it the better one, while searches continue"
+        )
+    })
+}
 
 #[derive(Default)]
 pub struct Text;
@@ -23,9 +34,9 @@ pub struct Text;
 impl Kind for Text {
     const NAME: &str = "text";
     const NOUN: &str = "text index";
-    const VERSION: u32 = 1;
+    const VERSION: u32 = 2;
     const PARTS: &[&str] = store::PARTS;
-    const STEP_WEIGHT: usize = 256 << 10;
+    const STEP_WEIGHT: usize = 96 << 10;
 
     type Definition = TextIndexDefinition;
     type Document = Document;
@@ -33,12 +44,23 @@ impl Kind for Text {
     type Answer = TextMatches;
 
     fn validate(definition: &TextIndexDefinition) -> Result<(), String> {
-        Language::named(&definition.language)?;
+        Analysis::new(Self::VERSION, &definition.language)?;
         json::validate_paths(definition.fields.iter().map(String::as_str))
     }
 
-    fn parse(definition: &TextIndexDefinition, _: &[u8], value: &[u8]) -> Result<Document, Flaw> {
-        Document::parse(definition, value)
+    fn version_to_build(txn: &LayerTxn<'_>) -> Result<u32, LayerError> {
+        if txn.allows(Capability::TextAnalysis2)? {
+            return Ok(2);
+        }
+        Ok(1)
+    }
+
+    fn export(definition: &TextIndexDefinition) -> serde_json::Value {
+        crate::commands::export(definition)
+    }
+
+    fn parse(index: &TextIndex, _: &[u8], value: &[u8]) -> Result<Document, Flaw> {
+        Document::parse(&index.definition, index.version(), value)
     }
 
     fn weight(document: &Document) -> usize {
@@ -63,9 +85,24 @@ impl Kind for Text {
         write::add_all(txn, index, &documents)
     }
 
-    fn answer(txn: &LayerTxn<'_>, query: &TextQuery) -> Result<TextMatches, LayerError> {
-        txn.may_take_long()?;
-        search::run(txn.state(), query, &Work::in_transaction())
+    fn answer(
+        txn: &LayerTxn<'_>,
+        query: &TextQuery,
+        work: &Work,
+    ) -> Result<TextMatches, LayerError> {
+        search::in_transaction(txn, query, work)
+    }
+
+    fn holds_field(
+        state: &impl State,
+        index: &TextIndex,
+        _: usize,
+    ) -> Result<Option<bool>, LayerError> {
+        let has_words = Totals::load(state, index)?.words > 0;
+        if has_words && index.definition.fields.len() > 1 {
+            return Ok(None);
+        }
+        Ok(Some(has_words))
     }
 
     fn needs_upkeep(
@@ -77,7 +114,7 @@ impl Kind for Text {
         upkeep::is_due(state, index, now)
     }
 
-    fn upkeep(txn: &mut LayerTxn<'_>, index: &TextIndex) -> Result<(), LayerError> {
+    fn upkeep(txn: &mut LayerTxn<'_>, index: &TextIndex) -> Result<bool, LayerError> {
         upkeep::step(txn, index, upkeep::step_bytes(txn))
     }
 

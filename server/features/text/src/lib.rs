@@ -6,7 +6,7 @@
 //!
 //! | file | job |
 //! | --- | --- |
-//! | `analysis`, `document` | the terms of a text, and of a value |
+//! | `analysis`, `scripts`, `document` | the terms of a text, and of a value |
 //! | `store` | the trees of an index, and their bytes |
 //! | `write` | adds and removes a document |
 //! | `upkeep`, `merge` | folds the tail, and merges segments |
@@ -20,6 +20,7 @@ mod commands;
 mod document;
 mod kind;
 mod merge;
+mod scripts;
 mod search;
 mod service;
 mod store;
@@ -30,9 +31,13 @@ mod write;
 #[cfg(test)]
 mod format_test;
 #[cfg(test)]
+mod limits_test;
+#[cfg(test)]
 mod model_test;
 #[cfg(test)]
 mod query_test;
+#[cfg(test)]
+mod rebuild_test;
 #[cfg(test)]
 mod rig_test;
 #[cfg(test)]
@@ -51,9 +56,9 @@ use calamus_host::database::{Database, Report};
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, Verified, chosen};
 use calamus_host::metrics::exposition::Page;
-use calamus_indexing::{IndexLayer, report};
+use calamus_indexing::{IndexLayer, report, state_kind};
 use calamus_proto::v1::text_indexes_server::TextIndexesServer;
-use calamus_replication::layer::{LayerError, Layers};
+use calamus_replication::layer::{LayerError, Layers, StateKind};
 use clap::{ArgMatches, Command, Subcommand};
 
 use self::commands::Commands;
@@ -68,9 +73,12 @@ pub fn feature() -> Box<dyn Feature> {
 static CALLS: &[Call] = &[
     call("/calamus.v1.TextIndexes/Create", Data).passed_on(),
     call("/calamus.v1.TextIndexes/Drop", Data).passed_on(),
+    call("/calamus.v1.TextIndexes/Rebuild", Data).passed_on(),
     call("/calamus.v1.TextIndexes/List", Data).reads(),
     call("/calamus.v1.TextIndexes/Search", Data).reads(),
 ];
+
+static STATE: &[StateKind] = &[state_kind(&["$text"], "text indexes", "text export")];
 
 /// Any valid request is smaller.
 const REQUEST_BYTES: usize = 64 << 10;
@@ -80,6 +88,10 @@ struct FullText;
 impl Feature for FullText {
     fn calls(&self) -> &'static [Call] {
         CALLS
+    }
+
+    fn state(&self) -> &'static [StateKind] {
+        STATE
     }
 
     fn commands(&self, program: Command) -> Command {
@@ -110,6 +122,7 @@ impl Feature for FullText {
     ) -> Result<(), Failure> {
         let server = TextIndexesServer::new(TextService(database.clone()));
         running.serve(server.max_decoding_message_size(REQUEST_BYTES));
+        running.read_texts(search::on_snapshot);
         running.report(FullText);
         Ok(())
     }

@@ -17,10 +17,11 @@ const SMALL_BYTES: u64 = 16 << 10;
 /// A segment is written again once it has a dead document for so many live ones.
 const LIVE_PER_DEAD: u64 = 3;
 /// To choose and open a block takes about as long as to copy so many bytes.
-const BLOCK_COST_BYTES: u64 = 16;
+const BLOCK_COST_BYTES: u64 = 48;
 
 /// Adds a merge to the agenda, if one is due among the segments after those of the running merges.
-pub fn plan(agenda: &mut Agenda, segments: &[Segment]) {
+/// `has_room` tells whether so many further bytes may be stored.
+pub fn plan(agenda: &mut Agenda, segments: &[Segment], has_room: impl Fn(u64) -> bool) {
     let lane = agenda.merges.len() + 1;
     if lane >= LANES.len() {
         return;
@@ -30,7 +31,7 @@ pub fn plan(agenda: &mut Agenda, segments: &[Segment]) {
         .last()
         .map_or(0, |merge| merge.output.last_number);
     let taken = segments.partition_point(|segment| segment.last_number <= taken_up_to);
-    let inputs = choose(&segments[taken..]);
+    let inputs = choose(&segments[taken..], has_room);
     let (Some(first), Some(last)) = (inputs.first(), inputs.last()) else {
         return;
     };
@@ -49,19 +50,28 @@ pub fn plan(agenda: &mut Agenda, segments: &[Segment]) {
     });
 }
 
-fn choose(segments: &[Segment]) -> &[Segment] {
+fn choose(segments: &[Segment], has_room: impl Fn(u64) -> bool) -> &[Segment] {
+    let fits = |inputs: &[Segment]| {
+        live_documents(inputs) == 0 || has_room(inputs.iter().map(live_bytes).sum())
+    };
     let weight = |segment: &Segment| segment.bytes.max(SMALL_BYTES);
     let mut later_weight: u64 = segments.iter().map(weight).sum();
     for (place, segment) in segments.iter().enumerate() {
         later_weight -= weight(segment);
-        if later_weight / GROWTH >= weight(segment) {
+        if later_weight / GROWTH >= weight(segment) && fits(&segments[place..]) {
             return &segments[place..];
         }
-        if segment.dead >= segment.live.div_ceil(LIVE_PER_DEAD) {
+        if segment.dead >= segment.live.div_ceil(LIVE_PER_DEAD) && fits(&segments[place..=place]) {
             return &segments[place..=place];
         }
     }
     &[]
+}
+
+/// About the size of a segment without its deleted documents.
+fn live_bytes(segment: &Segment) -> u64 {
+    let documents = (segment.live + segment.dead).max(1);
+    segment.bytes.div_ceil(documents) * segment.live
 }
 
 fn live_documents(segments: &[Segment]) -> u64 {

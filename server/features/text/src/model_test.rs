@@ -10,7 +10,7 @@ use rand::prelude::*;
 use rusqlite::Connection;
 use serde_json::json;
 
-use crate::analysis::{Language, plain};
+use crate::analysis::Analysis;
 use crate::kind::TextIndex;
 use crate::rig_test::{Leader, definition, keys, query, seeded};
 use crate::store::{Agenda, LANES, Record, Segment, TAIL};
@@ -34,14 +34,18 @@ const KEYS: u32 = 600;
 /// It keeps FTS5's phrases within one value, but counts as a word there.
 const GAP: &str = " gap ";
 
+fn english() -> Analysis {
+    Analysis::new(2, "english").unwrap()
+}
+
 fn stem(word: &str) -> String {
-    let terms = Language::named("english").unwrap().terms_to_find(word);
+    let terms = english().terms_to_find(word);
     String::from_utf8_lossy(&terms[0]).replace('\0', "0")
 }
 
 /// FTS5 has one token at each position, so this has both the stem and the whole form.
 fn token(word: &str) -> String {
-    stem(word) + &plain(word)
+    stem(word) + &english().plain(word)
 }
 
 /// A query in both languages.
@@ -228,7 +232,7 @@ impl Model {
         let bytes = *[1, 100, 500, 3000].choose(&mut self.random).unwrap();
         self.leader.rig.now += Duration::from_millis(250);
         self.leader
-            .as_layer(move |txn, index| upkeep::step(txn, index, bytes))
+            .as_layer(move |txn, index| upkeep::step(txn, index, bytes).map(drop))
             .unwrap();
     }
 

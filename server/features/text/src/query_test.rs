@@ -1,5 +1,6 @@
 //! What people type, and what it finds.
 
+use calamus_client::{Op, TextQuery};
 use rand::prelude::*;
 
 use crate::analysis::LANGUAGES;
@@ -8,7 +9,7 @@ use crate::rig_test::{Leader, definition, keys, query, seeded};
 use crate::search::query::Query;
 
 fn parse(text: &str) -> Result<Query, String> {
-    Query::parse(&definition(&["name", "home town", "dc:title"], ""), text)
+    Query::parse(&definition(&["name", "home town", "dc:title"], ""), 2, text)
 }
 
 /// Each query must find its own text and no other, before and after the fold.
@@ -92,7 +93,7 @@ fn spellings_of_a_query_mean_the_same() {
 }
 
 #[test]
-fn what_is_not_executed_is_refused() {
+fn what_is_not_executed_is_named() {
     let cases: [(&str, &str); _] = [
         (" - ", "no words"),
         ("(a", "incomplete"),
@@ -110,22 +111,99 @@ fn what_is_not_executed_is_refused() {
         ("a*b", "star"),
         (&"(".repeat(1000), "levels"),
         (&"NOT ".repeat(200), "twice"),
-        (&"a ".repeat(65), "64 words"),
-        (&"a".repeat(1025), "1024 bytes"),
     ];
     for (text, part) in cases {
-        let error = parse(text).unwrap_err();
-        assert!(
-            error.starts_with("the `query`") && error.contains(part),
-            "{text}: {error}"
-        );
+        let flaw = parse(text).unwrap().flaw.unwrap();
+        assert!(flaw.contains(part), "{text}: {flaw}");
+    }
+    assert_eq!(parse(&"a ".repeat(512)).unwrap().flaw, None);
+    assert!(parse(&"a".repeat(1025)).unwrap_err().contains("1024 bytes"));
+}
+
+#[test]
+fn a_text_that_breaks_the_syntax_finds_its_words() {
+    assert_finds(
+        "",
+        &[
+            (
+                "27\" monitor, black",
+                &["27\" moni*", "\"black monitor", "monitor AND"],
+            ),
+            (
+                "[Used] desk lamp",
+                &["[used]lamp", "(lamp", "lamp :)", "*lamp*"],
+            ),
+            ("Re:Zero", &["zero^", "<zero>"]),
+            ("NOT for resale", &[]),
+            ("Portland OR", &["OR"]),
+            ("-5 ~ 4*6 | {cm}", &["-5"]),
+        ],
+    );
+    let mut leader = Leader::with_index(&[], "");
+    leader.put("k", "wren").unwrap();
+    for (text, total) in [("", 0), (" ?! ", 0), ("*", 0), ("🙂", 0), ("(wren", 1)] {
+        let found = leader.search(&query(text)).unwrap();
+        assert_eq!(found.total, total, "{text}");
+        assert!(found.warnings[0].contains("plain words"), "{text}");
     }
 }
 
 #[test]
-fn no_query_panics() {
-    let pieces =
-        "a|b |é|1| | |\n|(|)|\"|'|\\|*|-|+|:|name:| AND | OR |NOT |IN |[|^|\0|\u{345}|\u{a0}|ʼ|ﷺ|”";
+fn a_plain_query_has_no_operators() {
+    let mut leader = Leader::with_index(&[], "");
+    let title = "DO NOT DISTURB “sign” -20%";
+    leader.put("k", title).unwrap();
+    for (query, total) in [(TextQuery::new(title), 0), (TextQuery::plain(title), 1)] {
+        let found = leader.run([Op::search_text("t", "i", query)]).unwrap();
+        assert_eq!((found.total, found.warnings.len()), (total, 0));
+    }
+}
+
+#[test]
+fn words_are_found_inside_compounds_and_in_any_usual_spelling() {
+    assert_finds(
+        "",
+        &[
+            (
+                "完全防水ワイヤレスイヤホン",
+                &["イヤホン", "ワイヤレス", "ｲﾔﾎﾝ"],
+            ),
+            (
+                "ﾃﾞｼﾞﾀﾙｶﾒﾗｹｰｽ",
+                &["デジタル", "カメラ", "ケース", "テ\u{3099}ジ*"],
+            ),
+            (
+                "내일 학교에서 만나요",
+                &["학교", "\"내일 학교\"", "\u{1112}\u{1161}\u{11a8}교"],
+            ),
+            ("대학 교수", &[]),
+            ("iPhone을", &["iphone"]),
+            ("Ｔｙｐｅ：ＵＳＢ", &["usb"]),
+            ("葛\u{e0100}飾", &["葛飾"]),
+            ("کتاب ۱۴۰۲", &["كتاب", "1402", "١٤٠٢"]),
+            ("مدرسة", &["مدرسه"]),
+            ("צה\"ל", &["צה״ל"]),
+        ],
+    );
+    assert_finds(
+        "russian",
+        &[
+            ("чёрная", &["чёрный", "черный"]),
+            ("мёда", &["МЁД"]),
+            ("рука\u{301}ми", &["рука"]),
+        ],
+    );
+    assert_finds(
+        "romanian",
+        &[("lipsește", &["lipsesc", "lipseşte", "lipseste"])],
+    );
+    assert_finds("german", &[("Zei\u{ad}tun\u{ad}gen", &["zeitung"])]);
+    assert_finds("turkish", &[("KİTAPLARI", &["kitap", "kitaplari"])]);
+}
+
+#[test]
+fn no_query_fails() {
+    let pieces = "a|b |é|1| | |\n|(|)|\"|'|\\|*|-|+|:|name:| AND | OR |NOT |IN |[|^|\0|\u{345}|\u{a0}|ʼ|ﷺ|ｶ|ﾞ|학|”";
     let pieces: Vec<_> = pieces.split('|').collect();
     let mut random = seeded();
     let mut leader = Leader::with_index(&["name"], "french");
@@ -136,10 +214,8 @@ fn no_query_panics() {
         let text: String = (0..count)
             .map(|_| *pieces.choose(&mut random).unwrap())
             .collect();
-        match leader.search(&query(&text)) {
-            Ok(_) => answered += 1,
-            Err(error) => assert_eq!(error.reason, "bad_query", "{text:?}"),
-        }
+        let found = leader.search(&query(&text)).expect(&text);
+        answered += u32::from(found.warnings.is_empty());
     }
     assert!(answered > 500);
 }
@@ -163,8 +239,8 @@ fn any_text_has_only_terms_that_a_query_of_it_looks_for() {
                 .map(|_| random.random_range(alphabet.clone()))
                 .collect();
             let text = format!("a {}", text.replace(['"', '“', '”', '„'], ""));
-            let document = Document::parse(&definition, text.as_bytes()).unwrap();
-            let query = Query::parse(&definition, &format!("\"{text}\"")).unwrap();
+            let document = Document::parse(&definition, 2, text.as_bytes()).unwrap();
+            let query = Query::parse(&definition, 2, &format!("\"{text}\"")).unwrap();
             let is_wanted = query.term_filter();
             assert_eq!(
                 document.length(),

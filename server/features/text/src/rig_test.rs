@@ -5,19 +5,19 @@ use std::time::Duration;
 use calamus_client::{Op, Txn};
 use calamus_indexing::{IndexLayer, Request, report};
 use calamus_proto::v1::operation_result::Kind as ResultKind;
-use calamus_proto::v1::{TextIndexDefinition, TextMatches, TextQuery};
+use calamus_proto::v1::{self, TextIndexDefinition, TextMatches, TextQuery};
 use calamus_replication::error::TxnError;
 use calamus_replication::layer::{Hook, Layer, LayerError, LayerTxn, Layers};
 use calamus_replication::leader::rig::Rig;
+use calamus_replication::version::Capability;
 use prost::Message;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use crate::kind::{Text, TextIndex};
-use crate::search::{self, Work};
-use crate::store;
+use crate::{search, service, store};
 
-type TextLayer = IndexLayer<Text>;
+pub type TextLayer = IndexLayer<Text>;
 
 /// `CALAMUS_SEED` gives other runs.
 pub fn seeded() -> StdRng {
@@ -70,7 +70,7 @@ where
     }
 }
 
-fn layers() -> Layers {
+pub fn layers() -> Layers {
     Layers::default().with(TextLayer::default())
 }
 
@@ -84,6 +84,19 @@ impl Leader {
         let directory = tempfile::tempdir().unwrap();
         Leader {
             rig: Rig::new(&directory.path().join("n1"), layers()),
+            _directory: directory,
+        }
+    }
+
+    /// A database whose version has only the first analysis.
+    pub fn before_upgrade() -> Leader {
+        let directory = tempfile::tempdir().unwrap();
+        Leader {
+            rig: Rig::before(
+                Capability::TextAnalysis2,
+                &directory.path().join("n1"),
+                layers(),
+            ),
             _directory: directory,
         }
     }
@@ -104,6 +117,15 @@ impl Leader {
         TextIndex::find(&self.rig.read(), "t", "i")
             .unwrap()
             .unwrap()
+    }
+
+    /// The index as a client sees it.
+    pub fn described(&self) -> v1::TextIndex {
+        service::describe(&self.rig.read(), self.index()).unwrap()
+    }
+
+    pub fn warnings(&self) -> String {
+        self.described().status.unwrap().warnings.concat()
     }
 
     /// The entries of one of the index's trees.
@@ -128,7 +150,7 @@ impl Leader {
     }
 
     pub fn search(&self, query: &TextQuery) -> Result<TextMatches, TxnError> {
-        Ok(search::run(&self.rig.read(), query, &Work::on_snapshot())?)
+        Ok(search::on_snapshot(&self.rig.read(), query)?)
     }
 
     /// Runs `work` as a transaction of the layer, on a leader of its own.
@@ -152,6 +174,9 @@ impl Leader {
     /// What `calamus check` would report.
     pub fn faults(&self) -> String {
         let results = report::verify::<Text>(&self.rig.read()).unwrap();
-        results[0].faults.join("; ")
+        results
+            .iter()
+            .map(|result| result.faults.join("; "))
+            .collect()
     }
 }

@@ -141,3 +141,21 @@ fn the_work_of_a_search_is_limited_and_more_so_in_a_transaction() {
         assert_eq!(leader.search(&request).unwrap_err().reason, "bad_query");
     }
 }
+
+#[test]
+fn a_field_that_no_document_has_is_named_in_the_status_and_by_an_empty_search() {
+    let mut leader = Leader::with_index(&["title", "body"], "");
+    assert_eq!(leader.warnings(), "");
+    leader
+        .put("a", r#"{"title": "wren", "Body": "owl"}"#)
+        .unwrap();
+    assert!(leader.warnings().contains(r#"if you mean "Body""#));
+    assert_eq!(
+        leader.search(&query("owl")).unwrap().warnings,
+        [leader.warnings()]
+    );
+
+    leader.put("b", r#"{"body": "heron"}"#).unwrap();
+    assert_eq!(leader.warnings(), "");
+    assert!(leader.search(&query("owl")).unwrap().warnings.is_empty());
+}

@@ -9,15 +9,15 @@ use calamus_host::service::{Reply, reply, require_range};
 use calamus_indexing::service;
 use calamus_proto::v1::text_indexes_server::TextIndexes;
 use calamus_proto::v1::{
-    self, CreateTextIndexRequest, DropIndexRequest, DropIndexResponse, ListIndexesRequest,
-    ListTextIndexesResponse, SearchTextRequest, SearchTextResponse,
+    self, CreateTextIndexRequest, DropIndexRequest, DropIndexResponse, IndexStatus,
+    ListIndexesRequest, ListTextIndexesResponse, RebuildTextIndexRequest, SearchTextRequest,
+    SearchTextResponse,
 };
 use calamus_replication::layer::LayerError;
 use tonic::Request;
 
-use crate::kind::{Text, TextIndex};
-use crate::search::{self, Work};
-use crate::store;
+use crate::kind::{Text, TextIndex, older_analysis};
+use crate::{search, store};
 
 pub struct TextService(pub Arc<Database>);
 
@@ -29,6 +29,12 @@ impl TextIndexes for TextService {
         let definition = request.definition.unwrap_or_default();
         let may_upgrade = request.upgrade_format;
         reply(service::create(&self.0, &caller, definition, may_upgrade, describe).await)
+    }
+
+    async fn rebuild(&self, request: Request<RebuildTextIndexRequest>) -> Reply<v1::TextIndex> {
+        let caller = Caller::of(&request);
+        let RebuildTextIndexRequest { tree, name, .. } = request.into_inner();
+        reply(service::rebuild(&self.0, &caller, &tree, &name, describe).await)
     }
 
     async fn drop(&self, request: Request<DropIndexRequest>) -> Reply<DropIndexResponse> {
@@ -52,7 +58,7 @@ impl TextIndexes for TextService {
         require_range(&request, &query.tree, None)?;
         let answer = move |_: &SearchTextRequest, state: &ReadTxn, point| {
             let mut response = SearchTextResponse::default();
-            response.found = Some(search::run(state, &query, &Work::on_snapshot())?);
+            response.found = Some(search::on_snapshot(state, &query)?);
             response.read_point = Some(point);
             Ok(response)
         };
@@ -62,10 +68,32 @@ impl TextIndexes for TextService {
     }
 }
 
-fn describe(state: &ReadTxn, index: TextIndex) -> Result<v1::TextIndex, LayerError> {
+pub fn describe(state: &ReadTxn, index: TextIndex) -> Result<v1::TextIndex, LayerError> {
     let mut described = v1::TextIndex::default();
-    described.status = Some(index.status(state)?);
+    let mut status = index.status_with_warnings(state)?;
+    if let Some(successor) = index.successor(state)? {
+        let rebuild = successor.status(state)?;
+        status.warnings.push(progress_of(&index, &rebuild));
+        described.rebuild = Some(rebuild);
+    } else {
+        status.warnings.extend(older_analysis(&index));
+    }
+    described.status = Some(status);
+    described.analysis = index.version();
     described.unfolded = store::count(state, &index, store::TAIL)?;
     described.definition = Some(index.definition);
     Ok(described)
+}
+
+fn progress_of(index: &TextIndex, rebuild: &IndexStatus) -> String {
+    if !rebuild.failure.is_empty() {
+        return format!(
+            "a rebuild has failed, and has left the old index in place: {}; then repeat `calamus text rebuild`",
+            rebuild.failure
+        );
+    }
+    format!(
+        "{index} keeps its analysis until its rebuild ends, which has passed {} of {} keys",
+        rebuild.built_keys, rebuild.tree_keys
+    )
 }

@@ -11,6 +11,11 @@
 //!   hides them, and the output counts it as dead, so that searches look at the bits.
 //! - Each step reads its task from the trees, and stores its progress with its work. So a step that is
 //!   lost or repeated does no harm, and a new leader continues.
+//!
+//! # The quota
+//!
+//! Postings can be larger than their tail, so folds wait while the database is beyond its quota. A merge
+//! begins only if its output fits. It then runs to its end, which frees its inputs.
 
 use std::ops::Bound::{Included, Unbounded};
 use std::time::Duration;
@@ -28,6 +33,8 @@ const DUE_BYTES: u64 = 256 << 10;
 const DUE_MS: u64 = 400;
 /// One step folds so many bytes, and merges twice as many.
 const STEP_BYTES: u64 = 512 << 10;
+/// A fold of many different words ends earlier, after this [work](calamus_indexing::Work).
+const FOLD_STEPS: u64 = 700_000;
 /// With so many segments, folds wait for the merges.
 const CROWDED_SEGMENTS: usize = 48;
 /// One step removes so many chunks.
@@ -35,7 +42,7 @@ const REMOVED_CHUNKS: usize = 8000;
 
 pub fn is_due(state: &impl State, index: &TextIndex, now: Duration) -> Result<bool, LayerError> {
     let mut agenda = Agenda::load(state, index)?;
-    merge::plan(&mut agenda, &Segment::all(state, index)?);
+    merge::plan(&mut agenda, &Segment::all(state, index)?, |_| true);
     let has_tasks = !agenda.merges.is_empty() || !agenda.retired.is_empty();
     Ok(has_tasks || is_fold_due(&Totals::load(state, index)?, now))
 }
@@ -51,24 +58,34 @@ pub fn step_bytes(txn: &LayerTxn<'_>) -> u64 {
     (txn.record_limit() as u64 / 16).clamp(1, STEP_BYTES)
 }
 
-pub fn step(txn: &mut LayerTxn<'_>, index: &TextIndex, step_bytes: u64) -> Result<(), LayerError> {
+/// Returns whether there was anything that it could do.
+pub fn step(
+    txn: &mut LayerTxn<'_>,
+    index: &TextIndex,
+    step_bytes: u64,
+) -> Result<bool, LayerError> {
     txn.may_take_long()?;
-    if !is_due(txn.state(), index, txn.now())? {
-        return Ok(());
-    }
     let mut agenda = Agenda::load(txn.state(), index)?;
     if !agenda.retired.is_empty() {
         txn.frees_space();
         remove_retired(txn, index, &mut agenda.retired)?;
-        return agenda.save(txn, index);
+        agenda.save(txn, index)?;
+        return Ok(true);
     }
 
     let segments = Segment::all(txn.state(), index)?;
-    merge::plan(&mut agenda, &segments);
+    merge::plan(&mut agenda, &segments, |bytes| {
+        txn.check_quota(bytes).is_ok()
+    });
     let is_crowded = segments.len() >= CROWDED_SEGMENTS && !agenda.merges.is_empty();
-    let has_copied = merge::advance(txn, index, &mut agenda, segments, 2 * step_bytes)?;
     let totals = Totals::load(txn.state(), index)?;
-    if is_fold_due(&totals, txn.now()) && !is_crowded {
+    let folds = is_fold_due(&totals, txn.now()) && !is_crowded && txn.check_quota(0).is_ok();
+    if !folds && agenda.merges.is_empty() {
+        return Ok(false);
+    }
+
+    let has_copied = merge::advance(txn, index, &mut agenda, segments, 2 * step_bytes)?;
+    if folds {
         agenda.last_segment_id += 1;
         fold(txn, index, totals, agenda.last_segment_id, step_bytes)?;
     }
@@ -76,7 +93,8 @@ pub fn step(txn: &mut LayerTxn<'_>, index: &TextIndex, step_bytes: u64) -> Resul
     if !has_copied {
         txn.frees_space();
     }
-    agenda.save(txn, index)
+    agenda.save(txn, index)?;
+    Ok(true)
 }
 
 fn fold(
@@ -87,7 +105,9 @@ fn fold(
     step_bytes: u64,
 ) -> Result<(), LayerError> {
     let portion = Portion::read(&mut store::cursor(txn.state(), index, TAIL)?, step_bytes)?;
-    let portion = portion.ok_or_else(|| store::damaged("an empty tail has a size"))?;
+    let mut portion = portion.ok_or_else(|| store::damaged("an empty tail has a size"))?;
+    let inverted = portion.invert(stride(&index.definition), |_| true, FOLD_STEPS);
+    portion.truncate(inverted.documents);
     let last_number = *portion.numbers.last().expect("a portion has a document");
     let mut segment = Segment {
         id,
@@ -95,8 +115,7 @@ fn fold(
         live: portion.numbers.len() as u64,
         ..Segment::default()
     };
-    let chunks = portion.invert(stride(&index.definition), |_| true);
-    segment.append(txn, index, &chunks)?;
+    segment.append(txn, index, &inverted.chunks)?;
     segment.save(txn, index)?;
     live::insert(txn, index, &portion.numbers)?;
 

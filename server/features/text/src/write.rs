@@ -36,10 +36,7 @@ pub fn update(
         remove(txn, index, &mut totals, &known)?;
     }
     if is_behind {
-        let text = format!(
-            "{index} is behind with folding its new documents; nothing was changed; try again shortly"
-        );
-        return Err(TxnError::not_committed(reason::OVERLOADED, text).into());
+        return Err(behind(txn, index));
     }
     if let Some(document) = new {
         add(txn, index, &mut totals, key, &document)?;
@@ -47,6 +44,17 @@ pub fn update(
         txn.delete(&index.part(KEYS), key)?;
     }
     totals.save(txn, index)
+}
+
+/// The refusal of a request that must wait for folds. Beyond the quota, it would wait for ever.
+pub fn behind(txn: &LayerTxn<'_>, index: &TextIndex) -> LayerError {
+    if let Err(error) = txn.check_quota(0) {
+        return error.into();
+    }
+    let text = format!(
+        "{index} is behind with folding its new documents; nothing was changed; try again shortly"
+    );
+    TxnError::not_committed(reason::OVERLOADED, text).into()
 }
 
 /// Adds the documents of a build. The build pauses for the upkeep, so it is never refused.

@@ -149,3 +149,11 @@ fn spec_and_status(index: IndexInfo) -> (IndexSpec, IndexStatus) {
     };
     (spec, index.status)
 }
+
+/// A definition as an export has it.
+pub fn export(definition: &v1::IndexDefinition) -> serde_json::Value {
+    let mut index = v1::Index::default();
+    index.definition = Some(definition.clone());
+    let (spec, _) = spec_and_status(index.into());
+    serde_json::json!(spec)
+}

@@ -7,6 +7,8 @@ use calamus_host::feature::Outcome;
 use calamus_indexing::commands::Manage;
 use clap::Subcommand;
 
+pub use self::create::export;
+
 #[derive(Subcommand)]
 pub enum Commands {
     /// Find JSON documents by their fields.

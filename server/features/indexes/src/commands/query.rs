@@ -10,6 +10,7 @@ use calamus_commands::common::stdout_failed;
 use calamus_commands::data::DataArgs;
 use calamus_host::failure::Exit;
 use calamus_host::feature::Outcome;
+use calamus_indexing::commands::print_warnings;
 use clap::Args;
 use serde_json::value::RawValue;
 
@@ -56,7 +57,8 @@ pub struct QueryArgs {
 
 pub async fn run(args: QueryArgs) -> Outcome {
     let client = args.data.connect().await?;
-    let index = args.read.tree(&client, &args.tree).index(&args.name);
+    let tree = args.read.tree(&client, &args.tree);
+    let index = tree.index(&args.name);
     let limit = if args.limit == 0 {
         u64::MAX
     } else {
@@ -67,6 +69,7 @@ pub async fn run(args: QueryArgs) -> Outcome {
     while printed < limit {
         let answer = index.query_page(query.clone().limit(limit - printed)).await;
         let page = answer.map_err(|error| args.data.read_failed("the query", &error))?;
+        print_warnings(&page.warnings);
         let lines: String = page.entries.iter().map(|entry| args.line(entry)).collect();
         match io::stdout().write_all(lines.as_bytes()) {
             Ok(()) => printed += page.entries.len() as u64,
@@ -81,16 +84,15 @@ pub async fn run(args: QueryArgs) -> Outcome {
     }
     if printed == 0 && !args.data.json() {
         // A value for the wrong field, or of the wrong type, is the usual cause.
-        let indexes = client
-            .tree(&args.tree)
-            .list_indexes()
-            .await
-            .unwrap_or_default();
+        let indexes = tree.list_indexes().await.unwrap_or_default();
         if let Some(index) = indexes.iter().find(|index| index.name == args.name) {
-            eprintln!(
-                "calamus: no document matches{}",
-                args.conditions(&index.definition.fields)
-            );
+            let conditions = args.conditions(&index.definition.fields);
+            let cause = if index.status.tree_keys == 0 {
+                "; the tree is empty"
+            } else {
+                ""
+            };
+            eprintln!("calamus: no document matches{conditions}{cause}");
         }
     }
     Ok(Exit::Done)

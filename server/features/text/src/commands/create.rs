@@ -7,7 +7,7 @@ use calamus_client::{
 };
 use calamus_host::feature::Outcome;
 use calamus_indexing::commands::{self, BuildArgs, Spec};
-use calamus_proto::v1::TextIndexDefinition;
+use calamus_proto::v1::{TextIndex, TextIndexDefinition};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 
@@ -108,7 +108,7 @@ impl Spec for TextSpec {
     }
 }
 
-fn spec_and_status(index: TextIndexInfo) -> (TextSpec, IndexStatus) {
+pub fn spec_and_status(index: TextIndexInfo) -> (TextSpec, IndexStatus) {
     let spec = TextSpec {
         tree: index.tree,
         name: index.name,
@@ -117,4 +117,12 @@ fn spec_and_status(index: TextIndexInfo) -> (TextSpec, IndexStatus) {
         skip_other_values: index.definition.skip_other_values,
     };
     (spec, index.status)
+}
+
+/// A definition as an export has it.
+pub fn export(definition: &TextIndexDefinition) -> serde_json::Value {
+    let mut index = TextIndex::default();
+    index.definition = Some(definition.clone());
+    let (spec, _) = spec_and_status(index.into());
+    serde_json::json!(spec)
 }

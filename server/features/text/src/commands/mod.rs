@@ -1,11 +1,14 @@
 //! `calamus text`
 
 mod create;
+mod rebuild;
 mod search;
 
 use calamus_host::feature::Outcome;
 use calamus_indexing::commands::Manage;
 use clap::Subcommand;
+
+pub use self::create::export;
 
 #[derive(Subcommand)]
 pub enum Commands {
@@ -20,6 +23,8 @@ pub enum TextCommand {
     Create(create::CreateArgs),
     /// Print the score, key and value of the documents that match best.
     Search(search::SearchArgs),
+    /// Build a text index again, with the newest analysis of words. Searches and writes continue meanwhile.
+    Rebuild(rebuild::RebuildArgs),
     #[command(flatten)]
     Manage(Manage),
 }
@@ -30,6 +35,7 @@ impl Commands {
         match command {
             TextCommand::Create(args) => create::run(args).await,
             TextCommand::Search(args) => search::run(args).await,
+            TextCommand::Rebuild(args) => rebuild::run(args).await,
             TextCommand::Manage(command) => command.run::<create::TextSpec>().await,
         }
     }

@@ -12,40 +12,80 @@ mod rank;
 mod source;
 mod tidy;
 
+use calamus_engine::ReadTxn;
 use calamus_host::service::layers::PAGE_BYTES;
+use calamus_indexing::{Work, survey};
 use calamus_proto::v1::{Entry, TextMatch, TextMatches, TextQuery};
 use calamus_replication::error::reason;
-use calamus_replication::layer::{LayerError, State};
+use calamus_replication::layer::{LayerError, LayerTxn, State};
 
 use self::matcher::{ConditionMatcher, Matcher, PhraseMatcher};
 use self::query::{Phrase, Query};
 use self::rank::{Best, Bm25};
-pub use self::source::Work;
 use self::source::{END, Source};
 use crate::document::stride;
-use crate::kind::TextIndex;
+use crate::kind::{TextIndex, older_analysis};
 use crate::store::live::Live;
 use crate::store::reader::Reader;
 use crate::store::tail::Portion;
 use crate::store::{self, KEYS, NUMBERS, Record, Segment, TAIL, Totals};
+use crate::write;
 
 const DEFAULT_LIMIT: u32 = 10;
 const MAX_LIMIT: u32 = 1000;
 const MAX_OFFSET: u32 = 10_000;
 /// So much of the tail is in memory at a time.
 const PORTION_BYTES: u64 = 256 << 10;
+/// The work of passing over the tail, for a query of a few words. It grows with their logarithm.
+const TAIL_BYTES_PER_STEP: u64 = 4;
+/// The work of analysing a word of the query, and of keeping a match among the best.
+const WORD_STEPS: u64 = 150;
+const KEPT_MATCH_STEPS: u64 = 4;
 
-pub fn run(
+pub fn on_snapshot(state: &ReadTxn, request: &TextQuery) -> Result<TextMatches, LayerError> {
+    run(state, request, &Work::on_snapshot(), &mut 0)
+}
+
+/// A search that has run out of work mainly because of the tail may be tried again after the fold.
+pub fn in_transaction(
+    txn: &LayerTxn<'_>,
+    request: &TextQuery,
+    work: &Work,
+) -> Result<TextMatches, LayerError> {
+    let mut tail_steps = 0;
+    let found = run(txn.state(), request, work, &mut tail_steps);
+    if work.is_exhausted() && tail_steps > work.spent() / 2 {
+        let index = TextIndex::ready(txn.state(), &request.tree, &request.index)?;
+        let mut tail = store::cursor(txn.state(), &index, TAIL)?;
+        // No fold can take what this transaction has written itself.
+        if tail.first()? && tail.version() != txn.id() {
+            return Err(write::behind(txn, &index));
+        }
+    }
+    found
+}
+
+/// Sets `tail_steps` to the part of the work that the tail has taken, also if it fails.
+fn run(
     state: &impl State,
     request: &TextQuery,
     work: &Work,
+    tail_steps: &mut u64,
 ) -> Result<TextMatches, LayerError> {
     let bad_query = |text| LayerError::invalid(reason::BAD_QUERY, text);
     let index = TextIndex::ready(state, &request.tree, &request.index)?;
     let mut best = Best::new(wanted_matches(request).map_err(bad_query)?);
-    let query = Query::parse(&index.definition, &request.query).map_err(bad_query)?;
+    let query =
+        Query::parse(&index.definition, index.version(), &request.query).map_err(bad_query)?;
+    work.spend(tidy::parsing_steps(&request.query) + query.words() * WORD_STEPS)?;
+
+    let mut sources = segments(state, &index, work)?;
+    let before_tail = work.spent();
+    let portions = portions_of_tail(state, &index, &query, work);
+    *tail_steps = work.spent() - before_tail;
+    sources.extend(portions?);
     let mut search = Search {
-        sources: sources(state, &index, &query, work)?,
+        sources,
         live: Live::new(state, &index),
         stride: stride(&index.definition),
     };
@@ -57,7 +97,22 @@ pub fn run(
     let documents = store::count(state, &index, KEYS)?;
     let words = Totals::load(state, &index)?.words;
     search.rank(&query, &Bm25::new(documents, words, &counts), &mut best)?;
-    page(state, &index, request, best)
+    let mut found = page(state, &index, request, best, work)?;
+
+    if let Some(flaw) = query.flaw {
+        found.warnings.push(format!(
+            "the query was taken as plain words, because it {flaw}"
+        ));
+    }
+    if !request.query.is_ascii() {
+        found.warnings.extend(older_analysis(&index));
+    }
+    if found.total == 0 {
+        let gaps = survey::gaps(state, &index, |_| true, survey::QUERY_STEPS, work)?;
+        let evident = gaps.into_iter().filter(|gap| gap.is_evident);
+        found.warnings.extend(evident.map(|gap| gap.warning));
+    }
+    Ok(found)
 }
 
 fn wanted_matches(request: &TextQuery) -> Result<usize, String> {
@@ -76,10 +131,9 @@ fn wanted_matches(request: &TextQuery) -> Result<usize, String> {
     Ok((offset + limit) as usize)
 }
 
-fn sources<'a>(
+fn segments<'a>(
     state: &'a impl State,
     index: &TextIndex,
-    query: &Query,
     work: &'a Work,
 ) -> Result<Vec<Source<'a>>, LayerError> {
     let mut sources = Vec::new();
@@ -87,12 +141,25 @@ fn sources<'a>(
         let reader = Reader::stored(state, index, &segment)?;
         sources.push(Source::new(reader, work, segment.dead > 0));
     }
-    // Reading the tail counts as no work. It has a limit of its own, and no query can avoid it.
+    Ok(sources)
+}
+
+fn portions_of_tail<'a>(
+    state: &impl State,
+    index: &TextIndex,
+    query: &Query,
+    work: &'a Work,
+) -> Result<Vec<Source<'a>>, LayerError> {
+    let comparisons = u64::from(query.words().max(2).ilog2());
+    work.spend(Totals::load(state, index)?.tail_bytes * comparisons / TAIL_BYTES_PER_STEP)?;
+    let mut sources = Vec::new();
     let is_wanted = query.term_filter();
     let mut tail = store::cursor(state, index, TAIL)?;
     while let Some(portion) = Portion::read(&mut tail, PORTION_BYTES)? {
-        let chunks = portion.invert(stride(&index.definition), &is_wanted);
-        sources.push(Source::new(Reader::in_memory(chunks), work, false));
+        let inverted = portion.invert(stride(&index.definition), &is_wanted, work.left());
+        // This fails if any documents were left out.
+        work.spend(inverted.steps)?;
+        sources.push(Source::new(Reader::in_memory(inverted.chunks), work, false));
     }
     Ok(sources)
 }
@@ -160,6 +227,7 @@ fn page(
     index: &TextIndex,
     request: &TextQuery,
     best: Best,
+    work: &Work,
 ) -> Result<TextMatches, LayerError> {
     let differs = || {
         let text = format!(
@@ -171,16 +239,19 @@ fn page(
     let mut page = TextMatches::default();
     page.total = best.total;
     let mut bytes = 0;
+    work.spend(best.total.min(request.offset.into()) * KEPT_MATCH_STEPS)?;
     for (number, score) in best.into_sorted().skip(request.offset as usize) {
         let key = state
             .value(&numbers, &number.to_be_bytes())?
             .ok_or_else(differs)?;
+        work.spend_on_value(key.len())?;
         let mut entry = Entry {
             key: key.into(),
             ..Entry::default()
         };
         if !request.keys_only {
             let stored = state.get(&request.tree, &entry.key)?.ok_or_else(differs)?;
+            work.spend_on_value(stored.value.len())?;
             entry.value = stored.value.to_vec()?.into();
             entry.version = stored.version.0;
         }

@@ -1,12 +1,17 @@
 //! Parses a query into phrases, and a condition on them.
+//!
+//! A text that breaks the syntax is taken as plain words as a whole. To keep some of its operators
+//! would guess at what was meant, and could exclude the very document whose title was typed.
 
 use calamus_proto::v1::TextIndexDefinition;
 use tantivy_query_grammar::{Occur, UserInputAst, UserInputLeaf, UserInputLiteral, parse_query};
 
 use super::tidy::{MALFORMED, tidy};
-use crate::analysis::{Language, plain, words};
+use crate::analysis::{Analysis, has_words};
 
-const MAX_WORDS: usize = 64;
+const MAX_QUERY_BYTES: usize = 1024;
+/// Among plain words, these count as spaces.
+const SYNTAX: &str = "()[]{}<>|^~“”„";
 const ONLY_EXCLUDES: &str =
     "has a part that only excludes; say what to find too, as in `york NOT new`";
 
@@ -14,6 +19,8 @@ const ONLY_EXCLUDES: &str =
 pub struct Query {
     pub phrases: Vec<Phrase>,
     pub condition: Condition,
+    /// Why it was taken as plain words. It continues "the query ...".
+    pub flaw: Option<String>,
 }
 
 /// Words that must follow each other. Most phrases have only one.
@@ -44,20 +51,38 @@ pub enum Condition {
 }
 
 impl Query {
-    /// The error says what is wrong, and what to do.
-    pub fn parse(definition: &TextIndexDefinition, text: &str) -> Result<Query, String> {
+    /// Parses a query for an index of this version. Fails only if it is too long.
+    pub fn parse(
+        definition: &TextIndexDefinition,
+        version: u32,
+        text: &str,
+    ) -> Result<Query, String> {
+        if text.len() > MAX_QUERY_BYTES {
+            return Err(format!(
+                "the `query` has more than {MAX_QUERY_BYTES} bytes; shorten it"
+            ));
+        }
         let mut parser = Parser {
-            language: Language::named(&definition.language)?,
+            analysis: Analysis::new(version, &definition.language)?,
             phrases: Vec::new(),
-            words: 0,
         };
-        let condition = parser
-            .parse(text, &definition.fields)
-            .map_err(|why| format!("the `query` {why}"))?;
+        let (condition, flaw) = match parser.parse(text, &definition.fields) {
+            Ok(condition) => (condition, None),
+            Err(flaw) => (parser.plain_words(text), Some(flaw)),
+        };
         Ok(Query {
             phrases: parser.phrases,
             condition,
+            flaw,
         })
+    }
+
+    /// The number of words in all its phrases.
+    pub fn words(&self) -> u64 {
+        self.phrases
+            .iter()
+            .map(|phrase| phrase.words.len() as u64)
+            .sum()
     }
 
     /// Tells whether any of its words matches a term.
@@ -90,9 +115,8 @@ impl Phrase {
 }
 
 struct Parser {
-    language: Language,
+    analysis: Analysis,
     phrases: Vec<Phrase>,
-    words: usize,
 }
 
 impl Parser {
@@ -101,11 +125,36 @@ impl Parser {
         self.condition(&tree)
     }
 
+    /// Begins again, and requires all words. A star still ends a prefix.
+    fn plain_words(&mut self, text: &str) -> Condition {
+        self.phrases.clear();
+        let pieces = text.split(|letter: char| letter.is_whitespace() || SYNTAX.contains(letter));
+        let pieces = pieces.flat_map(|piece| piece.split_inclusive([':', '*']));
+        let mut pieces: Vec<&str> = pieces.filter(|piece| has_words(piece)).collect();
+        // Without these, both "Portland OR" and the unfinished "cats AND" find their documents.
+        let is_conjunction = |piece: &&str| ["AND", "OR"].contains(piece);
+        if !pieces.iter().all(is_conjunction) {
+            pieces.retain(|piece| !is_conjunction(piece));
+        }
+
+        let mut required = Vec::new();
+        for piece in pieces {
+            required.extend(self.phrase(piece, None, piece.ends_with('*')));
+        }
+        if required.is_empty() {
+            return Condition::Any(Vec::new());
+        }
+        Condition::All {
+            required,
+            excluded: Vec::new(),
+        }
+    }
+
     fn condition(&mut self, tree: &UserInputAst) -> Result<Condition, String> {
         if let UserInputAst::Leaf(leaf) = tree
             && let UserInputLeaf::Literal(literal) = &**leaf
         {
-            return self.phrase(literal);
+            return self.literal(literal);
         }
         let UserInputAst::Clause(parts) = tree else {
             return Err(MALFORMED.to_owned());
@@ -132,26 +181,27 @@ impl Parser {
         Ok(Condition::All { required, excluded })
     }
 
-    fn phrase(&mut self, literal: &UserInputLiteral) -> Result<Condition, String> {
-        let written: Vec<&str> = words(&literal.phrase).collect();
-        self.words += written.len();
-        if self.words > MAX_WORDS {
-            return Err(format!("has more than {MAX_WORDS} words; shorten it"));
-        }
-        let (last, leading) = written.split_last().ok_or(MALFORMED)?;
-        let mut words: Vec<Word> = leading.iter().map(|word| self.word(word, false)).collect();
-        words.push(self.word(last, literal.prefix));
-
+    fn literal(&mut self, literal: &UserInputLiteral) -> Result<Condition, String> {
         let field = literal.field_name.as_deref().map(str::parse).transpose();
         let field = field.map_err(|_| MALFORMED)?;
+        let phrase = self.phrase(&literal.phrase, field, literal.prefix);
+        Ok(phrase.ok_or(MALFORMED)?)
+    }
+
+    /// Returns `None` if the text has no words.
+    fn phrase(&mut self, text: &str, field: Option<u64>, is_prefix: bool) -> Option<Condition> {
+        let written = self.analysis.words(text);
+        let (last, leading) = written.split_last()?;
+        let mut words: Vec<Word> = leading.iter().map(|word| self.word(word, false)).collect();
+        words.push(self.word(last, is_prefix));
         self.phrases.push(Phrase { field, words });
-        Ok(Condition::Phrase(self.phrases.len() - 1))
+        Some(Condition::Phrase(self.phrases.len() - 1))
     }
 
     /// A star only adds matches: `running*` finds "runs", as `running` does.
     fn word(&self, word: &str, is_prefix: bool) -> Word {
-        let mut terms = self.language.terms_to_find(word);
-        let prefix = is_prefix.then(|| plain(word).into_bytes());
+        let mut terms = self.analysis.terms_to_find(word);
+        let prefix = is_prefix.then(|| self.analysis.plain(word).into_bytes());
         if let Some(prefix) = &prefix {
             terms.retain(|term| !term.starts_with(prefix));
         }

@@ -1,7 +1,6 @@
 //! The postings of one segment as a search reads them, and the limits of that reading.
 
-use std::cell::Cell;
-
+use calamus_indexing::Work;
 use calamus_replication::error::reason;
 use calamus_replication::layer::LayerError;
 
@@ -14,40 +13,11 @@ pub const END: u64 = u64::MAX;
 
 /// Each open term holds a chunk in memory.
 const MAX_OPEN_TERMS: usize = 20_000;
+/// One step reads a position, or tries a word on a document.
 const SEEK_STEPS: u64 = 100;
 const BLOCK_STEPS: u64 = 20;
-
-/// What a search may still do. A *step* reads one position, or tries one word on one document.
-pub struct Work {
-    steps_left: Cell<u64>,
-    refusal: &'static str,
-}
-
-impl Work {
-    pub fn on_snapshot() -> Work {
-        Work {
-            steps_left: Cell::new(100_000_000),
-            refusal: "the `query` takes too much work; give fewer or rarer words, or longer prefixes",
-        }
-    }
-
-    /// All other writers wait for such a search.
-    pub fn in_transaction() -> Work {
-        Work {
-            steps_left: Cell::new(1_000_000),
-            refusal: "the `query` takes too much work for a transaction; give fewer or rarer words, or search outside of it",
-        }
-    }
-
-    #[inline]
-    pub fn spend(&self, steps: u64) -> Result<(), LayerError> {
-        let Some(left) = self.steps_left.get().checked_sub(steps) else {
-            return Err(LayerError::invalid(reason::LIMIT_REACHED, self.refusal));
-        };
-        self.steps_left.set(left);
-        Ok(())
-    }
-}
+/// To keep one more term of a prefix in order.
+const OPEN_TERM_STEPS: u64 = 20;
 
 /// A segment, or a portion of the tail.
 pub struct Source<'a> {
@@ -78,6 +48,7 @@ impl<'a> Source<'a> {
                 if *open_terms + blocks.len() >= MAX_OPEN_TERMS {
                     return Err(too_many_terms(prefix));
                 }
+                self.work.spend(OPEN_TERM_STEPS)?;
                 next = self.next_term(&block)?;
                 blocks.push(block);
             }

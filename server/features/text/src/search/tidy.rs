@@ -7,9 +7,8 @@
 //! - takes twice as long with each level of parentheses;
 //! - panics at some stars that follow no word.
 
-use crate::analysis::words;
+use crate::analysis::has_words;
 
-const MAX_QUERY_BYTES: usize = 1024;
 const MAX_DEPTH: usize = 5;
 const QUOTES: [char; 4] = ['"', '“', '”', '„'];
 
@@ -20,9 +19,6 @@ pub const MALFORMED: &str = "is incomplete; close each parenthesis, and put word
 
 /// Replaces the name of a field with its place in `fields`. An error continues "the query ...".
 pub fn tidy(query: &str, fields: &[String]) -> Result<String, String> {
-    if query.len() > MAX_QUERY_BYTES {
-        return Err(format!("has more than {MAX_QUERY_BYTES} bytes; shorten it"));
-    }
     let mut tidied = Tidied::default();
     let mut rest = query.trim_start();
     while !rest.is_empty() {
@@ -35,6 +31,13 @@ pub fn tidy(query: &str, fields: &[String]) -> Result<String, String> {
         return Err(MALFORMED.to_owned());
     }
     Ok(tidied.text)
+}
+
+/// The [steps](calamus_indexing::Work) that the grammar may take for a query.
+pub fn parsing_steps(query: &str) -> u64 {
+    const STEPS_PER_BYTE: u64 = 8;
+    let depth = query.matches('(').count().min(MAX_DEPTH);
+    (query.len() as u64 * STEPS_PER_BYTE) << depth
 }
 
 #[derive(Default)]
@@ -112,7 +115,7 @@ impl Tidied {
         let Some((prefix, after_star)) = word.split_once('*') else {
             return self.phrase(word, false);
         };
-        if !after_star.is_empty() || words(prefix).next().is_none() {
+        if !after_star.is_empty() || !has_words(prefix) {
             return Err(format!(
                 "has {word:?}; put a star only at the end of a word, as in osl*"
             ));
@@ -122,7 +125,7 @@ impl Tidied {
 
     /// Leaves out mere punctuation, as a document does.
     fn phrase(&mut self, text: &str, is_prefix: bool) -> Result<(), String> {
-        if words(text).next().is_none() {
+        if !has_words(text) {
             // A NOT or a field must not move on to the next word.
             if self.text.ends_with("NOT ") || self.text.ends_with(':') {
                 return Err(MALFORMED.to_owned());

@@ -1,4 +1,4 @@
-//! The trees of a text index. Their layout belongs to [`VERSION`](calamus_indexing::Kind::VERSION) 1.
+//! The trees of a text index. [Versions](calamus_indexing::Kind::VERSION) 1 and 2 have the same layout.
 //!
 //! | tree | key | value |
 //! | --- | --- | --- |

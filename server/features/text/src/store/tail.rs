@@ -9,6 +9,10 @@ use super::chunk::{Chunk, Writer};
 use super::number_in;
 use crate::document::Document;
 
+/// The [steps](calamus_indexing::Work) to make postings: for each different term, and each occurrence.
+const TERM_STEPS: u64 = 24;
+const OCCURRENCE_STEPS: u64 = 3;
+
 /// What a document with so many bytes of terms adds to the tail. An empty one counts too.
 pub fn size(term_bytes: usize) -> u64 {
     const ENTRY_BYTES: u64 = 24;
@@ -22,6 +26,14 @@ pub struct Portion {
     pub documents: Vec<Document>,
     /// The sum of their [`size`].
     pub bytes: u64,
+}
+
+/// The postings of the first documents of a portion.
+pub struct Inverted {
+    pub chunks: Vec<Chunk>,
+    /// The number of those documents.
+    pub documents: usize,
+    pub steps: u64,
 }
 
 struct Occurrence {
@@ -45,17 +57,39 @@ impl Portion {
         Ok((portion.bytes > 0).then_some(portion))
     }
 
-    /// The postings of the wanted terms.
-    pub fn invert(&self, stride: u64, is_wanted: impl Fn(&[u8]) -> bool) -> Vec<Chunk> {
+    /// Keeps only the first `count` documents.
+    pub fn truncate(&mut self, count: usize) {
+        self.numbers.truncate(count);
+        for document in self.documents.drain(count..) {
+            self.bytes -= size(document.0.len());
+        }
+    }
+
+    /// The postings of the wanted terms. It stops after the document that takes it beyond `max_steps`.
+    pub fn invert(
+        &self,
+        stride: u64,
+        is_wanted: impl Fn(&[u8]) -> bool,
+        max_steps: u64,
+    ) -> Inverted {
+        let mut documents = 0;
+        let mut steps = 0;
         let mut by_term: HashMap<&[u8], Vec<Occurrence>> = HashMap::new();
         for (document, content) in self.documents.iter().enumerate() {
+            let known_terms = by_term.len();
             for (term, position) in content.terms(stride) {
                 if is_wanted(term) {
                     by_term
                         .entry(term)
                         .or_default()
                         .push(Occurrence { document, position });
+                    steps += OCCURRENCE_STEPS;
                 }
+            }
+            documents += 1;
+            steps += (by_term.len() - known_terms) as u64 * TERM_STEPS;
+            if steps > max_steps {
+                break;
             }
         }
         let mut sorted = Vec::from_iter(by_term);
@@ -70,6 +104,10 @@ impl Portion {
                 writer.push(term, self.numbers[document], lengths[document], positions);
             }
         }
-        writer.finish()
+        Inverted {
+            chunks: writer.finish(),
+            documents,
+            steps,
+        }
     }
 }
