@@ -8,14 +8,21 @@
 //! | `leases` | keys that end unless their client renews them |
 //! | `expiry` | keys that end after a lifetime |
 //! | [`previous`] | writes the values that puts and deletes replace to the journal, for watches |
+//! | [`attached`] | reads the lifetimes and leases of one tree from a snapshot |
+//! | [`dump`], [`load`] | copy a whole database |
+//! | `state` | what copies do with the state of these modules |
 //! | `layers` | routes requests to sessions, leases and the [layers](crate::layer) of other crates |
 
+pub mod attached;
+pub mod dump;
 pub mod execute;
 mod expiry;
 mod layers;
 pub(crate) mod leases;
+pub mod load;
 pub mod merger;
 pub mod previous;
 #[doc(hidden)]
 pub mod rig;
 pub mod sessions;
+pub(crate) mod state;

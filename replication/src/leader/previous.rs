@@ -14,6 +14,7 @@
 use std::collections::HashMap;
 
 use calamus_disk::ids::TxnId;
+use calamus_engine::ReadTxn;
 use calamus_engine::replica::feed::{Change, ChangeKind, ChangedValue, FrameChanges};
 use calamus_engine::tree::btree::{Entry, ReadError};
 use calamus_engine::txn::{Batch, BatchError};
@@ -39,6 +40,14 @@ fn setting_key(tree: &str) -> Vec<u8> {
     [b"t", tree.as_bytes()].concat()
 }
 
+/// Whether a tree keeps previous values.
+///
+/// # Errors
+/// If a page cannot be read.
+pub fn are_kept(state: &ReadTxn, tree: &str) -> Result<bool, ReadError> {
+    Ok(state.get(TREE, &setting_key(tree))?.is_some())
+}
+
 impl Keepers {
     /// Sets whether a tree keeps previous values. Returns whether that is a change.
     pub(crate) fn set(
@@ -54,10 +63,11 @@ impl Keepers {
         if keep {
             batch.create_tree(TREE)?;
             batch.put(TREE, &setting_key(tree), &[])?;
-        } else if batch.tree_info(TREE)?.is_some_and(|info| info.entries == 1) {
-            batch.drop_tree(TREE)?;
         } else {
             batch.delete(TREE, &setting_key(tree))?;
+            if batch.tree_info(TREE)?.is_some_and(|info| info.entries == 0) {
+                batch.drop_tree(TREE)?;
+            }
         }
         Ok(true)
     }

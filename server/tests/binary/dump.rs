@@ -7,7 +7,7 @@ use std::process::Output;
 
 use calamus_harness::process::clean_command;
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::common::{BINARY, DONE, FAILED, Node, stderr, stdout};
 
@@ -57,6 +57,28 @@ impl Bed {
         let output = self.run(line);
         assert_eq!(output.status.code(), DONE, "{line}: {}", stderr(&output));
         stdout(&output)
+    }
+
+    /// Runs a command line with `--json`, and returns its answer.
+    #[track_caller]
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.works(&format!("{line} --json"))).unwrap()
+    }
+
+    /// The kinds of state that a dump or a load says it has left out.
+    #[track_caller]
+    fn left_out(&self, line: &str) -> Value {
+        let summary = self.json(line);
+        let all = summary["left_out"].as_array().unwrap();
+        all.iter().map(|one| one["kind"].clone()).collect()
+    }
+
+    /// The lifetime of a key, rounded to days.
+    #[track_caller]
+    fn days_left(&self, tree: &str, key: &str) -> Option<u64> {
+        const DAY_MS: u64 = 86_400_000;
+        let answer = self.json(&format!("calamus ttl {tree} {key}"));
+        Some((answer["remaining_ms"].as_u64()? + DAY_MS / 2) / DAY_MS)
     }
 
     /// Runs a command line that must end with `code`, and say `words`.
@@ -382,4 +404,130 @@ fn a_dump_of_a_multi_value_tree_resumes_only_after_a_whole_key() {
     }
     bed.works("calamus load m.dump --tree copy --position q");
     assert!(bed.works("calamus values list copy") == bed.works("calamus values list m"));
+}
+
+#[test]
+#[ignore = "long"]
+fn lifetimes_go_through_a_dump_and_only_they_change_its_format() {
+    let bed = Bed::new();
+    let long = "m".repeat(300);
+    bed.works(&format!(
+        "calamus put t a 1 --ttl 2d; calamus put t ended 1 --ttl 2d; calamus put t ended 2
+         calamus put t {long}1 1; calamus put t {long}2 1 --ttl 3653d; calamus put t z 1
+         calamus put other z 1 --ttl 2d
+         calamus dump t | calamus load --tree piped
+         calamus dump t --local | calamus load --tree local"
+    ));
+    for tree in ["piped", "local"] {
+        bed.assert_equal_trees("t", tree);
+        let keys = ["a", "ended", &format!("{long}2"), "z"];
+        assert_eq!(
+            keys.map(|key| bed.days_left(tree, key)),
+            [Some(2), None, Some(3653), None]
+        );
+    }
+    for (range, format) in [
+        ("--to b", 3),
+        (&format!("--from b --to {long}2"), 1),
+        (&format!("--from {long}2"), 3),
+        (&format!("--from {long}3"), 1),
+    ] {
+        let dump = bed.works(&format!("calamus dump t {range}"));
+        assert!(
+            dump.starts_with(&format!(r#"{{"calamus_dump":{{"format":{format},"#)),
+            "{dump}"
+        );
+        assert!(!dump.contains("attached"));
+    }
+    bed.fails("calamus dump t t.csv", DONE, "lifetimes of 2 keys");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_resumed_dump_has_all_lifetimes() {
+    let bed = Bed::new();
+    let row = |number| format!("k{number},{}\n", "x".repeat(600_000));
+    let rows: String = (1..=4).map(row).collect();
+    fs::write(bed.path("in.csv"), format!("key,value\n{rows}")).unwrap();
+    bed.works("calamus load in.csv --tree t");
+    for (before, meanwhile, is_kept) in [
+        // The first line was written for a tree without lifetimes.
+        ("true", "calamus put t z 1 --ttl 2d", false),
+        // Only the kept part has one.
+        ("calamus put t a 1 --ttl 2d", "calamus del t z", true),
+    ] {
+        bed.works(before);
+        let killed = bed.run("ulimit -c 0 -f 2000; exec calamus dump t t.dump --position p");
+        assert_eq!(killed.status.signal(), Some(Signal::XFSZ.as_raw()));
+        bed.works(meanwhile);
+        let resumed = bed.json("calamus dump t t.dump --position p");
+        assert_eq!(resumed["resumed_after_entries"] != 0, is_kept);
+        assert_eq!(resumed["lifetimes"], 1);
+        assert!(
+            bed.read("t.dump")
+                .starts_with(r#"{"calamus_dump":{"format":3,"#)
+        );
+        assert_eq!(bed.json("calamus load t.dump --tree copy")["lifetimes"], 1);
+    }
+}
+
+/// Format 3, with all that a last line can record.
+const GOLDEN: &str = concat!(
+    r#"{"calamus_dump":{"format":3,"tree":"t"}}
+{"key":"a","value":"{\"mail\":\"ann\"}","lifetime_ms":172800000}
+{"key":"b","value":"{\"mail\":\"birds\"}"}
+{"calamus_dump_end":{"attached":{"indexes":["#,
+    r#"{"index":{"fields":[{"descending":true,"path":"mail"}],"name":"by_mail","#,
+    r#""skip_other_values":false,"unique":true}},"#,
+    r#"{"text":{"fields":["mail"],"language":"english","name":"words","skip_other_values":true}}],"#,
+    r#""keeps_previous":true,"leased_keys":1,"other_indexes":0},"entries":2,"timeline":1,"txn_id":7}}"#,
+);
+
+#[test]
+#[ignore = "long"]
+fn what_is_attached_to_a_tree_is_copied_or_named() {
+    let bed = Bed::new();
+    fs::write(bed.path("golden"), GOLDEN).unwrap();
+    // The tree counts as new also in the run that resumes.
+    let load = "calamus load in --tree t --position p --batch 1";
+    bed.fails(&format!("head -n 2 golden > in; {load}"), FAILED, "cut off");
+    assert_eq!(
+        bed.left_out(&format!("cp golden in; {load}")),
+        json!(["leases"])
+    );
+    assert_eq!(bed.days_left("t", "a"), Some(2));
+    bed.fails(r#"calamus put t c '{"mail":"ann"}'"#, FAILED, "by_mail");
+
+    bed.works(
+        "lease=$(calamus lease grant 1d); calamus put other b {} --lease $lease
+         calamus put t b {} --lease $lease; calamus put t c {} --lease $lease; calamus put t c {}",
+    );
+    assert_eq!(bed.left_out("calamus dump t t.dump --from c"), json!([]));
+    assert_eq!(bed.left_out("calamus dump t t.dump"), json!(["leases"]));
+    let attached = |dump: &str| {
+        let last: Value = serde_json::from_str(dump.lines().last().unwrap()).unwrap();
+        last["calamus_dump_end"]["attached"].clone()
+    };
+    assert_eq!(attached(&bed.read("t.dump")), attached(GOLDEN));
+    assert_eq!(
+        bed.left_out("calamus dump t t.jsonl"),
+        json!([
+            "leases",
+            "lifetimes",
+            "index",
+            "text_index",
+            "keep_previous"
+        ])
+    );
+
+    // An existing tree gets only the entries, and the commands for the rest.
+    bed.works("calamus put old z {}");
+    let loaded = bed.json("calamus load golden --tree old");
+    assert_eq!(bed.works("calamus index export old"), "");
+    for left_out in &loaded["left_out"].as_array().unwrap()[1..] {
+        bed.works(left_out["next"].as_str().unwrap());
+    }
+    let mut expected = attached(GOLDEN);
+    expected["leased_keys"] = 0.into();
+    assert_eq!(attached(&bed.works("calamus dump old")), expected);
 }

@@ -7,6 +7,8 @@ use super::Text;
 use super::diagnosis::{self, Diagnosis};
 
 const CHUNK_BYTES: usize = 256 << 10;
+/// One call reads at most about this much, so the buffer hardly exceeds its caller's size limit.
+const MAX_GROWTH_BYTES: usize = 8 << 20;
 
 /// A point in the text from which reading can resume.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -140,8 +142,8 @@ impl Buffer {
     }
 
     /// Reads more input, and returns whether there was any. For a long rest it doubles the buffer,
-    /// which keeps the total cost of reparsing linear. For a short one it returns after one read,
-    /// because a pipe may then go idle.
+    /// by up to 8 MiB, which keeps the cost of reparsing low. For a short one it returns after one
+    /// read, because a pipe may then go idle.
     pub fn read_more(&mut self) -> Result<bool, InputError> {
         self.bytes.drain(..self.at);
         self.at = 0;
@@ -149,7 +151,7 @@ impl Buffer {
         let enough = if before < CHUNK_BYTES {
             before + 1
         } else {
-            before * 2
+            before + before.min(MAX_GROWTH_BYTES)
         };
         while !self.ended && self.bytes.len() < enough {
             let length = self.bytes.len();

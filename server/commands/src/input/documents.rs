@@ -175,14 +175,14 @@ impl Documents {
                 }
             }
         };
+        if object.end > self.max_bytes {
+            return Err(self.unterminated());
+        }
         let text = self.text.rest()[..object.end].to_vec();
         if let Err(error) = std::str::from_utf8(&text) {
             return Err(self.not_utf8(error.valid_up_to()));
         }
         let line = self.text.line_at(0);
-        if text.len() > self.max_bytes {
-            return Err(self.unterminated());
-        }
         self.text.consume(object.end);
         self.last_line = self.text.line_at(0);
         self.has_document = true;

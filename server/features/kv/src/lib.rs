@@ -3,7 +3,7 @@
 //!
 //! | file | job |
 //! | --- | --- |
-//! | `kv`, `ranges`, `values`, `snapshots`, `leases`, `lease_list` | the services |
+//! | `kv`, `ranges`, `values`, `snapshots`, `leases`, `lease_list`, `tree_dump` | the services |
 //! | `get`, `scan`, `value_scan` | reads, in chunks that fit the memory budget |
 //! | `txn_stream` | many transactions and gets on one stream |
 //! | `permitted`, `withheld` | the checks of a transaction, and the results that a user may not see |
@@ -21,6 +21,7 @@ mod permitted;
 mod ranges;
 mod scan;
 mod snapshots;
+mod tree_dump;
 mod txn_memory;
 mod txn_stream;
 mod value_scan;
@@ -42,6 +43,7 @@ use calamus_proto::v1::lease_list_server::LeaseListServer;
 use calamus_proto::v1::leases_server::LeasesServer;
 use calamus_proto::v1::ranges_server::RangesServer;
 use calamus_proto::v1::snapshots_server::SnapshotsServer;
+use calamus_proto::v1::tree_dumps_server::TreeDumpsServer;
 use calamus_proto::v1::values_server::ValuesServer;
 use clap::{ArgMatches, Command, Subcommand};
 
@@ -74,6 +76,7 @@ static CALLS: &[Call] = &[
     call("/calamus.v1.Ranges/Split", Data).reads(),
     call("/calamus.v1.Ranges/Count", Data).reads(),
     call("/calamus.v1.Values/List", Data).reads(),
+    call("/calamus.v1.TreeDumps/Read", Data).stream().reads(),
     call("/calamus.v1.Leases/Grant", Data).passed_on(),
     call("/calamus.v1.Leases/Renew", Data).passed_on(),
     call("/calamus.v1.Leases/Describe", Data)
@@ -142,6 +145,7 @@ impl Feature for Kv {
         running.serve(LeaseListServer::new(LeaseListService(database.clone())));
         running.report(metrics::KvReport);
         running.serve(RangesServer::new(service.clone()));
+        running.serve(TreeDumpsServer::new(service.clone()));
         running.serve(ValuesServer::new(service.clone()));
         running.serve(LeasesServer::new(service).max_encoding_message_size(MAX_MESSAGE_BYTES));
         Ok(())

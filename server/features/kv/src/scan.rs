@@ -87,19 +87,22 @@ pub async fn start(
             read_point,
             account.clone(),
             sender,
+            |_, chunk| Ok(chunk),
         ));
     }
     Ok(ReceiverStream::new(receiver))
 }
 
-/// Sends chunks until the range ends, the client disconnects or the snapshot expires.
-async fn produce(
+/// Sends chunks until the range ends, the client disconnects or the snapshot expires. `finish`
+/// turns a chunk into its message, in the read pool.
+pub(super) async fn produce<M: Message + 'static>(
     reads: ReadPool,
     mut scan: Scan,
     mut txn: ReadTxn,
     mut read_point: Option<ReadPoint>,
     account: Account,
-    sender: mpsc::Sender<Result<ScanResponse, Status>>,
+    sender: mpsc::Sender<Result<M, Status>>,
+    finish: impl FnOnce(&ReadTxn, ScanResponse) -> Result<M, TxnError> + Clone + Send + 'static,
 ) {
     let error = loop {
         let turn = async {
@@ -114,30 +117,33 @@ async fn produce(
             () = sender.closed() => return,
             () = until_expired(&txn) => break read_failed(ReadError::Expired),
         };
+        let finish = finish.clone();
+        let point = read_point.clone();
         let copied = reads.run(move || {
-            let entries = scan.next_chunk(&txn, max_bytes);
-            (entries, scan, txn)
+            let entries = scan.next_chunk(&txn, max_bytes).map_err(read_failed)?;
+            let count = entries.len();
+            let chunk = ScanResponse {
+                entries,
+                read_point: point,
+            };
+            Ok((finish(&txn, chunk)?, count, scan, txn))
         });
-        let entries = match copied.await {
-            Ok((Ok(entries), copier, snapshot)) => {
+        let (message, count) = match copied.await {
+            Ok(Ok((message, count, copier, snapshot))) => {
                 scan = copier;
                 txn = snapshot;
-                entries
+                (message, count)
             }
-            Ok((Err(error), ..)) => return place.send(Err(of_txn_error(&read_failed(error)))),
-            // The copy panicked. Send an error, so that the client does not mistake the range for
-            // complete.
-            Err(error) => return place.send(Err(of_txn_error(&error))),
+            // The copy failed or panicked. Send an error, so that the client does not mistake the
+            // range for complete.
+            Ok(Err(error)) | Err(error) => return place.send(Err(of_txn_error(&error))),
         };
-        if entries.is_empty() && !scan.done {
+        if count == 0 && !scan.done {
             continue;
         }
-        let message = ScanResponse {
-            entries,
-            read_point: read_point.take(),
-        };
+        read_point = None;
         let encoded_bytes = message.encoded_len();
-        memory.shrink(memory_of(message.entries.len(), encoded_bytes));
+        memory.shrink(memory_of(count, encoded_bytes));
         account.queue(memory, || encoded_bytes);
         place.send(Ok(message));
         if scan.done {
@@ -174,8 +180,8 @@ async fn until_expired(txn: &ReadTxn) {
 }
 
 /// The state of a scan between chunks.
-struct Scan {
-    public: PublicTrees,
+pub(super) struct Scan {
+    pub public: PublicTrees,
     tree: String,
     range: KeyRange,
     reverse: bool,
@@ -188,11 +194,11 @@ struct Scan {
     next_bytes: usize,
     done: bool,
     /// Set for a scan of a multi-value tree.
-    values: Option<ValueScan>,
+    pub values: Option<ValueScan>,
 }
 
 impl Scan {
-    fn new(request: ScanRequest) -> Result<Scan, TxnError> {
+    pub fn new(request: ScanRequest) -> Result<Scan, TxnError> {
         let range = check_range(request.range.as_ref(), "the range to scan")?;
         let ScanRequest {
             tree,

@@ -10,6 +10,9 @@ use memchr::{memchr, memchr3};
 use crate::input::Diagnosis;
 use crate::input::json::ScanError;
 
+/// Each cell takes memory, even an empty one. A header within its size limit has fewer.
+const MAX_CELLS: usize = 1 << 19;
+
 /// How a file separates its cells.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Dialect {
@@ -67,6 +70,9 @@ pub(super) fn split(
     cells.clear();
     let mut at = 0;
     loop {
+        if cells.len() == MAX_CELLS {
+            return Err(too_many_cells());
+        }
         let begin = at;
         if text.get(at) == Some(&b'"') {
             let cell = quoted(text, at, whole)?;
@@ -104,6 +110,15 @@ pub(super) fn split(
                 });
             }
         }
+    }
+}
+
+fn too_many_cells() -> ScanError {
+    let what = format!("the row that begins here has more than {MAX_CELLS} cells");
+    let next = "check that the rows end with line breaks, and put quotes around a long list";
+    ScanError::Bad {
+        at: 0,
+        cause: Diagnosis::new(what, next),
     }
 }
 

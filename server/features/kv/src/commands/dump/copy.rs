@@ -5,14 +5,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use calamus_client::{Client, Entry, Position, ReadAs, ReadError, ScanStream};
+use calamus_client::{Client, Entry, Position, ReadAs, ReadError};
 use calamus_engine::tree::btree::TreeKind;
 use futures::TryStreamExt;
 use indicatif::{HumanBytes, ProgressBar};
 
+use super::attached::Attached;
+use super::left_out::LeftOut;
 use super::output::Output;
 use super::position::{Mark, Progress};
 use super::resume::scan_rest;
+use super::source::{Clock, Source};
 
 /// The output is written in pieces of about this size. A mark follows each, at the end of its last
 /// key.
@@ -57,6 +60,8 @@ pub(super) struct Dumped {
     /// The number of entries that an earlier run wrote, and that were kept.
     pub kept: u64,
     pub rescans: u32,
+    pub attached: Attached,
+    pub left_out: Vec<LeftOut>,
 }
 
 impl Dump<'_> {
@@ -71,7 +76,7 @@ impl Dump<'_> {
         let mut kept = u64::MAX;
         let mut rescans = 0;
         loop {
-            let (scan, kind) = scan_rest(self.client, self.read, &mut self.progress)
+            let source = scan_rest(self.client, self.read, &mut self.progress)
                 .await
                 .map_err(DumpError::Refused)?;
             self.output
@@ -79,14 +84,23 @@ impl Dump<'_> {
                 .map_err(DumpError::Output)?;
             let start = self.progress.marks.last().cloned().unwrap_or_default();
             kept = kept.min(start.entries);
-            match self.copy(scan, kind, start).await {
+            let tree = &self.progress.job.tree;
+            let (attached, left_out) =
+                Attached::find(self.client, self.read, tree, source.facts).await;
+            match self.copy(source, &attached, start).await {
                 Err(DumpError::Broken(_)) if self.output.is_file() && rescans < MAX_RESCANS => {
                     rescans += 1
                 }
                 copied => {
                     let end = copied?;
                     self.output.complete().map_err(DumpError::Output)?;
-                    return Ok(Dumped { end, kept, rescans });
+                    return Ok(Dumped {
+                        end,
+                        kept,
+                        rescans,
+                        attached,
+                        left_out,
+                    });
                 }
             }
         }
@@ -95,39 +109,51 @@ impl Dump<'_> {
     /// Writes the entries after `at`, and the end of the format. Returns the end of the output.
     async fn copy(
         &mut self,
-        mut scan: ScanStream,
-        kind: TreeKind,
+        mut source: Source,
+        attached: &Attached,
         mut at: Mark,
     ) -> Result<Mark, DumpError> {
         let format = self.progress.job.output;
+        let kind = source.kind;
+        let mut clock = Clock::new(self.client, &self.progress.job.tree, self.read);
         let mut piece = Vec::with_capacity(2 * PIECE_BYTES);
         let mut saved = None;
         // The key of the last entry in `piece`. It is kept only while a mark waits for the end of
         // that key's values.
         let mut unmarked_key: Option<Bytes> = None;
         if at.offset == 0 {
-            format.begin(&mut piece, &self.progress.job.tree, kind);
+            format.begin(
+                &mut piece,
+                &self.progress.job.tree,
+                kind,
+                source.has_lifetimes(),
+            );
         }
         if kind == TreeKind::Multi {
             // The tree's size counts its keys, and the bar counts values.
             self.bar.unset_length();
         }
         self.bar.set_position(at.entries);
-        while let Some(Entry { key, value, .. }) =
-            scan.try_next().await.map_err(DumpError::Broken)?
+        while let Some((entry, mut lifetime_ms)) =
+            source.entries.try_next().await.map_err(DumpError::Broken)?
         {
             // The scan starts with the last key that is already written.
-            if key == at.key {
+            if entry.key == at.key {
                 continue;
             }
+            if let Some(millis) = &mut lifetime_ms {
+                *millis = clock.correct(&entry, *millis).await;
+            }
+            let Entry { key, value, .. } = entry;
             if let Some(ended_key) = unmarked_key.take_if(|unmarked| *unmarked != key) {
                 self.write(&mut piece, &mut at)?;
                 self.mark(&ended_key, &mut at, &mut saved)?;
             }
-            if let Err(why) = format.entry(&mut piece, &key, &value) {
+            if let Err(why) = format.entry(&mut piece, &key, &value, lifetime_ms) {
                 return Err(DumpError::Unfit { key, why });
             }
             at.entries += 1;
+            at.lifetimes += u64::from(lifetime_ms.is_some());
             at.bytes += (key.len() + value.len()) as u64;
             if piece.len() >= PIECE_BYTES {
                 self.write(&mut piece, &mut at)?;
@@ -142,7 +168,7 @@ impl Dump<'_> {
             timeline: self.progress.timeline,
             ..Position::after_txn(self.progress.txn_id)
         };
-        format.end(&mut piece, at.entries, &snapshot);
+        format.end(&mut piece, at.entries, &snapshot, attached);
         self.write(&mut piece, &mut at)?;
         Ok(at)
     }

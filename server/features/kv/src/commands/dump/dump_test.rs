@@ -231,3 +231,29 @@ fn a_prefix_becomes_bounds() {
     assert_eq!(of(b"a\xff"), (b"a\xff".to_vec(), b"b".to_vec()));
     assert_eq!(of(b"\xff"), (b"\xff".to_vec(), Vec::new()));
 }
+
+#[tokio::test]
+async fn a_dump_from_an_older_node_says_what_it_cannot_know() {
+    let fake = Fake::start().await;
+    let args = DumpCli::parse_from(["dump", "t", "--endpoints", &fake.address]).args;
+    let client = args.data.connect().await.unwrap();
+    let (found, left_out) = attached::Attached::find(&client, args.read_as(), "t", None).await;
+    assert_eq!(found, attached::Attached::default());
+    assert_eq!(left_out.len(), 1);
+    assert_eq!(json!(left_out)[0]["kind"], "unknown");
+}
+
+#[test]
+fn the_position_of_a_dump_with_lifetimes_has_its_own_format() {
+    const GOLDEN: &str = concat!(
+        r#"{"dump_format":2,"job":{"cluster_id":"c","tree":"t","start":"","end":"","#,
+        r#""output":"entries"},"timeline":1,"txn_id":7,"#,
+        r#""marks":[{"key":"61","entries":1,"bytes":2,"lifetimes":1,"offset":9,"hash":3}]}"#
+    );
+    let mut progress: Progress = serde_json::from_str(GOLDEN).unwrap();
+    progress.set_has_lifetimes(true);
+    assert_eq!(serde_json::to_string(&progress).unwrap(), GOLDEN);
+    progress.set_has_lifetimes(false);
+    assert!(progress.marks.is_empty());
+    assert_eq!(json!(progress)["dump_format"], 1);
+}

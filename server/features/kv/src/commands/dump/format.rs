@@ -12,6 +12,10 @@
 //! A multi-value tree has a line or row for each value. Its first line and its CSV header differ,
 //! so that no version of `load` takes it for a plain tree, in which only the last value of each key
 //! would remain.
+//!
+//! An entry that expires also has `"lifetime_ms"`, the time that it has left. Such a dump has a
+//! format number of its own, so an older `load` refuses it, and makes no key permanent. If the tree
+//! has anything [`Attached`], the last line has it as `"attached"`, which an older `load` ignores.
 
 use calamus_client::Position;
 use calamus_commands::bytes::{push_hex, push_json_string};
@@ -19,11 +23,14 @@ use calamus_commands::spreadsheet::{MULTI_VALUE_COLUMN, PLAIN_COLUMN, needs_quot
 use calamus_engine::tree::btree::TreeKind;
 use serde_json::json;
 
+use super::attached::Attached;
 use crate::commands::scan;
 
 /// The number of the lossless format, for a plain tree and for a multi-value tree.
 pub(in crate::commands) const PLAIN_FORMAT: u32 = 1;
 pub(in crate::commands) const MULTI_VALUE_FORMAT: u32 = 2;
+/// That for a plain tree with keys that expire.
+pub(in crate::commands) const LIFETIMES_FORMAT: u32 = 3;
 
 /// How entries are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -39,9 +46,10 @@ pub(in crate::commands) enum Format {
 
 impl Format {
     /// Appends what precedes the entries.
-    pub fn begin(self, out: &mut Vec<u8>, tree: &str, kind: TreeKind) {
+    pub fn begin(self, out: &mut Vec<u8>, tree: &str, kind: TreeKind, has_lifetimes: bool) {
         let (format, column) = match kind {
             TreeKind::Multi => (MULTI_VALUE_FORMAT, MULTI_VALUE_COLUMN),
+            TreeKind::Plain if has_lifetimes => (LIFETIMES_FORMAT, PLAIN_COLUMN),
             TreeKind::Plain => (PLAIN_FORMAT, PLAIN_COLUMN),
         };
         let text = match self {
@@ -62,12 +70,22 @@ impl Format {
         out.extend_from_slice(text.as_bytes());
     }
 
-    /// Appends an entry. If the format cannot hold it, appends nothing and says why.
-    pub fn entry(self, out: &mut Vec<u8>, key: &[u8], value: &[u8]) -> Result<(), &'static str> {
+    /// Appends an entry. If the format cannot hold it, appends nothing and says why. Only
+    /// [`Format::Entries`] writes the lifetime.
+    pub fn entry(
+        self,
+        out: &mut Vec<u8>,
+        key: &[u8],
+        value: &[u8],
+        lifetime_ms: Option<u64>,
+    ) -> Result<(), &'static str> {
         match self {
             Format::Entries => {
                 push_field(out, b"{\"key", key);
                 push_field(out, b",\"value", value);
+                if let Some(millis) = lifetime_ms {
+                    out.extend_from_slice(format!(",\"lifetime_ms\":{millis}").as_bytes());
+                }
                 out.extend_from_slice(b"}\n");
             }
             Format::Jsonl => {
@@ -100,13 +118,16 @@ impl Format {
     }
 
     /// Appends what follows the entries.
-    pub fn end(self, out: &mut Vec<u8>, entries: u64, snapshot: &Position) {
+    pub fn end(self, out: &mut Vec<u8>, entries: u64, snapshot: &Position, attached: &Attached) {
         if self == Format::Entries {
-            let end = json!({
+            let mut end = json!({
                 "entries": entries,
                 "timeline": snapshot.timeline,
                 "txn_id": snapshot.txn_id,
             });
+            if *attached != Attached::default() {
+                end["attached"] = json!(attached);
+            }
             out.extend_from_slice(format!("{}\n", json!({ "calamus_dump_end": end })).as_bytes());
         }
     }

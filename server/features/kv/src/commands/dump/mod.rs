@@ -4,18 +4,25 @@
 //! | --- | --- |
 //! | `mod` | the options, the summary and the errors |
 //! | `copy` | copies a scan to the output, and scans again if it breaks |
+//! | `source` | reads the entries with their lifetimes |
+//! | `attached`, `indexes` | what else the tree has |
+//! | `left_out` | reports what a copy lacks |
 //! | `format` | writes an entry as a line of JSON or CSV |
 //! | `output` | keeps a file from looking complete before it is |
 //! | `position` | records the progress |
 //! | `resume` | continues from a new snapshot, and argues why the result is still one state of the tree |
 
+pub(super) mod attached;
 mod copy;
 #[cfg(test)]
 mod dump_test;
 pub(super) mod format;
+pub(super) mod indexes;
+pub(super) mod left_out;
 mod output;
-mod position;
+pub(super) mod position;
 mod resume;
+mod source;
 
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
@@ -34,6 +41,7 @@ use serde_json::json;
 
 use self::copy::{Dump, DumpError, Dumped, MAX_RESCANS};
 use self::format::Format;
+use self::left_out::LeftOut;
 use self::output::{Output, is_stdout};
 use self::position::{Job, Progress};
 use super::{DataArgs, next_step};
@@ -87,7 +95,7 @@ impl DumpArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum FormatName {
-    /// Any keys and values, without loss. `load` recognises it.
+    /// Any keys and values, with their lifetimes and the tree's indexes. `load` recognises it.
     Entries,
     /// Two columns, for keys and values that are text. `load` recognises it.
     Csv,
@@ -206,12 +214,13 @@ pub(crate) async fn run(args: DumpArgs) -> Result<Exit, Failure> {
     let ended = dump.run().await;
     dump.bar.finish_and_clear();
     match ended {
-        Ok(dumped) => {
+        Ok(mut dumped) => {
             // A position file that stays is harmless: its marks match no partial file.
             if let Some(path) = &args.position {
                 let _ = std::fs::remove_file(path);
             }
             let seconds = begun.elapsed().as_secs_f64();
+            name_left_out(&args, format, &mut dumped);
             let text = summary(&args, &dump.progress, &dumped, is_resumed, seconds);
             args.report(&text)
         }
@@ -309,6 +318,36 @@ async fn progress_bar(client: &Client, args: &DumpArgs) -> ProgressBar {
     bar.with_style(ProgressStyle::with_template(style).expect("the template is valid"))
 }
 
+/// Adds what the format cannot hold to what is left out, and warns of all that.
+fn name_left_out(args: &DumpArgs, format: Format, dumped: &mut Dumped) {
+    if format != Format::Entries {
+        let attached = std::mem::take(&mut dumped.attached);
+        let lifetimes = std::mem::take(&mut dumped.end.lifetimes);
+        dumped
+            .left_out
+            .extend(attached.beyond_format(&args.tree, lifetimes, args.local));
+    }
+    let stderr_is_json = args.data.json() && is_stdout(&args.file);
+    if !stderr_is_json {
+        dumped.left_out.iter().for_each(LeftOut::print);
+    }
+}
+
+/// The lines of a summary about what was copied besides the entries.
+pub(super) fn carried_text(lifetimes: u64, indexes: &[String]) -> String {
+    let mut text = String::new();
+    if lifetimes > 0 {
+        text += &format!("lifetimes          {lifetimes}\n");
+    }
+    if !indexes.is_empty() {
+        text += &format!(
+            "indexes            {}\n",
+            escape(indexes.join(", ").as_bytes())
+        );
+    }
+    text
+}
+
 fn summary(
     args: &DumpArgs,
     progress: &Progress,
@@ -316,7 +355,18 @@ fn summary(
     is_resumed: bool,
     seconds: f64,
 ) -> String {
-    let Dumped { end, kept, rescans } = dumped;
+    let Dumped {
+        end,
+        kept,
+        rescans,
+        attached,
+        left_out,
+    } = dumped;
+    let indexes: Vec<_> = attached
+        .indexes
+        .iter()
+        .map(|index| index.name().to_owned())
+        .collect();
     let Progress {
         txn_id, timeline, ..
     } = progress;
@@ -330,6 +380,9 @@ fn summary(
             "timeline": timeline,
             "resumed_after_entries": kept,
             "rescans": rescans,
+            "lifetimes": end.lifetimes,
+            "indexes": indexes,
+            "left_out": left_out,
         });
         return format!("{summary}\n");
     }
@@ -345,10 +398,12 @@ fn summary(
     } else {
         format!("broken scans       {rescans} replaced\n")
     };
+    let carried = carried_text(end.lifetimes, &indexes);
     let entries = end.entries;
     let megabytes = end.offset as f64 / 1e6;
     format!(
         "{first}entries            {entries} ({megabytes:.1} MB in {seconds:.1} s)\n\
+         {carried}\
          snapshot           txn {txn_id}\n\
          {last}"
     )

@@ -1,8 +1,10 @@
 //! The progress of a dump, and the position file that records it.
 
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
-use std::{fs, io};
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::format::Format;
@@ -10,6 +12,10 @@ use crate::commands::replace_file;
 
 /// The version of the file format.
 const FORMAT: u32 = 1;
+/// That of a dump with lifetimes. An older program would write the rest without them.
+const LIFETIMES_FORMAT: u32 = 2;
+/// No position file is larger, not even with the marks of a petabyte.
+const MAX_FILE_BYTES: u64 = 2 << 20;
 /// Older marks are kept about this share of their offset apart, so that even a terabyte has only a
 /// few hundred.
 const MARK_SPACING: u64 = 16;
@@ -38,6 +44,9 @@ pub(super) struct Mark {
     /// The number of entries so far, and the size of their keys and values.
     pub entries: u64,
     pub bytes: u64,
+    /// How many of them expire.
+    #[serde(default)]
+    pub lifetimes: u64,
     /// The size of the output so far, and its XXH3.
     pub offset: u64,
     pub hash: u64,
@@ -68,15 +77,11 @@ impl Progress {
     /// Reads the position file, and checks that it belongs to `job`. Without a file, the dump
     /// begins.
     pub fn resume(path: &Path, job: Job) -> Result<Progress, String> {
-        let bytes = match fs::read(path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Progress::new(job)),
-            Err(error) => return Err(error.to_string()),
+        let Some(found) = read_position::<Progress>(path, "dump")? else {
+            return Ok(Progress::new(job));
         };
-        let found: Progress = serde_json::from_slice(&bytes)
-            .map_err(|error| format!("it is damaged, or not from a dump: {error}"))?;
         let then = &found.job;
-        let other = if found.dump_format != FORMAT {
+        let other = if ![FORMAT, LIFETIMES_FORMAT].contains(&found.dump_format) {
             "version of calamus".to_owned()
         } else if then.cluster_id != job.cluster_id {
             format!("cluster, {}", then.cluster_id)
@@ -92,6 +97,20 @@ impl Progress {
         Err(format!("it is from a dump with another {other}"))
     }
 
+    /// Records whether the range has lifetimes. The first line of a dump says so, and therefore a
+    /// change drops all marks.
+    pub fn set_has_lifetimes(&mut self, has_lifetimes: bool) {
+        let format = if has_lifetimes {
+            LIFETIMES_FORMAT
+        } else {
+            FORMAT
+        };
+        if self.dump_format != format {
+            self.dump_format = format;
+            self.marks.clear();
+        }
+    }
+
     /// Adds a mark. It replaces the last one if that is close to the one before.
     pub fn add(&mut self, mark: Mark) {
         if let [.., before, last] = &self.marks[..]
@@ -105,5 +124,25 @@ impl Progress {
     /// Replaces the position file atomically.
     pub fn save(&self, path: &Path) -> io::Result<()> {
         replace_file(path, self)
+    }
+}
+
+/// Reads the position file of a `command`, if it exists. A slip may name the data instead, so this
+/// reads and quotes little of it.
+pub(in crate::commands) fn read_position<T: DeserializeOwned>(
+    path: &Path,
+    command: &str,
+) -> Result<Option<T>, String> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
+    match read {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error.to_string()),
+        Ok(_) => serde_json::from_slice(&bytes).map(Some).map_err(|error| {
+            format!(
+                "it is damaged, or not from a {command}: {:.100}",
+                error.to_string()
+            )
+        }),
     }
 }

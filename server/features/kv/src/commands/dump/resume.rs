@@ -13,6 +13,9 @@
 //!   dropped. The same holds after a range delete, and after the tree was created, dropped or
 //!   renamed.
 //!
+//! A lifetime changes only with a write of its key, so this covers lifetimes too. Those in the kept
+//! part count from the earlier scan, which makes them too long, and never too short.
+//!
 //! Comparing the keys and versions of the written part would prove less. That takes a second scan
 //! with a snapshot of its own, which misses a key that exists only at B. And a renamed tree may
 //! bring the same versions with other values.
@@ -23,13 +26,11 @@
 use std::time::Duration;
 
 use calamus_client::{
-    Change, Client, Position, ReadAs, ReadError, ScanOptions, ScanStream, WatchError, WatchEvent,
-    WatchFrom, range,
+    Change, Client, Position, ReadAs, ReadError, WatchError, WatchEvent, WatchFrom,
 };
-use calamus_engine::tree::btree::TreeKind;
-use calamus_replication::error::reason;
 
 use super::position::Progress;
+use super::source::Source;
 
 /// How soon a watch without changes reports how far it has read.
 const HEARTBEAT: Duration = Duration::from_millis(50);
@@ -40,18 +41,14 @@ pub(super) async fn scan_rest(
     client: &Client,
     read: ReadAs,
     progress: &mut Progress,
-) -> Result<(ScanStream, TreeKind), ReadError> {
+) -> Result<Source, ReadError> {
     loop {
-        let job = &progress.job;
-        let start = progress.marks.last().map_or(&job.start, |mark| &mark.key);
-        let options = ScanOptions {
-            range: range::between(start.clone(), job.end.clone()),
-            read,
-            ..ScanOptions::default()
-        };
-        let (scan, kind) = scan_either_kind(client, &job.tree, options).await?;
-        let timeline = scan.read_point().timeline;
-        let txn_id = scan.read_point().txn_id;
+        let marks_before = progress.marks.len();
+        let from_key = progress.marks.last().map_or(&[][..], |mark| &mark.key);
+        let source = Source::open(client, read, &progress.job, from_key).await?;
+        progress.set_has_lifetimes(source.has_lifetimes());
+        let timeline = source.point.timeline;
+        let txn_id = source.point.txn_id;
         let valid = if timeline == progress.timeline && txn_id >= progress.txn_id {
             unchanged_marks(client, progress, txn_id).await.unwrap_or(0)
         } else {
@@ -59,24 +56,10 @@ pub(super) async fn scan_rest(
         };
         progress.timeline = timeline;
         progress.txn_id = txn_id;
-        if valid == progress.marks.len() {
-            return Ok((scan, kind));
+        if valid == marks_before {
+            return Ok(source);
         }
         progress.marks.truncate(valid);
-    }
-}
-
-/// Only a refused scan shows the kind of a tree.
-async fn scan_either_kind(
-    client: &Client,
-    tree: &str,
-    options: ScanOptions,
-) -> Result<(ScanStream, TreeKind), ReadError> {
-    match client.scan(tree, options.clone()).await {
-        Err(error) if error.0.reason == reason::TREE_KIND => {
-            Ok((client.scan_values(tree, options).await?, TreeKind::Multi))
-        }
-        plain => Ok((plain?, TreeKind::Plain)),
     }
 }
 

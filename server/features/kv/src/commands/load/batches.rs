@@ -2,15 +2,20 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use calamus_commands::input::{InputError, TextOffset};
 use calamus_engine::tree::btree::TreeKind;
+use tokio::sync::OwnedSemaphorePermit;
 
 use super::keys::{Keys, LastSeen};
 use super::reader::Reader;
 use super::spill::{Merge, Runs};
 use super::window::{self, Window};
+
+/// The most memory of all batches that are queued or in flight. Their requests copy them.
+pub(super) const PENDING_BYTES: usize = 48 << 20;
 
 /// The size limits of a batch.
 #[derive(Clone, Copy, Debug)]
@@ -22,10 +27,10 @@ pub(super) struct Limits {
 
 impl Limits {
     /// Batches take at most 4 MiB: larger frames are no faster, and this is far below the
-    /// transaction limit. With many clients they are smaller, so that the queued and in-flight
-    /// batches take at most about 256 MiB.
+    /// transaction limit. With many clients they are smaller, so that each client has one
+    /// within [`PENDING_BYTES`].
     pub fn new(documents: u32, clients: u32) -> Limits {
-        let bytes = ((128 << 20) / clients as usize).min(4 << 20);
+        let bytes = (PENDING_BYTES / clients as usize).min(4 << 20);
         Limits {
             documents: documents as usize,
             bytes,
@@ -38,6 +43,7 @@ impl Limits {
 pub(super) struct Document {
     pub key: Bytes,
     pub value: Bytes,
+    pub lifetime_ms: Option<NonZeroU64>,
     pub line: u64,
     /// The line of the previous document with the same key, if known.
     pub earlier_line: Option<u64>,
@@ -64,9 +70,17 @@ pub(super) struct Batch {
     pub bytes: u64,
     /// Whether the documents come from all over a sorted window.
     pub is_scattered: bool,
+    /// Its share of [`PENDING_BYTES`], once it is queued.
+    pub memory: Option<OwnedSemaphorePermit>,
 }
 
 impl Batch {
+    /// The share of [`PENDING_BYTES`] that it needs.
+    pub fn memory_bytes(&self) -> u32 {
+        let bytes = self.bytes + self.documents.len() as u64 * window::OVERHEAD_BYTES;
+        bytes.min(PENDING_BYTES as u64) as u32
+    }
+
     /// Where the documents are in the input, for a message.
     pub fn lines(&self) -> String {
         let lines = || self.documents.iter().map(|one| one.line);
@@ -143,9 +157,8 @@ impl Batches {
         }
     }
 
-    /// Whether the input had only whitespace.
-    pub fn is_empty(&self) -> bool {
-        self.reader.is_empty()
+    pub fn reader(&self) -> &Reader {
+        &self.reader
     }
 
     fn document(&mut self) -> Result<Option<(Document, TextOffset)>, InputError> {
@@ -372,6 +385,22 @@ mod tests {
             2,
             "a merge takes at most 16 of the 30 windows"
         );
+    }
+
+    #[test]
+    fn lifetimes_stay_with_their_keys_through_the_sort() {
+        let keys = (1..3_001).map(|line| line * 7_919 % 3_001);
+        let entry = |key| format!("{{\"key\":\"{key}\",\"value\":\"\",\"lifetime_ms\":{key}}}\n");
+        let text = Buffer::of(keys.map(entry).collect::<String>().as_bytes());
+        let source = InputSource::new("in".to_owned(), "load");
+        let mut batches = open(b"", 100, 1 << 20);
+        batches.reader =
+            Reader::open(text, &source, Reading::default(), TextOffset::default()).unwrap();
+        batches.sorting = Some((1, 64 << 10));
+        let all = std::iter::from_fn(|| batches.next_batch().unwrap());
+        let documents = all.flat_map(|batch| batch.documents);
+        let has_its_own = |one: &Document| one.key == one.lifetime_ms.unwrap().to_string();
+        assert_eq!(documents.filter(has_its_own).count(), 3_000);
     }
 
     #[test]

@@ -15,11 +15,14 @@ pub(super) enum Beginning {
     MultiValueDump,
     /// The header that `dump` gives the CSV of a multi-value tree.
     MultiValueTable,
+    /// What `database dump` writes.
+    DatabaseDump,
     Other,
 }
 
 /// How each of them begins, without what [`is_padding`] accepts. The first that fits applies.
-const SIGNS: [(&[u8], Beginning); 3] = [
+const SIGNS: [(&[u8], Beginning); 4] = [
+    (b"calamusdatabasedump", Beginning::DatabaseDump),
     (b"{calamus_dump:{format:2", Beginning::MultiValueDump),
     (b"{calamus_dump:", Beginning::Dump),
     (b"keymulti_value", Beginning::MultiValueTable),

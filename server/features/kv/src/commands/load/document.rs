@@ -4,6 +4,8 @@ use calamus_commands::bytes::shorten;
 use calamus_commands::input::{Diagnosis, RawDocument, json};
 use serde_json::{Map, Value};
 
+use super::outline;
+
 /// A byte-order mark. Some converters mistake it for part of the first field name.
 const BOM: char = '\u{feff}';
 const ANOTHER_KEY: &str = "give the document a key, or name another field with --key";
@@ -61,13 +63,13 @@ fn key(field: &str, raw: &[u8]) -> Result<Vec<u8>, Diagnosis> {
         _ => "an object",
     };
     let what = format!("field `{field}` is {is}, not a string or an integer");
-    let next = match serde_json::from_slice(raw) {
+    let next = match outline::of(raw) {
         // A wrapper such as MongoDB's {"$oid": "..."}.
-        Ok(Value::Object(inner)) if inner.len() == 1 => {
+        Value::Object(inner) if inner.len() == 1 => {
             let name = path(inner.keys().next().expect("the object has one field"));
             format!("unwrap it: jq -c '{0} = {0}{name}' FILE", path(field))
         }
-        Ok(Value::Object(inner)) if inner.contains_key("0") => {
+        Value::Object(inner) if inner.contains_key("0") => {
             "this is a table by columns: write it by rows, in pandas with \
              to_json(orient=\"records\", lines=True)"
                 .to_owned()
@@ -113,7 +115,7 @@ fn list(fields: &Map<String, Value>, depth: u32) -> Option<String> {
 /// Guesses why the key field is missing: the documents or the key are nested, or the name is
 /// spelled differently.
 fn missing_key_advice(field: &str, text: &[u8]) -> String {
-    let Ok(Value::Object(fields)) = serde_json::from_slice(text) else {
+    let Value::Object(fields) = outline::of(text) else {
         return "name another field with --key".to_owned();
     };
     if fields.contains_key("calamus_dump") {
@@ -174,6 +176,9 @@ fn missing_key_advice(field: &str, text: &[u8]) -> String {
         );
     }
     let names: Vec<&str> = fields.keys().take(8).map(String::as_str).collect();
+    if names.is_empty() && text.contains(&b'"') {
+        return ANOTHER_KEY.to_owned();
+    }
     if names.is_empty() {
         return "the document is empty: remove it".to_owned();
     }

@@ -1,12 +1,20 @@
 //! Reads entries as `dump` and `scan --json` write them, and checks that a dump is whole.
 
+use std::num::NonZeroU64;
+
 use calamus_commands::bytes::from_json;
 use calamus_commands::input::Diagnosis;
 use calamus_engine::tree::btree::TreeKind;
+use calamus_replication::leader::attached::Lifetimes;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 
-use crate::commands::dump::format::{MULTI_VALUE_FORMAT, PLAIN_FORMAT};
+use crate::commands::dump::attached::Attached;
+use crate::commands::dump::format::{LIFETIMES_FORMAT, MULTI_VALUE_FORMAT, PLAIN_FORMAT};
 
+/// Enough for the definitions of all indexes of a tree.
+const MAX_SHORT_BYTES: usize = 256 << 10;
 const FORM: &str = "with --entries, lines are as `calamus dump` or `calamus scan --json` write \
                     them; load documents with --key FIELD";
 const DUMP_AGAIN: &str =
@@ -14,71 +22,133 @@ const DUMP_AGAIN: &str =
 
 /// An entry, or the first or last line of a dump. The hex fields are exact; `scan` adds text fields
 /// for readability.
+///
+/// Fields that are not strings are parsed in a second step, if they are short. The error about an
+/// unexpected string would quote all of it.
 #[derive(Deserialize)]
-pub(super) struct Line {
+struct Fields<'a> {
     key: Option<String>,
     key_hex: Option<String>,
     value: Option<String>,
     value_hex: Option<String>,
-    calamus_dump: Option<Begin>,
-    calamus_dump_end: Option<End>,
+    #[serde(borrow)]
+    lifetime_ms: Option<&'a RawValue>,
+    #[serde(borrow)]
+    calamus_dump: Option<&'a RawValue>,
+    #[serde(borrow)]
+    calamus_dump_end: Option<&'a RawValue>,
+}
+
+pub(super) enum Line {
+    Begin(Begin),
+    Entry(Entry),
+    End(End),
 }
 
 #[derive(Deserialize)]
-struct Begin {
+pub(super) struct Begin {
     format: u32,
 }
 
 #[derive(Deserialize)]
-struct End {
+pub(super) struct End {
     entries: u64,
+    #[serde(default)]
+    attached: Attached,
 }
 
-/// A key and its value.
-pub(super) type Entry = (Vec<u8>, Vec<u8>);
+pub(super) struct Entry {
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+    pub lifetime_ms: Option<NonZeroU64>,
+}
 
 impl Line {
     pub fn parse(text: &[u8]) -> Result<Line, Diagnosis> {
-        serde_json::from_slice(text)
-            .map_err(|_| Diagnosis::new("this is not an entry of a tree", FORM))
+        let no_entry = || Diagnosis::new("this is not an entry of a tree", FORM);
+        let fields: Fields<'_> = serde_json::from_slice(text).map_err(|_| no_entry())?;
+        if let Some(begin) = fields.calamus_dump {
+            return parse_short(begin).map(Line::Begin).ok_or_else(no_entry);
+        }
+        if let Some(end) = fields.calamus_dump_end {
+            let what = "the last line of the dump is damaged, or from a newer version of calamus";
+            let end = parse_short(end).ok_or_else(|| Diagnosis::new(what, DUMP_AGAIN))?;
+            return Ok(Line::End(end));
+        }
+        Ok(Line::Entry(Entry {
+            key: bytes("key", fields.key, fields.key_hex)?,
+            value: bytes("value", fields.value, fields.value_hex)?,
+            lifetime_ms: fields.lifetime_ms.map(lifetime).transpose()?,
+        }))
     }
 
     /// Returns the entry, if the line is one. `in_dump` counts the entries of the dump that has
-    /// begun and not ended. A dump must be of the `kind` of tree that is being loaded.
+    /// begun and not ended. A dump must be of the `kind` of tree that is being loaded. Its last line
+    /// adds to `attached`.
     pub fn entry(
         self,
         in_dump: &mut Option<u64>,
+        attached: &mut Attached,
         kind: TreeKind,
     ) -> Result<Option<Entry>, Diagnosis> {
-        if let Some(Begin { format }) = self.calamus_dump {
-            check_format(format, kind)?;
-            let previous_dump = in_dump.replace(0);
-            check_ended(previous_dump)?;
-            return Ok(None);
-        }
-        if let Some(End { entries }) = self.calamus_dump_end {
-            let what = match in_dump.take() {
-                Some(found) if found == entries => return Ok(None),
-                Some(found) => {
-                    format!("the dump was written with {entries} entries, but has {found}")
+        match self {
+            Line::Begin(Begin { format }) => {
+                check_format(format, kind)?;
+                let previous_dump = in_dump.replace(0);
+                check_ended(previous_dump)?;
+                Ok(None)
+            }
+            Line::End(end) => {
+                check_count(in_dump.take(), end.entries)?;
+                attached.merge(end.attached);
+                Ok(None)
+            }
+            Line::Entry(entry) if entry.lifetime_ms.is_some() && kind == TreeKind::Multi => {
+                Err(Diagnosis::new(
+                    "this entry has a lifetime, and keys of a multi-value tree cannot have one",
+                    "load it into a plain tree, or remove `lifetime_ms`",
+                ))
+            }
+            Line::Entry(entry) => {
+                if let Some(entries) = in_dump {
+                    *entries += 1;
                 }
-                None => "a dump ends here, but its first line is missing".to_owned(),
-            };
-            return Err(Diagnosis::new(what, DUMP_AGAIN));
+                Ok(Some(entry))
+            }
         }
-        if let Some(entries) = in_dump {
-            *entries += 1;
-        }
-        let key = bytes("key", self.key, self.key_hex)?;
-        let value = bytes("value", self.value, self.value_hex)?;
-        Ok(Some((key, value)))
     }
+}
+
+fn parse_short<T: DeserializeOwned>(field: &RawValue) -> Option<T> {
+    if field.get().len() > MAX_SHORT_BYTES {
+        return None;
+    }
+    serde_json::from_str(field.get()).ok()
+}
+
+fn lifetime(field: &RawValue) -> Result<NonZeroU64, Diagnosis> {
+    match parse_short::<NonZeroU64>(field) {
+        Some(millis) if millis.get() <= Lifetimes::MAX_MILLIS => Ok(millis),
+        _ => Err(Diagnosis::new(
+            "`lifetime_ms` is not a whole number of milliseconds from 1 ms to ten years",
+            "correct it, or remove it for a key that never expires",
+        )),
+    }
+}
+
+fn check_count(found: Option<u64>, written: u64) -> Result<(), Diagnosis> {
+    let what = match found {
+        Some(found) if found == written => return Ok(()),
+        Some(found) => format!("the dump was written with {written} entries, but has {found}"),
+        None => "a dump ends here, but its first line is missing".to_owned(),
+    };
+    Err(Diagnosis::new(what, DUMP_AGAIN))
 }
 
 fn check_format(format: u32, kind: TreeKind) -> Result<(), Diagnosis> {
     match (format, kind == TreeKind::Multi) {
-        (PLAIN_FORMAT, false) | (MULTI_VALUE_FORMAT, true) => Ok(()),
-        (PLAIN_FORMAT, true) => Err(Diagnosis::new(
+        (PLAIN_FORMAT | LIFETIMES_FORMAT, false) | (MULTI_VALUE_FORMAT, true) => Ok(()),
+        (PLAIN_FORMAT | LIFETIMES_FORMAT, true) => Err(Diagnosis::new(
             "this dump is of a plain tree, and the load is for a multi-value tree",
             "load it by itself, without --multi-value",
         )),
@@ -89,7 +159,7 @@ fn check_format(format: u32, kind: TreeKind) -> Result<(), Diagnosis> {
         _ => Err(Diagnosis::new(
             format!(
                 "this dump has format {format}, and this program reads formats up to \
-                 {MULTI_VALUE_FORMAT}"
+                 {LIFETIMES_FORMAT}"
             ),
             "load it with the version of calamus that wrote it",
         )),

@@ -30,7 +30,7 @@ fn gzip(text: &[u8]) -> Vec<u8> {
 
 /// Loads a file into an empty tree. Returns the tree's entries, and the error message if the load
 /// failed.
-async fn load(
+pub(super) async fn load(
     fake: &Fake,
     content: &[u8],
     more: &[&str],
@@ -216,7 +216,7 @@ async fn a_dump_that_is_not_whole_is_refused() {
         ),
         (&[begin, end], "written with 1 entries, but has 0"),
         (&[entry, end], "its first line is missing"),
-        (&[&begin.replace('1', "3")], "has format 3"),
+        (&[&begin.replace('1', "4")], "has format 4"),
     ] {
         let message = load(&fake, lines.concat().as_bytes(), &["--entries"])
             .await
@@ -643,5 +643,42 @@ async fn office_files_and_mixed_encodings_are_recognised() {
     ] {
         let message = load(&fake, file, &[]).await.1.unwrap();
         assert!(message.contains(named), "{message}");
+    }
+}
+
+#[tokio::test]
+async fn the_dump_of_a_database_is_sent_to_its_own_command() {
+    let fake = Fake::start().await;
+    for flags in [&["--key", "id"][..], &["--entries"], &["--clients", "1"]] {
+        let (_, error) = load(&fake, b"calamus database dump 1\n\0\x01\xff", flags).await;
+        assert!(error.unwrap().contains("calamus database load"));
+    }
+}
+
+#[tokio::test]
+async fn a_lifetime_that_cannot_be_given_stops_the_load() {
+    let fake = Fake::start().await;
+    let bad = ["0", "-1", "1.5", "\"1h\"", "999999999999999"].map(|millis| (millis, "--entries"));
+    for (millis, flag) in bad.into_iter().chain([("5", "--multi-value")]) {
+        let line = format!(r#"{{"key":"a","value":"b","lifetime_ms":{millis}}}"#);
+        let (entries, error) = load(&fake, line.as_bytes(), &[flag]).await;
+        assert!(entries.is_empty() && error.unwrap().contains("`lifetime_ms`"));
+    }
+}
+
+#[tokio::test]
+async fn a_huge_name_or_row_gets_a_short_refusal() {
+    let fake = Fake::start().await;
+    let long = "x".repeat(100_000);
+    for (content, words) in [
+        (format!(r#"{{"{long}":1}}"#), "no field `id`"),
+        (format!(r#"{{"id":{{"{long}":1}}}}"#), "is an object"),
+        (
+            format!("id,n\na,1\nb{}\n", ",".repeat(600_000)),
+            "524288 cells",
+        ),
+    ] {
+        let error = load(&fake, content.as_bytes(), &[]).await.1.unwrap();
+        assert!(error.len() < 1000 && error.contains(words), "{error:.300}");
     }
 }

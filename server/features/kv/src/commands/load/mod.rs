@@ -10,6 +10,7 @@
 //!   `send`.
 //! - The position file advances only over batches that are *all* acknowledged.
 
+mod attach;
 mod batches;
 mod beginning;
 mod document;
@@ -17,16 +18,19 @@ mod entries;
 mod keys;
 #[cfg(test)]
 mod load_test;
+mod outline;
 mod position;
 mod reader;
 mod send;
 mod spill;
 mod summary;
+mod types;
 mod window;
 
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use calamus_client::{Client, Outcome, TxnError};
 use calamus_commands::common::print;
@@ -37,11 +41,14 @@ use calamus_host::failure::{Exit, Failure};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
+use self::attach::Target;
 use self::batches::{Batches, Limits};
 use self::keys::Keys;
 use self::position::{Position, PrefixHash};
 use self::reader::{Reader, Reading};
 use self::summary::Summary;
+use self::types::{Detected, TypeArgs};
+use super::dump::left_out::{LeftOut, warn};
 use super::{DataArgs, next_step};
 
 /// A resumed load rereads the part that is already loaded, to detect duplicate keys, unless that
@@ -82,6 +89,8 @@ pub struct LoadArgs {
     /// Remove the apostrophes that `dump --for-spreadsheet` put before cells of CSV.
     #[arg(long)]
     from_spreadsheet: bool,
+    #[command(flatten)]
+    types: TypeArgs,
     /// Documents per transaction (fewer if they are large). By default 100 JSON documents, or 2000
     /// entries or rows.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
@@ -103,6 +112,19 @@ pub struct LoadArgs {
     data: DataArgs,
 }
 
+impl LoadArgs {
+    fn reading(&self) -> Reading<'_> {
+        Reading {
+            key: self.key.as_deref(),
+            separator: self.separator,
+            is_guarded: self.from_spreadsheet,
+            is_multi_value: self.multi_value,
+            must_be_dump: self.key.is_none() && !self.entries && !self.multi_value,
+            types: self.types.is_given().then_some(&self.types),
+        }
+    }
+}
+
 /// Why a load ended early.
 #[derive(Debug)]
 pub(super) enum LoadError {
@@ -114,7 +136,7 @@ pub(super) enum LoadError {
     Io { doing: String, error: io::Error },
 }
 
-pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
+pub(super) async fn run(mut args: LoadArgs) -> Result<Exit, Failure> {
     if !args.more.is_empty() {
         let why = "one load reads one input";
         let next = "concatenate them: cat FILES | calamus load - ... (zcat -f FILES if some are \
@@ -131,11 +153,49 @@ pub(super) async fn run(args: LoadArgs) -> Result<Exit, Failure> {
         );
     }
     let client = &args.data.connect().await?.streaming();
-    load(client, &args, input).await
+    let detected = detect_numbers(&args, &input)?;
+    if let Some(detected) = &detected {
+        args.types.add(detected);
+    }
+    load(client, &args, input, detected).await
 }
 
-async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Failure> {
-    let position = position(client, args, &input)?;
+/// With `--detect-numbers`, reads the whole table once.
+fn detect_numbers(args: &LoadArgs, input: &Input) -> Result<Option<Detected>, Failure> {
+    let (true, Some(key)) = (args.types.detect_numbers, &args.key) else {
+        return Ok(None);
+    };
+    let source = &input.source;
+    if input.file_bytes.is_none() {
+        let why = format!("{} cannot be read a second time", source.name);
+        let next = "save the table to a file, and load that; or use --type COLUMN=number";
+        let failure = Failure::new("--detect-numbers needs a regular file", why, next);
+        return Err(failure.with_exit(Exit::Usage));
+    }
+    let refused = |error| {
+        failure(
+            args,
+            &source.name,
+            &Summary::new(0),
+            LoadError::Input(error),
+        )
+    };
+    let text = Input::open(&args.file, "load")?.buffer();
+    let reader = Reader::open(text, source, args.reading(), TextOffset::default());
+    let Reader::Table { table, .. } = reader.map_err(refused)? else {
+        return Ok(None);
+    };
+    let detected = Detected::in_table(table, &args.types, key, args.from_spreadsheet);
+    detected.map(Some).map_err(refused)
+}
+
+async fn load(
+    client: &Client,
+    args: &LoadArgs,
+    input: Input,
+    detected: Option<Detected>,
+) -> Result<Exit, Failure> {
+    let mut position = position(client, args, &input)?;
     let acknowledged = match &args.acknowledged {
         Some(path) => Some(open_to_append(path)?),
         None => None,
@@ -157,13 +217,7 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
     // A pipe is loaded as it arrives, a resumed load repeats only a few batches, and one client
     // keeps the file's order.
     let may_sort = input.file_bytes.is_some() && args.position.is_none() && args.clients > 1;
-    let reading = Reading {
-        key: args.key.as_deref(),
-        separator: args.separator,
-        is_guarded: args.from_spreadsheet,
-        is_multi_value: args.multi_value,
-        must_be_dump: args.key.is_none() && !args.entries && !args.multi_value,
-    };
+    let reading = args.reading();
 
     let reader = match Reader::open(input.buffer(), &source, reading, place) {
         Ok(reader) => reader,
@@ -177,6 +231,16 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
             }
             return refused;
         }
+    };
+
+    if matches!(reader, Reader::Entries { .. }) && !position.creates_tree {
+        position.creates_tree = attach::is_missing(client, &args.tree).await;
+    }
+    let target = Target {
+        client,
+        tree: &args.tree,
+        is_new: position.creates_tree,
+        give_up: Duration::from_secs_f64(args.give_up),
     };
 
     let usual = if matches!(reader, Reader::Documents { .. }) {
@@ -201,6 +265,11 @@ async fn load(client: &Client, args: &LoadArgs, input: Input) -> Result<Exit, Fa
     let batches = |keys: Keys| Batches::new(reader, limits, keys, loaded).sorting(may_sort);
     let (mut summary, stopped) = sender.send_all(batches, position).await;
     summary.header_line = header_line;
+    summary.detected = detected;
+    if stopped.is_none() {
+        bar.set_message("waiting for the indexes");
+        target.attach(&mut summary).await;
+    }
     bar.finish_and_clear();
     finish(args, &source.name, &summary, stopped)
 }
@@ -231,7 +300,8 @@ fn position(client: &Client, args: &LoadArgs, input: &Input) -> Result<Position,
     } else {
         "--entries"
     };
-    let key = format!("{}{guard}", args.key.as_deref().unwrap_or(entries));
+    let types = args.types.fingerprint();
+    let key = format!("{}{guard}{types}", args.key.as_deref().unwrap_or(entries));
     let begin = Position::of(&input.file, &args.tree, &key, &client.topology().cluster_id);
     let begin = begin.map_err(|error| unreadable(args, &error))?;
     Position::resume(path, begin, &input.file, input.is_plain).map_err(|why| {
@@ -280,6 +350,8 @@ fn finish(
     stopped: Option<LoadError>,
 ) -> Result<Exit, Failure> {
     let Some(stopped) = stopped else {
+        summary.left_out.iter().for_each(LeftOut::print);
+        summary.warnings.iter().for_each(|warning| warn(warning));
         let text = if args.data.json() {
             format!("{}\n", summary.json())
         } else {

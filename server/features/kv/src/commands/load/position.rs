@@ -1,6 +1,6 @@
 //! The position file, which records the progress of a load.
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -9,6 +9,7 @@ use calamus_commands::input::TextOffset;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
+use crate::commands::dump::position::read_position;
 use crate::commands::replace_file;
 
 /// The version of the file format.
@@ -36,6 +37,9 @@ pub(super) struct Position {
     /// If `offset` is inside a dump: the number of its entries before it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     in_dump: Option<u64>,
+    /// Whether the tree was missing when the load of a dump began.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub creates_tree: bool,
     /// XXH3-128 of all bytes before `offset`. It allows the user to fix or extend the input after
     /// that offset.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -121,13 +125,9 @@ impl Position {
         input: &File,
         is_plain: bool,
     ) -> Result<Position, String> {
-        let bytes = match fs::read(path) {
-            Ok(bytes) => bytes,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(begin),
-            Err(e) => return Err(e.to_string()),
+        let Some(found) = read_position::<Position>(path, "load")? else {
+            return Ok(begin);
         };
-        let found: Position =
-            serde_json::from_slice(&bytes).map_err(|e| format!("it is damaged: {e}"))?;
         let differs =
             |what: &str, was: &str, is: &str| Err(format!("{what} was {was} then and is {is} now"));
         if found.format != begin.format {
@@ -207,6 +207,8 @@ fn fnv1a(bytes: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

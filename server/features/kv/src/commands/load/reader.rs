@@ -10,6 +10,8 @@ use super::batches::Document;
 use super::beginning::Beginning;
 use super::document;
 use super::entries::{self, Line};
+use super::types::{Column, TypeArgs};
+use crate::commands::dump::attached::Attached;
 
 /// What the user has said about the input.
 #[derive(Clone, Copy, Debug, Default)]
@@ -23,6 +25,8 @@ pub(super) struct Reading<'a> {
     pub is_multi_value: bool,
     /// The user has said nothing about the keys, so only what `dump` writes is taken.
     pub must_be_dump: bool,
+    /// The types of a table's columns, if any are asked for.
+    pub types: Option<&'a TypeArgs>,
 }
 
 /// A source of keys and values.
@@ -36,6 +40,7 @@ pub(super) enum Reader {
     Entries {
         documents: Documents,
         in_dump: Option<u64>,
+        attached: Attached,
         kind: TreeKind,
     },
     Table {
@@ -52,10 +57,16 @@ impl Reader {
         how: Reading<'_>,
         place: TextOffset,
     ) -> Result<Reader, InputError> {
-        let beginning = if how.key.is_none() {
-            Beginning::of(&mut text)?
-        } else {
-            Beginning::Other
+        let beginning = match Beginning::of(&mut text)? {
+            Beginning::DatabaseDump => {
+                let what = "this is the dump of a whole database, not of one tree";
+                return Err(wrong_input(
+                    what,
+                    "load it with `calamus database load FILE`",
+                ));
+            }
+            _ if how.key.is_some() => Beginning::Other,
+            beginning => beginning,
         };
         let is_of_multi_value_tree = matches!(
             beginning,
@@ -76,20 +87,21 @@ impl Reader {
             Recognised::Table(mut table) => {
                 table.text.skip_to(place)?;
                 return Ok(Reader::Table {
-                    layout: Layout::new(&table, how, columns, kind),
+                    layout: Layout::new(&table, how, columns, kind)?,
                     table,
                 });
             }
         };
         if how.must_be_dump && !matches!(beginning, Beginning::Dump | Beginning::MultiValueDump) {
-            let what = "this is not a dump, so the load must be told where the keys are".to_owned();
+            let what = "this is not a dump, so the load must be told where the keys are";
             let next = "for documents, name the field of the key with --key FIELD; for keys with \
                         values, add --entries";
-            return Err(InputError::Line {
-                line: 1,
-                what,
-                next: next.to_owned(),
-            });
+            return Err(wrong_input(what, next));
+        }
+        if how.types.is_some() && !text.rest().trim_ascii().is_empty() {
+            let what = "this is not a table with a header, so it has no columns to give types to";
+            let next = "leave out --type and --detect-numbers: JSON documents keep their own types";
+            return Err(wrong_input(what, next));
         }
         text.skip_to(place)?;
         // An object may exceed the value limit, to allow for whitespace, escapes and hex digits.
@@ -103,6 +115,7 @@ impl Reader {
             None => Reader::Entries {
                 documents: documents(9),
                 in_dump: place.in_dump,
+                attached: Attached::default(),
                 kind,
             },
         })
@@ -114,6 +127,14 @@ impl Reader {
             Reader::Documents { .. } => TreeKind::Plain,
             Reader::Entries { kind, .. } => *kind,
             Reader::Table { layout, .. } => layout.kind,
+        }
+    }
+
+    /// What the dumps that have ended so far record besides their entries.
+    pub fn attached(&self) -> Attached {
+        match self {
+            Reader::Entries { attached, .. } => attached.clone(),
+            Reader::Documents { .. } | Reader::Table { .. } => Attached::default(),
         }
     }
 
@@ -154,10 +175,20 @@ impl Reader {
             Reader::Entries {
                 documents,
                 in_dump,
+                attached,
                 kind,
-            } => next_entry(documents, in_dump, *kind),
+            } => next_entry(documents, in_dump, attached, *kind),
             Reader::Table { table, layout } => table.next(|row| layout.document(&row)),
         }
+    }
+}
+
+/// The error for an input that the flags do not fit.
+fn wrong_input(what: &str, next: &str) -> InputError {
+    InputError::Line {
+        line: 1,
+        what: what.to_owned(),
+        next: next.to_owned(),
     }
 }
 
@@ -178,6 +209,7 @@ fn next_document(
 fn next_entry(
     documents: &mut Documents,
     in_dump: &mut Option<u64>,
+    attached: &mut Attached,
     kind: TreeKind,
 ) -> Result<Option<(Document, TextOffset)>, InputError> {
     loop {
@@ -195,12 +227,14 @@ fn next_entry(
         };
         let invalid = |cause| documents.invalid(line, cause);
         let parsed = parsed.map_err(invalid)?;
-        let Some((key, value)) = parsed.entry(in_dump, kind).map_err(invalid)? else {
+        let Some(entry) = parsed.entry(in_dump, attached, kind).map_err(invalid)? else {
             continue;
         };
 
-        check_value(&value, kind).map_err(invalid)?;
-        let document = checked(key, value, line, ("field", "key")).map_err(invalid)?;
+        check_value(&entry.value, kind).map_err(invalid)?;
+        let mut document =
+            checked(entry.key, entry.value, line, ("field", "key")).map_err(invalid)?;
+        document.lifetime_ms = entry.lifetime_ms;
         let place = TextOffset {
             in_dump: *in_dump,
             ..documents.place()
@@ -223,35 +257,40 @@ pub(super) struct Layout {
 enum Value {
     /// The cell of this column.
     Cell(usize),
-    /// A JSON object of strings. Each column has the text that precedes its cell: `{"id":` or
-    /// `,"name":`.
-    Object(Vec<(usize, Vec<u8>)>),
+    /// A JSON object. Each column has the text that precedes its cell: `{"id":` or `,"name":`.
+    Object(Vec<(Column, Vec<u8>)>),
 }
 
 impl Layout {
-    fn new(table: &Table, how: Reading<'_>, columns: Columns<'_>, kind: TreeKind) -> Layout {
-        let member = |(number, (column, name)): (usize, (usize, &str))| {
+    fn new(
+        table: &Table,
+        how: Reading<'_>,
+        columns: Columns<'_>,
+        kind: TreeKind,
+    ) -> Result<Layout, InputError> {
+        let member = |(number, column): (usize, Column)| {
             let mut before = vec![if number == 0 { b'{' } else { b',' }];
-            push_json_string(&mut before, name);
+            push_json_string(&mut before, &column.name);
             before.push(b':');
             (column, before)
         };
         let value = match columns {
             Columns::Including(_) | Columns::Named { .. } => {
-                Value::Object(table.columns().enumerate().map(member).collect())
+                let typed = how.types.unwrap_or(&TypeArgs::default()).columns(table)?;
+                Value::Object(typed.into_iter().enumerate().map(member).collect())
             }
             Columns::KeyAndValue => Value::Cell(table.column(PLAIN_COLUMN)),
             Columns::KeyAndMultiValue => Value::Cell(table.column(MULTI_VALUE_COLUMN)),
         };
         let key_name = how.key.unwrap_or("key");
-        Layout {
+        Ok(Layout {
             key: table.column(key_name),
             key_name: key_name.to_owned(),
             value,
             kind,
             is_guarded: how.is_guarded,
             may_be_guarded: how.must_be_dump && !how.is_guarded,
-        }
+        })
     }
 
     fn document(&self, row: &Row<'_>) -> Result<Document, Diagnosis> {
@@ -261,10 +300,14 @@ impl Layout {
             Value::Object(members) => {
                 let mut object = Vec::new();
                 for (column, before) in members {
-                    let cell = row.cell(*column);
+                    let cell = row.cell(column.at);
                     object.extend_from_slice(before);
                     let text = str::from_utf8(self.restored(&cell)).expect("a row is UTF-8");
-                    push_json_string(&mut object, text);
+                    // Escapes can make a cell six times as long.
+                    if object.len() + text.len() > MAX_VALUE_BYTES {
+                        return Err(too_large("split it"));
+                    }
+                    column.push(&mut object, text)?;
                 }
                 object.push(b'}');
                 object.shrink_to_fit();
@@ -299,6 +342,11 @@ fn check_value(value: &[u8], kind: TreeKind) -> Result<(), Diagnosis> {
     Err(Diagnosis::new(what, "change or remove this entry"))
 }
 
+fn too_large(next: &str) -> Diagnosis {
+    let what = format!("the document has more than {MAX_VALUE_BYTES} bytes, the limit of a value");
+    Diagnosis::new(what, next)
+}
+
 /// Checks the limits of a key and a value. The key comes from the `kind` of place with this `name`.
 fn checked(
     key: Vec<u8>,
@@ -326,16 +374,13 @@ fn checked(
         } else {
             ""
         };
-        (
-            format!("the document has more than {MAX_VALUE_BYTES} bytes, the limit of a value"),
-            format!("split it{list}"),
-        )
+        return Err(too_large(&format!("split it{list}")));
     } else {
         return Ok(Document {
             key: key.into(),
             value: value.into(),
             line,
-            earlier_line: None,
+            ..Document::default()
         });
     };
     Err(Diagnosis::new(what, next))

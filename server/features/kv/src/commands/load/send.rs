@@ -7,7 +7,7 @@
 //! - Within a batch, the puts run in order.
 //!
 //! The waiting cannot deadlock. Workers take batches in order and wait only for earlier ones, so
-//! the first unacknowledged batch never waits.
+//! the first unacknowledged batch never waits. Batches get their memory in the same order.
 
 use std::collections::{BTreeMap, HashSet};
 use std::convert::Infallible;
@@ -22,9 +22,10 @@ use calamus_commands::bytes::escape;
 use calamus_commands::input::{InputError, TextOffset};
 use calamus_engine::tree::btree::TreeKind;
 use indicatif::ProgressBar;
-use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 
-use super::batches::{Batch, Batches, Document};
+use super::batches::{Batch, Batches, Document, PENDING_BYTES};
 use super::keys::Keys;
 use super::position::{Position, PrefixHash};
 use super::summary::SameKey;
@@ -38,6 +39,8 @@ const SESSION_TTL: Duration = Duration::from_secs(86_400);
 const OPEN_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A session allows at most 256 transactions in flight.
 const CLIENTS_PER_SESSION: usize = 200;
+/// How many of its txn ids a load remembers, to count duplicate keys.
+const MAX_OWN_TXNS: usize = 1 << 20;
 /// Sent to the workers instead of a batch number, to make them stop.
 const STOPPED: u64 = u64::MAX;
 
@@ -73,11 +76,13 @@ impl Sender<'_> {
         // One queued batch per worker is enough, because reading is much faster than committing.
         let (queue, mut from_file) = mpsc::channel(clients);
         let (report_end, end) = oneshot::channel();
+        let runtime = Handle::current();
         // Not `spawn_blocking`, which the runtime waits for: an idle pipe may block this thread
         // after the load has failed.
         std::thread::spawn(move || {
-            let result = read(&mut batches, &queue);
-            let _ = report_end.send((result, batches.is_empty()));
+            let result = read(&mut batches, &queue, &runtime);
+            let reader = batches.reader();
+            let _ = report_end.send((result, reader.is_empty(), reader.attached()));
         });
 
         // An input without documents writes nothing, not even a session.
@@ -118,9 +123,10 @@ impl Sender<'_> {
                 // If closing fails, the session expires.
                 let _ = session.close().await;
             }
-            let (read, is_empty) = end.await.expect("the reader does not panic");
+            let (read, is_empty, attached) = end.await.expect("the reader does not panic");
             tracker.stopped = read.err().map(LoadError::Input);
             tracker.summary.is_empty = is_empty;
+            tracker.summary.attached = attached;
         }
         tracker.finish(begun)
     }
@@ -178,8 +184,15 @@ fn failed(batch: &Batch, error: TxnError) -> LoadError {
 }
 
 /// Queues batches until the input ends or the workers stop.
-fn read(batches: &mut Batches, queue: &mpsc::Sender<Batch>) -> Result<(), InputError> {
-    while let Some(batch) = batches.next_batch()? {
+fn read(
+    batches: &mut Batches,
+    queue: &mpsc::Sender<Batch>,
+    runtime: &Handle,
+) -> Result<(), InputError> {
+    let memory = Arc::new(Semaphore::new(PENDING_BYTES));
+    while let Some(mut batch) = batches.next_batch()? {
+        let share = memory.clone().acquire_many_owned(batch.memory_bytes());
+        batch.memory = runtime.block_on(share).ok();
         if queue.blocking_send(batch).is_err() {
             break;
         }
@@ -198,6 +211,22 @@ struct Worker {
 }
 
 impl Worker {
+    fn txn(&self, batch: &Batch) -> Txn {
+        let mut txn = Txn::new().idempotent().deadline(self.give_up);
+        for document in &batch.documents {
+            let Document { key, value, .. } = document;
+            txn = match (self.kind, document.lifetime_ms) {
+                (TreeKind::Multi, _) => txn.then(Op::add_value(&self.tree, key, value)),
+                (TreeKind::Plain, None) => txn.put(&self.tree, key.clone(), value.clone()),
+                (TreeKind::Plain, Some(millis)) => {
+                    let ttl = Duration::from_millis(millis.get());
+                    txn.then(Op::put_expiring(&self.tree, key, value, ttl))
+                }
+            };
+        }
+        txn
+    }
+
     async fn run(
         mut self,
         mut first: Option<Batch>,
@@ -223,13 +252,7 @@ impl Worker {
                 return;
             }
 
-            let mut txn = Txn::new().idempotent().deadline(self.give_up);
-            for Document { key, value, .. } in &batch.documents {
-                txn = match self.kind {
-                    TreeKind::Multi => txn.then(Op::add_value(&self.tree, key, value)),
-                    TreeKind::Plain => txn.put(&self.tree, key.clone(), value.clone()),
-                };
-            }
+            let txn = self.txn(&batch);
             let begun = Instant::now();
             let result = match &self.session {
                 Some(session) => session.txn(txn).await,
@@ -320,6 +343,11 @@ impl<'a> Tracker<'a> {
         self.count_same_keys(batch, done);
         let summary = &mut self.summary;
         summary.documents += batch.documents.len() as u64;
+        let expiring = batch
+            .documents
+            .iter()
+            .filter(|one| one.lifetime_ms.is_some());
+        summary.lifetimes += expiring.count() as u64;
         summary.transactions += 1;
         summary.bytes += batch.bytes;
         summary.retries += u64::from(done.attempts - 1);
@@ -341,7 +369,9 @@ impl<'a> Tracker<'a> {
     /// Counts a document as a duplicate if the reader saw its key before, or if it replaced a
     /// version that this load wrote. The second test covers the keys that the reader has evicted.
     fn count_same_keys(&mut self, batch: &Batch, done: &Committed) {
-        self.own.insert(done.txn_id);
+        if self.own.len() < MAX_OWN_TXNS {
+            self.own.insert(done.txn_id);
+        }
         for (at, document) in batch.documents.iter().enumerate() {
             let replaced_own = match done.result(at) {
                 Some(OpResult::Put {

@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
+use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use calamus_commands::input::TextOffset;
@@ -19,6 +20,8 @@ use super::window::Window;
 /// The most runs in one merge. With windows of 128 MiB, their files take at most 2 GiB.
 const MAX_RUNS: usize = 16;
 const BUFFER_BYTES: usize = 256 << 10;
+/// A merge holds one document of each run in memory, so a window with a larger one ends it.
+const MAX_DOCUMENT_BYTES: u64 = 1 << 20;
 
 /// A document and its place in the input. Ordered by key, then by place.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +30,7 @@ struct Placed {
     place: u64,
     line: u64,
     value: Bytes,
+    lifetime_ms: Option<NonZeroU64>,
 }
 
 type Run = Box<dyn Iterator<Item = io::Result<Placed>> + Send>;
@@ -42,6 +46,13 @@ impl Runs {
     /// Whether merging could speed this window up: most of its keys differ, and they are not in
     /// order.
     pub fn would_help(window: &Window) -> bool {
+        if window
+            .documents
+            .iter()
+            .any(|one| one.bytes() > MAX_DOCUMENT_BYTES)
+        {
+            return false;
+        }
         let mut keys: Vec<&[u8]> = window.documents.iter().map(|one| &one.key[..]).collect();
         let descents = keys.windows(2).filter(|pair| pair[0] > pair[1]).count();
         keys.sort_unstable();
@@ -62,6 +73,7 @@ impl Runs {
             place,
             line: document.line,
             value: document.value,
+            lifetime_ms: document.lifetime_ms,
         };
         let mut sorted: Vec<Placed> = window
             .documents
@@ -104,7 +116,14 @@ fn write(documents: &[Placed]) -> io::Result<BufReader<File>> {
     for document in documents {
         let key_bytes = document.key.len() as u64;
         let value_bytes = document.value.len() as u64;
-        let header = [document.place, document.line, key_bytes, value_bytes];
+        let lifetime_ms = document.lifetime_ms.map_or(0, NonZeroU64::get);
+        let header = [
+            document.place,
+            document.line,
+            lifetime_ms,
+            key_bytes,
+            value_bytes,
+        ];
         out.write_all(header.map(u64::to_le_bytes).as_flattened())?;
         out.write_all(&document.key)?;
         out.write_all(&document.value)?;
@@ -115,9 +134,9 @@ fn write(documents: &[Placed]) -> io::Result<BufReader<File>> {
 }
 
 fn read(file: &mut impl Read) -> io::Result<Placed> {
-    let mut header = [[0; 8]; 4];
+    let mut header = [[0; 8]; 5];
     file.read_exact(header.as_flattened_mut())?;
-    let [place, line, key_bytes, value_bytes] = header.map(u64::from_le_bytes);
+    let [place, line, lifetime_ms, key_bytes, value_bytes] = header.map(u64::from_le_bytes);
     let mut both = vec![0; (key_bytes + value_bytes) as usize];
     file.read_exact(&mut both)?;
     let mut value = Bytes::from(both);
@@ -126,6 +145,7 @@ fn read(file: &mut impl Read) -> io::Result<Placed> {
         place,
         line,
         value,
+        lifetime_ms: NonZeroU64::new(lifetime_ms),
     })
 }
 
@@ -167,6 +187,7 @@ impl Merge {
             piece.push(Document {
                 key: placed.key,
                 value: placed.value,
+                lifetime_ms: placed.lifetime_ms,
                 line: placed.line,
                 earlier_line: None,
             });

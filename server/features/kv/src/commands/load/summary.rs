@@ -5,8 +5,15 @@ use calamus_commands::bytes::{escape, shorten, with_bytes};
 use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
+use super::types::Detected;
+use crate::commands::dump::attached::Attached;
+use crate::commands::dump::carried_text;
+use crate::commands::dump::left_out::LeftOut;
+
 /// How many duplicate keys the JSON summary lists.
 const NAMED: usize = 10_000;
+/// Their size together.
+const NAMED_BYTES: usize = 2 << 20;
 /// How many the text summary lists.
 const NAMED_IN_TEXT: usize = 3;
 
@@ -34,10 +41,21 @@ pub(super) struct Summary {
     /// The number of duplicate keys. `same_key_named` has the first few.
     pub same_key: u64,
     pub same_key_named: Vec<SameKey>,
+    named_bytes: usize,
     /// The input had only whitespace.
     pub is_empty: bool,
     /// The line of the header, if the input is a table.
     pub header_line: Option<u64>,
+    pub detected: Option<Detected>,
+    /// How many of the documents expire.
+    pub lifetimes: u64,
+    /// What the dump records besides its entries, until that is attached to the tree.
+    pub attached: Attached,
+    /// The dump's indexes that the tree has now.
+    pub indexes: Vec<String>,
+    pub left_out: Vec<LeftOut>,
+    /// What the tree's indexes say about its documents.
+    pub warnings: Vec<String>,
 }
 
 impl Summary {
@@ -58,13 +76,23 @@ impl Summary {
             same_key_named: Vec::new(),
             is_empty: false,
             header_line: None,
+            named_bytes: 0,
+            detected: None,
+            lifetimes: 0,
+            attached: Attached::default(),
+            indexes: Vec::new(),
+            left_out: Vec::new(),
+            warnings: Vec::new(),
         }
     }
 
     pub fn note_same_key(&mut self, same: SameKey) {
         self.same_key += 1;
-        if self.same_key_named.len() < NAMED {
-            self.same_key_named.push(same);
+        if self.same_key_named.len() < NAMED && self.named_bytes < NAMED_BYTES {
+            // The key may share its memory with its value.
+            let key = Bytes::copy_from_slice(&same.key);
+            self.named_bytes += key.len();
+            self.same_key_named.push(SameKey { key, ..same });
         }
     }
 
@@ -95,6 +123,11 @@ impl Summary {
             "same_key_named": named.collect::<Vec<Value>>(),
             "empty": self.is_empty,
             "header_line": self.header_line,
+            "detected": self.detected,
+            "lifetimes": self.lifetimes,
+            "indexes": self.indexes,
+            "left_out": self.left_out,
+            "warnings": self.warnings,
         })
     }
 
@@ -154,9 +187,15 @@ impl Summary {
             }
             _ => String::new(),
         };
+        let detected = self
+            .detected
+            .as_ref()
+            .map(Detected::text)
+            .unwrap_or_default();
+        let carried = carried_text(self.lifetimes, &self.indexes);
         format!(
-            "{first}{header}documents          {} ({:.1} MB in {:.1} s, {rate:.0}/s)\n\
-             {}transactions       {}\n\
+            "{first}{header}{detected}documents          {} ({:.1} MB in {:.1} s, {rate:.0}/s)\n\
+             {carried}{}transactions       {}\n\
              latency            p50 {:.1} ms, p99 {:.1} ms\n\
              retries            {}\n\
              unknown outcomes   {} resolved\n",

@@ -14,7 +14,7 @@ pub(super) const UNSORTED_BYTES: u64 = 1 << 20;
 /// The memory of one window.
 pub(super) const MEMORY_BYTES: u64 = 128 << 20;
 /// The memory that a document takes besides its key and value, roughly.
-const OVERHEAD_BYTES: u64 = 160;
+pub(super) const OVERHEAD_BYTES: u64 = 160;
 /// This many documents with adjacent keys stay in the order of the file. Strictly ascending keys
 /// between existing ones would leave every leaf half empty.
 const NEIGHBOURS: usize = 1024;
