@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
+use calamus_client::IndexDefinition;
 use calamus_harness::node_status;
 use calamus_proto::v1::ListReplicasRequest;
 use calamus_proto::v1::replicas_client::ReplicasClient;
@@ -281,5 +282,31 @@ async fn a_database_learns_the_new_address_of_a_node() {
     })
     .await;
     put(&client, "after the move").await;
+    cluster.close_with_databases().await;
+}
+
+#[tokio::test]
+#[ignore = "long"]
+async fn the_build_of_an_index_stops_at_the_quota_and_writes_continue() {
+    let cluster = start(&[]).await;
+    cluster
+        .json("database create small --nodes n1 --max-mib 2")
+        .await;
+    let tree = cluster.client_of("small").await.tree("items");
+    // Each document has 200 entries of 900 bytes.
+    let tags = Vec::from_iter(0..200);
+    let document = format!(r#"{{"tags": {tags:?}, "text": "{}"}}"#, "x".repeat(900));
+    for key in 0..20 {
+        tree.put([key], &document).await.unwrap();
+    }
+    let index = tree.index("by_tag");
+    let fields = IndexDefinition::new().field("tags").field("text");
+    index.create(fields).await.unwrap();
+    let failure = index.wait_until_ready(LIMIT).await.unwrap_err();
+    assert!(failure.to_string().contains("--max-mib"), "{failure}");
+    until("the pages of the index are free", LIMIT, async || {
+        tree.put("later", &document).await.ok()
+    })
+    .await;
     cluster.close_with_databases().await;
 }

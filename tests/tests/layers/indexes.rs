@@ -216,7 +216,10 @@ fn calamus(cluster: &Cluster, line: &str) -> Output {
 #[tokio::test]
 #[ignore = "long"]
 async fn the_commands_create_query_export_and_import() {
-    let cluster = Cluster::start(Setup::new(BINARY).steady()).await;
+    let too_old_for_indexes = Setup::new(BINARY)
+        .steady()
+        .environment("CALAMUS_MUTANTS", "release_0_1_2");
+    let cluster = Cluster::start(too_old_for_indexes).await;
     let prints = |line: &str| {
         let output = calamus(&cluster, line);
         assert!(output.status.success(), "{line}: {output:?}");
@@ -237,6 +240,16 @@ async fn the_commands_create_query_export_and_import() {
         prints("index query t i NO --keys --reverse --limit 2"),
         "a\nc\n"
     );
+    for (line, words) in [
+        ("index query t i 7", "holds strings"),
+        ("index create t m Land", r#"mean "land""#),
+        ("index list --local", r#"mean "land""#),
+    ] {
+        let output = calamus(&cluster, line);
+        let warns = String::from_utf8_lossy(&output.stderr).contains(words);
+        assert!(output.status.success() && warns, "{line}: {output:?}");
+    }
+    prints("index drop t m");
     fails("index create t u land --unique", r#"the same "land""#);
     assert!(prints("index list").contains("failed"));
     prints("index drop t u");

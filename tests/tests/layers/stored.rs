@@ -30,6 +30,9 @@ async fn assert_indexes(client: &Client) {
     assert_eq!(keys, ["heron", "crane", "robin"]);
     assert_eq!(notes.search("wade").await.unwrap().total, 3);
     assert_eq!(notes.search("dances").await.unwrap().total, 0);
+    let listed = birds.list_text_indexes().await.unwrap();
+    assert_eq!(listed[0].analysis, 1);
+    assert!(listed[0].status.warnings[0].contains("text rebuild"));
 }
 
 async fn assert_samples(client: &Client) {

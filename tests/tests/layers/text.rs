@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::process::{Command, Output};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use calamus_client::{Client, IndexState, Op, Options, TextDefinition, TextQuery, Txn};
+use calamus_client::{Client, IndexState, Op, Options, TextDefinition, TextQuery, Txn, TxnError};
 use calamus_proto::v1::change_access_request::Change;
 use calamus_proto::v1::{AccessRole, Grant, Range, UserChange};
 use calamus_tests::acknowledged::Ledger;
@@ -156,6 +157,46 @@ async fn the_model_catches_a_skipped_hook() {
     cluster.abandon();
 }
 
+#[tokio::test]
+#[ignore = "long"]
+async fn a_run_begins_again_if_a_write_changes_what_its_search_has_found() {
+    let cluster = Cluster::start(Setup::new(BINARY).steady()).await;
+    let client = &cluster.client().await;
+    let index = client.tree("t").text_index("i");
+    index.create(TextDefinition::new()).await.unwrap();
+    let best = || TextQuery::new("wren").limit(1);
+    // A first match, one beyond the limit, and a change of the best one.
+    for (key, text) in [("a", "wren"), ("b", "a small wren"), ("a", "Wren")] {
+        let is_first = &AtomicBool::new(true);
+        let run = client.run(|txn| async move {
+            let found = txn.search("t", "i", best()).await?;
+            if is_first.swap(false, Ordering::Relaxed) {
+                client.put("t", key, text).await?;
+            }
+            // This moves the scores in each attempt, and must not conflict.
+            client
+                .txn(Txn::new().then(Op::put_next("t", "other", "owl")))
+                .await?;
+            txn.put("t", "seen", "yes");
+            Ok::<_, TxnError>(found)
+        });
+        let found = run.await.unwrap();
+        let now = index.search(best()).await.unwrap();
+        assert_eq!(found.total, now.total);
+        assert_eq!(found.matches[0].entry, now.matches[0].entry);
+    }
+
+    let late = client.run(|txn| async move {
+        txn.put("t", "c", "wren");
+        txn.search("t", "i", "wren").await
+    });
+    assert_eq!(
+        late.await.unwrap_err().failure().reason,
+        "query_after_write"
+    );
+    cluster.close(&Ledger::default()).await;
+}
+
 /// Runs commands in the cluster's folder.
 struct Shell<'a>(&'a Cluster);
 
@@ -190,9 +231,8 @@ async fn the_commands_create_search_export_and_import() {
         .await
         .unwrap();
     tree.put("b", r#"{"name": "Sao Paulo"}"#).await.unwrap();
-    shell.fails("text create t i name", "no way back");
     shell.fails("text create t i name --language elvish", "english");
-    shell.prints("text create t i name --language English --upgrade-format");
+    shell.prints("text create t i name --language English --skip-other-values");
     assert!(shell.prints("text list").contains("name (english)"));
 
     assert_eq!(
@@ -206,7 +246,13 @@ async fn the_commands_create_search_export_and_import() {
     let second = shell.prints("text search t i pau* --offset 1 --json");
     let second: serde_json::Value = serde_json::from_str(&second).unwrap();
     assert!(second["key"] == "a\x1b" && second["total"] == 2 && second["score"].is_f64());
-    shell.fails("text search t i title:sao", "\"title\"");
+    let said = shell.run("text search t i title:sao").stderr;
+    assert!(String::from_utf8_lossy(&said).contains("\"title\""));
+    assert!(shell.prints("text rebuild t i").contains("is ready"));
+    assert_eq!(
+        shell.prints("text search t i --plain --keys -- sao -falls"),
+        "a\\x1b\n"
+    );
 
     let export = shell.prints("text export");
     shell.prints("text drop t i");
@@ -247,13 +293,22 @@ async fn reader(cluster: &Cluster, name: &str, range: Option<Range>) -> Client {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn a_search_needs_to_read_the_whole_tree_and_a_definition_to_write_it() {
-    let cluster = Cluster::start_with(Setup::new(BINARY).steady(), |cluster| {
-        cluster.secure().unwrap()
-    })
-    .await;
+    let too_old_for_indexes = Setup::new(BINARY)
+        .steady()
+        .environment("CALAMUS_MUTANTS", "release_0_1_2");
+    let cluster =
+        Cluster::start_with(too_old_for_indexes, |cluster| cluster.secure().unwrap()).await;
     let admin = cluster.client().await;
     let index = |client: &Client| client.tree("t").text_index("i");
     let search = || Op::search_text("t", "i", "wren");
+    let ann = reader(&cluster, "ann", None).await;
+    let upgrade = index(&ann).create_with_upgrade(TextDefinition::new()).await;
+    assert!(
+        upgrade
+            .unwrap_err()
+            .to_string()
+            .contains("raise the format")
+    );
     index(&admin)
         .create_with_upgrade(TextDefinition::new())
         .await
@@ -264,7 +319,6 @@ async fn a_search_needs_to_read_the_whole_tree_and_a_definition_to_write_it() {
         .unwrap();
     assert_eq!(written.text_matches(1).unwrap().total, 1);
 
-    let ann = reader(&cluster, "ann", None).await;
     let part = Range {
         prefix: "k".into(),
         ..Range::default()
@@ -273,7 +327,10 @@ async fn a_search_needs_to_read_the_whole_tree_and_a_definition_to_write_it() {
     assert_eq!(index(&ann).search("wren").await.unwrap().total, 1);
     assert_eq!(ann.list_text_indexes().await.unwrap().len(), 1);
     assert_eq!(ben.list_text_indexes().await.unwrap(), []);
+    let in_run = ben.run(|txn| async move { txn.search("t", "i", "wren").await });
     for refused in [
+        in_run.await.unwrap_err().failure(),
+        index(&ann).rebuild().await.unwrap_err().failure(),
         index(&ann)
             .create(TextDefinition::new())
             .await

@@ -134,7 +134,7 @@ fn a_text_that_breaks_the_syntax_finds_its_words() {
                 &["[used]lamp", "(lamp", "lamp :)", "*lamp*"],
             ),
             ("Re:Zero", &["zero^", "<zero>"]),
-            ("NOT for resale", &[]),
+            ("NOT tested", &[]),
             ("Portland OR", &["OR"]),
             ("-5 ~ 4*6 | {cm}", &["-5"]),
         ],

@@ -13,6 +13,10 @@ async fn a_dropped_tree_comes_back_through_restarts() {
     let bed = Bed::new();
     let n1 = bed.bootstrap("n1", "");
     n1.put("early", "1");
+    for kind in ["index", "text"] {
+        let create = format!("{kind} create t i mail --skip-other-values");
+        ok(&format!("{create} --endpoints {}", n1.address));
+    }
     let mut late = bed.replica("late", &n1, "--delay 1h");
     let at = late.address.clone();
     let client = client(&n1.address).await;
@@ -42,6 +46,10 @@ async fn a_dropped_tree_comes_back_through_restarts() {
     );
     late.process.end(Signal::KILL);
     late = bed.restart("late", "--delay 1s");
+    for command in ["index export", "index list", "text export", "text list"] {
+        let said = ok(&format!("{command} t --local --endpoints {at}"));
+        assert!(said.contains("mail"), "{command}: {said}");
+    }
     let file = bed.dir("t.entries");
     ok(&format!(
         "dump t {} --local --endpoints {at}",

@@ -7,7 +7,7 @@ use super::{Secure, role};
 
 #[tokio::test]
 #[ignore = "long"]
-async fn an_index_needs_its_whole_tree_and_the_first_one_needs_an_operator() {
+async fn an_index_needs_its_whole_tree() {
     let mut secure = Secure::start(3, &[]).await;
     let ann = secure
         .client(secure.add(role("ann", Some("docs"), &[])).await)
@@ -20,12 +20,6 @@ async fn an_index_needs_its_whole_tree_and_the_first_one_needs_an_operator() {
     let ben = secure.client(secure.add(partial).await).await;
     let unique = || IndexDefinition::new().field("a").unique();
 
-    let upgrade = ann
-        .tree("docs")
-        .index("i")
-        .create_with_upgrade(unique())
-        .await;
-    assert_eq!(upgrade.unwrap_err().failure().reason, "permission_denied");
     secure
         .admin
         .tree("other")
