@@ -45,10 +45,11 @@ pub use api::client::Client;
 pub use api::delete::RangeDelete;
 pub use api::expiry::Lifetime;
 pub use api::layers::{
-    Appended, Counter, CounterCell, CounterPage, Counters, Index, IndexDefinition, IndexField,
-    IndexInfo, IndexPage, IndexQuery, IndexState, IndexStatus, IndexValue, Resolution, Retention,
-    Rollup, Selection, Series, SeriesCollection, SeriesCollectionInfo, SeriesPage, SeriesQuery,
-    TextDefinition, TextIndex, TextIndexInfo, TextMatch, TextMatches, TextQuery,
+    Appended, Counter, CounterCell, CounterPage, Counters, DeletedSamples, Index, IndexDefinition,
+    IndexField, IndexInfo, IndexPage, IndexQuery, IndexState, IndexStatus, IndexValue, Resolution,
+    Retention, RetentionGrace, RetentionRemoval, Rollup, Selection, Series, SeriesCollection,
+    SeriesCollectionInfo, SeriesPage, SeriesQuery, TextDefinition, TextIndex, TextIndexInfo,
+    TextMatch, TextMatches, TextQuery, UnknownLabels,
 };
 pub use api::lease::{Contender, Election, Leader, Leadership, Lease, LeaseInfo, Lock, Observer};
 pub use api::run::{Transaction, TransactionScan};

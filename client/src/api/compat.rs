@@ -27,7 +27,7 @@ impl Txn {
         self.then(Op::rename_tree(tree, new_name))
     }
 
-    #[deprecated(note = "use `or_else`")]
+    #[deprecated(note = "use `or_else`; this ignores any guard that `build` adds")]
     #[must_use]
     pub fn otherwise(mut self, build: impl FnOnce(Txn) -> Txn) -> Txn {
         self.request.otherwise = build(Txn::new()).request.operations;

@@ -10,6 +10,8 @@ use calamus_proto::v1::{
     ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo, DatabaseState,
     DropDatabaseRequest, ListDatabasesRequest, MoveDatabaseRequest, UndropDatabaseRequest,
 };
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
@@ -36,7 +38,9 @@ impl Client {
         mut request: CreateDatabaseRequest,
     ) -> Result<DatabaseInfo, TxnError> {
         if request.id.is_empty() {
-            request.id = hex::encode(rand::random::<[u8; 16]>());
+            // The thread's generator would give all forked children the same id.
+            let id: [u8; 16] = SmallRng::from_os_rng().random();
+            request.id = hex::encode(id);
         }
         let limit = match request.source {
             Some(_) => MAX_TIMEOUT,

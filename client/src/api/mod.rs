@@ -29,6 +29,8 @@ mod conditions_test;
 #[cfg(test)]
 mod databases_test;
 #[cfg(test)]
+mod misuse_test;
+#[cfg(test)]
 mod services_test;
 #[cfg(test)]
 mod session_test;

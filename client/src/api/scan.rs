@@ -72,27 +72,41 @@ impl IntoFuture for Scan {
             Some(0) => self.options.range = KeyRange::from(.."").0,
             limit => self.options.limit = limit.unwrap_or(0),
         }
-        Box::pin(async move { self.client.scan(self.tree, self.options).await.map(Entries) })
+        Box::pin(async move {
+            let stream = self.client.scan(self.tree, self.options).await?;
+            Ok(Entries {
+                stream,
+                error: None,
+            })
+        })
     }
 }
 
 /// The entries of a running scan, all from one snapshot. Also a [`Stream`].
 #[derive(Debug)]
-pub struct Entries(ScanStream);
+pub struct Entries {
+    stream: ScanStream,
+    /// Why the scan has broken off.
+    error: Option<ReadError>,
+}
 
 impl Entries {
     /// Returns the next entry, or `None` at the end of the range.
     ///
     /// # Errors
     /// If the connection breaks or stalls. The client does not retry, because a retry would read
-    /// another snapshot.
+    /// another snapshot. Every later call fails too.
     pub async fn next_entry(&mut self) -> Result<Option<KeyValue>, ReadError> {
-        self.try_next().await
+        if let Some(error) = &self.error {
+            return Err(error.clone());
+        }
+        let next = self.try_next().await;
+        next.inspect_err(|error| self.error = Some(error.clone()))
     }
 
     /// The state that the scan reads.
     pub fn info(&self) -> ReadInfo {
-        self.0.read_point.clone().into()
+        self.stream.read_point.clone().into()
     }
 }
 
@@ -100,7 +114,7 @@ impl Stream for Entries {
     type Item = Result<KeyValue, ReadError>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.0.poll_next_unpin(context).map_ok(KeyValue::from)
+        self.stream.poll_next_unpin(context).map_ok(KeyValue::from)
     }
 }
 

@@ -24,6 +24,7 @@ pub enum Compare {
 
 /// A condition on one key, for [`Txn::when`].
 #[derive(Clone, Debug, PartialEq)]
+#[must_use = "it guards nothing until it is passed to `Txn::when`"]
 pub struct Guard(pub(crate) v1::Guard);
 
 impl Guard {
@@ -82,6 +83,7 @@ impl Guard {
 /// An operation, for [`Txn::then`] and [`Txn::or_else`]. It sees the effects of the operations
 /// before it.
 #[derive(Clone, Debug, PartialEq)]
+#[must_use = "it does nothing until it runs in a `Txn`"]
 pub struct Op(pub(crate) Kind);
 
 impl Op {

@@ -7,3 +7,4 @@ pub(crate) mod key_range;
 pub(crate) mod options;
 pub(crate) mod outcome;
 pub(crate) mod position;
+pub(crate) mod process;

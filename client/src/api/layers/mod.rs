@@ -25,5 +25,8 @@ pub use self::index::{Index, IndexDefinition, IndexField, IndexInfo};
 pub use self::index_query::{IndexPage, IndexQuery, IndexValue};
 pub use self::samples::{Appended, Rollup, Series};
 pub use self::selection::{Resolution, Selection, SeriesQuery};
-pub use self::series::{Retention, SeriesCollection, SeriesCollectionInfo, SeriesPage};
+pub use self::series::{
+    DeletedSamples, Retention, RetentionGrace, RetentionRemoval, SeriesCollection,
+    SeriesCollectionInfo, SeriesPage, UnknownLabels,
+};
 pub use self::text::{TextDefinition, TextIndex, TextIndexInfo, TextMatch, TextMatches, TextQuery};

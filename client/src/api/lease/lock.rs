@@ -26,6 +26,7 @@ use crate::model::entries::KeyValue;
 use crate::model::key_range::KeyRange;
 use crate::model::outcome::{Failure, FailureKind, ReadError, TxnError};
 use crate::model::position::Position;
+use crate::model::process::Process;
 
 /// A lock that this client holds. Created by [`Tree::lock`]. Dropping it releases the lock in the
 /// background.
@@ -39,6 +40,7 @@ pub struct Lock {
     key: Bytes,
     fence: u64,
     lease: Lease,
+    owner: Process,
     released: bool,
 }
 
@@ -226,6 +228,7 @@ impl Queue {
             key,
             fence: 0,
             lease,
+            owner: Process::current(),
             released: false,
         };
         let waited = tokio::select! {
@@ -333,13 +336,11 @@ impl Lock {
     }
 
     /// A guard that holds only as long as this lock is held: `Txn::new().when(lock.guard())`.
-    #[must_use]
     pub fn guard(&self) -> Guard {
         Guard::version(&self.tree.name, &self.key, Compare::Equal, self.fence)
     }
 
     /// The lock's lease. Keys that are written with it end with the lock.
-    #[must_use]
     pub fn lease(&self) -> &Lease {
         &self.lease
     }
@@ -386,6 +387,7 @@ impl Drop for Lock {
     fn drop(&mut self) {
         self.lease.give_up();
         if !self.released
+            && self.owner.is_current()
             && let Ok(runtime) = Handle::try_current()
         {
             let lease = self.lease.clone();

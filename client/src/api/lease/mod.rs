@@ -40,6 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Clones share the lease. When the last one is dropped, the renewals stop, and the lease ends
 /// after its time to live.
 #[derive(Clone, Debug)]
+#[must_use = "dropping a lease stops its renewals"]
 pub struct Lease(Arc<Inner>);
 
 #[derive(Debug)]

@@ -35,6 +35,7 @@ impl Drop for Sequence<'_> {
 impl Drop for SharedSession {
     fn drop(&mut self) {
         if let Some((session, _)) = self.0.get_mut().take()
+            && !session.is_inherited()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn(async move { session.close().await });
@@ -85,6 +86,7 @@ impl SharedSession {
         if let Ok(kept) = self.0.try_read()
             && let Some((session, used_at)) = &*kept
             && used_at.elapsed() < JUST_USED
+            && !session.is_inherited()
         {
             return Ok(session.clone());
         }
@@ -92,6 +94,7 @@ impl SharedSession {
             let text = "no node has opened a session in time; nothing was changed";
             return Err(Failure::new("timeout", text, Code::DeadlineExceeded));
         };
+        kept.take_if(|(session, _)| session.is_inherited());
         let session = match kept.take() {
             Some((session, used_at)) if used_at.elapsed() < TTL / 2 => session,
             _ => {

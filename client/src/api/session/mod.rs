@@ -30,9 +30,11 @@ pub use pending::Pending;
 pub use state::{ResumeError, SessionState};
 
 use crate::api::client::{Client, check_size};
+use crate::api::expiry::millis;
 use crate::api::txn::Txn;
 use crate::model::committed::Committed;
 use crate::model::outcome::{Failure, Outcome, TxnError};
+use crate::model::process::Process;
 use crate::retries::call::{IfUnknown, rpc};
 
 /// How far a sequence may exceed the lowest unanswered one. The nodes enforce this limit.
@@ -56,6 +58,7 @@ pub struct Session {
 #[derive(Debug)]
 struct Inner {
     client: Client,
+    owner: Process,
     id: u64,
     ttl: Duration,
     sequences: Mutex<Sequences>,
@@ -102,7 +105,7 @@ impl Client {
     /// If there are too many sessions, or no node opens one within the deadline.
     pub async fn session_with(&self, ttl: Duration) -> Result<Session, TxnError> {
         let request = OpenSessionRequest {
-            ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+            ttl_ms: millis(ttl),
         };
         // If a response is lost, the session that it opened just expires.
         let opened = self
@@ -140,6 +143,7 @@ impl Session {
         Session {
             inner: Arc::new(Inner {
                 client,
+                owner: Process::current(),
                 id,
                 ttl,
                 sequences,
@@ -153,6 +157,11 @@ impl Session {
             .sequences
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether this process is a forked child of the one that has opened or resumed the session.
+    pub(crate) fn is_inherited(&self) -> bool {
+        !self.inner.owner.is_current()
     }
 
     fn tag(&self, sequence: u64) -> TxnSession {
@@ -211,8 +220,15 @@ impl Session {
     /// than 255 above the lowest unanswered one.
     ///
     /// # Errors
-    /// If the transaction is too large, or the wait exceeds the deadline.
+    /// If the transaction is too large, or the wait exceeds the deadline. With the reason `forked`
+    /// in a child of the process that has opened the session.
     pub async fn begin(&self, txn: Txn) -> Result<Pending, TxnError> {
+        if self.is_inherited() {
+            let text = "this session belongs to the parent process; nothing was sent; open \
+                        another after the fork";
+            let failure = Failure::new("forked", text, Code::FailedPrecondition);
+            return Err(TxnError::NotCommitted(failure));
+        }
         let deadline = txn.deadline.unwrap_or(self.inner.client.options().deadline);
         let request = txn.request;
         check_size(request.encoded_len())?;

@@ -25,6 +25,7 @@ const REUSED: &str = "sequence_reused";
 /// [`Pending::run`]. Use it from one process at a time, because a process cannot know which copies
 /// another one has in flight.
 #[derive(Clone, Debug)]
+#[must_use = "nothing is sent until `run` is awaited"]
 pub struct Pending {
     pub(super) session: Session,
     pub(super) sequence: u64,
@@ -39,7 +40,6 @@ impl Pending {
     }
 
     /// Sets the deadline of [`Pending::run`] and [`Pending::resolve`].
-    #[must_use]
     pub fn deadline(self, deadline: Duration) -> Pending {
         Pending { deadline, ..self }
     }

@@ -41,6 +41,7 @@ use order::{Cursor, OrderViolation};
 use start::{StartError, StartTask};
 
 use crate::api::client::Client;
+use crate::api::expiry::millis;
 use crate::discovery::frozen::LOOK_AFTER;
 use crate::discovery::routing::Purpose;
 use crate::model::options::MAX_TIMEOUT;
@@ -111,8 +112,8 @@ struct Connected {
 /// A stream of committed changes. Created by [`crate::Tree::watch`] or [`Client::watch_all`].
 ///
 /// It delivers each transaction exactly once, in commit order, and reconnects when a node fails. To
-/// continue after a restart, save [`Watch::position`] and pass it to [`WatchFrom::After`]. Set
-/// options before the first [`Watch::next`].
+/// continue after a restart, save [`Watch::position`] and pass it to [`WatchFrom::After`]. An
+/// option that is set later holds from the next event on.
 pub struct Watch {
     client: Client,
     tree: String,
@@ -183,24 +184,19 @@ impl Client {
 impl Watch {
     /// Omits the values.
     #[must_use]
-    pub fn keys_only(self) -> Watch {
-        Watch {
-            options: WatchOptions {
-                keys_only: true,
-                ..self.options
-            },
-            ..self
-        }
+    pub fn keys_only(mut self) -> Watch {
+        self.options.keys_only = true;
+        self.disconnect();
+        self
     }
 
     /// Asks for the values that puts and deletes replace: see
     /// [`WatchedTxn::changes_with_previous`].
     #[must_use]
-    pub fn with_previous(self) -> Watch {
-        Watch {
-            previous: true,
-            ..self
-        }
+    pub fn with_previous(mut self) -> Watch {
+        self.previous = true;
+        self.disconnect();
+        self
     }
 
     /// Sets the interval of [`WatchEvent::Progress`] on an idle watch: at least 50 ms, and 2 s by
@@ -209,14 +205,10 @@ impl Watch {
     /// A missing heartbeat is how a watch notices a silent leader, unless another call of the
     /// client notices first. So a program that only watches moves sooner with a shorter interval.
     #[must_use]
-    pub fn heartbeat(self, heartbeat: Duration) -> Watch {
-        Watch {
-            options: WatchOptions {
-                heartbeat,
-                ..self.options
-            },
-            ..self
-        }
+    pub fn heartbeat(mut self, heartbeat: Duration) -> Watch {
+        self.options.heartbeat = heartbeat;
+        self.disconnect();
+        self
     }
 
     /// The position up to which everything has been delivered; `None` until the start position is
@@ -547,7 +539,7 @@ impl Watch {
 
     /// The request that continues the watch at its position.
     fn request(&self) -> WatchRequest {
-        let heartbeat_ms = u32::try_from(self.options.heartbeat.as_millis()).unwrap_or(u32::MAX);
+        let heartbeat_ms = u32::try_from(millis(self.options.heartbeat)).unwrap_or(u32::MAX);
         let start = match (self.position(), &self.options.from) {
             (Some(position), _) => Start::After(position.clone().into()),
             (None, WatchFrom::Oldest) => Start::Oldest(WatchOldest {}),

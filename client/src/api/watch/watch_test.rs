@@ -454,3 +454,17 @@ async fn a_watch_moves_before_its_heartbeat_if_a_write_has_found_the_new_leader(
     watch.client.txn(write).await.unwrap();
     assert_moves_to_the_second(&mut watch, &fakes).await;
 }
+
+#[simulated]
+async fn an_option_that_is_set_after_the_start_takes_effect() {
+    let node = cluster(1).remove(0);
+    let messages = vec![begin(1), txn(1, 2)];
+    node.script.lock().unwrap().watches = [messages.clone(), messages].into();
+    let client = Client::connect([&node.address], Options::default()).await;
+    let mut watch = client.unwrap().watch_all(WatchFrom::Oldest);
+    watch.next_event().await.unwrap();
+
+    assert_eq!(watch.keys_only().next().await.unwrap().txn_id, 2);
+    let script = node.script.lock().unwrap();
+    assert!(script.watch_requests.last().unwrap().keys_only);
+}

@@ -1,0 +1,89 @@
+//! A program that misuses the client never hears of a success that did not happen.
+
+use std::time::Duration;
+
+use calamus_kernel::simulated;
+
+use crate::model::process::IS_CHILD;
+use crate::scripted_test::{Answer, Fake, cluster};
+use crate::{Client, Options, Transaction, Txn, TxnError};
+
+async fn start() -> (Fake, Client) {
+    let node = cluster(1).remove(0);
+    let client = Client::connect([&node.address], Options::default()).await;
+    (node, client.unwrap())
+}
+
+async fn debit(txn: Transaction) -> Result<(), TxnError> {
+    txn.add("bank", "payer", -10);
+    Ok(())
+}
+
+#[simulated]
+async fn a_task_that_the_closure_does_not_await_fails_the_run() {
+    let (node, client) = start().await;
+    let run = client.run(|txn| {
+        let own = txn.clone();
+        tokio::spawn(async move { own.get_int("bank", "payee").await });
+        debit(txn)
+    });
+    let TxnError::NotCommitted(failure) = run.await.unwrap_err() else {
+        panic!("nothing was sent");
+    };
+    assert_eq!(failure.reason, "unawaited_work");
+    assert_eq!(node.txns(), 0);
+}
+
+#[simulated]
+async fn an_awaited_task_and_an_unused_clone_let_the_run_commit() {
+    let (node, client) = start().await;
+    let run = client.run(|txn| async move {
+        tokio::spawn(debit(txn.clone())).await.unwrap()?;
+        Ok::<_, TxnError>(txn)
+    });
+    let kept = run.await.unwrap();
+    assert_eq!(node.txns(), 1);
+    let late = kept.get("bank", "payer").await.unwrap_err();
+    assert_eq!(late.failure().reason, "transaction_ended");
+}
+
+#[simulated]
+async fn a_forked_child_runs_in_a_session_of_its_own() {
+    let (node, client) = start().await;
+    client.run(debit).await.unwrap();
+    client.run(debit).await.unwrap();
+    IS_CHILD.set(true);
+    client.run(debit).await.unwrap();
+
+    let script = node.script.lock().unwrap();
+    let sequences = script.txns.iter().map(|txn| txn.session.unwrap().sequence);
+    assert_eq!(Vec::from_iter(sequences), [1, 2, 1]);
+}
+
+#[simulated]
+async fn a_forked_child_cannot_use_the_session_of_its_parent() {
+    let (node, client) = start().await;
+    let session = client.session().await.unwrap();
+    IS_CHILD.set(true);
+    let refused = session.txn(Txn::new().add("t", "n", 1)).await.unwrap_err();
+    assert_eq!(refused.failure().reason, "forked");
+    assert_eq!(node.txns(), 0);
+}
+
+#[simulated]
+async fn a_broken_scan_never_reaches_its_end() {
+    let (node, client) = start().await;
+    node.answer([Answer::BreakAfter(1)]);
+    let mut entries = client.tree("t").scan(..).await.unwrap();
+    while let Ok(entry) = entries.next_entry().await {
+        assert!(entry.is_some());
+    }
+    assert!(entries.next_entry().await.is_err());
+}
+
+#[simulated]
+async fn a_tiny_time_to_live_does_not_become_the_default() {
+    let (_node, client) = start().await;
+    let session = client.session_with(Duration::from_micros(60)).await;
+    assert_eq!(session.unwrap().ttl(), Duration::from_millis(1));
+}

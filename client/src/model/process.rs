@@ -1,0 +1,29 @@
+//! Tells a forked child from its parent.
+//!
+//! A child inherits the next sequence of each session. If both sent the same transaction under that
+//! number, the cluster would run it once, and report success to both. A child that drops what it
+//! has inherited must also leave the parent's session and locks alone.
+
+/// The process that has created a value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Process(u32);
+
+#[cfg(test)]
+thread_local! {
+    /// Lets a test continue as if it were a forked child.
+    pub(crate) static IS_CHILD: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+}
+
+impl Process {
+    pub fn current() -> Process {
+        #[cfg(test)]
+        if IS_CHILD.get() {
+            return Process(u32::MAX);
+        }
+        Process(std::process::id())
+    }
+
+    pub fn is_current(self) -> bool {
+        self == Process::current()
+    }
+}
