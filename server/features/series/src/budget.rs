@@ -10,6 +10,7 @@ pub mod cost {
 }
 
 const SCANNED_BYTES_PER_UNIT: u64 = 512;
+const MATCH_STEPS_PER_UNIT: u64 = 256;
 
 #[derive(Clone, Copy)]
 pub struct Budget(pub u64);
@@ -18,6 +19,8 @@ impl Budget {
     /// Other writers wait for a step on the leader.
     pub const STEP: Budget = Budget(8_000);
     pub const PAGE: Budget = Budget(100_000);
+    /// For counting what a retention removes. The rest is projected.
+    pub const PREVIEW: Budget = Budget(400_000);
 
     pub fn spend(&mut self, units: u64) {
         self.0 = self.0.saturating_sub(units);
@@ -25,6 +28,10 @@ impl Budget {
 
     pub fn spend_on_bytes(&mut self, scanned: u64) {
         self.spend(scanned / SCANNED_BYTES_PER_UNIT);
+    }
+
+    pub fn spend_on_match(&mut self, steps: u64) {
+        self.spend(steps / MATCH_STEPS_PER_UNIT);
     }
 
     pub fn is_spent(self) -> bool {

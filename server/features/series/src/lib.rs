@@ -4,10 +4,12 @@
 //! | --- | --- |
 //! | `time`, `limits`, `budget` | the range of times; bounds on sizes, and on work |
 //! | `store` | the trees, and the bytes in them |
-//! | `selection` | the series that matchers select |
+//! | `pattern`, `selection` | regular expressions, and the series that matchers select |
 //! | `query` | a page of samples or rollups, on any node |
+//! | `preview` | what a delete or a retention will remove, found without holding up the writers |
 //! | `layer` | all writes, on the leader; begin reading here |
 //! | `service`, `metrics` | the service `TimeSeries`, and its sizes |
+//! | `state` | what copies and the report of lost writes do with the trees |
 //! | `precheck` | finds invalid labels before they are sent |
 //! | `prometheus` | Prometheus' remote write and remote read |
 //! | `commands` | `calamus series` |
@@ -17,11 +19,14 @@ mod commands;
 mod layer;
 mod limits;
 mod metrics;
+mod pattern;
 mod precheck;
+mod preview;
 mod prometheus;
 mod query;
 mod selection;
 mod service;
+mod state;
 mod store;
 mod time;
 
@@ -40,7 +45,7 @@ use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::time_series_server::TimeSeriesServer;
-use calamus_replication::layer::Layers;
+use calamus_replication::layer::{Layers, StateKind};
 use clap::{ArgMatches, Command, Subcommand};
 
 use self::commands::Commands;
@@ -95,6 +100,10 @@ impl Feature for TimeSeries {
 
     fn layers(&self, layers: Layers, _: &ServeConfig) -> Layers {
         layers.with(SeriesLayer::default())
+    }
+
+    fn state(&self) -> &'static [StateKind] {
+        state::KINDS
     }
 
     fn console_page(&self) -> Option<ConsolePage> {

@@ -12,10 +12,12 @@ pub const MAX_LABEL_BYTES: usize = 16 << 10;
 
 pub const MAX_MATCHERS: usize = 32;
 /// The names and values of all matchers together.
-pub const MAX_MATCHER_BYTES: usize = 32 << 10;
+pub const MAX_MATCHER_BYTES: usize = 64 << 10;
 /// The compiled regular expressions of a selection share this.
-pub const MAX_REGEX_BYTES: usize = 2 << 20;
+pub const MAX_REGEX_BYTES: usize = 4 << 20;
 pub const MAX_REGEX_NESTING: u32 = 50;
+/// The regular expressions of a selection share so many steps for the labels of one series.
+pub const MAX_MATCH_STEPS: u64 = 128_000_000;
 
 /// Every query scans the inbox, so appends are refused while it holds more.
 pub const MAX_INBOX_BYTES: u64 = 16 << 20;

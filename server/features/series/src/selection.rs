@@ -3,17 +3,19 @@
 //! The tags of the matchers for equality propose series. Without any, all series are proposed. Each
 //! is then checked against all matchers.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 
 use bytes::Bytes;
+use calamus_engine::ReadTxn;
 use calamus_proto::v1::label_matcher::Operator;
 use calamus_proto::v1::{LabelMatcher, SeriesSelection};
 use calamus_replication::error::reason;
 use calamus_replication::layer::{LayerError, State};
-use regex::{Regex, RegexBuilder};
 
 use crate::budget::{Budget, cost};
-use crate::limits::{MAX_MATCHER_BYTES, MAX_MATCHERS, MAX_REGEX_BYTES, MAX_REGEX_NESTING};
+use crate::limits::{MAX_MATCHER_BYTES, MAX_MATCHERS};
+use crate::pattern::{Compiler, Dialect, Pattern};
 use crate::store::collection::{Collection, Tree};
 use crate::store::{
     SeriesId, labels, pair_key, read_number, read_pair_key, read_time_key, time_key,
@@ -73,6 +75,20 @@ pub enum Found {
     End,
 }
 
+/// Checks all of a selection but its matchers, and returns it with its span.
+pub fn with_times(
+    given: Option<&SeriesSelection>,
+) -> Result<(&SeriesSelection, Range<i64>), LayerError> {
+    let given = given.ok_or_else(|| bad_query("selection: it is missing; name a collection"))?;
+    let start = given.start_ms.unwrap_or(i64::MIN);
+    let end = given.end_ms.unwrap_or(i64::MAX);
+    if start > end {
+        let text = format!("selection.start_ms: {start} is after the end {end}; swap them");
+        return Err(bad_query(text));
+    }
+    Ok((given, time::clamp(start)..time::clamp(end)))
+}
+
 /// A checked [`SeriesSelection`].
 pub struct Selection<'a> {
     pub collection: &'a str,
@@ -82,19 +98,15 @@ pub struct Selection<'a> {
 }
 
 impl<'a> Selection<'a> {
-    pub fn new(given: Option<&'a SeriesSelection>) -> Result<Selection<'a>, LayerError> {
-        let given =
-            given.ok_or_else(|| bad_query("selection: it is missing; name a collection"))?;
-        let start = given.start_ms.unwrap_or(i64::MIN);
-        let end = given.end_ms.unwrap_or(i64::MAX);
-        if start > end {
-            let text = format!("selection.start_ms: {start} is after the end {end}; swap them");
-            return Err(bad_query(text));
-        }
-        let matchers = compile_all(&given.matchers)?;
+    pub fn new(
+        given: Option<&'a SeriesSelection>,
+        dialect: Dialect,
+    ) -> Result<Selection<'a>, LayerError> {
+        let (given, times) = with_times(given)?;
+        let matchers = compile_all(&given.matchers, dialect)?;
         Ok(Selection {
             collection: &given.collection,
-            times: time::clamp(start)..time::clamp(end),
+            times,
             tags: matchers.iter().filter_map(Matcher::tag).collect(),
             matchers,
         })
@@ -103,7 +115,7 @@ impl<'a> Selection<'a> {
     /// The first selected series with the id `from` or a higher one. It advances even if the
     /// budget is already spent.
     pub fn next(
-        &self,
+        &mut self,
         state: &impl State,
         collection: &Collection,
         mut from: SeriesId,
@@ -133,12 +145,7 @@ impl<'a> Selection<'a> {
             let stored = all_series.value().to_vec()?;
             budget.spend(cost::READ * (1 + self.tags.len() as u64));
             budget.spend_on_bytes(stored.len() as u64);
-            let labels = labels::read(&stored)?;
-            if self
-                .matchers
-                .iter()
-                .all(|matcher| matcher.holds(&labels, budget))
-            {
+            if self.holds(&labels::read(&stored)?, budget)? {
                 return Ok(Found::Series(series, stored));
             }
             from = series.saturating_add(1);
@@ -147,18 +154,62 @@ impl<'a> Selection<'a> {
             }
         }
     }
+
+    fn holds(&mut self, labels: &[(&str, &str)], budget: &mut Budget) -> Result<bool, LayerError> {
+        for (place, matcher) in self.matchers.iter_mut().enumerate() {
+            let holds = matcher.holds(labels, budget);
+            if !holds.map_err(|why| bad_matcher(place, &bad_pattern(why)))? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// The labels of its matchers that no series has, unless there is no series at all. It may read
+    /// all series, so it is not for the leader's batches.
+    pub fn unknown_labels(
+        &self,
+        state: &ReadTxn,
+        collection: &Collection,
+    ) -> Result<Vec<String>, LayerError> {
+        let Some(mut all_series) = State::cursor(state, &collection.tree(Tree::Labels))? else {
+            return Ok(Vec::new());
+        };
+        let mut at_entry = all_series.first()?;
+        if !at_entry {
+            return Ok(Vec::new());
+        }
+        let mut unknown: BTreeSet<&str> =
+            self.matchers.iter().map(|matcher| matcher.name).collect();
+        while at_entry && !unknown.is_empty() {
+            for (name, _) in labels::read(&all_series.value().to_vec()?)? {
+                unknown.remove(name);
+            }
+            at_entry = all_series.next()?;
+        }
+        Ok(unknown.into_iter().map(str::to_owned).collect())
+    }
+
+    /// Whether a series that lacks these labels can be selected.
+    pub fn may_lack(&mut self, names: &[String]) -> bool {
+        let mut concerned = self
+            .matchers
+            .iter_mut()
+            .filter(|matcher| names.iter().any(|name| name == matcher.name));
+        concerned.all(|matcher| matcher.holds(&[], &mut Budget(0)) == Ok(true))
+    }
 }
 
 struct Matcher<'a> {
     name: &'a str,
     value: &'a str,
-    regex: Option<Regex>,
+    regex: Option<Pattern>,
     is_negated: bool,
 }
 
 impl<'a> Matcher<'a> {
     /// An error begins with the name of the field.
-    fn compile(given: &'a LabelMatcher, regex_bytes: usize) -> Result<Matcher<'a>, String> {
+    fn compile(given: &'a LabelMatcher, compiler: &mut Compiler) -> Result<Matcher<'a>, String> {
         let Ok(operator) = Operator::try_from(given.operator) else {
             return Err(format!(
                 "operator: {} is unknown; use 0 to 3",
@@ -170,8 +221,8 @@ impl<'a> Matcher<'a> {
         }
         let mut regex = None;
         if is_regex(given) {
-            let compiled = whole_value_regex(&given.value, regex_bytes);
-            regex = Some(compiled.map_err(|error| explain(&error))?);
+            let compiled = compiler.compile(&given.value);
+            regex = Some(compiled.map_err(|why| bad_pattern(&why))?);
         }
         Ok(Matcher {
             name: &given.name,
@@ -187,18 +238,22 @@ impl<'a> Matcher<'a> {
         needs_label.then(|| labels::label_tag(self.name, self.value))
     }
 
-    fn holds(&self, labels: &[(&str, &str)], budget: &mut Budget) -> bool {
+    fn holds(
+        &mut self,
+        labels: &[(&str, &str)],
+        budget: &mut Budget,
+    ) -> Result<bool, &'static str> {
         let label = labels.iter().find(|(name, _)| *name == self.name);
         let value = label.map_or("", |(_, value)| value);
-        let Some(regex) = &self.regex else {
-            return (value == self.value) != self.is_negated;
+        let is_match = match &mut self.regex {
+            Some(regex) => regex.matches(value, budget)?,
+            None => value == self.value,
         };
-        budget.spend_on_bytes(value.len() as u64 * self.value.len() as u64);
-        regex.is_match(value) != self.is_negated
+        Ok(is_match != self.is_negated)
     }
 }
 
-fn compile_all(given: &[LabelMatcher]) -> Result<Vec<Matcher<'_>>, LayerError> {
+fn compile_all(given: &[LabelMatcher], dialect: Dialect) -> Result<Vec<Matcher<'_>>, LayerError> {
     let count = given.len();
     let bytes: usize = given
         .iter()
@@ -211,11 +266,12 @@ fn compile_all(given: &[LabelMatcher]) -> Result<Vec<Matcher<'_>>, LayerError> {
         )));
     }
     let regexes = given.iter().filter(|one| is_regex(one)).count();
+    let mut compiler = Compiler::new(dialect, regexes);
     let mut matchers = Vec::new();
     for (place, one) in given.iter().enumerate() {
-        match Matcher::compile(one, MAX_REGEX_BYTES / regexes.max(1)) {
+        match Matcher::compile(one, &mut compiler) {
             Ok(matcher) => matchers.push(matcher),
-            Err(why) => return Err(bad_query(format!("selection.matchers[{place}].{why}"))),
+            Err(why) => return Err(bad_matcher(place, &why)),
         }
     }
     Ok(matchers)
@@ -225,35 +281,10 @@ fn is_regex(matcher: &LabelMatcher) -> bool {
     matches!(matcher.operator(), Operator::Matches | Operator::NotMatches)
 }
 
-fn whole_value_regex(pattern: &str, max_bytes: usize) -> Result<Regex, regex::Error> {
-    // To ignore case, the library visits each character of each class before it checks the size.
-    let classes = ["[", r"\p", r"\P"].map(|start| pattern.matches(start).count());
-    let may_have_flags = pattern.replace("(?:", "").contains("(?");
-    if may_have_flags && classes.iter().sum::<usize>() * FOLDED_CLASS_BYTES > max_bytes {
-        return Err(regex::Error::CompiledTooBig(max_bytes));
-    }
-    let build = |pattern: &str| {
-        RegexBuilder::new(pattern)
-            .dot_matches_new_line(true)
-            .size_limit(max_bytes)
-            .dfa_size_limit(max_bytes)
-            .nest_limit(MAX_REGEX_NESTING)
-            .build()
-    };
-    // Unless it is valid alone, a pattern such as `a)|(b` would escape from the anchors.
-    build(pattern)?;
-    build(&format!("^(?:{pattern})$"))
+fn bad_matcher(place: usize, why: &str) -> LayerError {
+    bad_query(format!("selection.matchers[{place}].{why}"))
 }
 
-/// What a class counts towards the size of an expression that has flags.
-const FOLDED_CLASS_BYTES: usize = MAX_REGEX_BYTES / 32;
-
-fn explain(error: &regex::Error) -> String {
-    // The earlier lines repeat the pattern, which may be long.
-    let text = error.to_string();
-    let last_line = text.lines().last().unwrap_or_default();
-    let why = last_line
-        .trim_start_matches("error: ")
-        .trim_end_matches('.');
+fn bad_pattern(why: &str) -> String {
     format!("value: {why}; correct or simplify the regular expression")
 }

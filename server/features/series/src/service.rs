@@ -7,21 +7,81 @@ use calamus_host::service::layers::LayerCalls;
 use calamus_host::service::{Reply, reply, require, require_range};
 use calamus_proto::v1::time_series_server::TimeSeries;
 use calamus_proto::v1::{
-    AppendSamplesRequest, AppendSamplesResponse, DeleteSamplesRequest, DeleteSamplesResponse,
-    DropSeriesCollectionRequest, DropSeriesCollectionResponse, ListSeriesCollectionsRequest,
-    ListSeriesCollectionsResponse, QuerySeriesRequest, QuerySeriesResponse, SeenTxn,
-    SeriesCollection, SeriesSelection, SetRetentionRequest,
+    AppendSamplesRequest, AppendSamplesResponse, Consistency, DeleteSamplesRequest,
+    DeleteSamplesResponse, DropSeriesCollectionRequest, DropSeriesCollectionResponse,
+    ListSeriesCollectionsRequest, ListSeriesCollectionsResponse, QuerySeriesRequest,
+    QuerySeriesResponse, SeenTxn, SeriesCollection, SeriesSelection, SetRetentionRequest,
 };
 use calamus_replication::error::TxnError;
 use tonic::Request;
 
+use crate::budget::Budget;
 use crate::layer::{self, SeriesLayer, Task};
-use crate::query;
 use crate::store::collection::Collection;
+use crate::{preview, query, time};
 
 pub struct SeriesService(pub LayerCalls);
 
 impl SeriesService {
+    /// Reads a linearizable snapshot for a caller who is about to write `collection`.
+    async fn preview<T: Send + 'static>(
+        &self,
+        caller: &Caller,
+        collection: &str,
+        read: impl FnOnce(&ReadTxn) -> T + Send + 'static,
+    ) -> Result<T, TxnError> {
+        let is_allowed = |rights: &Rights| rights.range(Action::Write, collection, None);
+        caller.require_current(is_allowed).await?;
+        let (state, _) = self.0.node.read(Consistency::Linearizable).await?;
+        self.0.reads.run(move || read(&state)).await
+    }
+
+    async fn delete_part(
+        &self,
+        caller: &Caller,
+        request: DeleteSamplesRequest,
+    ) -> Result<DeleteSamplesResponse, TxnError> {
+        let name = collection_of(request.selection.as_ref());
+        let choose = move |state: &ReadTxn| preview::delete(state, request);
+        let (delete, unknown_labels) = self.preview(caller, &name, choose).await??;
+        let (done, txn) = self.change(caller, "delete_samples", &name, delete).await?;
+        let mut response = done.deleted.unwrap_or_default();
+        response.txn = Some(txn);
+        if may_read(caller, &name) {
+            response.unknown_labels = unknown_labels;
+        } else {
+            response.deleted = 0;
+        }
+        Ok(response)
+    }
+
+    async fn change_retention(
+        &self,
+        caller: &Caller,
+        request: SetRetentionRequest,
+    ) -> Result<SeriesCollection, TxnError> {
+        let name = request.collection.clone();
+        let task = Task::SetRetention(request.clone());
+        let wall_ms = time::of_micros(self.0.node.wall_clock().micros());
+        let count =
+            move |state: &ReadTxn| preview::retention(state, &request, wall_ms, Budget::PREVIEW);
+        // Samples that cannot be counted must not keep a retention from being taken back.
+        let removal = self.preview(caller, &name, count).await?.unwrap_or(None);
+        let (done, _) = self
+            .change(caller, "set_retention", &name, task.into())
+            .await?;
+        let mut described = done.collection.unwrap_or_default();
+        if may_read(caller, &name) {
+            described.removal = removal;
+            return Ok(described);
+        }
+        let mut without_sizes = SeriesCollection::default();
+        without_sizes.name = described.name;
+        without_sizes.retention = described.retention;
+        without_sizes.grace = described.grace;
+        Ok(without_sizes)
+    }
+
     /// Runs a request that writes `collection`. `what` names it in the audit log.
     async fn change(
         &self,
@@ -48,6 +108,7 @@ impl TimeSeries for SeriesService {
         reply(changed.map(|(done, txn)| {
             let mut response = AppendSamplesResponse::default();
             response.too_old = done.too_old;
+            response.expired_before_ms = done.expired_before_ms;
             response.txn = Some(txn);
             response
         }))
@@ -69,19 +130,7 @@ impl TimeSeries for SeriesService {
 
     async fn delete(&self, request: Request<DeleteSamplesRequest>) -> Reply<DeleteSamplesResponse> {
         let caller = Caller::of(&request);
-        let name = collection_of(request.get_ref().selection.as_ref());
-        let task = Task::Delete(request.into_inner());
-        let changed = self
-            .change(&caller, "delete_samples", &name, task.into())
-            .await;
-        reply(changed.map(|(done, txn)| {
-            let mut response = done.deleted.unwrap_or_default();
-            response.txn = Some(txn);
-            if !may_read(&caller, &name) {
-                response.deleted = 0;
-            }
-            response
-        }))
+        reply(self.delete_part(&caller, request.into_inner()).await)
     }
 
     async fn set_retention(
@@ -89,21 +138,7 @@ impl TimeSeries for SeriesService {
         request: Request<SetRetentionRequest>,
     ) -> Reply<SeriesCollection> {
         let caller = Caller::of(&request);
-        let name = request.get_ref().collection.clone();
-        let task = Task::SetRetention(request.into_inner());
-        let changed = self
-            .change(&caller, "set_retention", &name, task.into())
-            .await;
-        reply(changed.map(|(done, _)| {
-            let described = done.collection.unwrap_or_default();
-            if may_read(&caller, &name) {
-                return described;
-            }
-            let mut without_sizes = SeriesCollection::default();
-            without_sizes.name = described.name;
-            without_sizes.retention = described.retention;
-            without_sizes
-        }))
+        reply(self.change_retention(&caller, request.into_inner()).await)
     }
 
     async fn drop_collection(

@@ -14,6 +14,11 @@ pub fn clamp(time: i64) -> i64 {
     time.clamp(ALL_TIMES.start, ALL_TIMES.end)
 }
 
+/// The reading of a wall clock, in microseconds since 1970, as a time.
+pub fn of_micros(micros: u64) -> i64 {
+    clamp((micros / 1000).cast_signed())
+}
+
 pub fn round_down(time: i64, width: i64) -> i64 {
     time - time.rem_euclid(width)
 }

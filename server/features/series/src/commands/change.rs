@@ -1,6 +1,7 @@
 //! `calamus series add` and `delete`.
 
-use calamus_client::{FailureKind, Selection, Series};
+use calamus_client::{FailureKind, Selection, Series, UnknownLabels};
+use calamus_commands::credentials::warn;
 use calamus_commands::data::DataArgs;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
@@ -8,7 +9,7 @@ use clap::Args;
 use serde_json::json;
 
 use super::selector::{self, Labels};
-use super::{SpanArgs, counted, report, time, value};
+use super::{SpanArgs, counted, report, retention, time, value};
 
 #[derive(Args)]
 pub struct AddArgs {
@@ -37,6 +38,9 @@ pub struct DeleteArgs {
     selector: Selection,
     #[command(flatten)]
     span: SpanArgs,
+    /// Delete even if a condition such as keep!="yes" holds only because no series has its label.
+    #[arg(long)]
+    allow_unknown_labels: bool,
     #[command(flatten)]
     data: DataArgs,
 }
@@ -46,6 +50,7 @@ pub async fn add(args: AddArgs) -> Outcome {
     let series = Series::new(args.series).sample(args.at, args.value);
     let appended = collection.append([series]).await;
     let appended = appended.map_err(|error| args.data.txn_failed("series add", &error))?;
+    retention::warn_of_leap(appended.expired_before_ms);
     let time = time::format(args.at);
     if appended.too_old > 0 {
         let why = format!("{time} is older than the collection's retention");
@@ -61,10 +66,23 @@ pub async fn add(args: AddArgs) -> Outcome {
 pub async fn delete(args: DeleteArgs) -> Outcome {
     let selection = args.span.narrow(args.selector)?;
     let collection = args.data.connect().await?.series(&args.collection);
-    let error = match collection.delete(selection).await {
+    let unknown_labels = if args.allow_unknown_labels {
+        UnknownLabels::Allow
+    } else {
+        UnknownLabels::Refuse
+    };
+    let error = match collection.delete_with(selection, unknown_labels).await {
         Ok(deleted) => {
-            let document = json!({ "outcome": "committed", "deleted": deleted });
-            let text = format!("deleted {}", counted(deleted, "sample"));
+            if !args.allow_unknown_labels {
+                for label in &deleted.unknown_labels {
+                    warn(&format!(
+                        "the selector is ambiguous: no series has the label {label:?}; it is \
+                         misspelt, or its series are gone; `calamus series list COLLECTION` shows them"
+                    ));
+                }
+            }
+            let document = json!({ "outcome": "committed", "deleted": deleted.count });
+            let text = format!("deleted {}", counted(deleted.count, "sample"));
             return report(&args.data, &document, &text);
         }
         Err(error) => error,

@@ -1,8 +1,8 @@
-//! `calamus series list`, `retention` and `drop`.
+//! `calamus series list` and `drop`.
 
 use std::time::Duration;
 
-use calamus_client::{Client, Resolution, Selection, SeriesCollectionInfo};
+use calamus_client::{Client, Resolution, Retention, Selection, SeriesCollectionInfo};
 use calamus_commands::args::ReadArgs;
 use calamus_commands::bytes::escape;
 use calamus_commands::common::print;
@@ -14,10 +14,8 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::read::{Format, Listing};
+use super::retention::format_retention;
 use super::{report, selector, time};
-
-const FOREVER: &str = "forever";
-const DAY_MS: u128 = 86_400_000;
 
 #[derive(Args)]
 pub struct ListArgs {
@@ -27,19 +25,7 @@ pub struct ListArgs {
     #[arg(value_parser = selector::parse)]
     selector: Option<Selection>,
     #[command(flatten)]
-    data: DataArgs,
-}
-
-#[derive(Args)]
-pub struct RetentionArgs {
-    /// The collection.
-    collection: String,
-    /// Keep samples for this time, such as 30d, or `forever`. Older ones are deleted.
-    #[arg(long, value_parser = parse_retention, value_name = "TIME")]
-    samples: Option<Duration>,
-    /// The same for rollups, which must last at least as long as the samples.
-    #[arg(long, value_parser = parse_retention, value_name = "TIME")]
-    rollups: Option<Duration>,
+    read: ReadArgs,
     #[command(flatten)]
     data: DataArgs,
 }
@@ -56,17 +42,18 @@ pub struct DropArgs {
 }
 
 pub async fn list(args: ListArgs) -> Outcome {
+    let client = args.data.connect().await?;
     if let Some(collection) = args.collection {
         let listing = Listing {
             collection,
             selection: args.selector.unwrap_or_else(Selection::all),
             resolution: Resolution::Labels,
             limit: None,
-            read: ReadArgs::default(),
+            read: args.read,
         };
-        return listing.print(Format::Text, &args.data).await;
+        return listing.print(&client, Format::Text, &args.data).await;
     }
-    let collections = all(&args.data.connect().await?, &args.data).await?;
+    let collections = all(&client, &args.read, &args.data).await?;
     if args.data.json() {
         let collections: Vec<_> = collections.iter().map(to_json).collect();
         return print(
@@ -95,32 +82,6 @@ pub async fn list(args: ListArgs) -> Outcome {
         ]);
     }
     print(format!("{}\n", rows.trim_fmt()), Exit::Done)
-}
-
-pub async fn retention(args: RetentionArgs) -> Outcome {
-    let RetentionArgs {
-        collection: name,
-        data,
-        ..
-    } = &args;
-    let client = data.connect().await?;
-    let collection = if args.samples.is_none() && args.rollups.is_none() {
-        require(&client, name, data).await?
-    } else {
-        let current = find(&client, name, data).await?;
-        let mut retention = current.map(|found| found.retention).unwrap_or_default();
-        retention.samples = args.samples.or(retention.samples);
-        retention.rollups = args.rollups.or(retention.rollups);
-        let changed = client.series(name).set_retention(retention).await;
-        changed.map_err(|error| data.txn_failed("series retention", &error))?
-    };
-    let samples = format_retention(collection.retention.samples);
-    let rollups = format_retention(collection.retention.rollups);
-    report(
-        data,
-        &to_json(&collection),
-        &format!("samples: {samples}\nrollups: {rollups}"),
-    )
 }
 
 pub async fn drop(args: DropArgs) -> Outcome {
@@ -160,27 +121,34 @@ pub async fn drop(args: DropArgs) -> Outcome {
     )
 }
 
-async fn all(client: &Client, data: &DataArgs) -> Result<Vec<SeriesCollectionInfo>, Failure> {
-    let listed = client.list_series_collections().await;
+async fn all(
+    client: &Client,
+    read: &ReadArgs,
+    data: &DataArgs,
+) -> Result<Vec<SeriesCollectionInfo>, Failure> {
+    let client = read.with_max_age(client);
+    let listed = client.list_series_collections_as(read.read_as()).await;
     listed.map_err(|error| data.read_failed("listing the collections", &error))
 }
 
-async fn find(
+pub async fn find(
     client: &Client,
+    read: &ReadArgs,
     name: &str,
     data: &DataArgs,
 ) -> Result<Option<SeriesCollectionInfo>, Failure> {
-    let collections = all(client, data).await?;
+    let collections = all(client, read, data).await?;
     Ok(collections.into_iter().find(|found| found.name == name))
 }
 
 /// Fails unless the collection exists, and the caller may read it.
 pub async fn require(
     client: &Client,
+    read: &ReadArgs,
     name: &str,
     data: &DataArgs,
 ) -> Result<SeriesCollectionInfo, Failure> {
-    find(client, name, data)
+    find(client, read, name, data)
         .await?
         .ok_or_else(|| missing(name, data))
 }
@@ -192,9 +160,13 @@ fn missing(name: &str, data: &DataArgs) -> Failure {
     Failure::new(what, "", next).with_exit(Exit::No)
 }
 
-fn to_json(collection: &SeriesCollectionInfo) -> Value {
+fn retention_to_json(retention: Retention) -> Value {
     let millis = |kept: Option<Duration>| kept.map(|kept| kept.as_millis());
-    json!({
+    json!({ "samples_ms": millis(retention.samples), "rollups_ms": millis(retention.rollups) })
+}
+
+pub fn to_json(collection: &SeriesCollectionInfo) -> Value {
+    let mut document = json!({
         "name": collection.name,
         "series": collection.series,
         "folded_samples": collection.folded_samples,
@@ -202,29 +174,22 @@ fn to_json(collection: &SeriesCollectionInfo) -> Value {
         "bytes": collection.bytes,
         "block_bytes": collection.block_bytes,
         "newest_ms": collection.newest_ms,
-        "retention": {
-            "samples_ms": millis(collection.retention.samples),
-            "rollups_ms": millis(collection.retention.rollups),
-        },
-    })
-}
-
-/// Returns zero for ever. A bare number is refused, because a wrong unit would delete data.
-fn parse_retention(text: &str) -> Result<Duration, &'static str> {
-    match humantime::parse_duration(text) {
-        Ok(kept) if kept.as_millis() > 0 => Ok(kept),
-        _ if text == FOREVER => Ok(Duration::ZERO),
-        _ => Err("expected a time with its unit, such as 12h, 30d, 6months or 2y, or `forever`"),
+        "expired_before_ms": collection.expired_before_ms,
+        "retention": retention_to_json(collection.retention),
+    });
+    if let Some(grace) = collection.grace {
+        document["grace"] = json!({
+            "left_ms": grace.left.as_millis(),
+            "undo": retention_to_json(grace.undo),
+            "needs_upgrade": grace.needs_upgrade,
+        });
     }
-}
-
-fn format_retention(kept: Option<Duration>) -> String {
-    match kept {
-        None => FOREVER.to_owned(),
-        // The library would turn 90 days into months and odd hours.
-        Some(kept) if kept.as_millis().is_multiple_of(DAY_MS) => {
-            format!("{}d", kept.as_millis() / DAY_MS)
-        }
-        Some(kept) => humantime::format_duration(kept).to_string(),
+    if let Some(removal) = collection.removal {
+        document["removal"] = json!({
+            "samples": removal.samples,
+            "rolled_up_samples": removal.rolled_up_samples,
+            "is_estimate": removal.is_estimate,
+        });
     }
+    document
 }

@@ -6,7 +6,7 @@
 
 use std::path::PathBuf;
 
-use calamus_client::{Outcome as TxnOutcome, TxnError};
+use calamus_client::{Appended, Outcome as TxnOutcome, TxnError};
 use calamus_commands::credentials::warn;
 use calamus_commands::data::{DataArgs, next_step};
 use calamus_commands::input::{Input, InputError, InputSource};
@@ -16,7 +16,7 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::rows::{Batch, Rows, TableArgs};
-use super::{counted, report};
+use super::{counted, report, retention};
 
 const COMMAND: &str = "series import COLLECTION";
 
@@ -45,6 +45,7 @@ struct Totals {
     missing: u64,
     repeated: u64,
     too_old: u64,
+    expired_before_ms: Option<i64>,
     last_line: u64,
 }
 
@@ -72,7 +73,7 @@ pub async fn run(args: ImportArgs) -> Outcome {
         };
         let appended = collection.append(batch.take_series()).await;
         let appended = appended.map_err(|error| totals.not_written(&error, data))?;
-        totals.add(&batch, appended.too_old);
+        totals.add(&batch, appended);
         rows = rest;
     }
 }
@@ -89,19 +90,20 @@ async fn check(input: Input, table: &TableArgs) -> Result<(), InputError> {
 async fn next_batch(mut rows: Rows) -> Result<Option<(Batch, Rows)>, InputError> {
     let reading = tokio::task::spawn_blocking(move || {
         let batch = rows.next_batch()?;
-        Ok((batch.rows > 0).then_some((batch, rows)))
+        Ok((batch.rows > 0 || batch.samples > 0).then_some((batch, rows)))
     });
     reading.await.expect("the reader does not panic")
 }
 
 impl Totals {
-    fn add(&mut self, batch: &Batch, too_old: u64) {
+    fn add(&mut self, batch: &Batch, appended: Appended) {
         self.rows += batch.rows;
-        self.samples += batch.samples.saturating_sub(too_old);
+        self.samples += batch.samples.saturating_sub(appended.too_old);
         self.missing += batch.missing;
         self.repeated += batch.repeated;
-        self.too_old += too_old;
-        self.last_line = batch.last_line;
+        self.too_old += appended.too_old;
+        self.expired_before_ms = self.expired_before_ms.max(appended.expired_before_ms);
+        self.last_line = self.last_line.max(batch.last_line);
     }
 
     fn to_json(&self, outcome: &str) -> Value {
@@ -116,6 +118,7 @@ impl Totals {
     }
 
     fn report(&self, data: &DataArgs) -> Outcome {
+        retention::warn_of_leap(self.expired_before_ms);
         if self.repeated > 0 {
             warn(&format!(
                 "at least {} replaced an earlier one of the same series and time; if a column \
@@ -171,6 +174,7 @@ impl Totals {
 
     /// The exit code 1 would say that nothing has changed.
     fn stopped(&self, mut failure: Failure, reason: &str, data: &DataArgs) -> Failure {
+        retention::warn_of_leap(self.expired_before_ms);
         if self.samples > 0 {
             failure.exit = Exit::Unknown;
         }

@@ -5,13 +5,15 @@
 //! | `change` | `add` and `delete` |
 //! | `import`, `rows` | `import`, and the samples in the rows of a table |
 //! | `read` | `query` and `export` |
-//! | `collections` | `list`, `retention` and `drop` |
+//! | `collections` | `list` and `drop` |
+//! | `retention` | `retention`, and the warnings about expired data |
 //! | `selector`, `time`, `value` | the three parts of a sample as text |
 
 mod change;
 mod collections;
 mod import;
 mod read;
+mod retention;
 mod rows;
 mod selector;
 mod time;
@@ -57,7 +59,7 @@ pub enum SeriesCommand {
     /// Delete the samples of some series, at all times or in a span.
     Delete(change::DeleteArgs),
     /// Show or set how long a collection keeps its data.
-    Retention(collections::RetentionArgs),
+    Retention(retention::RetentionArgs),
     /// Delete a collection with all its series.
     Drop(collections::DropArgs),
 }
@@ -72,7 +74,7 @@ impl Commands {
             SeriesCommand::Query(args) => kept::run(read::query(args, Format::Text)),
             SeriesCommand::List(args) => kept::run(collections::list(args)),
             SeriesCommand::Delete(args) => kept::run(change::delete(args)),
-            SeriesCommand::Retention(args) => kept::run(collections::retention(args)),
+            SeriesCommand::Retention(args) => kept::run(retention::run(args)),
             SeriesCommand::Drop(args) => kept::run(collections::drop(args)),
         }
     }

@@ -14,7 +14,7 @@ use calamus_proto::v1::Consistency;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 
-use super::{SpanArgs, collections, selector, time, value};
+use super::{SpanArgs, collections, retention, selector, time, value};
 
 /// The columns of an export.
 pub const SERIES_COLUMN: &str = "series";
@@ -89,7 +89,14 @@ pub async fn query(args: QueryArgs, format: Format) -> Outcome {
         limit: args.limit,
         read: args.read,
     };
-    listing.print(format, &args.data).await
+    let client = args.data.connect().await?;
+    if matches!(format, Format::Csv(_)) && resolution == Resolution::Samples {
+        let found = collections::find(&client, &listing.read, &listing.collection, &args.data);
+        if let Some(collection) = found.await? {
+            retention::warn_of_omissions(&collection, args.span.from);
+        }
+    }
+    listing.print(&client, format, &args.data).await
 }
 
 /// What to print.
@@ -102,9 +109,8 @@ pub struct Listing {
 }
 
 impl Listing {
-    pub async fn print(self, format: Format, data: &DataArgs) -> Outcome {
-        let client = data.connect().await?;
-        let collection = self.handle(&client);
+    pub async fn print(self, client: &Client, format: Format, data: &DataArgs) -> Outcome {
+        let collection = self.handle(client);
         let mut printer = Printer {
             format: if data.json() { Format::Json } else { format },
             resolution: self.resolution,
@@ -119,10 +125,8 @@ impl Listing {
             let page = collection.query_page(query.clone()).await;
             let page = page.map_err(|error| data.read_failed("the query", &error))?;
             let is_empty = printer.rows == 0 && page.series.is_empty() && page.next_page.is_none();
-            // The list needs a quorum, which a local read must not wait for.
-            if is_empty && self.read.read_as().consistency != Consistency::Local {
-                let client = self.read.with_max_age(&client);
-                collections::require(&client, &self.collection, data).await?;
+            if is_empty {
+                collections::require(client, &self.read, &self.collection, data).await?;
             }
             if let Err(error) = printer.page(&page.series) {
                 unless_gone(Err(error)).map_err(|error| stdout_failed(&error))?;

@@ -2,22 +2,28 @@
 
 use std::time::SystemTime;
 
-use chrono::format::{Parsed, StrftimeItems};
-use chrono::{DateTime, Datelike, FixedOffset, NaiveTime, SecondsFormat, Utc};
+use chrono::format::{ParseResult, Parsed, StrftimeItems};
+use chrono::{DateTime, Datelike, FixedOffset, NaiveTime, SecondsFormat, Utc, Weekday};
 
 /// Only with the year first is the order of day and month certain.
 const DATES: [&str; 3] = ["%Y-%m-%d", "%Y/%m/%d", "%Y.%m.%d"];
+/// Months, quarters and ISO weeks. A space may be missing. 2024.1 and 202401 could be numbers.
+const PERIODS: [&str; 15] = [
+    "%Y-%m", "%Y/%m", "%Y M%m", "%Y-M%m", "%Y %B", "%Y-%B", "%B %Y", "%B-%Y", "%m/%Y", "%Y Q%q",
+    "%Y-Q%q", "Q%q %Y", "Q%q-%Y", "%G W%V", "%G-W%V",
+];
 const CLOCKS: [&str; 7] = [" %T%.f", "T%T%.f", " %R", "T%R", "", " %r", " %I:%M %p"];
 const ZONES: [&str; 2] = ["", " %#z"];
 /// Precedes a number of milliseconds of any size.
 const RAW_PREFIX: &str = "ms:";
 
 /// How a file writes its times.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub enum TimeFormat {
     /// Any form that has only one meaning.
-    #[default]
     Usual,
+    /// The same, or a bare year.
+    UsualOrYear,
     /// A number since 1970, in units of so many nanoseconds.
     Number(i128),
     /// As for `strptime`.
@@ -25,6 +31,15 @@ pub enum TimeFormat {
 }
 
 impl TimeFormat {
+    /// The format without `--time-format`. Only its column's name tells that 2024 is a year.
+    pub fn of_column(name: &str) -> TimeFormat {
+        if name.eq_ignore_ascii_case("year") {
+            TimeFormat::UsualOrYear
+        } else {
+            TimeFormat::Usual
+        }
+    }
+
     /// Parses `--time-format`.
     pub fn named(text: &str) -> Result<TimeFormat, &'static str> {
         let is_pattern = text.contains('%') && StrftimeItems::new(text).parse().is_ok();
@@ -45,6 +60,9 @@ impl TimeFormat {
     pub fn parse(&self, text: &str, zone: Option<FixedOffset>) -> Option<i64> {
         match self {
             TimeFormat::Usual => usual(text, zone),
+            TimeFormat::UsualOrYear => {
+                usual(text, zone).or_else(|| by_pattern(text, &["%Y"], zone))
+            }
             TimeFormat::Number(unit_ns) => number(text, *unit_ns),
             TimeFormat::Pattern(pattern) => by_pattern(text, &[pattern], zone),
         }
@@ -59,11 +77,23 @@ fn usual(text: &str, zone: Option<FixedOffset>) -> Option<i64> {
         return digits.parse().ok();
     }
     match text.bytes().take_while(u8::is_ascii_digit).count() {
-        4 => year_first(text, zone),
+        0..=2 => period(text, zone),
+        4 => year_first(text, zone).or_else(|| period(text, zone)),
         10 if !may_be_date_and_hour(text) => number(text, 1_000_000_000),
         13 => number(text, 1_000_000),
         _ => None,
     }
+}
+
+fn period(text: &str, zone: Option<FixedOffset>) -> Option<i64> {
+    let mut numbers = text.split(|c: char| !c.is_ascii_digit());
+    let has_year = numbers.any(|digits| digits.len() == 4);
+    if !has_year || text.starts_with(['-', '+']) {
+        return None;
+    }
+    PERIODS
+        .iter()
+        .find_map(|pattern| by_pattern(text, &[pattern], zone))
 }
 
 /// Such as 2024013118.
@@ -102,6 +132,9 @@ fn by_pattern(text: &str, parts: &[&str], zone: Option<FixedOffset>) -> Option<i
     if fields.year().is_some_and(|year| year < 100) {
         return None;
     }
+    if fields.hour_mod_12().is_none() && fields.minute().is_none() {
+        begin_period(&mut fields).ok()?;
+    }
     if fields.minute().is_none() {
         fields.set_minute(0).ok()?;
     }
@@ -112,6 +145,27 @@ fn by_pattern(text: &str, parts: &[&str], zone: Option<FixedOffset>) -> Option<i
     let local = fields.to_naive_date().ok()?.and_time(clock);
     let offset_s = fields.offset().or(zone.map(|zone| zone.local_minus_utc()));
     Some(local.and_utc().timestamp_millis() - 1000 * i64::from(offset_s.unwrap_or(0)))
+}
+
+/// Completes a year, a quarter, a month or an ISO week with its first day.
+fn begin_period(fields: &mut Parsed) -> ParseResult<()> {
+    let finer = [
+        fields.day(),
+        fields.ordinal(),
+        fields.week_from_mon(),
+        fields.week_from_sun(),
+    ];
+    if fields.weekday().is_some() || finer.iter().any(Option::is_some) {
+        return Ok(());
+    }
+    if fields.isoweek().is_some() {
+        return fields.set_weekday(Weekday::Mon);
+    }
+    if fields.month().is_none() {
+        let quarter = fields.quarter().unwrap_or(1);
+        fields.set_month(i64::from(3 * quarter - 2))?;
+    }
+    fields.set_day(1)
 }
 
 /// Reads a decimal number without the rounding of a float.
@@ -210,6 +264,42 @@ mod tests {
         ] {
             assert!(parse_argument(text).is_err(), "{text}");
         }
+    }
+
+    #[test]
+    fn a_period_stands_for_its_first_moment() {
+        let april = usual("2024-04-01", None);
+        for text in [
+            "2024-04",
+            "2024/4",
+            "2024M04",
+            "Apr 2024",
+            "2024 APRIL",
+            "04/2024",
+            "2024-Q2",
+            "2024Q2",
+            "Q2 2024",
+            "2024-W14",
+        ] {
+            assert_eq!(usual(text, None), april, "{text}");
+        }
+        assert_eq!(usual("Apr-2024", None), april);
+        assert_eq!(usual("2025-W01", None), usual("2024-12-30", None));
+        for text in [
+            "2024", "202404", "2024.4", "2024 4", "2024-13", "2024-Q5", "2024-W53", "Apr-24",
+            "4/124",
+        ] {
+            assert_eq!(usual(text, None), None, "{text}");
+        }
+
+        let with = |pattern, text| TimeFormat::named(pattern).unwrap().parse(text, None);
+        assert_eq!(with("%Y%m", "202404"), april);
+        assert_eq!(with("%b-%y", "Apr-24"), april);
+        assert_eq!(with("%Y-%M", "2024-04"), None, "%M is the minute");
+        assert_eq!(with("%Y-%d", "2024-04"), None);
+        let year = usual("2024-01-01", None);
+        assert_eq!(with("%Y", "2024"), year);
+        assert_eq!(TimeFormat::of_column("Year").parse("2024", None), year);
     }
 
     #[test]

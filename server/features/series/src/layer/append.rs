@@ -9,7 +9,7 @@ use calamus_replication::layer::{LayerError, LayerTxn};
 use prost::Message;
 
 use super::ids::SeriesIds;
-use super::retention;
+use super::{Response, retention};
 use crate::limits::{
     MAX_APPEND_SAMPLES, MAX_APPEND_SERIES, MAX_INBOX_BYTES, MAX_INBOX_CHUNKS, MAX_LABEL_BYTES,
     MAX_LABELS,
@@ -51,8 +51,11 @@ struct LabelView {
     value: Bytes,
 }
 
-/// Returns the number of samples that were too old.
-pub fn run(txn: &mut LayerTxn<'_>, ids: &mut SeriesIds, encoded: Bytes) -> Result<u64, LayerError> {
+pub fn run(
+    txn: &mut LayerTxn<'_>,
+    ids: &mut SeriesIds,
+    encoded: Bytes,
+) -> Result<Response, LayerError> {
     if encoded.len() > SHORT_REQUEST_BYTES {
         txn.may_take_long()?;
     }
@@ -65,9 +68,7 @@ pub fn run(txn: &mut LayerTxn<'_>, ids: &mut SeriesIds, encoded: Bytes) -> Resul
     };
     check_room(&collection)?;
 
-    let newest = checked.samples.iter().map(|sample| sample.time).max();
-    collection.newest_ms = collection.newest_ms.max(newest);
-    retention::advance(&mut collection, wall_ms(txn));
+    let expired_before_ms = retention::note_append(&mut collection, &checked.samples, wall_ms(txn));
 
     let horizon = collection.horizon.samples_ms;
     let mut kept = Vec::with_capacity(checked.samples.len());
@@ -83,7 +84,11 @@ pub fn run(txn: &mut LayerTxn<'_>, ids: &mut SeriesIds, encoded: Bytes) -> Resul
     write_to_inbox(txn, &mut collection, kept)?;
     retention::begin_sweep_if_due(&mut collection, wall_ms(txn));
     collection.save(txn, &request.collection)?;
-    Ok(too_old as u64)
+    Ok(Response {
+        too_old: too_old as u64,
+        expired_before_ms,
+        ..Response::default()
+    })
 }
 
 fn check_room(collection: &Collection) -> Result<(), TxnError> {

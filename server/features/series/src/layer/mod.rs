@@ -25,7 +25,8 @@ mod delete;
 mod drop;
 mod fold;
 mod ids;
-mod retention;
+mod note;
+pub mod retention;
 mod schedule;
 mod spread;
 mod step;
@@ -40,16 +41,22 @@ use calamus_proto::v1::{
 };
 use calamus_replication::error::reason;
 use calamus_replication::layer::{Agenda, Layer, LayerError, LayerTxn};
+use calamus_replication::version::Capability;
 use prost::{Message, Oneof};
 
+pub use self::delete::Chosen;
 use self::ids::SeriesIds;
 use self::schedule::Schedule;
 use crate::budget::Budget;
+use crate::store::collection::COLLECTIONS;
 
 #[derive(Clone, Message)]
 pub struct Request {
-    #[prost(oneof = "Task", tags = "11, 100, 101, 102, 103, 104, 105")]
+    #[prost(oneof = "Task", tags = "11, 100, 101, 102, 103, 104, 105, 106")]
     task: Option<Task>,
+    /// For a delete. A node of 0.1 neither sends nor reads it.
+    #[prost(message, optional, tag = "200")]
+    chosen: Option<Chosen>,
 }
 
 /// A string is the name of a collection. Clients' transactions can reach only the tag 11.
@@ -73,9 +80,19 @@ pub enum Task {
     /// A chore: removes a part of a dropped collection.
     #[prost(message, tag = "105")]
     RemoveDropped(()),
+    /// A chore: a minute of the collection's graces has passed.
+    #[prost(string, tag = "106")]
+    CountGraceMinute(String),
 }
 
 impl Request {
+    pub fn delete(request: DeleteSamplesRequest, chosen: Chosen) -> Request {
+        Request {
+            task: Some(Task::Delete(request)),
+            chosen: Some(chosen),
+        }
+    }
+
     pub fn append(request: AppendSamplesRequest) -> Request {
         Task::Append(request.encode_to_vec().into()).into()
     }
@@ -83,7 +100,10 @@ impl Request {
 
 impl From<Task> for Request {
     fn from(task: Task) -> Request {
-        Request { task: Some(task) }
+        Request {
+            task: Some(task),
+            chosen: None,
+        }
     }
 }
 
@@ -92,6 +112,8 @@ impl From<Task> for Request {
 pub struct Response {
     #[prost(uint64, tag = "1")]
     pub too_old: u64,
+    #[prost(int64, optional, tag = "3")]
+    pub expired_before_ms: Option<i64>,
     #[prost(message, optional, tag = "100")]
     pub deleted: Option<DeleteSamplesResponse>,
     #[prost(message, optional, tag = "101")]
@@ -132,17 +154,29 @@ impl Layer for SeriesLayer {
             let text = "the leader does not know this request for time series; upgrade it";
             return Err(LayerError::invalid(reason::BAD_OPERATION, text));
         };
+        if matches!(task, Task::Append(_) | Task::SetRetention(_)) {
+            txn.require(Capability::TimeSeries)?;
+        }
+        let note = note::of(&task);
         let mut response = Response::default();
         match task {
-            Task::Append(encoded) => response.too_old = append::run(txn, &mut self.ids, encoded)?,
-            Task::Delete(request) => response.deleted = Some(self.delete(txn, &request)?),
+            Task::Append(encoded) => response = append::run(txn, &mut self.ids, encoded)?,
+            Task::Delete(delete) => {
+                response.deleted = Some(self.delete(txn, &delete, request.chosen)?)
+            }
             Task::SetRetention(request) => {
                 response.collection = Some(retention::set(txn, &request)?)
             }
             Task::Drop(name) => response.dropped = drop::collection(txn, &name)?,
             Task::Drain(name) => self.step(txn, &name, |step| step.drain())?,
             Task::Sweep(name) => self.step(txn, &name, |step| step.sweep())?,
+            Task::CountGraceMinute(name) => {
+                self.step(txn, &name, |step| step.count_grace_minute())?
+            }
             Task::RemoveDropped(()) => drop::remove_part(txn)?,
+        }
+        if let Some(note) = note {
+            txn.note(COLLECTIONS, &note)?;
         }
         Ok(response)
     }

@@ -4,9 +4,12 @@
 //! appends leave out such times. A *sweep* later visits each series: it folds what is unfolded,
 //! adds the expired samples to the stored rollups of their hours, and removes what is empty.
 //!
-//! No sample may count twice in a rollup. A sweep uses the horizon of its beginning, and first folds
-//! all that was appended until then. Later appends have no earlier times, because the horizon never
-//! moves back over a sample, whatever the clock of a leader says.
+//! A shorter retention, or an append that makes the horizon leap, may be a slip. Either begins a
+//! [grace](crate::store::grace), during which sweeps stay behind the horizon.
+//!
+//! No sample may count twice in a rollup. A sweep uses the stored horizon of its beginning, and first
+//! folds all that was appended until then. Later appends have no earlier times, because the stored
+//! horizon never moves back over a sample, whatever the clock of a leader says.
 
 use calamus_proto::v1::{SeriesCollection, SeriesRetention, SetRetentionRequest};
 use calamus_replication::error::reason;
@@ -17,8 +20,9 @@ use super::step::Step;
 use crate::budget::cost;
 use crate::store::block::Block;
 use crate::store::collection::{Collection, Horizon, Sweep, Tree, wall_ms};
+use crate::store::grace::is_shorter;
 use crate::store::summary::{self, Summary};
-use crate::store::{SeriesId, read_number, split_at_time, time_key, within};
+use crate::store::{Sample, SeriesId, read_number, split_at_time, time_key, within};
 use crate::time::{self, ALL_TIMES, DAY_MS, HOUR_MS, MINUTE_MS, round_down};
 
 /// While samples arrive, sweeps are half of the retention apart, within these bounds.
@@ -26,6 +30,8 @@ const MIN_SWEEP_INTERVAL_MS: u64 = MINUTE_MS as u64;
 const MAX_SWEEP_INTERVAL_MS: u64 = 2 * HOUR_MS as u64;
 /// One unit stores at most so many rollups. They fit any record.
 const UNIT_ROLLUPS: usize = 100;
+/// A sample that is further ahead of the clock is stored, but says nothing about the present.
+const FAR_FUTURE_MS: i64 = 366 * DAY_MS;
 
 pub fn set(
     txn: &mut LayerTxn<'_>,
@@ -40,15 +46,54 @@ pub fn set(
         }
         None => Collection::create(txn)?,
     };
-    let horizon = collection.horizon.samples_ms;
-    let has_expired_any = collection.oldest_ms.is_some_and(|oldest| oldest < horizon);
-    if !has_expired_any {
-        collection.horizon = Horizon::KEEPS_ALL;
+    change(&mut collection, retention, wall_ms(txn));
+    if request.at_once {
+        collection.graces.clear();
     }
-    collection.retention = retention;
     collection.sweep = Some(new_sweep(&mut collection, wall_ms(txn)));
     collection.save(txn, &request.collection)?;
     collection.describe(txn.state(), &request.collection)
+}
+
+/// Gives the record another retention, with the horizon and the graces that follow from it.
+pub fn change(collection: &mut Collection, retention: SeriesRetention, wall_ms: i64) {
+    if collection.oldest_ms.is_some() && is_shorter(retention, collection.retention) {
+        collection.begin_grace(collection.horizon, collection.retention);
+    }
+    collection.horizon = collection.stored_horizon();
+    if collection.expired_before_ms().is_none() {
+        collection.horizon = Horizon::KEEPS_ALL;
+    }
+    collection.retention = retention;
+    advance(collection, wall_ms);
+    collection.fit_graces();
+}
+
+/// Moves the horizon for an append. Returns it if it has leapt over stored samples.
+pub fn note_append(collection: &mut Collection, samples: &[Sample], wall_ms: i64) -> Option<i64> {
+    let times = samples.iter().map(|sample| sample.time);
+    let plausible_times = times
+        .clone()
+        .filter(|time| *time <= wall_ms + FAR_FUTURE_MS);
+    let plausible = plausible_times.max().max(newest_plausible(collection));
+    collection.newest_ms = collection.newest_ms.max(times.max());
+    collection.newest_plausible_ms =
+        (plausible < collection.newest_ms).then(|| plausible.unwrap_or(ALL_TIMES.start));
+
+    let before = collection.horizon;
+    advance(collection, wall_ms);
+    let horizon = collection.expired_before_ms()?;
+    let longest_usual_move = (collection.retention.samples_ms / 2).max(DAY_MS as u64);
+    if horizon.abs_diff(before.samples_ms) <= longest_usual_move {
+        return None;
+    }
+    let for_ever = SeriesRetention::default();
+    collection.begin_grace(before, for_ever);
+    Some(horizon)
+}
+
+fn newest_plausible(collection: &Collection) -> Option<i64> {
+    collection.newest_plausible_ms.or(collection.newest_ms)
 }
 
 fn check(retention: SeriesRetention) -> Result<(), LayerError> {
@@ -70,8 +115,8 @@ fn length(retention_ms: u64) -> u64 {
 }
 
 /// Moves the horizon. Neither a wrong clock nor a sample from the future can move it alone.
-pub fn advance(collection: &mut Collection, wall_ms: i64) {
-    let Some(newest) = collection.newest_ms else {
+fn advance(collection: &mut Collection, wall_ms: i64) {
+    let Some(newest) = newest_plausible(collection) else {
         return;
     };
     let present = newest.min(wall_ms);
@@ -85,7 +130,7 @@ pub fn advance(collection: &mut Collection, wall_ms: i64) {
 
 /// Whether the clock can expire more than the last sweep has, even without an append.
 pub fn ages_by_clock(collection: &Collection) -> bool {
-    collection.retention.samples_ms > 0 && collection.newest_ms > Some(collection.swept_ms)
+    collection.retention.samples_ms > 0 && newest_plausible(collection) > Some(collection.swept_ms)
 }
 
 pub fn begin_sweep_if_due(collection: &mut Collection, wall_ms: i64) {
@@ -101,12 +146,19 @@ fn new_sweep(collection: &mut Collection, wall_ms: i64) -> Sweep {
     collection.swept_ms = wall_ms;
     Sweep {
         inbox_end: collection.inbox_end,
-        horizon: collection.horizon,
+        horizon: collection.stored_horizon(),
         next_series: 0,
     }
 }
 
 impl Step<'_, '_> {
+    pub fn count_grace_minute(&mut self) -> Result<(), LayerError> {
+        if self.collection.count_grace_minute() {
+            self.collection.sweep = Some(new_sweep(&mut self.collection, wall_ms(self.txn)));
+        }
+        Ok(())
+    }
+
     /// Begins or continues a sweep.
     pub fn sweep(&mut self) -> Result<(), LayerError> {
         let mut sweep = match self.collection.sweep.take() {

@@ -1,5 +1,5 @@
 //! Decides which chores are due. Its timers begin again with each leader, which only delays the
-//! sweep of an idle collection.
+//! sweep of an idle collection, and the end of a grace.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,6 +14,7 @@ use crate::store::collection::{Collection, DROPPED, entries};
 const IDLE: Duration = Duration::from_secs(20);
 /// A sweep that would rewrite many blocks for few samples waits so long after the previous one.
 const PAUSE: Duration = Duration::from_secs(15 * 60);
+const MINUTE: Duration = Duration::from_secs(60);
 const FEW_SERIES: u64 = 256;
 const MANY_SAMPLES_PER_SERIES: u64 = 16;
 /// Writers add a request each for every round of chores. To keep up, a round has more steps the
@@ -39,18 +40,23 @@ impl Schedule {
         let mut earlier_timers = std::mem::take(&mut self.timers);
         let mut tasks = Vec::new();
         let mut sweeps = Vec::new();
+        let mut minutes = Vec::new();
         for (name, collection) in collections {
             let steps = spread::steps_due(&collection).min(MAX_ROUND_STEPS - tasks.len() as u64);
             tasks.extend((0..steps).map(|_| Task::Drain(name.clone())));
 
             let mut timer = earlier_timers.remove(&collection.id).unwrap_or_default();
             timer.observe(&collection, now);
+            if timer.ends_grace_minute(&collection, now) {
+                minutes.push(Task::CountGraceMinute(name.clone()));
+            }
             if sweeps.len() < MAX_ROUND_SWEEPS && timer.is_sweep_due(state, &collection, now)? {
                 timer.note_sweep(&collection, now);
                 sweeps.push(Task::Sweep(name));
             }
             self.timers.insert(collection.id, timer);
         }
+        tasks.append(&mut minutes);
         tasks.append(&mut sweeps);
         if entries(state, DROPPED)? > 0 {
             tasks.push(Task::RemoveDropped(()));
@@ -67,7 +73,10 @@ pub fn next_work(state: &ReadTxn, wall_micros: u64) -> Result<Option<Duration>, 
     let wall_ms = (wall_micros / 1000).cast_signed();
     let mut waits = Vec::new();
     for (_, collection) in Collection::all(state)? {
-        if collection.sweep.is_some() || collection.unfolded_samples > 0 {
+        if collection.sweep.is_some()
+            || collection.unfolded_samples > 0
+            || !collection.graces.is_empty()
+        {
             return Ok(Some(Duration::ZERO));
         }
         if retention::ages_by_clock(&collection) {
@@ -84,6 +93,7 @@ struct Timer {
     /// When this leader last saw an append, or began a sweep because there was none.
     active_at: Duration,
     paused_until: Duration,
+    grace_minute_began: Option<Duration>,
 }
 
 impl Timer {
@@ -92,6 +102,20 @@ impl Timer {
             self.inbox_end = collection.inbox_end;
             self.active_at = now;
         }
+    }
+
+    /// However far the clock has moved, it counts as one minute.
+    fn ends_grace_minute(&mut self, collection: &Collection, now: Duration) -> bool {
+        if collection.graces.is_empty() {
+            self.grace_minute_began = None;
+            return false;
+        }
+        let began = self.grace_minute_began.get_or_insert(now);
+        let is_over = now >= *began + MINUTE;
+        if is_over {
+            *began = now;
+        }
+        is_over
     }
 
     fn note_sweep(&mut self, collection: &Collection, now: Duration) {

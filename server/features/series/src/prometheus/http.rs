@@ -64,14 +64,17 @@ fn check_format(headers: &HeaderMap, message: &str) -> Result<(), String> {
 }
 
 /// A sender repeats a request after 5xx, and drops it after 4xx. By default it drops it even after
-/// 429, so an overload is 503 too.
+/// 429, so an overload is 503 too. So is all that an operator ends by giving the cluster space or
+/// an upgrade. What needs another request or another address is final.
 fn status_of(error: &Status) -> StatusCode {
     match (error.code(), txn_error_of(error).reason) {
         (_, reason::TXN_TOO_LARGE) => StatusCode::PAYLOAD_TOO_LARGE,
         (_, reason::LIMIT_REACHED) => StatusCode::BAD_REQUEST,
-        // Another node would take the request that a delayed replica refuses.
-        (_, reason::BEHIND) => StatusCode::SERVICE_UNAVAILABLE,
-        (Code::InvalidArgument | Code::OutOfRange, _) => StatusCode::BAD_REQUEST,
+        (_, reason::UPGRADE_NEEDED) => StatusCode::SERVICE_UNAVAILABLE,
+        (Code::InvalidArgument | Code::OutOfRange | Code::FailedPrecondition, _) => {
+            StatusCode::BAD_REQUEST
+        }
+        (Code::NotFound, _) => StatusCode::NOT_FOUND,
         (Code::Unauthenticated, _) => StatusCode::UNAUTHORIZED,
         (Code::PermissionDenied, _) => StatusCode::FORBIDDEN,
         _ => StatusCode::SERVICE_UNAVAILABLE,
@@ -93,11 +96,14 @@ mod tests {
             reason::OVERLOADED,
             reason::CLIENT_LIMIT,
             reason::STOPPING,
+            reason::BEHIND,
         ] {
             assert_eq!(status(TxnError::not_committed(cause, "")), 503, "{cause}");
         }
         assert_eq!(status(TxnError::invalid(reason::DISK_FULL, "")), 503);
         assert_eq!(status(TxnError::unknown(reason::LEADER_LOST, "")), 503);
         assert_eq!(status(TxnError::invalid(reason::LIMIT_REACHED, "")), 400);
+        assert_eq!(status(TxnError::invalid(reason::BEHIND, "delayed")), 400);
+        assert_eq!(status(TxnError::invalid(reason::NO_SUCH_DATABASE, "")), 404);
     }
 }

@@ -10,7 +10,6 @@ use calamus_host::service::layers::PAGE_BYTES;
 use calamus_host::service::memory::error_of;
 use calamus_host::service::{Reply, reply, require_range};
 use calamus_memory::{Account, Meter};
-use calamus_proto::v1::label_matcher::Operator;
 use calamus_proto::v1::{Consistency, LabelMatcher, QuerySeriesRequest, Series, SeriesSelection};
 use calamus_replication::error::{TxnError, reason};
 use prost::Message;
@@ -18,7 +17,10 @@ use tonic::Request;
 
 use super::http::MAX_READ_BYTES;
 use super::{Remote, wire};
+use crate::budget::Budget;
+use crate::pattern::Dialect;
 use crate::query;
+use crate::selection::Selection;
 
 const MAX_QUERIES: usize = 16;
 const MAX_ANSWER_BYTES: usize = 64 << 20;
@@ -55,6 +57,7 @@ impl Remote {
             let memory = account.reserve(wanted_bytes).await.map_err(error_of)?;
             let mut builder = Builder {
                 meter: Meter::new(account.clone(), memory),
+                dialect: dialect_of(&request),
                 bytes: 0,
                 pages: 0,
             };
@@ -74,7 +77,14 @@ impl Remote {
     }
 }
 
-fn queries_of(posted: &Posted) -> Result<Vec<QuerySeriesRequest>, TxnError> {
+fn dialect_of(request: &Request<Posted>) -> Dialect {
+    match request.metadata().get("user-agent") {
+        Some(agent) if agent.as_bytes().starts_with(b"Prometheus/2.") => Dialect::Prometheus2,
+        _ => Dialect::Prometheus3,
+    }
+}
+
+fn queries_of(posted: &Posted) -> Result<Vec<SeriesSelection>, TxnError> {
     let encoded = wire::decompress(&posted.body)?;
     let request = wire::ReadRequest::decode(&encoded[..]).map_err(wire::malformed)?;
     let accepted = &request.accepted_answers;
@@ -90,7 +100,7 @@ fn queries_of(posted: &Posted) -> Result<Vec<QuerySeriesRequest>, TxnError> {
     Ok(request.queries.into_iter().map(translate).collect())
 }
 
-fn translate(collection: &str, query: wire::Query) -> QuerySeriesRequest {
+fn translate(collection: &str, query: wire::Query) -> SeriesSelection {
     let mut selection = SeriesSelection::default();
     selection.collection = collection.to_owned();
     selection.start_ms = Some(query.first_ms);
@@ -100,45 +110,16 @@ fn translate(collection: &str, query: wire::Query) -> QuerySeriesRequest {
         let mut matcher = LabelMatcher::default();
         matcher.name = given.name;
         matcher.operator = given.operator;
-        matcher.value = match matcher.operator() {
-            Operator::Matches | Operator::NotMatches => with_ascii_classes(&given.value),
-            _ => given.value,
-        };
+        matcher.value = given.value;
         selection.matchers.push(matcher);
     }
-    let mut request = QuerySeriesRequest::default();
-    request.selection = Some(selection);
-    request
-}
-
-/// In Prometheus' expressions, `\w`, `\d` and `\s` know only ASCII. In ours they know Unicode.
-fn with_ascii_classes(pattern: &str) -> String {
-    let mut translated = String::new();
-    let mut letters = pattern.chars();
-    while let Some(letter) = letters.next() {
-        if letter != '\\' {
-            translated.push(letter);
-            continue;
-        }
-        match letters.next() {
-            Some('w') => translated += "[0-9A-Za-z_]",
-            Some('W') => translated += "[^0-9A-Za-z_]",
-            Some('d') => translated += "[0-9]",
-            Some('D') => translated += "[^0-9]",
-            Some('s') => translated += r"[\t\n\f\r ]",
-            Some('S') => translated += r"[^\t\n\f\r ]",
-            escaped => {
-                translated.push(letter);
-                translated.extend(escaped);
-            }
-        }
-    }
-    translated
+    selection
 }
 
 /// Builds an answer within the limits.
 struct Builder {
     meter: Meter,
+    dialect: Dialect,
     bytes: usize,
     pages: usize,
 }
@@ -148,11 +129,11 @@ impl Builder {
     fn body(
         &mut self,
         state: &ReadTxn,
-        queries: &[QuerySeriesRequest],
+        queries: &[SeriesSelection],
     ) -> Result<Option<Bytes>, TxnError> {
         let mut results = Vec::new();
         for query in queries {
-            let Some(mut series) = self.all_pages(state, query.clone())? else {
+            let Some(mut series) = self.all_pages(state, query)? else {
                 return Ok(None);
             };
             series.sort_unstable_by(|a, b| label_pairs(a).cmp(label_pairs(b)));
@@ -168,11 +149,13 @@ impl Builder {
     fn all_pages(
         &mut self,
         state: &ReadTxn,
-        mut query: QuerySeriesRequest,
+        given: &SeriesSelection,
     ) -> Result<Option<Vec<wire::Series>>, TxnError> {
+        let mut selection = Selection::new(Some(given), self.dialect)?;
+        let mut query = QuerySeriesRequest::default();
         let mut all = Vec::new();
         loop {
-            let page = query::page(state, &query)?;
+            let page = query::page_of(state, &mut selection, &query, Budget::PAGE)?;
             self.count_page(page.series.iter().map(bytes_of).sum())?;
             if !self.meter.cover(PAGE_MEMORY_BYTES + COPIES * self.bytes) {
                 return Ok(None);
@@ -197,7 +180,7 @@ impl Builder {
         } else {
             return Ok(());
         };
-        let text = format!("{why}; ask for fewer series, or a shorter time");
+        let text = format!("{why}; add a condition with `=`, or ask for a shorter time");
         Err(TxnError::invalid(reason::RESULT_TOO_LARGE, text))
     }
 }
@@ -228,15 +211,5 @@ fn join(all: &mut Vec<wire::Series>, series: Series) {
             labels: series.labels,
             samples: samples.collect(),
         }),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn classes_know_only_ascii() {
-        let regex = regex::Regex::new(&super::with_ascii_classes(r"^[\w.]+\\d$")).unwrap();
-        assert!(regex.is_match(r"St.Olav\d"));
-        assert!(!regex.is_match(r"Tromsø\d"));
     }
 }

@@ -88,6 +88,9 @@ const MOST_DECODED_BYTES: usize = 4 << 20;
 
 /// Checks the length that a body announces, and reserves the memory for it: decompressed,
 /// translated, sent on to the leader, and a part of it decoded.
+///
+/// It enlarges the reservation that the port has made for the body. A second one could find the
+/// client's share taken by the first, at every attempt.
 pub fn reserve(account: &Account, body: &[u8], max_bytes: usize) -> Result<Reservation, TxnError> {
     let bytes = snap::raw::decompress_len(body).map_err(malformed)?;
     if bytes > max_bytes {
@@ -95,8 +98,9 @@ pub fn reserve(account: &Account, body: &[u8], max_bytes: usize) -> Result<Reser
             format!("the body announces {bytes} bytes, and the limit is {max_bytes}; split it");
         return Err(TxnError::invalid(reason::TXN_TOO_LARGE, text));
     }
-    let needed_bytes = 3 * bytes + MOST_DECODED_BYTES.min(DECODED_FACTOR * bytes);
-    let mut memory = Reservation::default();
+    let decoded_bytes = MOST_DECODED_BYTES.min(DECODED_FACTOR * bytes);
+    let needed_bytes = 2 * body.len() + 3 * bytes + decoded_bytes;
+    let mut memory = account.take_requests().pop().unwrap_or_default();
     account
         .cover_request(&mut memory, needed_bytes)
         .map_err(error_of)?;

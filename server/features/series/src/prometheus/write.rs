@@ -9,8 +9,12 @@
 //! A sender drops a request after 400. So the valid series are committed before an invalid one is
 //! reported. In the same way, a collection that has no room for new series still gets the samples
 //! of its old ones.
+//!
+//! A repeated request begins with its first append again. If it has more appends than the database's
+//! quota admits in a second, every attempt would fail at the same one. So the later appends wait.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
@@ -30,6 +34,10 @@ use super::{Remote, wire};
 use crate::layer::SeriesLayer;
 use crate::store::collection::{Collection, Tree};
 use crate::store::labels;
+
+const QUOTA_PAUSE: Duration = Duration::from_millis(250);
+/// Prometheus gives up an attempt after 30 s.
+const MAX_QUOTA_WAIT: Duration = Duration::from_secs(25);
 
 /// A request with its memory, which stays reserved while a thread decodes it.
 struct Write {
@@ -122,16 +130,41 @@ impl Remote {
         let collection = &write.posted.name;
         let is_allowed = |rights: &Rights| rights.range(Action::Write, collection, None);
         let line = || format!("append_samples {}", quote(collection.as_bytes()));
-        for append in std::mem::take(&mut received.appends) {
-            let (done, _) = self
-                .calls
-                .change::<SeriesLayer>(caller, &append, None, is_allowed, line)
-                .await?;
+        let mut waited = Duration::ZERO;
+        for (place, append) in received.appends.iter().enumerate() {
+            let (done, _) = loop {
+                let change = self
+                    .calls
+                    .change::<SeriesLayer>(caller, append, None, is_allowed, line);
+                match change.await {
+                    Err(error) if place > 0 && error.reason == reason::RATE_EXCEEDED => {
+                        if waited >= MAX_QUOTA_WAIT {
+                            return Err(beyond_rate(error, place, received.appends.len()));
+                        }
+                        tokio::time::sleep(QUOTA_PAUSE).await;
+                        waited += QUOTA_PAUSE;
+                    }
+                    outcome => break outcome?,
+                }
+            };
             received.tally.stored = received.tally.stored.saturating_sub(done.too_old);
             received.tally.too_old += done.too_old;
         }
         Ok(received)
     }
+}
+
+/// The lowest quota admits a write a second. So only other writers can have delayed a request with
+/// few appends, and it may succeed later.
+fn beyond_rate(error: TxnError, done: usize, appends: usize) -> TxnError {
+    if appends as u64 <= MAX_QUOTA_WAIT.as_secs() {
+        return error;
+    }
+    let text = format!(
+        "the request needs {appends} writes, of which the database's quota has admitted {done} in \
+         {MAX_QUOTA_WAIT:?}; lower max_samples_per_send, or raise --max-writes"
+    );
+    TxnError::invalid(reason::TXN_TOO_LARGE, text)
 }
 
 #[cfg(test)]

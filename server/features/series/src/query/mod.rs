@@ -16,6 +16,7 @@ use calamus_replication::layer::LayerError;
 
 use self::output::Output;
 use crate::budget::{Budget, cost};
+use crate::pattern::Dialect;
 use crate::selection::{Found, Position, Selection, bad_query};
 use crate::store::block::Blocks;
 use crate::store::collection::{Collection, Tree};
@@ -40,7 +41,17 @@ pub fn page_within(
     request: &QuerySeriesRequest,
     budget: Budget,
 ) -> Result<QuerySeriesResponse, LayerError> {
-    let selection = Selection::new(request.selection.as_ref())?;
+    let mut selection = Selection::new(request.selection.as_ref(), Dialect::Rust)?;
+    page_of(state, &mut selection, request, budget)
+}
+
+/// As [`page_within`], for a compiled selection instead of that in the request.
+pub fn page_of(
+    state: &ReadTxn,
+    selection: &mut Selection<'_>,
+    request: &QuerySeriesRequest,
+    budget: Budget,
+) -> Result<QuerySeriesResponse, LayerError> {
     let start = Position::read(&request.page)?;
     let Ok(resolution) = Resolution::try_from(request.resolution) else {
         let text = format!("resolution: {} is unknown; use 0 to 3", request.resolution);
@@ -55,7 +66,7 @@ pub fn page_within(
         collection: &collection,
         output: Output::new(resolution, request.limit, budget),
     };
-    if let Some(next) = reader.read(&selection, start)? {
+    if let Some(next) = reader.read(selection, start)? {
         response.next_page = next.to_page();
     }
     response.series = reader.output.series;
@@ -72,7 +83,7 @@ impl Reader<'_> {
     /// Fills the page, and returns where the next one begins.
     fn read(
         &mut self,
-        selection: &Selection<'_>,
+        selection: &mut Selection<'_>,
         start: Position,
     ) -> Result<Option<Position>, LayerError> {
         let times = self.times_to_read(&selection.times);

@@ -7,6 +7,7 @@ use calamus_replication::error::reason;
 use calamus_replication::layer::{LayerError, LayerTxn, State};
 use prost::Message;
 
+use super::grace::Grace;
 use super::{malformed, read_number};
 use crate::limits::MAX_COLLECTIONS;
 use crate::time::{self, ALL_TIMES};
@@ -52,6 +53,12 @@ pub struct Collection {
     /// The wall time at which the last sweep began.
     #[prost(sint64, tag = "15")]
     pub swept_ms: i64,
+    /// The oldest comes first.
+    #[prost(message, repeated, tag = "16")]
+    pub graces: Vec<Grace>,
+    /// Only if `newest_ms` was far in the future: the latest written time that was not.
+    #[prost(sint64, optional, tag = "17")]
+    pub newest_plausible_ms: Option<i64>,
 }
 
 /// What lies before these times has expired. Always `rollups_ms <= samples_ms`.
@@ -111,13 +118,18 @@ impl Collection {
         Ok(all)
     }
 
-    pub(super) fn read(stored: &[u8]) -> Result<Collection, LayerError> {
+    pub fn read(stored: &[u8]) -> Result<Collection, LayerError> {
         let collection = Collection::decode(stored).map_err(|_| malformed("a collection"))?;
         if collection.version != VERSION {
             let what = format!("a collection has version {}", collection.version);
             return Err(LayerError::unreadable(COLLECTIONS, what));
         }
-        if !collection.horizon.is_valid() || collection.inbox_start > collection.inbox_end {
+        let has_valid_horizons = collection.horizon.is_valid()
+            && collection
+                .graces
+                .iter()
+                .all(|grace| grace.horizon.is_valid());
+        if !has_valid_horizons || collection.inbox_start > collection.inbox_end {
             return Err(malformed("a collection"));
         }
         Ok(collection)
@@ -158,6 +170,12 @@ impl Collection {
         self.inbox_end - self.inbox_start
     }
 
+    /// The horizon of samples, if it has passed any.
+    pub fn expired_before_ms(&self) -> Option<i64> {
+        let horizon = self.horizon.samples_ms;
+        (self.oldest_ms? < horizon).then_some(horizon)
+    }
+
     pub fn series_count(&self, state: &impl State) -> Result<u64, LayerError> {
         entries(state, &self.tree(Tree::Labels))
     }
@@ -170,6 +188,8 @@ impl Collection {
         described.folded_samples = self.folded_samples;
         described.unfolded_samples = self.unfolded_samples;
         described.newest_ms = self.newest_ms;
+        described.expired_before_ms = self.expired_before_ms();
+        described.grace = self.describe_grace(state)?;
         for tree in Tree::ALL {
             let info = state.tree_info(&self.tree(tree))?;
             let bytes = info.map_or(0, |info| info.pages * PAGE_BYTES as u64);
@@ -221,7 +241,7 @@ impl Tree {
 
 /// The leader's clock, as a time of samples.
 pub fn wall_ms(txn: &LayerTxn<'_>) -> i64 {
-    time::clamp((txn.wall_micros() / 1000).cast_signed())
+    time::of_micros(txn.wall_micros())
 }
 
 /// The number of keys in a tree that may be missing.

@@ -96,6 +96,26 @@ fn records_have_their_golden_bytes() {
 }
 
 #[test]
+fn a_grace_has_its_golden_bytes() {
+    let added = [
+        130, 1, 12, 10, 4, 8, 4, 16, 1, 18, 2, 8, 99, 24, 61, 136, 1, 6,
+    ];
+    let stored = [COLLECTION, &added].concat();
+    let read = Collection::read(&stored).unwrap();
+    assert_eq!(read.encode_to_vec(), stored);
+    let grace = read.graces[0];
+    assert_eq!(
+        (
+            grace.horizon.samples_ms,
+            grace.undo.samples_ms,
+            grace.minutes_left
+        ),
+        (2, 99, 61)
+    );
+    assert_eq!(read.newest_plausible_ms, Some(3));
+}
+
+#[test]
 fn damaged_bytes_never_panic() {
     for golden in [COMPRESSED_BLOCK, EVEN_BLOCK, CHUNK, COLLECTION] {
         for bit in 0..8 * golden.len() {

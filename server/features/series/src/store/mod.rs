@@ -18,6 +18,7 @@
 
 pub mod block;
 pub mod collection;
+pub mod grace;
 pub mod labels;
 pub mod summary;
 pub mod unfolded;

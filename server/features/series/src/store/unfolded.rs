@@ -144,7 +144,7 @@ impl GroupSamples {
         Ok(())
     }
 
-    pub(super) fn add(&mut self, mut chunks: &[u8]) -> Result<(), LayerError> {
+    pub fn add(&mut self, mut chunks: &[u8]) -> Result<(), LayerError> {
         self.bytes += chunks.len() as u64;
         let mut previous_time = 0;
         while !chunks.is_empty() {

@@ -17,6 +17,7 @@ use tempfile::TempDir;
 
 use crate::budget::Budget;
 use crate::layer::{Request, Response, SeriesLayer, Task};
+use crate::preview;
 use crate::query::page_within;
 use crate::store::collection::Collection;
 
@@ -66,6 +67,15 @@ pub fn append_request(collection: &str, series: Vec<Series>) -> AppendSamplesReq
     request
 }
 
+pub fn retention_request(samples_ms: u64, rollups_ms: u64) -> SetRetentionRequest {
+    let mut request = SetRetentionRequest::default();
+    request.collection = NAME.to_owned();
+    let retention = request.retention.insert(Default::default());
+    retention.samples_ms = samples_ms;
+    retention.rollups_ms = rollups_ms;
+    request
+}
+
 pub struct Leader {
     pub rig: Rig,
     _directory: TempDir,
@@ -111,13 +121,18 @@ impl Leader {
         assert!(error.message.contains("labels[0].name"), "{error}");
     }
 
+    /// Without a grace.
     pub fn set_retention(&mut self, samples_ms: u64, rollups_ms: u64) -> Result<(), TxnError> {
-        let mut request = SetRetentionRequest::default();
-        request.collection = NAME.to_owned();
-        let retention = request.retention.insert(Default::default());
-        retention.samples_ms = samples_ms;
-        retention.rollups_ms = rollups_ms;
+        let mut request = retention_request(samples_ms, rollups_ms);
+        request.at_once = true;
         self.call(Task::SetRetention(request)).map(drop)
+    }
+
+    pub fn set_retention_with_grace(&mut self, samples_ms: u64, rollups_ms: u64) {
+        self.call(Task::SetRetention(retention_request(
+            samples_ms, rollups_ms,
+        )))
+        .unwrap();
     }
 
     pub fn delete(
@@ -127,13 +142,11 @@ impl Leader {
     ) -> u64 {
         let mut request = DeleteSamplesRequest::default();
         request.selection = Some(selection);
+        request.allow_unknown_labels = true;
         let mut deleted = 0;
         loop {
-            let part = self
-                .call(Task::Delete(request.clone()))
-                .unwrap()
-                .deleted
-                .unwrap();
+            let (delete, _) = preview::delete(&self.rig.read(), request.clone()).unwrap();
+            let part = self.call(delete).unwrap().deleted.unwrap();
             deleted += part.deleted;
             if part.next_page.is_empty() {
                 return deleted;

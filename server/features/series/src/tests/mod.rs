@@ -3,4 +3,5 @@
 mod leader;
 mod model;
 mod rules;
+mod slips;
 mod sqlite;

@@ -90,7 +90,8 @@ impl History {
                     .set_retention(retention[0] as u64, retention[1] as u64)
                     .unwrap();
             }
-            58..70 => {
+            58..62 => self.slip(),
+            62..72 => {
                 let budget = self.one_of([1, 300, 1_000, 8_000]);
                 self.leader.replace(Budget(budget));
             }
@@ -100,6 +101,17 @@ impl History {
                 }
             }
         }
+    }
+
+    /// Shortens the retention, sweeps for a while, and takes it back. The model never learns of it.
+    fn slip(&mut self) {
+        let before = self.leader.collection().retention;
+        self.leader.set_retention_with_grace(1, 1);
+        for _ in 0..self.random.random_range(0..6) {
+            self.leader.rig.chores();
+        }
+        self.leader
+            .set_retention_with_grace(before.samples_ms, before.rollups_ms);
     }
 
     fn append(&mut self) {

@@ -118,9 +118,12 @@ fn neither_a_wrong_clock_nor_a_future_sample_expires_anything() {
     leader.append(at([now])).unwrap();
     leader.wait(0);
     leader.rig.wall_micros = true_micros;
-    leader.append(at([2 * now])).unwrap();
+    leader.append(at([now + 9 * DAY_MS])).unwrap();
     leader.wait(20);
-    assert_eq!(leader.read_all(Samples)[0].times_ms, [now, 2 * now]);
+    assert_eq!(
+        leader.read_all(Samples)[0].times_ms,
+        [now, now + 9 * DAY_MS]
+    );
 
     leader.wait(86_400);
     assert_eq!(leader.sizes().folded_samples, 1);
