@@ -125,7 +125,11 @@ impl<T: Trees> View<'_, T> {
         // and one more.
         let has_order_or_filter = order != SortOrder::None || has_filter(request);
         let reads_all = is_sorted && has_order_or_filter;
-        let sort = |pairs: &mut Vec<KeyValue>| {
+        let sort = |pairs: &mut Vec<KeyValue>| -> Result<(), LayerError> {
+            // The pairs arrive in the order of their keys, so that sort takes one pass.
+            if target != SortTarget::Key {
+                self.spend_on_sort(pairs.len())?;
+            }
             pairs.sort_by(|a, b| {
                 if order == SortOrder::Descend {
                     by(target, b, a)
@@ -133,6 +137,7 @@ impl<T: Trees> View<'_, T> {
                     by(target, a, b)
                 }
             });
+            Ok(())
         };
 
         let mut kvs = Vec::new();
@@ -167,7 +172,7 @@ impl<T: Trees> View<'_, T> {
                 return Ok(ControlFlow::Break(()));
             }
             if kvs.len() >= most_kept {
-                sort(&mut kvs);
+                sort(&mut kvs)?;
                 kvs.truncate(limit + 1);
                 bytes = kvs.iter().map(size).sum();
             }
@@ -183,7 +188,7 @@ impl<T: Trees> View<'_, T> {
             return Ok(RangeResponse::default());
         }
         if is_sorted {
-            sort(&mut kvs);
+            sort(&mut kvs)?;
         }
         let more = kvs.len() > limit;
         kvs.truncate(limit);
@@ -302,5 +307,47 @@ fn satisfies(compare: &Compare, record: &Record) -> bool {
         Ok(CompareResult::Greater) => ordering.is_gt(),
         Ok(CompareResult::Less) => ordering.is_lt(),
         Err(_) => true,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use calamus_engine::Database;
+
+    use super::*;
+    use crate::store::{Budget, KEYS};
+
+    #[test]
+    fn sorts_and_repeated_counts_use_up_the_budget() {
+        let temp = tempfile::tempdir().unwrap();
+        let database = Database::open(temp.path()).unwrap();
+        let mut record = Vec::new();
+        Record::default().encode(&mut record);
+        let filled = database.write(|txn| {
+            txn.create_tree(KEYS)?;
+            for number in 0..2000 {
+                txn.put(KEYS, format!("k{number}").as_bytes(), &record)?;
+            }
+            Ok(())
+        });
+        filled.unwrap();
+
+        let snapshot = database.read();
+        let times_answered = |request: &RangeRequest, budget_bytes| {
+            let budget = Budget::new(false, budget_bytes);
+            let view = View::new(&snapshot, 1, &[], &budget);
+            let is_answered = |_: &u32| view.range(request, 1, &mut (1 << 20)).is_ok();
+            (0..100).take_while(is_answered).count()
+        };
+        let mut request = RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            ..RangeRequest::default()
+        };
+        assert_eq!(times_answered(&request, 16 << 20), 8);
+        request.set_sort_target(SortTarget::Value);
+        assert_eq!(times_answered(&request, 16 << 20), 1);
+        request.count_only = true;
+        assert_eq!(times_answered(&request, 64 << 10), 1);
     }
 }

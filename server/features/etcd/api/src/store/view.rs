@@ -18,11 +18,17 @@ use crate::span::{Span, after};
 /// How much a view reads on a thread that it shares with other tasks. An entry counts as 1 KiB, or
 /// its size.
 const SHORT_BYTES: usize = 512 << 10;
+/// Counting a key takes about as long as reading this many bytes.
+const COUNTED_KEY_BYTES: usize = 64;
+/// So does sorting a pair, among more than [`FEW_PAIRS`].
+const SORTED_PAIR_BYTES: usize = 6 << 10;
+const FEW_PAIRS: usize = 1000;
 
 /// What a request may still read, in all of its views.
 pub(crate) struct Budget {
     left: Cell<usize>,
     is_short: bool,
+    has_counted: Cell<bool>,
 }
 
 impl Budget {
@@ -31,6 +37,7 @@ impl Budget {
         Budget {
             left: Cell::new(if is_short { SHORT_BYTES } else { bytes }),
             is_short,
+            has_counted: Cell::new(false),
         }
     }
 
@@ -136,6 +143,24 @@ impl<'a, T: Trees> View<'a, T> {
         };
         self.budget.left.set(left);
         Ok(())
+    }
+
+    /// A count visits each leaf. The first may have any size, so that any range can be deleted, and
+    /// leaves half of the budget for the rest.
+    fn spend_on_count(&self, keys: usize) -> Result<(), LayerError> {
+        let cost = keys.saturating_mul(COUNTED_KEY_BYTES);
+        if self.budget.has_counted.replace(true) {
+            return self.spend(cost);
+        }
+        self.spend(cost.min(self.budget.left.get() / 2))
+    }
+
+    /// Precedes a sort of so many pairs.
+    pub(super) fn spend_on_sort(&self, pairs: usize) -> Result<(), LayerError> {
+        if pairs <= FEW_PAIRS {
+            return Ok(());
+        }
+        self.spend(pairs * SORTED_PAIR_BYTES)
     }
 
     fn copy(&self, cursor: &Cursor<'_, T::Pages>) -> Result<Bytes, LayerError> {
@@ -344,10 +369,7 @@ impl<'a, T: Trees> View<'a, T> {
             self.may_take_long()?;
             self.spend(0)?;
             let mut count = self.trees.count(KEYS, span.bounds())? as i64;
-            // It has visited each leaf. One count of any size is allowed, and half of the budget
-            // stays for the rest.
-            let cost = (count as usize).saturating_mul(16);
-            self.spend(cost.min(self.budget.left.get() / 2))?;
+            self.spend_on_count(count as usize)?;
             // Kubernetes lists in pages at a recent revision. Undoing the changes since then beats
             // reading every key.
             if self.newest - revision <= count {
