@@ -42,6 +42,7 @@ pub const RETRY: Duration = Duration::from_secs(1);
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a cancelled run keeps reading applied frames.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const NOT_DRAINED: &str = "the continuous backup ends before the newest commits; take a backup";
 
 /// The runs of a node.
 #[derive(Clone, Default)]
@@ -417,8 +418,14 @@ impl BackupJob<'_> {
     }
 
     fn follow(&mut self, every: Duration) -> Result<(), RunError> {
-        while self.run.should_continue() {
+        // A run that is cancelled as its full backup ends still needs a follower, for the commits
+        // since that backup's last frame.
+        loop {
             let Ok(mut follower) = self.backups.follow(self.engine, every)? else {
+                if !self.run.should_continue() {
+                    tracing::warn!("{NOT_DRAINED}");
+                    return Ok(());
+                }
                 // This falls back to a full backup for the same reason, and reports that reason.
                 self.back_up(RunKind::Incremental)?;
                 continue;
@@ -445,7 +452,6 @@ impl BackupJob<'_> {
                 }
             }
         }
-        Ok(())
     }
 
     /// Archives the frames that this node has applied, and seals the increment.
@@ -453,10 +459,15 @@ impl BackupJob<'_> {
         let until = self.engine.applied().log_end().next_index();
         // An applied frame may not be durable here yet, and the disk may hang.
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        while follower.next_index() < until && Instant::now() < deadline {
-            if let Followed::FullDue(_) | Followed::Closed = follower.step(CANCEL_CHECK_INTERVAL)? {
-                return Ok(());
+        while follower.next_index() < until {
+            let followed = follower.step(CANCEL_CHECK_INTERVAL)?;
+            let has_ended = matches!(followed, Followed::FullDue(_) | Followed::Closed);
+            if has_ended || Instant::now() >= deadline {
+                break;
             }
+        }
+        if follower.next_index() < until {
+            tracing::warn!("{NOT_DRAINED}");
         }
         Ok(follower.end()?)
     }
@@ -478,7 +489,45 @@ fn is_transient(error: &BackupError) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use calamus_engine::RealDisk;
+    use calamus_engine::backup::{BackupOptions, DirectoryStore};
+
     use super::*;
+
+    #[test]
+    fn a_shutdown_just_after_the_full_backup_archives_the_commits_since() {
+        let temp = tempfile::tempdir().unwrap();
+        let database = calamus_engine::Database::open(&temp.path().join("data")).unwrap();
+        let commit = |tree| {
+            database.write(|txn| txn.create_tree(tree)).unwrap();
+        };
+        commit("before");
+        let store = DirectoryStore::new(Arc::new(RealDisk::new()), &temp.path().join("backups"));
+        let backups = Backups::new(Arc::new(store), BackupOptions::default());
+
+        let runs = Runs::default();
+        let kind = RunKind::Follow;
+        let mut run = runs.begin("a", kind, || false).unwrap();
+        let mut notify = |event| {
+            if let Event::Done(_) = event {
+                commit("after");
+                runs.end(Duration::ZERO);
+            }
+        };
+        work(
+            &mut run,
+            database.engine(),
+            &backups,
+            kind,
+            RETRY,
+            &mut notify,
+        )
+        .unwrap();
+
+        let catalog = backups.list().unwrap();
+        let archived = catalog.chains[0].newest().manifest.end.txn_id;
+        assert_eq!(archived, database.read().txn_id().0);
+    }
 
     #[test]
     fn runs_are_exclusive_and_report_their_status() {
