@@ -82,6 +82,31 @@ fn old_chains_expire_by_number_and_by_age_and_the_newest_is_tested() {
 
 #[test]
 #[ignore = "long"]
+fn a_shorter_keep_for_says_what_it_will_remove_and_can_be_taken_back() {
+    let bed = BackupBed::new("full_every = '1s'\nkeep_for = '6months'");
+    let node = bed.bootstrap("n1", &[]);
+    let first = wait_for("chains that are older than a second", || {
+        let listed = run_json(&["backup", "list", "--at", &bed.place])?;
+        listed["chains"].get(4)?;
+        Some(chains(&bed).remove(0))
+    });
+    let keep_for = |time: &str| {
+        bed.schedule(&format!("full_every = '1s'\nkeep_for = '{time}'"));
+        node.process.signal(Signal::HUP);
+    };
+
+    keep_for("1s");
+    wait_for("the notice", || {
+        let state = state(&node);
+        state["expiry_error"].as_str()?.find("of 1s will remove")
+    });
+    keep_for("6months");
+    wait_for("its end", || state(&node)["expiry_error"].as_null());
+    assert_eq!(chains(&bed)[0], first);
+}
+
+#[test]
+#[ignore = "long"]
 fn the_last_good_chain_stays_while_the_newest_is_damaged() {
     for (test, why) in [
         ("", "the newest chain cannot be read"),

@@ -14,11 +14,14 @@
 //! The results are JSON in the tree `$backup-care`, by target.
 
 use std::ops::ControlFlow;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_engine::backup::{BackupProgress, Backups, Keep, NewNode, RestoreOptions};
+use calamus_engine::backup::{
+    BackupProgress, Backups, ExpireReport, Keep, NewNode, RestoreError, RestoreOptions,
+};
 use calamus_engine::care::check_directory;
 use calamus_engine::replica::{Engine, SpaceLevel};
 use calamus_engine::tree::page::PAGE_BYTES;
@@ -33,6 +36,7 @@ use calamus_replication::leader::merger::WallClock;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
+use super::keep_for::KeepFor;
 use super::notes;
 use super::record::{Record, VersionedRecord};
 use super::turn::{RELEASE_RETRY, RELEASE_TIMEOUT, Turn};
@@ -46,8 +50,8 @@ const READER_RETRY: Duration = Duration::from_secs(20);
 const READER_LIMIT: Duration = Duration::from_secs(24 * 3600);
 /// A failed test or expiry is repeated after this time.
 const RETEST: Duration = Duration::from_secs(3600);
-/// What a test restore must leave free on its disk, which may be the node's.
-const SPARE_BYTES: u64 = 1 << 30;
+/// What a restored directory takes besides its pages: the first segments of its journal.
+const JOURNAL_BYTES: u64 = 8 << 20;
 
 /// The results for one target. Empty errors mean success.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +69,8 @@ pub struct Results {
     expired_after_micros: Option<u64>,
     /// Since when expiries have found a due chain being read, in microseconds since 1970.
     waits_since_micros: Option<u64>,
+    /// Missing before the first expiry, and after one by version 0.1.
+    keep_for: Option<KeepFor>,
 }
 
 /// Whether the last test of this cluster's backups in `target` has shown them to be bad.
@@ -87,11 +93,19 @@ pub fn local(engine: &Engine, target: &str, care: &CareSettings) -> Results {
             expiry_error: results.expiry_error,
             expired_after_micros: results.expired_after_micros,
             waits_since_micros: results.waits_since_micros,
+            keep_for: results.keep_for,
             ..Results::default()
         };
     }
     if !care.expires() {
         results.expiry_error.clear();
+    }
+    // This makes an expiry due, so the operator soon learns what a changed setting will remove.
+    if results
+        .keep_for
+        .is_some_and(|known| known.wanted != care.keep_for)
+    {
+        results.expired_after_micros = None;
     }
     Results {
         cluster_id,
@@ -175,6 +189,7 @@ pub(super) async fn look_after(
         clock: node.wall_clock().clone(),
         target: target.to_owned(),
         test_in: is_test_due.then(|| plan.care.test_dir.as_deref().unwrap_or(home).to_owned()),
+        home: home.to_owned(),
         period: plan.schedule.full_every.unwrap_or_default(),
         newest_micros,
         care: plan.care,
@@ -272,6 +287,37 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
+/// Why a test has not passed.
+enum TestError {
+    /// The backups cannot be restored.
+    Unsound(String),
+    /// The cause, such as a full disk, says nothing about the backups.
+    Hindered(String),
+}
+
+fn unsound(error: impl ToString) -> TestError {
+    TestError::Unsound(error.to_string())
+}
+
+fn is_same_disk(one: &Path, other: &Path) -> bool {
+    let device = |path: &Path| path.metadata().ok().map(|found| found.dev());
+    device(one) == device(other)
+}
+
+/// Checks that a restore of so many pages fits into the `free_bytes` of `parent`.
+fn check_room(parent: &Path, free_bytes: u64, pages: u64) -> Result<(), String> {
+    let needed_bytes = pages * PAGE_BYTES as u64 + JOURNAL_BYTES;
+    if free_bytes >= needed_bytes {
+        return Ok(());
+    }
+    Err(format!(
+        "{} can spare {} MiB, and a test needs {}; set `test_dir` to a larger disk",
+        parent.display(),
+        free_bytes >> 20,
+        needed_bytes.div_ceil(1 << 20)
+    ))
+}
+
 /// The blocking part.
 struct Job {
     engine: Engine,
@@ -280,6 +326,8 @@ struct Job {
     care: CareSettings,
     /// The directory for a test restore, if one is due.
     test_in: Option<PathBuf>,
+    /// The node's directory.
+    home: PathBuf,
     /// The time between scheduled full backups; zero if there are none.
     period: Duration,
     /// When the newest scheduled backup began.
@@ -291,11 +339,13 @@ impl Job {
     fn run(&self, backups: Result<Backups, String>, mut results: Results) -> Results {
         let target = &self.target;
         if let Some(parent) = &self.test_in {
-            let tested = self.prepare_scratch(parent).and_then(|scratch| {
-                let tested = self.test(&backups.clone()?, &scratch.work_path());
-                results.is_unsound = tested.is_err() && !self.is_short_of_space();
-                tested
-            });
+            let tested = self.test(parent, backups.clone());
+            match &tested {
+                Ok(()) => results.is_unsound = false,
+                Err(TestError::Unsound(_)) => results.is_unsound = true,
+                Err(TestError::Hindered(_)) => {}
+            }
+            let tested = tested.map_err(|(TestError::Unsound(why) | TestError::Hindered(why))| why);
             match &tested {
                 Ok(()) => info!(
                     backup_target = target,
@@ -309,6 +359,12 @@ impl Job {
         }
 
         if self.care.expires() {
+            if results.keep_for.is_none() {
+                // Version 0.1 does not record the time with which it has expired.
+                let has_expired = results.expired_after_micros.is_some();
+                let in_force = self.care.keep_for.filter(|_| has_expired);
+                results.keep_for = Some(KeepFor::settled(in_force));
+            }
             let expired = backups.and_then(|backups| self.expire(&backups, &mut results));
             results.expired_after_micros = self.newest_micros;
             let why = expired.err().unwrap_or_default();
@@ -328,26 +384,29 @@ impl Job {
                 parent.display()
             )
         })?;
-        let needed = self.engine.status().page_count * PAGE_BYTES as u64 + SPARE_BYTES;
-        if RealDisk::new().free_bytes(parent).map_err(text)? < needed {
-            let parent = parent.display();
-            let mib = needed >> 20;
-            return Err(format!(
-                "{parent} has less than the {mib} MiB free that a test needs; set `test_dir`"
-            ));
+        let mut free_bytes = RealDisk::new().free_bytes(parent).map_err(text)?;
+        if is_same_disk(parent, &self.home) {
+            free_bytes = free_bytes.min(self.engine.space().growth_bytes);
         }
+        check_room(parent, free_bytes, self.engine.status().page_count)?;
         Ok(scratch)
     }
 
-    /// Whether a test on the node's own disk must give way to writes.
-    fn is_short_of_space(&self) -> bool {
-        self.care.test_dir.is_none() && self.engine.space().level != SpaceLevel::Normal
-    }
+    fn test(&self, parent: &Path, backups: Result<Backups, String>) -> Result<(), TestError> {
+        let scratch_dir = self.prepare_scratch(parent).map_err(TestError::Hindered)?;
+        let scratch = &scratch_dir.work_path();
+        let backups = backups.map_err(TestError::Hindered)?;
+        // A test on the node's own disk gives way to writes.
+        let shares_disk = is_same_disk(parent, &self.home);
+        let must_give_way = || shares_disk && self.engine.space().level != SpaceLevel::Normal;
+        let ran_short = || {
+            let why = "its disk ran short; set `test_dir` to a larger one";
+            Err(TestError::Hindered(why.to_owned()))
+        };
 
-    fn test(&self, backups: &Backups, scratch: &Path) -> Result<(), String> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let mut on_progress = |at| {
-            if self.is_short_of_space() {
+            if must_give_way() {
                 ControlFlow::Break(())
             } else {
                 self.proceed(at)
@@ -361,24 +420,53 @@ impl Job {
         };
         let options = RestoreOptions::default();
         match backups.restore(&disk, scratch, node, &options, &mut on_progress) {
-            Err(_) if self.is_short_of_space() => {
-                return Err("the node's disk ran short; set `test_dir`".to_owned());
-            }
-            restored => restored.map_err(text)?,
+            // A cancellation for another cause is not recorded.
+            Err(RestoreError::Stopped) => return ran_short(),
+            Err(RestoreError::Storage(error)) if error.is_no_space() => return ran_short(),
+            restored => restored.map_err(unsound)?,
         };
 
-        let findings = check_directory(&disk, scratch, &mut |_| {})
-            .map_err(text)?
-            .findings;
-        match findings.first() {
-            Some(finding) => Err(format!("the restored database fails the check: {finding}")),
+        let checked = check_directory(&disk, scratch, &mut |_| {}).map_err(unsound)?;
+        match checked.findings.first() {
+            Some(finding) => Err(unsound(format!(
+                "the restored database fails the check: {finding}"
+            ))),
             None => Ok(()),
         }
     }
 
+    /// A `keep_for` that still waits counts as an error, so the status and the alert show it.
     fn expire(&self, backups: &Backups, results: &mut Results) -> Result<(), String> {
+        let keep_for = results.keep_for.get_or_insert_default();
+        let plan = |age| self.expire_by(backups, age, true);
+        let notice = keep_for.update(self.care.keep_for, self.clock.micros(), plan)?;
+        let age = keep_for.in_force;
+        let expired = self.expire_unless_read(backups, age, results);
+        notice.map_or(expired, Err)
+    }
+
+    fn expire_by(
+        &self,
+        backups: &Backups,
+        age: Option<Duration>,
+        dry_run: bool,
+    ) -> Result<ExpireReport, String> {
+        let mut keep = Keep::default();
+        keep.chains = self.care.keep_chains.map(usize::from);
+        keep.age = age;
+        backups
+            .expire_by_period(keep, self.period, dry_run)
+            .map_err(text)
+    }
+
+    fn expire_unless_read(
+        &self,
+        backups: &Backups,
+        age: Option<Duration>,
+        results: &mut Results,
+    ) -> Result<(), String> {
         let waited_since = results.waits_since_micros.take();
-        if !self.remove_due_chains(backups, results.is_unsound)? {
+        if !self.remove_due_chains(backups, age, results.is_unsound)? {
             return Ok(());
         }
         let now_micros = self.clock.micros();
@@ -400,16 +488,13 @@ impl Job {
     }
 
     /// Returns whether a due chain stays because it is being read.
-    fn remove_due_chains(&self, backups: &Backups, is_unsound: bool) -> Result<bool, String> {
-        let mut keep = Keep::default();
-        keep.chains = self.care.keep_chains.map(usize::from);
-        keep.age = self.care.keep_for;
-        let expire = |dry_run| {
-            backups
-                .expire_by_period(keep, self.period, dry_run)
-                .map_err(text)
-        };
-
+    fn remove_due_chains(
+        &self,
+        backups: &Backups,
+        age: Option<Duration>,
+        is_unsound: bool,
+    ) -> Result<bool, String> {
+        let expire = |dry_run| self.expire_by(backups, age, dry_run);
         let planned = expire(true)?;
         if planned.kept.is_empty() && self.newest_micros.is_some() {
             return Err(
@@ -475,6 +560,13 @@ impl Job {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_test_needs_little_more_space_than_its_data() {
+        let check = |pages| check_room(Path::new("/scratch"), 20 << 20, pages);
+        assert_eq!(check(1280), Ok(()));
+        assert!(check(2560).unwrap_err().contains("needs 28"));
+    }
 
     #[test]
     fn an_expiry_is_due_until_one_has_followed_the_newest_backup() {

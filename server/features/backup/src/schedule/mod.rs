@@ -46,6 +46,7 @@
 
 pub(crate) mod care;
 mod due;
+mod keep_for;
 mod notes;
 pub mod record;
 pub(crate) mod rest;
