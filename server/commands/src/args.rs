@@ -28,11 +28,22 @@ pub struct RangeArgs {
 
 impl RangeArgs {
     pub fn is_given(&self) -> bool {
-        self.prefix.is_some() || self.from.is_some() || self.to.is_some()
+        self.given().next().is_some()
     }
 
     pub fn range(&self, hex: bool) -> Result<KeyRange, Failure> {
         self.bounds(hex).map(KeyRange::from)
+    }
+
+    /// The bounds that are given, each with its flag.
+    pub fn given(&self) -> impl Iterator<Item = (&'static str, &str)> {
+        let all = [
+            ("--prefix", &self.prefix),
+            ("--from", &self.from),
+            ("--to", &self.to),
+        ];
+        all.into_iter()
+            .filter_map(|(flag, text)| Some((flag, text.as_deref()?)))
     }
 
     /// As [`Self::range`], but refuses an empty upper bound. It usually comes from a variable that

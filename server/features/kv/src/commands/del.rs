@@ -61,6 +61,7 @@ pub(super) async fn run(args: DelArgs) -> Result<Exit, Failure> {
                 args.range.is_given() || args.all,
                 "clap requires a key or a range"
             );
+            refuse_flag_as_bound(&args.range)?;
             let range = args.range.range_to_delete(args.hex)?;
             if !args.atomic && !args.session.is_given() {
                 let tree = args.data.connect().await?.tree(&args.tree);
@@ -77,6 +78,28 @@ pub(super) async fn run(args: DelArgs) -> Result<Exit, Failure> {
         |done| report(&args, done),
     )
     .await
+}
+
+/// With unset variables, `--from $A --to $B` becomes `--from --to`. Almost every key sorts after
+/// that bound.
+fn refuse_flag_as_bound(range: &RangeArgs) -> Result<(), Failure> {
+    for (flag, bound) in range.given() {
+        if is_flag(bound) {
+            let why = format!("{flag} has no value: the flag {bound} follows it");
+            let next = "check that your variables are set; if that is the key, give it with --hex";
+            return Err(Failure::new("nothing was deleted", why, next).with_exit(Exit::Usage));
+        }
+    }
+    Ok(())
+}
+
+fn is_flag(word: &str) -> bool {
+    let Some(rest) = word.strip_prefix("--") else {
+        return word == "-h";
+    };
+    let name = rest.split('=').next();
+    let command = DelArgs::augment_args(clap::Command::new("del"));
+    rest == "help" || command.get_arguments().any(|flag| flag.get_long() == name)
 }
 
 async fn in_parts(args: &DelArgs, delete: RangeDelete) -> Result<Exit, Failure> {

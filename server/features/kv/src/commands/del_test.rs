@@ -117,3 +117,31 @@ async fn a_delete_whose_session_has_expired_continues_in_another() {
     delete.next_part().await.unwrap_err();
     assert_eq!(delete.finish().await.unwrap(), 95);
 }
+
+#[tokio::test]
+async fn a_flag_in_the_place_of_a_bound_deletes_nothing() {
+    let fake = filled().await;
+    for flag in ["--to", "--json", "--database=shop", "--help", "-h"] {
+        let failure = del(&fake, &["--from", flag]).await.unwrap_err();
+        assert_eq!((failure.exit, left(&fake)), (Exit::Usage, (95, 0)));
+    }
+    for key in ["-5", "--key"] {
+        assert_eq!(del(&fake, &["--prefix", key]).await, Ok(Exit::Done));
+    }
+}
+
+#[test]
+fn a_null_bound_does_not_delete_a_whole_tree() {
+    for (bounds, is_accepted) in [
+        (r#", "prefix": null"#, false),
+        (r#", "start": null, "end_hex": null"#, false),
+        (r#", "prefx": "a""#, false),
+        (r#", "prefix": null, "prefix_hex": "ff", "end": null"#, true),
+        (r#", "start": null, "end": 7"#, true),
+        ("", true),
+    ] {
+        let text = format!(r#"{{"operations": [{{"delete_range": {{"tree": "t"{bounds}}}}}]}}"#);
+        let parsed = txn::parse("in", text.as_bytes());
+        assert_eq!(parsed.is_ok(), is_accepted, "{bounds}");
+    }
+}

@@ -163,12 +163,18 @@ struct OperationFields {
     value_hex: Option<String>,
     amount: Option<i64>,
     tree_must_exist: Option<bool>,
-    start: Option<String>,
-    start_hex: Option<String>,
-    end: Option<String>,
-    end_hex: Option<String>,
-    prefix: Option<String>,
-    prefix_hex: Option<String>,
+    #[serde(default)]
+    start: Bound,
+    #[serde(default)]
+    start_hex: Bound,
+    #[serde(default)]
+    end: Bound,
+    #[serde(default)]
+    end_hex: Bound,
+    #[serde(default)]
+    prefix: Bound,
+    #[serde(default)]
+    prefix_hex: Bound,
     limit: Option<u32>,
     reverse: Option<bool>,
     new_name: Option<String>,
@@ -177,13 +183,48 @@ struct OperationFields {
     ttl_ms: Option<u64>,
 }
 
+/// A field that limits a range.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(from = "Option<String>", untagged)]
+enum Bound {
+    #[default]
+    Omitted,
+    /// Tools such as jq write this for a value that they lack.
+    Null,
+    Text(String),
+}
+
+impl From<Option<String>> for Bound {
+    fn from(text: Option<String>) -> Bound {
+        text.map_or(Bound::Null, Bound::Text)
+    }
+}
+
+impl Bound {
+    fn take(&mut self) -> Option<String> {
+        match std::mem::take(self) {
+            Bound::Text(text) => Some(text),
+            Bound::Omitted | Bound::Null => None,
+        }
+    }
+}
+
 fn required(name: &str, text: Option<String>, hex: Option<String>) -> Result<Vec<u8>, String> {
     from_json(name, text, hex)?.ok_or_else(|| format!("`{name}` (or `{name}_hex`) is missing"))
 }
 
 /// Whether a field is given, in either form, and has no bytes.
-fn is_empty(text: &Option<String>, hex: &Option<String>) -> bool {
-    text.as_deref() == Some("") || hex.as_deref() == Some("")
+fn is_empty(text: &Bound, hex: &Bound) -> bool {
+    let has_no_bytes = |form: &Bound| matches!(form, Bound::Text(given) if given.is_empty());
+    has_no_bytes(text) || has_no_bytes(hex)
+}
+
+/// Whether a field is null in one form, and has no value in the other.
+fn is_null(text: &Bound, hex: &Bound) -> bool {
+    matches!(
+        (text, hex),
+        (Bound::Null, Bound::Null | Bound::Omitted) | (Bound::Omitted, Bound::Null)
+    )
 }
 
 impl Description {
@@ -366,22 +407,44 @@ impl OperationFields {
         required("value", self.value.take(), self.value_hex.take())
     }
 
-    /// As [`Self::range`], but refuses an empty upper bound, which a node would take as none.
+    /// As [`Self::range`], but refuses an empty upper bound, which a node would take as none. It
+    /// also refuses null bounds that would select everything.
     fn range_to_delete(&mut self) -> Result<Range, String> {
         if is_empty(&self.end, &self.end_hex) {
             return Err(
                 "`end` is empty; give it a value, or omit it to delete to the end".to_owned(),
             );
         }
-        self.range()
+        let null = self
+            .bounds()
+            .into_iter()
+            .rfind(|(_, text, hex)| is_null(text, hex));
+        let Some((name, ..)) = null else {
+            return self.range();
+        };
+        let range = self.range()?;
+        if range == Range::default() {
+            return Err(format!(
+                "`{name}` is null; give it a value, or omit all bounds to delete everything"
+            ));
+        }
+        if name != "prefix" && range.prefix.is_empty() {
+            warn(&format!("`{name}` is null, so it does not limit its range"));
+        }
+        Ok(range)
     }
 
-    fn range(&mut self) -> Result<Range, String> {
-        for (name, text, hex) in [
+    /// Each bound's name, with its two forms.
+    fn bounds(&self) -> [(&'static str, &Bound, &Bound); 3] {
+        [
             ("prefix", &self.prefix, &self.prefix_hex),
             ("start", &self.start, &self.start_hex),
             ("end", &self.end, &self.end_hex),
-        ] {
+        ]
+    }
+
+    fn range(&mut self) -> Result<Range, String> {
+        for (name, text, hex) in self.bounds() {
             if is_empty(text, hex) {
                 warn(&format!(
                     "`{name}` is empty, so it does not limit its range"
