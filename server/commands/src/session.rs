@@ -185,13 +185,13 @@ impl SessionFile<'_> {
 
     /// Resumes the saved session, or returns `None` if the file does not exist.
     fn load(&self, client: &Client) -> Result<Option<(Session, Option<SavedAnswer>)>, Failure> {
-        let bytes = match fs::read(self.path) {
-            Ok(bytes) => bytes,
+        let file = match File::open(self.path) {
+            Ok(file) => io::BufReader::new(file),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(self.unusable(error)),
         };
         let content: SessionContent =
-            serde_json::from_slice(&bytes).map_err(|error| self.unusable(error))?;
+            serde_json::from_reader(file).map_err(|error| self.unusable(error))?;
         if content.format != FORMAT {
             return Err(self.unusable(format!(
                 "it has format {}, but this program supports {FORMAT}",

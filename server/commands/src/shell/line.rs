@@ -10,6 +10,8 @@ use super::child::Children;
 use super::{EXIT_WORDS, Innermost, NOT_IN_A_SHELL, is_script};
 
 const PROGRAM: &str = "calamus";
+/// The parser compares an unknown name with each command's, which takes long for a line of data.
+const MAX_NAME_BYTES: usize = 100;
 
 /// The commands that use the shell's connection. Each must run through [`crate::kept::run`].
 const IN_PROCESS: [&str; 13] = [
@@ -71,6 +73,9 @@ impl Interpreter {
         };
         if words.is_empty() {
             return Ok(Exit::Done);
+        }
+        if words[0].len() > MAX_NAME_BYTES {
+            return Err(refused("it begins with no command", "`help` lists them"));
         }
         let mut given = match self.parse(&words) {
             Ok(given) => given,

@@ -1,5 +1,6 @@
 //! The `--position` file of a watch.
 
+use std::io::Read;
 use std::path::Path;
 use std::{fs, io};
 
@@ -7,9 +8,13 @@ use calamus_client::Position;
 use calamus_commands::common::replace_private_file;
 use calamus_host::failure::Failure;
 
+/// Any position is shorter, so a longer file is another one.
+const MAX_BYTES: u64 = 4096;
+
 /// Reads the saved position; `None` if the file does not exist.
 pub(super) fn load(path: &Path) -> Result<Option<Position>, Failure> {
-    let position = match fs::read_to_string(path) {
+    let text = fs::File::open(path).and_then(|file| io::read_to_string(file.take(MAX_BYTES)));
+    let position = match text {
         Ok(text) => text
             .parse::<Position>()
             .map(Some)
