@@ -89,6 +89,13 @@ impl Discovery {
         self.routing.lock().expect("no panic while held")
     }
 
+    /// The name of the member at `address`.
+    pub fn name_of(&self, address: &str) -> Option<String> {
+        let nodes = self.topology().nodes;
+        let node = nodes.into_iter().find(|node| node.address == address)?;
+        Some(node.name)
+    }
+
     pub fn is_of_named_database(&self) -> bool {
         self.pool.credentials().database().is_some()
     }

@@ -36,6 +36,8 @@ pub enum Capability {
     RetentionGrace,
     /// Loading the dump of a whole database.
     DatabaseLoad,
+    /// Restoring a backup of version 5 as a named database. It asks `default`.
+    RestoreOfVersion5,
 }
 
 impl Capability {
@@ -70,6 +72,7 @@ impl Capability {
             Self::SearchInTransactions => (5, "a search in a transaction"),
             Self::RetentionGrace => (5, "a retention that can be taken back"),
             Self::DatabaseLoad => (5, "loading a whole database"),
+            Self::RestoreOfVersion5 => (5, "restoring this backup beside `default`"),
         }
     }
 }

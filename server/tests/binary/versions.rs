@@ -2,11 +2,14 @@
 
 use std::process::Command;
 
+use calamus_harness::serve;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::common::{Node, free_address, run, run_json, run_ok, stderr, text, wait_for};
+use crate::common::{
+    Node, Process, calamus, free_address, run, run_json, run_ok, stderr, text, wait_for,
+};
 
 const OLDEST: &str = "release_0_1_1";
 const OLD: &str = "release_0_1_2";
@@ -24,8 +27,12 @@ impl Bed {
     }
 
     fn spawn(&self, name: &str, release: &str, flags: &str) -> Node {
-        let environment = [("CALAMUS_MUTANTS", release.to_owned())];
-        Node::spawn_with(self.path(name).as_ref(), &words(flags), &environment)
+        // `serve` ignores the variable.
+        let dir = self.0.path().join(name);
+        let mut command = serve::command(calamus(&[]), &["drill-node"], &dir);
+        command.args(words(flags)).env("CALAMUS_MUTANTS", release);
+        command.env("CALAMUS_RESERVE_MIB", "8");
+        Node::listening(Process::spawn(command, &dir.with_extension("log")))
     }
 
     fn create(&self, name: &str, release: &str, flags: &str) -> Node {
@@ -144,7 +151,7 @@ fn the_command_waits_for_a_standby_and_then_covers_all_databases() {
         ok(&n1, &format!("put birds heron grey --database {name}"));
         assert_eq!(described(&n1, name)["version"], 3);
     }
-    ok(&n1, "database drop dropped");
+    ok(&n1, "database drop dropped --yes");
 
     bed.upgrade("s1", &mut s1);
     wait_for_older(&n1, &[]);
@@ -157,6 +164,27 @@ fn the_command_waits_for_a_standby_and_then_covers_all_databases() {
             (described(&n1, name)["version"] == 5).then_some(())
         });
     }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_backup_of_the_newest_version_is_not_restored_beside_an_older_member() {
+    let bed = Bed::new();
+    let config = bed.path("config.toml");
+    let target = format!("backup.targets.cold.url = 'file://{}'", bed.path("backups"));
+    std::fs::write(&config, target).unwrap();
+    let flags = format!("--bootstrap --config {config}");
+    let new = bed.create("new", NEW, &flags).when_ready();
+    ok(&new, "put birds heron grey");
+    run_ok(&["backup", "full", "--target", "cold", "--node", &new.address]);
+
+    let old = bed.create("old", OLD, &flags).when_ready();
+    wait_for_older(&old, &["old"]);
+    refused(
+        &old,
+        "restore --target cold --as birds",
+        "the member old is too old",
+    );
 }
 
 /// `fixtures/version5.sh` has made the directory.

@@ -17,8 +17,7 @@ impl Client {
         &self,
         call: impl Call<T>,
     ) -> Result<T, ReadError> {
-        let result = self.retrier.read_unhedged(call).await;
-        result.map_err(|error| ReadError(advise_upgrade(error.0)))
+        self.retrier.read_unhedged(call).await
     }
 
     /// Runs a change that has a call of its own.
@@ -27,12 +26,7 @@ impl Client {
         if_unknown: IfUnknown,
         call: impl Call<T>,
     ) -> Result<T, TxnError> {
-        match self.retrier.write(if_unknown, call).await {
-            Err(TxnError::NotCommitted(failure)) => {
-                Err(TxnError::NotCommitted(advise_upgrade(failure)))
-            }
-            result => result,
-        }
+        self.retrier.write(if_unknown, call).await
     }
 
     /// Makes later reads with a limit of age include this change.
@@ -45,14 +39,6 @@ impl Client {
     pub(super) fn note_read(&self, point: Option<&ReadPoint>) {
         self.note_change(point.map(SeenTxn::from));
     }
-}
-
-fn advise_upgrade(mut failure: Failure) -> Failure {
-    if failure.code == Code::Unimplemented {
-        failure.message =
-            "the node is too old for indexes, counters and time series; upgrade it".to_owned();
-    }
-    failure
 }
 
 pub(super) fn bad_answer(missing: &str) -> Failure {

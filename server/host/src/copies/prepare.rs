@@ -38,6 +38,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 struct Found {
     ids: Founding,
     has_log: bool,
+    is_newest: bool,
 }
 
 impl Found {
@@ -50,8 +51,13 @@ impl Found {
             raft_id: identity.raft_id.0,
         };
         let has_log = engine.log_state().last.is_some() || engine.vote().is_some();
+        let is_newest = version::has_newest(&engine);
         engine.close();
-        Found { ids, has_log }
+        Found {
+            ids,
+            has_log,
+            is_newest,
+        }
     }
 }
 
@@ -64,7 +70,7 @@ impl Copies {
         let found = self.find(copy).await?;
         let ids = match (found, &entry.founding) {
             (Some(found), _) if found.ids.raft_id == holder.raft_id => found.ids,
-            (Some(found), None) => found.ids,
+            (Some(found), None) => self.admit(copy, found).await?,
             (None, None) => self.found(copy, &entry).await?,
             (Some(found), Some(founding))
                 if !found.has_log && found.ids.cluster_id == founding.cluster_id =>
@@ -134,11 +140,22 @@ impl Copies {
             }
             return Err(problem);
         }
-        Ok(self
-            .find(copy)
-            .await?
-            .ok_or("the restored files are gone")?
-            .ids)
+        let found = self.find(copy).await?;
+        self.admit(copy, found.ok_or("the restored files are gone")?)
+            .await
+    }
+
+    /// Fails the creation if the first directory has the newest version before the cluster has it.
+    async fn admit(&self, copy: &LocalCopy, found: Found) -> Result<Founding, Problem> {
+        if !found.is_newest {
+            return Ok(found.ids);
+        }
+        let Err(refusal) = version::require_newest_backups(&self.default.node) else {
+            return Ok(found.ids);
+        };
+        let fail = |entry: &mut Entry| entry.fail(refusal.message.clone(), self.now_micros());
+        self.store.amend(&copy.id, fail).await?;
+        Err(refusal.into())
     }
 
     fn restore(&self, copy: &LocalCopy, source: &DatabaseSource) -> Result<(), String> {

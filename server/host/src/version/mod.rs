@@ -10,11 +10,12 @@ mod upkeep;
 use std::time::Duration;
 
 use calamus_disk::ids::DatabaseId;
+use calamus_engine::replica::Engine;
 use calamus_engine::txn::format;
 use calamus_proto::v1::{AddRequest, Consistency};
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
-use calamus_replication::version::{self, Version};
+use calamus_replication::version::{self, Capability, Version};
 
 use self::survey::Survey;
 pub use self::upkeep::Upkeep;
@@ -34,7 +35,18 @@ pub(crate) fn new_database_id(others_support_it: bool) -> DatabaseId {
 
 /// Whether this node's own state has the newest version.
 pub(crate) fn is_newest(node: &Node) -> bool {
-    matches!(version::of(&node.engine().read()), Ok(Version::NEWEST))
+    has_newest(node.engine())
+}
+
+/// As [`is_newest`], for an engine without a node.
+pub(crate) fn has_newest(engine: &Engine) -> bool {
+    matches!(version::of(&engine.read()), Ok(Version::NEWEST))
+}
+
+/// Fails unless a backup of the newest version may become a named database beside `default`.
+pub(crate) fn require_newest_backups(default: &Node) -> Result<(), TxnError> {
+    let state = default.engine().read();
+    Ok(version::require(&state, Capability::RestoreOfVersion5)?)
 }
 
 /// Asks all nodes, before a step to `wanted` that has no way back.

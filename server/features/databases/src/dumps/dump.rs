@@ -92,8 +92,8 @@ async fn open_stream(args: &DumpArgs) -> Result<Streaming<DumpPart>, Failure> {
         Ok(parts) => Ok(parts),
         Err(error) if error.0.code == Code::Unimplemented => Err(Failure::new(
             "the dump failed",
-            "the node is older than version 0.2.0",
-            "upgrade it, or name a newer node first in --endpoints; `calamus cluster status` shows the versions",
+            error.0.message,
+            "a dump needs release 0.2.0, so upgrade that node, or name a newer node first in --endpoints; `calamus cluster status` shows the versions",
         )),
         Err(error) => Err(args.data.read_failed("the dump", &error)),
     }

@@ -15,7 +15,6 @@ use calamus_proto::v1::load_step::Kind as Step;
 use calamus_proto::v1::{DumpManifest, LoadStep};
 use clap::Args;
 use prost::Message;
-use tonic::Code;
 
 use super::{Progress, file, report, unless_interrupted};
 
@@ -109,10 +108,7 @@ impl Load<'_> {
         let Err(error) = self.send(step).await else {
             return Ok(());
         };
-        let mut failure = error.failure().clone();
-        if failure.code == Code::Unimplemented {
-            failure.message = "the leader is older than version 0.2.0; `calamus cluster upgrade` names the nodes to upgrade".to_owned();
-        }
+        let failure = error.failure().clone();
         Err(self
             .args
             .data

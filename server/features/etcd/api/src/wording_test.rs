@@ -230,6 +230,7 @@ fn no_passing_condition_ends_a_watch() {
         reason::TXN_TOO_LARGE,
         reason::VALUE_TOO_LARGE,
         reason::BAD_CREDENTIALS,
+        reason::UPGRADE_NEEDED,
     ];
     for reason in reason::ALL
         .iter()
