@@ -14,7 +14,7 @@ pub(crate) static KINDS: &[StateKind] = &[
     expiry::state::KIND,
     StateKind::new(
         previous::TREE,
-        "settings for previous values",
+        "settings of `keep-previous`",
         OnDump::Copied {
             listed_in: &[previous::TREE],
             adopt: None,

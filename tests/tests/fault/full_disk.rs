@@ -106,7 +106,7 @@ async fn a_follower() {
     let full = cluster.follower().await;
     fill(&cluster, full);
     short(&mut cluster, full).await;
-    until("the follower lags", LIMIT, async || {
+    until("the follower lags", LOAD_LIMIT, async || {
         load.progress(10, LOAD_LIMIT).await;
         let leader = cluster.leader_other_than(full).await;
         let ahead = cluster.status(leader).await?;

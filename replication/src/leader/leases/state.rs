@@ -1,6 +1,6 @@
 //! What copies and renames do with leases.
 
-use calamus_engine::ReadTxn;
+use calamus_engine::{ReadTxn, TreeKind};
 use prost::Message;
 
 use super::{Bound, KEYS, TREE, id_in, place_of};
@@ -24,13 +24,15 @@ pub(crate) const KIND: StateKind = StateKind::new(
 
 /// Bindings are not ordered by tree, so other writers wait while a rename looks at them all.
 const MAX_SEARCHED: u64 = 250_000;
+/// The lookup of a key counts as so many bindings.
+const LOOKUP_STEPS: u64 = 4;
 /// Each binding that moves may change two pages.
 const MAX_MOVED: usize = 3_000;
 
 /// Lets the leases hold their keys under the tree's new name. A rename keeps the versions.
 pub(crate) fn rename(txn: &mut LayerTxn<'_>, tree: &str, new_name: &str) -> Result<(), LayerError> {
     // A binding with the new name is left from an earlier tree, and must hold no key of this one.
-    let found = bindings_in(txn, [tree, new_name])?;
+    let found = fitting_bindings(txn, tree, new_name)?;
     for (place, _) in &found {
         txn.delete(KEYS, place)?;
     }
@@ -44,20 +46,19 @@ pub(crate) fn rename(txn: &mut LayerTxn<'_>, tree: &str, new_name: &str) -> Resu
     Ok(())
 }
 
-/// The bindings that name one of these trees, with their places.
-fn bindings_in(txn: &LayerTxn<'_>, trees: [&str; 2]) -> Result<Vec<(Vec<u8>, Bound)>, LayerError> {
+/// The bindings with either name that fit a key of the renamed tree, with their places.
+fn fitting_bindings(
+    txn: &mut LayerTxn<'_>,
+    tree: &str,
+    new_name: &str,
+) -> Result<Vec<(Vec<u8>, Bound)>, LayerError> {
     let mut found = Vec::new();
-    let Some(mut cursor) = txn.cursor(KEYS)? else {
+    let renamed = txn.tree_info(new_name)?;
+    if !renamed.is_some_and(|info| info.kind == TreeKind::Plain && info.entries > 0) {
         return Ok(found);
-    };
-    if txn
-        .tree_info(KEYS)?
-        .is_some_and(|info| info.entries > MAX_SEARCHED)
-    {
-        return Err(too_many("the database", MAX_SEARCHED));
     }
     // The tree is the first field, so most bindings need no decoding.
-    let beginnings = trees.map(|tree| {
+    let beginnings = [tree, new_name].map(|tree| {
         let tree = tree.to_owned();
         Bound {
             tree,
@@ -65,22 +66,38 @@ fn bindings_in(txn: &LayerTxn<'_>, trees: [&str; 2]) -> Result<Vec<(Vec<u8>, Bou
         }
         .encode_to_vec()
     });
-    while cursor.next()? {
-        let stored = cursor.value().to_vec()?;
-        if !beginnings.iter().any(|start| stored.starts_with(start)) {
-            continue;
+    let mut steps = 0;
+    if let Some(mut cursor) = txn.cursor(KEYS)? {
+        while cursor.next()? {
+            steps += 1;
+            if txn.query_steps() + steps > MAX_SEARCHED {
+                return Err(too_many(
+                    "the renames of a transaction may look through",
+                    MAX_SEARCHED,
+                ));
+            }
+            let stored = cursor.value().to_vec()?;
+            if !beginnings.iter().any(|start| stored.starts_with(start)) {
+                continue;
+            }
+            steps += LOOKUP_STEPS;
+            let bound = decode(&stored)?;
+            let entry = txn.get(new_name, &bound.key)?;
+            if entry.is_some_and(|entry| entry.version.0 == bound.version) {
+                found.push((cursor.key().to_vec(), bound));
+            }
+            if found.len() > MAX_MOVED {
+                return Err(too_many("a rename may move", MAX_MOVED as u64));
+            }
         }
-        if found.len() == MAX_MOVED {
-            return Err(too_many("this tree", MAX_MOVED as u64));
-        }
-        found.push((cursor.key().to_vec(), decode(&stored)?));
     }
+    txn.count_query_steps(steps);
     Ok(found)
 }
 
-fn too_many(scope: &str, limit: u64) -> LayerError {
+fn too_many(rule: &str, limit: u64) -> LayerError {
     let text = format!(
-        "leases have bound more than {limit} keys in {scope}, which is the limit for a rename; \
+        "{rule} only {limit} keys that leases hold; \
          revoke some leases first; nothing was changed"
     );
     LayerError::invalid(reason::LIMIT_REACHED, text)
@@ -101,7 +118,7 @@ impl LossReader for LostBindings {
     fn read(&mut self, _: &ReadTxn, txn: &mut LostTxn<'_>) -> Result<(), LayerError> {
         for (_, place, stored) in txn.puts(KEYS) {
             let bound = decode(&stored)?;
-            let lease = lease_of(place)?.to_string();
+            let lease = lease_of(place)?;
             txn.add_field(&bound.tree, bound.key, "lease", lease.into());
         }
         Ok(())
@@ -185,7 +202,9 @@ mod tests {
         }
         let rename = txn(vec![rename_a_to_b()]);
         assert_eq!(rig.txn(&rename).unwrap_err().reason, reason::LIMIT_REACHED);
-        assert_eq!(ask(&mut rig, Ask::Revoke(id)).revoked.deleted_keys, 1);
+        // This releases a key, although its binding stays.
+        rig.txn(&txn(vec![op(Kind::Put(put("a", "0")))])).unwrap();
         rig.txn(&rename).unwrap();
+        assert_eq!(ask(&mut rig, Ask::Revoke(id)).revoked.deleted_keys, 1);
     }
 }

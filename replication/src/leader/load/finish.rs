@@ -10,8 +10,8 @@ use crate::layer::erased::Setting;
 use crate::layer::{LayerError, LayerTxn, OnDump, StateKinds, replaced_tree};
 use crate::version;
 
-/// No clock in microseconds gets this far, and every JSON parser reads the ids below it exactly.
-const MAX_TXN_ID: u64 = 1 << 53;
+/// Txn ids stay below the clock in microseconds, which gets this far in the year 2112.
+const MAX_TXN_ID: u64 = 1 << 52;
 
 /// Fails unless the database is empty, and knows all that the dump has.
 pub(super) fn check(
@@ -39,6 +39,9 @@ pub(super) fn check(
         let name = &tree.name;
         if name.is_empty() || name.len() > MAX_NAME_BYTES {
             return Err(malformed("a tree has an invalid name"));
+        }
+        if tree.many_values && name.starts_with('$') {
+            return Err(malformed("a system tree is not plain"));
         }
         if !kinds.is_dumped(name) {
             let text = format!(

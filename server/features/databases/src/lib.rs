@@ -69,7 +69,7 @@ static CALLS: &[Call] = &[
 ];
 
 static STATE: &[StateKind] = &[StateKind::new(
-    "$databases",
+    calamus_host::catalog::TREE,
     "the named databases",
     OnDump::LeftOut("dump each with --database"),
     None,

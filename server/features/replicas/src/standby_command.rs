@@ -274,6 +274,11 @@ fn describe(plan: &PromotionPlan) -> String {
     text += &match plan.newest_txn.saturating_sub(status.applied_txn) {
         0 => "A promotion loses every later transaction. None is known, but some may exist.\n"
             .to_owned(),
+        // The load of a database skips txn ids.
+        1_000_000_000.. => format!(
+            "A promotion loses every later transaction, up to txn {} at least.\n",
+            plan.newest_txn
+        ),
         count => format!(
             "A promotion loses every later transaction: at least {count}, up to txn {}.\n",
             plan.newest_txn

@@ -86,7 +86,7 @@ pub const ROWS: &[Row] = &[
             )
         },
         export: None,
-        export_says: Some("keep-previous"),
+        export_says: None,
         lost: &[&["keep_previous", "users"]],
     },
     Row {
@@ -110,7 +110,7 @@ pub const ROWS: &[Row] = &[
             )
         },
         export: None,
-        export_says: Some("by_mail"),
+        export_says: None,
         lost: &[],
     },
     Row {
@@ -138,8 +138,8 @@ pub const ROWS: &[Row] = &[
         declared_as: "$series",
         make: |place| {
             place.ok(r#"series add weather temp{city="Oslo"} -3.5 --at 2024-01-01"#);
-            place.ok("series retention weather --samples 10d --rollups forever --now");
             place.ok(r#"series add weather temp{city="Oslo"} 77.25 --at 2024-06-01"#);
+            place.ok("series retention weather --samples 10d --rollups forever --at-once");
         },
         check: |place, _| {
             let samples = place.ok("series query weather");

@@ -39,13 +39,13 @@ fn adopt(txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
     }
     // A state gets its timeline when it is first stored.
     state.store(txn)?;
-    state.urls = replaced.urls;
-    state.alarms = replaced.alarms;
     state.timeline = txn.timeline().0;
-    if replaced.revision > 1 {
+    if replaced.revision > 1 || replaced.must_jump(state.timeline) {
         state.timeline = NO_TIMELINE;
         state.ahead_of_clock = state.ahead_of_clock.max(replaced.ahead_of_clock);
     }
+    state.urls = replaced.urls;
+    state.alarms = replaced.alarms;
     state.store(txn)
 }
 
