@@ -10,6 +10,8 @@ use calamus_tests::cluster::{Cluster, Setup};
 use calamus_tests::wait::{LIMIT, until};
 use http_body_util::{BodyExt, Full};
 use prost::Message;
+use rand::distr::{Alphanumeric, SampleString};
+use rand::prelude::*;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Method, Request};
@@ -398,7 +400,7 @@ async fn a_wrong_request_gets_a_final_status_and_changes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
 async fn a_certificate_or_a_token_has_only_the_rights_of_its_user() {
-    let cluster = Cluster::start_with(Setup::new(BINARY).steady(), |cluster| {
+    let mut cluster = Cluster::start_with(Setup::new(BINARY).steady(), |cluster| {
         cluster.secure().unwrap();
         let file = format!("--audit={}", cluster.home().join("audit").display());
         cluster
@@ -462,6 +464,14 @@ async fn a_certificate_or_a_token_has_only_the_rights_of_its_user() {
         .await
         .is(403, "may not");
 
+    let replica = cluster.add_replica("r1", 0).await.unwrap();
+    let credentials = cluster.certify_user("write").unwrap();
+    let channel = lazy_channel_with(credentials.dialer(), cluster.address(replica), LIMIT).unwrap();
+    Sender::new(channel)
+        .write(&allowed)
+        .await
+        .is(400, "name a member");
+
     for words in [
         ["Prometheus.Write", "append_samples"],
         ["Prometheus.Read", "permission_denied"],
@@ -474,5 +484,27 @@ async fn a_certificate_or_a_token_has_only_the_rights_of_its_user() {
         };
         until("a line in the audit log", LIMIT, is_recorded).await;
     }
+    cluster.close(&Ledger::default()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn a_write_is_not_kept_out_by_its_own_memory_or_its_own_parts() {
+    let cluster = Cluster::start(Setup::new(BINARY).steady().flag("--memory-mib", 64)).await;
+    let sender = Sender::to(&cluster, 0);
+    // These 1.6 MB do not compress. They fit the lane of requests, but not one client's share of it.
+    let mut random = StdRng::seed_from_u64(1);
+    let noisy =
+        |_| Series::new("a", [(1, 1)]).label("id", Alphanumeric.sample_string(&mut random, 16_000));
+    let large = Vec::from_iter((0..100).map(noisy));
+    sender.write(&large).await.is(200, "");
+
+    let terminal = Terminal(&cluster);
+    terminal.run("database create slow --max-writes 1");
+    let three_appends = body_of(&vec![Series::new("a", [(1, 1)]); 4_001]);
+    let path = format!("/databases/slow{WRITE}");
+    let is_stored =
+        async || (sender.post(&path, three_appends.clone()).await.status == 200).then_some(());
+    until("the write is stored", LIMIT, is_stored).await;
     cluster.close(&Ledger::default()).await;
 }

@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use calamus_client::{Selection, Series};
+use calamus_client::{Resolution, Selection, Series};
 use calamus_tests::acknowledged::Ledger;
 use calamus_tests::cluster::{Cluster, Setup};
 use serde_json::{Value, json};
@@ -222,5 +222,57 @@ async fn a_file_is_read_as_it_was_meant_or_changes_nothing() {
         0,
         "at least 2 samples replaced",
     );
+    cluster.close(&Ledger::default()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long"]
+async fn slips_are_named_and_a_retention_is_taken_back_after_a_restart() {
+    let mut cluster = Cluster::start(Setup::new(BINARY).steady()).await;
+    let user = Terminal(&cluster);
+    user.save("Year,Month,city,guests\n2023,Nov,Oslo,1\n2023,Dec,Oslo,2\n2024,Jan,Rome,3\n");
+    user.run("series import w in.csv --time year --time month --label city");
+    let whole = user.run("series export w");
+    assert!(whole.contains("2023-12-01T00:00:00Z,2"), "{whole}");
+    user.says("series delete w cty!=Oslo", 1, "ambiguous");
+    user.says("series delete w cty=Oslo", 0, "no series has the label");
+    user.says("series retention w --samples 6m", 0, "removes 2 samples");
+    user.says(
+        "series export w",
+        0,
+        "expired samples before 2023-12-31T23:54",
+    );
+
+    cluster.kill_all().await;
+    cluster.restart_all();
+    cluster.leader().await;
+    let user = Terminal(&cluster);
+    user.says("series retention w", 0, "--samples forever");
+    user.run("series retention w --samples forever");
+    assert_eq!(user.run("series export w"), whole);
+
+    user.says(
+        "series retention w --samples 40d --at-once",
+        0,
+        "cannot be taken back",
+    );
+    user.run("series retention w --samples forever");
+    user.says(
+        "series delete w cty!=Oslo --allow-unknown-labels",
+        0,
+        "deleted 2 samples",
+    );
+    user.says("series retention w --local --samples 1d", 2, "--local");
+
+    let collection = cluster.client().await.series("copy");
+    collection
+        .append([Series::named("a").sample(0, 1.0)])
+        .await
+        .unwrap();
+    let days = collection
+        .query(Selection::all().resolution(Resolution::Days))
+        .await;
+    let refusal = collection.append(days.unwrap()).await.unwrap_err();
+    assert!(refusal.failure().message.contains("rollups"), "{refusal}");
     cluster.close(&Ledger::default()).await;
 }

@@ -23,7 +23,8 @@ pub struct Series {
     pub labels: BTreeMap<String, String>,
     /// Pairs of a time, in milliseconds since 1970, and a value. A query returns them by time.
     pub samples: Vec<(i64, f64)>,
-    /// Only a query for hours or days returns them, and an append ignores them.
+    /// Only a query for hours or days returns them. An append ignores them beside samples, and
+    /// refuses a series that has nothing else.
     pub rollups: Vec<Rollup>,
 }
 
@@ -115,7 +116,15 @@ impl Series {
             message.labels.push(label);
         }
         (message.times_ms, message.values) = samples.iter().copied().unzip();
+        if self.has_only_rollups() {
+            // The node refuses any rollup, and says why.
+            message.rollups.push(v1::Rollup::default());
+        }
         message
+    }
+
+    fn has_only_rollups(&self) -> bool {
+        self.samples.is_empty() && !self.rollups.is_empty()
     }
 }
 
@@ -157,6 +166,10 @@ pub(super) fn split(all: impl IntoIterator<Item = Series>) -> Vec<Vec<v1::Series
     let mut samples = 0;
     let mut bytes = 0;
     for series in all {
+        if series.has_only_rollups() {
+            // This part is refused, and so nothing is written.
+            return vec![vec![series.message(&[])]];
+        }
         for piece in series.samples.chunks(APPEND_SAMPLES) {
             let is_full = part.len() == APPEND_SERIES || bytes >= APPEND_BYTES;
             if is_full || samples + piece.len() > APPEND_SAMPLES {

@@ -9,6 +9,7 @@ use calamus_commands::credentials::warn;
 use calamus_commands::data::DataArgs;
 use calamus_host::failure::Failure;
 use calamus_host::feature::Outcome;
+use calamus_replication::version::{Capability, Version};
 use clap::Args;
 
 use super::collections::{find, require, to_json};
@@ -59,10 +60,31 @@ pub async fn run(args: RetentionArgs) -> Outcome {
     if let Some(grace) = collection.grace {
         warn_of_grace(grace);
     }
+    // An older node says nothing about a grace, or about what has expired.
+    let may_lack_grace = match collection.grace {
+        Some(grace) => grace.needs_upgrade,
+        None => {
+            collection.expired_before_ms.is_none()
+                && collection.series > 0
+                && collection.retention != Retention::forever()
+        }
+    };
+    if may_lack_grace && args.names_a_time() && !args.at_once {
+        for name in members_without_grace(&client).await {
+            warn(&format!(
+                "the member {name} is too old to keep expired data for an hour, and removes it for \
+                 good whenever it leads; upgrade it"
+            ));
+        }
+    }
     outcome
 }
 
 impl RetentionArgs {
+    fn names_a_time(&self) -> bool {
+        self.samples.is_some() || self.rollups.is_some()
+    }
+
     async fn apply(&self, client: &Client) -> Result<SeriesCollectionInfo, Failure> {
         let RetentionArgs {
             collection: name,
@@ -70,7 +92,7 @@ impl RetentionArgs {
             data,
             ..
         } = self;
-        let mut retention = if self.samples.is_some() || self.rollups.is_some() {
+        let mut retention = if self.names_a_time() {
             let current = find(client, read, name, data).await?;
             current.map(|found| found.retention).unwrap_or_default()
         } else if self.at_once {
@@ -119,12 +141,18 @@ fn warn_of_grace(grace: RetentionGrace) {
         counted(grace.left.as_secs() / 60, "minute"),
         as_flags(grace.undo)
     ));
-    if grace.needs_upgrade {
-        warn(
-            "that time ends early if a node of an older version becomes the leader; `calamus \
-             cluster status` names such nodes, and `calamus cluster upgrade` rules them out",
-        );
-    }
+}
+
+/// The members that remove expired data at once when they lead, as far as the caller can find out.
+async fn members_without_grace(client: &Client) -> Vec<String> {
+    let status = client.cluster().status(true).await.unwrap_or_default();
+    let needed = Capability::RetentionGrace.version();
+    let answering = status
+        .members
+        .into_iter()
+        .filter(|member| !member.version.is_empty());
+    let older = answering.filter(|member| Version::of_release(&member.version) < needed);
+    older.map(|member| member.name).collect()
 }
 
 /// For an append that has made the horizon leap.
