@@ -24,7 +24,8 @@ async fn a_dropped_tree_comes_back_through_restarts() {
     client.txn(Txn::new().drop_tree("t")).await.unwrap();
     let newest = client.put("other", "k", "v").await.unwrap().txn_id;
     status_when(&late, "it has heard of all", |status| {
-        status["newest_txn"] == newest
+        // The pages of the dropped indexes go in later transactions.
+        status["newest_txn"].as_u64() >= Some(newest)
     });
 
     late.process.stop(Signal::TERM);
