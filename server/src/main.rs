@@ -25,7 +25,25 @@ unsafe extern "C" {
     fn mi_option_get(option: c_int) -> c_long;
 }
 
+/// glibc reserves 64 MiB of addresses for each thread, though hardly anything here allocates from
+/// it. Under `ulimit -v`, that would leave none for the data.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(unsafe_code, reason = "as above")]
+fn share_one_glibc_arena() {
+    /// From `malloc.h`.
+    const M_ARENA_MAX: c_int = -8;
+    unsafe extern "C" {
+        fn mallopt(option: c_int, value: c_int) -> c_int;
+    }
+    // SAFETY: the option exists, and no other thread runs yet.
+    unsafe {
+        mallopt(M_ARENA_MAX, 1);
+    }
+}
+
 fn main() -> ExitCode {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    share_one_glibc_arena();
     // Each checkpoint frees memory that the next writes need again. After the default of a second,
     // the kernel would take it back and zero it again, which costs a tenth of the rate of large
     // puts.

@@ -173,6 +173,17 @@ impl Buffer {
         Ok(self.bytes.len() > before)
     }
 
+    /// As [`Buffer::read_more`], for a caller that gives up once the rest exceeds `max_bytes`. A
+    /// long rest gets all its room at once, because each move would hold it twice.
+    pub(super) fn read_towards(&mut self, max_bytes: usize) -> Result<bool, InputError> {
+        if self.rest().len() > MAX_GROWTH_BYTES {
+            let room = max_bytes + MAX_GROWTH_BYTES + CHUNK_BYTES;
+            self.bytes
+                .reserve_exact(room.saturating_sub(self.bytes.len()));
+        }
+        self.read_more()
+    }
+
     /// Returns the next `bytes` bytes, or fewer at the end, without consuming them.
     pub fn peek(&mut self, bytes: usize) -> Result<&[u8], InputError> {
         while self.rest().len() < bytes && self.read_more()? {}

@@ -171,7 +171,7 @@ impl Documents {
                     return Err(self.unterminated());
                 }
                 Err(ScanError::Incomplete) => {
-                    self.text.read_more()?;
+                    self.text.read_towards(self.max_bytes)?;
                 }
             }
         };

@@ -316,7 +316,7 @@ impl Table {
                     )
                 }
                 Err(ScanError::Incomplete) => {
-                    self.text.read_more()?;
+                    self.text.read_towards(MAX_ROW_BYTES)?;
                     continue;
                 }
             };

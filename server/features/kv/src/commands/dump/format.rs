@@ -32,6 +32,9 @@ pub(in crate::commands) const MULTI_VALUE_FORMAT: u32 = 2;
 /// That for a plain tree with keys that expire.
 pub(in crate::commands) const LIFETIMES_FORMAT: u32 = 3;
 
+/// Escapes can make a text six times as long. A longer one than this is measured first.
+pub(in crate::commands) const LONG_TEXT_BYTES: usize = 256 << 10;
+
 /// How entries are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -133,10 +136,24 @@ impl Format {
     }
 }
 
+/// The size of a text within a JSON string.
+pub(in crate::commands) fn escaped_bytes(text: &str) -> usize {
+    let size = |byte| match byte {
+        b'"' | b'\\' | b'\x08' | b'\t' | b'\n' | b'\x0c' | b'\r' => 2,
+        ..b' ' => 6,
+        _ => 1,
+    };
+    text.bytes().map(size).sum()
+}
+
 /// Appends a JSON field whose name begins with `opening`.
 fn push_field(out: &mut Vec<u8>, opening: &[u8], bytes: &[u8]) {
     out.extend_from_slice(opening);
     if let Ok(text) = str::from_utf8(bytes) {
+        if text.len() > LONG_TEXT_BYTES {
+            // With room for the rest of the line. Doubling would take several times as much.
+            out.reserve_exact(escaped_bytes(text) + 64);
+        }
         out.extend_from_slice(b"\":");
         push_json_string(out, text);
     } else {

@@ -15,13 +15,13 @@ use super::spill::{Merge, Runs};
 use super::window::{self, Window};
 
 /// The most memory of all batches that are queued or in flight. Their requests copy them.
-pub(super) const PENDING_BYTES: usize = 48 << 20;
+pub(super) const PENDING_BYTES: usize = 32 << 20;
 
 /// The size limits of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub documents: usize,
-    /// Keys and values together. A single document may be larger.
+    /// The [weight](Document::weight) of its documents. A single document may be larger.
     pub bytes: usize,
 }
 
@@ -54,6 +54,15 @@ impl Document {
     pub fn bytes(&self) -> u64 {
         (self.key.len() + self.value.len()) as u64
     }
+
+    /// What it counts against the size of a batch. A lifetime repeats the key in two more trees,
+    /// and may change a page of its own. All that must fit one frame of the journal.
+    pub fn weight(&self) -> u64 {
+        match self.lifetime_ms {
+            Some(_) => self.bytes() + 4 * self.key.len() as u64 + 4096,
+            None => self.bytes(),
+        }
+    }
 }
 
 /// The documents of one transaction.
@@ -68,6 +77,7 @@ pub(super) struct Batch {
     pub end: TextOffset,
     pub documents: Vec<Document>,
     pub bytes: u64,
+    pub weight: u64,
     /// Whether the documents come from all over a sorted window.
     pub is_scattered: bool,
     /// Its share of [`PENDING_BYTES`], once it is queued.
@@ -75,6 +85,17 @@ pub(super) struct Batch {
 }
 
 impl Batch {
+    pub fn has_room(&self, document: &Document, limits: Limits) -> bool {
+        self.documents.len() < limits.documents
+            && self.weight + document.weight() <= limits.bytes as u64
+    }
+
+    pub fn push(&mut self, document: Document) {
+        self.bytes += document.bytes();
+        self.weight += document.weight();
+        self.documents.push(document);
+    }
+
     /// The share of [`PENDING_BYTES`] that it needs.
     pub fn memory_bytes(&self) -> u32 {
         let bytes = self.bytes + self.documents.len() as u64 * window::OVERHEAD_BYTES;
@@ -263,7 +284,8 @@ impl Batches {
 
     fn read_window(&mut self, start: TextOffset, memory: u64) -> Window {
         let mut window = Window::after(start);
-        while window.memory_bytes() < memory && self.failure.is_none() {
+        while window.memory_bytes() < memory && window.is_worth_sorting() && self.failure.is_none()
+        {
             match self.next_in_file() {
                 Ok(Some(batch)) => window.add(batch),
                 Ok(None) => break,
@@ -289,14 +311,12 @@ impl Batches {
                 self.keys.note_loaded(&document.key, document.line);
                 continue;
             }
-            let size = document.bytes();
-            if !batch.documents.is_empty() && batch.bytes + size > self.limits.bytes as u64 {
+            if !batch.documents.is_empty() && !batch.has_room(&document, self.limits) {
                 self.kept = Some((document, place));
                 break;
             }
             batch.end = place;
-            batch.bytes += size;
-            batch.documents.push(document);
+            batch.push(document);
         }
         Ok((!batch.documents.is_empty()).then_some(batch))
     }
@@ -401,6 +421,25 @@ mod tests {
         let documents = all.flat_map(|batch| batch.documents);
         let has_its_own = |one: &Document| one.key == one.lifetime_ms.unwrap().to_string();
         assert_eq!(documents.filter(has_its_own).count(), 3_000);
+    }
+
+    #[test]
+    fn a_batch_takes_fewer_keys_if_they_expire() {
+        let capacity = |lifetime_ms| {
+            let document = || Document {
+                key: Bytes::from_static(&[7; 2048]),
+                lifetime_ms,
+                ..Document::default()
+            };
+            let mut batch = Batch::default();
+            while batch.has_room(&document(), Limits::new(2_000, 8)) {
+                batch.push(document());
+            }
+            batch.documents.len()
+        };
+        assert_eq!(capacity(None), 2_000);
+        // Each takes about 15 KB of a frame's 16 MiB.
+        assert!(capacity(NonZeroU64::new(1)) < 500);
     }
 
     #[test]

@@ -2,9 +2,11 @@
 
 use calamus_commands::bytes::shorten;
 use calamus_commands::input::{Diagnosis, RawDocument, json};
+use calamus_engine::tree::btree::MAX_KEY_BYTES;
 use serde_json::{Map, Value};
 
 use super::outline;
+use crate::commands::dump::format::LONG_TEXT_BYTES;
 
 /// A byte-order mark. Some converters mistake it for part of the first field name.
 const BOM: char = '\u{feff}';
@@ -25,6 +27,13 @@ pub(super) fn entry(field: &str, found: RawDocument) -> Result<(Vec<u8>, Vec<u8>
 /// Converts a field's JSON to a key: the content of a string, or the exact digits of an integer.
 fn key(field: &str, raw: &[u8]) -> Result<Vec<u8>, Diagnosis> {
     let is = match raw[0] {
+        b'"' | b'-' | b'0'..=b'9' if raw.len() > LONG_TEXT_BYTES => {
+            let bytes = raw.len();
+            let what = format!(
+                "field `{field}` takes {bytes} bytes, the limit of a key is {MAX_KEY_BYTES}"
+            );
+            return Err(Diagnosis::new(what, "name another field with --key"));
+        }
         b'"' => {
             let text = serde_json::from_slice::<String>(raw).map(String::into_bytes);
             let next = "complete the surrogate pair, or name another field with --key";

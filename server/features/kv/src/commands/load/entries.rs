@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 
 use calamus_commands::bytes::from_json;
 use calamus_commands::input::Diagnosis;
-use calamus_engine::tree::btree::TreeKind;
+use calamus_engine::tree::btree::{MAX_VALUE_BYTES, TreeKind};
 use calamus_replication::leader::attached::Lifetimes;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -15,6 +15,8 @@ use crate::commands::dump::format::{LIFETIMES_FORMAT, MULTI_VALUE_FORMAT, PLAIN_
 
 /// Enough for the definitions of all indexes of a tree.
 const MAX_SHORT_BYTES: usize = 256 << 10;
+/// The largest value as text and as hex digits, and room for the rest of its line.
+const MAX_DECODED_BYTES: usize = 3 * MAX_VALUE_BYTES + MAX_SHORT_BYTES;
 const FORM: &str = "with --entries, lines are as `calamus dump` or `calamus scan --json` write \
                     them; load documents with --key FIELD";
 const DUMP_AGAIN: &str =
@@ -65,6 +67,11 @@ pub(super) struct Entry {
 
 impl Line {
     pub fn parse(text: &[u8]) -> Result<Line, Diagnosis> {
+        if text.len() > MAX_DECODED_BYTES && least_decoded_bytes(text) > MAX_DECODED_BYTES {
+            let what =
+                format!("the entry has more than {MAX_VALUE_BYTES} bytes, the limit of a value");
+            return Err(Diagnosis::new(what, "split it"));
+        }
         let no_entry = || Diagnosis::new("this is not an entry of a tree", FORM);
         let fields: Fields<'_> = serde_json::from_slice(text).map_err(|_| no_entry())?;
         if let Some(begin) = fields.calamus_dump {
@@ -117,6 +124,21 @@ impl Line {
             }
         }
     }
+}
+
+/// The size of JSON if each escape counts as one byte.
+fn least_decoded_bytes(mut json: &[u8]) -> usize {
+    let mut bytes = 0;
+    while let Some(at) = memchr::memchr(b'\\', json) {
+        let escape_bytes = if json.get(at + 1) == Some(&b'u') {
+            6
+        } else {
+            2
+        };
+        bytes += at + 1;
+        json = json.get(at + escape_bytes..).unwrap_or_default();
+    }
+    bytes + json.len()
 }
 
 fn parse_short<T: DeserializeOwned>(field: &RawValue) -> Option<T> {
@@ -180,4 +202,18 @@ pub(super) fn check_ended(in_dump: Option<u64>) -> Result<(), Diagnosis> {
 fn bytes(name: &str, text: Option<String>, hex: Option<String>) -> Result<Vec<u8>, Diagnosis> {
     let found = from_json(name, text, hex).map_err(|what| Diagnosis::new(what, FORM))?;
     found.ok_or_else(|| Diagnosis::new(format!("there is neither `{name}` nor `{name}_hex`"), FORM))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::commands::dump::format::escaped_bytes;
+
+    #[test]
+    fn texts_are_measured_without_converting_them() {
+        let text: String = ('\0'..='é').chain("\\u".chars()).collect();
+        let json = serde_json::to_vec(&text).unwrap();
+        assert_eq!(escaped_bytes(&text) + 2, json.len());
+        assert_eq!(least_decoded_bytes(&json), text.len() + 2);
+    }
 }

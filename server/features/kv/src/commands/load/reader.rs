@@ -303,8 +303,7 @@ impl Layout {
                     let cell = row.cell(column.at);
                     object.extend_from_slice(before);
                     let text = str::from_utf8(self.restored(&cell)).expect("a row is UTF-8");
-                    // Escapes can make a cell six times as long.
-                    if object.len() + text.len() > MAX_VALUE_BYTES {
+                    if object.len() + column.least_bytes(text) > MAX_VALUE_BYTES {
                         return Err(too_large("split it"));
                     }
                     column.push(&mut object, text)?;

@@ -15,6 +15,8 @@ pub(super) const UNSORTED_BYTES: u64 = 1 << 20;
 pub(super) const MEMORY_BYTES: u64 = 128 << 20;
 /// The memory that a document takes besides its key and value, roughly.
 pub(super) const OVERHEAD_BYTES: u64 = 160;
+/// Documents of this size have pages of their own, so their order saves no writes.
+const LARGE_BYTES: u64 = 64 << 10;
 /// This many documents with adjacent keys stay in the order of the file. Strictly ascending keys
 /// between existing ones would leave every leaf half empty.
 const NEIGHBOURS: usize = 1024;
@@ -52,6 +54,11 @@ impl Window {
         self.bytes + self.documents.len() as u64 * OVERHEAD_BYTES
     }
 
+    /// Whether its documents are small, on average.
+    pub fn is_worth_sorting(&self) -> bool {
+        self.bytes <= self.documents.len() as u64 * LARGE_BYTES
+    }
+
     /// The places of the documents, in the order to send them.
     ///
     /// The first occurrences of all keys form one round, the second ones the next. Otherwise
@@ -81,22 +88,17 @@ impl Window {
         let mut batches: Vec<Batch> = Vec::new();
         for place in self.order() {
             let document = std::mem::take(&mut self.documents[place]);
-            let bytes = document.bytes();
             match batches.last_mut() {
-                Some(batch)
-                    if batch.documents.len() < limits.documents
-                        && batch.bytes + bytes <= limits.bytes as u64 =>
-                {
-                    batch.bytes += bytes;
-                    batch.documents.push(document);
+                Some(batch) if batch.has_room(&document, limits) => batch.push(document),
+                _ => {
+                    let mut batch = Batch {
+                        end: self.start,
+                        is_scattered: true,
+                        ..Batch::default()
+                    };
+                    batch.push(document);
+                    batches.push(batch);
                 }
-                _ => batches.push(Batch {
-                    end: self.start,
-                    documents: vec![document],
-                    bytes,
-                    is_scattered: true,
-                    ..Batch::default()
-                }),
             }
         }
         if let Some(last) = batches.last_mut() {

@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 pub(super) use self::detect::Detected;
 use self::number::{Decimal, Refusal};
+use crate::commands::dump::format::{LONG_TEXT_BYTES, escaped_bytes};
 use crate::commands::dump::left_out::shell_word;
 
 // The options of `load` for typed columns.
@@ -173,6 +174,15 @@ pub(super) struct Column {
 }
 
 impl Column {
+    /// About the size of a cell in a document, to refuse a huge one before it is converted.
+    pub fn least_bytes(&self, cell: &str) -> usize {
+        let is_text = matches!(self.kind, None | Some(Type::Text));
+        if is_text && cell.len() > LONG_TEXT_BYTES {
+            return escaped_bytes(cell);
+        }
+        cell.len()
+    }
+
     /// Appends a cell as a JSON value.
     pub fn push(&self, out: &mut Vec<u8>, cell: &str) -> Result<(), Diagnosis> {
         let trimmed = cell.trim();
