@@ -11,6 +11,8 @@ import json
 import os
 import sys
 import threading
+import time
+import traceback
 from contextlib import suppress
 from typing import Any
 
@@ -92,6 +94,8 @@ class Driver:
         await settled(function(*arguments, **{option: 1}))
 
     async def call_fork(self, calls: list[Json]) -> object:
+        if not self.is_async:
+            self.wait_until_idle()
         reading, writing = os.pipe()
         child = os.fork()
         if not child:
@@ -99,12 +103,22 @@ class Driver:
                 work = self.as_child(calls)
                 replies = asyncio.run(work) if self.is_async else finish(work)
                 os.write(writing, json.dumps(replies).encode())
+            except BaseException:
+                traceback.print_exc()
             finally:
                 os._exit(0)
         os.close(writing)
-        os.waitpid(child, 0)
+        _, status = os.waitpid(child, 0)
+        assert status == 0, f"the child has ended with the status {status}"
         with open(reading) as pipe:
             return json.load(pipe)
+
+    def wait_until_idle(self) -> None:
+        """gRPC may crash a child that is forked during a call, also one in the background. Each call has a thread."""
+        renewers = len(self.held.keys() & {"lease", "lock"})
+        end = time.monotonic() + 10
+        while threading.active_count() > 1 + renewers and time.monotonic() < end:
+            time.sleep(0.01)
 
     async def as_child(self, calls: list[Json]) -> list[Json]:
         replies = [await self.outcome(call) for call in calls]
@@ -287,6 +301,8 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--asyncio", action="store_true", help="drive calamus_client.aio")
     if parser.parse_args().asyncio:
+        # No child uses gRPC, whose threads would otherwise start there and may crash it.
+        os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
         asyncio.run(Driver(is_async=True).serve())
     else:
         finish(Driver(is_async=False).serve())

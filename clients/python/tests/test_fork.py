@@ -14,6 +14,9 @@ endpoints, tree = sys.argv[1:]
 """
 
 INSIDE_RUN = """
+# The child needs no gRPC, whose threads may crash it if a call runs in the background.
+os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+
 def count_and_fork(txn):
     txn.add(tree, "n", 1)
     if os.fork():

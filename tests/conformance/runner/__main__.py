@@ -79,7 +79,7 @@ async def run_all(arguments: argparse.Namespace, commands: dict[str, list[str]],
         async def run_client(name: str, killing: bool) -> None:
             async with Drivers(commands[name]) as drivers:
                 for scenario in chosen:
-                    if scenario.kills_a_node == killing:
+                    if scenario.kills_a_node == killing and scenario.applies_to(name):
                         await report.add(f"{name}: {scenario.name}", play(scenario, drivers, cluster, older))
 
         # Most scenarios disturb only their own relay, so the clients can share the cluster.

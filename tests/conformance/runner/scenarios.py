@@ -25,6 +25,11 @@ class Scenario:
     older: bool = False
     # The relay accepts `Kv.TxnStream`.
     streams: bool = True
+    # The clients whose language allows what the scenario does. None for all.
+    only: list[str] | None = None
+
+    def applies_to(self, client: str) -> bool:
+        return self.only is None or client in self.only
 
     @property
     def kills_a_node(self) -> bool:

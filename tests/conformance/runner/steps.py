@@ -27,6 +27,7 @@ FIELDS = {
     *("equal", "lower", "upper", "keys_only", "page", "query", "offset"),
     *("collection", "counter", "counters", "source"),
     *("series", "matchers", "start_ms", "end_ms", "resolution", "samples_ms", "rollups_ms"),
+    *("plain", "at_once", "allow_unknown_labels", "of", "option", "calls"),
 }
 RANGE_CALLS = {"scan", "count", "list_values", "watch", "delete_range"}
 # This is shorter than the life of a snapshot, so that only the client can have ended one.
@@ -157,7 +158,7 @@ class Player:
         await self._cluster.call("Kv/Txn", txn)
 
     async def do_index(self, index: str, kind: str = "index", **definition: Json) -> None:
-        await self.do_call("other", call=f"{kind}_create", index=index, upgrade_format=True, **definition)
+        await self.do_call("other", call=f"{kind}_create", index=index, **definition)
         await self.do_call("other", call=f"{kind}_wait", index=index)
 
     async def do_end_session(self) -> None:

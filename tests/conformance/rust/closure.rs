@@ -5,6 +5,7 @@ use futures::FutureExt;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use crate::layers::{indexes, series};
 use crate::replies::{self, Error, Reply, entry, optional_entry};
@@ -13,23 +14,46 @@ use crate::requests::{self, Request, from_latin1};
 /// Also returns the transaction of the last attempt.
 pub async fn run(client: &Client, lease: Option<&Lease>) -> (Reply, Option<Transaction>) {
     let ended = &Mutex::new(Vec::new());
+    let (abandoned, left_behind) = unbounded_channel();
+    let abandoned = &abandoned;
     let closure = |txn: Transaction| async move {
         let number = ended.lock().len() + 1;
         println!("{}", json!({ "attempt": number }));
-        let reply = attempt(&txn, lease).await;
+        let reply = attempt(&txn, lease, abandoned).await;
         ended.lock().push(txn);
         reply
     };
-    let reply = client.run(closure).await;
+    let reply = tokio::select! {
+        biased;
+        reply = client.run(closure) => reply,
+        () = credit(left_behind) => unreachable!("the sender outlives the run"),
+    };
     let last = ended.lock().pop();
     (reply, last)
 }
 
-async fn attempt(txn: &Transaction, lease: Option<&Lease>) -> Reply {
+/// The work of `abandon`. It shares the task of the run, so a busy machine does not delay it.
+async fn credit(mut left_behind: UnboundedReceiver<(Transaction, Request)>) {
+    while let Some((txn, call)) = left_behind.recv().await {
+        if txn.get(call.tree(), call.key()).await.is_ok() {
+            txn.add(call.tree(), call.key(), 1);
+        }
+    }
+}
+
+async fn attempt(
+    txn: &Transaction,
+    lease: Option<&Lease>,
+    abandoned: &UnboundedSender<(Transaction, Request)>,
+) -> Reply {
     let mut last_error = None;
     while let Some(call) = requests::read() {
         let reply = match call.text("call") {
             "return" => return Ok(call.text("value").into()),
+            "abandon" => {
+                abandoned.send((txn.clone(), call)).map_err(Error::other)?;
+                return Ok(Value::Null);
+            }
             "rethrow" => return Err(last_error.expect("a call has failed")),
             "raise" => return Err(Error::other("the closure failed")),
             "put" | "add" | "delete" | "delete_range" => {
@@ -73,6 +97,10 @@ async fn read(txn: &Transaction, call: &Request) -> Reply {
         "index_query" => {
             let found = txn.query(tree, call.text("index"), indexes::query(call));
             found.boxed().await?.into_iter().map(entry).collect()
+        }
+        "text_search" => {
+            let found = txn.search(tree, call.text("index"), indexes::search(call));
+            indexes::matches(found.boxed().await?)
         }
         "count" => txn.count(tree, call.range()).await?.into(),
         "scan" => {

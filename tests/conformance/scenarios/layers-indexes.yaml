@@ -139,3 +139,12 @@
     - do: sent
       rpc: Query
       calls: {$includes: {node: $replica, calamus-max-age-ms: "5000", calamus-own-txn: $entry.version}}
+
+- name: an index that cannot do its job says so
+  steps:
+    - {op: put, key: a, value: '{"size": "700"}'}
+    - {do: index, index: typo, fields: [{path: sise}]}
+    - {call: index_status, index: typo, ok: {warnings: {$includes: {$mentions: [sise]}}}}
+    - {do: index, index: i, fields: [{path: size}]}
+    - {call: index_page, index: i, lower: {value: 5}, ok: {entries: [], warnings: {$includes: {$mentions: [size]}}}}
+    - {call: index_page, index: i, equal: ["700"], ok: {entries: [{key: a}], warnings: []}}

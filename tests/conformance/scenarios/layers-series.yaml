@@ -42,11 +42,13 @@
   via: replica
   max_age_ms: 5000
   steps:
-    - {do: fault, rpc: Append, first: [lose_request]}
     - {call: series_append, series: [{labels: {room: attic}, samples: {$repeat: 110000, item: [$n, 0.5]}}], ok: 0}
     - {call: series_query, ok: [{samples: {$length: 110000}}]}
     - {do: sent, rpc: Query, count: {$above: 1}, calls: {$includes: {node: $replica, calamus-own-txn: {$above: 0}}}}
     - {call: series_delete, ok: 110000}
+    # The fault comes last, because it may hit the replica, which reads then avoid.
+    - {do: fault, rpc: Append, first: [lose_request]}
+    - {call: series_append, series: [{labels: {room: attic}, samples: {$repeat: 5000, item: [$n, 0.5]}}], ok: 0}
 
 - name: a collection has a retention, and is dropped
   steps:
@@ -58,3 +60,22 @@
     - {call: series_drop, ok: true}
     - {call: series_drop, ok: false}
     - {call: series_query, ok: []}
+
+- name: a shorter retention says what it removes, and can be taken back
+  steps:
+    - {call: series_append, series: &both [{labels: {room: attic}, samples: [[1, 1.5], [1700000000000, 2.5]]}]}
+    - {call: series_retention, samples_ms: *day, ok: {removed: 1, can_undo: true}}
+    - {call: series_query, ok: [{samples: {$length: 1}}]}
+    - {call: series_retention}
+    - {call: series_query, ok: *both}
+    - {call: series_retention, samples_ms: *day, at_once: true, ok: {removed: 1, can_undo: false}}
+    - {call: series_retention}
+    - {call: series_query, ok: [{samples: {$length: 1}}]}
+
+- name: a delete by a label that no series has is ambiguous
+  steps:
+    - {call: series_append, series: *both}
+    - call: series_delete
+      matchers: [[rom, "!=", attic]]
+      error: {kind: not_committed, reason: bad_query, message: {$mentions: [rom]}}
+    - {call: series_delete, matchers: [[rom, "!=", attic]], allow_unknown_labels: true, ok: 2}

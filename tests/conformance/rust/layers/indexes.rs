@@ -64,6 +64,10 @@ pub async fn text_call(client: &Client, verb: &str, call: &Request) -> Reply {
         }
         "status" => index.status().await?.map(status).into(),
         "drop" => index.drop().await?.into(),
+        "rebuild" => {
+            index.rebuild().await?;
+            state(&index.wait_until_rebuilt(BUILD_TIME).await?).into()
+        }
         "search" => matches(index.search(search(call)).await?),
         other => panic!("the protocol has no call `text_{other}`"),
     })
@@ -132,7 +136,11 @@ fn bound(end: &Value) -> Bound<IndexValue> {
 
 pub fn search(call: &Request) -> TextQuery {
     let number = |field| call.number(field).unwrap_or(0) as u32;
-    let mut query = TextQuery::new(call.text("query"));
+    let mut query = if call.flag("plain") {
+        TextQuery::plain(call.text("query"))
+    } else {
+        TextQuery::new(call.text("query"))
+    };
     if call.flag("keys_only") {
         query = query.keys_only();
     }
@@ -141,7 +149,7 @@ pub fn search(call: &Request) -> TextQuery {
 
 pub fn page(page: IndexPage) -> Value {
     let entries: Value = page.entries.into_iter().map(entry).collect();
-    json!({ "entries": entries, "next_page": page.next_page.map(latin1) })
+    json!({ "entries": entries, "next_page": page.next_page.map(latin1), "warnings": page.warnings })
 }
 
 pub fn matches(found: TextMatches) -> Value {
@@ -151,7 +159,7 @@ pub fn matches(found: TextMatches) -> Value {
         scored["score"] = found.score.into();
         matches.push(scored);
     }
-    json!({ "matches": matches, "total": found.total })
+    json!({ "matches": matches, "total": found.total, "warnings": found.warnings })
 }
 
 fn state(status: &IndexStatus) -> &'static str {
@@ -163,7 +171,7 @@ fn state(status: &IndexStatus) -> &'static str {
 }
 
 fn status(status: IndexStatus) -> Value {
-    json!({ "state": state(&status), "skipped": status.skipped })
+    json!({ "state": state(&status), "skipped": status.skipped, "warnings": status.warnings })
 }
 
 fn info(index: &IndexInfo) -> Value {

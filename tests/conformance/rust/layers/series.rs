@@ -4,6 +4,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 use calamus_client::{
     Client, Resolution, Retention, Selection, Series, SeriesCollectionInfo, SeriesQuery,
+    UnknownLabels,
 };
 use serde_json::{Value, from_value, json};
 
@@ -27,13 +28,22 @@ pub async fn call(client: &Client, verb: &str, call: &Request) -> Reply {
             let series: Value = page.series.iter().map(to_json).collect();
             json!({ "series": series, "next_page": page.next_page.map(latin1) })
         }
+        "delete" if call.flag("allow_unknown_labels") => {
+            let deleted = collection.delete_with(selection(call), UnknownLabels::Allow);
+            deleted.await?.count.into()
+        }
         "delete" => collection.delete(selection(call)).await?.into(),
         "retention" => {
             let mut retention = Retention::forever();
             retention.samples = call.duration("samples_ms");
             retention.rollups = call.duration("rollups_ms");
-            collection.set_retention(retention).await?;
-            Value::Null
+            let done = if call.flag("at_once") {
+                collection.set_retention_at_once(retention).await?
+            } else {
+                collection.set_retention(retention).await?
+            };
+            let removed = done.removal.map_or(0, |removal| removal.samples);
+            json!({ "removed": removed, "can_undo": done.grace.is_some() })
         }
         "drop" => collection.drop().await?.into(),
         other => panic!("the protocol has no call `series_{other}`"),
