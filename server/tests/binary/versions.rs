@@ -179,12 +179,7 @@ fn a_backup_of_the_newest_version_is_not_restored_beside_an_older_member() {
     run_ok(&["backup", "full", "--target", "cold", "--node", &new.address]);
 
     let old = bed.create("old", OLD, &flags).when_ready();
-    wait_for_older(&old, &["old"]);
-    refused(
-        &old,
-        "restore --target cold --as birds",
-        "the member old is too old",
-    );
+    refused(&old, "restore --target cold --as birds", "needs version 5");
 }
 
 /// `fixtures/version5.sh` has made the directory.
