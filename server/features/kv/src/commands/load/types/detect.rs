@@ -11,13 +11,18 @@ use super::{Column, TypeArgs, shown};
 /// Programs that read JSON into floating point would change a longer integer.
 const MAX_DIGITS: usize = 15;
 /// A column holds codes if a word of its name is one of these. Many postcodes have no leading zero.
-const WORDS_OF_CODES: [&str; 14] = [
+const WORDS_OF_CODES: &[&str] = &[
     "zip",
     "zipcode",
     "postcode",
     "postal",
     "postalcode",
     "plz",
+    "pincode",
+    "cep",
+    "npa",
+    "postnummer",
+    "postnr",
     "postleitzahl",
     "code",
     "phone",
@@ -26,6 +31,9 @@ const WORDS_OF_CODES: [&str; 14] = [
     "telefon",
     "tel",
     "fax",
+    "mobile",
+    "isbn",
+    "ean",
 ];
 /// How many columns the text of the summary names in a line.
 const NAMED_IN_TEXT: usize = 20;
@@ -158,7 +166,7 @@ fn names_codes(name: &str) -> bool {
     let words = words.to_lowercase();
     words
         .split(|c: char| !c.is_alphabetic())
-        .any(|word| WORDS_OF_CODES.contains(&word))
+        .any(|word| WORDS_OF_CODES.contains(&word.trim_end_matches('s')))
 }
 
 /// Whether a number is written as codes are: `01234`, `+4131`, `612 345 678`, `12E3`, or the

@@ -189,6 +189,7 @@ impl Column {
         match self.kind.unwrap_or(Type::Text) {
             Type::Text => push_json_string(out, cell),
             _ if trimmed.is_empty() => out.extend_from_slice(b"null"),
+            Type::Number | Type::Boolean if is_missing(trimmed) => out.extend_from_slice(b"null"),
             Type::Number => {
                 let number = number::to_json(trimmed, self.decimal);
                 let number = number.map_err(|refusal| self.bad_number(cell, refusal))?;
@@ -235,6 +236,12 @@ impl Column {
             format!("{next}; or use --type {as_text}"),
         )
     }
+}
+
+/// Whether a cell is what programs write for a missing value.
+fn is_missing(cell: &str) -> bool {
+    let words = ["NA", "N/A", "#N/A", "NaN", "null", "None"];
+    words.iter().any(|word| cell.eq_ignore_ascii_case(word))
 }
 
 fn boolean(cell: &str) -> Option<&'static str> {

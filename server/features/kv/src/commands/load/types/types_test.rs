@@ -18,7 +18,7 @@ async fn typed(fake: &Fake, table: &str, flags: &str) -> Result<Vec<String>, Str
 
 #[tokio::test]
 async fn each_column_gets_its_type_and_empty_cells_are_null() {
-    let table = "id;Price;sold;tags;zip\na;1.234,50;YES;\"[1,\n 2]\";01234\nb; ;;;\n";
+    let table = "id;Price;sold;tags;zip\na;1.234,50;YES;\"[1,\n 2]\";01234\nb;NA; ;;\n";
     let flags = "--type price=number --type sold=boolean --type tags=json --decimal-comma";
     assert_eq!(
         typed(&Fake::start().await, table, flags).await.unwrap(),
@@ -41,10 +41,10 @@ async fn one_code_keeps_its_whole_column_text() {
         "4111111111111111",
         "n/a",
     ] {
-        let table = format!("id,n,c,homeZip,kept\n1,-0.5,7,8001,1\n2,,{code},3011,2\n");
+        let table = format!("id,n,c,homeZips,kept\n1,-0.5,7,8001,1\n2,,{code},3011,2\n");
         assert_eq!(
             typed(&fake, &table, flags).await.unwrap()[0],
-            r#"{"id":"1","n":-0.5,"c":"7","homeZip":"8001","kept":"1"}"#,
+            r#"{"id":"1","n":-0.5,"c":"7","homeZips":"8001","kept":"1"}"#,
             "{code}"
         );
     }
