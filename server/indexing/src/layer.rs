@@ -37,7 +37,7 @@ pub struct IndexLayer<K> {
 /// A request of an [`IndexLayer`].
 #[derive(Message)]
 pub struct Request {
-    #[prost(oneof = "Task", tags = "7, 8, 100, 101, 102, 103, 104, 105, 106")]
+    #[prost(oneof = "Task", tags = "7, 8, 100, 101, 102, 105, 106, 107")]
     task: Option<Task>,
 }
 
@@ -54,14 +54,19 @@ enum Task {
     UpgradeAndCreate(Bytes),
     #[prost(message, tag = "102")]
     Drop(Name),
-    #[prost(message, tag = "103")]
-    Build(Name),
-    #[prost(message, tag = "104")]
-    Upkeep(Name),
     #[prost(message, tag = "105")]
     RemoveRetired(()),
     #[prost(message, tag = "106")]
     Rebuild(Name),
+    #[prost(message, tag = "107")]
+    Advance(Turns),
+}
+
+/// The indexes that have a chore. Only the first that can do it takes a step.
+#[derive(Message)]
+struct Turns {
+    #[prost(message, repeated, tag = "1")]
+    names: Vec<Name>,
 }
 
 #[derive(Message)]
@@ -139,20 +144,14 @@ impl<K: Kind> Layer for IndexLayer<K> {
                     drop_index(txn, index)?;
                 }
             }
-            Task::Build(name) => {
-                if let Some(index) = name.find::<K>(txn)? {
-                    build::step(txn, index)?;
-                }
-            }
-            Task::Upkeep(name) => {
-                if let Some(index) = name.find::<K>(txn)?
-                    && !index.has_failed()
-                    && !index.is_stale(txn.state())?
-                {
-                    let has_worked = K::upkeep(txn, &index)?;
-                    // An upkeep that waits for room in the quota must not stall the build.
-                    if !has_worked {
-                        build::step(txn, index)?;
+            Task::Advance(turns) => {
+                for name in turns.names {
+                    let Some(index) = name.find::<K>(txn)? else {
+                        continue;
+                    };
+                    self.last_served = index.id();
+                    if advance(txn, index)? {
+                        break;
                     }
                 }
             }
@@ -180,7 +179,7 @@ impl<K: Kind> Layer for IndexLayer<K> {
             if index.is_stale(state)? {
                 builds.push((0, index));
             } else if self.kind.needs_upkeep(state, &index, now)? {
-                due.push((index.id(), Task::Upkeep(Name::of(&index))));
+                due.push((index.id(), Name::of(&index)));
             } else if index.stored.stage() == Stage::Building {
                 builds.push((index.stored.built_keys, index));
             }
@@ -193,15 +192,13 @@ impl<K: Kind> Layer for IndexLayer<K> {
             tasks.push(Task::RemoveRetired(()));
         } else if let Some((_, index)) = builds.iter().min_by_key(|(built_keys, _)| *built_keys) {
             // One build advances at a time. A small tree does not wait for a large one.
-            due.push((index.id(), Task::Build(Name::of(index))));
+            due.push((index.id(), Name::of(index)));
         }
         // Writers wait for all chores of a round, so the indexes take turns.
-        let next = due
-            .into_iter()
-            .min_by_key(|(id, _)| (*id <= self.last_served, *id));
-        if let Some((id, task)) = next {
-            self.last_served = id;
-            tasks.push(task);
+        due.sort_by_key(|(id, _)| (*id <= self.last_served, *id));
+        if !due.is_empty() {
+            let names = due.into_iter().map(|(_, name)| name).collect();
+            tasks.push(Task::Advance(Turns { names }));
         }
         Ok(tasks.into_iter().map(Request::of).collect())
     }
@@ -214,6 +211,22 @@ fn unknown_request() -> LayerError {
 
 fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, LayerError> {
     M::decode(bytes).map_err(|_| unknown_request())
+}
+
+/// Takes one step of upkeep, or else of the build. Returns `false` if there is none to take, as
+/// while the upkeep waits for room in the quota.
+fn advance<K: Kind>(txn: &mut LayerTxn<'_>, index: Index<K>) -> Result<bool, LayerError> {
+    if index.has_failed() {
+        return Ok(false);
+    }
+    if !index.is_stale(txn.state())? && K::upkeep(txn, &index)? {
+        return Ok(true);
+    }
+    if index.is_ready(txn.state())? {
+        return Ok(false);
+    }
+    build::step(txn, index)?;
+    Ok(true)
 }
 
 fn answer<K: Kind>(txn: &mut LayerTxn<'_>, query: &K::Query) -> Result<K::Answer, LayerError> {

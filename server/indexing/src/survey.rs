@@ -77,7 +77,8 @@ pub fn gaps<K: Kind>(
 
     let sample = Sample::take(state, index, paths, tree_keys, steps, work)?;
     if sample.unseen.is_empty() {
-        return Ok(Vec::new());
+        let gaps = known_to_lack.iter().map(|path| empty_field(index, path));
+        return Ok(gaps.collect());
     }
     let example = sample.example.unwrap_or_default();
     work.spend(example.len() as u64)?;
@@ -157,6 +158,17 @@ fn all_are_skipped<K: Kind>(index: &Index<K>) -> Gap {
     };
     let warning = format!(
         "{index} holds no document: it skips all values, because none of them is {document}; `calamus scan` shows them"
+    );
+    Gap {
+        warning,
+        is_evident: true,
+    }
+}
+
+/// Documents have the field, but it gives the index nothing, as the blank column of a table does.
+fn empty_field<K: Kind>(index: &Index<K>, path: &str) -> Gap {
+    let warning = format!(
+        "{index} finds nothing: its field {path:?} has only empty values or punctuation; `calamus scan` shows them"
     );
     Gap {
         warning,

@@ -5,10 +5,10 @@ use std::time::Duration;
 use calamus_client::Op;
 
 use crate::rig_test::{Leader, definition, query};
-use crate::store::{SEGMENTS, TAIL};
+use crate::store::{SEGMENTS, Segment, TAIL};
 
 #[test]
-fn folds_and_merges_wait_for_room_in_the_quota() {
+fn folds_wait_for_room_in_the_quota_but_deleted_words_go() {
     let mut leader = Leader::with_index(&[], "");
     for key in ["a", "b"] {
         leader.put(key, "wren").unwrap();
@@ -18,17 +18,34 @@ fn folds_and_merges_wait_for_room_in_the_quota() {
         .run([Op::delete("t", "a"), Op::put("t", "c", "wren")])
         .unwrap();
     leader.rig.quota_bytes = 1;
-    leader.rig.now += Duration::from_secs(1);
-    assert!(!leader.rig.chores());
+    leader.settle(1);
+    let segments = Segment::all(&leader.rig.read(), &leader.index()).unwrap();
+    assert_eq!((segments[0].live, segments[0].dead), (1, 0));
+    assert_eq!(leader.count(TAIL), 1);
     assert_eq!(leader.search(&query("wren")).unwrap().total, 2);
 
-    // A segment without documents needs no room to go.
-    leader.run([Op::delete("t", "b")]).unwrap();
-    leader.settle(1);
-    assert_eq!((leader.count(SEGMENTS), leader.count(TAIL)), (0, 1));
     leader.rig.quota_bytes = 0;
     leader.settle(1);
-    assert_eq!((leader.count(SEGMENTS), leader.count(TAIL)), (1, 0));
+    assert_eq!((leader.count(SEGMENTS), leader.count(TAIL)), (2, 0));
+}
+
+#[test]
+fn an_index_that_waits_for_room_leaves_its_turn_to_the_next() {
+    let mut leader = Leader::with_index(&[], "");
+    let mut waiting = definition(&[], "");
+    waiting.tree = "other".to_owned();
+    leader.create(&waiting).unwrap();
+    leader.put("k", "wren").unwrap();
+    leader.settle(1);
+    leader
+        .run([Op::delete("t", "k"), Op::put("other", "k", "owl")])
+        .unwrap();
+
+    leader.rig.quota_bytes = 1;
+    leader.rig.now += Duration::from_secs(1);
+    // After a round without a change, the leader would pause.
+    assert!(leader.rig.chores());
+    assert_eq!(leader.count(SEGMENTS), 0);
 }
 
 #[test]

@@ -51,9 +51,7 @@ pub fn plan(agenda: &mut Agenda, segments: &[Segment], has_room: impl Fn(u64) ->
 }
 
 fn choose(segments: &[Segment], has_room: impl Fn(u64) -> bool) -> &[Segment] {
-    let fits = |inputs: &[Segment]| {
-        live_documents(inputs) == 0 || has_room(inputs.iter().map(live_bytes).sum())
-    };
+    let fits = |inputs: &[Segment]| has_room(inputs.iter().map(live_bytes).sum());
     let weight = |segment: &Segment| segment.bytes.max(SMALL_BYTES);
     let mut later_weight: u64 = segments.iter().map(weight).sum();
     for (place, segment) in segments.iter().enumerate() {
@@ -61,7 +59,7 @@ fn choose(segments: &[Segment], has_room: impl Fn(u64) -> bool) -> &[Segment] {
         if later_weight / GROWTH >= weight(segment) && fits(&segments[place..]) {
             return &segments[place..];
         }
-        if segment.dead >= segment.live.div_ceil(LIVE_PER_DEAD) && fits(&segments[place..=place]) {
+        if segment.dead >= segment.live.div_ceil(LIVE_PER_DEAD) {
             return &segments[place..=place];
         }
     }

@@ -159,3 +159,12 @@ fn a_field_that_no_document_has_is_named_in_the_status_and_by_an_empty_search() 
     assert_eq!(leader.warnings(), "");
     assert!(leader.search(&query("owl")).unwrap().warnings.is_empty());
 }
+
+#[test]
+fn an_index_warns_if_its_field_never_has_a_word() {
+    let mut leader = Leader::with_index(&["note"], "");
+    leader.put("a", r#"{"note": ""}"#).unwrap();
+    assert!(leader.warnings().contains("only empty values"));
+    leader.put("b", r#"{"note": "wren"}"#).unwrap();
+    assert_eq!(leader.warnings(), "");
+}
