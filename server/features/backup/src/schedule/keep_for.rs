@@ -1,4 +1,5 @@
 //! A `keep_for` that is new or shorter removes nothing for an hour, so a slip can be taken back.
+//! Only a first setting that finds nothing to remove holds at once.
 //!
 //! The time that is in force is stored with the results of the expiry. So the wait outlasts a
 //! restart, and holds on whichever node expires next.
@@ -55,12 +56,15 @@ impl KeepFor {
         let after = plan(wanted)?;
         let before = plan(self.in_force)?;
         let backups = after.removed.len().saturating_sub(before.removed.len());
-        if backups == 0 {
+        if backups == 0 && self.in_force.is_none() {
             *self = KeepFor::settled(wanted);
             return Ok(None);
         }
         self.wanted = wanted;
         self.due_micros = Some(due_micros);
+        if backups == 0 {
+            return Ok(None);
+        }
         Ok(Some(format!(
             "the new `keep_for` of {} will remove {backups} backups of {} after {}; to keep them, \
              correct it and reload (m means minutes; write 6months); `calamus backup expire` \
@@ -111,6 +115,15 @@ mod tests {
             assert_eq!(keep_for.in_force, in_force, "{case}");
             assert_eq!(notice.is_some(), wanted != in_force, "{case}");
         }
+    }
+
+    #[test]
+    fn a_shorter_time_also_waits_if_it_reaches_a_chain_only_later() {
+        let mut keep_for = KeepFor::settled(minutes(600));
+        assert_eq!(keep_for.update(minutes(101), 0, plan), Ok(None));
+        assert_eq!(keep_for.in_force, minutes(600));
+        keep_for.update(minutes(101), GRACE_MICROS, plan).unwrap();
+        assert_eq!(keep_for.in_force, minutes(101));
     }
 
     #[test]
