@@ -41,6 +41,7 @@ mod seed_from;
 mod seed_stream;
 mod shared_build;
 mod single_node;
+mod slips;
 mod starts;
 mod stored_databases;
 mod time;

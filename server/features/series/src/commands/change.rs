@@ -1,6 +1,6 @@
 //! `calamus series add` and `delete`.
 
-use calamus_client::{FailureKind, Selection, Series, UnknownLabels};
+use calamus_client::{FailureKind, Series, UnknownLabels};
 use calamus_commands::credentials::warn;
 use calamus_commands::data::DataArgs;
 use calamus_host::failure::{Exit, Failure};
@@ -8,8 +8,8 @@ use calamus_host::feature::Outcome;
 use clap::Args;
 use serde_json::json;
 
-use super::selector::{self, Labels};
-use super::{SpanArgs, counted, report, retention, time, value};
+use super::selector::{self, Labels, Selector};
+use super::{SpanArgs, counted, older_nodes, report, retention, time, value};
 
 #[derive(Args)]
 pub struct AddArgs {
@@ -34,8 +34,8 @@ pub struct DeleteArgs {
     /// The collection.
     collection: String,
     /// The series, such as 'temp{city="Oslo"}', or '{}' for all.
-    #[arg(value_parser = selector::parse)]
-    selector: Selection,
+    #[arg(value_parser = Selector::parse)]
+    selector: Selector,
     #[command(flatten)]
     span: SpanArgs,
     /// Delete even if a condition such as keep!="yes" holds only because no series has its label.
@@ -64,11 +64,13 @@ pub async fn add(args: AddArgs) -> Outcome {
 }
 
 pub async fn delete(args: DeleteArgs) -> Outcome {
-    let selection = args.span.narrow(args.selector)?;
-    let collection = args.data.connect().await?.series(&args.collection);
+    let selection = args.span.narrow(args.selector.selection.clone())?;
+    let client = args.data.connect().await?;
+    let collection = client.series(&args.collection);
     let unknown_labels = if args.allow_unknown_labels {
         UnknownLabels::Allow
     } else {
+        older_nodes::check_delete(&client, &args.collection, &args.selector, &args.data).await?;
         UnknownLabels::Refuse
     };
     let error = match collection.delete_with(selection, unknown_labels).await {

@@ -7,11 +7,13 @@
 //! | `read` | `query` and `export` |
 //! | `collections` | `list` and `drop` |
 //! | `retention` | `retention`, and the warnings about expired data |
+//! | `older_nodes` | the slips that are refused while a node is older |
 //! | `selector`, `time`, `value` | the three parts of a sample as text |
 
 mod change;
 mod collections;
 mod import;
+mod older_nodes;
 mod read;
 mod retention;
 mod rows;

@@ -9,11 +9,10 @@ use calamus_commands::credentials::warn;
 use calamus_commands::data::DataArgs;
 use calamus_host::failure::Failure;
 use calamus_host::feature::Outcome;
-use calamus_replication::version::{Capability, Version};
 use clap::Args;
 
 use super::collections::{find, require, to_json};
-use super::{counted, report, time};
+use super::{counted, older_nodes, report, time};
 
 const FOREVER: &str = "forever";
 const DAY_MS: u128 = 86_400_000;
@@ -60,23 +59,6 @@ pub async fn run(args: RetentionArgs) -> Outcome {
     if let Some(grace) = collection.grace {
         warn_of_grace(grace);
     }
-    // An older node says nothing about a grace, or about what has expired.
-    let may_lack_grace = match collection.grace {
-        Some(grace) => grace.needs_upgrade,
-        None => {
-            collection.expired_before_ms.is_none()
-                && collection.series > 0
-                && collection.retention != Retention::forever()
-        }
-    };
-    if may_lack_grace && args.names_a_time() && !args.at_once {
-        for name in members_without_grace(&client).await {
-            warn(&format!(
-                "the member {name} is too old to keep expired data for an hour, and removes it for \
-                 good whenever it leads; upgrade it"
-            ));
-        }
-    }
     outcome
 }
 
@@ -92,16 +74,23 @@ impl RetentionArgs {
             data,
             ..
         } = self;
-        let mut retention = if self.names_a_time() {
-            let current = find(client, read, name, data).await?;
-            current.map(|found| found.retention).unwrap_or_default()
+        let current = if self.names_a_time() {
+            find(client, read, name, data).await?
         } else if self.at_once {
-            require(client, read, name, data).await?.retention
+            Some(require(client, read, name, data).await?)
         } else {
             return require(client, read, name, data).await;
         };
+        let mut retention = current
+            .as_ref()
+            .map_or_else(Retention::forever, |found| found.retention);
         retention.samples = self.samples.or(retention.samples);
         retention.rollups = self.rollups.or(retention.rollups);
+        if let Some(current) = &current
+            && !self.at_once
+        {
+            older_nodes::check_retention(client, current, retention, data).await?;
+        }
         let collection = client.series(name);
         let changed = if self.at_once {
             collection.set_retention_at_once(retention).await
@@ -141,18 +130,6 @@ fn warn_of_grace(grace: RetentionGrace) {
         counted(grace.left.as_secs() / 60, "minute"),
         as_flags(grace.undo)
     ));
-}
-
-/// The members that remove expired data at once when they lead, as far as the caller can find out.
-async fn members_without_grace(client: &Client) -> Vec<String> {
-    let status = client.cluster().status(true).await.unwrap_or_default();
-    let needed = Capability::RetentionGrace.version();
-    let answering = status
-        .members
-        .into_iter()
-        .filter(|member| !member.version.is_empty());
-    let older = answering.filter(|member| Version::of_release(&member.version) < needed);
-    older.map(|member| member.name).collect()
 }
 
 /// For an append that has made the horizon leap.

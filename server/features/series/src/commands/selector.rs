@@ -42,6 +42,25 @@ pub fn parse(text: &str) -> Result<Selection, String> {
     Ok(selection)
 }
 
+/// The selector of a delete.
+#[derive(Clone)]
+pub struct Selector {
+    pub selection: Selection,
+    /// The labels whose condition may hold for a series that lacks them.
+    pub optional_labels: Vec<String>,
+}
+
+impl Selector {
+    pub fn parse(text: &str) -> Result<Selector, String> {
+        let mut optional = matchers(text)?;
+        optional.retain(|matcher| matcher.operator != "=" || matcher.value.is_empty());
+        Ok(Selector {
+            selection: parse(text)?,
+            optional_labels: optional.into_iter().map(|matcher| matcher.label).collect(),
+        })
+    }
+}
+
 /// Parses the labels of one series.
 pub fn parse_labels(text: &str) -> Result<Labels, String> {
     let mut labels = Labels::new();

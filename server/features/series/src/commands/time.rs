@@ -187,8 +187,12 @@ pub fn parse_argument(text: &str) -> Result<i64, &'static str> {
     )
 }
 
+pub fn now_ms() -> i64 {
+    DateTime::<Utc>::from(SystemTime::now()).timestamp_millis()
+}
+
 fn before_now(text: &str) -> Option<i64> {
-    let now_ms = DateTime::<Utc>::from(SystemTime::now()).timestamp_millis();
+    let now_ms = now_ms();
     if text == "now" {
         return Some(now_ms);
     }
