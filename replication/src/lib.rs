@@ -12,6 +12,7 @@
 //! | `openraft_gaps` | workarounds for features that openraft lacks |
 //! | [`options`] | `NodeConfig`, and the openraft configuration derived from it |
 //! | [`leader`] | transaction execution: merger, guards and operations, sessions, leases; independent of openraft |
+//! | [`version`] | the version of a database, which says what all its nodes support |
 //! | [`layer`] | the trait through which a crate adds operations that run on the leader |
 //! | [`types`] | openraft's type configuration, and conversions to engine and wire types |
 //! | [`timings`] | where the time of a write goes, for metrics and the log |
@@ -53,6 +54,7 @@ pub mod options;
 pub mod raft;
 pub mod timings;
 pub mod types;
+pub mod version;
 
 #[cfg(test)]
 mod test_requests;
