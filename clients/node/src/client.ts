@@ -86,7 +86,7 @@ export class Client implements AsyncDisposable {
    * `NotCommittedError` names the key that conflicted. `OutcomeUnknownError` means that the commit
    * was aborted, lost its session, or had no answer within the client's timeout.
    *
-   * It fails with `unawaited_work` if the body returns before other work that uses its transaction.
+   * It fails with `unawaited_work` if it sees unawaited work write. The README says what it can see.
    */
   run<T>(body: (txn: Transaction) => T | PromiseLike<T>, options: CallOptions = {}): Promise<T> {
     return this.#runner.run(body, options);

@@ -186,6 +186,10 @@ async function serveAttempt(): Promise<string> {
     if (!message || message.call === "raise") throw new Error("the body has failed");
     if (message.call === "rethrow") throw lastError;
     if (message.call === "return") return message.value;
+    if (message.call === "prefetch") {
+      void Promise.allSettled([txn().get(message.tree, bytes(message.key))]);
+      return "";
+    }
     if (message.call === "abandon") {
       credit(txn(), message).catch(() => {});
       return "";

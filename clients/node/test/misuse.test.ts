@@ -1,7 +1,10 @@
 /** Slips that only JavaScript allows. None of them may look like a success. */
 
 import assert from "node:assert/strict";
-import { after, test } from "node:test";
+import { once } from "node:events";
+import { stat } from "node:fs/promises";
+import { after, type TestContext, test } from "node:test";
+import { setTimeout } from "node:timers/promises";
 import grpc from "@grpc/grpc-js";
 import { Client, guard, op, type Transaction } from "calamus-client";
 import { Cluster } from "./cluster.js";
@@ -17,6 +20,12 @@ after(async () => {
 
 // biome-ignore lint/suspicious/noExplicitAny: plain JavaScript has no types
 const untyped = (value: unknown): any => value;
+
+/** No wait of `run` then ends because its time is up. */
+function stopClock(t: TestContext): void {
+  const time = performance.now();
+  t.mock.method(performance, "now", () => time);
+}
 
 test("a misspelt, misplaced or mistyped argument is refused", async () => {
   const js = untyped(db);
@@ -61,6 +70,7 @@ test("a misspelt, misplaced or mistyped argument is refused", async () => {
     () => js.databases().drop("slips", { keep: 7 }),
   ];
   for (const slip of slips) await assert.rejects(async () => slip(), TypeError, `${slip}`);
+  await assert.rejects(js.series("slips").setRetention(), /pass a retention/);
   await assert.rejects(db.count("slips"), { reason: "no_such_tree" });
 });
 
@@ -78,13 +88,21 @@ test("a session keeps operations and guards that come from an iterator", async (
   assert.deepEqual([guardsHeld, await db.getInt("iterated", "n")], [false, 1n]);
 });
 
-test("work that the body has not awaited commits nothing", async () => {
+test("work that the body has not awaited commits nothing", async (t) => {
+  stopClock(t);
   const waits: ((txn: Transaction) => Promise<unknown>)[] = [
     (txn) => txn.getInt("half", "payee"),
     (txn) => txn.get("half", "payee").catch((error) => Promise.reject(error)),
     async (txn) => await txn.scan("half"),
     (txn) => Promise.all([txn.count("half")]),
     () => new Promise((resolve) => setImmediate(resolve)),
+    async (txn) => {
+      await txn.get("half", "payee");
+      await setTimeout(10);
+      await stat(".");
+      await txn.get("half", "bonus");
+      await setTimeout(10);
+    },
   ];
   for (const wait of waits) {
     const run = db.run((txn) => {
@@ -112,4 +130,53 @@ test("a write during the commit is no success", async (t) => {
     );
   });
   await assert.rejects(run, { name: "OutcomeUnknownError", reason: "unawaited_work" });
+});
+
+test("reads that are never needed, and unrelated waits, do not prevent the commit", async () => {
+  const never = new Promise(() => {});
+  const prefetch = async (txn: Transaction) => {
+    await txn.get("spare", "a");
+    await txn.get("spare", "b");
+    // This would conflict in each attempt if a late read were checked.
+    await db.add("spare", "b", 1);
+  };
+  const bodies: ((txn: Transaction) => unknown)[] = [
+    (txn) => void prefetch(txn).catch(() => {}),
+    (txn) => Promise.any([txn.get("spare", "a"), txn.scan("spare")]),
+    (txn) => Promise.race([txn.get("spare", "a"), "cached"]),
+    (txn) => Promise.race([txn.get("spare", "a"), never]),
+    () => void never.then(() => {}),
+  ];
+  for (const body of bodies) {
+    await db.run(async (txn) => {
+      await body(txn);
+      txn.add("spare", "runs", 1);
+    });
+  }
+  assert.equal(await db.getInt("spare", "runs"), BigInt(bodies.length));
+});
+
+test("a returned generator may yield what was read, but not do the work", async () => {
+  function* write(txn: Transaction) {
+    yield txn.put("lazy", "k", "v");
+  }
+  async function* writeLater(txn: Transaction) {
+    yield* write(txn);
+  }
+  function* each<T>(items: T[]) {
+    yield* items;
+  }
+  for (const work of [write, writeLater]) {
+    const run = db.run((txn) => work(txn));
+    await assert.rejects(run, { name: "NotCommittedError", reason: "unawaited_work" });
+  }
+  assert.deepEqual([...(await db.run(async (txn) => each(await txn.scan("lazy"))))], []);
+});
+
+test("a write after the success warns, even if its error is caught", async () => {
+  const kept = await db.run((txn) => txn);
+  const warned = once(process, "warning");
+  assert.throws(() => kept.add("late", "payee", 1), { reason: "transaction_ended" });
+  const [warning] = await warned;
+  assert.equal(warning.code, "unawaited_work");
 });

@@ -264,6 +264,9 @@ class Driver:
             match request["call"]:
                 case "return":
                     return request["value"]
+                case "prefetch":
+                    asyncio.create_task(txn.get(**self.arguments(request)))
+                    return ""
                 case "abandon":
                     self.abandon(txn, **self.arguments(request))
                     return None

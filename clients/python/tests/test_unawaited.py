@@ -141,3 +141,85 @@ def test_a_write_during_the_commit_is_no_success(relay: Relay, relayed: Client, 
     relay.txns = [write_late]
     with pytest.raises(OutcomeUnknown, match="have committed without"):
         relayed.run(write)
+
+
+@dataclass(slots=True)
+class Service:
+    finished: threading.Event
+    txn: Transaction | None = None
+
+    def wait(self, *_: object) -> None:
+        self.finished.wait()
+
+    def write(self, db: Client, tree: str) -> None:
+        def body(txn: Transaction) -> None:
+            self.txn = txn
+            threading.Thread(target=self.wait).start()
+            txn.add(tree, "n", 1)
+
+        db.run(body)
+
+
+@pytest.mark.parametrize("slip", ["list", "timer", "method", "object in a list", "method in a pool"])
+def test_threads_that_hold_it_indirectly(db: Client, tree: str, slip: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GRACE, 0.01)
+    finished = threading.Event()
+    wait = Service(finished).wait
+
+    def transfer(txn: Transaction) -> None:
+        txn.add(tree, "payer", -1)
+        match slip:
+            case "list":
+                threading.Thread(target=wait, args=[txn]).start()
+            case "timer":
+                threading.Timer(0, wait, [txn]).start()
+            case "method":
+                threading.Thread(target=Service(finished, txn).wait).start()
+            case "object in a list":
+                threading.Thread(target=wait, args=[Service(finished, txn)]).start()
+            case "method in a pool":
+                pool.submit(wait)
+                pool.submit(Service(finished, txn).wait)
+
+    with ThreadPoolExecutor(1) as pool, pytest.raises(NotCommitted, match="unawaited_work"):
+        try:
+            db.run(transfer)
+        finally:
+            finished.set()
+    assert db.get(tree, "payer", default=None) is None
+
+
+def test_other_threads_of_a_shared_object_do_not_count(db: Client, tree: str) -> None:
+    service = Service(threading.Event())
+    try:
+        service.write(db, tree)
+        db.run(lambda txn: setattr(service, "txn", txn))
+    finally:
+        service.finished.set()
+    assert db.count(tree) == 1
+
+
+@looped
+async def test_a_read_that_is_never_needed(cluster: Cluster, tree: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(GRACE, 60)
+
+    async def prefetch(txn: aio.Transaction) -> None:
+        await txn.scan(tree)
+        await txn.get(tree, "spare")
+        # This would conflict in each attempt if a late read were checked.
+        await db.put(tree, "spare", "new")
+
+    async def write(txn: aio.Transaction) -> None:
+        asyncio.create_task(prefetch(txn))
+        txn.add(tree, "n", 1)
+
+    async with aio.Client(cluster.endpoints, timeout=60) as db:
+        await db.run(write)
+        assert await db.count(tree) == 2
+
+
+def test_a_write_after_the_success_is_logged(db: Client, tree: str, caplog: pytest.LogCaptureFixture) -> None:
+    kept = db.run(lambda txn: txn)
+    with pytest.raises(RuntimeError):
+        kept.add(tree, "payee", 1)
+    assert "unawaited_work" in caplog.text

@@ -10,6 +10,14 @@
     - {call: abandon, key: payee, error: *unawaited}
     - {call: scan, ok: []}
 
+- name: a closure that leaves only a read behind commits
+  only: [asyncio, node]
+  steps:
+    - {call: run, attempt: 1}
+    - {call: put, key: a, value: new}
+    - {call: prefetch, key: b}
+    - {call: scan, ok: [a=new]}
+
 - name: a closed session runs nothing
   steps:
     - {call: session_open, ttl_ms: 60000}

@@ -134,7 +134,12 @@ export const seriesQuery = shape<api.SeriesQuery>({
   page: converted,
 });
 export const deleteSamples = shape<api.DeleteSamplesOptions>({ ...CALL, allowUnknownLabels: flag });
-export const retention = shape<api.Retention>({ samplesMs: number, rollupsMs: number });
+const retentionFields = shape<api.Retention>({ samplesMs: number, rollupsMs: number });
+const givenRetention = expect("a retention such as { samplesMs }", (value) => value !== undefined);
+export const retention: Check = (value, place) => {
+  givenRetention(value, place);
+  retentionFields(value, place);
+};
 export const setRetention = shape<api.SetRetentionOptions>({ ...CALL, atOnce: flag });
 
 export const createDatabase = shape<api.CreateDatabaseOptions>({

@@ -1,4 +1,4 @@
-/** The warnings of a node. */
+/** The warnings of a node, and of the client. */
 
 const REMEMBERED = 100;
 const emitted: string[] = [];

@@ -1,5 +1,6 @@
 /** Runs the attempts of `Client.run`, and commits them in one session that all runs share. */
 
+import { isGeneratorObject } from "node:util/types";
 import { Session } from "../api/session.js";
 import { CLEAN_UP_MS } from "../api/writes.js";
 import type { Cluster } from "../discovery/cluster.js";
@@ -16,6 +17,7 @@ import type { Operation } from "../model/op.js";
 import type { CallOptions } from "../model/options.js";
 import type { Committed } from "../model/results.js";
 import { type Limit, leftMs, now, sleep, within } from "../model/time.js";
+import type * as pb from "../proto.js";
 import { Snapshot } from "./snapshot.js";
 import { Transaction } from "./transaction.js";
 import { Work } from "./work.js";
@@ -34,6 +36,12 @@ type Body<T> = (txn: Transaction) => T | PromiseLike<T>;
 /** An attempt that has changed nothing, and may be repeated. */
 class Again {
   constructor(readonly error: CalamusError) {}
+}
+
+/** Whether the body has returned its work. A plain generator may merely yield what was read. */
+function isUndone(result: unknown, hasRead: boolean): boolean {
+  if (!isGeneratorObject(result)) return false;
+  return Symbol.asyncIterator in result || !hasRead;
 }
 
 export class Runner {
@@ -77,31 +85,40 @@ export class Runner {
     const writes: Operation[] = [];
     const work = new Work();
     let value: T;
+    let seen: pb.ReadCheck[];
     try {
       value = await body(new Transaction(work, snapshot, writes));
+      // The writes cannot depend on a read that is answered later.
+      seen = [...snapshot.checks];
+      if (isUndone(value, seen.length > 0)) {
+        const advice = "nothing was committed: iterate the generator inside the body";
+        throw UNAWAITED.to(NotCommittedError, advice);
+      }
+      const isComplete = await work.settle(this.cluster.limit({ signal }));
       // The body may have swallowed the error of a read.
       if (snapshot.failure) throw snapshot.failure.to(NotCommittedError);
+      if (!isComplete || work.wasUsedLate) {
+        const advice = "nothing was committed: await all such work, which `forEach` does not do";
+        throw UNAWAITED.to(NotCommittedError, advice);
+      }
     } catch (error) {
       if (!snapshot.failure?.retryable) throw error;
       this.cluster.nodes.noteFailure(snapshot.failure);
       return new Again(snapshot.failure.to(NotCommittedError));
     } finally {
-      work.hasEnded = true;
+      work.end();
       snapshot.end();
     }
-    if (!(await work.isComplete())) {
-      const advice = "nothing was committed: await all such work, which `forEach` does not do";
-      throw UNAWAITED.to(NotCommittedError, advice);
+    if (writes.length > 0) {
+      const checks = seen.map((check) => extension({ $case: "unchanged", value: check }));
+      const result = await this.#commit([...checks, ...writes], signal);
+      if (result instanceof Again) return result;
     }
-    if (writes.length === 0) return value;
-
-    const checks = snapshot.checks.map((check) => extension({ $case: "unchanged", value: check }));
-    const result = await this.#commit([...checks, ...writes], signal);
-    if (result instanceof Again) return result;
     if (work.wasUsedLate) {
       const advice = "the earlier writes have committed without that work: check the data";
       throw UNAWAITED.to(OutcomeUnknownError, advice);
     }
+    work.hasSucceeded = true;
     return value;
   }
 

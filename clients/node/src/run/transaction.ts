@@ -90,6 +90,7 @@ export class Transaction {
 
   /** Writes a value at the commit. */
   put(tree: string, key: Bytes, value: Bytes, options: PutOptions = {}): void {
+    this.#work.checkWritable();
     const overlay = this.#overlay(tree);
     this.#writes.push(op.put(tree, key, value, options));
     overlay.set(toBytes(key), toBytes(value));
@@ -97,6 +98,7 @@ export class Transaction {
 
   /** Adds to an integer at the commit. Unless the key is read, that conflicts with nothing. */
   add(tree: string, key: Bytes, amount: bigint | number, options: AddOptions = {}): void {
+    this.#work.checkWritable();
     const overlay = this.#overlay(tree);
     this.#writes.push(op.add(tree, key, amount, options));
     overlay.add(toBytes(key), toInt64(amount));
@@ -104,6 +106,7 @@ export class Transaction {
 
   /** Deletes a key at the commit, if it exists. */
   delete(tree: string, key: Bytes): void {
+    this.#work.checkWritable();
     const value = keyIn(tree, key);
     this.#overlay(tree).set(value.key, "deleted");
     this.#writes.push(extension({ $case: "discard", value }));
@@ -111,6 +114,7 @@ export class Transaction {
 
   /** Deletes a range at the commit. */
   deleteRange(tree: string, range: KeyRange): void {
+    this.#work.checkWritable();
     const value = { tree, range: rangeToDelete(range) };
     this.#overlay(tree).clear(value.range);
     this.#writes.push(extension({ $case: "discardRange", value }));
@@ -118,18 +122,18 @@ export class Transaction {
 
   /** Adds to a counter at the commit. That conflicts with nothing. */
   addToCounter(collection: string, name: string, amount: bigint | number): void {
-    this.#work.checkOpen();
+    this.#work.checkWritable();
     this.#writes.push(op.addToCounter(collection, name, amount));
   }
 
   /** Appends samples at the commit. That conflicts with nothing. */
   appendSamples(collection: string, series: Iterable<SeriesSamples>): void {
-    this.#work.checkOpen();
+    this.#work.checkWritable();
     this.#writes.push(op.appendSamples(collection, series));
   }
 
   #overlay(tree: string): Overlay {
-    this.#work.checkOpen();
+    this.#work.checkReadable();
     const overlay = this.#overlays.get(treeName(tree)) ?? new Overlay();
     this.#overlays.set(tree, overlay);
     return overlay;

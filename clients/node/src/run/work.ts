@@ -1,12 +1,29 @@
 /**
  * Notices work that the body of `run` has left behind.
  *
- * The transaction refuses all use once the body has returned. A commit of the earlier writes would
- * then be half a transaction. Such work shows itself by waiting for a read, or by a late call.
+ * The transaction refuses writes once the body has returned. A commit of the earlier writes would
+ * then be half a transaction. Code that still waits for a read may be such work, or a harmless
+ * prefetch. So it gets its answer before the commit, and only a write prevents the commit.
+ *
+ * Work that waits only for something else looks like a logger or a timeout, which must not delay
+ * the commit. It shows itself only by its late call.
  */
 
-import { setImmediate } from "node:timers/promises";
+import { setImmediate, setTimeout } from "node:timers/promises";
 import { Failure, ignore, NotCommittedError } from "../model/errors.js";
+import { warnOnce } from "../model/notices.js";
+import { type Limit, now } from "../model/time.js";
+import { Followers } from "./followers.js";
+
+/** How long after its last read the commit waits for code that waits for something else. */
+const GRACE_MS = 1000;
+const POLL_MS = 1;
+const LATE_READ =
+  "the body of `run` has returned before a read that other code waits for; " +
+  "if its writes or its result need that read, await it, which `forEach` does not do";
+const LOST_WORK =
+  "a transaction was used after its `run` had succeeded without that work; " +
+  "check the data, and await all such work in the body";
 
 export const ENDED = new Failure(
   "transaction_ended",
@@ -45,34 +62,74 @@ class Read<T> extends Promise<T> {
 }
 
 export class Work {
-  hasEnded = false;
   wasUsedLate = false;
-  /** The reads that have not ended before the body. */
+  /** Whether `run` has reported success, and so can no longer report a late call. */
+  hasSucceeded = false;
+  #stage: "body" | "settling" | "ended" = "body";
   readonly #open = new Set<Read<unknown>>();
+  readonly #followers = new Followers();
 
-  checkOpen(): void {
-    if (!this.hasEnded) return;
-    this.wasUsedLate = true;
-    throw ENDED.to(NotCommittedError);
+  checkWritable(): void {
+    if (this.#stage !== "body") this.#refuse();
+  }
+
+  checkReadable(): void {
+    if (this.#stage === "ended") this.#refuse();
   }
 
   track<T>(running: Promise<T>): Promise<T> {
-    const read = new Read<T>((resolve, reject) => running.then(resolve, reject));
+    const read: Read<T> = new Read<T>((resolve, reject) => {
+      running.then(
+        (value) => this.#deliver(read, () => resolve(value)),
+        (error) => this.#deliver(read, () => reject(error)),
+      );
+    });
     // A failover fails all running reads, and the body may await only the first of them. The others
     // must not end the process as unhandled rejections.
     read.catch(ignore);
-    const close = () => {
-      if (!this.hasEnded) this.#open.delete(read);
-    };
     this.#open.add(read);
-    running.then(close, close);
     return read;
   }
 
-  /** Whether the ended body has left no work. A read whose result nothing waits for is none. */
-  async isComplete(): Promise<boolean> {
+  /** Waits for the readers that the body has left. Returns whether they ended without a write. */
+  async settle({ end, signal }: Limit): Promise<boolean> {
+    this.#stage = "settling";
     // Work that waits for no input gets its turn.
     await setImmediate();
-    return !this.wasUsedLate && ![...this.#open].some((read) => read.isAwaited);
+    let graceEnd = now() + GRACE_MS;
+    while (!this.wasUsedLate) {
+      const isReading = [...this.#open].some((read) => read.isAwaited);
+      if (isReading) graceEnd = now() + GRACE_MS;
+      else if (!this.#followers.areWaiting || now() >= graceEnd) return true;
+      if (signal?.aborted) throw Failure.aborted(signal).to(NotCommittedError);
+      if (isReading && now() >= end) return false;
+      await setTimeout(POLL_MS);
+    }
+    return false;
+  }
+
+  end(): void {
+    this.#stage = "ended";
+    this.#followers.stop();
+  }
+
+  async #deliver(read: Read<unknown>, answer: () => void): Promise<void> {
+    if (this.#stage === "settling" && read.isAwaited) {
+      warnOnce(LATE_READ);
+      await this.#followers.nextTurn();
+    }
+    this.#open.delete(read);
+    answer();
+  }
+
+  #refuse(): never {
+    const error = ENDED.to(NotCommittedError);
+    // Nothing awaits the caller, so the error alone may reach nobody.
+    if (this.hasSucceeded && !this.wasUsedLate) {
+      const warning = { type: "CalamusWarning", code: "unawaited_work", detail: error.stack };
+      process.emitWarning(LOST_WORK, warning);
+    }
+    this.wasUsedLate = true;
+    throw error;
   }
 }

@@ -56,10 +56,13 @@ async def _attempt(
     snapshot, writes = Snapshot(nodes, timeout, body), Writes(body)
     try:
         result = await _call(function, body, Transaction(body, snapshot, writes))
+        # The writes cannot depend on a read that is answered later.
+        seen = snapshot.checks.copy()
+        is_complete = await body.is_complete(nodes.io, timeout)
         if snapshot.failure:
             # The function has swallowed the error, so its result rests on a read that it never got.
             raise snapshot.failure.to(NotCommitted)
-        if not await body.is_complete(nodes.io):
+        if not is_complete:
             raise UNAWAITED.to(NotCommitted, "nothing was committed: await or join all such work inside the function")
     except Exception:
         # The function may have wrapped the error of a read in its own.
@@ -67,18 +70,21 @@ async def _attempt(
             raise _RunAgain(snapshot.failure.to(NotCommitted)) from None
         raise
     finally:
+        body.has_ended = True
         snapshot.close()
 
     operations = writes.operations()
     if not operations:
+        body.has_succeeded = True
         return result
-    checks = [to_operation(Extension(unchanged=check)) for check in snapshot.checks]
+    checks = [to_operation(Extension(unchanged=check)) for check in seen]
     try:
         await commits.commit(checks + operations)
     except NotCommitted as error:
         if error.reason in ("conflict", "no_such_session"):
             raise _RunAgain(error) from None
         raise
+    body.has_succeeded = True
     if body.has_lost_work:
         raise UNAWAITED.to(OutcomeUnknown, "the earlier writes have committed without that work: check the data")
     return result

@@ -1,24 +1,36 @@
 """One call of the program's function, and whether it has left work behind.
 
-The transaction refuses all use once the function has returned. A commit of the earlier writes would then be half a
-transaction. So the commit first waits for all known work that holds the transaction, and any use prevents it.
+The transaction refuses writes once the function has returned. A commit of the earlier writes would then be half a
+transaction. So the commit first waits for all known work that holds the transaction, and any write prevents it.
+That work may still read, because a prefetch that is never needed is harmless.
 """
 
+import threading
 import time
 import warnings
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
+from typing import NoReturn
 
 from .._errors import NotCommitted
 from .._fork import Owner
 from .._io import Runtime, left
+from .._layers.notices import log, warn_once
 from . import holders
 
 # How long the commit waits for work that may be merely ending, such as a cancelled task.
 GRACE_SECONDS = 1.0
 POLL_SECONDS = 0.002
+LATE_READ = (
+    "the function of `run` has returned before one of its reads; "
+    "if its writes or its result need that read, await or join it"
+)
+LOST_WORK = (
+    "unawaited_work: a transaction was used after its `run` had succeeded without that work; "
+    "check the data, and await or join all such work inside the function"
+)
 
 _running: ContextVar["Body"] = ContextVar("calamus_body")
 
@@ -26,7 +38,12 @@ _running: ContextVar["Body"] = ContextVar("calamus_body")
 class Body:
     def __init__(self) -> None:
         self.owner = Owner()
+        self._has_returned = False
+        self._older_threads = threading.enumerate()
+        # Whether reads are refused too.
         self.has_ended = False
+        # Whether `run` has reported success, and so can no longer report a late call.
+        self.has_succeeded = False
         self.has_lost_work = False
         self._open_reads: set[object] = set()
 
@@ -38,7 +55,7 @@ class Body:
         try:
             yield
         finally:
-            self.has_ended = True
+            self._has_returned = True
             # The garbage collector closes an abandoned run in another context.
             if _running.get(None) is self:
                 _running.reset(token)
@@ -48,32 +65,50 @@ class Body:
         read = object()
         self._open_reads.add(read)
         try:
-            self.check_open()
+            self.check_readable()
             yield
-            self.check_open()
+            self.check_readable()
+            if self._has_returned:
+                warn_once(LATE_READ)
         finally:
             self._open_reads.discard(read)
 
-    def check_open(self) -> None:
+    def check_readable(self) -> None:
         self.owner.check("transaction", NotCommitted)
         if self.has_ended:
-            self.has_lost_work = True
-            raise RuntimeError("the transaction's attempt has ended; use it only inside the function given to `run`")
+            self._refuse()
 
-    async def is_complete(self, io: Runtime) -> bool:
-        """Whether the function, which has returned, has left no work for its transaction."""
-        end = time.monotonic() + GRACE_SECONDS
-        while not self.has_lost_work and self._is_in_use():
-            if not left(end):
+    def check_writable(self) -> None:
+        self.owner.check("transaction", NotCommitted)
+        if self._has_returned:
+            self._refuse()
+
+    async def is_complete(self, io: Runtime, timeout: float) -> bool:
+        """Whether the function, which has returned, has left no work but reads that end within `timeout` seconds."""
+        reads_end = time.monotonic() + timeout
+        grace_end = time.monotonic() + GRACE_SECONDS
+        while not self.has_lost_work and self._is_held():
+            if self._open_reads and left(reads_end):
+                grace_end = time.monotonic() + GRACE_SECONDS
+            elif not left(grace_end):
                 return False
             await io.sleep(POLL_SECONDS)
-        return not self.has_lost_work
+        self.has_ended = True
+        # A read that is still open belongs to unknown work, whose end cannot be awaited.
+        return not self._open_reads and not self.has_lost_work
 
-    def _is_in_use(self) -> bool:
+    def _refuse(self) -> NoReturn:
+        # Nothing waits for the caller, so the exception alone may reach nobody.
+        if self.has_succeeded and not self.has_lost_work:
+            log.error(LOST_WORK, stack_info=True)
+        self.has_lost_work = True
+        raise RuntimeError("the transaction's attempt has ended; use it only inside the function given to `run`")
+
+    def _is_held(self) -> bool:
         txn = self.txn()
         if txn is None:
             return False
-        return bool(self._open_reads) or holders.on_loop(txn, self._has_started) or holders.in_threads(txn)
+        return holders.on_loop(txn, self._has_started) or holders.in_threads(txn, self._older_threads)
 
     def _has_started(self, work: Context) -> bool:
         return work.get(_running) is self

@@ -9,7 +9,7 @@ import gc
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from contextvars import Context
 from functools import partial
 from queue import SimpleQueue
@@ -29,11 +29,11 @@ class Proxy:
     _inner: Any
 
 
-def holds(work: object, txn: object, *, through_objects: bool = False) -> bool:
-    """`through_objects` also counts an object with the transaction as an attribute, which other work may share."""
+def holds(work: object, txn: object, *, through_objects: bool = False, shared: Container[int] = ()) -> bool:
+    """`through_objects` also counts an object or a list that has the transaction, unless its id is in `shared`."""
     found = [work]
     for item in found:
-        attributes = _attributes(item) if through_objects else ()
+        attributes = _contents(item) if through_objects and id(item) not in shared else ()
         if any(_stands_for(one, txn) for one in (item, *attributes)):
             return True
         found += _parts(item)[: MAX_OBJECTS - len(found)]
@@ -61,13 +61,29 @@ def on_loop(txn: object, is_of_body: Callable[[Context], bool]) -> bool:
     return False
 
 
-def in_threads(txn: object) -> bool:
+def in_threads(txn: object, older: list[threading.Thread]) -> bool:
     """It looks in the order in which a job moves, so that it does not miss one that starts meanwhile."""
     others = [thread for thread in threading.enumerate() if thread is not threading.current_thread()]
     jobs = list(_queued_jobs(others))
     jobs += [worker.f_locals.get("work_item") for worker in _pool_workers()]
     unfinished = [job for job in jobs if _is_unfinished(job)]
-    return any(holds(_attributes(work), txn) for work in (*others, *unfinished))
+    # A thread from before the function may share an object with it, and have nothing to do with the transaction.
+    if any(holds(_given_to(thread), txn) for thread in others):
+        return True
+    newer = set(others).difference(older)
+    given = [_given_to(work) for work in (*newer, *unfinished)]
+    suspects = [parts for parts in given if holds(parts, txn, through_objects=True)]
+    return any(holds(parts, txn, through_objects=True, shared=_callers()) for parts in suspects)
+
+
+def _given_to(work: object) -> tuple[object, ...]:
+    """The function and the arguments of a thread or a job. The arguments may be a list."""
+    return tuple(tuple(part[:MAX_OBJECTS]) if type(part) is list else part for part in _attributes(work))
+
+
+def _callers() -> set[int]:
+    """The ids of the objects whose methods have called `run`. Their other threads may just wait for their turn."""
+    return {id(frame.f_locals.get("self")) for frame, _ in traceback.walk_stack(sys._getframe())}
 
 
 def _is_unfinished(job: Any) -> bool:  # noqa: ANN401
@@ -93,6 +109,14 @@ def _pool_workers() -> Iterable[FrameType]:
 
 def _stands_for(item: Any, txn: object) -> bool:  # noqa: ANN401
     return item is txn or (issubclass(type(item), Proxy) and item._inner is txn)
+
+
+def _contents(item: object) -> Iterable[object]:
+    if type(item) is list:
+        return item[:MAX_OBJECTS]
+    if "__slots__" in type(item).__dict__:
+        return (*gc.get_referents(item)[:MAX_OBJECTS], *_attributes(item))
+    return _attributes(item)
 
 
 def _attributes(item: object) -> tuple[object, ...]:

@@ -75,7 +75,7 @@ class Snapshot:
         self._unclaimed[number] = response
 
     def _note_check(self, response: SnapshotResponse, node: str) -> None:
-        self._body.check_open()
+        self._body.check_readable()
         if not response.HasField("check"):
             message = f"{node} answered a read without its check; this is a defect: report it"
             raise self._fail(Failure("bad_answer", message, node, retryable=False))
@@ -85,11 +85,11 @@ class Snapshot:
         self.checks.append(check)
 
     def _check_usable(self) -> None:
-        self._body.check_open()
+        self._body.check_readable()
         if self.failure:
             raise self.failure.to(NotCommitted)
 
     def _fail(self, failure: Failure) -> NotCommitted:
-        self._body.check_open()
+        self._body.check_readable()
         self.failure = failure
         return failure.to(NotCommitted)

@@ -30,7 +30,7 @@ class Transaction:
 
     async def get(self, tree: str, key: Data) -> kv.Entry | None:
         """Reads one key. Returns None if it is missing."""
-        self._body.check_open()
+        self._body.check_readable()
         key = to_bytes(key)
         pending = self._writes.pending(tree, key)
         if pending and pending.replaces:
@@ -56,7 +56,7 @@ class Transaction:
     ) -> list[kv.Entry]:
         """Reads the keys with `prefix`, or from `start` to before `end`. Only the part that was read can conflict."""
         check_limit(limit)
-        self._body.check_open()
+        self._body.check_readable()
         own = self._writes.so_far(tree)
         keys = to_range(prefix, start, end)
         found: list[kv.Entry] = []
@@ -81,7 +81,7 @@ class Transaction:
 
     async def count(self, tree: str, *, prefix: Data = b"", start: Data = b"", end: Data | None = None) -> int:
         """Counts the keys of a range. Only an insert or a delete conflicts with that."""
-        self._body.check_open()
+        self._body.check_readable()
         own = self._writes.so_far(tree)
         keys = to_range(prefix, start, end)
         total = 0
@@ -117,18 +117,18 @@ class Transaction:
         self, tree: str, key: Data, value: Data, *, ttl: float | None = None, lease: AnyLease | int | None = None
     ) -> None:
         """Writes one value. The key is deleted `ttl` seconds after the commit, or at the end of `lease`."""
-        self._body.check_open()
+        self._body.check_writable()
         operation = op.put(tree, key, value, ttl=ttl, lease=lease)
         self._writes.replace(operation, tree, to_bytes(key), to_bytes(value))
 
     def add(self, tree: str, key: Data, amount: int, *, ttl: float | None = None) -> None:
         """As `op.add`. It conflicts with nothing, unless the transaction also reads the key."""
-        self._body.check_open()
+        self._body.check_writable()
         self._writes.add(op.add(tree, key, amount, ttl=ttl), tree, to_bytes(key), amount)
 
     def delete(self, tree: str, key: Data) -> None:
         """Deletes one key, if it exists."""
-        self._body.check_open()
+        self._body.check_writable()
         key = to_bytes(key)
         operation = to_operation(Extension(discard=kv.Delete(tree=tree, key=key)))
         self._writes.replace(operation, tree, key, None)
@@ -137,23 +137,23 @@ class Transaction:
         self, tree: str, *, prefix: Data = OMITTED, start: Data = OMITTED, end: Data | None = None
     ) -> None:
         """Deletes the keys with `prefix`, or from `start` to before `end`."""
-        self._body.check_open()
+        self._body.check_writable()
         keys = range_to_delete(prefix, start, end)
         operation = to_operation(Extension(discard_range=kv.DeleteRange(tree=tree, range=keys)))
         self._writes.delete_range(operation, tree, keys)
 
     def add_to_counter(self, collection: str, name: str, amount: int = 1) -> None:
         """As `op.add_to_counter`. It conflicts with nothing."""
-        self._body.check_open()
+        self._body.check_writable()
         self._writes.add_unseen(op.add_to_counter(collection, name, amount))
 
     def append_samples(self, collection: str, *series: Series) -> None:
         """As `op.append_samples`. It conflicts with nothing."""
-        self._body.check_open()
+        self._body.check_writable()
         self._writes.add_unseen(op.append_samples(collection, *series))
 
     def _check_unwritten(self, tree: str, index: str) -> None:
-        self._body.check_open()
+        self._body.check_readable()
         if self._writes.has_written(tree):
             message = f"the index {index!r} cannot show what this transaction has written to the tree {tree!r}"
             raise Failure("query_after_write", message).to(NotCommitted, "query before the first write to that tree")

@@ -124,7 +124,7 @@ class Writes:
 
     def _append(self, operation: kv.Operation) -> None:
         """The check is under the lock, so another thread's write either fails or is a part of the commit."""
-        self._body.check_open()
+        self._body.check_writable()
         self._operations.append(operation)
 
     def _of(self, tree: str) -> TreeWrites:
