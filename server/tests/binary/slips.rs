@@ -1,9 +1,34 @@
-//! A slip destroys no samples while a node is older. The node poses as such a release.
+//! A slip destroys no samples.
 
 use calamus_harness::serve;
 
 use crate::common::{Node, Process, calamus, free_address, run, stderr, wait_for};
 
+#[test]
+fn minutes_that_may_be_months_delete_no_history() {
+    let temporary = tempfile::tempdir().unwrap();
+    let node = Node::bootstrap(&temporary.path().join("n1"));
+    let call = |line: &str| {
+        let mut words: Vec<&str> = line.split(' ').collect();
+        words.extend(["--endpoints", &node.address]);
+        run(&words)
+    };
+    let delete = |end: &str| call(&format!("series delete weather temp --to {end}"));
+    assert_eq!(
+        delete("now-6m").status.code(),
+        delete("now-6min").status.code()
+    );
+    for age in ["1y", "90d"] {
+        call(&format!("series add weather temp 1 --at now-{age}"));
+    }
+    assert!(stderr(&delete("now-6m")).contains("now-6months"));
+    assert_eq!(delete("now-6months").stdout, b"deleted 1 sample\n");
+    assert_eq!(delete("now-6min").stdout, b"deleted 1 sample\n");
+    call("series add weather temp 1 --at now-1d");
+    assert_eq!(delete("now-6m").stdout, b"deleted 1 sample\n");
+}
+
+/// The node poses as an older release.
 #[test]
 fn a_removal_that_an_older_node_would_not_guard_is_refused_beforehand() {
     let temporary = tempfile::tempdir().unwrap();

@@ -1,15 +1,18 @@
 //! `calamus series add` and `delete`.
 
-use calamus_client::{FailureKind, Series, UnknownLabels};
+use calamus_client::{FailureKind, Resolution, Series, SeriesCollection, UnknownLabels};
 use calamus_commands::credentials::warn;
 use calamus_commands::data::DataArgs;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
+use calamus_replication::error::reason;
 use clap::Args;
 use serde_json::json;
+use tonic::Code;
 
 use super::selector::{self, Labels, Selector};
 use super::{SpanArgs, counted, older_nodes, report, retention, time, value};
+use crate::time::DAY_MS;
 
 #[derive(Args)]
 pub struct AddArgs {
@@ -63,10 +66,44 @@ pub async fn add(args: AddArgs) -> Outcome {
     report(&args.data, &document, &format!("added at {time}"))
 }
 
+/// Refuses an end such as `now-6m` if the delete covers a month or more. A script that keeps only the
+/// last minutes has no such data.
+async fn check_unit(collection: &SeriesCollection, args: &DeleteArgs) -> Result<(), Failure> {
+    let what = "series delete";
+    let Some(number) = args.span.to.and_then(|end| end.minutes_or_months) else {
+        return Ok(());
+    };
+    let old_times = args.span.from.unwrap_or(i64::MIN)..time::now_ms() - 30 * DAY_MS;
+    if old_times.is_empty() {
+        return Ok(());
+    }
+    let old = args.selector.selection.clone().times(old_times);
+    match older_nodes::has_any(collection, old, Resolution::Hours).await {
+        Ok(true) => {
+            let why = format!(
+                "--to is ambiguous: {number}m are minutes, and the data reaches back over a month"
+            );
+            let next = format!("write now-{number}months or now-{number}min");
+            Err(older_nodes::refusal(
+                what,
+                reason::BAD_QUERY,
+                why,
+                &next,
+                &args.data,
+            ))
+        }
+        Err(error) if error.0.code != Code::PermissionDenied => {
+            Err(args.data.read_failed(what, &error))
+        }
+        _ => Ok(()),
+    }
+}
+
 pub async fn delete(args: DeleteArgs) -> Outcome {
     let selection = args.span.narrow(args.selector.selection.clone())?;
     let client = args.data.connect().await?;
     let collection = client.series(&args.collection);
+    check_unit(&collection, &args).await?;
     let unknown_labels = if args.allow_unknown_labels {
         UnknownLabels::Allow
     } else {

@@ -88,13 +88,14 @@ struct SpanArgs {
     #[arg(long, value_parser = time::parse_argument, value_name = "TIME", allow_hyphen_values = true)]
     from: Option<i64>,
     /// Stop before this time.
-    #[arg(long, value_parser = time::parse_argument, value_name = "TIME", allow_hyphen_values = true)]
-    to: Option<i64>,
+    #[arg(long, value_parser = time::End::parse, value_name = "TIME", allow_hyphen_values = true)]
+    to: Option<time::End>,
 }
 
 impl SpanArgs {
     fn narrow(&self, selection: Selection) -> Result<Selection, Failure> {
-        if let (Some(from), Some(to)) = (self.from, self.to)
+        let to = self.to.map(|end| end.time_ms);
+        if let (Some(from), Some(to)) = (self.from, to)
             && from >= to
         {
             let why = format!(
@@ -106,7 +107,7 @@ impl SpanArgs {
             return Err(Failure::new("the span is empty", why, next).with_exit(Exit::Usage));
         }
         let start = self.from.map_or(Bound::Unbounded, Bound::Included);
-        let end = self.to.map_or(Bound::Unbounded, Bound::Excluded);
+        let end = to.map_or(Bound::Unbounded, Bound::Excluded);
         Ok(selection.times((start, end)))
     }
 }

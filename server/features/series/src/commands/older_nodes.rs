@@ -115,7 +115,7 @@ fn removed_spans(current: &SeriesCollectionInfo, wanted: Retention) -> Vec<(Reso
     spans
 }
 
-async fn has_any(
+pub async fn has_any(
     collection: &SeriesCollection,
     selection: Selection,
     resolution: Resolution,
@@ -165,7 +165,7 @@ async fn answering_members(client: &Client) -> Vec<OlderNode> {
     nodes
 }
 
-fn refusal(what: &str, reason: &str, why: String, next: &str, data: &DataArgs) -> Failure {
+pub fn refusal(what: &str, reason: &str, why: String, next: &str, data: &DataArgs) -> Failure {
     data.tell(&json!({ "outcome": "not_committed", "error": reason, "message": why }));
     Failure::new(
         format!("{what}: not committed, nothing was changed"),

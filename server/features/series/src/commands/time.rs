@@ -187,6 +187,26 @@ pub fn parse_argument(text: &str) -> Result<i64, &'static str> {
     )
 }
 
+/// The end of a span on the command line.
+#[derive(Clone, Copy)]
+pub struct End {
+    pub time_ms: i64,
+    /// The number in a time such as `now-6m`, if the user may have meant months.
+    pub minutes_or_months: Option<u32>,
+}
+
+impl End {
+    pub fn parse(text: &str) -> Result<End, &'static str> {
+        const USUAL_MONTHS: [u32; 9] = [1, 2, 3, 4, 6, 9, 12, 18, 24];
+        let number = span_before_now(text.trim()).and_then(|span| span.strip_suffix('m'));
+        let number = number.and_then(|digits| digits.trim().parse().ok());
+        Ok(End {
+            time_ms: parse_argument(text)?,
+            minutes_or_months: number.filter(|number| USUAL_MONTHS.contains(number)),
+        })
+    }
+}
+
 pub fn now_ms() -> i64 {
     DateTime::<Utc>::from(SystemTime::now()).timestamp_millis()
 }
@@ -196,10 +216,14 @@ fn before_now(text: &str) -> Option<i64> {
     if text == "now" {
         return Some(now_ms);
     }
+    let span = humantime::parse_duration(span_before_now(text)?).ok()?;
+    now_ms.checked_sub(span.as_millis().try_into().ok()?)
+}
+
+fn span_before_now(text: &str) -> Option<&str> {
     let after_now = text.strip_prefix("now").unwrap_or(text).trim_start();
     let span = after_now.strip_prefix('-').or(text.strip_suffix("ago"))?;
-    let span = humantime::parse_duration(span.trim()).ok()?;
-    now_ms.checked_sub(span.as_millis().try_into().ok()?)
+    Some(span.trim())
 }
 
 /// Writes a time by RFC 3339 if its year has four digits, and otherwise as a number.
