@@ -5,19 +5,23 @@ use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use calamus_proto::etcd::etcdserverpb::{LeaseRevokeRequest, RangeRequest};
 
-use super::table::{check_all, put_into_etcd};
+use super::table::{ROWS, TREE, put_into_etcd};
 use super::{lone_node, path};
 use crate::common::{BackupBed, channel, client, wait_for};
 
 /// Version 0.2.0 has dumped the state of `table::make_all`. Every later version must load it.
 const STORED: &str = "tests/fixtures/database-1.dump";
+/// The rows that the table had then.
+const STORED_ROWS: usize = 9;
 
 #[test]
 fn a_stored_dump_of_version_1_is_loaded() {
     let bed = BackupBed::new("");
     let (_n1, place) = lone_node(&bed, "n1");
     place.ok(&format!("database load {STORED}"));
-    check_all(&place);
+    for row in &ROWS[..STORED_ROWS] {
+        (row.check)(&place, TREE);
+    }
 }
 
 #[test]

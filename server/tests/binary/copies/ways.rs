@@ -186,6 +186,6 @@ fn the_report_of_lost_writes() {
     )
     .unwrap();
     let new_site = Place::of(&standby);
-    new_site.ok(&format!("counter merge views {counts}"));
+    new_site.ok(&format!("counter merge views {counts} --timeout 60"));
     assert_eq!(new_site.ok("counter get views home"), "100\n");
 }
