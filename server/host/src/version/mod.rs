@@ -1,4 +1,4 @@
-//! The host's part in the [version](calamus_replication::version) of a database.
+//! The host's part in the [version] of a database.
 //!
 //! The format keeps the data correct, and the checks here only keep the cluster available. An older
 //! node that slips past them, such as one that joins during an upgrade, stops at the record that
