@@ -18,7 +18,7 @@
 //! - **Versions** are kept, because lifetimes and leases name them. The first step moves the txn ids
 //!   past those of the dump, so every later write has a higher version.
 //! - **The layers' memory**, such as the clock of lifetimes, does not fit the new trees. No layer runs
-//!   on a state with another [`last_finish`] than the one that it leads with: see `layers.rs`.
+//!   on a state with another `last_finish` than the one that it leads with: see `layers.rs`.
 
 mod finish;
 #[cfg(test)]
