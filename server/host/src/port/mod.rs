@@ -141,10 +141,14 @@ impl Servers {
             Handshakes::new(database.access.clone(), port, door, limits.clone()).run(accepted);
 
         let front = switch(stack(database, &self.router, limits, drain, port));
-        let most_calls = database.config.ports.calls_per_connection;
+        let most_calls = if port == Port::Own {
+            None
+        } else {
+            database.config.ports.calls_per_connection
+        };
         let server = Server::builder()
             .accept_http1(true)
-            .max_concurrent_streams(most_calls.filter(|_| port != Port::Own))
+            .max_concurrent_streams(most_calls)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(4 * STREAM_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES)

@@ -42,8 +42,9 @@ impl Listener {
             remove_if_dead(path)?;
             return Listener::adopt(std::os::unix::net::UnixListener::bind(path)?.into());
         }
-        let Some(mut wildcard) = address.numeric().filter(|_| address.is_wildcard()) else {
-            return Listener::adopt(std::net::TcpListener::bind(address.as_str())?.into());
+        let mut wildcard = match address.numeric() {
+            Some(numeric) if address.is_wildcard() => numeric,
+            _ => return Listener::adopt(std::net::TcpListener::bind(address.as_str())?.into()),
         };
         let mut others = neighbours.iter().filter_map(|other| other.numeric());
         let is_split = wildcard.port() != 0

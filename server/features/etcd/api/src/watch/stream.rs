@@ -509,7 +509,7 @@ impl WatchStream {
         watcher.is_idle = false;
         let id = watcher.id;
         if let Err(status) = self.permit.check(|rights| rights.reads(&watcher.span)) {
-            // The rights are unknown for now. A client resumes after an error, but a cancellation
+            // The rights could not be read. A client resumes after an error, but a cancellation
             // is final.
             if status.code() == Code::Unavailable {
                 return Err(status);
