@@ -21,7 +21,8 @@
 //! - A 512-byte sector is written atomically.
 //! - Data written before a successful `sync_data` survives a crash. Of later writes, any subset of
 //!   sectors may survive.
-//! - Creating, removing or renaming a file is durable after `sync_dir` of its directory.
+//! - Creating, removing or renaming a file or directory is durable after `sync_dir` of its parent,
+//!   if the parent's own name is durable.
 //!
 //! After a failed `sync_data`, earlier writes may stay readable and yet never reach the disk. A
 //! later successful sync does not cover them, even in another process.
@@ -112,7 +113,7 @@ pub trait Disk: Send + Sync + 'static {
     fn create_dir_all(&self, path: &Path) -> Result<(), StorageError>;
     /// The names in a directory, sorted.
     fn list_dir(&self, path: &Path) -> Result<Vec<String>, StorageError>;
-    /// Renames a file, replacing any file at `to`.
+    /// Renames a file or directory. A file replaces any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError>;
     /// Removes a file.
     fn remove_file(&self, path: &Path) -> Result<(), StorageError>;

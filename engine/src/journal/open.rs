@@ -141,7 +141,9 @@ impl Journal {
         directory: &Path,
         options: JournalOptions,
     ) -> Result<(Self, Scan), StorageError> {
-        await_earlier_writes(&*disk, directory)?;
+        if !options.fail_points.is_set("journal.lock_not_awaited") {
+            await_earlier_writes(&*disk, directory)?;
+        }
         let mut walker = Walker::new(disk.clone(), directory)?;
         let (scan, index) = scan(&mut walker)?;
         let epoch = walker.ending().epoch;

@@ -75,7 +75,7 @@ fn advance(shared: &Shared, writer: &mut SegmentWriter, queue: &Arc<dyn WriteQue
         }
     }
     if let Some(mut group) = writer.taken.take() {
-        let Some(outcome) = group.await_queue(writer) else {
+        let Some(outcome) = group.await_queue(shared, writer) else {
             writer.taken = Some(group);
             return Next::WriterThread;
         };
@@ -117,7 +117,7 @@ fn start_next(shared: &Shared, writer: &mut SegmentWriter, queue: &Arc<dyn Write
 impl TakenGroup {
     /// Makes the group durable, and runs its callbacks. This may wait for the disk.
     pub(super) fn finish(mut self, shared: &Shared, writer: &mut SegmentWriter) {
-        let outcome = self.await_queue(writer).unwrap_or_else(|| {
+        let outcome = self.await_queue(shared, writer).unwrap_or_else(|| {
             shared.state.lock().ensure_running()?;
             writer.write_group(shared, &self.frames, self.fresh)
         });
@@ -125,10 +125,18 @@ impl TakenGroup {
     }
 
     /// Waits for the queue's write. Returns `None` if the group still has to be written.
-    fn await_queue(&mut self, writer: &mut SegmentWriter) -> Option<Result<Written, StorageError>> {
+    fn await_queue(
+        &mut self,
+        shared: &Shared,
+        writer: &mut SegmentWriter,
+    ) -> Option<Result<Written, StorageError>> {
         let (queue, layout) = self.started.take()?;
+        let fail_points = shared.options.fail_points;
         match queue.finish() {
             Ok(true) => Some(Ok(writer.pass(layout))),
+            Ok(false) if fail_points.is_set("journal.short_write_accepted") => {
+                Some(Ok(writer.pass(layout)))
+            }
             Ok(false) => None,
             Err(error) => Some(Err(error)),
         }

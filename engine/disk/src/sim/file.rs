@@ -1,6 +1,7 @@
 //! An open file of a simulated disk.
 
 use std::io::{Error, ErrorKind, IoSlice};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -77,6 +78,25 @@ impl SimFile {
             return Err(failed(&self.path, operation, ErrorKind::StorageFull));
         }
         change(state.inode_mut(self.inode), number);
+        Ok(())
+    }
+
+    pub fn sync_range(&self, range: Range<u64>) -> Result<(), StorageError> {
+        let bytes = self.place(range.start)?..self.place(range.end)?;
+        let mut state = self.enter(Call::Sync);
+        state.operate(&self.path)?;
+        let fails = state.faults.fire(Call::Sync, &self.path).is_some();
+        let inode = state.inode_mut(self.inode);
+        if fails {
+            inode.fail_sync_of_range(&bytes);
+            return Err(StorageError::io(
+                &self.path,
+                range.start,
+                "sync",
+                &injected(),
+            ));
+        }
+        inode.sync_range(&bytes);
         Ok(())
     }
 

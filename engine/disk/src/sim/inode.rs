@@ -5,6 +5,7 @@
 //! from one disk.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
 use xxhash_rust::xxh3::xxh3_64;
@@ -106,12 +107,36 @@ impl Inode {
             self.durable = self.current.clone();
             return;
         }
-        apply(
-            &mut self.durable,
-            self.unit_bytes,
-            unsynced.iter(),
-            self.current.len(),
-        );
+        self.make_durable(&unsynced, self.current.len());
+    }
+
+    /// Syncs the units that cover `bytes`, and as much of the length as a read of them needs.
+    pub fn sync_range(&mut self, bytes: &Range<usize>) {
+        let end = bytes.end.min(self.current.len());
+        let units = self.take_units(bytes);
+        self.make_durable(&units, self.durable.len().max(end));
+        for unsynced in &mut self.unsynced {
+            if let Change::Length(length) = &mut unsynced.change {
+                *length = end.max(*length);
+            }
+        }
+    }
+
+    /// Like [`Self::fail_sync`], for the units that cover `bytes`.
+    pub fn fail_sync_of_range(&mut self, bytes: &Range<usize>) {
+        let units = self.take_units(bytes);
+        self.abandoned.extend(units);
+    }
+
+    fn take_units(&mut self, bytes: &Range<usize>) -> Vec<Unsynced> {
+        let units = bytes.start / self.unit_bytes..bytes.end.div_ceil(self.unit_bytes);
+        let is_inside =
+            |change: &mut Unsynced| change.unit().is_some_and(|unit| units.contains(&unit));
+        self.unsynced.extract_if(.., is_inside).collect()
+    }
+
+    fn make_durable(&mut self, unsynced: &[Unsynced], length: usize) {
+        apply(&mut self.durable, self.unit_bytes, unsynced.iter(), length);
         let written: HashSet<usize> = unsynced.iter().filter_map(Unsynced::unit).collect();
         self.abandoned
             .retain(|change| change.unit().is_some_and(|unit| !written.contains(&unit)));

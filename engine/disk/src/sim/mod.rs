@@ -11,7 +11,8 @@
 //! atomically, and has 512 bytes or 4 KiB ([`SimDisk::with_unit`]). A power cut keeps or loses each
 //! unit and each length change independently; the last surviving write to a unit wins. So writes
 //! can be torn, lost or reordered. Directory changes are kept or lost in the same way until
-//! `sync_dir`. A rename is atomic.
+//! `sync_dir`. The rename of a file or directory is atomic, and is durable once the directory of its
+//! new name is synced. A directory whose own name is lost takes all its entries with it.
 //!
 //! [`SimDisk::crash`] picks one outcome. [`SimDisk::pending`] and [`SimDisk::crash_keeping`] let a
 //! test enumerate outcomes, and [`SimDisk::image_hash`] detects duplicates.
@@ -39,20 +40,23 @@ mod faults;
 mod file;
 mod inode;
 mod losing;
+mod names;
 mod queue;
 mod state;
 
 #[cfg(test)]
 mod sim_test;
 
+use std::io::IoSlice;
 use std::ops::Range;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::error::StorageError;
 use crate::sim::file::SimFile;
+use crate::sim::names::Node;
 use crate::sim::state::SimState;
 use crate::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
 
@@ -85,6 +89,11 @@ pub struct PendingOperation {
     /// name.
     pub parts: usize,
 }
+
+/// A file of a [`SimDisk`], whatever its name. It stays valid on the disks that a kill or a power cut
+/// leaves.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct FileId(u64);
 
 struct SimShared {
     state: Mutex<SimState>,
@@ -290,6 +299,63 @@ impl SimDisk {
     pub fn flip_bit(&self, path: &Path, offset: u64, bit: u8) {
         self.shared.state.lock().flip_bit(path, offset, bit);
     }
+
+    /// The file at `path`, or all files below that directory.
+    #[must_use]
+    pub fn files(&self, path: &Path) -> Vec<(PathBuf, FileId)> {
+        let state = self.shared.state.lock();
+        let mut files = Vec::new();
+        for (name, node) in state.names.below(path) {
+            if let Node::File(inode) = node {
+                files.push((name.clone(), FileId(*inode)));
+            }
+        }
+        files
+    }
+
+    /// Writes at the byte `offset`, as the kernel does for a request that needs neither its process
+    /// nor the file's name. `path` selects the planned faults, and appears in errors.
+    ///
+    /// # Errors
+    /// As for [`DiskFile::write_at`].
+    ///
+    /// # Panics
+    /// If the disk has never had this file.
+    pub fn write_to(
+        &self,
+        file: FileId,
+        path: &Path,
+        bytes: &[u8],
+        offset: u64,
+    ) -> Result<(), StorageError> {
+        self.handle(file, path)
+            .write_at(&[IoSlice::new(bytes)], offset)
+    }
+
+    /// Makes the sectors of a written range of bytes durable, and no others, as `RWF_DSYNC` does.
+    ///
+    /// # Errors
+    /// As for [`DiskFile::sync_data`].
+    ///
+    /// # Panics
+    /// If the disk has never had this file.
+    pub fn sync_range(
+        &self,
+        file: FileId,
+        path: &Path,
+        range: Range<u64>,
+    ) -> Result<(), StorageError> {
+        self.handle(file, path).sync_range(range)
+    }
+
+    fn handle(&self, file: FileId, path: &Path) -> SimFile {
+        SimFile {
+            shared: self.shared.clone(),
+            inode: file.0,
+            path: path.to_path_buf(),
+            writable: true,
+        }
+    }
 }
 
 impl Disk for SimDisk {
@@ -309,7 +375,7 @@ impl Disk for SimDisk {
     fn exists(&self, path: &Path) -> Result<bool, StorageError> {
         let state = self.shared.state.lock();
         state.powered(path)?;
-        Ok(state.names.contains_key(path))
+        Ok(state.names.get(path).is_some())
     }
 
     fn create_dir_all(&self, path: &Path) -> Result<(), StorageError> {
@@ -322,7 +388,8 @@ impl Disk for SimDisk {
         state.ensure_directory(path, "list")?;
         let inside = state
             .names
-            .keys()
+            .below(path)
+            .map(|(name, _)| name)
             .filter(|name| name.parent() == Some(path));
         let names = inside.filter_map(|name| name.file_name()?.to_str().map(String::from));
         Ok(names.collect())
@@ -370,7 +437,7 @@ impl Disk for SimDisk {
 
 struct SimLock {
     shared: Arc<SimShared>,
-    path: std::path::PathBuf,
+    path: PathBuf,
 }
 
 impl Drop for SimLock {

@@ -216,3 +216,79 @@ fn a_stalled_call_blocks_until_released() {
     thread.join().expect("no panic").expect("synced");
     assert_eq!(content(&disk.crash(CrashChoice::LoseAll)), [2; 512]);
 }
+
+#[test]
+fn the_sync_of_a_range_covers_nothing_else() {
+    let path = Path::new(PATH);
+    let first = SimDisk::new(1);
+    new_file(&first, &[1; 1024]);
+    let (_, file) = first.files(path)[0];
+    let disk = first.kill();
+    disk.write_to(file, path, &[2; 2048], 0).expect("write");
+    disk.sync_range(file, path, 512..1536).expect("sync");
+    let left = content(&disk.crash(CrashChoice::LoseAll));
+    assert_eq!(left, [[1; 512], [2; 512], [2; 512]].concat());
+
+    disk.fail_next_sync();
+    disk.sync_range(file, path, 0..512).expect_err("injected");
+    disk.sync_range(file, path, 0..2048).expect("sync");
+    let left = content(&disk.crash(CrashChoice::LoseAll));
+    assert_eq!(left, [[1; 512], [2; 512], [2; 512], [2; 512]].concat());
+}
+
+/// A disk with the durable files `/old/a` and `/old/b`.
+fn disk_with_directory() -> SimDisk {
+    let disk = SimDisk::new(1);
+    crate::create_dir_durable(&disk, Path::new("/old")).expect("create");
+    for path in ["/old/a", "/old/b"] {
+        disk.open(Path::new(path), OpenMode::CreateNew)
+            .expect("create");
+    }
+    disk.sync_dir(Path::new("/old")).expect("sync");
+    disk
+}
+
+/// The sets of files that a power cut can leave, sorted.
+fn outcomes(disk: &SimDisk) -> Vec<String> {
+    let mut outcomes = std::collections::BTreeSet::new();
+    for seed in 0..200 {
+        let files = disk.crash(CrashChoice::Seeded(seed)).files(Path::new("/"));
+        let paths = files.iter().map(|(path, _)| path.display().to_string());
+        outcomes.insert(paths.collect::<Vec<_>>().join(" "));
+    }
+    outcomes.into_iter().collect()
+}
+
+#[test]
+fn the_rename_of_a_directory_is_durable_once_its_parent_is_synced() {
+    let disk = disk_with_directory();
+    disk.rename(Path::new("/old"), Path::new("/new"))
+        .expect("rename");
+    assert_eq!(outcomes(&disk.kill()), ["/new/a /new/b", "/old/a /old/b"]);
+    disk.remove_file(Path::new("/new/a")).expect("remove");
+    disk.sync_dir(Path::new("/new")).expect("sync");
+    assert_eq!(outcomes(&disk), ["/new/b", "/old/b"]);
+    disk.sync_dir(Path::new("/")).expect("sync");
+    assert_eq!(outcomes(&disk), ["/new/b"]);
+}
+
+#[test]
+fn a_removed_directory_may_return_in_part_but_not_inside_its_successor() {
+    let disk = disk_with_directory();
+    disk.remove_dir_all(Path::new("/old")).expect("remove");
+    assert_eq!(outcomes(&disk), ["", "/old/a", "/old/a /old/b", "/old/b"]);
+    crate::create_dir_durable(&disk, Path::new("/old")).expect("create");
+    assert_eq!(outcomes(&disk), [""]);
+}
+
+#[test]
+fn a_file_is_lost_with_the_unsynced_directory_that_it_has_moved_to() {
+    let disk = disk_with_directory();
+    disk.create_dir_all(Path::new("/new")).expect("create");
+    disk.rename(Path::new("/old/a"), Path::new("/new/a"))
+        .expect("rename");
+    disk.sync_dir(Path::new("/new")).expect("sync");
+    assert_eq!(outcomes(&disk), ["/new/a /old/b", "/old/b"]);
+    disk.rename(Path::new("/old"), Path::new("/new"))
+        .expect_err("it is not empty");
+}

@@ -11,49 +11,7 @@ use crate::error::StorageError;
 use crate::sim::CrashChoice;
 use crate::sim::faults::{Call, FaultPlan, SplitMix};
 use crate::sim::inode::Inode;
-
-/// The target of a name.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Node {
-    Directory,
-    File(u64),
-}
-
-/// A directory change that is not yet synced.
-#[derive(Clone)]
-pub(super) enum NameChange {
-    Create(PathBuf, Node),
-    Remove(PathBuf),
-    Rename {
-        from: PathBuf,
-        to: PathBuf,
-        node: Node,
-    },
-}
-
-impl NameChange {
-    pub fn apply(&self, names: &mut BTreeMap<PathBuf, Node>) {
-        match self {
-            Self::Create(path, node) => {
-                names.insert(path.clone(), *node);
-            }
-            Self::Remove(path) => {
-                names.remove(path);
-            }
-            Self::Rename { from, to, node } => {
-                if names.get(from) == Some(node) {
-                    names.remove(from);
-                }
-                names.insert(to.clone(), *node);
-            }
-        }
-    }
-
-    fn is_in(&self, directory: &Path) -> bool {
-        let (Self::Create(path, _) | Self::Remove(path) | Self::Rename { to: path, .. }) = self;
-        path.parent() == Some(directory)
-    }
-}
+use crate::sim::names::{Names, Node};
 
 #[derive(Default)]
 pub(super) struct SimState {
@@ -61,10 +19,7 @@ pub(super) struct SimState {
     /// The size of an atomic write.
     pub unit_bytes: usize,
     pub inodes: BTreeMap<u64, Inode>,
-    pub names: BTreeMap<PathBuf, Node>,
-    pub durable_names: BTreeMap<PathBuf, Node>,
-    /// Each change with its operation number.
-    pub name_changes: Vec<(u64, NameChange)>,
+    pub names: Names,
     pub locks: HashSet<PathBuf>,
     pub operations: u64,
     pub power_ends_at: Option<u64>,
@@ -79,19 +34,18 @@ pub(super) fn failed(path: &Path, operation: &'static str, kind: ErrorKind) -> S
 
 impl SimState {
     pub fn new(seed: u64, unit_bytes: usize) -> Self {
-        let names = BTreeMap::from([(PathBuf::from("/"), Node::Directory)]);
         Self {
             seed,
             unit_bytes,
             next_inode: 1,
             ..Self::default()
         }
-        .restarted(BTreeMap::new(), names)
+        .restarted(BTreeMap::new(), Names::default())
     }
 
-    /// A disk with the same settings and the given files and durable names. It has no locks, limits
+    /// A disk with the same settings and the given files and names. It has no locks, limits
     /// or planned faults.
-    fn restarted(&self, inodes: BTreeMap<u64, Inode>, names: BTreeMap<PathBuf, Node>) -> Self {
+    fn restarted(&self, inodes: BTreeMap<u64, Inode>, names: Names) -> Self {
         let Self {
             seed,
             unit_bytes,
@@ -105,7 +59,6 @@ impl SimState {
             next_inode,
             faults,
             inodes,
-            durable_names: names.clone(),
             names,
             ..Self::default()
         }
@@ -114,11 +67,9 @@ impl SimState {
     /// The disk as the next process finds it. Unsynced changes stay unsynced.
     pub fn kill(&self) -> Self {
         Self {
-            names: self.names.clone(),
-            name_changes: self.name_changes.clone(),
             // Numbering continues, so pending operations keep the lower numbers.
             operations: self.operations,
-            ..self.restarted(self.inodes.clone(), self.durable_names.clone())
+            ..self.restarted(self.inodes.clone(), self.names.clone())
         }
     }
 
@@ -161,14 +112,7 @@ impl SimState {
     }
 
     pub fn used_bytes(&self) -> u64 {
-        let inode_of = |node: &Node| {
-            if let Node::File(inode) = node {
-                Some(*inode)
-            } else {
-                None
-            }
-        };
-        let named: BTreeSet<u64> = self.names.values().filter_map(inode_of).collect();
+        let named: BTreeSet<u64> = self.names.files().collect();
         named
             .iter()
             .map(|inode| self.inodes[inode].current.len() as u64)
@@ -184,9 +128,9 @@ impl SimState {
         grows == 0 || self.used_bytes() + grows <= limit
     }
 
-    fn change_names(&mut self, operation: u64, change: NameChange) {
-        change.apply(&mut self.names);
-        self.name_changes.push((operation, change));
+    fn new_number(&mut self) -> u64 {
+        self.next_inode += 1;
+        self.next_inode - 1
     }
 
     pub fn ensure_directory(
@@ -194,8 +138,7 @@ impl SimState {
         path: &Path,
         operation: &'static str,
     ) -> Result<(), StorageError> {
-        let exists = self.names.get(path) == Some(&Node::Directory);
-        if exists {
+        if self.names.is_directory(path) {
             Ok(())
         } else {
             Err(failed(path, operation, ErrorKind::NotFound))
@@ -203,8 +146,8 @@ impl SimState {
     }
 
     fn ensure_parent(&self, path: &Path, operation: &'static str) -> Result<(), StorageError> {
-        let parent = path.parent().and_then(|parent| self.names.get(parent));
-        if parent == Some(&Node::Directory) {
+        let parent = path.parent();
+        if parent.is_some_and(|parent| self.names.is_directory(parent)) {
             Ok(())
         } else {
             Err(failed(path, operation, ErrorKind::NotFound))
@@ -213,22 +156,18 @@ impl SimState {
 
     pub fn open(&mut self, path: &Path, mode: OpenMode) -> Result<u64, StorageError> {
         self.powered(path)?;
-        match (self.names.get(path).copied(), mode) {
+        match (self.names.get(path), mode) {
             (Some(Node::File(inode)), OpenMode::Read | OpenMode::Write | OpenMode::WriteBlocks) => {
                 Ok(inode)
             }
-            (Some(Node::Directory), _) => Err(failed(path, "open", ErrorKind::IsADirectory)),
+            (Some(Node::Directory(_)), _) => Err(failed(path, "open", ErrorKind::IsADirectory)),
             (Some(_), OpenMode::CreateNew) => Err(failed(path, "create", ErrorKind::AlreadyExists)),
             (None, OpenMode::CreateNew) => {
                 self.ensure_parent(path, "create")?;
                 let operation = self.operate(path)?;
-                let inode = self.next_inode;
-                self.next_inode += 1;
+                let inode = self.new_number();
                 self.inodes.insert(inode, Inode::new(self.unit_bytes));
-                self.change_names(
-                    operation,
-                    NameChange::Create(path.to_path_buf(), Node::File(inode)),
-                );
+                self.names.create(operation, path, Node::File(inode));
                 Ok(inode)
             }
             (None, _) => Err(failed(path, "open", ErrorKind::NotFound)),
@@ -257,38 +196,40 @@ impl SimState {
         self.powered(path)?;
         let missing: Vec<&Path> = path
             .ancestors()
-            .take_while(|path| !self.names.contains_key(*path))
+            .take_while(|path| self.names.get(path).is_none())
             .collect();
         if !path.is_absolute() {
             return Err(failed(path, "create directory", ErrorKind::InvalidInput));
         }
         for directory in missing.into_iter().rev() {
+            self.ensure_parent(directory, "create directory")?;
             let operation = self.operate(directory)?;
-            self.change_names(
-                operation,
-                NameChange::Create(directory.to_path_buf(), Node::Directory),
-            );
+            let node = Node::Directory(self.new_number());
+            self.names.create(operation, directory, node);
         }
         match self.names.get(path) {
-            Some(Node::Directory) => Ok(()),
+            Some(Node::Directory(_)) => Ok(()),
             _ => Err(failed(path, "create directory", ErrorKind::AlreadyExists)),
         }
     }
 
+    /// Refuses what `man 2 rename` refuses.
     pub fn rename(&mut self, from: &Path, to: &Path) -> Result<(), StorageError> {
-        let Some(node @ Node::File(_)) = self.names.get(from).copied() else {
-            return Err(failed(from, "rename", ErrorKind::NotFound));
+        let refusal = match (self.names.get(from), self.names.get(to)) {
+            (None, _) => Some(ErrorKind::NotFound),
+            _ if from == to => None,
+            (Some(Node::File(_)), Some(Node::Directory(_))) => Some(ErrorKind::IsADirectory),
+            (Some(Node::Directory(_)), Some(Node::File(_))) => Some(ErrorKind::NotADirectory),
+            _ if to.starts_with(from) => Some(ErrorKind::InvalidInput),
+            _ if self.names.below(to).count() > 1 => Some(ErrorKind::DirectoryNotEmpty),
+            _ => None,
         };
+        if let Some(kind) = refusal {
+            return Err(failed(from, "rename", kind));
+        }
         self.ensure_parent(to, "rename")?;
         let operation = self.operate(from)?;
-        self.change_names(
-            operation,
-            NameChange::Rename {
-                from: from.to_path_buf(),
-                to: to.to_path_buf(),
-                node,
-            },
-        );
+        self.names.rename(operation, from, to);
         Ok(())
     }
 
@@ -297,21 +238,18 @@ impl SimState {
             return Err(failed(path, "remove", ErrorKind::NotFound));
         };
         let operation = self.operate(path)?;
-        self.change_names(operation, NameChange::Remove(path.to_path_buf()));
+        self.names.remove(operation, path);
         Ok(())
     }
 
     pub fn remove_dir_all(&mut self, path: &Path) -> Result<(), StorageError> {
         self.ensure_directory(path, "remove")?;
-        let inside: Vec<PathBuf> = self
-            .names
-            .keys()
-            .filter(|name| name.starts_with(path))
-            .cloned()
-            .collect();
+        let names = self.names.below(path).map(|(name, _)| name.clone());
+        // The root stays.
+        let inside: Vec<PathBuf> = names.filter(|name| name.parent().is_some()).collect();
         for name in inside.into_iter().rev() {
             let operation = self.operate(path)?;
-            self.change_names(operation, NameChange::Remove(name));
+            self.names.remove(operation, &name);
         }
         Ok(())
     }
@@ -327,17 +265,12 @@ impl SimState {
                 &Error::other("injected"),
             ));
         }
-        let synced = self
-            .name_changes
-            .extract_if(.., |(_, change)| change.is_in(path));
-        for (_, change) in synced {
-            change.apply(&mut self.durable_names);
-        }
+        self.names.sync(path);
         Ok(())
     }
 
     pub fn flip_bit(&mut self, path: &Path, offset: u64, bit: u8) {
-        let Some(Node::File(inode)) = self.names.get(path).copied() else {
+        let Some(Node::File(inode)) = self.names.get(path) else {
             panic!("no file {}", path.display())
         };
         let inode = self.inode_mut(inode);
@@ -353,7 +286,7 @@ impl SimState {
     /// A hash of the durable names, lengths and bytes.
     pub fn hash(&self) -> u128 {
         let mut hasher = Xxh3Default::new();
-        for (path, node) in &self.durable_names {
+        for (path, node) in &self.names.durable_paths() {
             hasher.update(path.as_os_str().as_encoded_bytes());
             hasher.update(&[0]);
             if let Node::File(inode) = node {
@@ -390,26 +323,13 @@ impl SimState {
             *part += 1;
             keeps(operation, *part - 1)
         };
-        let mut names = self.durable_names.clone();
-        for (operation, change) in &self.name_changes {
-            if keeps(*operation) {
-                change.apply(&mut names);
-            }
-        }
-        // Entries of a lost directory are lost too.
-        let mut reachable = BTreeMap::new();
-        for (path, node) in names {
-            let parent = path.parent();
-            if parent.is_none_or(|parent| reachable.get(parent) == Some(&Node::Directory)) {
-                reachable.insert(path, node);
-            }
-        }
+        let names = self.names.after(&mut keeps);
         let inodes: BTreeMap<u64, Inode> = self
             .inodes
             .iter()
             .map(|(number, inode)| (*number, inode.after(&mut keeps)))
             .collect();
-        self.restarted(inodes, reachable)
+        self.restarted(inodes, names)
     }
 
     /// The number of parts of each unsynced operation.
