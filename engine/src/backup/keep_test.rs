@@ -306,6 +306,32 @@ fn uncovered_points_and_occupied_directories_are_rejected() {
 }
 
 #[test]
+fn failed_restores_keep_a_database_that_has_lost_its_meta_file() {
+    let mut rig = rig();
+    rig.write(10);
+    let full = rig.backups.full(&rig.workload.engine, &mut ignore_progress);
+    full.unwrap();
+    let directory = Path::new("/old");
+    let replace = RestoreOptions {
+        replace: true,
+        ..restore_options()
+    };
+    let restore = |flow| {
+        rig.backups
+            .restore(&rig.disk, directory, node(), &replace, &mut |_| flow)
+    };
+    restore(std::ops::ControlFlow::Continue(())).unwrap();
+    rig.disk.remove_file(&directory.join("node.meta")).unwrap();
+
+    for _ in 0..2 {
+        restore(std::ops::ControlFlow::Break(())).unwrap_err();
+        assert!(rig.disk.exists(&directory.join("g1/data")).unwrap());
+    }
+    restore(std::ops::ControlFlow::Continue(())).unwrap();
+    assert!(!rig.disk.exists(&directory.join("g1")).unwrap());
+}
+
+#[test]
 fn the_rate_limit_holds_and_progress_is_monotonic() {
     let mut rig = rig();
     rig.write(60);

@@ -10,7 +10,9 @@
 //! | yes | any | any | yes | build after the highest generation; keep the old one until the switch |
 //!
 //! `restoring` is an empty marker file that is durable before the build starts. It marks
-//! generations without a `node.meta` as disposable. It is ignored if `node.meta` exists.
+//! generations without a `node.meta` as disposable. It is ignored if `node.meta` exists. A directory
+//! that has a generation already gets no marker: its `node.meta` may be lost, now or later, and that
+//! generation may be the last copy of its data.
 //!
 //! # Crash safety
 //!
@@ -85,7 +87,8 @@ impl<'d> Destination<'d> {
         if has_meta && let Ok(meta) = read_meta(&**disk, directory) {
             remove_other_generations(&**disk, directory, meta.generation)?;
         }
-        if !disk.exists(&mark)? {
+        let highest = Paths::highest_generation(&**disk, directory)?;
+        if highest.is_none() && !disk.exists(&mark)? {
             disk.open(&mark, OpenMode::CreateNew)?.sync_data()?;
         }
         disk.sync_dir(directory)?;
@@ -96,7 +99,6 @@ impl<'d> Destination<'d> {
         } else {
             None
         };
-        let highest = Paths::highest_generation(&**disk, directory)?;
         let generation = highest.map_or(Generation(1), Generation::next);
         let home = Paths::generation(directory, generation);
         disk.create_dir_all(&home)?;
@@ -249,7 +251,10 @@ impl<'d> Destination<'d> {
         )?;
         let clear = || -> Result<(), StorageError> {
             remove_other_generations(disk, self.directory, meta.generation)?;
-            disk.remove_file(&self.directory.join(MARKER))?;
+            let mark = self.directory.join(MARKER);
+            if disk.exists(&mark)? {
+                disk.remove_file(&mark)?;
+            }
             disk.sync_dir(self.directory)
         };
         if let Err(error) = clear() {
