@@ -39,7 +39,7 @@ pub enum StorageError {
     /// automatic.
     #[error(
         "page {page} is damaged ({} at byte {offset}): {what}. If the node is part of a cluster, \
-         it gets the page from another node; if that does not help, remove its directory and let \
+         it gets the page from another node; if that does not help, move its directory away and let \
          it join again",
         file.display()
     )]
@@ -57,8 +57,8 @@ pub enum StorageError {
     /// automatic.
     #[error(
         "frame {log_id} is damaged ({} at byte {offset}): {what}. If the node is part of a \
-         cluster, it gets the frame from another node; if that does not help, remove its \
-         directory and let it join again",
+         cluster, it gets the frame from another node; if that does not help, move its \
+         directory away and let it join again",
         file.display()
     )]
     DamagedFrame {

@@ -54,7 +54,7 @@ pub enum OpenError {
     /// `node.meta` or `vote` cannot be read from either of its slots.
     #[error(
         "{} cannot be read: {what}. The node's vote or checkpoint is lost. If it is part of a \
-         cluster, remove its directory and let it join again, under a new raft id",
+         cluster, move its directory away and let it join again, under a new raft id",
         file.display()
     )]
     Meta {
@@ -64,7 +64,7 @@ pub enum OpenError {
         what: String,
     },
     /// The files of the directory contradict each other.
-    #[error("{} is damaged: {damage}. If this node is part of a cluster, remove its directory and \
+    #[error("{} is damaged: {damage}. If this node is part of a cluster, move its directory away and \
              let it join again", directory.display())]
     Damaged {
         /// The directory.
@@ -73,8 +73,8 @@ pub enum OpenError {
         damage: DirectoryDamage,
     },
     /// A durable part of the journal is damaged.
-    #[error("the journal in {} is damaged: {what}. If this node is part of a cluster, remove its \
-             directory and let it join again", directory.display())]
+    #[error("the journal in {} is damaged: {what}. If this node is part of a cluster, move its \
+             directory away and let it join again", directory.display())]
     JournalDamaged {
         /// The directory.
         directory: PathBuf,

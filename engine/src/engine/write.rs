@@ -62,6 +62,14 @@ impl Engine {
         self.core.store().drop_staged();
     }
 
+    /// Flips a bit in the digest of the next record, as faulty memory would. It has an effect only
+    /// in a process whose environment can set fail points.
+    #[doc(hidden)]
+    pub fn spoil_next_digest(&self) {
+        let store = self.core.store();
+        store.spoils_digest.store(true, Ordering::Relaxed);
+    }
+
     /// The number and size of the staged batches.
     #[must_use]
     pub fn staged(&self) -> StagedState {

@@ -77,7 +77,7 @@ pub enum Published {
 
 /// What to do when a replica and the leader differ.
 const ADVICE: &str = "This node's copy is damaged if the other followers have applied that frame: \
-                      then remove its directory and let it join again. If they stop at it too, \
+                      then move its directory away and let it join again. If they stop at it too, \
                       the leader's copy is the damaged one: remove nothing, and restore a backup";
 
 /// Why a committed frame could not be applied. The node must stop.

@@ -88,7 +88,7 @@ mod versions_test;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use calamus_disk::Disk;
@@ -177,6 +177,8 @@ pub struct Store {
     /// Where compaction resumes. Locked under the batch lock.
     pub(crate) compaction: Mutex<Compaction>,
     pub(crate) marks: Marks,
+    /// A fault for tests: the next record gets a wrong digest.
+    pub(crate) spoils_digest: AtomicBool,
     /// Set once another generation has replaced this one. Dropping the store then deletes its
     /// directory.
     pub(crate) retired: std::sync::OnceLock<Arc<dyn Disk>>,
@@ -232,6 +234,7 @@ impl Store {
             memory_lock: Mutex::new(()),
             compaction: Mutex::default(),
             marks: Marks::default(),
+            spoils_digest: AtomicBool::new(false),
             retired: std::sync::OnceLock::new(),
             _lock: lock,
         }

@@ -30,7 +30,9 @@
 //! shrink.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 
+use calamus_disk::FailPoints;
 use calamus_disk::ids::{Digest, PageNumber, TxnId};
 
 use super::batch::Batch;
@@ -169,7 +171,11 @@ impl Batch {
         self.write_superblock(wall_time_micros, raised_format)?;
 
         let locations = self.locate_values()?;
-        let plan = self.plan(&self.value_parts(&locations))?;
+        let mut plan = self.plan(&self.value_parts(&locations))?;
+        let spoils_digest = &self.store.spoils_digest;
+        if FailPoints::obeys_environment() && spoils_digest.swap(false, Ordering::Relaxed) {
+            plan.digest.0 ^= 1;
+        }
         let mut bytes = self.write_record(&plan, locations);
         if let Some(format) = raised_format {
             bytes = Record::as_raising(&bytes, format);

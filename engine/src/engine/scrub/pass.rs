@@ -188,7 +188,7 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
     }
     let what = format!(
         "the pages in the file have the digest {digest}, and the checkpoint at txn {} has {}: a \
-         page holds an old content. If this node is part of a cluster, remove its directory and \
+         page holds an old content. If this node is part of a cluster, move its directory away and \
          let it join again",
         meta.checkpoint.txn_id, meta.checkpoint.digest
     );

@@ -285,7 +285,7 @@ fn done_text(directory: &Path, done: &RecoverReport) -> String {
         "{directory} is cluster {} now, with {} alone; timeline {timeline} (forked from \
          {forked_from}, after txn {})\n\
          start it:          calamus serve --dir {directory}\n\
-         let others join:   remove their old directories, then calamus serve --dir DIR --name \
+         let others join:   move their old directories away, then calamus serve --dir DIR --name \
          NAME --listen HOST:PORT --join {}\n\
          before that:       save any folder `databases` in them; named databases are not \
          recovered, see docs/operations/databases.md\n",
