@@ -9,7 +9,7 @@
 //! | `lines` | the shared connections |
 //! | `beats` | the heartbeats of all groups, in one stream to each node |
 //! | `streams` | keeps a stalled or stopped group from holding what others need |
-//! | `closed` | the answers of a copy that does not run |
+//! | `closed` | the answers of a copy that does not run, and what its next opening checks |
 //! | `elections` | elects at once after an opening, or when the leader is lost |
 //!
 //! Sharing changes only how a message travels. Each message still has the envelope of its own
@@ -21,7 +21,7 @@ pub(crate) mod elections;
 pub(crate) mod lines;
 pub(crate) mod streams;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -32,6 +32,7 @@ use calamus_tls::Dialer;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use self::closed::{Closing, Location};
 use self::lines::Lines;
 use crate::node::Node;
 use crate::node::service::RaftService;
@@ -54,6 +55,8 @@ struct Shared {
     /// The open groups own the connections.
     lines: Mutex<Weak<Lines>>,
     by_id: Mutex<BTreeMap<String, Weak<GroupState>>>,
+    /// The names of the nodes for which no opening waits.
+    silent: Mutex<BTreeSet<String>>,
 }
 
 impl Groups {
@@ -78,6 +81,7 @@ impl Groups {
             default_peers,
             lines: Mutex::default(),
             by_id: Mutex::default(),
+            silent: Mutex::default(),
         }))
     }
 
@@ -85,6 +89,11 @@ impl Groups {
     /// clone takes with it what the peers have promised.
     #[must_use]
     pub fn group(&self, id: &str) -> Group {
+        self.register(id, Arc::default())
+    }
+
+    /// The group with this id. A new one gets `memory`.
+    fn register(&self, id: &str, memory: Arc<Mutex<Option<Memory>>>) -> Group {
         let mut by_id = self.0.by_id.lock();
         if let Some(known) = by_id.get(id).and_then(Weak::upgrade) {
             return Group(known);
@@ -93,7 +102,8 @@ impl Groups {
             id: id.to_owned(),
             shared: Arc::clone(&self.0),
             service: Mutex::default(),
-            memory: Mutex::default(),
+            memory,
+            location: Mutex::default(),
         });
         by_id.insert(id.to_owned(), Arc::downgrade(&state));
         Group(state)
@@ -114,7 +124,8 @@ struct GroupState {
     id: String,
     shared: Arc<Shared>,
     service: Mutex<Weak<RaftService>>,
-    memory: Mutex<Option<Memory>>,
+    memory: Arc<Mutex<Option<Memory>>>,
+    location: Mutex<Option<Location>>,
 }
 
 /// What remains of the copy that was open last.
@@ -123,9 +134,18 @@ struct Memory {
     cluster: ClusterId,
     this: RaftId,
     promises: Arc<Promises>,
+    /// Set from an orderly closing until the next opening has passed its check.
+    closing: Option<Closing>,
 }
 
 impl Group {
+    /// This group under another id on the wire. Both remember the same promises.
+    #[must_use]
+    pub fn with_id(&self, id: &str) -> Group {
+        let groups = Groups(Arc::clone(&self.0.shared));
+        groups.register(id, Arc::clone(&self.0.memory))
+    }
+
     pub(crate) fn id(&self) -> &str {
         &self.0.id
     }
@@ -142,6 +162,7 @@ impl Group {
             cluster,
             this,
             promises: Arc::default(),
+            closing: None,
         });
         Arc::clone(&memory.promises)
     }

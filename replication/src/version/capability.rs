@@ -40,6 +40,8 @@ pub enum Capability {
     RestoreOfVersion5,
     /// Leased keys that follow the rename of their tree. Only the leader must support it.
     RenameOfLeasedKeys,
+    /// Taking a name or a route from a database while a member does not answer. It asks `default`.
+    Incarnations,
 }
 
 impl Capability {
@@ -76,6 +78,7 @@ impl Capability {
             Self::DatabaseLoad => (5, "loading a whole database"),
             Self::RestoreOfVersion5 => (5, "restoring this backup beside `default`"),
             Self::RenameOfLeasedKeys => (5, "renaming a tree with leased keys"),
+            Self::Incarnations => (5, "giving up a name or a route while a member is down"),
         }
     }
 }

@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use calamus_host::access::Caller;
 use calamus_host::access::first_user::first_policy;
-use calamus_host::catalog::{Catalog, Change, Entry, EntryRules, State};
+use calamus_host::catalog::{
+    Catalog, Change, Entry, EntryRules, State, begin_incarnation, loses_claim,
+};
 use calamus_host::database::{Database, NamedDatabases};
 use calamus_host::service::{Reply, reply};
 use calamus_host::version::Upkeep;
@@ -105,7 +107,7 @@ impl DatabasesService {
             let nodes = self.nodes(catalog, &Survey::default());
             rules::undrop(catalog, &nodes, &request, self.now())
         };
-        self.change(rule, |_| true).await
+        self.change_claims(rule).await
     }
 
     async fn try_move(&self, request: Request<MoveDatabaseRequest>) -> Changed {
@@ -120,7 +122,7 @@ impl DatabasesService {
     async fn try_configure(&self, request: Request<ConfigureDatabaseRequest>) -> Changed {
         let request = self.permit(request).await?;
         let rule = |catalog: &Catalog| rules::configure(catalog, &request);
-        self.change(rule, |_| true).await
+        self.change_claims(rule).await
     }
 
     async fn try_list(
@@ -205,6 +207,37 @@ impl DatabasesService {
             request.describe_ids.push(entry.id.clone());
         }
         Survey::take(&self.database, named, request).await
+    }
+
+    /// As [`Self::change`], for a rule that may take the name or a route from its entry.
+    ///
+    /// Before version 5, nothing stops a node that misses the change. So all members must answer.
+    async fn change_claims(&self, rule: impl Fn(&Catalog) -> Result<Entry, TxnError>) -> Changed {
+        let node = &self.database.node;
+        let require_version = || version::require(&node.engine().read(), Capability::Incarnations);
+        let mut all_answer = false;
+        if require_version().is_err() {
+            let survey = self.ask_members().await?;
+            all_answer = node
+                .members()
+                .iter()
+                .all(|member| survey.has_answer_of(&member.name));
+        }
+
+        let fenced_rule = |catalog: &Catalog| {
+            let mut after = rule(catalog)?;
+            let before = catalog.get(&after.id).expect("the rule has found it");
+            if loses_claim(before, &after) {
+                match require_version() {
+                    Ok(()) => begin_incarnation(before, &mut after)?,
+                    Err(_) if all_answer => {}
+                    Err(refusal) => return Err(refusal.into()),
+                }
+            }
+            Ok(after)
+        };
+        self.change(fenced_rule, |entry| entry.reserved.is_none())
+            .await
     }
 
     /// Commits the entry that `rule` returns, and describes it once the change has its effect, or

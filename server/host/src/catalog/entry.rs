@@ -8,6 +8,7 @@
 
 use std::fmt;
 
+use super::claims::name_and_routes;
 use super::{Entry, Holder, Stage, State};
 
 /// Something by which callers find a database. At most one entry has it.
@@ -69,14 +70,9 @@ impl EntryRules for Entry {
         ) {
             return Vec::new();
         }
-        let mut claims = vec![Claim::Name(self.name.clone())];
+        let mut claims = name_and_routes(&self.name, self.etcd.as_ref());
         if let Some(founding) = &self.founding {
             claims.push(Claim::ClusterId(founding.cluster_id.clone()));
-        }
-        if let Some(etcd) = &self.etcd {
-            claims.extend(etcd.ports.iter().copied().map(Claim::Port));
-            claims.extend(etcd.server_names.iter().cloned().map(Claim::ServerName));
-            claims.extend(etcd.certificates.iter().cloned().map(Claim::Certificate));
         }
         claims
     }
@@ -118,6 +114,7 @@ impl EntryRules for Entry {
         };
         if self.state() == State::Dropping && running < quorum {
             self.set_state(State::Dropped);
+            self.reserved = None;
         }
     }
 

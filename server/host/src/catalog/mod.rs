@@ -7,10 +7,12 @@
 //! | --- | --- |
 //! | `mod` | one version of the catalog, in memory |
 //! | `entry` | what an entry means |
+//! | `claims` | how an entry gives up its name or a route |
 //! | `store` | reading and changing the tree |
 //! | `neighbours` | the other members, and whether they answer |
 //! | `draining` | moving the databases off a node before it leaves |
 
+mod claims;
 mod draining;
 mod entry;
 mod neighbours;
@@ -23,6 +25,7 @@ pub use calamus_proto::copies::v1::{CopyReport, Entry, Founding, Holder, Stage};
 pub use calamus_proto::v1::DatabaseState as State;
 use calamus_replication::error::{TxnError, reason};
 
+pub use self::claims::{begin_incarnation, loses_claim};
 pub use self::draining::{Departure, has_majority};
 pub use self::entry::{Claim, EntryRules};
 pub use self::neighbours::Neighbours;
@@ -38,6 +41,8 @@ pub struct Catalog {
     /// Each entry by its id, with the txn id that wrote it.
     entries: BTreeMap<String, (u64, Arc<Entry>)>,
     claims: HashMap<Claim, Arc<Entry>>,
+    /// The claims that an earlier incarnation of an entry may still serve.
+    reserved: HashMap<Claim, Arc<Entry>>,
     /// Until when each node gives up its copies, in microseconds since 1970.
     draining: BTreeMap<String, u64>,
 }
@@ -56,6 +61,9 @@ impl Catalog {
     fn insert(&mut self, version: u64, entry: Arc<Entry>) {
         for claim in entry.claims() {
             self.claims.insert(claim, entry.clone());
+        }
+        for claim in claims::reserved_by(&entry) {
+            self.reserved.insert(claim, entry.clone());
         }
         self.entries.insert(entry.id.clone(), (version, entry));
     }
@@ -100,10 +108,15 @@ impl Catalog {
             .is_some_and(|until| now_micros < *until)
     }
 
-    /// Fails if another database has the name of `entry`, or one of its routes.
+    /// Fails if another database has or reserves the name of `entry`, or one of its routes.
     pub fn check_claims(&self, entry: &Entry) -> Result<(), TxnError> {
         for claim in entry.claims() {
             let Some(owner) = self.owner_of(&claim) else {
+                if let Some(former) = self.reserved.get(&claim)
+                    && former.id != entry.id
+                {
+                    return Err(claims::still_reserved(former, &claim.to_string()));
+                }
                 continue;
             };
             if owner.id == entry.id {

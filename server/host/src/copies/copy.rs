@@ -47,6 +47,7 @@ pub(super) struct Open {
     pub own: Stack,
     pub foreign: Stack,
     pub since: Instant,
+    pub incarnation: u64,
     /// Whether it has caught up with a leader.
     pub is_ready: watch::Sender<bool>,
     /// Each call of a client holds a clone until its answer ends.
@@ -62,8 +63,22 @@ pub(super) enum Files {
     /// There are none, or the catalog does not list their raft id.
     Unlisted,
     Damaged(String),
+    /// They lag too far, and the disk cannot hold a seed beside them.
+    Outdated(String),
     /// They lack something that this copy has promised to another.
     RolledBack(String),
+}
+
+impl Files {
+    /// Why the files cannot serve, if they need a refill.
+    pub fn defect(&self) -> Option<String> {
+        match self {
+            Files::Damaged(why) | Files::Outdated(why) | Files::RolledBack(why) => {
+                Some(why.clone())
+            }
+            Files::Unknown | Files::Present | Files::Unlisted => None,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,10 +138,14 @@ impl Facts {
     /// What the node `this` must do next to follow `entry`.
     pub fn next_job(&self, entry: &Entry, this: &NodeIdentity) -> Option<Job> {
         let holder = entry.holder(&this.name)?;
-        if entry.state() == State::Deleting || holder.stage() == Stage::Removed {
+        if entry.state() == State::Deleting {
             return Some(Job::Delete);
         }
         let is_dropped = matches!(entry.state(), State::Dropping | State::Dropped);
+        if holder.stage() == Stage::Removed {
+            // A dropped database cannot show that it works without this copy.
+            return (!is_dropped).then_some(Job::Delete);
+        }
         if is_dropped && holder.confirmed_drops < entry.drops {
             return Some(Job::ConfirmDrop);
         }

@@ -5,14 +5,18 @@
 //! | `ID/` | the engine's files, as in `DIR` itself |
 //! | `ID/note` | a [`Note`], as JSON |
 //! | `ID/dropped-N` | nothing: this copy has confirmed the database's Nth drop |
+//! | `ID/incarnation-N` | nothing: this copy runs in no incarnation before the Nth |
 //! | `ID/served-N` | nothing: this copy has run while the database was ready, after N drops |
-//! | `ID.damaged/` | the files that the last refill has set aside |
+//! | `ID/catalog-T` | nothing: this copy was made, or has served, while `default` was on the timeline T |
+//! | `ID.damaged/`, `ID.damaged-2/`, ... | the files that refills have set aside; no node deletes them |
+//! | `ID.deleted/` | the rest of an interrupted deletion |
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
+use calamus_disk::ids::Timeline;
+use calamus_disk::{Disk, FailPoints, OpenMode};
 use calamus_engine::replica::Engine;
 use calamus_engine::small_file;
 use serde::{Deserialize, Serialize};
@@ -24,7 +28,11 @@ use crate::startup::cluster_file::ClusterFile;
 pub(super) const PARENT: &str = "databases";
 const NOTE: &str = "note";
 const DROPPED: &str = "dropped-";
+const INCARNATION: &str = "incarnation-";
 const SERVED: &str = "served-";
+const CATALOG: &str = "catalog-";
+const DAMAGED: &str = "damaged";
+const DELETED: &str = "deleted";
 
 /// What a node must know about a copy without opening it. A lost note costs one opening. Times
 /// are microseconds since 1970.
@@ -59,8 +67,13 @@ impl Folder {
         self.path.parent().expect("it is in the node's directory")
     }
 
-    fn aside(&self) -> PathBuf {
-        self.path.with_extension("damaged")
+    pub fn exists(&self) -> Result<bool, StorageError> {
+        self.disk.exists(&self.path)
+    }
+
+    /// The ids in the files, if they are readable.
+    pub fn identity(&self) -> Option<ClusterFile> {
+        ClusterFile::read(&*self.disk, &self.path)
     }
 
     pub fn has_database(&self) -> Result<bool, StorageError> {
@@ -80,12 +93,62 @@ impl Folder {
         Ok(self.highest_record(DROPPED)?.unwrap_or(0))
     }
 
-    fn highest_record(&self, prefix: &str) -> Result<Option<u64>, StorageError> {
+    /// What follows `prefix` in the names of the files.
+    fn records(&self, prefix: &str) -> Result<Vec<String>, StorageError> {
+        if !self.exists()? {
+            return Ok(Vec::new());
+        }
         let names = self.disk.list_dir(&self.path)?;
-        let numbers = names
-            .iter()
-            .filter_map(|name| name.strip_prefix(prefix)?.parse().ok());
-        Ok(numbers.max())
+        let records = names.iter().filter_map(|name| name.strip_prefix(prefix));
+        Ok(records.map(str::to_owned).collect())
+    }
+
+    /// The latest incarnation that this copy has entered.
+    pub fn incarnation(&self) -> Result<u64, StorageError> {
+        if !self.disk.exists(&self.path)? {
+            return Ok(0);
+        }
+        Ok(self.highest_record(INCARNATION)?.unwrap_or(0))
+    }
+
+    /// A missing copy needs no record: no earlier catalog lists the raft id of its successor.
+    pub fn record_incarnation(&self, incarnation: u64) -> Result<(), StorageError> {
+        if !self.disk.exists(&self.path)? {
+            return Ok(());
+        }
+        let name = format!("{INCARNATION}{incarnation}");
+        small_file::write(&*self.disk, &self.path, &name, b"")
+    }
+
+    fn highest_record(&self, prefix: &str) -> Result<Option<u64>, StorageError> {
+        let records = self.records(prefix)?;
+        Ok(records.iter().filter_map(|text| text.parse().ok()).max())
+    }
+
+    /// Whether a catalog may have listed these files, so that they may hold writes.
+    pub fn may_have_run(&self) -> Result<bool, StorageError> {
+        Ok(!self.records(CATALOG)?.is_empty() || self.has_served_after(0)?)
+    }
+
+    /// Prepares new files for being listed. Older files stay those of their own catalog.
+    pub fn record_creation(&self, catalog: Timeline) -> Result<(), StorageError> {
+        if !self.may_have_run()? {
+            self.record_catalog(catalog)?;
+        }
+        // An earlier process may have died before it synced the names that lead to the record.
+        for directory in self.path.ancestors().take(3) {
+            self.disk.sync_dir(directory)?;
+        }
+        Ok(())
+    }
+
+    /// Lets the catalog of that timeline delete this copy. The record is not yet durable.
+    fn record_catalog(&self, catalog: Timeline) -> Result<(), StorageError> {
+        let record = self.path.join(format!("{CATALOG}{catalog}"));
+        if !self.disk.exists(&record)? {
+            self.disk.open(&record, OpenMode::CreateNew)?;
+        }
+        Ok(())
     }
 
     /// After this, the copy does not run by a catalog that knows fewer drops.
@@ -98,61 +161,85 @@ impl Folder {
 
     /// Whether this copy has served after so many drops.
     fn has_served_after(&self, drops: u64) -> Result<bool, StorageError> {
-        Ok(self.disk.exists(&self.path)? && self.highest_record(SERVED)? >= Some(drops))
+        Ok(self.highest_record(SERVED)? >= Some(drops))
     }
 
     /// After this, a catalog that was restored to an earlier time does not delete the copy.
-    pub fn record_service(&self, drops: u64) -> Result<(), StorageError> {
+    pub fn record_service(&self, drops: u64, catalog: Timeline) -> Result<(), StorageError> {
+        self.record_catalog(catalog)?;
         if self.has_served_after(drops)? {
             return Ok(());
         }
         small_file::write(&*self.disk, &self.path, &format!("{SERVED}{drops}"), b"")
     }
 
-    /// Whether the files have served since the time at which `entry` asked for their deletion. That
-    /// happens only if the catalog has gone back, by a restore or a recovery.
-    pub fn is_newer_than(&self, entry: &Entry, holder: &Holder) -> Result<bool, StorageError> {
+    /// Whether the files may have served since the time at which `entry` asked for their deletion.
+    /// That happens only if the catalog has gone back. A copy from an earlier release names no
+    /// catalog, so only its drops and its raft id can tell.
+    pub fn is_newer_than(
+        &self,
+        entry: &Entry,
+        holder: &Holder,
+        catalog: Timeline,
+    ) -> Result<bool, StorageError> {
+        let catalogs = self.records(CATALOG)?;
+        let is_foreign = !catalogs.is_empty() && !catalogs.contains(&catalog.to_string());
+        if is_foreign && !FailPoints::from_environment().is_set("copies.deleted_by_any_catalog") {
+            return Ok(true);
+        }
         if !self.has_served_after(entry.drops)? {
             return Ok(false);
         }
-        let identity = ClusterFile::read(&*self.disk, &self.path);
+        let identity = self.identity();
         let is_later_copy = identity.is_some_and(|found| found.raft_id != holder.raft_id);
         Ok(entry.state() == State::Deleting || is_later_copy)
     }
 
-    /// Makes the names that lead to the folder durable. An earlier process may have died first.
-    pub fn sync_names(&self) -> Result<(), StorageError> {
-        for directory in self.path.ancestors().skip(1).take(2) {
-            self.disk.sync_dir(directory)?;
-        }
-        Ok(())
+    /// Whether a refill has left files of this database.
+    pub fn has_files_aside(&self) -> Result<bool, StorageError> {
+        self.disk.exists(&self.path.with_extension(DAMAGED))
     }
 
-    /// Moves the files away, in place of those of an earlier refill.
+    /// Moves redundant files away, beside those of earlier refills. Of successive copies that never
+    /// served, only the first is kept, or refills that keep failing would fill the disk.
     pub fn set_aside(&self) -> Result<(), StorageError> {
-        if !self.disk.exists(&self.path)? {
-            return Ok(());
+        let is_failed_refill = self.has_files_aside()? && !self.has_served_after(0)?;
+        if is_failed_refill || !self.exists()? {
+            return self.delete();
         }
-        self.remove(&self.aside())?;
-        self.disk.rename(&self.path, &self.aside())?;
+        let mut aside = self.path.with_extension(DAMAGED);
+        let mut number = 1;
+        while self.disk.exists(&aside)? {
+            number += 1;
+            aside.set_extension(format!("{DAMAGED}-{number}"));
+        }
+        self.disk.rename(&self.path, &aside)?;
         self.disk.sync_dir(self.parent())
     }
 
     /// The rename comes first, so that a crash leaves no half of a database under its id.
     pub fn delete(&self) -> Result<(), StorageError> {
-        self.set_aside()?;
-        self.remove(&self.aside())?;
-        if self.disk.exists(self.parent())? {
-            self.disk.sync_dir(self.parent())?;
+        if !self.disk.exists(self.parent())? {
+            return Ok(());
         }
-        Ok(())
+        let deleted = self.path.with_extension(DELETED);
+        if self.exists()? {
+            self.remove(&deleted)?;
+            self.disk.rename(&self.path, &deleted)?;
+        }
+        self.remove(&deleted)?;
+        self.disk.sync_dir(self.parent())
     }
 
+    /// Removes a renamed folder. The process that renamed it may have died before its sync.
     fn remove(&self, directory: &Path) -> Result<(), StorageError> {
-        if self.disk.exists(directory)? {
-            self.disk.remove_dir_all(directory)?;
+        if !self.disk.exists(directory)? {
+            return Ok(());
         }
-        Ok(())
+        if !FailPoints::from_environment().is_set("copies.rename_not_synced") {
+            self.disk.sync_dir(self.parent())?;
+        }
+        self.disk.remove_dir_all(directory)
     }
 }
 
@@ -162,24 +249,79 @@ mod tests {
 
     use super::*;
 
+    const ORIGINAL: Timeline = Timeline(1);
+    const RESTORED: Timeline = Timeline(77);
+
+    fn folder_in(dir: &Path) -> Folder {
+        Folder::new(Arc::new(RealDisk::new()), dir, "id")
+    }
+
+    fn names_in(dir: &Path) -> Vec<String> {
+        let mut names = RealDisk::new().list_dir(dir).unwrap();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn a_restored_catalog_deletes_only_a_copy_that_has_served_under_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = folder_in(dir.path());
+        let entry = Entry {
+            state: State::Deleting.into(),
+            drops: 1,
+            ..Entry::default()
+        };
+        let is_kept = |catalog| {
+            folder
+                .is_newer_than(&entry, &Holder::default(), catalog)
+                .unwrap()
+        };
+        std::fs::create_dir_all(&folder.path).unwrap();
+        folder.record_creation(ORIGINAL).unwrap();
+        folder.record_creation(RESTORED).unwrap();
+        assert_eq!(names_in(&folder.path), ["catalog-1"]);
+        assert!(!is_kept(ORIGINAL));
+        assert!(is_kept(RESTORED));
+        folder.record_service(0, RESTORED).unwrap();
+        assert!(!is_kept(RESTORED));
+    }
+
+    #[test]
+    fn files_that_are_set_aside_outlast_refills_and_the_deletion() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = folder_in(dir.path());
+        for has_served in [true, false, false, true] {
+            std::fs::create_dir_all(&folder.path).unwrap();
+            if has_served {
+                folder.record_service(0, ORIGINAL).unwrap();
+            }
+            folder.set_aside().unwrap();
+        }
+        std::fs::create_dir_all(&folder.path).unwrap();
+        folder.delete().unwrap();
+        assert_eq!(names_in(folder.parent()), ["id.damaged", "id.damaged-2"]);
+    }
+
     #[test]
     fn only_a_drop_after_its_last_service_deletes_a_copy() {
         let dir = tempfile::tempdir().unwrap();
-        let folder = Folder::new(Arc::new(RealDisk::new()), dir.path(), "id");
+        let folder = folder_in(dir.path());
         let is_kept = |drops| {
             let entry = Entry {
                 state: State::Deleting.into(),
                 drops,
                 ..Entry::default()
             };
-            folder.is_newer_than(&entry, &Holder::default()).unwrap()
+            folder
+                .is_newer_than(&entry, &Holder::default(), ORIGINAL)
+                .unwrap()
         };
         assert!(!is_kept(0));
         std::fs::create_dir_all(&folder.path).unwrap();
         assert!(!is_kept(0), "its creation has failed");
-        folder.record_service(0).unwrap();
+        folder.record_service(0, ORIGINAL).unwrap();
         assert_eq!([0, 1].map(is_kept), [true, false]);
-        folder.record_service(2).unwrap();
+        folder.record_service(2, ORIGINAL).unwrap();
         assert_eq!([1, 2, 3].map(is_kept), [true, true, false]);
     }
 }

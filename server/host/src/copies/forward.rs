@@ -3,6 +3,7 @@
 //! Calamus' own clients then learn the holders, and go there. etcd's clients and browsers cannot,
 //! so any member must serve any database. Each client's connection gets one of its own to the
 //! holder, which therefore applies its rights, limits and flow control as to a direct client.
+//! It also looks the client's name or route up again, because this node's catalog may be old.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use super::Copies;
 use crate::catalog::{Entry, EntryRules};
 use crate::peer::innermost;
 use crate::port::connections::{Connection, InFlight};
-use crate::port::entrance::Voucher;
+use crate::port::entrance::{Lookup, Voucher, Way};
 use crate::port::handshake::Origin;
 use crate::port::{ResponseBody, is_called_by_own_name};
 
@@ -35,6 +36,7 @@ impl Copies {
     pub(super) async fn forward(
         &self,
         entry: &Entry,
+        lookup: &Lookup,
         connection: &Arc<Connection>,
         mut request: Request<Body>,
         local: TxnError,
@@ -55,32 +57,41 @@ impl Copies {
         request.extensions_mut().clear();
 
         let origin = connection.origin.get().expect("the handshake is over");
-        let channel = self.way_to_holder(entry, origin).await.ok_or(local)?;
+        let channel = self
+            .way_to_holder(entry, lookup, origin)
+            .await
+            .ok_or(local)?;
         let error = match channel.oneshot(request).await {
             Ok(response) => {
                 // The holder's own copy may not work, so the client's next try may go to another.
                 if is_unavailable(&response) {
-                    origin.entrance.ways.lock().await.remove(&entry.id);
+                    origin.entrance.ways.lock().await.remove(lookup);
                 }
                 let in_flight = Arc::new(InFlight::begin(connection));
                 return Ok(response.map(|body| ResponseBody::from(body).holding(in_flight)));
             }
             Err(error) => innermost(&error),
         };
-        origin.entrance.ways.lock().await.remove(&entry.id);
+        origin.entrance.ways.lock().await.remove(lookup);
         let text = format!(
             "this node has forwarded the call, and got no answer: {error}; read to see its effect"
         );
         Err(TxnError::unknown(reason::LEADER_LOST, text))
     }
 
-    async fn way_to_holder(&self, entry: &Entry, origin: &Origin) -> Option<Channel> {
+    async fn way_to_holder(
+        &self,
+        entry: &Entry,
+        lookup: &Lookup,
+        origin: &Origin,
+    ) -> Option<Channel> {
         let mut ways = origin.entrance.ways.lock().await;
-        if let Some((holder, channel)) = ways.get(&entry.id)
-            && entry.runs_on(holder)
-            && self.neighbours.is_live(holder)
+        if let Some(way) = ways.get(lookup)
+            && way.database_id == entry.id
+            && entry.runs_on(&way.holder)
+            && self.neighbours.is_live(&way.holder)
         {
-            return Some(channel.clone());
+            return Some(way.channel.clone());
         }
 
         let mut holders: Vec<_> = entry.holders.iter().map(|holder| &holder.node).collect();
@@ -88,25 +99,41 @@ impl Copies {
         holders.shuffle(&mut rand::rng());
         holders.sort_by_key(|node| !self.neighbours.is_live(node));
         for holder in holders {
-            if let Some(channel) = self.connect(holder, entry, origin).await {
+            if let Some(channel) = self.connect(holder, entry, lookup, origin).await {
                 if ways.len() >= KEPT_WAYS {
                     ways.pop_first();
                 }
-                ways.insert(entry.id.clone(), (holder.clone(), channel.clone()));
+                let way = Way {
+                    database_id: entry.id.clone(),
+                    holder: holder.clone(),
+                    channel: channel.clone(),
+                };
+                ways.insert(lookup.clone(), way);
                 return Some(channel);
             }
         }
         None
     }
 
-    async fn connect(&self, holder: &str, entry: &Entry, origin: &Origin) -> Option<Channel> {
+    async fn connect(
+        &self,
+        holder: &str,
+        entry: &Entry,
+        lookup: &Lookup,
+        origin: &Origin,
+    ) -> Option<Channel> {
         let endpoint = Endpoint::from_shared(format!("http://{}", self.address_of(holder)?))
             .ok()?
             .connect_timeout(CONNECT_LIMIT)
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .http2_max_local_error_reset_streams(usize::MAX);
-        let voucher = Voucher::new(origin.address, origin.entrance.port, &origin.proof);
+        let voucher = Voucher::new(
+            origin.address,
+            origin.entrance.port,
+            &origin.proof,
+            lookup.clone(),
+        );
         let dialer = self
             .default
             .node

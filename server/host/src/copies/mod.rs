@@ -5,9 +5,11 @@
 //! | file | job |
 //! | --- | --- |
 //! | `switch`, `forward` | give each request to its database, here or on another node |
+//! | `incarnations` | keeps an old catalog from serving a name or a route that has moved |
 //! | `copy` | the state of one copy, and the next job for it |
 //! | `jobs` | the task that does those jobs, one after the other |
 //! | `prepare` | makes the directory of a new or lost copy, and records it in the catalog |
+//! | `give_up` | sets aside or deletes files, but never the last copy |
 //! | `open`, `run` | open a copy, run it, and close it |
 //! | `settle` | on a group's leader: makes the members those of the catalog |
 //! | `folder` | the files |
@@ -21,6 +23,8 @@ mod copy;
 mod exchange;
 mod folder;
 mod forward;
+mod give_up;
+mod incarnations;
 mod jobs;
 mod leaders;
 mod open;
@@ -38,6 +42,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use calamus_disk::Disk;
+use calamus_disk::ids::Timeline;
 use calamus_engine::replica::{Commons, NodeIdentity};
 use calamus_replication::groups::Groups;
 use parking_lot::Mutex;
@@ -159,6 +164,8 @@ impl Copies {
             folder,
             self.groups.group(&entry.id),
         ));
+        let directory = copy.folder.path.clone();
+        copy.group.set_location(self.disk.clone(), directory);
         by_id.insert(entry.id.clone(), copy.clone());
         copy
     }
@@ -193,6 +200,11 @@ impl Copies {
             return BRIEFLY;
         }
         Duration::from_secs(self.default.config.databases.database_idle_s.into())
+    }
+
+    /// It changes whenever the catalog may have gone back: by a restore, a recovery or a promotion.
+    fn catalog_timeline(&self) -> Timeline {
+        self.default.node.engine().timeline()
     }
 
     fn now_micros(&self) -> u64 {

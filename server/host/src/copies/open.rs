@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::Copies;
 use super::copy::{Files, LocalCopy, Open};
+use super::incarnations::group_id;
 use super::jobs::{Problem, blocking};
 use crate::catalog::{Entry, EntryRules};
 use crate::config::ServeConfig;
@@ -103,6 +104,7 @@ impl Copies {
         copy: &Arc<LocalCopy>,
         entry: &Arc<Entry>,
     ) -> Result<Running, Problem> {
+        self.enter_incarnation(copy, entry).await?;
         let open_files = {
             let copies = self.clone();
             let copy = copy.clone();
@@ -126,7 +128,8 @@ impl Copies {
         let clock = self.default.node.wall_clock().clone();
         let mut options =
             consensus::options(&config, clock, Vec::new()).map_err(|failure| failure.why)?;
-        options.reach = options.reach.in_group(copy.group.clone());
+        let group = copy.group.with_id(&group_id(&entry.id, entry.incarnation));
+        options.reach = options.reach.in_group(group);
         let node = match Node::start_with_layers(engine.clone(), options, layers).await {
             Ok(node) => node,
             Err(error) => {
@@ -184,6 +187,7 @@ impl Copies {
             foreign: stack(&database, &router, &limits, &drain, Port::ForNamed),
             database,
             since: Instant::now(),
+            incarnation: entry.incarnation,
             is_ready: watch::Sender::new(false),
             calls: Arc::default(),
         };

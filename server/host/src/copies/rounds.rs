@@ -84,6 +84,10 @@ impl Copies {
         let is_here = |entry: &&Arc<Entry>| entry.holder(&self.this.name).is_some();
         for entry in catalog.changed_since(seen).filter(is_here) {
             let copy = self.copy_of(entry);
+            // An operator waits for the release, which takes a leader.
+            if entry.reserved.is_some() {
+                self.wish(&copy, BRIEFLY);
+            }
             self.tend(&copy);
             self.awake.add(&copy);
         }

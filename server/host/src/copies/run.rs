@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_disk::ids::Timeline;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::{Leadership, Node, StopCause};
 use futures::FutureExt;
@@ -18,7 +19,7 @@ use super::copy::{Files, GRACE, LocalCopy, Open, Phase};
 use super::jobs::{Problem, blocking};
 use super::open::{Running, set_quota};
 use super::{BRIEFLY, Copies, TICK};
-use crate::catalog::{Entry, EntryRules, State};
+use crate::catalog::{Entry, EntryRules, State, loses_claim};
 use crate::config::overrides::CopyStep;
 use crate::database::Database;
 use crate::places::targets::Targets;
@@ -85,6 +86,7 @@ impl Copies {
                 .boxed(),
             self.become_ready(open, entry, &running.health).boxed(),
             self.keep_settled(copy, &database.node).boxed(),
+            self.release_claims(entry, &database.node).boxed(),
             self.follow_targets(entry, &running.targets).boxed(),
         ]);
         let mut stop = self.stop.subscribe();
@@ -170,6 +172,10 @@ impl Copies {
             if !entry.runs_on(&self.this.name) || entry.drops != opened.drops {
                 return;
             }
+            // Before version 5, an entry loses a claim within its incarnation.
+            if entry.incarnation != opened.incarnation || loses_claim(opened, &entry) {
+                return;
+            }
             set_quota(node, &entry);
             let before = std::mem::replace(&mut applied, node.engine().applied().log_id);
             let is_catching_up = applied != before && !*open.is_ready.borrow();
@@ -193,7 +199,7 @@ impl Copies {
             // The first call after an opening should not wait behind these syncs.
             if !has_served && entry.state() == State::Ready && *open.is_ready.borrow() {
                 has_served = true;
-                record_service(copy, entry.drops).await;
+                record_service(copy, entry.drops, self.catalog_timeline()).await;
                 continue;
             }
             let is_outdated =
@@ -272,9 +278,9 @@ fn next_work(database: &Database) -> Option<Duration> {
     of_features.chain(database.node.next_work()).min()
 }
 
-async fn record_service(copy: &LocalCopy, drops: u64) {
+async fn record_service(copy: &LocalCopy, drops: u64, catalog: Timeline) {
     let folder = copy.folder.clone();
-    if let Err(problem) = blocking(move || folder.record_service(drops)).await {
+    if let Err(problem) = blocking(move || folder.record_service(drops, catalog)).await {
         warn!(%problem, "cannot write the file `served-{drops}`");
     }
 }
@@ -295,11 +301,10 @@ async fn stopped(copy: &LocalCopy, node: &Node) -> Problem {
         Ok(Leadership::Stopped { why }) => why.clone(),
         _ => "its task has ended".to_owned(),
     };
-    if matches!(
-        node.stop_cause(),
-        Some(StopCause::Damage | StopCause::Outdated)
-    ) {
-        copy.facts.lock().files = Files::Damaged(why.clone());
+    match node.stop_cause() {
+        Some(StopCause::Damage) => copy.facts.lock().files = Files::Damaged(why.clone()),
+        Some(StopCause::Outdated) => copy.facts.lock().files = Files::Outdated(why.clone()),
+        _ => {}
     }
     format!("its consensus has stopped: {why}").into()
 }

@@ -8,6 +8,8 @@
 //!
 //! A request that has chosen a database never reaches another. Clients choose by name. The copies
 //! of one database choose by id, and their calls open nothing, or no database would ever close.
+//!
+//! The applied catalog decides, and it may be old. `incarnations` argues why that is safe.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -15,7 +17,10 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use calamus_proto::{CLUSTER_METADATA, DATABASE_PATH_PREFIX, DEFAULT_DATABASE, is_database_id};
+use calamus_disk::FailPoints;
+use calamus_proto::{
+    CLUSTER_METADATA, DATABASE_PATH_PREFIX, DEFAULT_DATABASE, ROUTING_METADATA, is_database_id,
+};
 use calamus_replication::error::{TxnError, reason};
 use futures::FutureExt;
 use futures::future::Either;
@@ -26,6 +31,7 @@ use tower::Service;
 
 use super::Copies;
 use super::copy::{Open, Phase};
+use super::incarnations::{database_of, group_id};
 use crate::access::Caller;
 use crate::access::caller::Who;
 use crate::access::proof::Proof;
@@ -33,6 +39,7 @@ use crate::catalog::{Catalog, Claim, Entry, EntryRules, State, no_such_database}
 use crate::port::admission::{PUBLIC_SERVICES, Port, origin_of};
 use crate::port::connections::InFlight;
 use crate::port::drain::shutting_down;
+use crate::port::entrance::Lookup;
 use crate::port::handshake::Origin;
 use crate::port::{ResponseBody, Stack, text_page};
 use crate::status::of_txn_error;
@@ -63,9 +70,9 @@ struct Rules {
 
 /// How a request names a database of the catalog.
 enum Choice {
-    Name(String),
+    Client(Lookup),
+    /// The id of an entry, or in a call of Raft that of a group.
     Id(String),
-    Route,
 }
 
 impl Switch {
@@ -141,17 +148,20 @@ impl Rules {
                 return match entrance.port {
                     Port::Own => self.choice_without_name(request),
                     Port::Foreign => Ok(None),
-                    Port::ForNamed => Ok(Some(Choice::Route)),
+                    Port::ForNamed => Ok(Some(Choice::Client(Lookup::Route {
+                        port: entrance.port_number,
+                        server_name: entrance.server_name.clone(),
+                    }))),
                 };
             }
         };
         if name == self.root_name && !entrance.is_forwarded {
             return Ok(None);
         }
-        Ok(Some(if is_database_id(&name) {
+        Ok(Some(if is_database_id(database_of(&name)) {
             Choice::Id(name)
         } else {
-            Choice::Name(name)
+            Choice::Client(Lookup::Name(name))
         }))
     }
 
@@ -175,7 +185,7 @@ impl Rules {
                 .applied()
                 .owner_of(&Claim::ClusterId(id.to_ascii_lowercase()))
         {
-            return Ok(Some(Choice::Name(entry.name.clone())));
+            return Ok(Some(Choice::Client(Lookup::Name(entry.name.clone()))));
         }
         Ok(None)
     }
@@ -218,19 +228,29 @@ impl Copies {
             return Ok(hand_to(&open, origin, request).await);
         }
 
-        // It needs no identity, so it must not hold a place for ever.
-        let is_health_check = request.uri().path().starts_with("/grpc.health.");
-        match self.open_for_client(&entry).await {
-            Ok(open) if is_health_check => Ok(hand_to(&open, origin, request).await),
-            Ok(open) => {
-                let call = open.calls.clone();
-                Ok(hand_to(&open, origin, request)
-                    .await
-                    .map(|body| body.holding(call)))
+        let open = match (self.open_for_client(&entry).await, &choice) {
+            (Ok(open), _) => open,
+            (Err(error), Choice::Client(lookup))
+                if !origin.entrance.is_forwarded && !self.is_stopping() =>
+            {
+                return Box::pin(self.forward(&entry, lookup, &connection, request, error)).await;
             }
-            Err(error) if origin.entrance.is_forwarded || self.is_stopping() => Err(error),
-            Err(error) => Box::pin(self.forward(&entry, &connection, request, error)).await,
+            (Err(error), _) => return Err(error),
+        };
+        if is_of_new_client(&request, origin) {
+            Box::pin(self.wait_for_confirmation(&open.database.node)).await;
+            if find(&self.store.applied(), &choice, origin)?.id != entry.id {
+                return Err(has_moved());
+            }
         }
+
+        // It needs no identity, so it must not hold a place for ever.
+        if request.uri().path().starts_with("/grpc.health.") {
+            return Ok(hand_to(&open, origin, request).await);
+        }
+        let call = open.calls.clone();
+        let response = hand_to(&open, origin, request).await;
+        Ok(response.map(|body| body.holding(call)))
     }
 
     /// A caller whom no database would let in opens none, and learns no name.
@@ -266,6 +286,10 @@ impl Copies {
             Phase::Failed(error) => return Err(error),
             Phase::Closed | Phase::Opening | Phase::Closing => return Err(not_open(&entry.name)),
         };
+        // The call has waited, and `entry` may list a claim that this incarnation lacks.
+        if open.incarnation > entry.incarnation {
+            return Err(not_open(&entry.name));
+        }
         if !*open.is_ready.borrow() {
             let mut readiness = open.is_ready.subscribe();
             let ready = readiness.wait_for(|is_ready| *is_ready);
@@ -286,9 +310,10 @@ impl Copies {
         origin: &Origin,
         request: Request<Body>,
     ) -> Answer {
-        let (Choice::Id(id), false) = (choice, origin.entrance.is_forwarded) else {
+        let (Choice::Id(group), false) = (choice, origin.entrance.is_forwarded) else {
             return Err(invalid("a node must choose a database by its id"));
         };
+        let id = database_of(group);
         let copy = self.by_id.lock().get(id).cloned();
         // Copies ask these of each other while they open.
         let path = request.uri().path();
@@ -297,7 +322,9 @@ impl Copies {
             copy.phase_within(OPEN_LIMIT, |phase| !matches!(phase, Phase::Opening))
                 .await;
         }
-        if let Some(open) = copy.and_then(|copy| copy.open()) {
+        if let Some(open) = copy.and_then(|copy| copy.open())
+            && group_id(id, open.incarnation) == *group
+        {
             return Ok(hand_to(&open, origin, request).await);
         }
 
@@ -322,6 +349,12 @@ impl Copies {
     }
 }
 
+/// Whether this is the first request of its connection that asks for the nodes of a database.
+fn is_of_new_client(request: &Request<Body>, origin: &Origin) -> bool {
+    let has_asked = &origin.entrance.has_asked_for_routing;
+    request.headers().contains_key(ROUTING_METADATA) && !has_asked.swap(true, Ordering::Relaxed)
+}
+
 async fn hand_to(open: &Open, origin: &Origin, request: Request<Body>) -> Response<ResponseBody> {
     let stack = if origin.entrance.port == Port::Own {
         &open.own
@@ -339,11 +372,16 @@ fn find(catalog: &Catalog, choice: &Choice, origin: &Origin) -> Result<Arc<Entry
         .checked()
         .map(|checked| checked.certificate.holder.name());
     let entry = match choice {
-        Choice::Name(name) => catalog
-            .owner_of(&Claim::Name(name.clone()))
-            .ok_or_else(|| no_such_database(name))?,
-        Choice::Id(id) => catalog.get(id).ok_or_else(|| no_such_database(id))?,
-        Choice::Route => by_route(catalog, origin, certificate)?,
+        Choice::Client(lookup) => look_up(catalog, lookup, certificate)?,
+        Choice::Id(id) => {
+            if let Some(lookup) = &origin.entrance.forwarded_lookup
+                && !FailPoints::from_environment().is_set("routes.forwarder_trusted")
+                && look_up(catalog, lookup, certificate)?.id != *id
+            {
+                return Err(has_moved());
+            }
+            catalog.get(id).ok_or_else(|| no_such_database(id))?
+        }
     };
     if entry.state() == State::Creating {
         let text = format!(
@@ -384,13 +422,20 @@ fn find(catalog: &Catalog, choice: &Choice, origin: &Origin) -> Result<Arc<Entry
     Ok(entry.clone())
 }
 
-fn by_route<'a>(
+fn look_up<'a>(
     catalog: &'a Catalog,
-    origin: &Origin,
+    lookup: &Lookup,
     certificate: Option<&str>,
 ) -> Result<&'a Arc<Entry>, TxnError> {
-    let mut claims = vec![Claim::Port(origin.entrance.port_number.into())];
-    claims.extend(origin.entrance.server_name.clone().map(Claim::ServerName));
+    let (port, server_name) = match lookup {
+        Lookup::Route { port, server_name } => (*port, server_name),
+        Lookup::Name(name) => {
+            let owner = catalog.owner_of(&Claim::Name(name.clone()));
+            return owner.ok_or_else(|| no_such_database(name));
+        }
+    };
+    let mut claims = vec![Claim::Port(port.into())];
+    claims.extend(server_name.clone().map(Claim::ServerName));
     claims.extend(certificate.map(|name| Claim::Certificate(name.to_owned())));
     let list = |word| {
         claims
@@ -466,6 +511,11 @@ fn not_open(database: &str) -> TxnError {
     let text = format!(
         "the database {database:?} is not open on this node; nothing was changed; try again, or use another node"
     );
+    TxnError::not_committed(reason::RECOVERING, text)
+}
+
+fn has_moved() -> TxnError {
+    let text = "this name or route has gone to another database, and the node did not know that yet; nothing was changed; try again, or use another node";
     TxnError::not_committed(reason::RECOVERING, text)
 }
 

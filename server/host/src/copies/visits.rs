@@ -136,8 +136,10 @@ impl Copies {
         }
 
         let note = &facts.note;
-        let is_due =
-            facts.failures > 0 || note.due_micros <= now_micros || note.schedules != schedules;
+        let is_due = facts.failures > 0
+            || entry.reserved.is_some()
+            || note.due_micros <= now_micros
+            || note.schedules != schedules;
         let can_catch_up = note
             .lagging
             .iter()

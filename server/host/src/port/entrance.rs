@@ -2,13 +2,14 @@
 //!
 //! A connection may begin with a line that names a database (`calamus_tls::choice`). A member that
 //! forwards a client adds a `Voucher` to that line. The voucher has what the client has shown,
-//! and no verdict: this node judges it by its own files and the database's own users. Only a node
-//! may vouch, and a node can do anything anyway.
+//! and no verdict: this node judges it by its own files, its own catalog and the database's own
+//! users. Only a node may vouch, and a node can do anything anyway.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use calamus_tls::Transport;
 use serde::{Deserialize, Serialize};
@@ -34,8 +35,31 @@ pub struct Entrance {
     pub database: Option<String>,
     /// Another member has opened it for a client, so its calls are not forwarded again.
     pub is_forwarded: bool,
-    /// For the id of each database that is elsewhere: the holder, and the connection to it.
-    pub(crate) ways: tokio::sync::Mutex<BTreeMap<String, (String, Channel)>>,
+    /// What the forwarded client has asked for. A release before 0.2.0 does not say it.
+    pub(crate) forwarded_lookup: Option<Lookup>,
+    /// Whether its client has asked for the nodes of a named database.
+    pub(crate) has_asked_for_routing: AtomicBool,
+    /// The connections for the databases that are elsewhere.
+    pub(crate) ways: tokio::sync::Mutex<BTreeMap<Lookup, Way>>,
+}
+
+/// How a client asks for a named database.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Lookup {
+    Name(String),
+    /// The client's certificate counts too.
+    Route {
+        port: u16,
+        server_name: Option<String>,
+    },
+}
+
+/// A connection on which one client is forwarded.
+pub(crate) struct Way {
+    pub database_id: String,
+    pub holder: String,
+    pub channel: Channel,
 }
 
 /// What a forwarded client has shown to the member that it has reached.
@@ -46,16 +70,18 @@ pub(crate) struct Voucher {
     is_foreign: bool,
     /// Its certificates in hex; `None` without TLS.
     chain: Option<Vec<String>>,
+    pub lookup: Option<Lookup>,
 }
 
 impl Voucher {
-    pub fn new(from: SocketAddr, port: Port, proof: &Proof) -> Voucher {
+    pub fn new(from: SocketAddr, port: Port, proof: &Proof, lookup: Lookup) -> Voucher {
         let shown = proof
             .checked()
             .map(|checked| checked.chain())
             .unwrap_or_default();
         Voucher {
             from,
+            lookup: Some(lookup),
             is_foreign: port != Port::Own,
             chain: proof
                 .has_tls()
@@ -170,11 +196,19 @@ mod tests {
     #[tokio::test]
     async fn only_a_node_may_vouch() {
         let from = "127.0.0.1:5".parse().unwrap();
-        let line = Voucher::new(from, Port::ForNamed, &Proof::Plain).line_for("id") + "\n";
+        let lookup = Lookup::Name("shop".into());
+        let line = Voucher::new(from, Port::ForNamed, &Proof::Plain, lookup).line_for("id") + "\n";
         let (id, voucher) = read(&line, true).await.unwrap();
         assert_eq!((&*id, voucher.unwrap().from), ("id", from));
         assert!(read(&line, false).await.is_err());
         assert!(!may_vouch(&Proof::NoCertificate, &Ports::default()));
+    }
+
+    #[tokio::test]
+    async fn the_voucher_of_an_older_release_has_no_lookup() {
+        let line = r#"id {"from":"127.0.0.1:5","is_foreign":true,"chain":null}"#;
+        let (_, voucher) = read(&format!("{line}\n"), true).await.unwrap();
+        assert_eq!(voucher.unwrap().lookup, None);
     }
 
     #[tokio::test]

@@ -169,6 +169,8 @@ impl Handshakes {
             server_name: shown.server_name,
             database: None,
             is_forwarded: false,
+            forwarded_lookup: None,
+            has_asked_for_routing: false.into(),
             ways: Default::default(),
         };
         let mut origin = Origin {
@@ -224,6 +226,7 @@ impl Handshakes {
             origin.proof = voucher.proof(ports).await?;
             origin.entrance.port = voucher.port();
             origin.entrance.is_forwarded = true;
+            origin.entrance.forwarded_lookup = voucher.lookup;
         }
         transport.write_all(&choice::ACCEPTED).await?;
         transport.flush().await

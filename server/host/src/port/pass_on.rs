@@ -37,18 +37,19 @@ use crate::status::of_txn_error;
 
 /// How long a write waits for a way to a member. The tree is mended in less.
 const WAY_LIMIT: Duration = Duration::from_secs(4);
-const REPEATED_HEADERS: [&str; 6] = [
+const REPEATED_HEADERS: [&str; 5] = [
     TOKEN_METADATA,
     "token",
     "hasleader",
     "grpc-timeout",
-    CLUSTER_METADATA,
     ERA_METADATA,
 ];
 
 /// A replica's connection to a member.
 pub(super) struct WayUp {
     node: Node,
+    /// Each call names it, because another database may have taken the name that this one follows.
+    cluster_id: HeaderValue,
     follower: Arc<Follower>,
     open: Mutex<Option<(Address, Channel)>>,
 }
@@ -56,7 +57,9 @@ pub(super) struct WayUp {
 impl WayUp {
     /// `None` on a member.
     pub fn of(database: &Database) -> Option<Arc<WayUp>> {
+        let cluster_id = database.node.engine().identity().cluster_id.to_string();
         Some(Arc::new(WayUp {
+            cluster_id: cluster_id.try_into().expect("hex digits are ASCII"),
             node: database.node.clone(),
             follower: database.follower()?.clone(),
             open: Mutex::default(),
@@ -102,6 +105,7 @@ impl Passage {
                 headers.insert(name, value.clone());
             }
         }
+        headers.insert(CLUSTER_METADATA, way.cluster_id.clone());
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
         headers.insert(PASSED_ON_METADATA, HeaderValue::from_static("1"));
