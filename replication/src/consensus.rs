@@ -42,6 +42,8 @@ pub enum StopCause {
     Outdated,
     /// A cause that a restart may cure.
     Other,
+    /// A peer has shown that the directory was put back to an earlier state.
+    RolledBack,
 }
 
 /// A node's leadership state.

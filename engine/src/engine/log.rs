@@ -1,13 +1,18 @@
 //! The vote and the log, as a consensus layer uses them. Appending is in `write.rs`.
 
+use std::path::Path;
+use std::sync::Arc;
+
+use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex, RaftId, Term};
 use calamus_disk::le::u64_at;
 
-use super::Engine;
+use super::{Engine, Paths};
 use crate::journal::Frame;
 use crate::journal::{Done, Drainer};
 use crate::store::Store;
+use crate::store::slots::SlotFile;
 
 /// The size of a slot of `vote`, in bytes.
 pub(crate) const VOTE_SLOT_BYTES: u64 = 4096;
@@ -24,6 +29,16 @@ pub struct Vote {
 }
 
 impl Vote {
+    /// Reads the vote of a directory that need not be open. It takes no lock and writes nothing.
+    ///
+    /// # Errors
+    /// If the file `vote` is missing, unreadable or damaged.
+    pub fn stored_in(disk: &dyn Disk, directory: &Path) -> Result<Option<Self>, StorageError> {
+        let path = Paths::vote(directory);
+        let payload = SlotFile::read(disk, &path, VOTE_SLOT_BYTES)?;
+        Self::decode(&payload).map_err(|what| StorageError::corrupted(path, 0, what))
+    }
+
     /// Layout, little endian: term u64, has-node flag u8, node u64, committed flag u8.
     pub(crate) fn encode(self) -> Vec<u8> {
         let term = self.term.0.to_le_bytes();
@@ -70,6 +85,12 @@ pub struct LogState {
 }
 
 impl Engine {
+    /// The disk and the directory of this engine, for the small files of a consensus layer.
+    #[must_use]
+    pub fn location(&self) -> (&Arc<dyn Disk>, &Path) {
+        (&self.core.disk, &self.core.directory)
+    }
+
     /// The last saved vote.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {

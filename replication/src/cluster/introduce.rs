@@ -1,63 +1,189 @@
 //! The startup check for a rolled-back directory; see [`crate::raft::promises`].
 //!
-//! The node reports its vote and log end to all members concurrently. Its own service is not
-//! running yet, so no new promise can race with the check. The timeout is short, because no member
-//! responds when the whole cluster restarts.
+//! The node reports its vote and log end to all members at once. A majority of answers proves
+//! nothing, because only one member may know of a promise. So the node waits for each of them:
+//!
+//! | the member | the node waits |
+//! | --- | --- |
+//! | answers, or refuses the call | no longer |
+//! | cannot be connected to, or breaks the connection | for [`ATTEMPTS`] such failures |
+//! | is silent | for [`ANSWER_LIMIT`], and then takes it to be down |
+//! | in a group: has just been silent for that long | for [`BRIEF_LIMIT`] |
+//! | in a group: any, if the files are as this process has closed them | for [`BRIEF_LIMIT`] |
+//!
+//! # Correctness
+//!
+//! - Until the check has passed, the node has no [clearance](crate::raft::clearance). It neither
+//!   grants nor requests a vote, acknowledges no entry, and confirms no leader. So a rolled-back
+//!   directory does no harm meanwhile, and a sound one makes no promise that its report lacks.
+//! - A copy also waits for the clearance of `default`, because their disk goes back as a whole.
+//! - A refusal is stored in the directory. Otherwise a supervisor would restart the node until the
+//!   member that knows is down.
+//!
+//! # The file `rolled-back`
+//!
+//! Its first line has the cluster id and the raft id that were refused, and the rest says why. It
+//! has no effect once the directory has other ids, as after a restore.
 
 use std::time::Duration;
 
+use calamus_disk::error::StorageError;
 use calamus_disk::ids::RaftId;
 use calamus_engine::replica::Engine;
+use calamus_engine::small_file;
 use calamus_proto::raft::v1 as wire;
-use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tonic::Code;
 
 use super::discovery;
+use crate::consensus::StopCause;
+use crate::error::NodeError;
+use crate::groups::Group;
+use crate::groups::closed::is_closed;
+use crate::node::forward::never_sent;
+use crate::raft::clearance::ANSWER_LIMIT;
+use crate::raft::core::Core;
 use crate::raft::peers::{Lane, Peers};
 use crate::types::{self, Membership};
 
-/// How long a member may take to answer.
-const LIMIT: Duration = Duration::from_millis(500);
-/// In a group, a client waits for the opening. Once a majority is through, each further member has
-/// only this long.
-const STRAGGLER_LIMIT: Duration = Duration::from_millis(50);
+/// How long a member may take where no answer is needed or expected. A client waits for the opening.
+const BRIEF_LIMIT: Duration = Duration::from_millis(50);
+/// How long the check delays the node's port. Nodes that start together must answer each other.
+const START_LIMIT: Duration = Duration::from_millis(200);
+const ATTEMPTS: usize = 3;
+/// The time for a channel to notice that its connection is broken.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(5);
+const REFUSAL_FILE: &str = "rolled-back";
 
-/// Returns the first broken promise that a member reports.
+/// Begins the check, and returns the rest of it, which the node must run as a task. The core stops
+/// if the check fails, now or later.
 pub(crate) async fn introduce(
     engine: &Engine,
-    peers: &Peers,
-    membership: &Membership,
-) -> Option<String> {
-    peers.learn(membership);
+    core: &Core,
+) -> Result<BoxFuture<'static, ()>, NodeError> {
+    let peers = &core.peers;
+    peers.clearance.withhold();
+    let stored = core
+        .effective_membership()
+        .await
+        .map_err(NodeError::Stopped)?;
+    let membership = stored.membership().clone();
+    peers.learn(&membership);
     if let Some(route) = &peers.route {
         discovery::adopt_moves(peers, &route.group);
     } else if peers.address_book.has_configured() {
         discovery::discover(peers, &engine.identity().advertise).await;
     }
-    let others = membership.nodes().filter(|(id, _)| **id != peers.this().0);
-    let asked = others.map(|(id, node)| async move {
-        let contradiction = ask(engine, peers, RaftId(*id)).await?;
-        Some(format!("{} says: {contradiction}", node.name))
-    });
-    let mut asked: FuturesUnordered<_> = asked.collect();
-    let minority = asked.len() / 2;
-    while !asked.is_empty() {
-        let said = if peers.route.is_some() && asked.len() <= minority {
-            let next = tokio::time::timeout(STRAGGLER_LIMIT, asked.next()).await;
-            next.ok().flatten()?
+
+    // A copy answers its peers while it opens. A lone voter could elect itself without clearance.
+    let must_finish = peers.route.is_some() || membership.voter_ids().count() <= 1;
+    let mut checking = clear_or_stop(engine.clone(), core.clone(), membership).boxed();
+    if must_finish {
+        checking.await?;
+    } else {
+        match timeout(START_LIMIT, &mut checking).await {
+            Ok(checked) => checked?,
+            Err(_) => return Ok(checking.map(drop).boxed()),
+        }
+    }
+    Ok(std::future::ready(()).boxed())
+}
+
+async fn clear_or_stop(
+    engine: Engine,
+    core: Core,
+    membership: Membership,
+) -> Result<(), NodeError> {
+    let Err(error) = check(&engine, &core, &membership).await else {
+        core.peers.clearance.grant();
+        return Ok(());
+    };
+    let cause = match error {
+        NodeError::RolledBack(_) => StopCause::RolledBack,
+        _ => StopCause::Other,
+    };
+    core.shutdown_with_cause(cause, &error.to_string()).await;
+    Err(error)
+}
+
+async fn check(engine: &Engine, core: &Core, membership: &Membership) -> Result<(), NodeError> {
+    let stored = on_disk(engine, read_refusal)
+        .await
+        .map_err(NodeError::Stopped)?;
+    if let Some(why) = stored
+        && !core
+            .config
+            .fail_points()
+            .is_set("rollback.refusal_forgotten")
+    {
+        let why =
+            format!("{why} (found by an earlier start, and kept in the file `{REFUSAL_FILE}`)");
+        return Err(NodeError::RolledBack(why));
+    }
+
+    if let Some(why) = find_contradiction(engine, core, membership).await {
+        let text = why.clone();
+        if let Err(error) = on_disk(engine, move |engine| write_refusal(engine, &text)).await {
+            tracing::error!(error, "cannot write the file `{REFUSAL_FILE}`");
+        }
+        return Err(NodeError::RolledBack(why));
+    }
+
+    if let Some(group) = &core.config.reach.group {
+        if !group.is_default_cleared().await {
+            let why = "the node's directory has not passed its check for a rollback";
+            return Err(NodeError::Stopped(why.to_owned()));
+        }
+        group.set_closing(None);
+    }
+    Ok(())
+}
+
+/// Returns the first broken promise that this process or a member knows of.
+async fn find_contradiction(
+    engine: &Engine,
+    core: &Core,
+    membership: &Membership,
+) -> Option<String> {
+    let group = core.config.reach.group.as_ref();
+    let closing = group.and_then(Group::closing);
+    if let Some(why) = closing.and_then(|closing| closing.contradiction(engine)) {
+        return Some(why);
+    }
+    let is_unchanged = closing.is_some_and(|closing| closing.matches(engine));
+    let is_brief = is_unchanged || core.config.fail_points().is_set("rollback.short_wait");
+
+    let mut answers = FuturesUnordered::new();
+    for (id, node) in membership.nodes() {
+        if *id == core.peers.this().0 {
+            continue;
+        }
+        let is_silent = group.is_some_and(|group| group.is_silent(&node.name));
+        let limit = if is_brief || is_silent {
+            BRIEF_LIMIT
         } else {
-            asked.next().await?
+            ANSWER_LIMIT
         };
-        // One report is enough, so do not wait for slow members.
-        if said.is_some() {
-            return said;
+        answers.push(async move {
+            let asking = ask(engine, &core.peers, RaftId(*id));
+            let contradiction = timeout(limit, asking).await.ok()??;
+            Some(format!("{} says: {contradiction}", node.name))
+        });
+    }
+    while let Some(contradiction) = answers.next().await {
+        if contradiction.is_some() {
+            return contradiction;
         }
     }
     None
 }
 
+/// Returns the contradiction that the member `id` reports, if any.
 async fn ask(engine: &Engine, peers: &Peers, id: RaftId) -> Option<String> {
-    let mut client = peers.client(id, Lane::Control).ok()?;
     let request = wire::IntroduceRequest {
         envelope: peers.envelope(id),
         vote: engine
@@ -65,23 +191,64 @@ async fn ask(engine: &Engine, peers: &Peers, id: RaftId) -> Option<String> {
             .map(|vote| types::vote_to_wire(&types::to_raft_vote(vote))),
         last_log: engine.log_state().last.map(types::plain_log_id_to_wire),
     };
-    let answer = tokio::time::timeout(LIMIT, client.introduce(request))
-        .await
-        .ok()?;
-    peers.note_answer(&answer);
-    if let Err(refusal) = &answer
-        && refusal.message().starts_with(types::OTHER_CLUSTER)
-    {
-        // Start scripts search the log for the value of `error`.
-        tracing::warn!(
-            peer = %id,
-            error = "cluster ID mismatch",
-            "a node of another cluster answers at a member's address"
-        );
+    for _ in 0..ATTEMPTS {
+        let mut client = peers.client(id, Lane::Control).ok()?;
+        let answer = client.introduce(request.clone()).await;
+        peers.note_answer(&answer);
+        let failure = match answer {
+            Ok(answer) if answer.get_ref().contradiction.is_empty() => return None,
+            Ok(answer) => return Some(answer.into_inner().contradiction),
+            Err(failure) => failure,
+        };
+        if failure.message().starts_with(types::OTHER_CLUSTER) {
+            // Start scripts search the log for the value of `error`.
+            tracing::warn!(
+                peer = %id,
+                error = "cluster ID mismatch",
+                "a node of another cluster answers at a member's address"
+            );
+            return None;
+        }
+        if is_closed(&failure) || failure.code() == Code::FailedPrecondition {
+            return None;
+        }
+        if !never_sent(&failure) {
+            sleep(RECONNECT_PAUSE).await;
+        }
     }
-    let contradiction = answer.ok()?.into_inner().contradiction;
-    if contradiction.is_empty() {
-        return None;
+    None
+}
+
+/// Runs `work` on a blocking thread.
+async fn on_disk<T: Send + 'static>(
+    engine: &Engine,
+    work: impl FnOnce(&Engine) -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, String> {
+    let engine = engine.clone();
+    match spawn_blocking(move || work(&engine)).await {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(panic) => Err(panic.to_string()),
     }
-    Some(contradiction)
+}
+
+fn first_line(engine: &Engine) -> String {
+    let identity = engine.identity();
+    format!(
+        "{:032x} {:016x}\n",
+        identity.cluster_id.0, identity.raft_id.0
+    )
+}
+
+fn write_refusal(engine: &Engine, why: &str) -> Result<(), StorageError> {
+    let (disk, directory) = engine.location();
+    let text = format!("{}{why}\n", first_line(engine));
+    small_file::write(&**disk, directory, REFUSAL_FILE, text.as_bytes())
+}
+
+fn read_refusal(engine: &Engine) -> Result<Option<String>, StorageError> {
+    let (disk, directory) = engine.location();
+    let bytes = small_file::read(&**disk, directory, REFUSAL_FILE)?.unwrap_or_default();
+    let text = String::from_utf8_lossy(&bytes);
+    let why = text.strip_prefix(&first_line(engine));
+    Ok(why.map(|why| why.trim_end().to_owned()))
 }

@@ -150,20 +150,11 @@ impl Node {
         let core = Core::start(&engine, config.clone(), leadership)
             .await
             .map_err(NodeError::Stopped)?;
-        // The service is not mounted and elections are off, so no vote or acknowledgement can race
-        // with this check.
-        let members = core
-            .effective_membership()
-            .await
-            .map_err(NodeError::Stopped)?;
-        if let Some(why) = introduce(&engine, &core.peers, members.membership()).await {
-            core.shutdown("its directory was put back to an earlier state")
-                .await;
-            return Err(NodeError::RolledBack(why));
-        }
+        let late_answers = introduce(&engine, &core).await?;
         core.raft.runtime_config().elect(true);
 
-        let tasks = start_background_tasks(&engine, &core, publisher);
+        let mut tasks = start_background_tasks(&engine, &core, publisher);
+        tasks.spawn(late_answers);
 
         let consensus: Arc<dyn Consensus> = Arc::new(core.clone());
         let merger = Arc::new(Merger::start_with_layers(
@@ -693,7 +684,11 @@ impl Node {
             .await;
         let mut tasks = std::mem::take(&mut *self.member().tasks.lock());
         tasks.shutdown().await;
-        self.close_engine(self.seeding().end()).await
+        self.close_engine(self.seeding().end()).await?;
+        if let Some(group) = &self.inner.config.reach.group {
+            group.record_closing(self.engine());
+        }
+        Ok(())
     }
 
     /// Drops the files of `partial_seed`, writes the final checkpoint, and closes the engine.

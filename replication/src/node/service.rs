@@ -18,7 +18,7 @@
 
 use std::sync::Arc;
 
-use calamus_disk::ids::{LogId, PageNumber, RaftId, Term};
+use calamus_disk::ids::{PageNumber, RaftId, Term};
 use calamus_engine::journal::{Frame, FrameKind};
 use calamus_engine::replica::Engine;
 use calamus_proto::raft::v1 as wire;
@@ -48,6 +48,7 @@ use crate::openraft_gaps::read_index::Witness;
 use crate::raft::budget::{AbortOnDrop, Budget};
 use crate::raft::core::Core;
 use crate::raft::lost_writes;
+use crate::raft::promises::forgotten_candidacy;
 use crate::raft::space::number_of;
 use crate::types::{self, Entry, RaftVote, TypeConfig};
 
@@ -107,12 +108,13 @@ impl RaftService {
             .map_err(|refusal| removal::of_former_peer(peers, envelope).unwrap_or(refusal))
     }
 
-    /// In a group, a copy counts as closed as soon as its consensus has stopped.
+    /// In a group, a copy counts as closed as soon as its consensus has stopped. A starting node is
+    /// open once its directory is checked.
     fn check_is_open(&self) -> Result<(), Status> {
         if self.core.seat.is_some() && self.core.stop_cause().is_some() {
             return Err(closed::status());
         }
-        Ok(())
+        self.core.peers.clearance.check()
     }
 
     /// Rejects a message whose sender is a member other than the one that the certificate names.
@@ -140,28 +142,6 @@ impl RaftService {
         envelope: Option<&wire::Envelope>,
     ) -> Result<(), Status> {
         self.check_name(request.extensions().get(), envelope)
-    }
-
-    /// Says how a starting peer's vote and log fall short of what it has promised to this node.
-    fn contradiction(
-        &self,
-        from: RaftId,
-        vote: Option<RaftVote>,
-        last: Option<LogId>,
-    ) -> Option<String> {
-        let vote = vote.as_ref().map(types::to_vote);
-        // A candidate persists its own vote before it requests votes.
-        if let Some(own) = self.engine.vote()
-            && own.node == Some(from)
-            && vote.is_none_or(|vote| vote.term < own.term)
-        {
-            let term = own.term;
-            return Some(format!(
-                "it was a candidate in term {term}, and its directory has a vote of an earlier term"
-            ));
-        }
-        let peers = &self.core.peers;
-        peers.promises.contradiction(peers.this(), from, vote, last)
     }
 
     /// Decodes a vote and rejects an implausibly high term. Terms grow one at a time, and adopting
@@ -613,9 +593,11 @@ impl wire::raft_server::Raft for RaftService {
         self.check_caller(&request, request.get_ref().envelope.as_ref())?;
         let message = request.into_inner();
         let from = self.sender(message.envelope.as_ref())?;
-        let vote = optional_vote(message.vote)?;
+        let vote = optional_vote(message.vote)?.as_ref().map(types::to_vote);
         let last = message.last_log.map(types::plain_log_id_from_wire);
-        let contradiction = self.contradiction(from, vote, last);
+        let peers = &self.core.peers;
+        let contradiction = forgotten_candidacy(self.engine.vote(), from, vote)
+            .or_else(|| peers.promises.contradiction(peers.this(), from, vote, last));
         if let Some(why) = &contradiction {
             tracing::error!(
                 peer = %from,

@@ -207,6 +207,8 @@ impl Peer {
         pre: bool,
         limit: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
+        let clearance = self.shared.peers.clearance.check();
+        clearance.map_err(|status| rpc_error(&status))?;
         let mut client = self.client(Lane::Control)?;
         let request = wire::VoteRequest {
             envelope: self.shared.peers.envelope(self.target),

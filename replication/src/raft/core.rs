@@ -677,6 +677,9 @@ impl Core {
             leader: leader.clone(),
             why: why.to_owned(),
         };
+        // The leader counts this node's vote towards its quorum.
+        let clearance = self.peers.clearance.check();
+        clearance.map_err(|status| unreachable(status.message()))?;
         let questions = self
             .peers
             .questions(to)

@@ -13,6 +13,7 @@
 //! | [`peers`], [`addresses`], `budget` | connections, addresses, flow control |
 //! | `questions` | probes and read indexes, on streams that stay open |
 //! | `promises`, `space` | the votes, acknowledgements and free space that peers have reported |
+//! | `clearance` | keeps a starting node out of the consensus until its directory is checked |
 //! | `quorum` | what holds for a majority of the voters |
 //! | `lost_writes` | stops a follower whose leader lacks entries that it has applied |
 //! | `leader_contact` | when the leader was last heard, and when its stream closes |
@@ -35,6 +36,7 @@
 
 pub mod addresses;
 pub(crate) mod budget;
+pub(crate) mod clearance;
 pub mod client;
 pub(crate) mod core;
 pub(crate) mod freshness;

@@ -21,6 +21,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::addresses::AddressBook;
+use super::clearance::Clearance;
 use super::links::Links;
 use super::promises::Promises;
 use super::questions::Questions;
@@ -94,6 +95,7 @@ pub struct Peers {
     pub(crate) address_book: AddressBook,
     pub(crate) positions: PeerPositions,
     pub(crate) promises: Arc<Promises>,
+    pub(crate) clearance: Clearance,
     pub(crate) ends: VoterLogEnds,
     pub(crate) ack_skew: AckSkew,
     pub(crate) spaces: Spaces,
@@ -124,6 +126,7 @@ impl Peers {
             members: Mutex::default(),
             positions: PeerPositions::default(),
             promises: promises.unwrap_or_default(),
+            clearance: Clearance::default(),
             ends: VoterLogEnds::default(),
             ack_skew: AckSkew::default(),
             spaces: Spaces::default(),

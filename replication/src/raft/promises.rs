@@ -21,6 +21,8 @@
 //! | a later vote | a committed entry after its log end | rolled back |
 //! | anything else | | plausible |
 //!
+//! A log also lacks an entry if it ends in an earlier term, however long it is.
+//!
 //! This node's stored vote is evidence too. If it is for the starting node, that node campaigned in
 //! that term, and a candidate persists its own vote first.
 //!
@@ -29,10 +31,9 @@
 //!
 //! # Limits
 //!
-//! Only leaders and candidates record promises, and only in memory. A rollback goes undetected if
-//! all of them have restarted or are unreachable, if nothing was promised since, or if a leader is
-//! rolled back within its own term. Never restore an image of a node. If it has happened, wipe the
-//! node and let it rejoin.
+//! Only leaders and candidates record promises, and only in memory. A leader promises no entry,
+//! because it sends entries before it has synced them. `docs/operations/membership.md` lists the
+//! rollbacks that go undetected.
 
 use std::collections::HashMap;
 
@@ -49,6 +50,22 @@ struct Promise {
     matched: Option<LogId>,
     /// The last committed entry that it acknowledged in any term.
     committed: Option<LogId>,
+}
+
+/// Describes the candidacy of `peer` that this node's vote `own` proves, if the peer's reported
+/// `vote` is older.
+pub(crate) fn forgotten_candidacy(
+    own: Option<Vote>,
+    peer: RaftId,
+    vote: Option<Vote>,
+) -> Option<String> {
+    let Vote { term, node, .. } = own?;
+    if node != Some(peer) || vote.is_some_and(|vote| vote.term >= term) {
+        return None;
+    }
+    Some(format!(
+        "it was a candidate in term {term}, and its directory has a vote of an earlier term"
+    ))
 }
 
 /// The promises of all peers.
@@ -132,7 +149,8 @@ impl Promises {
         } else {
             known.committed
         };
-        if index(last) >= index(promised) {
+        let term = |log_id: Option<LogId>| log_id.map(|log_id| log_id.term);
+        if index(last) >= index(promised) && term(last) >= term(promised) {
             return None;
         }
         let text = |log_id: Option<LogId>| {
@@ -211,6 +229,17 @@ mod tests {
                 .contradiction(THIS, RaftId(3), None, None)
                 .is_none(),
             "another one"
+        );
+    }
+
+    #[test]
+    fn a_longer_log_of_an_earlier_term_lacks_the_entry() {
+        let promises = Promises::default();
+        promises.acknowledged(PEER, Term(5), LogId::new(5, 100), None);
+        assert!(
+            promises
+                .contradiction(THIS, PEER, led(5, 1), at(4, 110))
+                .is_some()
         );
     }
 

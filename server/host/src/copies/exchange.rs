@@ -28,6 +28,7 @@ impl Copies {
     pub(super) async fn keep_exchanging(self: Arc<Self>, raft_id: u64) {
         let node = &self.default.node;
         let mut news = self.news.subscribe();
+        let mut unanswered_since = None;
         while let Some(member) = node
             .members()
             .into_iter()
@@ -39,7 +40,12 @@ impl Copies {
                 wishes: self.wishes_for(&member.name, &catalog),
                 ..ExchangeRequest::default()
             };
+            unanswered_since.get_or_insert_with(Instant::now);
             let has_answered = self.neighbours.exchange(&member, request).await.is_ok();
+            if has_answered {
+                unanswered_since = None;
+            }
+            self.groups.note_silence(&member.name, unanswered_since);
             if catalog.is_empty() {
                 return;
             }

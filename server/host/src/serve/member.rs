@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use calamus_disk::Disk;
 use calamus_proto::v1::Aim;
 use calamus_relay::follow::Follower;
-use calamus_replication::{Leadership, Node, NodeError};
+use calamus_replication::{Leadership, Node, NodeError, StopCause};
 use tracing::{error, info, warn};
 
 use crate::access::Access;
@@ -164,6 +164,9 @@ impl LocalMember<'_> {
             },
             never = self.keep_health_current() => match never {},
         };
+        if self.node.stop_cause() == Some(StopCause::RolledBack) {
+            return Err(super::start::rolled_back(&why));
+        }
         error!(
             why,
             "the consensus has stopped; this node serves only local reads until it can restart"

@@ -292,14 +292,21 @@ async fn start_node(
         Some(follower) => Node::start_outside(engine, replication, layers, follower),
         None => Node::start_with_layers(engine, replication, layers).await,
     };
-    started.map_err(|error| {
-        let next = match error {
-            NodeError::RolledBack(_) => {
-                "this directory must never be used again: remove it, and start the node with its \
-                 --name and --join; its peers then seed it"
-            }
-            _ => "run `calamus check DIR`",
-        };
-        Failure::new("cannot start the consensus of this node", error, next)
+    started.map_err(|error| match error {
+        NodeError::RolledBack(_) => rolled_back(&error.to_string()),
+        _ => Failure::new(CANNOT_START, error, "run `calamus check DIR`"),
     })
+}
+
+const CANNOT_START: &str = "cannot start the consensus of this node";
+
+/// The refusal of a directory that was put back to an earlier state.
+pub(super) fn rolled_back(why: &str) -> Failure {
+    Failure::new(
+        CANNOT_START,
+        why,
+        "this directory must never be used again: move it aside, and start the node with an empty \
+         one, its --name and --join; its peers then seed it. Keep the old one until every named \
+         database works, because it may hold the last copy of one",
+    )
 }
