@@ -199,23 +199,11 @@ impl Copies {
     }
 
     /// The holder goes last, so the catalog asks again after a crash.
-    async fn delete(&self, copy: &LocalCopy) -> Result<(), Problem> {
+    async fn delete(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Result<(), Problem> {
         let Some(entry) = self.confirmed(copy, Job::Delete).await? else {
             return Ok(());
         };
-        let folder = copy.folder.clone();
-        let holder = entry.holder(&self.this.name).expect("it has a job").clone();
-        let delete = move || {
-            if folder.is_newer_than(&entry, &holder)? {
-                warn!(
-                    folder = entry.id,
-                    "the catalog is older than this copy, so its files stay"
-                );
-                return Ok(());
-            }
-            folder.delete()
-        };
-        blocking(delete).await?;
+        self.delete_files(copy, &entry).await?;
         copy.facts.lock().files = Files::Unknown;
         self.passed(CopyStep::Deleted);
 

@@ -6,33 +6,25 @@
 //! | the directory | the catalog | decision |
 //! | --- | --- | --- |
 //! | has the listed raft id | | it is the copy |
-//! | any | has no founding | it founds the group, after a creation or a restore |
+//! | opens, or has never run | has no founding | it founds the group, after a creation or a restore |
 //! | has an empty log | has its cluster id | it joins |
 //! | is missing | lists no raft id | a new one joins |
-//! | any other, or is damaged | | a new one joins, if the others work without this node |
+//! | any other, or is damaged | | a new one joins, if `give_up` can clear its place |
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
 use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_proto::v1::DatabaseSource;
-use futures::future::join_all;
-use tracing::warn;
 
 use super::copy::{Files, Job, LocalCopy};
 use super::jobs::{Problem, blocking};
 use super::{BRIEFLY, Copies};
-use crate::catalog::{Entry, EntryRules, Founding, Holder, Stage, State};
+use crate::catalog::{Entry, EntryRules, Founding, State};
 use crate::config::overrides::CopyStep;
 use crate::places::restore;
 use crate::startup::new_raft_id;
 use crate::version;
-
-/// How often the other holders are asked for their leader, and the pause before each question.
-const QUESTIONS: usize = 8;
-const PAUSE: Duration = Duration::from_millis(200);
-const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
 /// What a directory holds.
 struct Found {
@@ -77,8 +69,9 @@ impl Copies {
             {
                 found.ids
             }
-            (_, Some(founding)) => {
-                self.make_way(copy, &entry, holder).await?;
+            (found, Some(founding)) => {
+                let has_log = found.is_some_and(|found| found.has_log);
+                self.make_way(copy, &entry, has_log).await?;
                 let cluster = u128::from_str_radix(&founding.cluster_id, 16)?;
                 let database = u128::from_str_radix(&founding.database_id, 16)?;
                 self.create(copy, ClusterId(cluster), DatabaseId(database))
@@ -86,7 +79,8 @@ impl Copies {
             }
         };
         let folder = copy.folder.clone();
-        blocking(move || folder.sync_names()).await?;
+        let catalog = self.catalog_timeline();
+        blocking(move || folder.record_creation(catalog)).await?;
         self.passed(CopyStep::DirectoryMade);
 
         self.store
@@ -100,10 +94,7 @@ impl Copies {
 
     /// `None` if there is no directory that can serve.
     async fn find(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Result<Option<Found>, Problem> {
-        if matches!(
-            copy.facts.lock().files,
-            Files::Damaged(_) | Files::RolledBack(_)
-        ) {
+        if copy.facts.lock().files.defect().is_some() {
             return Ok(None);
         }
         let copies = self.clone();
@@ -122,9 +113,7 @@ impl Copies {
         copy: &Arc<LocalCopy>,
         entry: &Entry,
     ) -> Result<Founding, Problem> {
-        let folder = copy.folder.clone();
-        blocking(move || folder.set_aside()).await?;
-        copy.facts.lock().files = Files::Unlisted;
+        self.make_way(copy, entry, false).await?;
         let Some(source) = entry.source.clone() else {
             let id = version::new_database_id(version::is_newest(&self.default.node));
             return self.create(copy, ClusterId(rand::random()), id).await;
@@ -192,70 +181,6 @@ impl Copies {
         let path = copy.folder.path.clone();
         let create = move || commons.create(&path, &identity, database_id).map(Found::of);
         Ok(blocking(create).await?.ids)
-    }
-
-    /// Sets aside whatever is in the place of a new directory. A listed copy may be the last with
-    /// some write, so it is given up only while the others are a quorum.
-    async fn make_way(
-        self: &Arc<Self>,
-        copy: &Arc<LocalCopy>,
-        entry: &Entry,
-        holder: &Holder,
-    ) -> Result<(), Problem> {
-        if holder.raft_id != 0 {
-            let why = match &copy.facts.lock().files {
-                Files::Damaged(why) | Files::RolledBack(why) => why.clone(),
-                _ => "its files are missing, or are those of another copy".to_owned(),
-            };
-            self.refuse_calls(copy, entry, &why.as_str().into());
-            if holder.stage() != Stage::Wanted {
-                return Err(why.into());
-            }
-            if entry.state() == State::Creating {
-                let fail = |entry: &mut Entry| {
-                    entry.fail(format!("on {}, {why}", holder.node), self.now_micros())
-                };
-                self.store.amend(&copy.id, fail).await?;
-                return Err(why.into());
-            }
-            if !self.works_elsewhere(copy, entry).await {
-                // The disk may work again, or an operator may mend the files.
-                let files = &mut copy.facts.lock().files;
-                if matches!(files, Files::Damaged(_)) {
-                    *files = Files::Present;
-                }
-                let next = "start their nodes, or restore the database from its backups";
-                return Err(format!("{why}, and the other copies are no quorum; {next}").into());
-            }
-            warn!(
-                why,
-                "this node replaces its copy with one from the other holders"
-            );
-        }
-        let folder = copy.folder.clone();
-        blocking(move || folder.set_aside()).await?;
-        copy.facts.lock().files = Files::Unlisted;
-        Ok(())
-    }
-
-    async fn works_elsewhere(self: &Arc<Self>, copy: &Arc<LocalCopy>, entry: &Entry) -> bool {
-        let peers = self.peers_of(entry);
-        let addresses = self.other_addresses(entry);
-        for _ in 0..QUESTIONS {
-            self.wish(copy, BRIEFLY + ANSWER_LIMIT);
-            tokio::time::sleep(PAUSE).await;
-            let questions = addresses
-                .iter()
-                .map(|address| peers.status(address, true, ANSWER_LIMIT));
-            for status in join_all(questions).await.into_iter().flatten() {
-                let leader = status.node.unwrap_or_default().leader;
-                let is_led = !leader.is_empty() && leader != self.this.name;
-                if is_led && status.quorum.is_some_and(|quorum| quorum.tolerates >= 0) {
-                    return true;
-                }
-            }
-        }
-        false
     }
 }
 

@@ -33,6 +33,7 @@ mod initial;
 pub mod join;
 pub mod listen;
 pub(crate) mod open_error;
+pub(crate) mod redundancy;
 pub mod refill;
 pub mod replica;
 

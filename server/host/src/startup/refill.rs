@@ -8,19 +8,13 @@
 //! | state of the peers | action |
 //! | --- | --- |
 //! | none is known, or none responds | change nothing, and tell the operator what to do |
-//! | no quorum responds, or there is no leader | the same |
+//! | no quorum applies the log, or there is no leader | the same |
 //! | they do not list this node as an unreachable member | the same |
-//! | they have a quorum and a leader without this node | set the files aside and rejoin |
+//! | a quorum without this node has applied the log | set the files aside and rejoin |
 //!
 //! Why no acknowledged write is lost:
-//! - Any two quorums intersect. A quorum responds without this node, so it holds every acknowledged
-//!   write, whatever the damaged files contained. Its leader was elected by a quorum that holds
-//!   them too.
-//! - That quorum must also have *applied* the writes. A bad frame from a damaged leader stops every
-//!   follower, and each follower assumes that its own files are damaged. The followers respond
-//!   between restarts, but none applies that frame, so none gives up its intact files. A diff that
-//!   followers defer is the exception: they find its fault later. So the leader verifies the page
-//!   that it makes a diff from, and the files that a follower sets aside are kept.
+//! - A quorum without this node has applied every acknowledged write, whatever the damaged files
+//!   contained. `redundancy.rs` decides that.
 //! - The node's past votes are lost, but they belong to a raft id that is never reused. The new id
 //!   has promised nothing and votes only after it has caught up. The membership change that
 //!   promotes it also removes the old id. That change needs a quorum of the previous voters, in
@@ -28,9 +22,6 @@
 //! - If so many nodes are damaged before this node votes again that the rest is not a quorum, the
 //!   next damaged node detects that and changes nothing. An operator then decides, using that
 //!   node's files and the files set aside here.
-//! - The leader may commit an entry with only this node, and then be lost permanently before a
-//!   third node receives it. The entry then survives only in the files that were set aside, if they
-//!   are readable. That is why they are kept.
 //!
 //! A refill is also attempted if the directory opens, but the consensus stopped on damage that no
 //! peer could repair. The argument still holds, because it assumes nothing about the files. If the
@@ -49,10 +40,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
+use calamus_disk::{Disk, FailPoints};
 use calamus_engine::OpenError;
-use calamus_proto::v1::{NodeStatus, Position};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -61,6 +51,7 @@ use super::cluster_file::{self, ClusterFile};
 use super::directory::is_generation;
 use super::first_start::{self, FirstStart, FirstStartFile, How};
 use super::join::{self, HostResponse, Joined};
+use super::redundancy::{self, Redundancy};
 use super::{join_timeout, open_error};
 use crate::config::ServeConfig;
 use crate::failure::Failure;
@@ -149,8 +140,8 @@ pub async fn begin(
         .await
         .map_err(|more| refuse(more, ALONE))?;
     check_member(&known, &others.cluster).map_err(|more| {
-        let next = "if it was removed from the cluster, remove the directory; to join again, start \
-                    the node with a new directory, its --name and --join";
+        let next = "if it was removed from the cluster, move the directory away; to join again, \
+                    start the node with a new directory, its --name and --join";
         refuse(more, next)
     })?;
 
@@ -162,7 +153,7 @@ pub async fn begin(
             needed >> 20,
             free >> 20
         );
-        let next = "the other nodes have all committed data: free some space (older `damaged-N` \
+        let next = "the other nodes have all data of `default`: free some space (older `damaged-N` \
                     folders can be removed), or move the directory away and start the node with \
                     its --name and --join";
         return Err(refuse(more, next));
@@ -289,7 +280,7 @@ pub fn abandon(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
 
 fn cannot_set_aside(dir: &Path, error: &StorageError) -> Failure {
     let next = "move the directory away, and start the node in a new one with its --name and \
-                --join; the other nodes have all committed data";
+                --join; the other nodes have all data of `default`";
     Failure::new(
         format!("cannot set the damaged files in {} aside", dir.display()),
         error,
@@ -301,6 +292,10 @@ fn move_all(disk: &dyn Disk, dir: &Path, mark: RefillMarker) -> Result<FirstStar
     let moved = || -> Result<(), StorageError> {
         let to = dir.join(&mark.to);
         disk.create_dir_all(&to)?;
+        // A file must not move into a folder that a power cut could take away.
+        if !FailPoints::from_environment().is_set("refill.folder_not_synced") {
+            disk.sync_dir(dir)?;
+        }
         let names = disk.list_dir(dir)?;
         for name in names.iter().filter(|name| is_engine_file(name)) {
             disk.rename(&dir.join(name), &to.join(name))?;
@@ -376,7 +371,7 @@ async fn wait_for_quorum(
     timeout: Duration,
 ) -> Result<HostResponse, String> {
     let until = Instant::now() + timeout;
-    let mut committed = None;
+    let mut redundancy = Redundancy::in_cluster(&known.cluster_id);
     loop {
         let left = until.saturating_duration_since(Instant::now());
         let others = join::ask_for(peers, hosts, left, known.cluster()).await;
@@ -393,32 +388,14 @@ async fn wait_for_quorum(
                 others.host
             ));
         }
-        if others.is_led && quorum_applies(&others.cluster.members, &mut committed) {
+        if others.is_led && redundancy.is_proven_by(&others.cluster.members) {
             return Ok(others);
         }
         if Instant::now() >= until {
-            let why = "too few of the other voters answer and apply the log: they have no quorum \
-                 without this node, so its files may hold the only copy of acknowledged writes";
-            return Err(why.to_owned());
+            return Err(redundancy::UNPROVEN.to_owned());
         }
         tokio::time::sleep(PAUSE).await;
     }
-}
-
-/// Whether a quorum has applied the log up to `committed`, which the first call sets to the highest
-/// known commit index.
-fn quorum_applies(members: &[NodeStatus], committed: &mut Option<u64>) -> bool {
-    let index = |at: Option<Position>| at.map_or(0, |at| at.index);
-    let newest = members
-        .iter()
-        .map(|member| index(member.committed).max(index(member.applied)))
-        .max();
-    let wanted = *committed.get_or_insert(newest.unwrap_or(0));
-    let voters = members.iter().filter(|member| member.voter);
-    let applying = voters
-        .clone()
-        .filter(|voter| !voter.unreachable && index(voter.applied) >= wanted);
-    applying.count() > voters.count() / 2
 }
 
 /// Checks that the cluster lists this node, under the same name, as an unreachable member.
@@ -491,29 +468,6 @@ mod tests {
             );
             assert!(file.unwrap().unwrap().is_refill);
         }
-    }
-
-    #[test]
-    fn a_follower_that_stops_at_the_same_frame_is_no_reason_to_refill() {
-        let at = |index| NodeStatus {
-            voter: true,
-            applied: Some(Position { term: 1, index }),
-            ..NodeStatus::default()
-        };
-        let this = NodeStatus {
-            voter: true,
-            unreachable: true,
-            ..NodeStatus::default()
-        };
-        let mut committed = None;
-        assert!(!quorum_applies(
-            &[this.clone(), at(9), at(8)],
-            &mut committed
-        ));
-        assert!(
-            quorum_applies(&[this, at(20), at(9)], &mut committed),
-            "it only lagged"
-        );
     }
 
     #[test]

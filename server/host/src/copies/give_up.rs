@@ -1,0 +1,170 @@
+//! Sets aside or deletes the files of a copy. No other code does.
+//!
+//! The catalog alone cannot show that files are needless. A restore or a recovery takes it back in
+//! time, and the other copies may have been lost since it was written. So the group itself must show
+//! that the copy is [redundant](crate::startup::redundancy), unless an operator has dropped it.
+//!
+//! | the catalog asks for | the files | decision |
+//! | --- | --- | --- |
+//! | a new copy | have never run | they are deleted |
+//! | a new copy | lag, and leave no space for a seed | they are deleted once they are redundant |
+//! | a new copy | any other, listed or not | they are set aside once they are redundant |
+//! | a deletion | may be newer than the catalog | they stay |
+//! | a deletion after a move | any other | they are deleted once they are redundant |
+//! | a deletion after a drop | any other | they are deleted |
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_disk::FailPoints;
+use calamus_disk::error::StorageError;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use tracing::warn;
+
+use super::copy::{Files, LocalCopy};
+use super::folder::Folder;
+use super::jobs::{Problem, blocking};
+use super::{BRIEFLY, Copies};
+use crate::catalog::{Entry, EntryRules, Stage, State};
+use crate::startup::redundancy::{self, Redundancy};
+
+/// How often the other holders are asked for their state. The pause grows by a step each time.
+const QUESTIONS: u32 = 9;
+const PAUSE_STEP: Duration = Duration::from_millis(50);
+const ANSWER_LIMIT: Duration = Duration::from_secs(2);
+
+async fn with_folder<T: Send + 'static>(
+    copy: &LocalCopy,
+    work: impl FnOnce(&Folder) -> Result<T, StorageError> + Send + 'static,
+) -> Result<T, Problem> {
+    let folder = copy.folder.clone();
+    blocking(move || work(&folder)).await
+}
+
+impl Copies {
+    /// Clears the place of a new directory. `has_log` says that the files there have opened, and
+    /// hold an entry or a vote.
+    pub(super) async fn make_way(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Entry,
+        has_log: bool,
+    ) -> Result<(), Problem> {
+        let is_listed = entry.holder(&self.this.name).expect("it has a job").raft_id != 0;
+        let may_have_run = is_listed || has_log || with_folder(copy, Folder::may_have_run).await?;
+        let skips_check =
+            !is_listed && FailPoints::from_environment().is_set("copies.unlisted_displaced");
+        if may_have_run && !skips_check {
+            self.check_refill(copy, entry).await?;
+        }
+
+        let is_outdated = matches!(copy.facts.lock().files, Files::Outdated(_));
+        if may_have_run && !is_outdated {
+            with_folder(copy, Folder::set_aside).await?;
+        } else {
+            with_folder(copy, Folder::delete).await?;
+        }
+        copy.facts.lock().files = Files::Unlisted;
+        Ok(())
+    }
+
+    /// Fails unless a new copy may replace the files.
+    async fn check_refill(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Entry,
+    ) -> Result<(), Problem> {
+        let holder = entry.holder(&self.this.name).expect("it has a job");
+        let defect = copy.facts.lock().files.defect();
+        let unlisted = "its files are missing, or the catalog does not list them";
+        let why = defect.as_deref().unwrap_or(unlisted);
+        self.refuse_calls(copy, entry, &why.into());
+        if holder.stage() != Stage::Wanted {
+            return Err(why.into());
+        }
+        if entry.state() == State::Creating {
+            let failure = format!("on {}, {why}", holder.node);
+            let fail = |entry: &mut Entry| entry.fail(failure.clone(), self.now_micros());
+            self.store.amend(&copy.id, fail).await?;
+            return Err(why.into());
+        }
+        if let Err(problem) = self.check_redundant(copy, entry).await {
+            // The disk may work again, or an operator may mend the files.
+            let files = &mut copy.facts.lock().files;
+            if matches!(files, Files::Damaged(_) | Files::Outdated(_)) {
+                *files = Files::Present;
+            }
+            return Err(format!("{why}; {problem}").into());
+        }
+        warn!(
+            why,
+            "this node replaces its copy with one from the other holders"
+        );
+        Ok(())
+    }
+
+    /// Deletes a copy that has moved, or whose database is being deleted.
+    pub(super) async fn delete_files(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Arc<Entry>,
+    ) -> Result<(), Problem> {
+        let holder = entry.holder(&self.this.name).expect("it has a job").clone();
+        let asking = entry.clone();
+        let catalog = self.catalog_timeline();
+        let is_newer = move |folder: &Folder| folder.is_newer_than(&asking, &holder, catalog);
+        if with_folder(copy, is_newer).await? {
+            warn!(
+                folder = entry.id,
+                "the catalog is older than this copy, so its files stay"
+            );
+            return Ok(());
+        }
+        let has_moved = entry.state() != State::Deleting;
+        if has_moved && with_folder(copy, Folder::exists).await? {
+            self.check_redundant(copy, entry).await?;
+        }
+        with_folder(copy, Folder::delete).await?;
+        if with_folder(copy, Folder::has_files_aside).await? {
+            warn!(
+                folders = format!("{}.damaged*", entry.id),
+                "the files of earlier refills stay; remove them if their data is not needed"
+            );
+        }
+        Ok(())
+    }
+
+    /// Opens the other copies, and fails unless they soon show that they have all writes of this one.
+    async fn check_redundant(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Entry,
+    ) -> Result<(), Problem> {
+        let cluster_id = &entry.founding.as_ref().ok_or("it has no group")?.cluster_id;
+        let identity = with_folder(copy, |folder| Ok(folder.identity())).await?;
+        if identity.is_some_and(|found| found.cluster_id != *cluster_id) {
+            let path = copy.folder.path.display();
+            return Err(format!("{path} holds another database; move that folder away").into());
+        }
+
+        let peers = self.peers_of(entry);
+        let addresses = self.other_addresses(entry);
+        let mut redundancy = Redundancy::in_cluster(cluster_id);
+        for question in 0..QUESTIONS {
+            self.wish(copy, BRIEFLY + ANSWER_LIMIT);
+            tokio::time::sleep(PAUSE_STEP * question).await;
+            let mut answers = FuturesUnordered::new();
+            for address in &addresses {
+                answers.push(peers.status(address, true, ANSWER_LIMIT));
+            }
+            while let Some(answer) = answers.next().await {
+                if answer.is_ok_and(|status| redundancy.is_proven_by(&status.members)) {
+                    return Ok(());
+                }
+            }
+        }
+        let next = "start their nodes, or see \"A lost majority\" in docs/operations/databases.md";
+        Err(format!("{}; {next}", redundancy::UNPROVEN).into())
+    }
+}
