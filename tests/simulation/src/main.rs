@@ -12,6 +12,8 @@
 //! | `sites` | the replicas and the stand-by site of a run with `--replicas` |
 //! | `load` | the clients, and the promises that they check |
 //! | `operator` | changes of membership, upgrades, backups and restores |
+//! | `repairs` | waits until no rot is left |
+//! | `rollback` | returns a disk or a folder to an earlier image |
 //! | `faults` | what goes wrong, and when |
 //! | `cluster` | the nodes, their disks, and the rules between them |
 //! | `plan` | the sizes and timeouts that a seed draws |
@@ -26,6 +28,8 @@ mod heap;
 mod load;
 mod operator;
 mod plan;
+mod repairs;
+mod rollback;
 mod run;
 #[cfg(test)]
 mod scenarios;
@@ -47,7 +51,7 @@ const DEFAULT_LOG: &str = "info,openraft=error";
 const SEED_WITH_LAYERS: u64 = 10;
 
 /// The fail points that the simulation is known to find.
-const PLANTED_BUGS: [&str; 15] = [
+const PLANTED_BUGS: [&str; 31] = [
     "acknowledge_before_sync",
     "vote_not_synced",
     "enable_leader_restore",
@@ -56,13 +60,29 @@ const PLANTED_BUGS: [&str; 15] = [
     "session_result_not_in_batch",
     "checkpoint.pages_before_target",
     "journal.truncation_not_synced",
+    "journal.lock_not_awaited",
+    "journal.short_write_accepted",
+    "refill.folder_not_synced",
+    "copies.rename_not_synced",
+    "planner.trusts_wall_clock",
     "seed.no_sync_before_switch",
     "range_check_skipped",
     "index_hook_skipped",
+    "copies.unlisted_displaced",
+    "copies.deleted_by_any_catalog",
+    "refill.before_quorum_applies",
+    "rollback.short_wait",
+    "rollback.refusal_forgotten",
+    "rollback.closed_vote_unread",
+    "rollback.closing_forgotten",
     "relay.ships_before_commit",
     "relay.beacon_without_quorum",
     "relay.reused_answer",
     "relay.no_chain_check",
+    "relay.log_end_not_saved",
+    "relay.database_not_saved",
+    "routes.forwarder_trusted",
+    "routes.incarnations_mix",
 ];
 
 /// Simulates a cluster with faults, once for each seed, and checks its promises.

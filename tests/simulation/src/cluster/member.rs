@@ -2,6 +2,7 @@
 //!
 //! The process runs the same function as `calamus serve`, with all of the program's features.
 
+use std::collections::BTreeSet;
 use std::ffi::{CString, OsString};
 use std::path::Path;
 use std::sync::{Arc, LazyLock};
@@ -18,8 +19,12 @@ use calamus_relay::role::Directory;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::cluster;
-use super::disk::{DiskFaults, JournalWrites, NodeDisk};
+use super::disk::{DiskFaults, NodeDisk};
+use super::named::ETCD_PORT;
 use super::probe::{self, View};
+use super::queue::RunningWrites;
+use super::renames::Rename;
+use super::rot::JournalWrites;
 use crate::kernel::{self, MachineId, ProcessId, ProcessState, Variables};
 use crate::plan::{Kind, Plan, one_of, time_between};
 use crate::trace::{self, require};
@@ -52,18 +57,27 @@ pub struct State {
     pub disk: SimDisk,
     pub disk_faults: DiskFaults,
     pub(super) journal_writes: JournalWrites,
+    pub(super) running_writes: RunningWrites,
+    /// The renames that are not durable yet.
+    pub(super) renames: Vec<Rename>,
 
     pub is_founder: bool,
     /// Set if its first start is that of a replica.
     pub replica_flags: Option<String>,
     /// Whether its next process has the layer of `tickets`.
     pub is_upgraded: bool,
+    /// Whether its next process scrubs everything within seconds.
+    pub scrubs_fast: bool,
     /// Requests to the probe.
     pub is_asked_to_stop: bool,
     pub is_asked_for_backup: bool,
 
     /// The last report of a probe, perhaps of an earlier process.
     pub view: Option<View>,
+    /// Whether that report is of the running process.
+    pub has_reported: bool,
+    /// How often in a row the node has restarted itself. Its pause doubles each time.
+    pub own_restarts: u32,
     /// What the running process has last reported about its named databases.
     pub copies: Vec<CopyReport>,
     /// The term that the running process believes to lead.
@@ -72,8 +86,12 @@ pub struct State {
     pub has_joined: bool,
     /// Faults that excuse failed starts and refills.
     pub had_rot: bool,
-    pub had_disk_errors: bool,
     pub had_full_disk: bool,
+    pub(super) process_had_full_disk: bool,
+    /// The ids of the named databases whose copies had rot. `had_rot` is about `default`.
+    pub rotten_copies: BTreeSet<String>,
+    /// Whether a refill of `default` has begun.
+    pub(super) has_set_aside: bool,
 }
 
 fn new_disk(plan: &Plan) -> SimDisk {
@@ -90,18 +108,25 @@ impl Member {
             disk: new_disk(plan),
             disk_faults: DiskFaults::default(),
             journal_writes: JournalWrites::default(),
+            running_writes: RunningWrites::default(),
+            renames: Vec::new(),
             is_founder: false,
             replica_flags: None,
             is_upgraded: !plan.upgrades_layers && !plan.has_replicas && !plan.has_databases,
+            scrubs_fast: plan.faults.contains(&Kind::Rot) && !plan.has_databases,
             is_asked_to_stop: false,
             is_asked_for_backup: false,
             view: None,
+            has_reported: false,
+            own_restarts: 0,
             copies: Vec::new(),
             leads: None,
             has_joined: false,
             had_rot: false,
-            had_disk_errors: false,
             had_full_disk: false,
+            process_had_full_disk: false,
+            rotten_copies: BTreeSet::new(),
+            has_set_aside: false,
         };
         Member {
             machine,
@@ -123,12 +148,14 @@ impl Member {
         format!("{}:{PORT}", self.machine.address())
     }
 
-    /// Kills the process. Its unsynced writes stay readable.
+    /// Kills the process. Its unsynced writes stay readable, and a queued write continues.
     pub fn kill(&self) {
         let mut state = self.state();
         if let Some(process) = state.process {
             kernel::call(|kernel| kernel.kill(process));
         }
+        let write_time = cluster().plan.sync_time + state.disk_faults.sync_delay;
+        state.running_writes.orphan(write_time);
         let disk = state.disk.kill();
         state.forget_process(disk);
     }
@@ -141,7 +168,10 @@ impl Member {
         if let Some(process) = state.process {
             kernel::call(|kernel| kernel.cut_power(process));
         }
-        let disk = state.disk.crash(choice);
+        let disk = state.disk.clone();
+        state.running_writes.interrupt(&disk);
+        state.renames.clear();
+        let disk = disk.crash(choice);
         state.forget_process(disk);
         state.down_until = state.down_until.max(kernel::now() + time);
     }
@@ -165,7 +195,8 @@ impl Member {
         state.view = None;
         state.has_joined = false;
         state.had_rot = false;
-        state.had_disk_errors = false;
+        state.rotten_copies.clear();
+        state.has_set_aside = false;
         state.had_full_disk = false;
     }
 
@@ -181,6 +212,8 @@ impl Member {
         if power_ends_at.is_some_and(|at| at <= kernel::now()) {
             self.spring_trap();
         }
+
+        self.state().end_due_writes();
 
         let process = self.state().process;
         match process.map(|process| kernel::call(|kernel| kernel.state_of(process))) {
@@ -200,6 +233,7 @@ impl Member {
                 drop(state);
                 trace::count("restarts of a node by itself", 1);
                 self.kill();
+                self.state().own_restarts += 1;
                 self.start(variables);
             }
             None => {
@@ -207,6 +241,7 @@ impl Member {
                 let is_due = state.serves && state.down_until <= kernel::now();
                 drop(state);
                 if is_due {
+                    self.state().own_restarts = 0;
                     let planted = CString::new(&*cluster().planted).expect("it is an argument");
                     self.start(Variables::from([(c"CALAMUS_MUTANTS".into(), planted)]));
                 }
@@ -251,17 +286,21 @@ impl Member {
         } else {
             format!("--join={}", Self::ways_in().join(","))
         };
-        let scrub_pass_s = if plan.faults.contains(&Kind::Rot) {
-            2
-        } else {
-            30
-        };
+        let scrub_pass_s = if self.state().scrubs_fast { 2 } else { 30 };
         // The history then changes its format when this node first leads.
         let deltas = if rand::random() { "--etcd-deltas" } else { "" };
+        let for_routes = if plan.has_databases {
+            format!(
+                "--etcd-databases-listen={}:{ETCD_PORT}",
+                self.machine.address()
+            )
+        } else {
+            String::new()
+        };
         let flags = format!(
             "--dir={} --name={} --listen={} {entry} --etcd --workers={} --election-timeout-ms={} \
              --scrub-pass-s={scrub_pass_s} --memory-mib=512 --reserve-mib=2 --space-low-mib=1 \
-             --space-high-mib=2 --database-idle-s=1 {deltas}",
+             --space-high-mib=2 --database-idle-s=1 {deltas} {for_routes}",
             directory().display(),
             self.name,
             self.address(),
@@ -285,7 +324,7 @@ impl Member {
         trace::note(format_args!("the process exits: {failure}"));
         let mut state = self.state();
         require!(
-            state.has_excuse() || !state.has_joined,
+            state.has_excuse() || !state.has_joined || crate::rollback::explains(self, failure),
             "{} has failed, although its disk is sound: {failure}",
             self.name
         );
@@ -328,8 +367,22 @@ impl State {
         }
     }
 
+    /// Whether the node has a reason to replace its copy of a named database.
+    pub fn may_lose_copy(&self, id: &str) -> bool {
+        self.rotten_copies.contains(id) || self.had_full_disk
+    }
+
+    fn end_due_writes(&mut self) {
+        if !self.disk_faults.hangs {
+            self.running_writes.end_due_orphans(&self.disk);
+        }
+    }
+
+    /// Whether the running process may fail. An error or a full disk excuses no later process.
     fn has_excuse(&self) -> bool {
-        self.had_rot || self.had_disk_errors || self.had_full_disk
+        let had_error = self.disk.faults_happened() > 0;
+        let is_refilled = self.had_full_disk && self.has_set_aside;
+        self.had_rot || had_error || self.process_had_full_disk || is_refilled
     }
 
     /// Records that the process is gone, and has left `disk`.
@@ -338,6 +391,8 @@ impl State {
         self.disk = disk;
         self.journal_writes = JournalWrites::default();
         self.process = None;
+        self.process_had_full_disk = self.disk_faults.space_limit.is_some();
+        self.has_reported = false;
         self.power_ends_at = None;
         self.leads = None;
         self.copies.clear();

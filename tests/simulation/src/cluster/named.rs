@@ -21,8 +21,10 @@ use super::{Member, cluster, directory};
 use crate::kernel;
 use crate::trace::{self, require};
 
+/// The port of `--etcd-databases-listen`, on every node.
+pub const ETCD_PORT: u32 = 2401;
 /// The folder of all copies, in a node's directory.
-pub(super) const FOLDER: &str = "databases";
+pub const FOLDER: &str = "databases";
 
 /// All that is known about named databases. Ids are those of the catalog.
 #[derive(Default)]
@@ -32,11 +34,20 @@ pub struct Register {
     /// The ids whose entries are gone.
     deleted: BTreeSet<String>,
     cluster_ids: BTreeMap<String, String>,
+    /// By the cluster ids of the groups.
     ledgers: BTreeMap<String, Arc<Mutex<Ledger>>>,
     /// The last report of each copy, by its node and its id.
     copies: BTreeMap<(String, String), String>,
     /// The id of the database whose folders get faults. Only its copies may need a refill.
     pub faulty: Option<String>,
+    /// The ids that were known when the catalog went back. It may not list their copies.
+    inherited: BTreeSet<String>,
+    /// Those among them that have had no leader since. Not even a drop may delete their last copy.
+    stranded: BTreeSet<String>,
+    /// The id of a database whose leader is to give its next record a wrong digest.
+    pub to_spoil: Option<String>,
+    /// That id, once a leader has taken the fault.
+    spoiled: Option<String>,
 }
 
 /// The newest catalog that any node has applied.
@@ -55,6 +66,25 @@ pub fn label(name: &str, id: &str) -> String {
 }
 
 impl Register {
+    /// The next catalog may be any earlier one.
+    pub(super) fn go_back(&mut self) {
+        let catalog = std::mem::take(&mut self.catalog);
+        self.inherited.append(&mut self.deleted);
+        for entry in catalog.entries() {
+            self.inherited.insert(entry.id.clone());
+            if entry.state() != State::Deleting {
+                self.stranded.insert(entry.id.clone());
+            }
+        }
+        self.cluster_ids.clear();
+    }
+
+    /// Whether all copies of a database may be deleted.
+    pub(super) fn is_given_up(&self, id: &str) -> bool {
+        let entry = self.catalog.get(id);
+        entry.is_some_and(|entry| entry.state() == State::Deleting) && !self.stranded.contains(id)
+    }
+
     fn take_catalog(&mut self, catalog: Arc<Catalog>) {
         if catalog.version() <= self.catalog.version() {
             return;
@@ -105,8 +135,13 @@ impl Register {
                 .holder(&holder.node)
                 .map_or(0, |former| former.raft_id);
             if former_id != 0 && former_id != holder.raft_id {
+                let had_fault = |member: &Member| {
+                    member.name == holder.node && member.state().may_lose_copy(&entry.id)
+                };
                 require!(
-                    self.faulty.as_ref() == Some(&entry.id),
+                    cluster().machines.iter().any(had_fault)
+                        || self.faulty.as_ref() == Some(&entry.id)
+                        || self.inherited.contains(&entry.id),
                     "{} has given up its copy of {label}, although its disk is sound",
                     holder.node
                 );
@@ -146,11 +181,16 @@ pub(super) async fn report_catalog(member: &'static Member, default: Arc<Databas
     }
 }
 
-/// A node has files of a database only while the catalog lists it as a holder.
+/// A node has files of a database only while the catalog lists it as a holder. Files that it has
+/// set aside stay, and so do those from before the catalog went back.
 pub fn check_folders(member: &Member, disk: &SimDisk) {
     let catalog = catalog();
     for folder in disk.list_dir(&directory().join(FOLDER)).unwrap_or_default() {
-        let entry = catalog.get(folder.trim_end_matches(".damaged"));
+        let id = folder.trim_end_matches(".deleted");
+        if folder.contains(".damaged") || cluster().register.lock().inherited.contains(id) {
+            continue;
+        }
+        let entry = catalog.get(id);
         require!(
             entry.is_some_and(|entry| entry.holder(&member.name).is_some()),
             "{} has the folder {folder}, which should be deleted{}",
@@ -171,11 +211,7 @@ pub(super) async fn report_copy(member: &'static Member, named: Named, node: Nod
             "{who} opens after its deletion"
         );
         register.has_cluster_id(&named.id, &cluster_id);
-        register
-            .ledgers
-            .entry(named.id.clone())
-            .or_default()
-            .clone()
+        register.ledgers.entry(cluster_id).or_default().clone()
     };
 
     let mut leadership = node.leadership();
@@ -184,14 +220,29 @@ pub(super) async fn report_copy(member: &'static Member, named: Named, node: Nod
         let leads = leadership.borrow_and_update().leading();
         if let Some(term) = leads {
             ledger.lock().leads(&who, term);
+            cluster().register.lock().stranded.remove(&named.id);
+            spoil_if_asked(&named.id, &node);
         }
         unreported = report_entries(&who, &ledger, node.engine(), unreported);
         record_copy(member, &named.id, &node);
+        crate::rollback::report(member, &node);
         tokio::select! {
             Ok(()) = leadership.changed() => {}
             () = node.next_tick(2 * POLL) => {}
         }
     }
+}
+
+fn spoil_if_asked(id: &str, leader: &Node) {
+    let mut register = cluster().register.lock();
+    if register.to_spoil.as_deref() != Some(id) {
+        return;
+    }
+    register.spoiled = register.to_spoil.take();
+    drop(register);
+    trace::note(format_args!("FAULT the next digest of {id} is wrong"));
+    trace::count("leaders with faulty memory", 1);
+    leader.engine().spoil_next_digest();
 }
 
 fn record_copy(member: &Member, id: &str, node: &Node) {
@@ -209,7 +260,10 @@ fn record_copy(member: &Member, id: &str, node: &Node) {
     );
     let mut register = cluster().register.lock();
     require!(
-        status.damage_found == 0 || register.faulty.as_deref() == Some(id),
+        status.damage_found == 0
+            || member.state().rotten_copies.contains(id)
+            || register.faulty.as_deref() == Some(id)
+            || register.spoiled.as_deref() == Some(id),
         "{} has found damage in the sound folder {id}: {:?}",
         member.name,
         status.damage
@@ -231,6 +285,12 @@ fn describe_entry(entry: &Entry) -> String {
         entry.state(),
         entry.drops
     );
+    if let Some(routes) = &entry.etcd {
+        let _ = write!(text, ", ports {:?}", routes.ports);
+    }
+    if entry.reserved.is_some() {
+        let _ = write!(text, ", entering incarnation {}", entry.incarnation);
+    }
     for holder in &entry.holders {
         let _ = write!(
             text,

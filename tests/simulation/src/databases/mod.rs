@@ -1,18 +1,28 @@
-//! A run with `--databases`. It has four phases:
+//! A run with `--databases`. The seed gives it a [`Theme`]. Most themes have four phases:
 //!
-//! 1. The operator works on two names at once, among faults and power cuts after chosen steps.
+//! 1. The operator works, among faults and power cuts after chosen steps.
 //! 2. If a chosen step has not had its power cut yet, a further database passes through all steps.
-//! 3. The folders of one database are full, hung or damaged, and the others must keep committing.
+//! 3. The folders of one database may be full, hung or damaged, and the others must keep committing.
 //! 4. Every entry must settle, and every copy must close. The copies must then be equal.
+//!
+//! In the others, a disaster interrupts the first phase.
 //!
 //! | file | job |
 //! | --- | --- |
-//! | `operator` | creates, moves, drops and undrops |
+//! | `operator` | creates, moves, drops and undrops, and moves a port |
+//! | `disaster` | a catalog that is restored or recovered, and a leader with faulty memory |
 //! | `isolation` | the faults of one database's folders |
+//! | `rollback` | a folder or a machine that returns to an earlier image |
+//! | `callers` | clients that know only a name or a port |
+//! | `lease` | a tenant's lease |
 //! | `tenant` | the client of one database, and the promises that it checks |
 
+pub mod callers;
+pub mod disaster;
 mod isolation;
+mod lease;
 mod operator;
+mod rollback;
 mod tenant;
 
 use std::fmt::Display;
@@ -24,11 +34,15 @@ use calamus_engine::care::check_directory;
 use calamus_host::catalog::{Entry, EntryRules, State};
 use tokio::time::{sleep, timeout};
 
+use self::disaster::Disaster;
+use self::isolation::FolderFault;
 use self::operator::Operator;
+use self::tenant::Tenant;
 use crate::cluster::named::{self, catalog, folder_of, holders_of};
 use crate::cluster::{Member, cluster, steps, wait_until};
 use crate::faults::Faults;
-use crate::plan::time_between;
+use crate::plan::{one_of, time_between};
+use crate::repairs;
 use crate::trace::{self, require};
 
 /// How long anything may take. It outlasts all faults, and the pauses of a copy that has failed.
@@ -36,28 +50,153 @@ const PATIENCE: Duration = Duration::from_secs(45);
 /// One power cut may keep a node from the step of another, so one database may be too few.
 const FURTHER_DATABASES: usize = 3;
 
+/// What a run has besides the usual faults. One theme for each seed keeps the runs short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Theme {
+    Commands,
+    NodeReplaced,
+    Folder(FolderFault),
+    Disaster(Disaster),
+    Rollback,
+}
+
+impl Theme {
+    /// Their number has no factor in common with the period of the power cuts in `steps`.
+    const IN_TURN: [Theme; 13] = [
+        Theme::Commands,
+        Theme::Folder(FolderFault::Full),
+        Theme::Folder(FolderFault::Hung),
+        Theme::Folder(FolderFault::Damaged),
+        Theme::NodeReplaced,
+        Theme::Commands,
+        Theme::Disaster(Disaster::Restore),
+        Theme::Disaster(Disaster::Recovery),
+        Theme::Disaster(Disaster::FaultyMemory),
+        Theme::Commands,
+        Theme::Disaster(Disaster::Restore),
+        Theme::Rollback,
+        Theme::Rollback,
+    ];
+
+    fn of(seed: u64) -> Theme {
+        Theme::IN_TURN[seed as usize % Theme::IN_TURN.len()]
+    }
+}
+
+/// Whether the operator of this seed backs up `default`.
+pub fn takes_backups(seed: u64) -> bool {
+    Theme::of(seed) == Theme::Disaster(Disaster::Restore)
+}
+
+/// Whether this seed takes copies away by itself. Rot could then hit one that has no substitute.
+pub fn loses_copies(seed: u64) -> bool {
+    matches!(Theme::of(seed), Theme::NodeReplaced | Theme::Disaster(_))
+}
+
+/// Whether this seed returns a folder or a machine to an earlier image.
+pub fn rolls_back(seed: u64) -> bool {
+    Theme::of(seed) == Theme::Rollback
+}
+
 /// Returns when the nodes may stop.
 pub async fn run(seed: u64) {
-    let operator = Operator::connect().await;
-    steps::aim(seed);
+    let theme = Theme::of(seed);
+    trace::note(format_args!(
+        "PHASE the operator begins; the theme is {theme:?}"
+    ));
+    let mut operator = Operator::connect().await;
+    // A power cut after a step could hit the witness of a rollback.
+    if theme != Theme::Rollback {
+        steps::aim(seed);
+    }
+    let mut tenants = match theme {
+        Theme::Disaster(disaster) => return Box::pin(disaster::run(disaster, &operator)).await,
+        Theme::Rollback => vec![Box::pin(rollback::run(&operator)).await],
+        Theme::NodeReplaced => {
+            let tenant = among_faults(Box::pin(replace_a_node(&operator))).await;
+            operator = Operator::connect().await;
+            vec![tenant]
+        }
+        Theme::Commands | Theme::Folder(_) => among_faults(Box::pin(story(&operator))).await,
+    };
+    repairs::finish().await;
+    settle(&tenants).await;
+    reach_missed_steps(&operator, &tenants).await;
+
+    if let Theme::Folder(fault) = theme {
+        if tenants.len() == 1 {
+            tenants.push(operator.create("white", operator.home()).await);
+        }
+        Box::pin(isolation::run(
+            fault,
+            &tenants[0],
+            &tenants[1],
+            &operator.client,
+        ))
+        .await;
+    }
+
+    trace::note("PHASE the databases close");
+    settle(&tenants).await;
+    for tenant in &tenants {
+        tenant.commit_within(PATIENCE).await;
+        tenant.check_history();
+    }
+    wait_until("all copies are closed and sound", PATIENCE, || {
+        tenants.iter().all(|tenant| is_closed(&tenant.id))
+    })
+    .await;
+}
+
+/// Returns once `work` is done, and the plan's faults have come and gone.
+async fn among_faults<T>(work: impl Future<Output = T>) -> T {
     let faults_and_healing = async {
         let mut faults = Faults::default();
         faults.inject().await;
-        trace::note("PHASE everything is healed");
-        faults.heal(&cluster().members());
+        heal(&mut faults);
     };
-    let (moved, recreated, ()) = tokio::join!(
-        Box::pin(operator.move_and_undrop("red")),
-        Box::pin(operator.use_a_name_twice("blue", "green")),
-        faults_and_healing,
-    );
-    let kept = [moved.id.as_str(), recreated.id.as_str()];
-    settle(&kept).await;
+    tokio::join!(work, faults_and_healing).0
+}
 
+fn heal(faults: &mut Faults) {
+    trace::note("PHASE everything is healed");
+    faults.heal(&cluster().machines.iter().collect::<Vec<_>>());
+}
+
+/// Draws the operator's commands. Returns the databases that stay, which are on the same nodes.
+async fn story(operator: &Operator) -> Vec<Tenant> {
+    let moved = Box::pin(operator.move_and_undrop("red"));
+    let recreated = Box::pin(operator.use_a_name_twice("blue", "green"));
+    match rand::random_range(0..10) {
+        0..3 => vec![moved.await],
+        3..6 => vec![recreated.await],
+        6..9 => vec![Box::pin(operator.move_a_port("red", "blue")).await],
+        _ => <[Tenant; 2]>::from(tokio::join!(moved, recreated)).into(),
+    }
+}
+
+/// Adds a node and removes a holder, so that the planner moves a database.
+async fn replace_a_node(operator: &Operator) -> Tenant {
+    let tenant = operator.create("red", &[]).await;
+    let have_settled = || wait_until("all nodes vote", PATIENCE, || cluster().is_settled());
+    let replace = async {
+        let new = &cluster().machines[cluster().plan.voters];
+        crate::operator::add_node(new);
+        have_settled().await;
+        let old = one_of(&holders_of(&entry_of(&tenant.id)));
+        crate::operator::remove_node(&operator.client, old).await;
+        have_settled().await;
+    };
+    tenant.call_during(replace).await;
+    tenant
+}
+
+/// Creates further databases until each chosen step has had its power cut.
+async fn reach_missed_steps(operator: &Operator, tenants: &[Tenant]) {
     for further in 0.. {
         let missed = steps::hasten();
         if missed.is_empty() {
-            break;
+            return;
         }
         require!(
             further < FURTHER_DATABASES,
@@ -65,21 +204,8 @@ pub async fn run(seed: u64) {
         );
         trace::note(format_args!("PHASE a further database for {missed:?}"));
         Box::pin(operator.pass_all_steps("grey")).await;
-        settle(&kept).await;
+        settle(tenants).await;
     }
-
-    Box::pin(isolation::run(seed, &moved, &recreated, &operator.client)).await;
-
-    trace::note("PHASE the databases close");
-    settle(&kept).await;
-    for tenant in [&moved, &recreated] {
-        tenant.commit_within(PATIENCE).await;
-        tenant.check_history();
-    }
-    wait_until("all copies are closed and sound", PATIENCE, || {
-        kept.into_iter().all(is_closed)
-    })
-    .await;
 }
 
 /// Repeats `attempt` until it succeeds. If that takes longer than `limit`, the run fails.
@@ -119,16 +245,16 @@ fn entry_of(id: &str) -> Arc<Entry> {
 }
 
 /// Waits until all nodes run, and the catalog has only these databases, with nothing left to do.
-async fn settle(ids: &[&str]) {
-    let is_settled = |id: &&str| {
-        let entry = entry_of(id);
+async fn settle(tenants: &[Tenant]) {
+    let is_settled = |tenant: &Tenant| {
+        let entry = entry_of(&tenant.id);
         let all_stay = entry.wanted().count() == entry.holders.len();
         entry.state() == State::Ready && entry.is_settled && all_stay
     };
     let runs = |member: &Member| member.state().process.is_some();
     wait_until("every entry is settled or gone", PATIENCE, || {
-        catalog().entries().len() == ids.len()
-            && ids.iter().all(is_settled)
+        catalog().entries().len() == tenants.len()
+            && tenants.iter().all(is_settled)
             && cluster().members().into_iter().all(runs)
     })
     .await;

@@ -1,19 +1,22 @@
 //! What the operator does with databases, while their clients keep calling. It repeats each command
 //! until it succeeds.
 
+use std::error::Error;
 use std::time::Duration;
 
-use calamus_client::{Client, Options};
-use calamus_proto::v1::CreateDatabaseRequest;
+use calamus_client::{Client, Options, TxnError};
+use calamus_host::catalog::Claim;
+use calamus_proto::v1::{ConfigureDatabaseRequest, CreateDatabaseRequest};
 use rand::seq::SliceRandom;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use super::callers::{Caller, Callers};
 use super::tenant::Tenant;
 use super::{PATIENCE, insist};
 use crate::cluster::cluster;
-use crate::cluster::named::label;
+use crate::cluster::named::{ETCD_PORT, label};
 use crate::plan::{one_of, time_between};
-use crate::trace;
+use crate::{kernel, trace};
 
 /// A node waits up to 2 s for the effect of a command.
 const DEADLINE: Duration = Duration::from_secs(3);
@@ -26,7 +29,7 @@ pub struct Operator {
 }
 
 /// Returns the words for the trace.
-fn announce(command: &str, subject: &str) -> String {
+pub fn announce(command: &str, subject: &str) -> String {
     trace::note(format_args!("OPERATOR {command}: {subject}"));
     trace::count(&format!("operator database {command}"), 1);
     format!("{command} {subject}")
@@ -47,7 +50,7 @@ impl Operator {
     }
 
     /// The nodes on which all databases end, so that one could hold up another.
-    fn home(&self) -> &[&'static str] {
+    pub fn home(&self) -> &[&'static str] {
         &self.nodes[..3]
     }
 
@@ -73,7 +76,7 @@ impl Operator {
             tokio::join!(moving, dropping);
         };
         tenant.call_during(both).await;
-        tenant.race_with_closing().await;
+        tenant.come_to_rest().await;
         tenant
     }
 
@@ -81,23 +84,72 @@ impl Operator {
     /// Usually it comes back before, as `other_name`, and so shows its last writes.
     pub async fn use_a_name_twice(&self, name: &str, other_name: &str) -> Tenant {
         let mut first = self.create(name, &[]).await;
-        if rand::random() {
-            first.race_with_closing().await;
-        }
-        first.call_during(self.drop_database(&first, None)).await;
-        let second = first.call_during(self.create(name, self.home())).await;
-        first.burst().await;
-
-        let end_of_first = async {
+        first.come_to_rest().await;
+        let replace = async {
+            first.call_during(self.drop_database(&first, None)).await;
+            let second = first.call_during(self.create(name, self.home())).await;
+            first.burst().await;
             if rand::random_bool(0.7) {
                 self.undrop(&first, Some(other_name)).await;
                 first.rename(other_name).await;
                 first.commit_within(PATIENCE).await;
             }
-            self.delete(&first).await;
+            second
         };
-        tokio::join!(end_of_first, second.race_with_closing());
+        let callers = Callers::of(Claim::Name(name.to_owned()));
+        let second = callers.call_during(Box::pin(replace)).await;
+        tokio::join!(self.delete(&first), second.come_to_rest());
         second
+    }
+
+    /// Moves a port back and forth between two running databases, for as long as the faults last.
+    /// Returns the first database, and deletes the other.
+    pub async fn move_a_port(&self, name: &str, other_name: &str) -> Tenant {
+        let end = kernel::now() + cluster().plan.time_with_faults;
+        let (first, other) = tokio::join!(
+            self.create(name, self.home()),
+            self.create(other_name, self.away())
+        );
+        let callers = Callers::of(Claim::Port(ETCD_PORT));
+        let moves = async {
+            let (mut from, mut to) = (&first, &other);
+            loop {
+                self.move_port(from, to).await;
+                tokio::join!(from.burst(), sleep(time_between(500.0, 3000.0)));
+                callers.check_former_owner(&from.name).await;
+                if kernel::now() >= end {
+                    break;
+                }
+                std::mem::swap(&mut from, &mut to);
+            }
+        };
+        callers.call_during(Box::pin(moves)).await;
+
+        let give_to_first = async || -> Result<_, Box<dyn Error>> {
+            self.move_port(&other, &first).await;
+            let caller = Caller::new(one_of(&cluster().members()), &Claim::Port(ETCD_PORT));
+            Ok(timeout(DEADLINE, caller.read()).await??)
+        };
+        insist("read by the port", PATIENCE, give_to_first).await;
+        self.delete(&other).await;
+        first
+    }
+
+    /// Each attempt has both commands, because one that has timed out may take effect late.
+    async fn move_port(&self, from: &Tenant, to: &Tenant) {
+        let what = announce("set", &format!("the port from {from} to {to}"));
+        let commands = async || {
+            self.set_ports(from, &[]).await?;
+            self.set_ports(to, &[ETCD_PORT]).await
+        };
+        insist(&what, PATIENCE, commands).await;
+    }
+
+    async fn set_ports(&self, tenant: &Tenant, ports: &[u32]) -> Result<(), TxnError> {
+        let mut request = ConfigureDatabaseRequest::default();
+        request.database.clone_from(&tenant.id);
+        request.etcd.get_or_insert_default().ports = ports.to_vec();
+        self.client.configure_database(request).await.map(drop)
     }
 
     /// The shortest life of a database that has every step of a copy.
@@ -108,7 +160,7 @@ impl Operator {
         self.delete(&tenant).await;
     }
 
-    async fn create(&self, name: &str, nodes: &[&str]) -> Tenant {
+    pub async fn create(&self, name: &str, nodes: &[&str]) -> Tenant {
         let mut request = CreateDatabaseRequest::default();
         request.name = name.to_owned();
         request.id = format!("{:032x}", rand::random::<u128>());
@@ -129,7 +181,7 @@ impl Operator {
         insist(&what, PATIENCE, command).await;
     }
 
-    async fn drop_database(&self, tenant: &Tenant, keep: Option<Duration>) {
+    pub async fn drop_database(&self, tenant: &Tenant, keep: Option<Duration>) {
         let what = announce("drop", &format!("{tenant}, keep {keep:?}"));
         let command = async || match self.client.drop_database(&tenant.id, keep).await {
             // An earlier attempt has deleted it.
@@ -142,7 +194,7 @@ impl Operator {
         tenant.burst().await;
     }
 
-    async fn undrop(&self, tenant: &Tenant, new_name: Option<&str>) {
+    pub async fn undrop(&self, tenant: &Tenant, new_name: Option<&str>) {
         let what = announce("undrop", &format!("{tenant} as {new_name:?}"));
         tenant.is_dropped.set(false);
         let command = async || self.client.undrop_database(&tenant.id, new_name).await;

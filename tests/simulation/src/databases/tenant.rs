@@ -1,26 +1,30 @@
 //! The client of one database. It stays with that database when another one gets its name.
 //!
 //! Each call reads one list, and most append to it first. An element names its database, so every
-//! answer shows at once whether a write is lost, or has gone to another database.
+//! answer shows at once whether a write is lost, or has gone to another database. A call that
+//! appends nothing is a transaction, or a linearizable read.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
 use std::time::Duration;
 
-use calamus_client::{Client, Committed, Credentials, Op, Options, Txn, TxnError};
+use bytes::Bytes;
+use calamus_client::{Client, Credentials, Op, Options, ReadError, ReadFrom, Txn, TxnError};
 use calamus_drill::checker;
 use calamus_drill::history::{
     ClientId, Clock, Element, Key, Outcome, Recorder, Step, TransactionCall, TransactionResult,
     TxnId,
 };
 use calamus_proto::v1::DatabaseInfo;
+use futures::TryStreamExt;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
+use super::lease::Lease;
 use super::{PATIENCE, fail, insist};
-use crate::cluster::cluster;
-use crate::cluster::named::label;
-use crate::plan::time_between;
+use crate::cluster::named::{catalog, label};
+use crate::cluster::{Member, cluster, wait_until};
+use crate::plan::{one_of, time_between};
 use crate::trace::{self, require};
 
 const TREE: &str = "list";
@@ -33,9 +37,11 @@ pub struct Tenant {
     pub id: String,
     /// Set from the confirmation of a drop until the operator asks to undo it.
     pub is_dropped: Cell<bool>,
-    name: String,
+    pub name: String,
     cluster_id: String,
     client: Client,
+    /// Only some tenants have one, because it keeps their database open.
+    lease: Option<Lease>,
     calls: Cell<u32>,
     acknowledged: RefCell<Vec<Element>>,
     history: Recorder<TransactionCall>,
@@ -47,23 +53,49 @@ impl fmt::Display for Tenant {
     }
 }
 
+/// What a call has returned.
+struct Answer {
+    /// 0 if it has written nothing.
+    txn_id: u64,
+    values: Vec<Bytes>,
+}
+
+/// Connects once. The manual promises the right database to a new client that reaches a node with
+/// the current catalog. `callers` checks what the other nodes do with the name.
 async fn connect(name: &str, cluster_id: &str) -> Client {
-    let attempt = async || {
-        let options = Options {
-            deadline: DEADLINE,
-            connect_timeout: Duration::from_millis(300),
-            ..Options::default()
-        };
-        let credentials = Credentials::default().for_database(name);
-        let connected = Client::connect_as(cluster().addresses(), options, credentials).await;
-        let client = connected.map_err(|error| error.to_string())?;
-        if client.topology().cluster_id != cluster_id {
-            return Err("a node with an old catalog has answered for another database".to_owned());
-        }
-        // A stream would keep the database open after the last call.
-        Ok(client.without_streams())
+    let addresses = current_nodes().await;
+    let options = Options {
+        deadline: DEADLINE,
+        connect_timeout: Duration::from_millis(300),
+        read_from: one_of(&[ReadFrom::Leader, ReadFrom::Spread]),
+        ..Options::default()
     };
-    insist(&format!("connect to {name}"), PATIENCE, attempt).await
+    let credentials = Credentials::default().for_database(name);
+    let attempt =
+        async || Client::connect_as(addresses.clone(), options.clone(), credentials.clone()).await;
+    let client = insist(&format!("connect to {name}"), PATIENCE, attempt).await;
+    let reached = client.topology().cluster_id;
+    if reached != cluster_id {
+        fail(format!(
+            "a new client of {name} has reached the cluster {reached}, and not {cluster_id}"
+        ));
+    }
+    // A stream would keep the database open after the last call.
+    client.without_streams()
+}
+
+/// The addresses of the nodes that have applied the catalog as it is now, once they are a majority.
+async fn current_nodes() -> Vec<String> {
+    let version = catalog().version();
+    let is_current = |member: &&Member| {
+        let view = &member.state().view;
+        view.as_ref()
+            .is_some_and(|view| view.status.applied_txn >= version)
+    };
+    let current = || cluster().members().into_iter().filter(is_current);
+    let is_majority = || 2 * current().count() > cluster().members().len();
+    wait_until("most nodes have the catalog", PATIENCE, is_majority).await;
+    current().map(Member::address).collect()
 }
 
 /// A pause that ends just before the copies close, or while they do, or just after.
@@ -83,6 +115,7 @@ impl Tenant {
             is_dropped: Cell::new(false),
             name: database.name,
             cluster_id: database.cluster_id,
+            lease: rand::random_bool(0.3).then(Lease::default),
             calls: Cell::new(0),
             acknowledged: RefCell::default(),
             history: Recorder::new(Clock::new()),
@@ -109,9 +142,16 @@ impl Tenant {
         insist(&format!("write to {self}"), limit, write).await;
     }
 
-    /// Lets the database become idle, and calls it at about the moment when it closes.
-    pub async fn race_with_closing(&self) {
+    /// Lets the lease end. Sometimes it also lets the database become idle, and calls it at about
+    /// the moment when it closes.
+    pub async fn come_to_rest(&self) {
+        if let Some(lease) = &self.lease {
+            lease.let_end(&self.client).await;
+        }
         self.commit_within(PATIENCE).await;
+        if rand::random_ratio(2, 3) {
+            return;
+        }
         sleep(pause_until_closing()).await;
         self.burst().await;
         self.commit_within(PATIENCE).await;
@@ -128,6 +168,9 @@ impl Tenant {
         let calling = async {
             loop {
                 self.burst().await;
+                if let Some(lease) = &self.lease {
+                    Box::pin(lease.keep(&self.client)).await;
+                }
                 let pause = if rand::random_bool(0.1) {
                     pause_until_closing()
                 } else {
@@ -153,8 +196,14 @@ impl Tenant {
         trace::count("calls to a dropped database", was_dropped.into());
 
         let pending = self.history.invoke(ClientId(number), call);
-        let committed = match self.client.txn(txn).await {
-            Ok(committed) => committed,
+        let outcome = if appends || rand::random_bool(0.3) {
+            self.commit(txn).await
+        } else {
+            let read = Box::pin(self.read()).await;
+            read.map_err(|error| TxnError::NotCommitted(error.0))
+        };
+        let answer = match outcome {
+            Ok(answer) => answer,
             Err(error) => {
                 trace::note(format_args!("CALL {what}: {error}"));
                 pending.complete(match error {
@@ -164,14 +213,14 @@ impl Tenant {
                 return Err(error);
             }
         };
-        trace::note(format_args!("CALL {what}: txn {}", committed.txn_id));
+        trace::note(format_args!("CALL {what}: txn {}", answer.txn_id));
 
-        if appends && was_dropped && self.is_dropped.get() {
+        if was_dropped && self.is_dropped.get() {
             fail(format!(
-                "{what}: it began after the drop, and has committed"
+                "{what}: it began after the drop, and has succeeded"
             ));
         }
-        let list = self.list_in(&committed);
+        let list = self.list_in(&answer);
         if let Some(lost) = expected.iter().find(|element| !list.contains(element)) {
             fail(format!(
                 "{what}: the acknowledged {lost:?} is not in {list:?}"
@@ -179,7 +228,7 @@ impl Tenant {
         }
         self.acknowledged.borrow_mut().extend(element);
         pending.complete(Outcome::Ok(TransactionResult {
-            txn_id: (committed.txn_id > 0).then_some(TxnId(committed.txn_id)),
+            txn_id: (answer.txn_id > 0).then_some(TxnId(answer.txn_id)),
             lists: vec![list],
         }));
         Ok(())
@@ -206,11 +255,27 @@ impl Tenant {
         (txn, TransactionCall { steps })
     }
 
-    fn list_in(&self, committed: &Committed) -> Vec<Element> {
+    async fn commit(&self, txn: Txn) -> Result<Answer, TxnError> {
+        let committed = self.client.txn(txn).await?;
         let entries = committed.entries(committed.results.len() - 1);
+        let entries = entries.expect("the last operation is a scan");
+        Ok(Answer {
+            txn_id: committed.txn_id,
+            values: entries.iter().map(|entry| entry.value.clone()).collect(),
+        })
+    }
+
+    async fn read(&self) -> Result<Answer, ReadError> {
+        let entries = self.client.tree(TREE).scan(..).await?;
+        let values = entries.map_ok(|entry| entry.value).try_collect().await?;
+        trace::count("linearizable reads of named databases", 1);
+        Ok(Answer { txn_id: 0, values })
+    }
+
+    fn list_in(&self, answer: &Answer) -> Vec<Element> {
         let mut list = Vec::new();
-        for entry in entries.expect("the last operation is a scan") {
-            let value = String::from_utf8_lossy(&entry.value);
+        for value in &answer.values {
+            let value = String::from_utf8_lossy(value);
             let (id, number) = value.split_once(' ').expect("a tenant has written it");
             if id != self.id {
                 fail(format!(

@@ -4,8 +4,12 @@
 
 mod elections;
 mod etcd;
+mod last_copy;
 mod leases;
 mod reads;
+mod rollback;
+mod routes;
+mod sites;
 
 use std::time::Duration;
 
@@ -27,9 +31,13 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Starts the nodes with these fail points.
 async fn start(planted: &str) {
+    start_with(Plan::calm(), planted).await;
+}
+
+async fn start_with(plan: Plan, planted: &str) {
     FailPoints::obey_environment();
     trace::capture(DEFAULT_LOG.parse().expect("it is a filter"));
-    Cluster::found(Plan::calm(), planted.to_owned()).await;
+    Cluster::found(plan, planted.to_owned()).await;
 }
 
 /// Ends a test. All nodes must catch up and stop, with sound directories and equal data files.
