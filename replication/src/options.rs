@@ -121,7 +121,6 @@ fn millis(duration: Duration) -> u64 {
 ///
 /// # Errors
 /// When the times contradict each other (heartbeats must be shorter than elections).
-#[allow(deprecated)] // the struct literal must set `send_snapshot_timeout`
 pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, ConfigError> {
     Config {
         // Only names the cluster in traces.
@@ -132,9 +131,8 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
         // Heartbeats are never suppressed by other traffic: followers learn the commit index from
         // them.
         heartbeat_min_interval: Some(0),
-        // openraft does not enforce these; `raft::snapshot` does.
+        // openraft does not enforce this; `raft::snapshot` does.
         install_snapshot_timeout: millis(config.seed_stall_limit),
-        send_snapshot_timeout: 0,
         // These count entries. The log reader bounds the bytes per request, and the pump those per
         // stream.
         max_payload_entries: 300,
@@ -151,35 +149,39 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
         purge_batch_size: 1,
         // The merger keeps far fewer proposals in flight.
         api_channel_size: Some(65536),
-        api_batch_capacity: 4096,
+        api_batch_capacity: Some(4096),
         // The merger already batches, so lingering would only add latency.
-        api_batch_linger_ms: 0,
+        api_batch_linger_ms: Some(0),
         notification_channel_size: Some(65536),
         state_machine_channel_size: Some(1024),
+        enable_unbounded_state_machine_buffer: Some(false),
         log_stage_capacity: Some(1024),
         // Followers receive a frame while the leader syncs it. The measured gain is up to 10 %.
         broadcast_submitted_on_append: Some(true),
-        enable_tick: true,
+        // `raft::heartbeats` has the timer. Elections do not depend on this.
+        enable_tick: false,
         enable_heartbeat: true,
         // Elections are enabled after the rollback check in `cluster::introduce`.
         enable_elect: false,
+        // No read relies on a lease; see `raft::read_index`.
+        enable_local_lease_read: Some(false),
+        enable_relaxed_read: Some(false),
         // A leader that was removed hands over once the change is committed.
         removed_leader_step_down: StepDownPolicy::After(150),
-        // Replaced by `openraft_gaps::silence`, which also suppresses appends and quorum rounds.
+        // Replaced by `openraft_gaps::silence`, which begins later, and includes quorum rounds.
         quorum_loss_probe_interval: None,
         // A node that was cut off must not depose a live leader when it returns.
         enable_pre_vote: Some(!config.fail_points().is_set("no_pre_vote")),
-        // The retry delay for an unreachable peer. In a group, that peer is often about to open.
+        // The retry delay for a seeding. In a group, the peer is often about to open.
         backoff: match config.reach.group {
-            Some(_) => "10ms 20ms ...200ms".to_owned(),
-            None => "200ms".to_owned(),
+            Some(_) => Some("10ms 20ms ...200ms".to_owned()),
+            None => Some("200ms".to_owned()),
         },
         reset_backoff_on_transfer_leader: Some(true),
         // Never resume replication silently to a follower that has lost acknowledged entries.
         allow_log_reversion: Some(false),
-        // By default, a restarted leader resumes its term. If it lost the end of its log, it could
-        // then propose a second entry with the same (term, index).
-        enable_leader_restore: Some(config.fail_points().is_set("enable_leader_restore")),
+        // A restarted leader would campaign before the rollback check, and without a pre-vote.
+        enable_leader_restore: Some(false),
     }
     .validate()
 }

@@ -48,14 +48,13 @@ use calamus_disk::ids::RaftId;
 use calamus_proto::raft::v1 as wire;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use openraft::raft::TransferLeaderRequest;
 use tokio::time::Instant;
 
 use super::elections::SAVES_PER_ELECTION;
 use crate::raft::core::Core;
 use crate::raft::peers::Lane;
 use crate::raft::vote_saves::VoteSaves;
-use crate::types::{self, NO_NODE, RaftVote};
+use crate::types::{self, RaftVote};
 
 /// A dying listener may still accept: one refusal is not enough.
 const PROBES: usize = 3;
@@ -102,11 +101,14 @@ pub(crate) async fn also_lost(core: &Core, vote: &RaftVote) -> bool {
 /// Whether this node has dropped its lease for the leader of `vote`, and follows it again. Without
 /// this protection, one voter with a bad link could depose that leader for the rest of its term.
 pub(crate) fn protects_leader(core: &Core, vote: &RaftVote) -> bool {
+    let lease = core.config.election_timeout.end;
+    if core.restart_lease.is_valid(&core.metrics(), lease) {
+        return true;
+    }
     if let Some(seat) = &core.seat {
         return seat.protects_leader(core, vote);
     }
     // A leader whose consensus hangs may still send pulses.
-    let lease = core.config.election_timeout.end;
     let has_contact = core.leader_contact.silent_for() < lease;
     core.precedence.has_withdrawn_from(vote) && core.pulses.trusts(vote) && has_contact
 }
@@ -189,7 +191,7 @@ async fn replace_leader(core: &Core, has_stream_ended: bool) {
                 && matches!(now(core, &vote), VoteState::Same);
             if silent && ask(core, RaftId(leader), &vote).await {
                 // The nodes of the later term campaign already.
-                drop_lease(core, vote).await;
+                core.drop_lease(vote).await;
             }
             return;
         }
@@ -216,7 +218,7 @@ async fn replace_leader(core: &Core, has_stream_ended: bool) {
     // Without the lease, this node grants pre-votes. So its precedence must begin first.
     let _campaigning = core.precedence.begin(vote);
     if vote.committed {
-        let is_running = drop_lease(core, vote).await;
+        let is_running = core.drop_lease(vote).await;
         if !is_running {
             return;
         }
@@ -229,16 +231,6 @@ async fn replace_leader(core: &Core, has_stream_ended: bool) {
     let stagger = STAGGER + core.pulses.round_trip();
     tokio::time::sleep(stagger * steps).await;
     campaign(core, &vote, began).await;
-}
-
-/// Drops this node's lease for the leader of `vote`. Returns false if the core has stopped.
-pub(crate) async fn drop_lease(core: &Core, vote: RaftVote) -> bool {
-    // A transfer to no node has no other effect. openraft rejects it if the vote has changed, but
-    // such a vote carries no lease.
-    core.raft
-        .handle_transfer_leader(TransferLeaderRequest::new(vote, NO_NODE, None))
-        .await
-        .is_ok()
 }
 
 /// Campaigns until there is a leader or the attempts are used up. The leader of `vote` was lost at

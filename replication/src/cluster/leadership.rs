@@ -20,7 +20,6 @@ use tokio::time::Instant;
 
 use crate::consensus::{Consensus, Leadership};
 use crate::error::NodeError;
-use crate::openraft_gaps::lost_transfer::TRANSFER_TIMEOUTS;
 use crate::openraft_gaps::silence::QuorumLoss;
 use crate::raft::core::{Core, PeerProgress, RaftRole};
 
@@ -163,6 +162,8 @@ async fn lost(core: &Core, term: Term) {
 
 /// A member is unresponsive after this many heartbeat intervals without a response.
 const FRESH_HEARTBEATS: u32 = 3;
+/// A transfer is reported as failed after this many of the longest election timeouts.
+const TRANSFER_TIMEOUTS: u32 = 3;
 
 /// Checks that a voter can take over at once. The error continues a sentence that begins with the
 /// voter's name.
@@ -217,6 +218,9 @@ pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError>
     let able = check_progress(core.progress(target), core.last_log_index(), fresh, max_lag);
     if !core.config.fail_points().is_set("transfer_blindly") {
         able.map_err(|why| NodeError::Refused(format!("{name} {why}")))?;
+        if !core.answers_now(target).await {
+            return Err(NodeError::Refused(format!("{name} does not answer")));
+        }
     }
     let limit = core.config.election_timeout.end * TRANSFER_TIMEOUTS;
     let moved = core.transfer(target, limit).await;

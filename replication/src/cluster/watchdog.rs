@@ -52,7 +52,6 @@ use calamus_engine::replica::{Engine, SpaceLevel};
 use tokio::time::Instant;
 
 use crate::consensus::Consensus;
-use crate::openraft_gaps::lost_transfer;
 use crate::raft::core::Core;
 
 /// A leader that cannot transfer leadership stops after this many election timeouts.
@@ -232,7 +231,6 @@ pub(crate) async fn run(engine: Engine, core: Core) {
         } else if leads && needs_full_disk_for_silent_voter(&core) {
             space_handover.move_leadership(&core, election * STOP_AFTER);
         }
-        lost_transfer::step_down_if_overdue(&engine, &core);
         damage_handover.check(&engine, &core, election);
         let pending = watchdog.sync_age(
             Instant::now(),

@@ -31,7 +31,7 @@ use tonic::Code;
 
 use super::closed::is_closed;
 use crate::cluster::elections::SAVES_PER_ELECTION;
-use crate::cluster::failover::{CANDIDACY_LIMIT, drop_lease};
+use crate::cluster::failover::CANDIDACY_LIMIT;
 use crate::node::forward::never_sent;
 use crate::raft::core::{Core, RaftRole};
 use crate::raft::peers::Lane;
@@ -105,12 +105,11 @@ impl Seat {
         if self.stored == Some(*vote) || core.term().0 > vote.leader_id.term {
             return true;
         }
-        let raft = core.raft.clone();
-        let contact = async move {
-            raft.trigger().reset_backoff([follower.0]).await?;
-            raft.trigger().heartbeat().await
-        };
-        core.cancellable(contact).await.is_err()
+        let trigger = core.raft.trigger();
+        if trigger.reset_backoff([follower.0]).await.is_err() {
+            return true;
+        }
+        trigger.heartbeat().await.is_err()
     }
 }
 
@@ -194,9 +193,7 @@ async fn replace_if_lost(core: &Core, seat: &Seat) {
             return;
         }
         seat.set_doubt(core, Some(vote));
-        let owned = core.clone();
-        let dropping = async move { drop_lease(&owned, vote).await };
-        core.cancellable(dropping).await;
+        core.drop_lease(vote).await;
     }
 
     let this = core.peers.this().0;
@@ -270,9 +267,7 @@ async fn campaign(core: &Core, seat: &Seat, rank: usize, mut pause: Duration) {
             continue;
         }
         // openraft ignores this on a leader, on a learner, and under a lease.
-        let raft = core.raft.clone();
-        let pre_vote = async move { raft.trigger().elect(true).await };
-        if !core.was_removed() && core.cancellable(pre_vote).await.is_err() {
+        if !core.was_removed() && core.raft.trigger().elect(true).await.is_err() {
             return;
         }
         let _ = timeout(pause, core.precedence.rival_refused()).await;

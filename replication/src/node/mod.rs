@@ -161,7 +161,8 @@ impl Node {
                 .await;
             return Err(NodeError::RolledBack(why));
         }
-        core.raft.runtime_config().elect(true);
+        let stored_vote = engine.vote().map(crate::types::to_raft_vote);
+        core.enable_elections(stored_vote).await;
 
         let tasks = start_background_tasks(&engine, &core, publisher);
 
@@ -780,7 +781,7 @@ fn start_background_tasks(
             .boxed(),
     );
     start(leadership::silence_without_quorum(core.clone()).boxed());
-    start(crate::openraft_gaps::tick::run(core.clone()).boxed());
+    start(crate::raft::heartbeats::run(core.clone()).boxed());
     if core.config.fast_failover && core.seat.is_some() {
         start(crate::groups::elections::watch_leader(core.clone()).boxed());
     } else if core.config.fast_failover {

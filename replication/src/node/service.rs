@@ -28,8 +28,8 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -43,11 +43,10 @@ use crate::cluster::seeding::{self, install};
 use crate::cluster::{discovery, failover, repair};
 use crate::consensus::ReadIndexError;
 use crate::groups::{beats, closed, streams};
-use crate::openraft_gaps::early_heartbeat;
-use crate::openraft_gaps::read_index::Witness;
 use crate::raft::budget::{AbortOnDrop, Budget};
 use crate::raft::core::Core;
 use crate::raft::lost_writes;
+use crate::raft::read_index::Witness;
 use crate::raft::space::number_of;
 use crate::types::{self, Entry, RaftVote, TypeConfig};
 
@@ -247,18 +246,15 @@ impl RaftService {
         response
     }
 
-    pub(super) fn stream_response(
-        &self,
-        result: StreamAppendResult<TypeConfig>,
-    ) -> wire::AppendResponse {
+    pub(super) fn stream_response(&self, result: AppendResult<TypeConfig>) -> wire::AppendResponse {
         self.append_response(match result {
             Ok(matching) => append_response::Result::Matching(wire::Matching {
                 log_id: matching.as_ref().map(types::log_id_to_wire),
             }),
-            Err(StreamAppendError::Conflict(log_id)) => {
+            Err(AppendError::Conflict { log_id, hint: _ }) => {
                 append_response::Result::Conflict(types::log_id_to_wire(&log_id))
             }
-            Err(StreamAppendError::HigherVote(vote)) => {
+            Err(AppendError::HigherVote(vote)) => {
                 append_response::Result::HigherVote(types::vote_to_wire(&vote))
             }
         })
@@ -287,11 +283,8 @@ impl RaftService {
                 from.0
             )));
         }
-        Ok(VoteRequest {
-            vote,
-            last_log_id: message.last_log.map(types::log_id_from_wire),
-            leadership_transfer: message.leader_transfer,
-        })
+        let last = message.last_log.map(types::log_id_from_wire);
+        Ok(VoteRequest::new(vote, last))
     }
 
     /// Truncates a request to the entries that fit on the disk, in addition to the bytes in flight.
@@ -345,45 +338,49 @@ impl RaftService {
                 .as_ref()
                 .is_some_and(|frame| frame.kind() == FrameKind::Blank)
         };
-        // Anything large, or subject to the space check, must use the append stream.
+        // Anything large, or subject to the space check, must use the append stream. A leader of an
+        // older release sends its first entry here.
         if request.entries.len() > 1 || !request.entries.iter().all(is_blank) {
             return Err(Status::invalid_argument(
                 "a heartbeat may carry at most one entry, which must be blank",
             ));
         }
-        let previous = request.prev_log_id;
         let committed = request.leader_commit;
-        let last = request
-            .entries
-            .last()
-            .map_or(previous, |entry| Some(entry.log_id));
         let now = tokio::time::Instant::now();
-        let is_empty = request.entries.is_empty();
-        let early =
-            early_heartbeat::is_acceptable(&self.engine, &self.core, request.vote, previous);
-        let response = tokio::select! {
-            biased;
-            response = self.core.raft.append_entries(request) => response.map_err(fatal)?,
-            () = early, if is_empty => AppendEntriesResponse::Success,
-        };
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        let result = self
+            .core
+            .raft
+            .append_entries(request)
+            .await
+            .map_err(fatal)?;
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
+            self.wait_while_sync_hangs().await?;
             self.core.leader_contact.accept_heartbeat(now);
             let applied = *self.core.applied.borrow();
             self.core
                 .freshness
                 .record(committed.as_ref().map(types::to_log_id), applied, now);
         }
-        let result = match response {
-            AppendEntriesResponse::Success => Ok(last),
-            AppendEntriesResponse::PartialSuccess(matching) => Ok(matching),
-            AppendEntriesResponse::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote)),
-            AppendEntriesResponse::Conflict => {
-                let previous = previous
-                    .ok_or_else(|| Status::internal("a conflict before the first entry"))?;
-                Err(StreamAppendError::Conflict(previous))
-            }
-        };
         Ok(self.stream_response(result))
+    }
+
+    /// Keeps a node with a hung disk silent, so that it is not chosen as a successor.
+    async fn wait_while_sync_hangs(&self) -> Result<(), Status> {
+        let config = &self.core.config;
+        loop {
+            let log = self.engine.log_state();
+            if log.durable == log.last {
+                return Ok(());
+            }
+            let stalled_for = self.engine.status().stalled_for;
+            if stalled_for.is_none_or(|age| age <= config.election_timeout.end) {
+                return Ok(());
+            }
+            let pause = self.core.next_tick(config.heartbeat_interval);
+            if !self.core.runs_after(pause).await {
+                return Err(fatal("a sync hangs"));
+            }
+        }
     }
 
     pub(super) async fn answer_read_index(
@@ -527,7 +524,15 @@ impl wire::raft_server::Raft for RaftService {
 
     async fn vote(&self, request: Request<wire::VoteRequest>) -> RpcResult<wire::VoteResponse> {
         self.check_caller(&request, request.get_ref().envelope.as_ref())?;
-        let request = self.vote_request(request.get_ref())?;
+        let is_transfer = request.get_ref().leader_transfer;
+        let mut request = self.vote_request(request.get_ref())?;
+        if is_transfer {
+            // The wire does not name the leader that hands over. It has the term before the
+            // candidate's, so the leader that this node follows is either that one, or is deposed,
+            // or has a vote that the candidate cannot beat.
+            let followed = self.core.read_state(|state| *state.vote_ref()).await;
+            request.leadership_transfer_from = Some(followed.map_err(fatal)?);
+        }
         self.core
             .raft
             .vote(request)
@@ -561,6 +566,7 @@ impl wire::raft_server::Raft for RaftService {
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.from_leader)?;
         let last_log = message.last_log.map(types::log_id_from_wire);
+        self.core.restart_lease.end(&vote);
         let request = TransferLeaderRequest::new(vote, message.to_node, last_log);
         let response = self
             .core

@@ -2,8 +2,11 @@
 //!
 //! In a one-way partition, a leader can send but receives nothing. It commits nothing, yet its
 //! heartbeats prevent an election. Ongaro's thesis (6.2) has such a leader step down, which
-//! openraft does not support. Its `quorum_loss_probe_interval` suppresses only heartbeats, but
-//! appends and quorum probes also renew the lease.
+//! openraft does not support.
+//!
+//! openraft's `quorum_loss_probe_interval` has the same purpose, but its silence begins as soon as
+//! the lease ends. A quorum that pauses for just over a second would then stop writes for three. It
+//! also does not cover the probes of quorum rounds, which renew the followers' leases too.
 //!
 //! With E as the maximum election timeout, a leader that has had no quorum for E alternates between
 //! two phases:

@@ -1,38 +1,40 @@
 //! The network client through which openraft sends appends, heartbeats and votes to peers.
 //!
 //! The append stream follows three rules:
-//! - The transport never owns openraft's request stream. That stream holds a lock of the
-//!   replication task while it waits, so a transport that outlived the timeout would block
-//!   replication until TCP gave up. A separate task (`pump`) reads the stream, and is aborted when
-//!   the responses are dropped.
+//! - The transport never owns openraft's request stream. A transport whose window is full neither
+//!   polls nor drops it until TCP gives up. The stream would keep a closed engine alive. If it waits
+//!   for the repair of a frame, it also holds a lock that blocks replication and purges. A separate
+//!   task (`pump`) reads the stream, and is aborted when the responses are dropped.
 //! - Unacknowledged requests are bounded in bytes. One request may always be in flight, however
 //!   large.
 //! - Opening the stream and each response have a timeout. A silent peer with no outstanding request
 //!   is just idle.
+//!
+//! openraft cancels no request, and lets a stream finish after its leader's term has ended. So a
+//! response belongs to the term of its client, and streams and heartbeats end with the consensus.
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::{RaftId, Term};
-use calamus_engine::replica::{Engine, Vote};
+use calamus_engine::replica::Engine;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryFutureExt};
 use openraft::OptionalSend;
 use openraft::errors::{
     NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable,
 };
 use openraft::network::{
-    RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
+    Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError,
-    StreamAppendResult, TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
 use tokio::sync::mpsc;
@@ -41,19 +43,18 @@ use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
 use super::budget::{AbortOnDrop, Budget};
-use super::heartbeats::Heartbeats;
+use super::conflict_hints::ConflictHints;
 use super::peers::{Lane, Peers};
-use super::search::Search;
 use super::snapshot::SeedHolds;
 use super::space::level_of;
 use super::state_machine::{StopReason, Ticket};
 use crate::groups::closed;
 use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::options::NodeConfig;
-use crate::types::{self, NodeInfo, RaftLogId, RaftVote, TypeConfig};
+use crate::types::{self, NodeInfo, RaftVote, TypeConfig};
 
 pub(super) type RpcError = RPCError<TypeConfig>;
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RpcError>;
 type Opening<'s> = BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RpcError>>;
 
 /// Creates a client for each peer.
@@ -79,19 +80,19 @@ impl Network {
                 config,
                 holds,
                 notes,
+                hints: ConflictHints::default(),
             }),
         }
     }
 
-    fn peer(&self, target: u64, node: &NodeInfo, lane: Lane) -> Peer {
+    fn peer(&self, target: u64, node: &NodeInfo, purpose: Purpose) -> Peer {
         self.shared.peers.note_address(RaftId(target), node);
+        let vote = self.shared.engine.vote();
         Peer {
             target: RaftId(target),
-            lane,
+            purpose,
+            term: vote.map_or(Term(0), |vote| vote.term),
             shared: Arc::clone(&self.shared),
-            failed_opens: 0,
-            search: Search::Begins,
-            heartbeats: Heartbeats::default(),
         }
     }
 }
@@ -100,41 +101,42 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, node: &NodeInfo) -> Peer {
-        self.peer(target, node, Lane::Data)
+        self.peer(target, node, Purpose::Appends)
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &NodeInfo) -> Peer {
-        self.peer(target, node, Lane::Control)
+        self.peer(target, node, Purpose::Heartbeats)
     }
 
     async fn new_snapshot_client(&mut self, target: u64, node: &NodeInfo) -> Peer {
-        self.peer(target, node, Lane::Data)
+        self.peer(target, node, Purpose::Seeding)
     }
+}
+
+/// What openraft uses a client for. Any client can send votes and transfers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    Appends,
+    Heartbeats,
+    Seeding,
 }
 
 /// The client for one peer.
 pub struct Peer {
     pub(super) target: RaftId,
-    /// The lane for append requests. All other requests have a fixed lane.
-    lane: Lane,
+    purpose: Purpose,
+    /// The term in which the client was created. Each new leader creates new ones.
+    term: Term,
     pub(super) shared: Arc<ClientContext>,
-    /// The number of consecutive failures to open the append stream.
-    failed_opens: u32,
-    /// The state of the log matching shortcut.
-    pub(super) search: Search,
-    pub(super) heartbeats: Heartbeats,
 }
 
-/// The delay before reopening a stream, doubled after each failure. openraft's backoff only delays
-/// requests, so without this a stream that fails to open is retried thousands of times a second.
+/// The delay before reopening an append stream. It doubles after each failure, up to a limit.
 const REOPEN_PAUSE: Duration = Duration::from_millis(10);
 const REOPEN_PAUSE_MOST: Duration = Duration::from_millis(160);
 
-fn reopen_pause(failed_opens: u32) -> Duration {
-    match failed_opens {
-        0 => Duration::ZERO,
-        failed => REOPEN_PAUSE_MOST.min(REOPEN_PAUSE * 2u32.pow((failed - 1).min(10))),
-    }
+fn reopen_pauses() -> impl Iterator<Item = Duration> {
+    let doubled = |pause: &Duration| Some(REOPEN_PAUSE_MOST.min(*pause * 2));
+    std::iter::successors(Some(REOPEN_PAUSE), doubled)
 }
 
 /// Maps a status to an openraft error. `Unreachable` backs off, whereas `Network` retries at once.
@@ -194,11 +196,24 @@ impl Peer {
         )))
     }
 
-    pub(super) fn append_request(
+    /// Sends a heartbeat. A late response still counts, from the time of its request.
+    async fn heartbeat(
         &self,
-        request: &AppendEntriesRequest<TypeConfig>,
-    ) -> wire::AppendRequest {
-        append_to_wire(&self.shared, self.target, request)
+        request: wire::AppendRequest,
+    ) -> Result<wire::AppendResponse, RpcError> {
+        let peers = &self.shared.peers;
+        let limit = self.shared.config.answer_limit;
+        if let Some(route) = &peers.route
+            && let Some(address) = peers.way_to(self.target)
+        {
+            let call = route
+                .heartbeat(&address, request)
+                .map_ok(tonic::Response::new);
+            return self.limited(RPCTypes::AppendEntries, limit, call).await;
+        }
+        let mut client = self.client(Lane::Control)?;
+        let call = client.heartbeat(request);
+        self.limited(RPCTypes::AppendEntries, limit, call).await
     }
 
     async fn ask_for_vote(
@@ -212,7 +227,7 @@ impl Peer {
             envelope: self.shared.peers.envelope(self.target),
             vote: Some(types::vote_to_wire(&rpc.vote)),
             last_log: rpc.last_log_id.as_ref().map(types::log_id_to_wire),
-            leader_transfer: rpc.leadership_transfer,
+            leader_transfer: rpc.leadership_transfer_from.is_some(),
         };
         let response = if pre {
             self.limited(RPCTypes::Vote, limit, client.pre_vote(request))
@@ -223,14 +238,12 @@ impl Peer {
         };
         let vote = types::vote_from_wire(response.vote).map_err(|status| rpc_error(&status))?;
         let theirs = response.last_log.map(types::log_id_from_wire);
+        let term = Term(rpc.vote.leader_id.term);
+        if !pre {
+            self.shared.hints.record(self.target, term, theirs);
+        }
         if response.granted && !pre {
-            let term = Term(rpc.vote.leader_id.term);
-            let of = |log_id: &Option<RaftLogId>| log_id.as_ref().map(types::to_log_id);
             self.shared.peers.promises.voted(self.target, term);
-            self.shared
-                .peers
-                .ends
-                .voted(term, of(&rpc.last_log_id), self.target, of(&theirs));
         }
         Ok(VoteResponse {
             vote,
@@ -246,18 +259,26 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+        _option: RPCOption,
+    ) -> AppendResult {
         self.check_silence()?;
-        let request = self.append_request(&rpc);
-        let response = self.heartbeat(request, option.soft_ttl()).await?;
+        let request = append_to_wire(&self.shared, self.target, &rpc);
+        let response = tokio::select! {
+            biased;
+            () = self.shared.peers.stop.wait() => return Err(rpc_error(&closed::status())),
+            response = self.heartbeat(request) => response?,
+        };
         self.shared.note_response(self.target, &response);
-        self.shared.check_denial(self.target, &response)?;
-        Ok(match append_from_wire(response)? {
-            Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
-            Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
-            Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-        })
+        self.shared
+            .check_denial(self.target, self.term, &response)?;
+        append_from_wire(response)
+    }
+
+    fn backoff(&self) -> Option<Backoff> {
+        match self.purpose {
+            Purpose::Appends => Some(Backoff::new(reopen_pauses())),
+            Purpose::Heartbeats | Purpose::Seeding => None,
+        }
     }
 
     fn stream_append<'s, S>(
@@ -268,50 +289,20 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        if self.lane == Lane::Control {
+        if self.purpose == Purpose::Heartbeats {
             return stream_append_sequential(self, input, option);
         }
-        let peers = &self.shared.peers;
-        let group_stop = peers.route.as_ref().map(|_| peers.stop.clone());
+        let stop = self.shared.peers.stop.clone();
         let opening: Opening<'s> = Box::pin(async move {
-            let mut input = input.fuse();
-            let mut first = None;
-            if self.search != Search::Over {
-                let patience = self.shared.config.heartbeat_interval;
-                match tokio::time::timeout(patience, input.next()).await {
-                    Ok(Some(request)) => first = Some(request),
-                    Ok(None) => return Ok(futures::stream::empty().boxed()),
-                    // openraft issues search steps without delay, so a timeout means that it is not
-                    // searching.
-                    Err(_) => self.search = Search::Over,
-                }
-            }
-            if let Some(request) = &first
-                && let Some(matching) = self.has_all_of(request).await
-            {
-                return Ok(futures::stream::iter([Ok(Ok(Some(matching)))]).boxed());
-            }
-
-            let input = futures::stream::iter(first).chain(input);
-            let pause =
-                reopen_pause(self.failed_opens).max(self.shared.peers.spaces.pause(self.target.0));
+            let pause = self.shared.peers.spaces.pause(self.target.0);
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
-            let opened = self.open_stream(input).await;
-            self.failed_opens = if opened.is_ok() {
-                0
-            } else {
-                self.failed_opens.saturating_add(1)
-            };
-            let answers = opened?;
+            let answers = self.open_stream(input).await?;
             let timeout = self.timeout(RPCTypes::AppendEntries, self.shared.config.answer_limit);
             Ok(answers.into_stream(timeout))
         });
-        match group_stop {
-            Some(stop) => until_stopped(stop, opening),
-            None => opening,
-        }
+        until_stopped(stop, opening)
     }
 
     async fn vote(
@@ -414,6 +405,7 @@ impl Peer {
         let shared = Arc::clone(&self.shared);
         Ok(AppendResponses {
             target,
+            term: self.term,
             shared,
             responses,
             budget,
@@ -493,6 +485,7 @@ async fn pump<S>(
 /// A peer's responses, in request order.
 struct AppendResponses {
     target: RaftId,
+    term: Term,
     shared: Arc<ClientContext>,
     responses: Streaming<wire::AppendResponse>,
     budget: Arc<Budget>,
@@ -540,11 +533,15 @@ impl AppendResponses {
                         return Some(Err(rpc_error(&status)));
                     }
                     self.shared.note_response(self.target, &response);
-                    self.shared.note_promise(self.target, &response);
-                    if let Err(denial) = self.shared.check_denial(self.target, &response) {
+                    self.shared.note_promise(self.target, self.term, &response);
+                    if let Err(denial) = self.shared.check_denial(self.target, self.term, &response)
+                    {
                         return Some(Err(denial));
                     }
-                    let answer = append_from_wire(response);
+                    let mut answer = append_from_wire(response);
+                    if let Ok(Err(AppendError::Conflict { hint, .. })) = &mut answer {
+                        *hint = self.shared.hints.take(self.target, self.term);
+                    }
                     if let (Ok(Ok(Some(last))), Some(sent)) = (&answer, sent) {
                         self.shared.peers.timings.acknowledged(
                             self.target,
@@ -570,17 +567,18 @@ impl AppendResponses {
     }
 }
 
-pub(super) fn append_from_wire(response: wire::AppendResponse) -> AppendResult {
+fn append_from_wire(response: wire::AppendResponse) -> AppendResult {
     Ok(match response.result {
         Some(append_response::Result::Matching(matching)) => {
             Ok(matching.log_id.map(types::log_id_from_wire))
         }
         Some(append_response::Result::Conflict(log_id)) => {
-            Err(StreamAppendError::Conflict(types::log_id_from_wire(log_id)))
+            let log_id = types::log_id_from_wire(log_id);
+            Err(AppendError::Conflict { log_id, hint: None })
         }
         Some(append_response::Result::HigherVote(vote)) => {
             let vote = types::vote_from_wire(Some(vote)).map_err(|status| rpc_error(&status))?;
-            Err(StreamAppendError::HigherVote(vote))
+            Err(AppendError::HigherVote(vote))
         }
         None => return Err(rpc_error(&Status::data_loss("an answer without a result"))),
     })
@@ -593,6 +591,7 @@ pub(super) struct ClientContext {
     pub(super) config: NodeConfig,
     pub(super) holds: SeedHolds,
     pub(super) notes: CommitNotes,
+    hints: ConflictHints,
 }
 
 impl ClientContext {
@@ -612,41 +611,37 @@ impl ClientContext {
         }
     }
 
-    /// This node's vote, if it voted for itself. That is the case while it leads.
-    pub(super) fn own_vote(&self) -> Option<Vote> {
-        self.engine
-            .vote()
-            .filter(|vote| vote.node == Some(self.peers.this()))
+    /// Whether this node is still in `term`.
+    fn is_current(&self, term: Term) -> bool {
+        self.engine.vote().is_some_and(|vote| vote.term == term)
     }
 
     /// Records that the peer has acknowledged an entry as durable.
-    pub(super) fn note_promise(&self, peer: RaftId, response: &wire::AppendResponse) {
+    fn note_promise(&self, peer: RaftId, term: Term, response: &wire::AppendResponse) {
         if let Some(append_response::Result::Matching(matching)) = &response.result
-            && let (Some(vote), Some(matched)) = (self.own_vote(), matching.log_id)
+            && let Some(matched) = matching.log_id
+            && self.is_current(term)
         {
             let matched = types::plain_log_id_from_wire(matched);
-            self.peers.promises.acknowledged(
-                peer,
-                vote.term,
-                matched,
-                self.engine.applied().log_id,
-            );
+            self.peers
+                .promises
+                .acknowledged(peer, term, matched, self.engine.applied().log_id);
         }
     }
 
     /// Rejects a conflict at an entry that the peer has acknowledged. openraft assumes that this
     /// cannot happen.
-    pub(super) fn check_denial(
+    fn check_denial(
         &self,
         peer: RaftId,
+        term: Term,
         response: &wire::AppendResponse,
     ) -> Result<(), RpcError> {
         let Some(append_response::Result::Conflict(missing)) = &response.result else {
             return Ok(());
         };
         let missing = types::plain_log_id_from_wire(*missing);
-        let denied = |vote: Vote| self.peers.promises.is_denied(peer, vote.term, missing);
-        if !self.own_vote().is_some_and(denied) {
+        if !self.is_current(term) || !self.peers.promises.is_denied(peer, term, missing) {
             return Ok(());
         }
         Err(rpc_error(&Status::data_loss(format!(
@@ -663,10 +658,7 @@ mod tests {
 
     #[test]
     fn reopening_backs_off_exponentially() {
-        let pauses: Vec<u128> = (0..8)
-            .map(|failed| reopen_pause(failed).as_millis())
-            .collect();
-        assert_eq!(pauses, [0, 10, 20, 40, 80, 160, 160, 160]);
-        assert_eq!(reopen_pause(u32::MAX), REOPEN_PAUSE_MOST);
+        let pauses = reopen_pauses().map(|pause| pause.as_millis());
+        assert!(pauses.take(6).eq([10, 20, 40, 80, 160, 160]));
     }
 }

@@ -18,8 +18,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal};
-use openraft::metrics::{RaftMetrics, RaftServerMetrics};
-use openraft::type_config::alias::WatchReceiverOf;
+use openraft::metrics::RaftMetrics;
 use openraft::{Instant as _, LinearizerOption, Raft, RaftState, ServerState};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};
@@ -30,7 +29,7 @@ use super::freshness::Freshness;
 use super::leader_contact::LeaderContact;
 use super::log_store::{LogStore, SwitchGate};
 use super::peers::Peers;
-use super::quorum::of_quorum;
+use super::read_index::{Deposed, Rounds, Witness};
 use super::snapshot::SeedHolds;
 use super::state_machine::{StateMachine, StopReason, cause_of_storage};
 use super::vote_saves::VoteSaves;
@@ -42,10 +41,9 @@ use crate::consensus::{
 };
 use crate::groups::elections::Seat;
 use crate::groups::{Group, Groups};
-use crate::openraft_gaps::cancellation::finish_if;
 use crate::openraft_gaps::commit_notes::CommitNotes;
-use crate::openraft_gaps::lost_transfer::PendingTransfer;
-use crate::openraft_gaps::read_index::{Deposed, Rounds, Witness};
+use crate::openraft_gaps::restart_lease::RestartLease;
+use crate::openraft_gaps::role_changes;
 use crate::options::{NodeConfig, openraft_config};
 use crate::types::{
     self, ApplyOutcome, CommittedLeaderId, Membership, Proposal, RaftVote, Responder,
@@ -74,6 +72,7 @@ pub struct CoreState {
     /// This node's advertised address. The membership may still have an older one.
     pub(crate) own_address: Arc<str>,
     pub(crate) raft: Raft<TypeConfig, StateMachine>,
+    role_changes: watch::Receiver<()>,
     pub(crate) applied: watch::Sender<Option<LogId>>,
     pub(crate) stop: StopReason,
     /// Set if a read of the log has failed on damage that was not repaired.
@@ -98,7 +97,7 @@ pub struct CoreState {
     pub(crate) leader_contact: LeaderContact,
     pub(crate) pulses: Pulses,
     pub(crate) precedence: Precedence,
-    pub(crate) pending_transfer: PendingTransfer,
+    pub(crate) restart_lease: RestartLease,
     pub(crate) seed_holds: SeedHolds,
     pub(crate) commit_notes: CommitNotes,
     pub(crate) vote_saves: VoteSaves,
@@ -206,6 +205,7 @@ impl Core {
             id: identity.raft_id.0,
             engine: engine.clone(),
             own_address: identity.advertise.into(),
+            role_changes: role_changes::watch(raft.server_metrics()),
             raft,
             applied,
             stop,
@@ -220,7 +220,7 @@ impl Core {
             leader_contact: LeaderContact::default(),
             pulses: Pulses::new(&config),
             precedence: Precedence::default(),
-            pending_transfer: PendingTransfer::default(),
+            restart_lease: RestartLease::default(),
             seed_holds: holds,
             commit_notes: notes,
             vote_saves,
@@ -241,24 +241,12 @@ impl Core {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Runs a call to openraft that the end of the core may cancel; see
-    /// [`crate::openraft_gaps::cancellation`].
-    pub(crate) async fn cancellable<T: Send + 'static>(
-        &self,
-        call: impl Future<Output = T> + Send + 'static,
-    ) -> T {
-        let has_ended = || self.raft.metrics().borrow_watched().running_state.is_err();
-        finish_if(has_ended, call).await
-    }
-
     /// Reads from openraft's state, after all that the core has in its queue.
     pub(crate) async fn read_state<T: Send + 'static>(
         &self,
         read: impl FnOnce(&RaftState<TypeConfig>) -> T + Send + 'static,
     ) -> Result<T, Fatal<TypeConfig>> {
-        let raft = self.raft.clone();
-        let call = async move { raft.with_raft_state(read).await };
-        self.cancellable(call).await
+        self.raft.with_raft_state(read).await
     }
 
     /// The reason why the core has stopped or was asked to stop, if any.
@@ -351,7 +339,7 @@ impl Core {
     }
 
     pub(crate) fn watch(&self) -> ServerWatch {
-        ServerWatch(self.raft.server_metrics())
+        ServerWatch(self.role_changes.clone())
     }
 
     /// Waits until the core has stopped, for whatever reason.
@@ -483,7 +471,7 @@ impl Core {
     }
 
     /// Runs a new quorum round as the leader of `term` and returns the read index; see
-    /// [`crate::openraft_gaps::read_index`]. Times out after the maximum election timeout.
+    /// [`crate::raft::read_index`]. Times out after the maximum election timeout.
     pub(crate) async fn leader_read_index(
         &self,
         term: Option<Term>,
@@ -548,12 +536,23 @@ impl Core {
     pub(crate) async fn accepts_proposals(&self) -> bool {
         // This checks the same lease that openraft checks for a proposal.
         let option = LinearizerOption::new(None, true);
-        let raft = self.raft.clone();
-        let lease = self.cancellable(async move { raft.get_read_linearizer(option).await });
+        let lease = self.raft.get_read_linearizer(option);
         matches!(
             tokio::time::timeout(self.config.election_timeout.end, lease).await,
             Ok(Ok(_))
         )
+    }
+
+    /// Waits until this leader has committed an entry of its term, or no longer leads. Returns
+    /// `false` after `limit`, or if the core stops.
+    pub(crate) async fn wait_first_commit(&self, limit: Duration) -> bool {
+        let is_decided = |metrics: &RaftMetrics<TypeConfig>| {
+            let committed = metrics.cluster_committed.as_ref().map(to_log_id);
+            let is_own = committed.is_some_and(|log_id| log_id.term.0 == metrics.current_term);
+            is_own || metrics.state != ServerState::Leader
+        };
+        let wait = self.raft.wait(Some(limit));
+        wait.metrics(is_decided, "the first commit").await.is_ok()
     }
 
     /// Waits until `log_id` is applied on this node.
@@ -596,19 +595,8 @@ impl Core {
 
     /// The time since a quorum surely followed this leader.
     fn age_of_quorum(&self) -> Option<Duration> {
-        let metrics = self.metrics();
-        let by_openraft = metrics.last_quorum_acked?.elapsed();
-        let age_of = |id| {
-            if id == self.id {
-                return Some(by_openraft);
-            }
-            let seen = metrics.heartbeat.as_ref()?.get(&id).copied()??;
-            let seen = Instant::now().checked_sub(seen.elapsed())?;
-            let surely = self.peers.ack_skew.correct(RaftId(id), seen);
-            Some(surely.elapsed())
-        };
-        let voter_sets = metrics.membership_config.membership().get_joint_config();
-        of_quorum(voter_sets, age_of)
+        let acknowledged = self.raft.metrics().borrow_watched().last_quorum_acked?;
+        Some(acknowledged.elapsed())
     }
 
     /// The log id of the newest declared snapshot.
@@ -659,9 +647,15 @@ impl Core {
             .heartbeat
             .as_ref()
             .and_then(|all| all.get(&id).copied().flatten());
+        // openraft counts from the request, so a member on a long link would look silent.
+        let since_arrival = self
+            .peers
+            .positions
+            .age(RaftId(id))
+            .unwrap_or(Duration::MAX);
         PeerProgress {
             matched: matched.map(|log_id| LogIndex(log_id.index())),
-            last_answer: answered.map(|at| at.elapsed()),
+            last_answer: answered.map(|at| at.elapsed().min(since_arrival)),
         }
     }
 
@@ -723,9 +717,7 @@ impl Core {
     /// Like [`Self::shutdown`], for a known cause.
     pub(crate) async fn shutdown_with_cause(&self, cause: StopCause, why: &str) {
         self.stop.set_with_cause(cause, why);
-        let raft = self.raft.clone();
-        let shutdown = finish_if(|| true, async move { raft.shutdown().await });
-        match tokio::time::timeout(SHUTDOWN_LIMIT, shutdown).await {
+        match tokio::time::timeout(SHUTDOWN_LIMIT, self.raft.shutdown()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => tracing::error!(%error, "the consensus failed during shutdown"),
             Err(_) => tracing::error!("the consensus cannot shut down: a disk operation hangs"),
@@ -734,7 +726,7 @@ impl Core {
 }
 
 /// Watches the metrics that rarely change. The full metrics change with every entry.
-pub(crate) struct ServerWatch(WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>);
+pub(crate) struct ServerWatch(watch::Receiver<()>);
 
 fn proposed(result: WriteResult) -> Proposed {
     match result {

@@ -4,12 +4,15 @@
 //! | module | role |
 //! | --- | --- |
 //! | `core` | the handle; implements [`crate::consensus::Consensus`] |
+//! | `startup` | how a node that has started joins the elections |
 //! | `transfer` | the handle's choice of a successor, and the transfer of leadership |
 //! | `log_store` | the journal as openraft's log |
 //! | `journal_driver` | writes the journal from the runtime's thread |
 //! | `state_machine` | the engine's pages as openraft's state machine |
-//! | [`client`], `search`, `snapshot` | requests to peers: appends and votes, log matching, seeding instructions |
-//! | `heartbeats` | a leader's heartbeats, whose late responses count |
+//! | [`client`], `snapshot` | requests to peers: appends, heartbeats and votes; seeding instructions |
+//! | `conflict_hints` | where the logs of a new leader's voters end |
+//! | `heartbeats` | the timer of a leader's heartbeats |
+//! | `read_index` | quorum rounds, which confirm the leader for a read |
 //! | [`peers`], [`addresses`], `budget` | connections, addresses, flow control |
 //! | `questions` | probes and read indexes, on streams that stay open |
 //! | `promises`, `space` | the votes, acknowledgements and free space that peers have reported |
@@ -36,6 +39,7 @@
 pub mod addresses;
 pub(crate) mod budget;
 pub mod client;
+mod conflict_hints;
 pub(crate) mod core;
 pub(crate) mod freshness;
 pub(crate) mod heartbeats;
@@ -48,9 +52,10 @@ pub mod peers;
 pub(crate) mod promises;
 pub(crate) mod questions;
 pub(crate) mod quorum;
-pub(crate) mod search;
+pub(crate) mod read_index;
 pub(crate) mod snapshot;
 pub(crate) mod space;
+mod startup;
 pub(crate) mod state_machine;
 mod transfer;
 pub(crate) mod vote_saves;

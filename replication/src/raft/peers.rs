@@ -24,13 +24,12 @@ use super::addresses::AddressBook;
 use super::links::Links;
 use super::promises::Promises;
 use super::questions::Questions;
+use super::read_index::Probe;
 use super::snapshot::PeerPositions;
 use super::space::{Spaces, level_of};
 use super::state_machine::StopReason;
 use crate::groups::lines::Route;
 use crate::node::forward::never_sent;
-use crate::openraft_gaps::log_search::{AckSkew, VoterLogEnds};
-use crate::openraft_gaps::read_index::Probe;
 use crate::openraft_gaps::silence::Silence;
 use crate::options::Reach;
 use crate::timings::Timings;
@@ -94,8 +93,6 @@ pub struct Peers {
     pub(crate) address_book: AddressBook,
     pub(crate) positions: PeerPositions,
     pub(crate) promises: Arc<Promises>,
-    pub(crate) ends: VoterLogEnds,
-    pub(crate) ack_skew: AckSkew,
     pub(crate) spaces: Spaces,
     pub(crate) silence: Silence,
     pub(crate) timings: Arc<Timings>,
@@ -124,8 +121,6 @@ impl Peers {
             members: Mutex::default(),
             positions: PeerPositions::default(),
             promises: promises.unwrap_or_default(),
-            ends: VoterLogEnds::default(),
-            ack_skew: AckSkew::default(),
             spaces: Spaces::default(),
             silence: Silence::default(),
             timings: Arc::default(),

@@ -112,6 +112,11 @@ impl PeerPositions {
         self.0.lock().insert(peer, PeerPosition { matching, at });
     }
 
+    /// The time since the last such response of `peer` has arrived.
+    pub(crate) fn age(&self, peer: RaftId) -> Option<Duration> {
+        Some(self.0.lock().get(&peer)?.at.elapsed())
+    }
+
     /// Ranks `members` as sources for `target`, with `this` as the leader. Responses before `since`
     /// are ignored.
     pub(crate) fn sources(

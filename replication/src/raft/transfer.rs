@@ -5,16 +5,35 @@ use std::time::Duration;
 
 use calamus_engine::replica::SpaceLevel;
 use openraft::metrics::RaftMetrics;
+use openraft::raft::TransferLeaderRequest;
+use openraft::type_config::TypeConfigExt;
 
-use super::core::{Core, PeerProgress, RaftRole};
-use crate::types::TypeConfig;
+use super::core::{Core, PeerProgress};
+use crate::types::{NO_NODE, RaftVote, TypeConfig};
 
 impl Core {
-    /// Transfers leadership to `to` and waits until another node leads.
-    pub(crate) async fn transfer(&self, to: u64, limit: Duration) -> Result<(), String> {
-        if let RaftRole::Elected { term } = self.role() {
-            self.pending_transfer.begin(term);
+    /// Whether member `id` accepts a heartbeat that is sent from now on. An earlier response may be
+    /// from a process that has ended since.
+    pub(crate) async fn answers_now(&self, id: u64) -> bool {
+        let asked = TypeConfig::now();
+        if self.raft.trigger().heartbeat().await.is_err() {
+            return false;
         }
+        let has_answered = |metrics: &RaftMetrics<TypeConfig>| {
+            let sent = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
+            sent.is_some_and(|sent| *sent >= asked)
+        };
+        let wait = self.raft.wait(Some(self.config.election_timeout.end));
+        wait.metrics(has_answered, "a new response").await.is_ok()
+    }
+
+    /// Transfers leadership to `to` and waits until another node leads. If none does within an
+    /// election timeout, openraft lets this node campaign again.
+    pub(crate) async fn transfer(&self, to: u64, limit: Duration) -> Result<(), String> {
+        // A successor that has just restarted campaigns only after a message from this leader, and
+        // a transfer ends the heartbeats.
+        let heartbeat = self.raft.trigger().heartbeat().await;
+        heartbeat.map_err(|error| error.to_string())?;
         self.raft
             .trigger()
             .transfer_leader(to)
@@ -38,6 +57,14 @@ impl Core {
         if let Err(error) = self.transfer(to, self.config.election_timeout.end).await {
             tracing::warn!(error, "leadership was not handed over");
         }
+    }
+
+    /// Drops this node's lease for the leader of `vote`. Returns false if the core has stopped.
+    pub(crate) async fn drop_lease(&self, vote: RaftVote) -> bool {
+        self.restart_lease.end(&vote);
+        // A transfer to no node has no other effect. openraft ignores it if the vote has changed.
+        let transfer = TransferLeaderRequest::new(vote, NO_NODE, None);
+        self.raft.handle_transfer_leader(transfer).await.is_ok()
     }
 
     /// The best voter to transfer leadership to.

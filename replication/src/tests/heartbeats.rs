@@ -1,4 +1,4 @@
-//! Heartbeats count on slow links and slow disks.
+//! Heartbeats count on slow links and slow disks, and wake no more than they must.
 
 use std::time::Duration;
 
@@ -7,6 +7,8 @@ use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::raft::v1::raft_client::RaftClient;
+use futures::FutureExt;
+use openraft::async_runtime::watch::WatchReceiver;
 use tokio::runtime::Runtime;
 use tokio::time::{Instant, timeout};
 
@@ -31,7 +33,7 @@ fn a_late_response_counts_from_the_time_of_its_heartbeat() {
     // Every heartbeat from then on is delayed, and no append is in flight any more.
     let all_are_late = Instant::now() + delay * 3;
     retry("a late response counts", || {
-        let answered = Instant::now() - core.progress(102).last_answer?;
+        let answered = Instant::now() - core.age()?;
         (answered > all_are_late).then_some(())
     });
     let age = core.age().expect("a quorum has answered");
@@ -83,5 +85,41 @@ fn a_heartbeat_waits_only_for_the_sync_of_the_entry_that_it_names() {
     assert_eq!(for_unsynced, None, "a crash would lose this entry");
     // The held entry must not commit while the nodes stop.
     cluster.write("after", b"y");
+    cluster.close();
+}
+
+#[simulated]
+fn a_follower_whose_sync_hangs_is_no_successor() {
+    let cluster = TestCluster::start(3);
+    let core = cluster.nodes[0].node().core();
+    cluster.nodes[1].disk.hang_syncs(true);
+    cluster.write("unsynced", b"x");
+    let successor = || core.successor_except(&[103].into());
+    retry("it is no successor", || successor().is_none().then_some(()));
+    cluster.nodes[1].disk.hang_syncs(false);
+    retry("it answers again", successor);
+    cluster.close();
+}
+
+#[simulated]
+fn an_idle_follower_wakes_its_core_only_for_heartbeats_and_signals_no_change_of_role() {
+    const HEARTBEATS: usize = 20;
+    let cluster = TestCluster::start(2);
+    let follower = &cluster.nodes[1];
+    let core = follower.node().core();
+    let mut role = core.watch();
+    let mut metrics = core.raft.metrics();
+    // The core publishes its metrics each time that it has woken up.
+    let mut contacts = Vec::new();
+    follower.on(async {
+        core.changed(&mut role).await;
+        while contacts.len() < HEARTBEATS {
+            metrics.changed().await.expect("the core runs");
+            contacts.push(metrics.borrow_watched().last_leader_contact);
+        }
+    });
+    contacts.dedup();
+    assert!(contacts.len() > HEARTBEATS * 3 / 4, "{contacts:?}");
+    assert_eq!(core.changed(&mut role).now_or_never(), None);
     cluster.close();
 }

@@ -15,6 +15,7 @@ mod pulses;
 mod questions;
 mod refusals;
 mod replication;
+mod restarts;
 mod restoring;
 mod rounds;
 mod scripted;

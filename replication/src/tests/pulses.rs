@@ -14,7 +14,6 @@ use tonic::Code;
 
 use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
 use super::support::CLUSTER;
-use crate::cluster::failover::drop_lease;
 use crate::options::{NodeConfig, Reach};
 use crate::types;
 
@@ -163,7 +162,7 @@ fn a_leader_that_returns_in_time_is_protected_again() {
     };
 
     let campaigning = core.precedence.begin(vote);
-    assert!(voter.on(drop_lease(core, vote)));
+    assert!(voter.on(core.drop_lease(vote)));
     assert!(grants_pre_vote());
     drop(campaigning);
     retry("the voter protects its leader", || {

@@ -118,9 +118,22 @@ fn resuming_a_term_after_a_restart_is_detected() {
         fail_points,
         ..NodeConfig::default()
     };
-    let (before, after) = terms_around_a_restart(&config);
-    assert_eq!(
-        after, before,
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let mut node = TestNode::create(root.path(), "n1", 101, &config);
+    node.on(node.node().bootstrap()).expect("an empty log");
+    let before = retry("it leads", || node.leading());
+    node.kill();
+    node.restart();
+    let has_resumed = retry("it leads or stops", || {
+        match *node.node().leadership().borrow() {
+            Leadership::Leading { term } => Some(term == before),
+            // In a debug build, openraft asserts against this fault.
+            Leadership::Stopped { .. } => Some(true),
+            Leadership::Following { .. } => None,
+        }
+    });
+    assert!(
+        has_resumed,
         "the injected fault has no effect, so the test above proves nothing"
     );
 }

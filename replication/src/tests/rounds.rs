@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use calamus_kernel::simulated;
 use futures::{FutureExt, poll};
-use openraft::ReadPolicy;
 use tokio::runtime::Runtime;
 
 use super::cluster::{TestNode, retry};
@@ -108,12 +107,10 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
         (first.arrived(append) && second.arrived(append)).then_some(())
     });
 
-    // Both reads reach the core before any response does.
+    // The read reaches the core before any response does.
     let mut read = Box::pin(core.leader_read_index(None));
-    let mut openrafts = Box::pin(core.raft.get_read_linearizer(ReadPolicy::ReadIndex));
     node.on(async {
         assert!(poll!(&mut read).is_pending());
-        assert!(poll!(&mut openrafts).is_pending());
         core.raft
             .with_raft_state(|_| ())
             .await
@@ -133,11 +130,9 @@ fn a_response_to_an_earlier_request_does_not_confirm_a_read() {
         second.arrived(commit).then_some(())
     });
     second.let_appends_to(append);
-    let fooled = node.on(&mut openrafts).is_ok();
-    assert!(
-        fooled,
-        "openraft no longer confuses the responses: `openraft_gaps::read_index` can be removed"
-    );
+    retry("the old response has arrived", || {
+        (core.progress(103).matched == Some(last.index)).then_some(())
+    });
     assert!(
         node.on(async { (&mut read).now_or_never() }).is_none(),
         "no probe has been answered since the read began"

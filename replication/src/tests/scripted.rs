@@ -83,6 +83,11 @@ impl ScriptedPeer {
             .send_replace(place.expect("it has arrived") + 1);
     }
 
+    /// Lets all appends be answered again.
+    pub(super) fn let_appends(&self) {
+        self.answered.send_replace(PLENTY);
+    }
+
     /// Lets all heartbeats be answered again.
     pub(super) fn let_heartbeats(&self) {
         self.heartbeats.add_permits(PLENTY);
@@ -216,14 +221,7 @@ impl Raft for ScriptedPeer {
             .await
             .expect("never closed")
             .forget();
-        let request = request.get_ref();
-        if !request.frames.is_empty() {
-            self.arrived.lock().push(Arrived {
-                last: last_of(request),
-                frames: request.frames.len(),
-            });
-        }
-        Ok(Response::new(answer(request, &self.entries)))
+        Ok(Response::new(answer(request.get_ref(), &self.entries)))
     }
 
     async fn vote(

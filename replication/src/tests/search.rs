@@ -1,7 +1,5 @@
 //! How a new leader finds the end of each follower's log.
 
-use std::time::Duration;
-
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_kernel::simulated;
 use tokio::runtime::Runtime;
@@ -11,7 +9,7 @@ use super::rounds::leader_of_scripted;
 use super::scripted::{Arrived, ScriptedPeer};
 use crate::options::NodeConfig;
 
-/// Enough that openraft's search takes several steps.
+/// Enough that a bisection would take several steps.
 const ENTRIES: u64 = 200;
 
 /// Restarts and re-elects a leader with a long log. Its two peers report `said` entries but have
@@ -19,11 +17,7 @@ const ENTRIES: u64 = 200;
 /// election and the other may arrive too late to serve as a hint.
 fn elected_again(said: u64, entries: u64) -> (Vec<Arrived>, LogId) {
     let root = tempfile::tempdir().expect("a temporary directory");
-    // Keep the probe's result valid even on a busy machine.
-    let config = NodeConfig {
-        heartbeat_interval: Duration::from_secs(20),
-        ..NodeConfig::default()
-    };
+    let config = NodeConfig::default();
     let runtime = Runtime::new().expect("threads");
     let (mut node, peers) = leader_of_scripted(root.path(), config, &runtime);
     while last(&node).index.0 + 1 < ENTRIES {
@@ -100,16 +94,15 @@ fn an_up_to_date_peer_receives_the_first_entry_at_once() {
         }),
         "{sent:?}"
     );
-    // If the other peer was faster, openraft's last step is sent, because it announces the commit.
-    let frames: usize = sent.iter().map(|append| append.frames).sum();
-    assert!(frames <= 10, "{sent:?}");
+    assert_eq!(sent.len(), 1, "{sent:?}");
 }
 
 #[simulated]
-fn a_peer_is_sent_what_it_lacks_and_little_of_what_it_has() {
+fn a_peer_is_sent_what_it_lacks_and_nothing_of_what_it_has() {
     let (appends, _) = elected_again(ENTRIES - 3, ENTRIES - 3);
     let frames: usize = appends.iter().map(|append| append.frames).sum();
-    assert!((4..=16).contains(&frames), "{appends:?}");
+    // The first entry of the term is sent twice, because it conflicts at first.
+    assert_eq!(frames, 3 + 2, "{appends:?}");
 }
 
 /// The log end in a vote is only a hint, which the probe verifies.

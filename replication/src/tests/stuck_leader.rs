@@ -6,8 +6,11 @@ use std::time::{Duration, Instant};
 use calamus_kernel::simulated;
 use tokio::runtime::Runtime;
 
-use super::cluster::{TestCluster, retry};
+use super::cluster::{TIMEOUT, TestCluster, retry};
 use super::rounds::leader_with_own_timeouts;
+use super::scripted::ScriptedPeer;
+use crate::cluster::leadership;
+use crate::error::NodeError;
 use crate::options::NodeConfig;
 use crate::test_requests::{put, txn};
 
@@ -21,27 +24,80 @@ fn long_timeouts() -> NodeConfig {
     }
 }
 
+/// The scripted peers never campaign, like voters that lack entries.
 #[simulated]
-#[ignore = "long"]
-fn a_leader_steps_down_after_a_lost_transfer_and_both_nodes_can_start_again() {
+fn a_leader_campaigns_again_after_a_lost_transfer() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let runtime = Runtime::new().expect("threads");
+    let (node, _peers) = leader_with_own_timeouts(root.path(), &NodeConfig::default(), &runtime);
+    let term = node.leading();
+    node.on(node.node().core().clone().try_transfer(102));
+    retry("it leads a later term", || {
+        (node.leading() > term).then_some(())
+    });
+    node.put("after", b"x").expect("it leads");
+}
+
+#[simulated]
+fn a_cluster_works_again_when_the_successor_of_a_lost_transfer_returns() {
     let mut cluster = TestCluster::start(2);
     cluster.write("before", b"x");
-    let first = cluster.leader_index();
-    let successor = 1 - first;
-    let successor_id = cluster.nodes[successor].identity.raft_id.0;
-    cluster.nodes[successor].kill();
-    let leader = &cluster.nodes[first];
-    let term = leader.node().core().term();
-    leader.on(leader.node().core().clone().try_transfer(successor_id));
-    retry("it has saved a later vote", || {
-        leader.engine().vote().filter(|vote| vote.term > term)
-    });
-
-    cluster.nodes[first].kill();
-    cluster.nodes[first].restart();
-    cluster.nodes[successor].restart();
+    cluster.nodes[1].kill();
+    let leader = &cluster.nodes[0];
+    leader.on(leader.node().core().clone().try_transfer(102));
+    cluster.nodes[1].restart();
     cluster.write("after", b"x");
     cluster.close();
+}
+
+#[simulated]
+fn a_transfer_does_not_trust_a_response_from_before_the_death_of_its_target() {
+    let mut cluster = TestCluster::start(3);
+    cluster.write("before", b"x");
+    cluster.nodes[1].kill();
+    let leader = &cluster.nodes[0];
+    let term = leader.leading();
+    let result = leader.on(leadership::transfer(leader.node().core(), "n2"));
+    assert!(matches!(result, Err(NodeError::Refused(_))), "{result:?}");
+    assert_eq!(leader.leading(), term);
+    cluster.close();
+}
+
+#[simulated]
+fn a_successor_that_has_just_restarted_takes_over() {
+    // No timer sends a heartbeat or starts an election in time.
+    let config = NodeConfig {
+        heartbeat_interval: TIMEOUT,
+        election_timeout: TIMEOUT * 2..TIMEOUT * 4,
+        ..NodeConfig::default()
+    };
+    let mut cluster = TestCluster::start_with(3, &config);
+    cluster.nodes[1].kill();
+    cluster.nodes[1].restart();
+    let leader = &cluster.nodes[0];
+    assert_eq!(
+        leader.on(leader.node().core().transfer(102, TIMEOUT / 4)),
+        Ok(())
+    );
+    cluster.led_by(|leader| leader == 1);
+    cluster.close();
+}
+
+/// With openraft's `quorum_loss_probe_interval`, the leader would be silent by then.
+#[simulated]
+fn a_leader_continues_at_once_if_its_quorum_returns_just_after_the_lease() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let runtime = Runtime::new().expect("threads");
+    let (node, peers) = leader_with_own_timeouts(root.path(), &NodeConfig::default(), &runtime);
+    let core = node.node().core();
+    peers.iter().for_each(ScriptedPeer::hold);
+    // The held heartbeats are too old to renew the lease, and so are those that wait after them.
+    let pause = core.config.election_timeout.end * 3 / 2;
+    retry("the lease has ended", || {
+        core.age().filter(|age| *age > pause)
+    });
+    peers.iter().for_each(ScriptedPeer::let_heartbeats);
+    assert!(node.on(core.accepts_proposals()));
 }
 
 #[simulated]

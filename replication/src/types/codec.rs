@@ -207,6 +207,9 @@ pub fn decode(bytes: &[u8]) -> Result<Membership, MembershipError> {
     if reader.offset != bytes.len() {
         return Err(reader.error(format!("{} bytes too many", bytes.len() - reader.offset)));
     }
+    if configs.iter().any(BTreeSet::is_empty) {
+        return Err(reader.error("a set of voters is empty".to_owned()));
+    }
     Membership::new(configs, infos).map_err(|error| reader.error(error.to_string()))
 }
 

@@ -21,7 +21,7 @@ use openraft::entry::{EntryPayload, RaftEntry};
 use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime, leader_id_std};
 use openraft::raft::ClientWriteResult;
 use openraft::vote::{RaftLeaderId, RaftVote as _};
-use openraft::{OptionalSend, RaftTypeConfig};
+use openraft::{ChangeMembers, OptionalSend, RaftTypeConfig};
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
@@ -39,11 +39,11 @@ pub type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
 /// A membership.
 pub type Membership = openraft::Membership<u64, NodeInfo>;
 /// A membership and the log id of the entry that holds it.
-pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, NodeInfo>;
+pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 /// The last log id and the membership of a snapshot.
-pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, NodeInfo>;
+pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 /// The payload of an entry.
-pub type EntryBody = EntryPayload<Proposal, u64, NodeInfo>;
+pub type EntryBody = EntryPayload<Proposal, Membership>;
 
 /// The type configuration.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +59,8 @@ impl RaftTypeConfig for TypeConfig {
     type Entry = Entry;
     type ErrorSource = BoxedErrorSource;
     type LeaderId = LeaderId;
+    type Membership = Membership;
+    type MembershipEdit = ChangeMembers<u64, NodeInfo>;
     type Node = NodeInfo;
     type NodeId = u64;
     type Payload = EntryBody;
@@ -196,14 +198,6 @@ impl RaftEntry for Entry {
 
     fn log_id_parts(&self) -> (&CommittedLeaderId, u64) {
         (self.log_id.committed_leader_id(), self.log_id.index())
-    }
-
-    fn set_log_id(&mut self, new: RaftLogId) {
-        assert!(
-            self.frame.is_none(),
-            "the log id of a sealed frame never changes"
-        );
-        self.log_id = new;
     }
 
     fn get_membership(&self) -> Option<Membership> {

@@ -53,7 +53,10 @@ pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeErr
             )));
         }
         inherited = Some(node.aim);
-        if membership.learner_ids().any(|learner| learner == *id) {
+        if membership
+            .non_write_voter_ids()
+            .any(|learner| learner == *id)
+        {
             lost_learners.insert(*id);
         }
     }

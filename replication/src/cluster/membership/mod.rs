@@ -26,6 +26,8 @@
 //!   live member's entry may get another address.
 //! - A change that would leave no live quorum is rejected. With force, it removes the dead voters
 //!   too.
+//! - A change waits until the leader has committed an entry of its term. Otherwise two leaders could
+//!   leave one joint membership in opposite directions, with quorums that do not overlap.
 //! - An error from openraft means *nothing was changed* only if the membership is still the same.
 //!   Both steps of a change return the same errors, but after the first step the change is in
 //!   progress.
@@ -204,6 +206,13 @@ fn ensure_leader(core: &Core) -> Result<Term, NodeError> {
     }
 }
 
+/// The error of a node that does not lead, or that is elected but reaches no quorum.
+fn not_leading(core: &Core) -> NodeError {
+    ensure_leader(core)
+        .err()
+        .unwrap_or(NodeError::NotLeader { leader: None })
+}
+
 /// Runs a change under the membership lock. Without the lock, the promotion task could mistake the
 /// joint membership between the two steps for an abandoned one.
 async fn change(core: &Core, change: Change, former: FormerVoters) -> Result<(), NodeError> {
@@ -213,6 +222,10 @@ async fn change(core: &Core, change: Change, former: FormerVoters) -> Result<(),
 
 /// Runs a change. The caller holds the membership lock.
 async fn change_locked(core: &Core, change: Change, former: FormerVoters) -> Result<(), NodeError> {
+    let may_change = core.wait_first_commit(CHANGE_LIMIT).await;
+    if !may_change {
+        return Err(not_leading(core));
+    }
     let before = core
         .effective_membership()
         .await
@@ -249,12 +262,14 @@ async fn change_locked(core: &Core, change: Change, former: FormerVoters) -> Res
                 )));
             }
             Err(match refusal {
-                ClientWriteError::ForwardToLeader(_) => ensure_leader(core)
-                    .err()
-                    .unwrap_or(NodeError::NotLeader { leader: None }),
+                ClientWriteError::ForwardToLeader(_) => not_leading(core),
                 ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(
                     busy,
                 )) => NodeError::Busy(busy.to_string()),
+                // This node was elected again after the wait.
+                ClientWriteError::ChangeMembershipError(
+                    ChangeMembershipError::UncommittedLeaderLog(_),
+                ) => not_leading(core),
                 other => NodeError::Refused(other.to_string()),
             })
         }

@@ -34,7 +34,7 @@ pub(crate) async fn promote(
     let membership = membership.membership();
     let ids = ids_named(membership, &request.name)?;
     // During a replacement two members share the name. Pick the learner.
-    let Some(id) = membership.learner_ids().find(|id| ids.contains(id)) else {
+    let Some(id) = membership.non_write_voter_ids().find(|id| ids.contains(id)) else {
         return Ok(ChangeProgress {
             done: is_settled(core, membership),
             lag: 0,
@@ -264,7 +264,7 @@ impl Looks {
 /// Whether the membership is joint, or has a learner that is to vote.
 fn is_unfinished(membership: &Membership) -> bool {
     let mut learners = membership
-        .learner_ids()
+        .non_write_voter_ids()
         .filter_map(|id| membership.get_node(&id));
     membership.get_joint_config().len() > 1 || learners.any(|node| node.aim == Aim::Voter)
 }
@@ -331,7 +331,7 @@ async fn next_change(core: &Core, membership: &Membership) -> Option<(Change, Fo
             .is_some_and(|node| node.aim == Aim::Voter)
     };
     let ready = membership
-        .learner_ids()
+        .non_write_voter_ids()
         .filter(|id| wants(id) && caught_up(id) && answers(core, *id));
     for learner in ready {
         if has_live_namesake(core, membership, learner).await {

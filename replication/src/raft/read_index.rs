@@ -2,10 +2,9 @@
 //!
 //! # Why not openraft's read index
 //!
-//! openraft credits a response on the append stream to every request that ends at the same log id.
-//! After an append that ends at index 100, it sends an empty one to announce the commit, which also
-//! ends at 100. The response to the first then counts for the second. A response that was delayed
-//! across an election can thus confirm a read, although another leader has committed newer entries.
+//! openraft confirms a read with a heartbeat to every member, which passes through the consensus on
+//! both sides. A round asks only a quorum, on streams that stay open, and a follower's read often
+//! needs no round at all.
 //!
 //! # Correctness
 //!
