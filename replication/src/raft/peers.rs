@@ -21,6 +21,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use super::addresses::AddressBook;
+use super::clearance::Clearance;
 use super::links::Links;
 use super::promises::Promises;
 use super::questions::Questions;
@@ -93,6 +94,7 @@ pub struct Peers {
     pub(crate) address_book: AddressBook,
     pub(crate) positions: PeerPositions,
     pub(crate) promises: Arc<Promises>,
+    pub(crate) clearance: Clearance,
     pub(crate) spaces: Spaces,
     pub(crate) silence: Silence,
     pub(crate) timings: Arc<Timings>,
@@ -121,6 +123,7 @@ impl Peers {
             members: Mutex::default(),
             positions: PeerPositions::default(),
             promises: promises.unwrap_or_default(),
+            clearance: Clearance::default(),
             spaces: Spaces::default(),
             silence: Silence::default(),
             timings: Arc::default(),
