@@ -110,8 +110,15 @@ pub(crate) fn forks(engine: &Engine) -> Result<Vec<wire::Fork>, String> {
 }
 
 /// Whether the end of `log` may be on this timeline.
-pub(crate) fn may_be_on(log: &History, timeline: u64) -> bool {
+fn may_be_on(log: &History, timeline: u64) -> bool {
     log.timeline == 0 || log.timeline == timeline
+}
+
+/// Whether `log` may be on the timeline that `fork` has left. A node that has stored a rival's
+/// promotion but not applied it names no timeline, so the era counts too.
+pub(crate) fn may_precede(log: &History, fork: &wire::Fork) -> bool {
+    let last = log.last.map(plain_log_id_from_wire);
+    era(last) <= era_of(fork.kept_term) && may_be_on(log, fork.forked_from)
 }
 
 pub(crate) fn refusal(reason: Reason, why: impl Into<String>) -> Refusal {
@@ -154,7 +161,7 @@ pub(crate) fn compare(parent: &Engine, child: &History) -> Result<(), Refusal> {
     if chain != Some(child.chain) && era(last) < era(own) {
         let forks = forks(parent).map_err(|why| refusal(Reason::NotNow, why))?;
         let fork = forks.into_iter().find(|fork| fork.era > era(last));
-        if fork.is_some_and(|fork| !may_be_on(child, fork.forked_from)) {
+        if fork.is_some_and(|fork| !may_precede(child, &fork)) {
             let why = "it has another history: this replica has followed another promotion";
             return Err(refusal(Reason::Foreign, why));
         }
@@ -179,6 +186,23 @@ pub(crate) fn compare(parent: &Engine, child: &History) -> Result<(), Refusal> {
             Reason::Purged,
             "it has purged this replica's next frame",
         ));
+    }
+    Ok(())
+}
+
+/// Refuses a copy of `source` that would take entries from `child` which it has not saved.
+/// `heard_era` is the latest era of which the child has heard.
+pub(crate) fn check_copy(source: &Engine, child: &History, heard_era: u64) -> Result<(), String> {
+    if let Err(refusal) = compare(source, child) {
+        let has_saved = refusal.fork.is_some_and(|fork| fork.era <= heard_era);
+        if refusal.reason() == Reason::Purged || has_saved {
+            return Ok(());
+        }
+        return Err(refusal.why);
+    }
+    // A damaged replica asks any node. If the members are lost, it may have more than all others.
+    if entries(child.last.map(plain_log_id_from_wire)) > entries(source.applied().log_id) {
+        return Err("it lacks this replica's last entries".to_owned());
     }
     Ok(())
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use boot_time::Instant;
 use calamus_engine::replica::{Engine, FailPoints, LogId};
 use calamus_proto::relay::v1::refusal::Reason;
-use calamus_proto::relay::v1::{Mark, Refusal, Report, Roots, Wish};
+use calamus_proto::relay::v1::{History, Mark, Refusal, Report, Roots, Wish};
 use calamus_proto::v1::ReplicaStatus;
 use calamus_replication::types::plain_log_id_from_wire;
 use futures::future::{BoxFuture, join_all};
@@ -178,6 +178,22 @@ impl Feeder {
             .any(|member| member.name == wish.name && member.address != wish.address)
     }
 
+    fn check_history(&self, child: &History) -> Result<(), Refusal> {
+        let Err(refused) = history::compare(&self.engine, child) else {
+            return Ok(());
+        };
+        if refused.reason() != Reason::Purged && self.fail_points.is_set("relay.no_chain_check") {
+            return Ok(());
+        }
+        // The replicas of a promotion that has lost are cut off for good. They must not keep
+        // drawing others away from the winner.
+        let is_replica = matches!(self.outlook.borrow().places, Places::Replica { .. });
+        if refused.reason() == Reason::Superseded && is_replica && !self.standing().is_rooted {
+            return Err(refusal(Reason::NotNow, "it reaches no leader"));
+        }
+        Err(refused)
+    }
+
     /// Gives a replica a place, or says why not.
     pub fn seat(self: &Arc<Self>, wish: Wish, outlet: Outlet) -> Result<Seat, Refusal> {
         let places = self.outlook.borrow().places;
@@ -198,13 +214,7 @@ impl Feeder {
             return Err(refusal(Reason::Foreign, why));
         }
         let theirs = wish.history.clone().unwrap_or_default();
-        if let Err(refusal) = history::compare(&self.engine, &theirs) {
-            let is_overlooked = refusal.reason() != Reason::Purged
-                && self.fail_points.is_set("relay.no_chain_check");
-            if !is_overlooked {
-                return Err(refusal);
-            }
-        }
+        self.check_history(&theirs)?;
 
         let child = Arc::new(Child::new(wish, outlet));
         let applicant = Applicant {

@@ -3,19 +3,20 @@
 //! It tries the increments in its backups, then their full backup, and then a node. Meanwhile it
 //! serves its old state. Two things come before any copy:
 //!
-//! - Transactions that a forced promotion has lost are saved. If its journal lacks some, a stand-by
-//!   keeps its database, which may be the last copy of them.
+//! - Transactions that a forced promotion has lost are saved. If its journal lacks some, its
+//!   database may be the last copy of them. A plain replica then takes a backup. A stand-by keeps
+//!   the database, and takes no copy.
 //! - A delayed replica waits for its delay, and while it is paused, because a copy ends its past.
 
 use std::time::Duration;
 
-use calamus_engine::replica::LogIndex;
 use calamus_engine::replica::seed::SeedReceiver;
+use calamus_engine::replica::{FailPoints, LogIndex};
 use tokio::time::Instant;
 
 use super::driver::Driver;
 use super::intake::Trouble;
-use super::seeding;
+use super::{Follower, seeding};
 use crate::disk_work::blocking;
 use crate::history::{self, Fork};
 use crate::role::lost;
@@ -28,6 +29,33 @@ pub(super) struct CatchUp {
     since: Option<Instant>,
     /// An interrupted copy, which any node can continue.
     partial: Option<SeedReceiver>,
+}
+
+impl Follower {
+    /// Saves all that the known promotion has lost, or says why it cannot. It blocks.
+    fn save_lost(&self) -> Result<(), String> {
+        let fork = self.memory.borrow().fork;
+        let public = &self.settings.public_trees;
+        let saved = lost::save(&self.directory, &self.engine, public, fork);
+        let files = self.directory.lost_files().unwrap_or_default();
+        self.progress.lock().has_lost_txns = !files.is_empty();
+
+        let is_whole = saved.map_err(|error| error.to_string())?;
+        if is_whole {
+            return Ok(());
+        }
+        let why = "its journal lacks some of them";
+        if self.is_standby() {
+            return Err(format!(
+                "{why}; keep this directory, and start the node in a new one"
+            ));
+        }
+        if FailPoints::from_environment().is_set("relay.database_not_saved") {
+            return Ok(());
+        }
+        lost::save_database(&self.directory, &self.engine, fork)
+            .map_err(|error| format!("{why}, and the backup of its database fails: {error}"))
+    }
 }
 
 impl Driver {
@@ -45,7 +73,7 @@ impl Driver {
     pub(super) async fn hear_of_promotion(
         &mut self,
         fork: Fork,
-        mut sources: Vec<String>,
+        sources: Vec<String>,
     ) -> Result<(), Trouble> {
         let known = self.follower.memory.borrow().clone();
         let era_of_log = history::era(self.follower.engine.log_state().last);
@@ -56,9 +84,7 @@ impl Driver {
             era = fork.last_era,
             "a stand-by was promoted by force; this replica follows it"
         );
-        sources.retain(|source| !known.roots.contains(source));
-        sources.extend(known.roots);
-        self.overlay.set_roots(addresses(&sources));
+        let roots = self.add_roots(sources);
         self.follower.progress.lock().fresh_at = None;
         self.follower
             .feeder
@@ -67,11 +93,20 @@ impl Driver {
         self.follower
             .remember(|memory| {
                 memory.fork = fork;
-                memory.roots = sources;
+                memory.roots = roots;
             })
             .await?;
         self.forget_candidates();
         Ok(())
+    }
+
+    /// Makes the searches ask `sources` too. Returns all addresses that they then know.
+    pub(super) fn add_roots(&mut self, mut sources: Vec<String>) -> Vec<String> {
+        let known = self.follower.memory.borrow().roots.clone();
+        sources.retain(|source| !known.contains(source));
+        sources.extend(known);
+        self.overlay.set_roots(addresses(&sources));
+        sources
     }
 
     /// Deals with entries after `fork`. Returns whether the log was cut, and so needs no copy.
@@ -97,30 +132,12 @@ impl Driver {
 
     async fn save_lost(&mut self) -> Result<(), Trouble> {
         let follower = self.follower.clone();
-        let fork = follower.memory.borrow().fork;
-        let saved = blocking(move || {
-            let saved = lost::save(
-                &follower.directory,
-                &follower.engine,
-                &follower.settings.public_trees,
-                fork,
-            );
-            let has_files = follower
-                .directory
-                .lost_files()
-                .is_ok_and(|files| !files.is_empty());
-            follower.progress.lock().has_lost_txns = has_files;
-            saved
-        });
-        let why = match saved.await {
-            Ok(true) => return Ok(()),
-Ok(false) if !self.follower.is_standby() => return Ok(()),
-            Ok(false) => "its journal lacks some of them; keep this directory, and start the node in a new one".to_owned(),
-            Err(error) => error.to_string(),
-        };
-        Err(Trouble::Waiting(format!(
-            "it cannot save the transactions that a forced promotion has lost: {why}"
-        )))
+        let saved = blocking(move || follower.save_lost()).await;
+        saved.map_err(|why| {
+            Trouble::Waiting(format!(
+                "it cannot save the transactions that a forced promotion has lost: {why}"
+            ))
+        })
     }
 
     /// Brings the replica to a state that one of `nodes` can continue.

@@ -313,6 +313,10 @@ impl Driver {
                 self.hear_of_promotion(fork, sources).await?;
                 let _ = reply.send(());
             }
+            Command::Outdone(members) => {
+                // Their refusal then appears in this replica's state.
+                self.add_roots(members);
+            }
         }
         Ok(())
     }

@@ -68,6 +68,8 @@ pub(crate) enum Command {
     Gossip(Standing, Gossip),
     Hold(hold_request::Action, oneshot::Sender<Result<(), String>>),
     Fence(Fork, Vec<String>, oneshot::Sender<()>),
+    /// Names the members of a promotion that has won against the one that this replica has followed.
+    Outdone(Vec<String>),
 }
 
 /// What the task shows.

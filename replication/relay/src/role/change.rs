@@ -6,10 +6,14 @@
 //!
 //! Each change draws a new raft id. To its former peers the old member is then dead, which Raft
 //! tolerates, so none of its votes and acknowledgements binds the new one.
+//!
+//! A member that becomes a stand-by cuts its log after the applied entry. After a crash, that end
+//! may hold acknowledged writes. In a planned switch the voters have them. In every other case the
+//! node saves them first.
 
 use calamus_engine::backup::Promotion;
 use calamus_engine::replica::{
-    ApplyError, Engine, Frame, FrameKind, LogId, LogIndex, Payload, Term, Vote,
+    ApplyError, Engine, FailPoints, Frame, FrameKind, LogId, LogIndex, Payload, Term, Vote,
 };
 use calamus_engine::{BatchError, ReadError, StorageError, small_file};
 use calamus_proto::v1::Standby;
@@ -33,10 +37,14 @@ pub enum Change {
     /// A stand-by becomes a node that waits to be added. Its log is a committed part of the
     /// cluster's, so the leader continues it like that of any follower.
     Join,
-    /// A member becomes a stand-by. `fork` is the promotion that has deposed it, if any.
+    /// A member becomes a stand-by.
     StandBy {
         sources: Vec<String>,
+        /// The promotion that has deposed it, if that continues its own timeline.
         fork: Option<Fork>,
+        /// Whether a planned switch has ordered it.
+        #[serde(default)]
+        is_planned: bool,
     },
     /// The node becomes the only member, on a new timeline. The first attempt fixes `promotion`.
     Promote {
@@ -87,9 +95,16 @@ impl Directory {
                 vote_in_last_term(engine)?;
                 Role::Member
             }
-            Change::StandBy { sources, fork } => {
+            Change::StandBy {
+                sources,
+                fork,
+                is_planned,
+            } => {
+                let forgets_end = FailPoints::from_environment().is_set("relay.log_end_not_saved");
                 if let Some(fork) = fork {
                     lost::save(self, engine, public, fork)?;
+                } else if !is_planned && !forgets_end {
+                    lost::save_unapplied(self, engine, public)?;
                 }
                 engine.set_raft_id(new_raft_id())?;
                 engine.erase_vote(Box::new(drop))?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use calamus_disk::{CrashChoice, SimDisk};
 use calamus_engine::EngineOptions;
+use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
 use calamus_engine::care::check_directory;
 use calamus_engine::replica::{
     ClusterId, DatabaseId, Engine, Frame, FrameKind, JournalMode, LogId, LogIndex, OpenMode, Term,
@@ -11,10 +12,16 @@ use calamus_engine::replica::{
 };
 use calamus_replication::cluster::membership;
 use calamus_replication::layer::PublicTrees;
+use serde_json::Value;
 
-use super::{Change, Directory, Memory, Role};
+use super::{Change, Directory, Memory, Role, lost};
 use crate::history::{self, Fork};
 use crate::links::Ids;
+
+const PROMOTE: Change = Change::Promote {
+    ordered_at_micros: 1,
+    promotion: None,
+};
 
 fn options() -> EngineOptions {
     let mut options = EngineOptions::default();
@@ -118,46 +125,39 @@ fn after_every_power_cut(role: &Role, change: &Change, check: impl Fn(&Directory
 #[test]
 fn a_promotion_forks_once_and_keeps_the_whole_log() {
     for (role, shared) in [(Role::Replica(Memory::default()), 3), (Role::Member, 2)] {
-        after_every_power_cut(
-            &role,
-            &Change::Promote {
-                ordered_at_micros: 1,
-                promotion: None,
-            },
-            |directory, engine| {
-                assert_eq!(directory.role().unwrap(), Some(Role::Member));
-                let forks: Vec<Fork> = history::forks(engine)
-                    .unwrap()
-                    .into_iter()
-                    .map(Fork::from)
-                    .collect();
-                assert_eq!(
-                    forks,
-                    [Fork {
-                        era: 1,
-                        shared_entries: shared,
-                        shared_txn: shared,
-                        kept_entries: 3,
-                        kept_term: 7,
-                        timeline: engine.timeline().0,
-                        last_era: 1,
-                    }]
-                );
-                assert_ne!(engine.timeline(), Timeline(1));
-                assert!(engine.read().get("t", b"key 2").unwrap().is_some());
+        after_every_power_cut(&role, &PROMOTE, |directory, engine| {
+            assert_eq!(directory.role().unwrap(), Some(Role::Member));
+            let forks: Vec<Fork> = history::forks(engine)
+                .unwrap()
+                .into_iter()
+                .map(Fork::from)
+                .collect();
+            assert_eq!(
+                forks,
+                [Fork {
+                    era: 1,
+                    shared_entries: shared,
+                    shared_txn: shared,
+                    kept_entries: 3,
+                    kept_term: 7,
+                    timeline: engine.timeline().0,
+                    last_era: 1,
+                }]
+            );
+            assert_ne!(engine.timeline(), Timeline(1));
+            assert!(engine.read().get("t", b"key 2").unwrap().is_some());
 
-                let last = LogId::new(calamus_proto::TERMS_PER_ERA, 4);
-                assert_eq!(engine.log_state().last, Some(last));
-                assert_eq!(engine.vote().unwrap().term, last.term);
-                let frames = engine
-                    .read_frames(last.index, last.index.next(), 1)
-                    .unwrap();
-                assert_eq!(
-                    *frames[0].payload().bytes(),
-                    membership::of_node_alone(&engine.identity())
-                );
-            },
-        );
+            let last = LogId::new(calamus_proto::TERMS_PER_ERA, 4);
+            assert_eq!(engine.log_state().last, Some(last));
+            assert_eq!(engine.vote().unwrap().term, last.term);
+            let frames = engine
+                .read_frames(last.index, last.index.next(), 1)
+                .unwrap();
+            assert_eq!(
+                *frames[0].payload().bytes(),
+                membership::of_node_alone(&engine.identity())
+            );
+        });
     }
 }
 
@@ -170,6 +170,94 @@ fn a_deposed_member_saves_also_its_undecided_end_before_it_cuts_that() {
 fn entries_that_a_promoted_member_has_kept_do_not_count_as_lost() {
     check_saved(2, 7, &[r#""key 2" false null"#]);
     check_saved(2, 8, &[r#""key 1" true true"#, r#""key 2" false null"#]);
+}
+
+/// The lines of all files of lost transactions.
+fn saved_lines(directory: &Directory) -> Vec<Value> {
+    let mut lines = Vec::new();
+    for path in directory.lost_files().unwrap() {
+        let file = directory.disk.open(&path, OpenMode::Read).unwrap();
+        let mut text = vec![0; file.len().unwrap() as usize];
+        file.read_exact_at(&mut text, 0).unwrap();
+        let parsed = serde_json::Deserializer::from_slice(&text).into_iter::<Value>();
+        lines.extend(parsed.map(Result::unwrap));
+    }
+    lines
+}
+
+#[test]
+fn the_loser_of_two_promotions_keeps_each_write_in_its_database_or_in_a_file() {
+    let released = r#"{"change": "stand-by", "sources": [], "fork": null}"#;
+    let change = serde_json::from_str(released).unwrap();
+    after_every_power_cut(&Role::Member, &change, |directory, engine| {
+        assert_eq!(engine.log_state().last, engine.applied().log_id);
+        let saved = saved_lines(directory);
+        for key in ["key 0", "key 1", "key 2"] {
+            let is_applied = engine.read().get("t", key.as_bytes()).unwrap().is_some();
+            let is_saved = saved.iter().any(|line| line["key"] == key);
+            assert!(is_applied || is_saved, "{key} is gone");
+        }
+    });
+}
+
+#[test]
+fn a_planned_switch_reports_no_loss() {
+    let stored = r#"{"change": "stand-by", "sources": [], "fork": null, "is_planned": true}"#;
+    let change = serde_json::from_str(stored).unwrap();
+    after_every_power_cut(&Role::Member, &change, |directory, _| {
+        assert!(directory.lost_files().unwrap().is_empty());
+    });
+}
+
+#[test]
+fn a_database_is_saved_once_and_durably_wherever_the_process_dies() {
+    let save = |disk: &SimDisk| {
+        let directory = directory(disk);
+        lost::save_database(&directory, &start(&directory)?, Fork::default())
+    };
+    let base = prepared(&Role::Member, &PROMOTE);
+    let last = start(&directory(&base)).unwrap().applied().log_id;
+    for operations in 0.. {
+        let disk = base.crash(CrashChoice::KeepAll);
+        disk.crash_after(operations);
+        let is_complete = save(&disk).is_ok();
+        for disk in [disk.crash(CrashChoice::Seeded(operations)), disk.kill()] {
+            save(&disk).unwrap();
+            let disk = Arc::new(disk.crash(CrashChoice::LoseAll));
+            let store = DirectoryStore::new(disk, "/node/lost-0.backup".as_ref());
+            let backups = Backups::new(Arc::new(store), BackupOptions::default());
+            let chains = backups.list().unwrap().chains;
+            assert_eq!(chains.len(), 1, "after {operations} operations");
+            assert_eq!(chains[0].full().end.log_id(), last);
+        }
+        if is_complete {
+            return;
+        }
+    }
+}
+
+#[test]
+fn a_node_that_lags_gives_no_copy() {
+    let source = start(&directory(&prepared(&Role::Member, &Change::Join))).unwrap();
+    let child = history::of(&source);
+    let why = history::check_copy(&source, &child, 0).unwrap_err();
+    assert!(why.contains("lacks this replica's last entries"), "{why}");
+
+    let last = source.read_frames(LogIndex(2), LogIndex(3), 1).unwrap();
+    source.apply(&last[0]).unwrap();
+    history::check_copy(&source, &child, 0).unwrap();
+}
+
+#[test]
+fn a_rival_promotion_that_is_not_applied_yet_is_another_history() {
+    let mut has_heard = Memory::default();
+    has_heard.fork.last_era = 1;
+    let winner = start(&directory(&prepared(&Role::Replica(has_heard), &PROMOTE))).unwrap();
+    let loser = start(&directory(&prepared(&Role::Member, &PROMOTE))).unwrap();
+    let mut child = history::of(&loser);
+    child.timeline = 0;
+    let why = history::check_copy(&winner, &child, 2).unwrap_err();
+    assert!(why.contains("another history"), "{why}");
 }
 
 /// Each expected line has the fields `key`, `known_committed` and `maybe_kept`.
@@ -186,21 +274,15 @@ fn check_saved(kept_entries: u64, kept_term: u64, expected: &[&str]) {
     let change = Change::StandBy {
         sources: Vec::new(),
         fork: Some(fork),
+        is_planned: false,
     };
     after_every_power_cut(&Role::Member, &change, |directory, engine| {
         assert!(
             matches!(directory.role().unwrap(), Some(Role::Replica(memory)) if memory.fork == fork)
         );
         assert!(history::entries(engine.log_state().last) <= 2);
-        let file = directory
-            .disk
-            .open(&directory.lost_files().unwrap()[0], OpenMode::Read)
-            .unwrap();
-        let mut text = vec![0; file.len().unwrap() as usize];
-        file.read_exact_at(&mut text, 0).unwrap();
-        let lines = serde_json::Deserializer::from_slice(&text).into_iter::<serde_json::Value>();
-        let saved: Vec<String> = lines
-            .flatten()
+        let saved: Vec<String> = saved_lines(directory)
+            .iter()
             .map(|line| {
                 format!(
                     "{} {} {}",

@@ -1,13 +1,24 @@
 //! Saves the transactions that a forced promotion has lost, before this node gives them up.
 //!
-//! The file has one line of JSON for each change, in commit order. It appears whole or not at all,
-//! and only an operator removes it. If the journal does not reach back to the promotion, the name
-//! ends with `.partial.jsonl`, and a stand-by keeps its database too.
+//! No node can know that another still has them, so each one saves its own.
+//!
+//! | name | content |
+//! | --- | --- |
+//! | `lost-T.jsonl` | the changes that the promotion to timeline T has lost |
+//! | `lost-T.partial.jsonl` | the last of them, if the journal lacks the first |
+//! | `lost-T.backup/` | in that case, a plain replica's database. A stand-by keeps its own in place |
+//! | `lost-T.from-N.jsonl` | the entries from N on, of a member whose timeline T has lost to a rival |
+//!
+//! A file has one line of JSON for each change, in commit order. It appears whole or not at all,
+//! and only an operator removes it.
 
 use std::io::IoSlice;
-use std::path::PathBuf;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use calamus_disk::ids::PAGE_BYTES;
+use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
 use calamus_engine::replica::feed::{FeedError, FeedPlace, FrameChanges};
 use calamus_engine::replica::{DiskFile, Engine, LogIndex, OpenMode};
 use calamus_engine::{StorageError, TxnId};
@@ -34,6 +45,13 @@ impl Directory {
     }
 }
 
+/// How many entries of this node's log the promoted cluster has too.
+#[derive(Clone, Copy)]
+struct Kept {
+    surely: u64,
+    at_most: u64,
+}
+
 /// Saves all of the log after `fork`, unless that was done before. Returns whether nothing is
 /// missing. It blocks.
 pub(crate) fn save(
@@ -55,6 +73,78 @@ pub(crate) fn save(
         place => (place, true),
     };
     let place = place.map_err(unreadable)?;
+    let kept = Kept {
+        surely: surely_kept(engine, fork),
+        at_most: fork.kept_entries,
+    };
+    let name = if is_whole { whole } else { partial };
+    write_file(directory, &name, engine, public, kept, place)?;
+    Ok(is_whole)
+}
+
+/// Saves the entries that the node has not applied. It blocks.
+///
+/// A truncation also removes the headers that show earlier entries to be committed. A start after
+/// a crash may therefore apply fewer entries, and then saves those to a further file.
+pub(super) fn save_unapplied(
+    directory: &Directory,
+    engine: &Engine,
+    public: &PublicTrees,
+) -> Result<(), ChangeError> {
+    let Directory { disk, path } = directory;
+    let applied = engine.applied();
+    let first = history::entries(applied.log_id);
+    let timeline = engine.timeline().0;
+    let name = path.join(format!("{PREFIX}{timeline}.from-{first}.jsonl"));
+    if disk.exists(&name)? {
+        return Ok(disk.sync_dir(path)?);
+    }
+    let place = engine.feed_after(applied.txn_id).map_err(unreadable)?;
+    let nothing = Kept {
+        surely: 0,
+        at_most: 0,
+    };
+    write_file(directory, &name, engine, public, nothing, place)
+}
+
+/// Takes a full backup into the node's directory, unless that was done before. It blocks.
+pub(crate) fn save_database(
+    directory: &Directory,
+    engine: &Engine,
+    fork: Fork,
+) -> Result<(), Box<dyn std::error::Error>> {
+    let Directory { disk, path } = directory;
+    let folder = path.join(format!("{PREFIX}{}.backup", fork.timeline));
+    let store = DirectoryStore::new(disk.clone(), &folder);
+    let backups = Backups::new(Arc::new(store), BackupOptions::default());
+    if let Some(chain) = backups.list()?.chains.last() {
+        // An earlier process may have been killed before it synced the manifest's name.
+        return Ok(disk.sync_dir(&folder.join(&chain.full().id))?);
+    }
+    let pages = engine.read().view().superblock.page_count;
+    if !engine.has_room_for(u64::from(pages) * PAGE_BYTES as u64) {
+        return Err("its disk is too full; free some space".into());
+    }
+    // A backup has only durable frames.
+    engine.sync_journal()?;
+    backups.full(engine, &mut |_| ControlFlow::Continue(()))?;
+    tracing::warn!(
+        backup = %folder.display(),
+        "saved the database, because the journal lacks transactions that a forced promotion has lost"
+    );
+    Ok(())
+}
+
+/// Writes the changes from `place` on to the file `name`, if there are any.
+fn write_file(
+    directory: &Directory,
+    name: &Path,
+    engine: &Engine,
+    public: &PublicTrees,
+    kept: Kept,
+    place: FeedPlace,
+) -> Result<(), ChangeError> {
+    let Directory { disk, path } = directory;
     let _pin = engine
         .pin("lost transactions", place.next(), u64::MAX)
         .map_err(unreadable)?;
@@ -64,17 +154,16 @@ pub(crate) fn save(
         disk.remove_file(&unfinished)?;
     }
     let file = disk.open(&unfinished, OpenMode::CreateNew)?;
-    let bytes = write_changes(&file, engine, public, fork, place)?;
+    let bytes = write_changes(&file, engine, public, kept, place)?;
     if bytes == 0 {
         disk.remove_file(&unfinished)?;
-        return Ok(is_whole);
+        return Ok(());
     }
     file.sync_data()?;
-    let name = if is_whole { whole } else { partial };
-    disk.rename(&unfinished, &name)?;
+    disk.rename(&unfinished, name)?;
     disk.sync_dir(path)?;
     tracing::warn!(file = %name.display(), "saved the transactions that a forced promotion has lost");
-    Ok(is_whole)
+    Ok(())
 }
 
 fn unreadable(error: impl ToString) -> ChangeError {
@@ -97,12 +186,11 @@ fn write_changes(
     file: &Arc<dyn DiskFile>,
     engine: &Engine,
     public: &PublicTrees,
-    fork: Fork,
+    kept: Kept,
     mut place: FeedPlace,
 ) -> Result<u64, ChangeError> {
     let end = history::end_of(engine).next_index();
     let applied = engine.applied().txn_id;
-    let kept = surely_kept(engine, fork);
     let mut report = LostLines::new(public, engine.read());
     let mut written = 0;
     while place.next() < end {
@@ -111,7 +199,7 @@ fn write_changes(
             let index = frame.log_id().index.0;
             let frame = FrameChanges::decode(frame).map_err(unreadable)?;
             let changes = place.take(&frame).map_err(unreadable)?;
-            if index < kept {
+            if index < kept.surely {
                 continue;
             }
             for of_txn in changes.chunk_by(|first, second| first.txn == second.txn) {
@@ -124,7 +212,7 @@ fn write_changes(
                     line["txn_id"] = txn_id.0.into();
                     line["time_micros"] = frame.wall_time_micros().into();
                     line["known_committed"] = (txn_id <= applied).into();
-                    if index < fork.kept_entries {
+                    if index < kept.at_most {
                         line["maybe_kept"] = true.into();
                     }
                     lines += &format!("{line}\n");

@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `role` | a [`Role`]. A member that has never been a replica has none |
 //! | `next-role` | a [`Change`] that the next start must complete: see `change.rs` |
-//! | `lost-TIMELINE.jsonl` | what a forced promotion has lost: see `lost.rs` |
+//! | `lost-*` | what a forced promotion has lost: see `lost.rs` |
 
 mod change;
 #[cfg(test)]

@@ -6,8 +6,10 @@
 //! stand-by. It answers only after the record is durable.
 //!
 //! Two promotions may not know of each other, for example if the first promoted node has died at
-//! once. Each then calls the other. The later era wins, or else the later order. The loser cannot
-//! tell from the winner's fork what it has lost, so it keeps its database and follows no node.
+//! once. The later era wins, or else the later order. The winner may not list the loser's members,
+//! so it also calls back each loser that calls it. A call back always has a higher rank than the
+//! call, so this ends. The loser cannot tell from the winner's fork what it has lost. It keeps its
+//! database, saves the end of its log that it has not applied, and follows no node.
 
 use std::cmp::Ordering;
 use std::convert::Infallible;
@@ -51,20 +53,20 @@ pub(super) async fn tell_old_site(node: &Node) -> Infallible {
     }
 }
 
-async fn fence(node: &Node, mut standby: Standby) {
-    let Ok(forks) = history::forks(node.engine()) else {
-        return;
-    };
-    let sources = node
-        .members()
-        .into_iter()
-        .map(|member| member.address)
-        .collect();
-    let request = FenceRequest {
-        cluster_id: standby.cluster_id.clone(),
-        forks,
-        sources,
+/// The news of the promotions in this member's history.
+fn own_request(node: &Node) -> Result<FenceRequest, Status> {
+    let members = node.members().into_iter();
+    Ok(FenceRequest {
+        cluster_id: node.engine().identity().cluster_id.to_string(),
+        forks: history::forks(node.engine()).map_err(Status::unavailable)?,
+        sources: members.map(|member| member.address).collect(),
         is_passed_on: false,
+    })
+}
+
+async fn fence(node: &Node, mut standby: Standby) {
+    let Ok(request) = own_request(node) else {
+        return;
     };
     if tell(node, &standby.address, request).await.is_err() {
         return;
@@ -89,6 +91,8 @@ enum News {
     Missed(Fork),
     /// It has followed a promotion that loses against them.
     Outdone,
+    /// It has followed a promotion that wins against them.
+    Outdated,
 }
 
 fn judge(node: &Node, forks: &[Fork]) -> Result<News, Status> {
@@ -103,7 +107,7 @@ fn judge(node: &Node, forks: &[Fork]) -> Result<News, Status> {
     }
     if let Some(&missed) = forks.iter().find(|fork| fork.era > era) {
         let is_replaying = history::era(engine.log_state().last) < era;
-        if is_replaying || history::may_be_on(&history::of(engine), missed.forked_from) {
+        if is_replaying || history::may_precede(&history::of(engine), &missed) {
             return Ok(News::Missed(missed));
         }
         return Ok(News::Outdone);
@@ -117,21 +121,28 @@ fn judge(node: &Node, forks: &[Fork]) -> Result<News, Status> {
     match Some(rank(own_last)).cmp(&forks.last().map(rank)) {
         Ordering::Less => Ok(News::Outdone),
         Ordering::Equal => Ok(News::Known),
-        Ordering::Greater => Err(Status::failed_precondition("it follows a later promotion")),
+        Ordering::Greater => Ok(News::Outdated),
     }
 }
 
 /// Returns once this node can never again take writes outside the history of `request`.
 pub(super) async fn obey(relay: &Arc<Relay>, request: FenceRequest) -> Result<(), Status> {
     let node = relay.node.clone();
+    let sources = texts(&addresses(&request.sources));
     let fork = match judge(&node, &request.forks)? {
         News::Known => return Ok(()),
         News::Missed(fork) => Some(fork.into()),
         News::Outdone => None,
+        News::Outdated => {
+            if !node.is_replica() {
+                tell_all(&node, &sources, &own_request(&node)?).await;
+            }
+            return Err(Status::failed_precondition("it follows a later promotion"));
+        }
     };
-    let sources = texts(&addresses(&request.sources));
     if let Some(follower) = relay.follower() {
         let Some(fork) = fork else {
+            let _ = follower.commands.try_send(Command::Outdone(sources));
             return Err(Status::failed_precondition(
                 "it has followed another promotion",
             ));
@@ -153,7 +164,11 @@ pub(super) async fn obey(relay: &Arc<Relay>, request: FenceRequest) -> Result<()
     tracing::warn!("a stand-by was promoted by force; this node stops, and becomes a stand-by");
     // The first poll stops the admission. The transactions in flight need not be awaited.
     node.freeze(true).now_or_never();
-    let change = Change::StandBy { sources, fork };
+    let change = Change::StandBy {
+        sources,
+        fork,
+        is_planned: false,
+    };
     let recorded = relay.restart_as(change, tell_peers(node, request)).await;
     recorded.map_err(|error| Status::unavailable(error.to_string()))
 }
@@ -171,9 +186,14 @@ async fn tell_peers(node: Node, request: FenceRequest) {
     let members = node.members();
     let peers = members.iter().filter(|member| member.raft_id != own);
     let addresses: Vec<String> = peers.map(|peer| node.way_to(peer)).collect();
+    tell_all(&node, &addresses, &request).await;
+}
+
+/// Calls each address once, and waits for at most one beat.
+async fn tell_all(node: &Node, addresses: &[String], request: &FenceRequest) {
     let calls: Vec<_> = addresses
         .iter()
-        .map(|address| tell(&node, address, request.clone()))
+        .map(|address| tell(node, address, request.clone()))
         .collect();
     let _ = timeout(BEAT, join_all(calls)).await;
 }

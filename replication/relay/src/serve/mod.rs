@@ -128,10 +128,6 @@ impl Relay {
         if self.is_of_named_database() {
             return member::send_beacons(&self.node, &self.feeder).await;
         }
-        // A named database has no stand-by nodes.
-        if self.node.dialer().database().is_some() {
-            return member::send_beacons(&self.node, &self.feeder).await;
-        }
         tokio::select! {
             never = member::send_beacons(&self.node, &self.feeder) => never,
             never = member::keep_registry(&self.node, &self.feeder) => never,
@@ -231,6 +227,7 @@ impl Relay {
                 Change::StandBy {
                     sources,
                     fork: None,
+                    is_planned: true,
                 }
             }
             (Wanted::PromoteFromTimeline(timeline), follower) => {

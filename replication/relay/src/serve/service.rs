@@ -105,15 +105,8 @@ impl Relay {
         {
             return Err(Status::unavailable("it feeds no replicas now"));
         }
-        let Err(refusal) = history::compare(engine, &request.history.clone().unwrap_or_default())
-        else {
-            return Ok(());
-        };
-        let has_heard = refusal.fork.is_some_and(|fork| fork.era <= request.era);
-        if refusal.reason() == Reason::Purged || has_heard {
-            return Ok(());
-        }
-        Err(Status::failed_precondition(refusal.why))
+        let theirs = request.history.clone().unwrap_or_default();
+        history::check_copy(engine, &theirs, request.era).map_err(Status::failed_precondition)
     }
 }
 
