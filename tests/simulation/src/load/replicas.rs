@@ -1,11 +1,11 @@
-//! A writer, and a reader on each node. No read may miss a write that was acknowledged before the
-//! age that it claims. Each acknowledged write ends in the database or in a file of lost ones.
+//! Writers, and a reader on each node. No read may miss a write that was acknowledged before the
+//! age that it claims. `sites::rescue` looks for the writes that the database lacks at the end.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use calamus_client::{Client, Op, ScanOptions, Txn};
-use calamus_disk::OpenMode;
+use calamus_client::{Client, Op, Options, ScanOptions, Txn};
 use calamus_proto::MAX_AGE_METADATA;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{Consistency, GetRequest, ReadPoint};
@@ -15,71 +15,108 @@ use tokio::time::{sleep, timeout};
 use tonic::Request;
 use tonic::transport::{Channel, Endpoint};
 
-use super::is_ending;
-use crate::cluster::{Member, cluster};
+use super::{PATIENCE, is_ending};
+use crate::cluster::Member;
 use crate::kernel;
 use crate::plan::{one_of, time_between};
 use crate::trace::{self, require};
 
-const TREE: &str = "numbered";
-const FIRST_TIMELINE: u64 = 1;
+pub const TREE: &str = "numbered";
+const READ_LIMIT: Duration = Duration::from_secs(2);
 
-struct Acknowledged {
-    key: String,
+#[derive(Clone, Debug)]
+pub struct Acknowledged {
+    pub key: String,
     at: Duration,
-    txn_id: u64,
-    timeline: u64,
+    pub txn_id: u64,
+    pub timeline: u64,
 }
 
 static ACKNOWLEDGED: Mutex<Vec<Acknowledged>> = Mutex::new(Vec::new());
+static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
 
 /// Writes until the run ends, and then once more: the client must have followed its cluster.
 pub async fn write(client: Client) {
-    for number in 0.. {
-        let is_last = is_ending();
-        let key = format!("write {number}");
-        match client
-            .txn(Txn::new().then(Op::put(TREE, &key, "")).idempotent())
-            .await
-        {
-            Ok(done) => ACKNOWLEDGED.lock().push(Acknowledged {
-                key,
-                at: kernel::now(),
-                txn_id: done.txn_id,
-                timeline: done.timeline,
-            }),
-            Err(error) => {
-                require!(!is_last, "a client has not followed its cluster: {error}");
-            }
-        }
-        if is_last {
-            return;
-        }
+    while !is_ending() {
+        let _ = write_once(&client).await;
         sleep(time_between(30.0, 300.0)).await;
+    }
+    if let Err(error) = write_once(&client).await {
+        trace::fail(format!("a client has not followed its cluster: {error}"));
     }
 }
 
+/// Like [`write`], with a client that connects among the faults.
+pub async fn write_to(addresses: Vec<String>) {
+    loop {
+        match Client::connect(&addresses, Options::default()).await {
+            Ok(client) => return write(client).await,
+            Err(_) => sleep(time_between(30.0, 300.0)).await,
+        }
+    }
+}
+
+async fn write_once(client: &Client) -> Result<(), String> {
+    let key = format!("write {}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
+    let put = Txn::new().then(Op::put(TREE, &key, "")).idempotent();
+    let done = client.txn(put).await.map_err(|error| error.to_string())?;
+    ACKNOWLEDGED.lock().push(Acknowledged {
+        key,
+        at: kernel::now(),
+        txn_id: done.txn_id,
+        timeline: done.timeline,
+    });
+    Ok(())
+}
+
+fn channel_to(node: &Member) -> Channel {
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.address()));
+    endpoint.expect("an address").connect_lazy()
+}
+
 pub async fn read(node: &'static Member) {
-    let endpoint = Endpoint::from_shared(format!("http://{}", node.address())).expect("an address");
-    let mut channel = endpoint.connect_lazy();
+    let mut channel = channel_to(node);
     while !is_ending() {
-        if timeout(Duration::from_secs(2), read_once(channel.clone()))
-            .await
-            .is_err()
-        {
-            channel = endpoint.connect_lazy();
+        let allowed_ms = one_of(&[None, Some(0), Some(300), Some(2000)]);
+        let read = read_once(node, channel.clone(), allowed_ms);
+        if timeout(READ_LIMIT, read).await.is_err() {
+            channel = channel_to(node);
         }
         sleep(time_between(100.0, 600.0)).await;
     }
 }
 
-async fn read_once(channel: Channel) {
+/// Once all other members are fenced, a linearizable read has the one `timeline`, or is refused.
+pub async fn read_last(node: &Member, timeline: u64, must_answer: bool) {
+    let name = &node.name;
+    let deadline = kernel::now() + PATIENCE;
+    loop {
+        let read = read_once(node, channel_to(node), Some(0));
+        if let Ok(Some(point)) = timeout(READ_LIMIT, read).await {
+            require!(
+                point.timeline == timeline,
+                "{name} serves a timeline that has ended"
+            );
+            return;
+        }
+        if !must_answer {
+            return;
+        }
+        require!(
+            kernel::now() < deadline,
+            "{name} answers no linearizable read"
+        );
+        sleep(time_between(100.0, 600.0)).await;
+    }
+}
+
+/// Reads with this limit of age, or else locally. Returns `None` if the read fails.
+async fn read_once(node: &Member, channel: Channel, allowed_ms: Option<u64>) -> Option<ReadPoint> {
     let mut request = Request::new(GetRequest {
         tree: TREE.to_owned(),
         key: "any".into(),
         ..GetRequest::default()
     });
-    let allowed_ms = one_of(&[None, Some(0), Some(300), Some(2000)]);
     match allowed_ms {
         None => request.get_mut().set_consistency(Consistency::Local),
         Some(0) => {}
@@ -90,26 +127,19 @@ async fn read_once(channel: Channel) {
         }
     }
     let began = kernel::now();
-    let Ok(answer) = KvClient::new(channel).get(request).await else {
-        return;
-    };
-    let point = answer.into_inner().read_point.unwrap_or_default();
+    let process = node.state().process;
+    let answer = KvClient::new(channel).get(request).await.ok()?;
+    let point = answer.into_inner().read_point.expect("each read has one");
     if let Some(millis) = allowed_ms {
         check_age(&point, began, Duration::from_millis(millis));
     }
     // A member only estimates the age of a local read.
-    let is_always_replica = cluster().machines.iter().any(|node| {
-        node.name == point.node
-            && node
-                .state()
-                .replica_flags
-                .as_ref()
-                .is_some_and(|flags| !flags.contains("--standby"))
-    });
-    if is_always_replica {
+    let is_replica = node.role().is_some_and(|role| role.is_replica);
+    if is_replica && node.state().process == process {
         check_age(&point, began, Duration::from_micros(point.age_micros));
         trace::count("reads on replicas", 1);
     }
+    Some(point)
 }
 
 fn check_age(point: &ReadPoint, began: Duration, age: Duration) {
@@ -117,7 +147,8 @@ fn check_age(point: &ReadPoint, began: Duration, age: Duration) {
     let acknowledged = ACKNOWLEDGED.lock();
     let newest = acknowledged
         .iter()
-        .rfind(|write| write.at < due && write.timeline == point.timeline);
+        .filter(|write| write.at < due && write.timeline == point.timeline)
+        .max_by_key(|write| write.txn_id);
     if let Some(write) = newest {
         require!(
             point.txn_id >= write.txn_id,
@@ -130,30 +161,8 @@ fn check_age(point: &ReadPoint, began: Duration, age: Duration) {
     }
 }
 
-/// The keys in a node's files of lost transactions.
-pub fn saved_keys(node: &Member) -> Vec<String> {
-    let directory = node.state().directory();
-    let mut keys = Vec::new();
-    for path in directory.lost_files().expect("the disk works") {
-        let file = directory
-            .disk
-            .open(&path, OpenMode::Read)
-            .expect("it is listed");
-        let mut text = vec![0; file.len().expect("the disk works") as usize];
-        file.read_exact_at(&mut text, 0).expect("the disk works");
-        for line in serde_json::Deserializer::from_slice(&text).into_iter::<serde_json::Value>() {
-            keys.extend(
-                line.expect("the file is JSON")["key"]
-                    .as_str()
-                    .map(str::to_owned),
-            );
-        }
-    }
-    keys
-}
-
-/// `saved` is `None` if a node has kept its old database, because it could not save everything.
-pub async fn check_writes(client: &Client, saved: Option<BTreeSet<String>>) {
+/// The acknowledged writes that the cluster lacks.
+pub async fn missing_writes(client: &Client) -> Vec<Acknowledged> {
     let scan = async {
         client
             .scan(TREE, ScanOptions::default())
@@ -165,18 +174,7 @@ pub async fn check_writes(client: &Client, saved: Option<BTreeSet<String>>) {
         .await
         .unwrap_or_else(|error| trace::fail(format!("the writes cannot be read: {error}")));
     let present: BTreeSet<_> = entries.into_iter().map(|entry| entry.key).collect();
-    for write in ACKNOWLEDGED.lock().iter() {
-        if present.contains(write.key.as_bytes()) {
-            continue;
-        }
-        let is_saved = saved
-            .as_ref()
-            .is_none_or(|saved| saved.contains(&write.key));
-        require!(
-            write.timeline == FIRST_TIMELINE && is_saved,
-            "the acknowledged txn {} is gone",
-            write.txn_id
-        );
-        trace::count("writes that a promotion has lost, and a node has kept", 1);
-    }
+    let mut missing = ACKNOWLEDGED.lock().clone();
+    missing.retain(|write| !present.contains(write.key.as_bytes()));
+    missing
 }

@@ -1,0 +1,104 @@
+//! Two forced promotions that do not know of each other.
+
+use std::sync::atomic::Ordering;
+
+use calamus_kernel::simulated;
+use calamus_proto::v1::ListReplicasRequest;
+use calamus_proto::v1::replicas_client::ReplicasClient;
+
+use super::{channel_to, start, until};
+use crate::cluster::{Member, cluster};
+use crate::load::{self, replicas};
+use crate::operator::IS_DONE;
+use crate::sites::operator::promote;
+use crate::sites::outages::{Partition, power_off, power_on};
+use crate::sites::settle::says_it_is_stranded;
+use crate::sites::{Nodes, addresses, rescue, start_replicas};
+
+/// Starts the members, and returns them with the free machines.
+async fn start_members(planted: &str) -> (Nodes, Nodes) {
+    start(planted).await;
+    // The operator then sets no traps.
+    IS_DONE.store(true, Ordering::Relaxed);
+    cluster().machines.split_at(3)
+}
+
+/// Starts stand-by nodes, and waits until each lists `count` of them.
+async fn add_standbys(nodes: Nodes, members: Nodes, count: usize) {
+    start_replicas(nodes, &addresses(members), "--standby");
+    for node in nodes {
+        until("it knows the stand-by nodes", async || {
+            let mut client = ReplicasClient::new(channel_to(node));
+            let listed = client
+                .list(ListReplicasRequest::default())
+                .await
+                .ok()?
+                .into_inner();
+            (listed.standbys.len() == count && listed.node?.is_current).then_some(())
+        })
+        .await;
+    }
+}
+
+async fn wait_until_stranded(node: &Member) {
+    until("it keeps its database", async || {
+        says_it_is_stranded(node).then_some(())
+    })
+    .await;
+}
+
+/// A promoted site acknowledges a write, and loses its power. A later promotion fences its nodes
+/// one at a time, so that none of them applies the write again. Returns whether one still has it.
+async fn loser_keeps_its_last_write(planted: &str) -> bool {
+    let (old, free) = start_members(planted).await;
+    add_standbys(&free[..4], old, 4).await;
+    let (loser, winner) = free[..4].split_at(3);
+    let partition = Partition::between(loser, winner);
+    power_off(old);
+    promote(loser).await;
+    let client = load::connect_to(addresses(loser)).await;
+    client
+        .tree(replicas::TREE)
+        .put("last", "")
+        .await
+        .expect("the site works");
+    power_off(loser);
+    promote(winner).await;
+    drop(partition);
+
+    for node in loser.chunks(1) {
+        power_on(node).await;
+        wait_until_stranded(&node[0]).await;
+    }
+    loser
+        .iter()
+        .any(|node| rescue::rescue(node, true).unwrap().contains("last"))
+}
+
+#[simulated]
+async fn the_loser_of_two_promotions_keeps_a_write_that_it_has_not_applied_again() {
+    assert!(loser_keeps_its_last_write("").await);
+}
+
+#[simulated]
+async fn a_loser_that_does_not_save_the_end_of_its_log_loses_that_write() {
+    assert!(!loser_keeps_its_last_write("relay.log_end_not_saved").await);
+}
+
+#[simulated]
+async fn the_winner_fences_a_loser_that_it_has_never_listed() {
+    let (old, free) = start_members("").await;
+    let (winner, loser) = free[..2].split_at(1);
+    add_standbys(winner, old, 1).await;
+    let partitions = [
+        Partition::between(winner, old),
+        Partition::between(winner, loser),
+    ];
+    add_standbys(loser, old, 2).await;
+    power_off(old);
+    promote(loser).await;
+    promote(winner).await;
+    drop(partitions);
+
+    wait_until_stranded(&loser[0]).await;
+}

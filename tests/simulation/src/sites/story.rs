@@ -1,0 +1,149 @@
+//! What happens to the sites. The seed draws the story, and each of its times and outages.
+
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::operator::{promote, switch};
+use super::outages::{Partition, power_off, power_on};
+use super::settle::wait_for_one_history;
+use super::{Layout, Nodes, addresses};
+use crate::cluster::{Member, wait_until};
+use crate::load::replicas;
+use crate::plan::{one_of, time_between};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Story {
+    OnlyFaults,
+    Switch,
+    SwitchAndBack,
+    Promotion,
+    /// The second site is in reach of the first until that is lost too.
+    SuccessivePromotions,
+    /// The second site hears nothing of the first one's promotion.
+    RivalPromotions,
+}
+
+impl Story {
+    pub fn draw() -> Story {
+        one_of(&[
+            Story::OnlyFaults,
+            Story::Switch,
+            Story::SwitchAndBack,
+            Story::Promotion,
+            Story::Promotion,
+            Story::SuccessivePromotions,
+            Story::RivalPromotions,
+            Story::RivalPromotions,
+        ])
+    }
+
+    pub fn promotions(self) -> usize {
+        match self {
+            Story::OnlyFaults | Story::Switch | Story::SwitchAndBack => 0,
+            Story::Promotion => 1,
+            Story::SuccessivePromotions | Story::RivalPromotions => 2,
+        }
+    }
+
+    pub(super) async fn tell(self, layout: Layout) {
+        sleep(time_between(300.0, 3000.0)).await;
+        if self.promotions() > 0 {
+            return self.lose_sites(layout).await;
+        }
+        let switches = async {
+            if self != Story::OnlyFaults {
+                switch(layout.first).await;
+            }
+            if self == Story::SwitchAndBack {
+                switch(layout.old).await;
+            }
+        };
+        let outage = async {
+            if rand::random_bool(0.3) {
+                let site = one_of(&[layout.old, layout.first]);
+                sleep(time_between(100.0, 3000.0)).await;
+                power_off(site);
+                power_on(site).await;
+            }
+        };
+        tokio::join!(switches, outage);
+    }
+
+    /// A site that is cut off loses its power, or keeps taking writes.
+    async fn lose_sites(self, layout: Layout) {
+        let Layout {
+            old, first, second, ..
+        } = layout;
+        let mut partitions = Vec::new();
+        if self == Story::RivalPromotions {
+            partitions.push(Partition::between(first, second));
+        }
+        for site in one_of(&[[first, second], [second, first]]) {
+            partitions.push(Partition::between(old, site));
+            sleep(time_between(1.0, 1500.0)).await;
+        }
+        if rand::random_bool(0.6) {
+            power_off(old);
+        }
+
+        let mut writers = JoinSet::new();
+        writers.spawn(write_once_promoted(first));
+        if second.is_empty() {
+            promote(first).await;
+        } else {
+            writers.spawn(write_once_promoted(second));
+            promote_until_lost(first).await;
+            partitions.push(Partition::between(first, second));
+            if rand::random_bool(0.7) {
+                power_off(first);
+            } else {
+                partitions.push(Partition::from_clients(first));
+            }
+            promote(second).await;
+        }
+
+        let reconnect = async {
+            sleep(time_between(10.0, 2000.0)).await;
+            drop(partitions);
+        };
+        tokio::join!(reconnect, power_on(old), power_on(first));
+    }
+}
+
+async fn wait_until_promoted(site: Nodes) {
+    let is_member = |node: &Member| node.role().is_some_and(|role| !role.is_replica);
+    let limit = 2 * super::STEP_LIMIT;
+    wait_until("a node is promoted", limit, || site.iter().any(is_member)).await;
+}
+
+/// Each site has a client of its own, because the others stay with a site that still answers.
+async fn write_once_promoted(site: Nodes) {
+    wait_until_promoted(site).await;
+    replicas::write_to(addresses(site)).await;
+}
+
+/// Returns at the moment of the site's loss, which may interrupt its promotion.
+async fn promote_until_lost(site: Nodes) {
+    let after_the_command = async {
+        promote(site).await;
+        sleep(time_between(100.0, 2000.0)).await;
+    };
+    let after_the_fork = async {
+        wait_until_promoted(site).await;
+        sleep(time_between(10.0, 2000.0)).await;
+    };
+    tokio::select! {
+        () = after_the_command => {}
+        () = after_the_fork, if rand::random_bool(0.2) => {}
+    }
+}
+
+/// Repeats the promotion that has won, since it may have been interrupted.
+pub(super) async fn complete_the_winner(layout: Layout) {
+    let leader = wait_for_one_history().await;
+    for site in [layout.first, layout.second] {
+        if site.iter().any(|node| node.name == leader.name) {
+            promote(site).await;
+        }
+    }
+}
