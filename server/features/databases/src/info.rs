@@ -7,7 +7,10 @@ use calamus_host::catalog::{CopyReport, Entry, Holder, Stage, State};
 use calamus_host::database::{Database, NamedDatabases};
 use calamus_proto::copies::v1::ExchangeRequest;
 use calamus_proto::v1::{DatabaseCopy, DatabaseInfo, Member};
+use calamus_replication::leader::merger::WallClock;
 use futures::future::join_all;
+
+use crate::deadlines::AT_ONCE;
 
 /// The time for a member that has missed its last exchange, so that a hung node delays calls little.
 const SILENT_MEMBER_LIMIT: Duration = Duration::from_millis(200);
@@ -127,6 +130,11 @@ fn without_copies(entry: &Entry) -> DatabaseInfo {
     info.etcd.clone_from(&entry.etcd);
     info.created_micros = entry.created_micros;
     info.delete_at_micros = entry.delete_at_micros;
+    if matches!(entry.state(), State::Dropping | State::Dropped)
+        && entry.delete_at_micros == AT_ONCE
+    {
+        info.delete_at_micros = WallClock::system().micros();
+    }
     info.failure.clone_from(&entry.failure);
     info
 }

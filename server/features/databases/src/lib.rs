@@ -10,11 +10,13 @@
 //! | `service` | checks the caller, commits a change, and waits for its effect |
 //! | `rules` | what each request makes of the catalog |
 //! | `planner` | what the cluster changes by itself: moves, and the end of drops |
+//! | `deadlines` | keeps a jump of the wall clock from ending a drop or a creation |
 //! | `metrics` | the figures of all databases on the page of `default` |
 //! | `info` | an entry as operators see it |
 //! | `nodes` | the members as places for copies |
 
 mod command;
+mod deadlines;
 mod dumps;
 mod info;
 mod metrics;

@@ -1,14 +1,15 @@
 //! The changes of the catalog that the cluster makes by itself.
 //!
-//! The planner acts on the leader of `default`, and keeps nothing in memory. It makes one change at
+//! The planner acts on the leader of `default`, and remembers only timers. It makes one change at
 //! a time, each from the current catalog and guarded by the version of its entry. So neither a crash
 //! nor a former leader that still plans can undo another change. The planner only states wishes: a
 //! copy leaves its group when that group's leader can do without it.
 
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use calamus_disk::FailPoints;
 use calamus_host::catalog::{
     Catalog, Change, Entry, EntryRules, Holder, Stage, State, has_majority,
 };
@@ -16,12 +17,11 @@ use calamus_host::database::{Database, NamedDatabases};
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 
+use crate::deadlines::{CREATION_MICROS, Timers};
 use crate::nodes::{Nodes, new_holder};
 
 /// How often the planner looks at the members and the clock.
 const TICK: Duration = Duration::from_secs(1);
-/// The time for a creation that restores nothing.
-pub const CREATION_MICROS: u64 = 120_000_000;
 /// An older move no longer delays others.
 pub const RECENT_MICROS: u64 = 120_000_000;
 /// No move begins merely for balance while so many are under way.
@@ -38,10 +38,12 @@ pub async fn run(database: Arc<Database>) -> Infallible {
     let mut versions = named.store().subscribe();
     drop(named);
 
+    let mut timers = Timers::default();
     while versions.wait_for(|found| !found.is_empty()).await.is_ok() {
-        if node.leads()
-            && let Some(named) = database.host.named()
-            && let Err(error) = act(node, &*named).await
+        if !node.leads() {
+            timers = Timers::default();
+        } else if let Some(named) = database.host.named()
+            && let Err(error) = act(node, &*named, &mut timers).await
         {
             tracing::debug!(%error, "the catalog cannot be changed now");
         }
@@ -54,12 +56,19 @@ pub async fn run(database: Arc<Database>) -> Infallible {
     std::future::pending().await
 }
 
-async fn act(node: &Node, named: &dyn NamedDatabases) -> Result<(), TxnError> {
+async fn act(node: &Node, named: &dyn NamedDatabases, timers: &mut Timers) -> Result<(), TxnError> {
+    timers.update(
+        &named.store().applied(),
+        node.wall_clock().micros(),
+        Instant::now(),
+    );
+    let trusts_clock = FailPoints::from_environment().is_set("planner.trusts_wall_clock");
+    let timer_has_ended = |entry: &Entry| trusts_clock || timers.has_ended(entry, Instant::now());
     let plan = |catalog: &Catalog| {
         let now = node.wall_clock().micros();
         let is_live = |name: &str| named.neighbours().is_live(name);
         let nodes = Nodes::new(catalog, &node.members(), is_live, now);
-        next_change(catalog, &nodes, now)
+        next_change(catalog, &nodes, now, timer_has_ended)
     };
     // Most looks find nothing to do, and then need no quorum.
     if plan(&named.store().applied()) != Change::Nothing {
@@ -69,7 +78,12 @@ async fn act(node: &Node, named: &dyn NamedDatabases) -> Result<(), TxnError> {
 }
 
 /// The most urgent change. `now` is in microseconds since 1970.
-pub fn next_change(catalog: &Catalog, nodes: &Nodes, now: u64) -> Change {
+pub fn next_change(
+    catalog: &Catalog,
+    nodes: &Nodes,
+    now: u64,
+    timer_has_ended: impl Fn(&Entry) -> bool,
+) -> Change {
     // Without a membership, every holder would look like a former member.
     if nodes.0.is_empty() {
         return Change::Nothing;
@@ -86,7 +100,7 @@ pub fn next_change(catalog: &Catalog, nodes: &Nodes, now: u64) -> Change {
         if entry.state() == State::Deleting && entry.holders.is_empty() {
             return Change::Remove(entry.id.clone());
         }
-        if let Some(advanced) = advance(entry, nodes, now) {
+        if let Some(advanced) = advance(entry, nodes, now, timer_has_ended(entry)) {
             return Change::Put(Box::new(advanced));
         }
     }
@@ -99,20 +113,20 @@ pub fn next_change(catalog: &Catalog, nodes: &Nodes, now: u64) -> Change {
 }
 
 /// Takes the step for which the time has come, or which a former member can no longer take.
-fn advance(entry: &Entry, nodes: &Nodes, now: u64) -> Option<Entry> {
+fn advance(entry: &Entry, nodes: &Nodes, now: u64, timer_has_ended: bool) -> Option<Entry> {
     let is_abandoned = |holder: &Holder| {
         let is_to_delete = entry.state() == State::Deleting || holder.stage() == Stage::Removed;
         is_to_delete && !nodes.is_member(&holder.node)
     };
     match entry.state() {
         State::Creating => {
-            let why = creation_failure(entry, nodes, now)?;
+            let why = creation_failure(entry, nodes, now, timer_has_ended)?;
             amended(entry, |entry| entry.fail(why, now))
         }
         State::Dropping => amended(entry, |entry| {
             entry.complete_drop(|node| nodes.is_member(node));
         }),
-        State::Dropped | State::Failed if entry.delete_at_micros <= now => {
+        State::Dropped | State::Failed if entry.delete_at_micros <= now && timer_has_ended => {
             amended(entry, |entry| entry.set_state(State::Deleting))
         }
         State::Ready | State::Deleting if entry.holders.iter().any(is_abandoned) => {
@@ -131,12 +145,17 @@ fn amended(entry: &Entry, amend: impl FnOnce(&mut Entry)) -> Option<Entry> {
     (after != *entry).then_some(after)
 }
 
-fn creation_failure(entry: &Entry, nodes: &Nodes, now: u64) -> Option<String> {
+fn creation_failure(
+    entry: &Entry,
+    nodes: &Nodes,
+    now: u64,
+    timer_has_ended: bool,
+) -> Option<String> {
     if let Some(gone) = entry.wanted().find(|holder| !nodes.is_member(&holder.node)) {
         return Some(format!("its node {} has left the cluster", gone.node));
     }
     let is_late = now.saturating_sub(entry.created_micros) > CREATION_MICROS;
-    if is_late && entry.source.is_none() {
+    if is_late && timer_has_ended && entry.source.is_none() {
         return Some("it was not ready within two minutes; see the logs of its nodes".to_owned());
     }
     None

@@ -1,6 +1,7 @@
 use calamus_host::catalog::{Stage, State};
 
-use crate::planner::{BALANCING_MOVES, CREATION_MICROS, RECENT_MICROS};
+use crate::deadlines::CREATION_MICROS;
+use crate::planner::{BALANCING_MOVES, RECENT_MICROS};
 use crate::test_cluster::TestCluster;
 
 fn with_databases(members: &'static str, count: usize) -> TestCluster {

@@ -105,7 +105,7 @@ impl DatabasesService {
         let request = self.permit(request).await?;
         let rule = |catalog: &Catalog| {
             let nodes = self.nodes(catalog, &Survey::default());
-            rules::undrop(catalog, &nodes, &request, self.now())
+            rules::undrop(catalog, &nodes, &request)
         };
         self.change_claims(rule).await
     }

@@ -113,7 +113,7 @@ impl TestCluster {
     /// Runs the planner until it rests, and returns the number of its changes.
     pub fn plan(&mut self) -> usize {
         for changes in 0..1000 {
-            match planner::next_change(&self.catalog(), &self.nodes(), self.now) {
+            match planner::next_change(&self.catalog(), &self.nodes(), self.now, |_| true) {
                 Change::Nothing => return changes,
                 Change::Put(entry) => self.entries.insert(entry.id.clone(), *entry),
                 Change::Remove(id) => self.entries.remove(&id),

@@ -17,6 +17,7 @@ use calamus_proto::{DEFAULT_DATABASE, is_database_id};
 use calamus_replication::error::{TxnError, reason};
 
 pub use self::create::{create, draft};
+use crate::deadlines::AT_ONCE;
 use crate::info::state_word;
 use crate::nodes::{Nodes, new_holder};
 
@@ -88,7 +89,10 @@ pub fn drop_database(
             "keep: a dropped database is kept for at most 366 days; back it up instead",
         ));
     }
-    let delete_at = now + keep_seconds * 1_000_000;
+    let delete_at = match keep_seconds {
+        0 => AT_ONCE,
+        _ => now + keep_seconds * 1_000_000,
+    };
     let mut entry = find(catalog, &request.database)?.clone();
     match entry.state() {
         State::Ready => {
@@ -109,7 +113,6 @@ pub fn undrop(
     catalog: &Catalog,
     nodes: &Nodes,
     request: &UndropDatabaseRequest,
-    now: u64,
 ) -> Result<Entry, TxnError> {
     let UndropDatabaseRequest {
         database, new_name, ..
@@ -127,7 +130,8 @@ pub fn undrop(
     }
 
     let mut entry = only_one(&dropped, database)?.clone();
-    if entry.state() == State::Dropped && entry.delete_at_micros <= now {
+    // Any other time is over only when the planner says so, because a clock may be wrong.
+    if entry.state() == State::Dropped && entry.delete_at_micros == AT_ONCE {
         let next = "its time is over, so restore it from its backups";
         return Err(wrong_state(&entry, next));
     }

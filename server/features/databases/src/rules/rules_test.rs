@@ -18,7 +18,7 @@ impl TestCluster {
         let mut request = UndropDatabaseRequest::default();
         request.database = database.to_owned();
         request.new_name = new_name.to_owned();
-        self.put(undrop(&self.catalog(), &self.nodes(), &request, self.now)?)
+        self.put(undrop(&self.catalog(), &self.nodes(), &request)?)
     }
 
     fn move_to(&mut self, database: &str, nodes: &str) -> Stored {
@@ -139,8 +139,9 @@ fn a_repeated_drop_spares_the_next_owner_of_the_name_and_a_drop_can_be_undone() 
     cluster.now = 5_000_000;
     cluster.drop_for(&old, Some(5)).unwrap();
     assert_eq!(cluster.entries, before);
+    cluster.drop_for(&old, Some(0)).unwrap();
     assert_refused(cluster.undrop_as("db0", "old"), "its time is over");
-    cluster.now = 0;
+    cluster.entries = before;
     cluster.members = "d";
     assert_refused(cluster.undrop_as("db0", "old"), "have left");
     cluster.members = "abc";
