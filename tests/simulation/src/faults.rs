@@ -7,7 +7,7 @@ use std::time::Duration;
 use calamus_disk::{Fault, Trouble};
 use tokio::time::sleep;
 
-use crate::cluster::{CLIENTS, DiskFaults, Member, Trap, cluster};
+use crate::cluster::{CLIENTS, CopyRot, DiskFaults, Member, Trap, cluster};
 use crate::kernel::{self, MachineId};
 use crate::plan::{Kind, one_of, time_between};
 use crate::trace;
@@ -29,6 +29,7 @@ struct Active {
 pub struct Faults {
     active: Vec<Active>,
     rotting: Option<&'static Member>,
+    copy_rot: CopyRot,
 }
 
 /// Any node, but the leader more often than the others.
@@ -63,6 +64,7 @@ impl Faults {
         let end = kernel::now() + plan.time_with_faults;
         for member in &cluster().machines {
             member.state().disk_faults.tears_overwrites_in = plan.tears_overwrites_in;
+            member.state().disk_faults.interrupts_renames = true;
         }
         let mut next = kernel::now();
         while kernel::now() < end {
@@ -81,6 +83,7 @@ impl Faults {
                 self.begin(one_of(&plan.faults), draw_target());
                 next = kernel::now() + plan.longest_pause_between_faults.mul_f32(rand::random());
             }
+            self.copy_rot.poll();
             sleep(POLL).await;
         }
     }
@@ -98,8 +101,8 @@ impl Faults {
             state.disk.forget_troubles();
             state.down_until = Duration::ZERO;
             state.power_ends_at = None;
-            // After a disk error, a node waits for up to a minute before it restarts itself.
-            let may_wait = state.had_disk_errors;
+            // After several disk errors, a node waits for up to a minute before it restarts itself.
+            let may_wait = state.own_restarts >= 2;
             drop(state);
             if may_wait {
                 member.kill();
@@ -167,6 +170,7 @@ impl Beginning<'_> {
                 target.state().down_until = kernel::now() + self.time;
                 self.at_end(|| {});
             }
+            Kind::KillInWrite => target.state().disk_faults.kills_in_write = Some(self.time / 4),
             Kind::PowerCut => {
                 target.cut_power(self.time);
                 self.at_end(|| {});
@@ -224,12 +228,13 @@ impl Beginning<'_> {
             }
             Kind::DiskError => {
                 let error = one_of(&[Fault::FailSync, Fault::FailWrite, Fault::FailSyncDirectory]);
-                let mut state = target.state();
-                state
-                    .disk
-                    .plan(Trouble::new(error).after(rand::random_range(0..5)));
-                state.had_disk_errors = true;
+                let trouble = Trouble::new(error).after(rand::random_range(0..5));
+                target.state().disk.plan(trouble);
                 return format!("{error:?}");
+            }
+            Kind::Rot if cluster().plan.has_databases && rand::random_bool(0.8) => {
+                self.faults.copy_rot.aim_at(target);
+                return "waits for a copy".to_owned();
             }
             Kind::Rot => return target.rot().unwrap_or_else(|| "found no place".to_owned()),
         }

@@ -70,22 +70,10 @@ pub async fn change_membership(client: &Client) {
         match rand::random_range(0..5) {
             0 => {
                 if let Some(new) = unused.next() {
-                    announce("adds a node", new);
-                    new.state().serves = true;
+                    add_node(new);
                 }
             }
-            1 if members.len() > 3 => {
-                announce("removes a node", member);
-                let listed_at = cluster().ledger.lock().last_committed();
-                insist(async || match admin.remove(name, "").await {
-                    Ok(_) => Ok(true),
-                    Err(_) if is_unlisted(member, listed_at) => Ok(true),
-                    Err(error) => Err(error),
-                })
-                .await;
-                member.state().serves = false;
-                member.cut_power(Duration::ZERO);
-            }
+            1 if members.len() > 3 => remove_node(client, member).await,
             // A node that had a full disk may be about to give up its copy too.
             2 if members.iter().all(|other| !other.state().had_full_disk) => {
                 announce("wipes a node", member);
@@ -106,6 +94,28 @@ pub async fn change_membership(client: &Client) {
         wait_for(|| cluster().is_settled()).await;
         IS_CHANGING.store(false, Ordering::Relaxed);
     }
+}
+
+/// Starts a node on an unused machine. It joins by itself.
+pub fn add_node(member: &Member) {
+    announce("adds a node", member);
+    member.state().serves = true;
+}
+
+/// Removes a node from the cluster, and turns its machine off.
+pub async fn remove_node(client: &Client, member: &Member) {
+    announce("removes a node", member);
+    let listed_at = cluster().ledger.lock().last_committed();
+    insist(
+        async || match client.cluster().remove(&member.name, "").await {
+            Ok(_) => Ok(true),
+            Err(_) if is_unlisted(member, listed_at) => Ok(true),
+            Err(error) => Err(error),
+        },
+    )
+    .await;
+    member.state().serves = false;
+    member.cut_power(Duration::ZERO);
 }
 
 /// Whether a node has reported a committed membership without `member`, from after `listed_at`. A
@@ -137,21 +147,48 @@ pub async fn upgrade_layers() {
 /// Asks one node at a time for a backup, and restores what the store holds then.
 pub async fn back_up_and_restore() {
     while cluster().plan.takes_backups && goes_on().await {
-        let member = one_of(&cluster().members());
-        announce("takes a backup", member);
-        member.state().is_asked_for_backup = true;
-        wait_for(|| {
-            let state = member.state();
-            !state.is_asked_for_backup || !state.serves
-        })
-        .await;
-        let restored = tokio::task::spawn_blocking(restore).await;
-        restored.expect("a panic ends the run");
+        back_up(one_of(&cluster().members())).await;
     }
 }
 
+/// A backup may fail among faults. In a healthy cluster, it must hold all that was committed.
+pub async fn back_up_everything() {
+    if !cluster().plan.takes_backups {
+        return;
+    }
+    let member = one_of(&cluster().members());
+    let applied = member
+        .view()
+        .status
+        .applied
+        .map(|applied| LogIndex(applied.index));
+    let mut restored = back_up(member).await;
+    if restored < applied {
+        // The first one may only have finished an interrupted backup.
+        restored = back_up(member).await;
+    }
+    require!(
+        restored >= applied,
+        "the backups end at {restored:?}, although {} had applied {applied:?}",
+        member.name
+    );
+}
+
+/// Returns the last entry that a restore has afterwards.
+async fn back_up(member: &Member) -> Option<LogIndex> {
+    announce("takes a backup", member);
+    member.state().is_asked_for_backup = true;
+    wait_for(|| {
+        let state = member.state();
+        !state.is_asked_for_backup || !state.serves
+    })
+    .await;
+    let restored = tokio::task::spawn_blocking(restore).await;
+    restored.expect("a panic ends the run")
+}
+
 /// A restored directory must be sound, and hold a state that the cluster has had.
-fn restore() {
+fn restore() -> Option<LogIndex> {
     let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(0));
     let node = NewNode {
         name: "restored",
@@ -164,7 +201,9 @@ fn restore() {
     let mut go_on = |_| ControlFlow::Continue(());
     let report = match backups().restore(&disk, directory(), node, &options, &mut go_on) {
         Ok(report) => report,
-        Err(RestoreError::NoBackup) if !cluster().has_backup.load(Ordering::Relaxed) => return,
+        Err(RestoreError::NoBackup) if !cluster().has_backup.load(Ordering::Relaxed) => {
+            return None;
+        }
         Err(error) => trace::fail(format!("the backups cannot be restored: {error}")),
     };
     trace::count("restores", 1);
@@ -174,9 +213,9 @@ fn restore() {
         checked.as_ref().is_ok_and(|report| report.is_clean()),
         "a restored directory fails its check: {checked:?}"
     );
-    if let Some(index) = report.restored.index.map(LogIndex) {
-        let mut ledger = cluster().ledger.lock();
-        ledger.has_committed("a backup", (0, index), report.restored.chain);
-        ledger.has_applied("a backup", (0, index), report.restored.digest);
-    }
+    let index = LogIndex(report.restored.index?);
+    let mut ledger = cluster().ledger.lock();
+    ledger.has_committed("a backup", (0, index), report.restored.chain);
+    ledger.has_applied("a backup", (0, index), report.restored.digest);
+    Some(index)
 }

@@ -22,6 +22,10 @@ pub struct Plan {
     /// The longest sync of a healthy disk.
     pub sync_time: Duration,
     pub sector_bytes: usize,
+    /// Whether the kernel has io_uring.
+    pub queues_writes: bool,
+    /// The share of queued writes that are short, cancelled or refused.
+    pub short_writes: f64,
     pub sizes: Sizes,
     /// The largest value of the load.
     pub value_bytes: usize,
@@ -33,6 +37,7 @@ pub struct Plan {
     pub changes_membership: bool,
     pub takes_backups: bool,
     pub upgrades_layers: bool,
+    pub rolls_back: bool,
     pub has_replicas: bool,
     pub has_databases: bool,
     /// Whether clients use indexes, text, counters and series.
@@ -52,6 +57,8 @@ pub struct Given {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Kill,
+    /// A kill during a queued write, which ends after the next process has started.
+    KillInWrite,
     PowerCut,
     /// Of several nodes at once.
     Blackout,
@@ -75,8 +82,9 @@ pub enum Kind {
 }
 
 impl Kind {
-    pub const ALL: [Kind; 16] = [
+    pub const ALL: [Kind; 17] = [
         Kind::Kill,
+        Kind::KillInWrite,
         Kind::PowerCut,
         Kind::Blackout,
         Kind::Trap,
@@ -123,6 +131,10 @@ impl Plan {
     pub fn draw() -> Plan {
         let mut faults = Kind::ALL.to_vec();
         faults.retain(|_| rand::random_bool(0.4));
+        let queues_writes = rand::random_bool(0.8);
+        if !queues_writes {
+            faults.retain(|kind| *kind != Kind::KillInWrite);
+        }
         // Most traps wait for a rare call, so there are more of them.
         if faults.is_empty() || rand::random() {
             faults.extend([Kind::Trap; 3]);
@@ -142,6 +154,8 @@ impl Plan {
             loss: one_of(&[0.0, 0.0, 0.0, 0.002]),
             sync_time: time_between(0.2, 30.0),
             sector_bytes: one_of(&[512, 4096]),
+            queues_writes,
+            short_writes: one_of(&[0.0, 0.01, 0.1]),
             sizes: Sizes {
                 segment: one_of(&[64, 128, 512]) * KIB,
                 checkpoint: one_of(&[16, 64, 256, 1024]) * KIB,
@@ -164,6 +178,7 @@ impl Plan {
             changes_membership,
             takes_backups: rand::random_bool(0.4),
             upgrades_layers: rand::random_bool(0.3),
+            rolls_back: false,
             has_replicas: false,
             has_databases: false,
             uses_layers: false,
@@ -179,6 +194,8 @@ impl Plan {
             latency: Duration::from_micros(200),
             loss: 0.0,
             sync_time: Duration::from_millis(1),
+            queues_writes: true,
+            short_writes: 0.0,
             faults: Vec::new(),
             tears_overwrites_in: None,
             changes_membership: false,
@@ -204,26 +221,40 @@ impl Plan {
         }
     }
 
-    /// Only the folders of one database get errors, and only after the other faults. A jump of a
-    /// clock would end the time for a creation, or for undoing a drop.
+    /// The power cuts after the steps of a copy come on top of these faults, so they are fewer.
     pub fn with_databases(mut self) -> Plan {
-        let left_out = [Kind::Rot, Kind::FullDisk, Kind::DiskError, Kind::ClockJump];
-        self.faults.retain(|kind| !left_out.contains(kind));
+        // Rot has `default` and several copies to choose from.
+        if self.faults.contains(&Kind::Rot) {
+            self.faults.extend([Kind::Rot; 4]);
+        }
         self.faults.extend([Kind::Kill, Kind::Partition]);
         Plan {
             voters: one_of(&[4, 4, 4, 5]),
             election_timeout_ms: one_of(&[300, 500]),
             latency: time_between(0.05, 3.0),
-            loss: 0.0,
             sync_time: time_between(0.2, 8.0),
-            tears_overwrites_in: None,
-            longest_pause_between_faults: time_between(2500.0, 6000.0),
-            time_with_faults: time_between(5000.0, 10000.0),
+            longest_pause_between_faults: time_between(1200.0, 4000.0),
+            time_with_faults: time_between(3000.0, 7000.0),
             changes_membership: false,
             takes_backups: false,
             upgrades_layers: false,
             has_databases: true,
             uses_layers: false,
+            ..self
+        }
+    }
+
+    /// A rollback loses one copy, so nothing else may lose another, or stop the witness. The time
+    /// with faults comes once before the rollback, and once after it.
+    pub fn with_rollback(mut self) -> Plan {
+        let left_out = [Kind::Rot, Kind::FullDisk, Kind::DiskError];
+        self.faults.retain(|kind| !left_out.contains(kind));
+        self.faults.push(Kind::SlowLink);
+        Plan {
+            time_with_faults: time_between(2000.0, 5000.0),
+            changes_membership: false,
+            upgrades_layers: false,
+            rolls_back: true,
             ..self
         }
     }

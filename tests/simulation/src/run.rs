@@ -12,9 +12,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use calamus_client::{Client, Op, Txn};
-use calamus_disk::Disk;
+use calamus_disk::{CrashChoice, Disk, SimDisk};
 use calamus_engine::care::check_directory;
-use calamus_engine::store::damage::DamagedPart;
+use calamus_engine::store::AppliedState;
+use calamus_proto::era_of;
 use rand::seq::SliceRandom;
 use tokio::time::{Instant, sleep, timeout};
 use tracing_subscriber::filter::Targets;
@@ -22,9 +23,9 @@ use tracing_subscriber::filter::Targets;
 use crate::cluster::{Cluster, Member, cluster, directory, machine_names, wait_until};
 use crate::faults::Faults;
 use crate::load::{self, Loads};
-use crate::plan::{Given, Plan};
+use crate::plan::{Given, Kind, Plan};
 use crate::trace::{self, require};
-use crate::{databases, heap, kernel, operator, sites};
+use crate::{databases, heap, kernel, operator, repairs, rollback, sites};
 
 /// How soon a healthy quorum must commit a write.
 const PROGRESS_LIMIT: Duration = Duration::from_secs(10);
@@ -32,6 +33,8 @@ const PROGRESS_LIMIT: Duration = Duration::from_secs(10);
 const STEP_LIMIT: Duration = Duration::from_secs(100);
 /// No run takes this long unless a step hangs.
 const RUN_LIMIT: Duration = Duration::from_secs(300);
+/// One in so many plain runs rolls a machine back.
+const SEED_WITH_ROLLBACK: u64 = 7;
 
 /// Simulates one seed, prints its trace and its report, and ends the program.
 #[expect(unsafe_code, reason = "it changes the allocator")]
@@ -68,6 +71,18 @@ async fn direct(seed: u64, given: Given, planted: String) {
     }
     if given.has_databases {
         plan = plan.with_databases();
+        plan.takes_backups = databases::takes_backups(seed);
+        if databases::loses_copies(seed) {
+            plan.faults.retain(|kind| *kind != Kind::Rot);
+        }
+    }
+    let rolls_back = if given.has_databases {
+        databases::rolls_back(seed)
+    } else {
+        !given.has_replicas && seed.is_multiple_of(SEED_WITH_ROLLBACK)
+    };
+    if rolls_back {
+        plan = plan.with_rollback();
     }
     trace::note(format_args!("{plan:?}"));
     Cluster::found(plan, planted).await;
@@ -86,7 +101,11 @@ async fn direct(seed: u64, given: Given, planted: String) {
 
     let faults_and_healing = async {
         let mut faults = Faults::default();
-        faults.inject().await;
+        if rolls_back {
+            rollback::of_a_machine(&mut faults).await;
+        } else {
+            faults.inject().await;
+        }
         operator::IS_DONE.store(true, Ordering::Relaxed);
         heal_a_quorum(&mut faults, &client).await;
         trace::note("PHASE everything is healed");
@@ -103,8 +122,9 @@ async fn direct(seed: u64, given: Given, planted: String) {
     catch_up().await;
     trace::note("PHASE the loads end");
     loads.end(&client).await;
-    finish_repairs().await;
+    repairs::finish().await;
     catch_up().await;
+    operator::back_up_everything().await;
     trace::note("PHASE the nodes stop");
     stop_and_compare().await;
 }
@@ -157,7 +177,9 @@ async fn commit_a_write(client: &Client) {
 
 fn applied_index(member: &Member) -> Option<u64> {
     let state = member.state();
-    state.process?;
+    if !state.has_reported {
+        return None;
+    }
     Some(state.view.as_ref()?.status.applied?.index)
 }
 
@@ -171,38 +193,27 @@ pub async fn catch_up() {
     .await;
 }
 
-/// Waits until the scrub of a node with rot has made a whole pass, and its peers have repaired
-/// all that they can.
-async fn finish_repairs() {
-    for member in cluster().members() {
-        if !member.state().had_rot {
-            continue;
-        }
-        let status = || member.view().status;
-        let mut began_at = status().scrub_passes;
-        wait_until("the rot is repaired", STEP_LIMIT, || {
-            let status = status();
-            // A restart begins to count again.
-            began_at = began_at.min(status.scrub_passes);
-            let damaged = member.view().damaged;
-            let is_lost = |part| is_lost_for_good(member, part);
-            status.scrub_passes >= began_at + 2 && damaged.into_iter().all(is_lost)
-        })
-        .await;
+/// The checkpoint of a directory, which must pass `check` and hold a state that the cluster has had.
+fn checked_state(who: &str, disk: SimDisk) -> AppliedState {
+    let disk: Arc<dyn Disk> = Arc::new(disk);
+    let report = check_directory(&disk, directory(), &mut |_| {});
+    let report = report.unwrap_or_else(|error| trace::fail(format!("{who}: {error}")));
+    require!(
+        report.is_clean(),
+        "{who} fails its check: {:?}",
+        report.findings
+    );
+    let state = report.meta.expect("the check has read it").checkpoint;
+    // This ledger ends at a forced promotion.
+    if let Some(last) = state.log_id
+        && era_of(last.term.0) == 0
+    {
+        let entry = (0, last.index);
+        let mut ledger = cluster().ledger.lock();
+        ledger.has_committed(who, entry, state.chain);
+        ledger.has_applied(who, entry, state.digest.0);
     }
-}
-
-/// Whether `part` is a frame that all peers have purged.
-fn is_lost_for_good(member: &Member, part: DamagedPart) -> bool {
-    let DamagedPart::Frame(frame) = part else {
-        return false;
-    };
-    let mut peers = cluster().members();
-    peers.retain(|peer| peer.name != member.name);
-    peers.into_iter().all(|peer| {
-        let purged = peer.view().status.purged;
-        purged.is_some_and(|last| frame.index.0 <= last.index)
-    })
+    state
 }
 
 /// Stops all nodes, checks their directories, and compares their data files.
@@ -222,31 +233,19 @@ pub async fn stop_and_compare() {
     // A leader may write on its own until it stops, so the checkpoints need not be the same.
     let mut files = BTreeMap::new();
     for member in members {
-        let mut damaged = member.view().damaged.into_iter();
-        let had_rot = member.state().had_rot;
-        if had_rot && damaged.any(|part| is_lost_for_good(member, part)) {
-            trace::count("nodes left with a frame that no peer has", 1);
-            continue;
-        }
-
         let name = &member.name;
-        let disk: Arc<dyn Disk> = Arc::new(member.state().disk.clone());
-        let report = check_directory(&disk, directory(), &mut |_| {});
-        let report = report.unwrap_or_else(|error| trace::fail(format!("{name}: {error}")));
-        require!(
-            report.is_clean(),
-            "{name} fails its check: {:?}",
-            report.findings
+        let disk = member.state().disk.clone();
+        checked_state(
+            &format!("{name} after a power cut"),
+            disk.crash(CrashChoice::LoseAll),
         );
+        let state = checked_state(name, disk);
 
         let file = member.data_file().expect("the check has found it");
         let mut bytes = vec![0; file.len().expect("the disk works") as usize];
         file.read_exact_at(&mut bytes, 0).expect("the disk works");
-        let checkpoint = report
-            .meta
-            .expect("the check has read it")
-            .checkpoint
-            .log_id;
+        // Two rival promotions use the same log ids.
+        let checkpoint = (state.log_id, state.chain);
         match files.get(&checkpoint) {
             Some((other, same)) => {
                 require!(

@@ -4,25 +4,27 @@
 //! one kind of file, and cuts the power at one of them, or shortly after it. A torn write does most
 //! harm where it replaces older data, so some runs also cut the power before such a write is synced.
 
-use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::ops::Range;
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use calamus_disk::error::StorageError;
-use calamus_disk::{Disk, DiskFile, DiskInFront, FileInFront, OpenMode, SimDisk};
+use calamus_disk::sim::FileId;
+use calamus_disk::{
+    Disk, DiskFile, DiskInFront, FileInFront, LockMode, OpenMode, SimDisk, WriteQueue,
+};
+use parking_lot::Mutex;
 
-use super::{Member, cluster, directory, named};
+use super::queue::Queue;
+use super::renames::Rename;
+use super::{Member, cluster, directory, last_copy, named};
 use crate::{kernel, trace};
 
 /// How often a sync on a hanging disk looks whether the disk works again.
 const HANG_POLL: Duration = Duration::from_millis(50);
-/// Until later writes attest it, damage to a write looks like a torn frame, which is dropped.
-const ATTESTING_WRITES: usize = 4;
-const REMEMBERED_WRITES: usize = 64;
 
 #[derive(Clone, Debug, Default)]
 pub struct DiskFaults {
@@ -32,6 +34,10 @@ pub struct DiskFaults {
     /// The most bytes that all files may have.
     pub space_limit: Option<u64>,
     pub trap: Option<Trap>,
+    /// The process is killed during its next queued write, which then takes this long.
+    pub kills_in_write: Option<Duration>,
+    /// Whether a process tends to end just after it has renamed a directory.
+    pub interrupts_renames: bool,
     /// A component of the paths in which the power tends to fail after a write that goes back.
     pub tears_overwrites_in: Option<&'static str>,
     /// The id of a database whose copy is damaged just before it next opens.
@@ -53,10 +59,6 @@ impl Trap {
         self.file.is_none_or(|file| has_component(path, file))
     }
 }
-
-/// The latest writes of a process to its journal, oldest first.
-#[derive(Default)]
-pub(super) struct JournalWrites(VecDeque<(PathBuf, Range<u64>)>);
 
 fn has_component(path: &Path, name: &str) -> bool {
     path.iter().any(|component| component == name)
@@ -125,34 +127,6 @@ impl Member {
         disk.open(&path, OpenMode::Read).ok()
     }
 
-    /// Flips one bit of the data file, or of a recent frame. Returns where, if there was a place.
-    pub fn rot(&self) -> Option<String> {
-        // A node whose new directory rots before it is a member again needs an operator. So rot ends
-        // with the first refill.
-        let set_aside = directory().join("damaged-1");
-        if self.state().disk.list_dir(&set_aside).is_ok() {
-            return None;
-        }
-        let (path, range) = if rand::random() {
-            let file = self.data_file()?;
-            (file.path().to_owned(), 0..file.len().ok()?)
-        } else {
-            let state = self.state();
-            let writes = &state.journal_writes.0;
-            let attested = writes.len().checked_sub(ATTESTING_WRITES + 1)?;
-            writes[rand::random_range(0..=attested)].clone()
-        };
-        let mut state = self.state();
-        let length = state.disk.open(&path, OpenMode::Read).ok()?.len().ok()?;
-        if range.is_empty() || range.end > length {
-            return None;
-        }
-        let offset = rand::random_range(range);
-        state.disk.flip_bit(&path, offset, rand::random_range(0..8));
-        state.had_rot = true;
-        Some(format!("byte {offset} of {}", path.display()))
-    }
-
     /// Lets the files grow by at most `bytes`.
     pub fn fill_disk(&self, bytes: u64) {
         const HUGE: u64 = 1 << 40;
@@ -163,10 +137,52 @@ impl Member {
         state.disk.set_space_limit(limit);
         state.disk_faults.space_limit = limit;
         state.had_full_disk = true;
+        state.process_had_full_disk = true;
+    }
+}
+
+/// The files that a process has opened for direct writes. Only those take queued writes.
+#[derive(Clone, Default)]
+pub(super) struct DirectFiles(Arc<Mutex<Vec<DirectFile>>>);
+
+struct DirectFile {
+    id: FileId,
+    handle: Weak<NodeFile>,
+    is_locked: bool,
+}
+
+impl DirectFiles {
+    fn add(&self, id: FileId, handle: &Arc<NodeFile>) {
+        let mut files = self.0.lock();
+        files.retain(|file| file.handle.strong_count() > 0);
+        files.push(DirectFile {
+            id,
+            handle: Arc::downgrade(handle),
+            is_locked: false,
+        });
+    }
+
+    /// Locks a file until this handle is closed, as `DiskFile::queue_descriptor` does.
+    pub fn lock_shared(&self, handle: &Arc<dyn DiskFile>) -> Option<(FileId, Arc<NodeFile>)> {
+        let mut files = self.0.lock();
+        let address = Arc::as_ptr(handle);
+        let file = files
+            .iter_mut()
+            .find(|file| std::ptr::addr_eq(file.handle.as_ptr(), address))?;
+        file.is_locked = true;
+        Some((file.id, file.handle.upgrade()?))
+    }
+
+    fn is_locked(&self, id: FileId) -> bool {
+        let files = self.0.lock();
+        files
+            .iter()
+            .any(|file| file.id == id && file.is_locked && file.handle.strong_count() > 0)
     }
 }
 
 pub(super) struct NodeDisk {
+    direct_files: DirectFiles,
     member: &'static Member,
     disk: SimDisk,
 }
@@ -174,7 +190,16 @@ pub(super) struct NodeDisk {
 impl NodeDisk {
     pub fn of(member: &'static Member) -> NodeDisk {
         let disk = member.state().disk.clone();
-        NodeDisk { member, disk }
+        NodeDisk {
+            direct_files: DirectFiles::default(),
+            member,
+            disk,
+        }
+    }
+
+    /// Panics unless `path` is a file.
+    fn id_of(&self, path: &Path) -> FileId {
+        self.disk.files(path)[0].1
     }
 
     /// Removes the data file of a copy, or erases its `node.meta`.
@@ -198,12 +223,39 @@ impl DiskInFront for NodeDisk {
     }
 
     fn open(&self, path: &Path, mode: OpenMode) -> Result<Arc<dyn DiskFile>, StorageError> {
-        Ok(Arc::new(NodeFile {
+        let file = Arc::new(NodeFile {
             member: self.member,
             file: self.disk.open(path, mode)?,
             last_end: AtomicU64::new(0),
             has_unsynced_overwrite: AtomicBool::new(false),
-        }))
+        });
+        if mode == OpenMode::WriteBlocks {
+            self.direct_files.add(self.id_of(path), &file);
+        }
+        Ok(file)
+    }
+
+    fn write_queue(&self) -> Option<Arc<dyn WriteQueue>> {
+        if !cluster().plan.queues_writes {
+            return None;
+        }
+        Some(Arc::new(Queue::new(self.member, self.direct_files.clone())))
+    }
+
+    /// Only queued writes hold such a lock for any time, and theirs is shared.
+    fn lock_file(
+        &self,
+        path: &Path,
+        mode: LockMode,
+    ) -> Result<Option<Box<dyn Send + Sync>>, StorageError> {
+        self.disk.open(path, OpenMode::Read)?;
+        let id = self.id_of(path);
+        let is_locked =
+            self.direct_files.is_locked(id) || self.member.state().running_writes.locks(id);
+        if is_locked && mode == LockMode::Exclusive {
+            return Ok(None);
+        }
+        Ok(Some(Box::new(())))
     }
 
     /// An engine takes its lock before it reads anything.
@@ -226,47 +278,64 @@ impl DiskInFront for NodeDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError> {
         self.member.before_change(to);
-        if self.disk.list_dir(from).is_err() {
+        if self.disk.list_dir(from).is_err() && from.parent() == to.parent() {
             return self.disk.rename(from, to);
         }
-        // `SimDisk` renames only files. No power cut can come between these steps.
-        move_directory(&self.disk, from, to)?;
-        for parent in [from.parent(), to.parent()].into_iter().flatten() {
-            self.disk.sync_dir(parent)?;
-        }
+        last_copy::before_loss(self.member, from);
+        let rename = Rename::of(&self.disk, from);
+        self.disk.rename(from, to)?;
+        let mut state = self.member.state();
+        state.journal_writes.forget_below(from);
+        state.has_set_aside |= from.parent() == Some(directory());
+        drop(state);
+        self.member.after_rename(rename);
         Ok(())
+    }
+
+    fn remove_dir_all(&self, path: &Path) -> Result<(), StorageError> {
+        last_copy::before_loss(self.member, path);
+        self.disk.remove_dir_all(path)
     }
 
     fn sync_dir(&self, path: &Path) -> Result<(), StorageError> {
         self.member.before_sync(path);
-        self.disk.sync_dir(path)
+        self.member.check_renames();
+        self.disk.sync_dir(path)?;
+        self.member.check_renames();
+        Ok(())
     }
 }
 
-fn move_directory(disk: &SimDisk, from: &Path, to: &Path) -> Result<(), StorageError> {
-    // `SimDisk` knows unsynced names by their paths, which a later copy uses again.
-    if has_component(from, named::FOLDER) {
-        disk.sync_dir(from)?;
-    }
-    disk.create_dir_all(to)?;
-    for name in disk.list_dir(from)? {
-        let entry = from.join(&name);
-        if disk.list_dir(&entry).is_ok() {
-            move_directory(disk, &entry, &to.join(name))?;
-        } else {
-            disk.rename(&entry, &to.join(name))?;
-        }
-    }
-    disk.sync_dir(to)?;
-    disk.remove_dir_all(from)
-}
-
-struct NodeFile {
+pub(super) struct NodeFile {
     member: &'static Member,
     file: Arc<dyn DiskFile>,
     /// Where the last write has ended. Headers, at offset 0, do not count.
     last_end: AtomicU64,
     has_unsynced_overwrite: AtomicBool,
+}
+
+impl NodeFile {
+    pub fn before_write(&self, range: Range<u64>) {
+        if range.start > 0 && range.end < self.last_end.swap(range.end, Ordering::Relaxed) {
+            self.has_unsynced_overwrite.store(true, Ordering::Relaxed);
+        }
+        self.member.before_change(self.file.path());
+    }
+
+    pub fn after_write(&self, range: Range<u64>) {
+        let path = self.file.path();
+        if has_component(path, "journal") {
+            self.member.state().journal_writes.note(path, range);
+        }
+    }
+
+    pub fn before_sync(&self) {
+        let path = self.file.path();
+        self.member.before_sync(path);
+        if self.has_unsynced_overwrite.swap(false, Ordering::Relaxed) {
+            self.member.before_overwrite_is_durable(path);
+        }
+    }
 }
 
 impl FileInFront for NodeFile {
@@ -275,30 +344,16 @@ impl FileInFront for NodeFile {
     }
 
     fn write_at(&self, parts: &[IoSlice<'_>], offset: u64) -> Result<(), StorageError> {
-        let path = self.file.path();
         let length: usize = parts.iter().map(|part| part.len()).sum();
-        let end = offset + length as u64;
-        if offset > 0 && end < self.last_end.swap(end, Ordering::Relaxed) {
-            self.has_unsynced_overwrite.store(true, Ordering::Relaxed);
-        }
-        self.member.before_change(path);
+        let range = offset..offset + length as u64;
+        self.before_write(range.clone());
         self.file.write_at(parts, offset)?;
-        if has_component(path, "journal") {
-            let writes = &mut self.member.state().journal_writes.0;
-            if writes.len() == REMEMBERED_WRITES {
-                writes.pop_front();
-            }
-            writes.push_back((path.to_owned(), offset..end));
-        }
+        self.after_write(range);
         Ok(())
     }
 
     fn sync_data(&self) -> Result<(), StorageError> {
-        let path = self.file.path();
-        self.member.before_sync(path);
-        if self.has_unsynced_overwrite.swap(false, Ordering::Relaxed) {
-            self.member.before_overwrite_is_durable(path);
-        }
+        self.before_sync();
         self.file.sync_data()
     }
 

@@ -4,17 +4,27 @@
 //! | --- | --- |
 //! | `member` | one machine: its process, and how that starts and ends |
 //! | `disk` | its disk, which takes time, and can cut the power at a chosen call |
+//! | `queue` | the journal's queued writes, which can outlive their process |
+//! | `renames` | the rules for a rename that is not durable yet |
+//! | `rot` | flips bits |
 //! | `probe` | a feature in each node that reports its state, and takes backups |
 //! | `ledger` | the rules that hold between all nodes at all times |
 //! | `named` | the same for the catalog and the named databases |
+//! | `last_copy` | no node gives up the last or the newest copy of a named database |
+//! | `roles` | the same for changes of role and forced promotions |
 //! | `steps` | power cuts after the steps of a copy |
 //! | `tickets` | a layer that nodes gain in a rolling upgrade |
 
 mod disk;
+pub mod last_copy;
 mod ledger;
 mod member;
 pub mod named;
 mod probe;
+mod queue;
+mod renames;
+pub mod roles;
+mod rot;
 pub mod steps;
 pub mod tickets;
 
@@ -31,6 +41,7 @@ pub use self::disk::{DiskFaults, Trap};
 use self::ledger::Ledger;
 pub use self::member::{Member, directory};
 pub use self::probe::backups;
+pub use self::rot::CopyRot;
 use crate::kernel::{self, Link, MachineId};
 use crate::plan::Plan;
 use crate::trace::require;
@@ -120,6 +131,12 @@ impl Cluster {
         wait_until("the cluster has formed", limit, || cluster.is_settled()).await;
         cluster.machines[0].state().is_founder = false;
         cluster
+    }
+
+    /// Forgets the log and the catalog of `default`, before a restored or recovered node starts.
+    pub fn begin_timeline(&self) {
+        *self.ledger.lock() = Ledger::default();
+        self.register.lock().go_back();
     }
 
     async fn supervise(&'static self) {

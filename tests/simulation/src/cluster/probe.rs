@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use calamus_disk::ids::LogIndex;
-use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
+use calamus_engine::backup::{BackupError, BackupOptions, Backups, DirectoryStore};
 use calamus_engine::replica::Engine;
 use calamus_engine::store::damage::DamagedPart;
 use calamus_host::config::ServeConfig;
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::ledger::{Ledger, check_positions};
-use super::{Member, cluster, named, tickets};
+use super::{Member, cluster, named, roles, tickets};
 use crate::kernel;
 use crate::trace::{self, require};
 
@@ -99,7 +99,9 @@ async fn report_leadership(member: &'static Member, node: Node) -> Infallible {
         };
         member.state().leads = leads;
         if let Some(term) = leads {
-            cluster().ledger.lock().leads(&member.name, term);
+            roles::ledger_of(node.engine())
+                .lock()
+                .leads(&member.name, term);
         }
         if leadership.changed().await.is_err() {
             return std::future::pending().await;
@@ -112,7 +114,8 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> Infal
     let mut unreported = LogIndex(0);
     let mut earlier: Option<NodeStatus> = None;
     loop {
-        unreported = report_entries(&member.name, &cluster().ledger, node.engine(), unreported);
+        let ledger = roles::ledger_of(node.engine());
+        unreported = report_entries(&member.name, ledger, node.engine(), unreported);
         let view = View {
             status: node.status(),
             members: node.members(),
@@ -125,13 +128,18 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> Infal
         };
         if let Some(earlier) = &earlier {
             // A replica that a promotion has superseded goes back.
-            if !node.is_replica() || earlier.generation == view.status.generation {
+            let was_seeded = earlier.generation != view.status.generation;
+            if !(node.is_replica() && was_seeded && roles::has_missed_promotion(earlier)) {
                 check_positions(earlier, &view.status);
             }
             count_events(earlier, &view.status);
         }
         earlier = Some(view.status.clone());
         record(member, view);
+        crate::rollback::report(member, node);
+        if cluster().plan.has_replicas {
+            roles::report(member, node);
+        }
 
         let is_asked_to_stop = std::mem::take(&mut member.state().is_asked_to_stop);
         if is_asked_to_stop {
@@ -222,6 +230,7 @@ fn record(member: &Member, view: View) {
     }
     state.has_joined |= status.voter || state.replica_flags.is_some();
     state.view = Some(view);
+    state.has_reported = true;
 }
 
 /// The backups of this run.
@@ -244,12 +253,12 @@ async fn take_backups(member: &'static Member, engine: Engine) -> Infallible {
             continue;
         }
         let engine = engine.clone();
-        let _ = tokio::task::spawn_blocking(move || take_backup(&engine)).await;
+        let _ = tokio::task::spawn_blocking(move || take_backup(member, &engine)).await;
         member.state().is_asked_for_backup = false;
     }
 }
 
-fn take_backup(engine: &Engine) {
+fn take_backup(member: &Member, engine: &Engine) {
     let mut go_on = |_| ControlFlow::Continue(());
     let taken = if rand::random_bool(0.3) {
         backups().full(engine, &mut go_on)
@@ -261,7 +270,16 @@ fn take_backup(engine: &Engine) {
             trace::note("a backup is complete");
             cluster().has_backup.store(true, Ordering::Relaxed);
         }
-        // The node may be damaged, or in a seeding, or behind the last backup.
-        Err(error) => trace::note(format_args!("a backup has failed: {error}")),
+        Err(error) => {
+            // A seeding or a purge may take away what the backup reads.
+            let is_overtaken = matches!(
+                error,
+                BackupError::Seed(_) | BackupError::Pin(_) | BackupError::Tail(_)
+            );
+            let is_of_node = matches!(error, BackupError::Storage(_));
+            let line = format!("a backup of {} has failed: {error}", member.name);
+            require!(is_overtaken || is_of_node, "{line}");
+            trace::note(line);
+        }
     }
 }

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 
-use super::{PATIENCE, is_ending};
+use super::{PATIENCE, insist, is_ending};
 use crate::cluster::{cluster, wait_until};
 use crate::plan::{one_of, time_between};
 use crate::trace::{self, require};
@@ -51,7 +51,10 @@ struct Records {
 
 impl Records {
     fn any_node(&mut self) -> Channel {
-        let address = one_of(&cluster().addresses());
+        self.channel_to(one_of(&cluster().addresses()))
+    }
+
+    fn channel_to(&mut self, address: String) -> Channel {
         let channel = self.channels.entry(address).or_insert_with_key(|address| {
             let endpoint = Endpoint::from_shared(format!("http://{address}"));
             endpoint.expect("it is an address").connect_lazy()
@@ -69,6 +72,7 @@ pub async fn run() {
     let records = Mutex::new(Records::default());
     let call_and_wait = async {
         tokio::join!(call(&records), call(&records));
+        call_each_node(&records).await;
         let has_all = || {
             let records = records.lock();
             records.last_watched() >= records.newest
@@ -95,29 +99,54 @@ pub async fn run() {
 
 async fn call(records: &Mutex<Records>) {
     while !is_ending() {
-        let key = Bytes::from(one_of(&KEYS));
-        let node = KvClient::new(records.lock().any_node());
-        let seen_before = records.lock().newest;
-        let answer = if rand::random() {
-            records.lock().values_so_far += 1;
-            // The history stores the long values as deltas.
-            let width = if rand::random() { 600 } else { 0 };
-            let value = Bytes::from(format!("{:<width$}", records.lock().values_so_far));
-            timeout(CALL_LIMIT, put(node, key, value)).await
-        } else {
-            timeout(CALL_LIMIT, get(node, key)).await
-        };
-        if let Ok(Some(answer)) = answer {
-            require!(
-                answer.revision >= seen_before + i64::from(answer.is_put),
-                "etcd's API has answered {answer:?} after revision {seen_before} was seen"
-            );
-            let mut records = records.lock();
-            records.newest = records.newest.max(answer.revision);
-            records.answers.push(answer);
-        }
+        let node = records.lock().any_node();
+        // Among faults, a call may get no answer.
+        let _ = call_once(records, node, rand::random()).await;
         sleep(time_between(100.0, 500.0)).await;
     }
+}
+
+/// In a healthy cluster, each node must answer a put and a read.
+async fn call_each_node(records: &Mutex<Records>) {
+    for address in cluster().addresses() {
+        // An old connection may lead to a machine that has lost its power since.
+        records.lock().channels.remove(&address);
+        let node = records.lock().channel_to(address);
+        for is_put in [true, false] {
+            insist("a call of etcd's API", || {
+                call_once(records, node.clone(), is_put)
+            })
+            .await;
+        }
+    }
+}
+
+async fn call_once(
+    records: &Mutex<Records>,
+    node: Channel,
+    is_put: bool,
+) -> Result<(), &'static str> {
+    let key = Bytes::from(one_of(&KEYS));
+    let node = KvClient::new(node);
+    let seen_before = records.lock().newest;
+    let answer = if is_put {
+        records.lock().values_so_far += 1;
+        // The history stores the long values as deltas.
+        let width = if rand::random() { 600 } else { 0 };
+        let value = Bytes::from(format!("{:<width$}", records.lock().values_so_far));
+        timeout(CALL_LIMIT, put(node, key, value)).await
+    } else {
+        timeout(CALL_LIMIT, get(node, key)).await
+    };
+    let answer = answer.ok().flatten().ok_or("it has no answer")?;
+    require!(
+        answer.revision >= seen_before + i64::from(answer.is_put),
+        "etcd's API has answered {answer:?} after revision {seen_before} was seen"
+    );
+    let mut records = records.lock();
+    records.newest = records.newest.max(answer.revision);
+    records.answers.push(answer);
+    Ok(())
 }
 
 async fn put(mut node: KvClient<Channel>, key: Bytes, value: Bytes) -> Option<Answer> {
@@ -171,7 +200,8 @@ async fn watch(records: &Mutex<Records>) -> Option<()> {
             "etcd's watch was cancelled: {response:?}"
         );
         let mut records = records.lock();
-        for pair in response.events.into_iter().filter_map(|event| event.kv) {
+        for event in response.events {
+            let pair = event.kv.expect("each event has its key");
             let last = records.last_watched();
             require!(
                 pair.mod_revision == last + 1,

@@ -28,7 +28,8 @@ type Promises = BTreeMap<String, Instant>;
 pub async fn run(client: Client) {
     let mut promises = Promises::new();
     let mut round = 0;
-    while !is_ending() {
+    // If the faults have let no write through, the healthy cluster must take one.
+    while !is_ending() || promises.is_empty() {
         round += 1;
         write_and_wait(&client, round, &mut promises).await;
         check(&client, &promises).await;

@@ -22,20 +22,20 @@ pub async fn run(client: Client) {
     }
 
     let deadline = Instant::now() + PATIENCE;
-    while !all_keys_are_gone(&client, has_tree).await {
+    while !has_tree {
+        require!(
+            Instant::now() < deadline,
+            "a healthy cluster puts no key on a lease"
+        );
+        hold_one(&client, &mut has_tree).await;
+        sleep(PAUSE).await;
+    }
+    while !matches!(client.tree(TREE).count(..).await, Ok(0)) {
         require!(
             Instant::now() < deadline,
             "a lease outlives its last renewal by {PATIENCE:?}"
         );
         sleep(PAUSE).await;
-    }
-}
-
-async fn all_keys_are_gone(client: &Client, has_tree: bool) -> bool {
-    match client.tree(TREE).count(..).await {
-        Ok(count) => count == 0,
-        // Each lease has ended before its key was put.
-        Err(error) => !has_tree && error.0.reason == "no_such_tree",
     }
 }
 
@@ -57,7 +57,11 @@ async fn hold_one(client: &Client, has_tree: &mut bool) {
     let lease_id = granted.lease_id;
     let key = lease_id.to_be_bytes();
     let put = Txn::new().then(Op::put_leased(TREE, key, "", lease_id));
-    let has_key = client.txn(put.idempotent()).await.is_ok();
+    let put = client.txn(put.idempotent()).await;
+    if has_ended(&put) {
+        check_end(lease_id, promised_until);
+    }
+    let has_key = put.is_ok();
     *has_tree |= has_key;
 
     while !is_ending() {

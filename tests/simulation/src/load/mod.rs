@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | here, with the drills' load | histories are linearizable, and a session's write runs once |
 //! | here, with the drills' runs | transactions that retry are serializable, and commit once |
+//! | `churn` | a large value is that of its last write |
 //! | `watch` | a watch delivers every change, once and in order |
 //! | `leases` | a lease ends, but never early |
 //! | `expiry` | a key expires, but never early, and not after it was overwritten |
@@ -13,6 +14,7 @@
 //!
 //! Without `layers`, they make about 60 calls a second.
 
+mod churn;
 mod etcd;
 mod expiry;
 mod layers;
@@ -20,6 +22,7 @@ mod leases;
 pub mod replicas;
 mod watch;
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -28,18 +31,18 @@ use calamus_client::{Client, Entry, Options, ReadError, ScanOptions};
 use calamus_drill::load::{LISTS, Load, LoadOptions, Runs};
 use calamus_drill::timeline::Timeline;
 use futures::TryStreamExt;
-use futures::future::join_all;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
+pub use self::churn::churn;
 use crate::cluster::cluster;
-use crate::plan::time_between;
 use crate::trace::{self, require};
 
 /// How long a check may wait for a healthy cluster.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// The pause after each pair of transactions that retry.
 const RUNS_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 fn is_ending() -> bool {
     cluster().is_ending.load(Ordering::Relaxed)
@@ -77,7 +80,7 @@ impl Loads {
         if cluster().plan.uses_layers {
             layers::begin(&client, &mut others);
         }
-        others.spawn(churn(client.clone()));
+        others.spawn(churn::run(client.clone()));
         others.spawn(leases::run(client.clone()));
         others.spawn(expiry::run(client.clone()));
         others.spawn(watch::run(client));
@@ -128,25 +131,32 @@ async fn read_lists(client: &Client) -> Vec<Entry> {
     }
 }
 
-/// Writes and deletes large values in bursts. That fills the journal, makes the data file grow and
-/// shrink, and keeps several batches in flight.
-pub async fn churn(client: Client) {
-    let tree = client.tree("churn");
-    let change = async |delay: Duration| {
-        sleep(delay).await;
-        let key: [u8; 1] = [rand::random_range(0..24)];
-        // The comparison of the data files checks the effects, whatever the outcome is.
-        if rand::random_bool(0.25) {
-            let _ = tree.delete(key).await;
-        } else {
-            let mut value = vec![0_u8; rand::random_range(0..cluster().plan.value_bytes)];
-            rand::fill(value.as_mut_slice());
-            let _ = tree.put(key, value).await;
+/// Any call may fail among faults, but not because a layer has noticed a bug of its own.
+fn tolerate(what: &str, error: impl Display) {
+    let line = format!("{what} has failed: {error}");
+    require!(!line.contains("is a bug"), "{line}");
+    trace::note(line);
+}
+
+/// Repeats a call until it succeeds, which it must do soon once the cluster is healthy.
+async fn insist<T, E, F>(what: &str, call: impl Fn() -> F) -> T
+where
+    E: Display,
+    F: Future<Output = Result<T, E>>,
+{
+    let mut healthy_since = None;
+    loop {
+        match call().await {
+            Ok(answer) => return answer,
+            Err(error) => tolerate(what, error),
         }
-    };
-    while !is_ending() {
-        let burst = (0..rand::random_range(1..6)).map(|_| change(time_between(0.1, 30.0)));
-        join_all(burst).await;
-        sleep(time_between(200.0, 1000.0)).await;
+        if is_ending() {
+            let waited = healthy_since.get_or_insert_with(Instant::now).elapsed();
+            require!(
+                waited < PATIENCE,
+                "{what} keeps failing in a healthy cluster"
+            );
+        }
+        sleep(RETRY_PAUSE).await;
     }
 }

@@ -79,7 +79,15 @@ async fn watch(tree: Tree, seen: &AtomicU64) {
             }
         };
         match error {
-            WatchError::NotHeld { .. } => {
+            WatchError::NotHeld {
+                position: wanted,
+                oldest,
+                ..
+            } => {
+                require!(
+                    wanted.txn_id < oldest.txn_id,
+                    "a watch from {wanted:?} was refused by a node that can begin at {oldest:?}"
+                );
                 trace::count("watches that began again from a read", 1);
                 position = read(&tree, seen).await;
             }
@@ -107,6 +115,11 @@ async fn read(tree: &Tree, seen: &AtomicU64) -> Position {
 
 fn check(change: &Change, seen: &AtomicU64) {
     let Change::Put { value, .. } = change else {
+        let is_first = seen.load(Ordering::Relaxed) == 0;
+        require!(
+            is_first && matches!(change, Change::TreeCreated),
+            "a watch has shown {change:?}, which no client has done"
+        );
         return;
     };
     let value = number(value);

@@ -2,6 +2,7 @@
 //!
 //! Each has three voters, and only the faults that it causes itself.
 
+mod disk;
 mod elections;
 mod etcd;
 mod last_copy;

@@ -39,7 +39,7 @@ replace! {
 
     /// The write queue of a faulty disk uses a blocking pair. tokio's pair for signals stays real.
     fn socketpair(domain: c_int, kind: c_int, protocol: c_int, pair: *mut [c_int; 2]) -> c_int
-    where (kind & libc::SOCK_NONBLOCK == 0 && is_test()) {
+    where (kind & libc::SOCK_NONBLOCK == 0) {
         // SAFETY: the caller passes a place for two descriptors.
         unsafe { pair.write(call(|kernel| kernel.open_pair())) };
         0

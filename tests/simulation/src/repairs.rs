@@ -1,0 +1,126 @@
+//! Waits until a healed cluster has got rid of all rot, so that the last checks make no exception.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_disk::Disk;
+use calamus_engine::care::check_directory;
+use calamus_engine::store::damage::DamagedPart;
+use calamus_host::catalog::EntryRules;
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::named::{catalog, folder_of};
+use crate::cluster::{Member, cluster, directory, wait_until};
+use crate::trace::{self, require};
+
+const LIMIT: Duration = Duration::from_secs(100);
+/// A check reads a whole directory.
+const CHECK_PAUSE: Duration = Duration::from_millis(500);
+
+pub async fn finish() {
+    for member in cluster().members() {
+        if !cluster().plan.has_databases {
+            finish_default(member).await;
+        } else if remaining_damage(member).is_some() {
+            // A fast scrub keeps the copies open, so the node has one only for this time.
+            member.state().scrubs_fast = true;
+            member.kill();
+            until_sound(member).await;
+            member.state().scrubs_fast = false;
+            member.kill();
+            until_settled().await;
+        }
+    }
+}
+
+/// Waits until the scrub has made a whole pass, and the peers have repaired all that they can.
+async fn finish_default(member: &Member) {
+    if !member.state().had_rot {
+        return;
+    }
+    let mut began_at = member.view().status.scrub_passes;
+    wait_until("the rot is repaired", LIMIT, || {
+        let view = member.view();
+        // A restart begins to count again.
+        began_at = began_at.min(view.status.scrub_passes);
+        let is_lost = |part| is_lost_for_good(member, part);
+        view.status.scrub_passes >= began_at + 2 && view.damaged.into_iter().all(is_lost)
+    })
+    .await;
+
+    if !member.view().damaged.is_empty() {
+        trace::note(format_args!(
+            "OPERATOR restarts {} for a refill",
+            member.name
+        ));
+        trace::count("restarts with a frame that no peer has", 1);
+        member.kill();
+        until_sound(member).await;
+    }
+}
+
+/// Whether `part` is a frame that all peers have purged.
+fn is_lost_for_good(member: &Member, part: DamagedPart) -> bool {
+    let DamagedPart::Frame(frame) = part else {
+        return false;
+    };
+    let mut peers = cluster().members();
+    peers.retain(|peer| peer.name != member.name);
+    peers.into_iter().all(|peer| {
+        let purged = peer.view().status.purged;
+        purged.is_some_and(|last| frame.index.0 <= last.index)
+    })
+}
+
+async fn until_sound(member: &Member) {
+    let deadline = Instant::now() + LIMIT;
+    while let Some(damage) = remaining_damage(member) {
+        require!(
+            Instant::now() < deadline,
+            "{} is still damaged after {LIMIT:?}: {damage}{}",
+            member.name,
+            cluster().describe()
+        );
+        sleep(CHECK_PAUSE).await;
+    }
+    until_settled().await;
+}
+
+async fn until_settled() {
+    let reports = |member: &Member| member.state().has_reported;
+    wait_until("the repaired node votes", LIMIT, || {
+        cluster().members().into_iter().all(reports) && cluster().is_settled()
+    })
+    .await;
+}
+
+/// The folders that had rot, and are still in use.
+fn rotten_folders(member: &Member) -> Vec<PathBuf> {
+    let catalog = catalog();
+    let state = member.state();
+    let runs = |id: &&String| {
+        catalog
+            .get(id)
+            .is_some_and(|entry| entry.runs_on(&member.name))
+    };
+    let copies = state.rotten_copies.iter().filter(runs);
+    let mut folders: Vec<PathBuf> = copies.map(|id| folder_of(id)).collect();
+    if state.had_rot {
+        folders.push(directory().to_owned());
+    }
+    folders
+}
+
+/// What `calamus check` would find in those folders if the node were killed now.
+fn remaining_damage(member: &Member) -> Option<String> {
+    for folder in rotten_folders(member) {
+        let disk: Arc<dyn Disk> = Arc::new(member.state().disk.kill());
+        match check_directory(&disk, &folder, &mut |_| {}) {
+            Ok(report) if report.is_clean() => {}
+            Ok(report) => return Some(format!("{:?}", report.findings)),
+            Err(error) => return Some(error.to_string()),
+        }
+    }
+    None
+}
