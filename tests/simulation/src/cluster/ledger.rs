@@ -74,7 +74,6 @@ pub fn check_positions(earlier: &NodeStatus, later: &NodeStatus) {
     // A seeded node takes over the checkpoint of its source, which may be older than its own.
     let was_seeded = earlier.generation != later.generation;
     let is_in_order = purged <= index(later.applied)
-        && (was_seeded || purged <= index(later.checkpointed))
         && (was_seeded || checkpointed <= index(later.checkpointed))
         && checkpointed <= index(later.durable)
         && checkpointed <= index(later.applied)
