@@ -76,10 +76,15 @@ impl CopyRot {
         entries.retain(|entry| {
             self.redundant.contains(&entry.id) && entry.holder(&member.name).is_some()
         });
-        if entries.is_empty() || rand::random_bool(0.9) {
+        if entries.is_empty() {
             return;
         }
         let entry = one_of(&entries);
+        // A move is short, so the rot mostly waits for one.
+        let chance = if entry.is_settled { 0.015 } else { 0.2 };
+        if !rand::random_bool(chance) {
+            return;
+        }
         if let Some(place) = member.rot_copy(&entry.id) {
             trace::note(format_args!("FAULT Rot of {} in {place}", member.name));
             let phase = if entry.is_settled {
