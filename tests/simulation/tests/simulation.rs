@@ -55,8 +55,8 @@ fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
 
 #[test]
 #[ignore = "long"]
-fn three_seeds_crash_after_every_step_of_a_copy_and_have_every_fault_of_a_folder() {
-    let (has_passed, search) = simulate(&["--databases", "--count=3"]);
+fn eight_seeds_crash_after_every_step_of_a_copy_and_have_every_theme() {
+    let (has_passed, search) = simulate(&["--databases", "--count=8"]);
     assert!(has_passed, "{search}");
     for step in CopyStep::ALL {
         let line = format!("power cuts after the step {step:?}\n");
@@ -66,6 +66,9 @@ fn three_seeds_crash_after_every_step_of_a_copy_and_have_every_fault_of_a_folder
         "runs with a full database",
         "runs with a hung database",
         "runs with a damaged database",
+        "operator removes a node",
+        "operator database catalog recovered",
+        "copies given up beside one that is as new",
         "calls to a dropped database",
         "pairs of equal copies",
     ] {

@@ -8,7 +8,7 @@ use crate::plan::time_between;
 use crate::{kernel, trace};
 
 /// So many consecutive seeds aim at all steps.
-const SEEDS_FOR_ALL: usize = 3;
+const SEEDS_FOR_ALL: usize = 5;
 
 struct Aim {
     step: CopyStep,
@@ -31,12 +31,10 @@ pub fn aim(seed: u64) {
 /// How often most runs pass a step at least.
 fn usual_times(step: CopyStep) -> u32 {
     match step {
-        CopyStep::MemberRemoved => 1,
-        CopyStep::Bootstrapped | CopyStep::Begun | CopyStep::Deleted => 3,
-        CopyStep::Settled | CopyStep::DropRecorded | CopyStep::DropConfirmed => 4,
-        CopyStep::MemberAdded => 6,
-        CopyStep::DirectoryMade | CopyStep::Listed => 9,
-        _ => 12,
+        CopyStep::MemberRemoved | CopyStep::Bootstrapped | CopyStep::Begun | CopyStep::Deleted => 1,
+        CopyStep::Settled | CopyStep::DropRecorded | CopyStep::DropConfirmed => 2,
+        CopyStep::MemberAdded | CopyStep::Closing | CopyStep::Stopped | CopyStep::Closed => 3,
+        _ => 4,
     }
 }
 
@@ -47,6 +45,11 @@ pub fn hasten() -> Vec<CopyStep> {
         aim.passes = 0;
     }
     aims.iter().map(|aim| aim.step).collect()
+}
+
+/// Cancels the power cuts that have not come.
+pub fn disarm() {
+    AIMS.lock().clear();
 }
 
 /// Counts a step, and returns whether its power cut is due.

@@ -28,8 +28,14 @@ struct Neighbours<'a> {
     default: &'a Client,
 }
 
-/// Three consecutive seeds have all three faults.
-pub async fn run(seed: u64, faulty: &Tenant, sound: &Tenant, default: &Client) {
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FolderFault {
+    Full,
+    Hung,
+    Damaged,
+}
+
+pub async fn run(fault: FolderFault, faulty: &Tenant, sound: &Tenant, default: &Client) {
     let neighbours = Neighbours {
         faulty,
         sound,
@@ -38,10 +44,10 @@ pub async fn run(seed: u64, faulty: &Tenant, sound: &Tenant, default: &Client) {
     neighbours.write_to_others(PATIENCE).await;
     cluster().register.lock().faulty = Some(faulty.id.clone());
     let before = processes();
-    match seed % 3 {
-        0 => neighbours.fill().await,
-        1 => neighbours.hang().await,
-        _ => neighbours.damage().await,
+    match fault {
+        FolderFault::Full => neighbours.fill().await,
+        FolderFault::Hung => neighbours.hang().await,
+        FolderFault::Damaged => neighbours.damage().await,
     }
     trace::note(format_args!("END of the fault of {faulty}"));
     faulty.commit_within(PATIENCE).await;
@@ -129,7 +135,7 @@ impl Neighbours<'_> {
 
     /// Sometimes this lasts until the faulty database tries to close.
     async fn others_keep_committing(&self) {
-        let end = kernel::now() + time_between(1500.0, 5000.0);
+        let end = kernel::now() + time_between(800.0, 5000.0);
         while kernel::now() < end {
             sleep(WRITE_PAUSE).await;
             self.write_to_others(COMMIT_LIMIT).await;

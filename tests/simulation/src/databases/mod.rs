@@ -14,12 +14,14 @@
 //! | `isolation` | the faults of one database's folders |
 //! | `rollback` | a folder or a machine that returns to an earlier image |
 //! | `callers` | clients that know only a name or a port |
+//! | `lag` | nodes whose catalog grows old during a command |
 //! | `lease` | a tenant's lease |
 //! | `tenant` | the client of one database, and the promises that it checks |
 
 pub mod callers;
 pub mod disaster;
 mod isolation;
+mod lag;
 mod lease;
 mod operator;
 mod rollback;
