@@ -30,7 +30,7 @@ pub use crate::consensus as seam;
 #[doc(hidden)]
 #[deprecated(note = "use `Node`")]
 pub mod failover {
-    pub use crate::raft::leader_contact::LeaderContact as Lost;
+    pub use crate::election::leader_contact::LeaderContact as Lost;
 }
 #[doc(hidden)]
 #[deprecated(note = "use `consensus`")]

@@ -1,16 +1,20 @@
 //! Replication for Calamus: the engine's journal serves as the Raft log. [`Node`] is the entry
 //! point.
 //!
-//! A module depends only on the modules listed after it. [`groups`] stands beside them: it has what
-//! the named databases of a node share, and the others call it only for such a database.
+//! A module imports only from the modules listed after it, and `server/tests/binary/direction.rs`
+//! checks that.
 //!
 //! | module | role |
 //! | --- | --- |
 //! | [`node`] | the `Node` handle: start and stop, reads, forwarding, the gRPC service for peers |
-//! | [`cluster`] | background tasks: leadership, membership, failover, watchdog, trimming, repair, seeding |
+//! | [`cluster`] | members and their copies: membership, discovery, seeding, repair, trimming |
+//! | `election` | all that decides who leads: pulses, failover, transfers, the confirmation of a leader |
 //! | [`raft`] | the binding to openraft: core, log store, state machine, network client |
 //! | `openraft_gaps` | workarounds for features that openraft lacks |
 //! | [`options`] | `NodeConfig`, and the openraft configuration derived from it |
+//! | [`groups`] | what the named databases of a node share, and what each keeps while it is closed |
+//! | `transport` | the connections between nodes, and their sharing |
+//! | `promises` | the votes and acknowledgements of peers, which reveal a rolled-back directory |
 //! | [`leader`] | transaction execution: merger, guards and operations, sessions, leases; independent of openraft |
 //! | [`version`] | the version of a database, which says what all its nodes support |
 //! | [`layer`] | the trait through which a crate adds operations that run on the leader |
@@ -22,10 +26,10 @@
 //! # A write on the leader
 //!
 //! 1. [`Node::txn`] passes the transaction to the merger, which validates and queues it
-//!    (`leader/merger/mod.rs`).
+//!    (`node/writes.rs`, `leader/merger/mod.rs`).
 //! 2. The merger executes all queued transactions as one batch and seals it into a record
 //!    (`leader/merger/stage.rs`).
-//! 3. `Core::propose` passes the record to openraft (`raft/core.rs`).
+//! 3. `Core::propose` passes the record to openraft (`raft/consensus.rs`).
 //! 4. The log store encodes the record as a frame and appends it to the journal
 //!    (`raft/log_store.rs`). The network client concurrently sends the same bytes to the followers
 //!    (`raft/client.rs`).
@@ -36,7 +40,7 @@
 //! # A frame on a follower
 //!
 //! 1. The service checks the sender, the checksums, the chain value and the free space
-//!    (`node/service.rs`).
+//!    (`node/service/append.rs`).
 //! 2. The log store appends the frame unchanged. The follower acknowledges it after the sync.
 //! 3. A later request reports the commit, and the state machine applies the frame's page changes. A
 //!    follower never executes a transaction.
@@ -44,6 +48,7 @@
 pub mod cluster;
 mod compat;
 pub mod consensus;
+mod election;
 pub mod error;
 pub mod groups;
 pub mod layer;
@@ -51,8 +56,10 @@ pub mod leader;
 pub mod node;
 mod openraft_gaps;
 pub mod options;
+mod promises;
 pub mod raft;
 pub mod timings;
+mod transport;
 pub mod types;
 pub mod version;
 

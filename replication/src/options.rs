@@ -14,7 +14,7 @@ use crate::groups::Group;
 use crate::leader::merger::MergerOptions;
 
 /// A group's heartbeat interval and election timeouts are this many times the configured ones. Many
-/// busy groups delay each other, and `groups::elections` replaces a lost leader without them.
+/// busy groups delay each other, and `election::group_failover` replaces a lost leader without them.
 pub const GROUP_TIME_FACTOR: u32 = 3;
 /// A group's limit of unacknowledged frames. A stalled follower keeps that much in memory.
 const GROUP_UNACKNOWLEDGED_BYTES: usize = 2 << 20;
@@ -163,7 +163,7 @@ pub fn openraft_config(config: &NodeConfig, cluster: &str) -> Result<Config, Con
         enable_heartbeat: true,
         // Elections are enabled after the rollback check in `cluster::introduce`.
         enable_elect: false,
-        // No read relies on a lease; see `raft::read_index`.
+        // No read relies on a lease; see `raft::rounds`.
         enable_local_lease_read: Some(false),
         enable_relaxed_read: Some(false),
         // A leader that was removed hands over once the change is committed.

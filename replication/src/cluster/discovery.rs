@@ -33,6 +33,7 @@ use futures::future::join_all;
 use tonic::{Response, Status};
 
 use super::membership::removal;
+use crate::election::leader_contact::LeaderContact;
 use crate::groups::Group;
 use crate::raft::addresses::{is_address, resolve_all};
 use crate::raft::core::Core;
@@ -239,14 +240,14 @@ pub(crate) fn answer(
 }
 
 /// Looks for the other members whenever there is no leader for a while. Runs until the core stops.
-pub(crate) async fn run(core: Core) {
+pub(crate) async fn run(core: Core, leader_contact: LeaderContact) {
     let timeout = core.config.election_timeout.end;
     let mut pause = PAUSE;
     let mut rounds = 0u32;
     // A member may start late at a configured address, without knowing any other address.
-    let mut expects_more = core.seat.is_none() && core.peers.address_book.has_configured();
+    let mut expects_more = !core.is_in_group() && core.peers.address_book.has_configured();
     while core.runs_after(core.next_tick(core.coarse(pause))).await {
-        if core.leads_a_quorum() || core.leader_contact.silent_for() < timeout {
+        if core.leads_a_quorum() || leader_contact.silent_for() < timeout {
             core.peers.address_book.settled();
             if expects_more || core.peers.address_book.has_found() {
                 // Keep probing: a member that returns to its listed address causes no membership

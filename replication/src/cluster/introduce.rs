@@ -1,4 +1,4 @@
-//! The startup check for a rolled-back directory; see [`crate::raft::promises`].
+//! The startup check for a rolled-back directory; see [`crate::promises`].
 //!
 //! The node reports its vote and log end to all members at once. A majority of answers proves
 //! nothing, because only one member may know of a promise. So the node waits for each of them:
@@ -44,10 +44,10 @@ use crate::consensus::StopCause;
 use crate::error::NodeError;
 use crate::groups::Group;
 use crate::groups::closed::is_closed;
-use crate::node::forward::never_sent;
-use crate::raft::clearance::ANSWER_LIMIT;
+use crate::promises::ANSWER_LIMIT;
 use crate::raft::core::Core;
-use crate::raft::peers::{Lane, Peers};
+use crate::raft::peers::Peers;
+use crate::transport::{Lane, never_sent};
 use crate::types::{self, Membership};
 
 /// How long a member may take where no answer is needed or expected. A client waits for the opening.

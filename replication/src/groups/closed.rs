@@ -22,10 +22,8 @@ use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::{Group, Groups};
-use crate::node::service::optional_vote;
-use crate::raft::clearance::ANSWER_LIMIT;
-use crate::raft::promises::forgotten_candidacy;
-use crate::types;
+use crate::promises::{ANSWER_LIMIT, forgotten_candidacy};
+use crate::types::{self, optional_vote};
 
 const INTRODUCE_PATH: &str = "/calamus.raft.v1.Raft/Introduce";
 /// Tells the refusal of a closed copy from a failure of the transport.
@@ -114,14 +112,10 @@ impl Group {
 
     /// Waits until the node's own directory is checked. Returns whether it has passed.
     pub(crate) async fn is_default_cleared(&self) -> bool {
-        let Some(default) = self.0.shared.default_peers.upgrade() else {
+        let Some(default) = self.0.shared.default.upgrade() else {
             return true;
         };
-        tokio::select! {
-            biased;
-            () = default.clearance.granted() => true,
-            () = default.stop.wait() => false,
-        }
+        default.is_cleared().await
     }
 
     /// Remembers the state of `engine`, which has written its last checkpoint.

@@ -1,85 +1,81 @@
 //! What the consensus groups of one node share. Each named database is such a group.
 //!
-//! A [`Node`] belongs to a group if its [`Reach`](crate::options::Reach) says so. The default
+//! A node belongs to a group if its [`Reach`](crate::options::Reach) says so. The default
 //! database is in no group: it keeps its own connections, pulses and timeouts.
 //!
 //! | file | role |
 //! | --- | --- |
 //! | `mod` | the registry, and what a group keeps while its copy is closed |
-//! | `lines` | the shared connections |
-//! | `beats` | the heartbeats of all groups, in one stream to each node |
-//! | `streams` | keeps a stalled or stopped group from holding what others need |
+//! | `route` | a group's calls on the connections of `transport::shared` |
 //! | `closed` | the answers of a copy that does not run, and what its next opening checks |
-//! | `elections` | elects at once after an opening, or when the leader is lost |
 //!
 //! Sharing changes only how a message travels. Each message still has the envelope of its own
 //! group, and passes that group's checks. One that reaches the wrong group is refused.
 
-pub(crate) mod beats;
 pub(crate) mod closed;
-pub(crate) mod elections;
-pub(crate) mod lines;
-pub(crate) mod streams;
+pub(crate) mod route;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, RaftId};
 use calamus_proto::raft::v1 as wire;
-use calamus_tls::Dialer;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::Instant;
+use tonic::Status;
 
 use self::closed::{Closing, Location};
-use self::lines::Lines;
-use crate::node::Node;
-use crate::node::service::RaftService;
-use crate::raft::peers::Peers;
-use crate::raft::promises::Promises;
-use crate::types;
+use crate::promises::Promises;
+use crate::transport::CertifiedName;
+use crate::transport::shared::{Connector, SharedConnections};
+
+/// What the groups need to know of their node's default database.
+pub(crate) trait DefaultDatabase: Send + Sync {
+    /// The address at which it reaches each node, by name.
+    fn node_addresses(&self) -> BTreeMap<String, String>;
+    /// Waits until its directory is checked for a rollback. Returns whether it has passed.
+    fn is_cleared(&self) -> BoxFuture<'_, bool>;
+}
+
+/// A running copy, as the shared stream of heartbeats sees it.
+pub(crate) trait OpenCopy: Send + Sync {
+    /// Answers a heartbeat from a caller whose certificate has `name`.
+    fn heartbeat(
+        &self,
+        name: Option<CertifiedName>,
+        request: wire::AppendRequest,
+    ) -> BoxFuture<'_, Result<wire::AppendResponse, Status>>;
+}
 
 /// The groups of one node. Clones share them.
 #[derive(Clone)]
 pub struct Groups(Arc<Shared>);
 
 struct Shared {
-    dialer: Dialer,
-    connect_limit: Duration,
-    /// From this node's default database to that of any other node.
-    envelope: wire::Envelope,
+    connector: Connector,
     /// All timers count from here, so that the groups wake up together.
     origin: Instant,
-    default_peers: Weak<Peers>,
+    default: Weak<dyn DefaultDatabase>,
     /// The open groups own the connections.
-    lines: Mutex<Weak<Lines>>,
+    connections: Mutex<Weak<SharedConnections>>,
     by_id: Mutex<BTreeMap<String, Weak<GroupState>>>,
     /// The names of the nodes for which no opening waits.
     silent: Mutex<BTreeSet<String>>,
 }
 
 impl Groups {
-    /// The groups beside the default database. This starts no task and opens no connection.
-    #[must_use]
-    pub fn of(default: &Node) -> Self {
-        if default.is_replica() {
-            return Self::new(default, Instant::now(), Weak::new());
-        }
-        let core = default.core();
-        let create = || Self::new(default, core.started, Arc::downgrade(&core.peers));
-        core.groups.get_or_init(create).clone()
-    }
-
-    fn new(default: &Node, origin: Instant, default_peers: Weak<Peers>) -> Self {
-        let identity = default.engine().identity();
+    pub(crate) fn new(
+        connector: Connector,
+        origin: Instant,
+        default: Weak<dyn DefaultDatabase>,
+    ) -> Self {
         Self(Arc::new(Shared {
-            dialer: default.dialer().clone(),
-            connect_limit: default.connect_limit(),
-            envelope: types::envelope(identity.cluster_id, identity.raft_id, RaftId(0)),
+            connector,
             origin,
-            default_peers,
-            lines: Mutex::default(),
+            default,
+            connections: Mutex::default(),
             by_id: Mutex::default(),
             silent: Mutex::default(),
         }))
@@ -101,7 +97,7 @@ impl Groups {
         let state = Arc::new(GroupState {
             id: id.to_owned(),
             shared: Arc::clone(&self.0),
-            service: Mutex::default(),
+            open_copy: Mutex::default(),
             memory,
             location: Mutex::default(),
         });
@@ -109,10 +105,10 @@ impl Groups {
         Group(state)
     }
 
-    /// The service of a group whose copy is open.
-    fn service(&self, id: &str) -> Option<Arc<RaftService>> {
+    /// The copy of a group, if it is open.
+    pub(crate) fn open_copy(&self, id: &str) -> Option<Arc<dyn OpenCopy>> {
         let group = self.0.by_id.lock().get(id)?.upgrade()?;
-        group.service.lock().upgrade()
+        group.open_copy.lock().as_ref()?.upgrade()
     }
 }
 
@@ -123,7 +119,7 @@ pub struct Group(Arc<GroupState>);
 struct GroupState {
     id: String,
     shared: Arc<Shared>,
-    service: Mutex<Weak<RaftService>>,
+    open_copy: Mutex<Option<Weak<dyn OpenCopy>>>,
     memory: Arc<Mutex<Option<Memory>>>,
     location: Mutex<Option<Location>>,
 }
@@ -167,22 +163,17 @@ impl Group {
         Arc::clone(&memory.promises)
     }
 
-    /// Gives the group's heartbeats to `service`, until its core stops or the future is dropped.
-    pub(crate) fn serve(&self, service: RaftService) -> impl Future<Output = ()> + use<> {
-        let service = Arc::new(service);
-        *self.0.service.lock() = Arc::downgrade(&service);
-        async move { service.core.stopped().await }
+    /// Gives the group's heartbeats to `copy`, until that is dropped.
+    pub(crate) fn set_open_copy(&self, copy: &Arc<dyn OpenCopy>) {
+        *self.0.open_copy.lock() = Some(Arc::downgrade(copy));
     }
 
     /// The address at which the default database reaches each node, by name.
     pub(crate) fn node_addresses(&self) -> BTreeMap<String, String> {
-        let Some(peers) = self.0.shared.default_peers.upgrade() else {
-            return BTreeMap::new();
-        };
-        let members = peers.members().into_iter();
-        members
-            .filter_map(|(id, node)| Some((node.name, peers.way_to(id)?)))
-            .collect()
+        match self.0.shared.default.upgrade() {
+            Some(default) => default.node_addresses(),
+            None => BTreeMap::new(),
+        }
     }
 }
 

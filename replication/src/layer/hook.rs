@@ -81,7 +81,7 @@ impl Setting {
     /// Turns off what this batch knows about trees, before a load replaces them.
     pub(crate) fn distrust_caches(&mut self) {
         self.unindexed = Unindexed::Changing;
-        self.keepers = crate::leader::previous::Keepers::Changing;
+        self.keepers = super::previous::Keepers::Changing;
     }
 
     /// As [`Batch::put`].

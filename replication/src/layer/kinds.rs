@@ -141,15 +141,10 @@ impl PartialEq for StateKind {
 
 impl Eq for StateKind {}
 
-/// The kinds of state of a node. The default has those of every node, such as leases.
+/// The kinds of state of a node. The default has those of every node, such as leases;
+/// `leader/state.rs` supplies it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StateKinds(Vec<&'static StateKind>);
-
-impl Default for StateKinds {
-    fn default() -> StateKinds {
-        StateKinds(crate::leader::state::KINDS.iter().collect())
-    }
-}
+pub struct StateKinds(pub(crate) Vec<&'static StateKind>);
 
 impl StateKinds {
     /// Adds kinds.

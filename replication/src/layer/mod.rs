@@ -94,6 +94,7 @@ mod idle;
 mod kinds;
 mod led_time;
 mod lost;
+pub(crate) mod previous;
 mod public;
 mod state;
 mod txn;
@@ -125,6 +126,7 @@ pub use self::lost::{LossReader, LostTxn, note_in};
 pub use self::public::{PublicTree, PublicTrees};
 pub use self::state::State;
 pub use self::txn::LayerTxn;
+pub(crate) use self::txn::check_quota_bytes;
 use crate::error::{TxnError, reason};
 
 /// A feature that runs inside the leader's batches; see the [module](self).

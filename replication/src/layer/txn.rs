@@ -8,9 +8,8 @@ use calamus_engine::txn::{Batch, DropProgress};
 
 use super::LayerError;
 use super::hook::{Hook, Unindexed};
+use super::previous::Keepers;
 use crate::error::{TxnError, reason};
-use crate::leader::previous::Keepers;
-use crate::version::{self, Capability};
 
 /// What the merger knows about a batch, and what it learns from the layers in the open transaction.
 #[derive(Default)]
@@ -94,19 +93,6 @@ impl<'a> LayerTxn<'a> {
         }
     }
 
-    /// Whether the database's [version] includes `capability`.
-    pub fn allows(&self, capability: Capability) -> Result<bool, LayerError> {
-        version::allows(self.state(), capability)
-    }
-
-    /// Call this before anything that an older node would get wrong.
-    ///
-    /// # Errors
-    /// As [`version::require`].
-    pub fn require(&self, capability: Capability) -> Result<(), LayerError> {
-        version::require(self.state(), capability)
-    }
-
     /// Declares that the request releases space, now or later. A disk that accepts only deletes
     /// then accepts it, and so does a database beyond its quotas.
     pub fn frees_space(&mut self) {
@@ -126,7 +112,7 @@ impl<'a> LayerTxn<'a> {
     /// With the reason `quota_exceeded`.
     pub fn check_quota(&self, more_bytes: u64) -> Result<(), TxnError> {
         let used_bytes = self.batch.used_bytes().saturating_add(more_bytes);
-        crate::leader::merger::check_bytes(used_bytes, self.setting.quota_bytes)
+        check_quota_bytes(used_bytes, self.setting.quota_bytes)
     }
 
     /// The work of this transaction's queries so far, in steps of about 25 ns. Other writers wait
@@ -258,4 +244,16 @@ pub(super) fn panicked(name: &str) -> LayerError {
         "the layer {name} panicked, which is a bug: see the leader's log; nothing was changed"
     );
     TxnError::invalid(reason::LAYER_PANICKED, text).into()
+}
+
+/// A `max_bytes` of 0 means no limit.
+pub(crate) fn check_quota_bytes(used_bytes: u64, max_bytes: u64) -> Result<(), TxnError> {
+    if max_bytes == 0 || used_bytes <= max_bytes {
+        return Ok(());
+    }
+    let text = format!(
+        "the database would use {used_bytes} bytes, and its quota is {max_bytes}; nothing was \
+         changed; delete data, or raise the quota with `calamus database set NAME --max-mib N`"
+    );
+    Err(TxnError::invalid(reason::QUOTA_EXCEEDED, text))
 }

@@ -7,7 +7,7 @@
 //! | [`sessions`] | ensures that a retried transaction is applied at most once |
 //! | `leases` | keys that end unless their client renews them |
 //! | `expiry` | keys that end after a lifetime |
-//! | [`previous`] | writes the values that puts and deletes replace to the journal, for watches |
+//! | [`previous`] | reads the values that puts and deletes have replaced, for watches |
 //! | [`attached`] | reads the lifetimes and leases of one tree from a snapshot |
 //! | [`dump`], [`load`] | copy a whole database |
 //! | `state` | what copies do with the state of these modules |
@@ -21,8 +21,12 @@ mod layers;
 pub(crate) mod leases;
 pub mod load;
 pub mod merger;
-pub mod previous;
 #[doc(hidden)]
 pub mod rig;
 pub mod sessions;
-pub(crate) mod state;
+mod state;
+
+/// Reads the values that puts and deletes have replaced, in the trees that keep them.
+pub mod previous {
+    pub use crate::layer::previous::{TREE, are_kept, before};
+}

@@ -7,9 +7,10 @@ use serde_json::json;
 use super::{expiry, leases, load, previous};
 use crate::layer::{
     INDEXED_TREES, LayerError, LossReader, LostTxn, OnDump, OnLostWrite, OnRename, StateKind,
+    StateKinds,
 };
 
-pub(crate) static KINDS: &[StateKind] = &[
+static KINDS: &[StateKind] = &[
     leases::state::KIND,
     expiry::state::KIND,
     StateKind::new(
@@ -64,6 +65,12 @@ pub(crate) static KINDS: &[StateKind] = &[
     StateKind::bookkeeping("$timelines", "the history of restores"),
     StateKind::bookkeeping(load::TREE, "an unfinished load"),
 ];
+
+impl Default for StateKinds {
+    fn default() -> StateKinds {
+        StateKinds(KINDS.iter().collect())
+    }
+}
 
 struct LostSettings;
 

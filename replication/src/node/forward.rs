@@ -14,42 +14,30 @@
 //! later term has a leader, the old one can commit nothing more. The sender therefore reports
 //! *unknown* early, so that the client can turn to the new leader.
 
-use std::error::Error;
 use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, RaftId, Term};
-use calamus_proto::ERROR_DETAIL_METADATA;
-use calamus_proto::EXTENSION_LAYER;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{ErrorDetail, TxnRequest, TxnResponse};
+use calamus_proto::{ERROR_DETAIL_METADATA, EXTENSION_LAYER};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, ConnectError, Status};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use crate::consensus::{LeaderInfo, Leadership};
 use crate::error::{Outcome, TxnError, reason};
 use crate::groups::closed::is_closed;
-use crate::groups::lines::Route;
+use crate::groups::route::Route;
 use crate::leader::merger::Merger;
 use crate::options::Reach;
-use crate::raft::peers;
+use crate::transport::{self, client_on, for_many_calls, never_sent};
 use crate::types;
-
-/// HTTP/2 window size, in bytes. It keeps a 16 MiB transaction from waiting for many window
-/// updates.
-const WINDOW_BYTES: u32 = 4 << 20;
-/// The maximum of HTTP/2. `h2` ends a connection after a number of answers to cancelled calls that
-/// grows with this.
-const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// The interval and timeout of pings. After a long partition, TCP would take as long again to
-/// resume a connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// Sends transactions to the leader over a dedicated connection, so that they do not queue after
 /// frames.
@@ -155,18 +143,9 @@ impl Forwarding {
         if let Some(group) = &self.reach.group {
             return Route::of(group).forwarding_client(address);
         }
-        let endpoint = for_many_calls(peers::endpoint(address, self.connect_limit)?);
-        Ok(peers::client_on(self.reach.dialer.connect_lazy(endpoint)))
+        let endpoint = for_many_calls(transport::endpoint(address, self.connect_limit)?);
+        Ok(client_on(self.reach.dialer.connect_lazy(endpoint)))
     }
-}
-
-/// The settings of a connection on which an unread or cancelled response must not affect the others.
-pub(crate) fn for_many_calls(endpoint: Endpoint) -> Endpoint {
-    endpoint
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
 }
 
 /// Whether a transaction may be forwarded only with the flag `system`.
@@ -238,12 +217,6 @@ fn from_status(status: &Status, leader: &LeaderInfo) -> TxnError {
          transaction may be committed: read to find out"
     );
     TxnError::unknown(reason::LEADER_LOST, text).with_leader(Some(leader))
-}
-
-/// Whether connecting failed, which proves that the request was never sent.
-pub(crate) fn never_sent(status: &Status) -> bool {
-    std::iter::successors(status.source(), |&error| error.source())
-        .any(|error| error.is::<ConnectError>())
 }
 
 /// How long to keep waiting for the old leader, which has usually responded if it transferred

@@ -1,10 +1,19 @@
 //! What the node of a named database needs to open and to close; see [`crate::groups`].
 
-use std::time::Duration;
+use std::sync::Weak;
+
+use calamus_disk::ids::RaftId;
+use calamus_engine::replica::Engine;
+use tokio::time::Instant;
 
 use super::Node;
+use super::member::Member;
 use crate::consensus::Leadership;
-use crate::groups::elections;
+use crate::groups::Groups;
+use crate::options::NodeConfig;
+use crate::raft::peers::Peers;
+use crate::transport::shared::Connector;
+use crate::types;
 
 impl Node {
     /// Elects a leader at once after an opening. Each copy passes its own `rank`, and rank 0 tries
@@ -13,10 +22,8 @@ impl Node {
     ///
     /// A leader that a quorum hears stays. A node without a vote, or in no group, only waits.
     pub async fn campaign(&self, rank: usize) {
-        if !self.is_replica()
-            && let Some(seat) = &self.core().seat
-        {
-            elections::after_opening(self.core(), seat, rank).await;
+        if let Some(member) = self.member() {
+            member.election.after_opening(rank).await;
         }
         let is_decided =
             |now: &Leadership| !matches!(now, Leadership::Following { leader: None, .. });
@@ -28,18 +35,45 @@ impl Node {
     /// unless this node leads.
     #[must_use]
     pub fn lagging_members(&self) -> Vec<String> {
-        if self.is_replica() || !self.core().is_elected() {
+        let Some(Member { core, .. }) = self.member() else {
+            return Vec::new();
+        };
+        if !core.is_elected() {
             return Vec::new();
         }
-        let core = self.core();
         let committed = self.engine().applied().log_id.map(|log_id| log_id.index);
         let lags = |id| id != core.peers.this().0 && core.progress(id).matched < committed;
         let membership = core.membership();
         let lagging = membership.nodes().filter(|(id, _)| lags(**id));
         lagging.map(|(_, node)| node.name.clone()).collect()
     }
+}
 
-    pub(crate) fn connect_limit(&self) -> Duration {
-        self.inner.config.connect_limit
+impl Groups {
+    /// The groups beside the default database. This starts no task and opens no connection.
+    #[must_use]
+    pub fn of(default: &Node) -> Self {
+        if let Some(member) = default.member() {
+            return member.groups.clone();
+        }
+        let config = &default.inner.config;
+        groups_beside(default.engine(), config, Instant::now(), Weak::new())
     }
+}
+
+/// An empty set of groups. They connect as the database of `engine` does, and find nodes where its
+/// `peers` are. Their timers count from `origin`.
+pub(super) fn groups_beside(
+    engine: &Engine,
+    config: &NodeConfig,
+    origin: Instant,
+    peers: Weak<Peers>,
+) -> Groups {
+    let identity = engine.identity();
+    let connector = Connector {
+        dialer: config.reach.dialer.clone(),
+        connect_limit: config.connect_limit,
+        envelope: types::envelope(identity.cluster_id, identity.raft_id, RaftId(0)),
+    };
+    Groups::new(connector, origin, peers)
 }

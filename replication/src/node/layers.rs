@@ -14,7 +14,7 @@ use calamus_proto::v1::{
 use prost::Message;
 use tokio::sync::watch;
 
-use super::Node;
+use super::{Node, Standing};
 use crate::error::{NodeError, TxnError, reason};
 use crate::layer::feed::Feeding;
 use crate::layer::{CallOptions, Called, Layer, LayerError, Layers};
@@ -121,10 +121,10 @@ impl Node {
     /// Subscribes to the last log entry that this node has applied.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<Option<LogId>> {
-        if let Some(upstream) = self.upstream() {
-            return upstream.applied();
+        match &self.inner.standing {
+            Standing::Member(member) => member.core.applied.subscribe(),
+            Standing::Replica(replica) => replica.upstream.applied(),
         }
-        self.core().applied.subscribe()
     }
 
     /// Grants a lease, and records the id of its owner; 0 for none.

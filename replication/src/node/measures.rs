@@ -13,8 +13,8 @@ use super::{Node, Standing};
 use crate::consensus::StopCause;
 use crate::leader::merger::BatchTimes;
 use crate::leader::sessions::layout::{FIRST_SESSION_KEY, TREE};
-use crate::raft::core::RaftRole;
 use crate::raft::links;
+use crate::raft::view::RaftRole;
 use crate::timings::FrameTrace;
 
 /// How another member follows this node. Unless this node leads, it does not answer and has no lag.
@@ -59,26 +59,26 @@ pub struct PeerLink {
 impl Node {
     /// Pings each other member about once a second, for [`Self::peer_links`].
     pub async fn ping_members(&self) -> Infallible {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return std::future::pending().await;
-        }
-        links::ping_members(&self.core().peers).await
+        };
+        links::ping_members(&member.core.peers).await
     }
 
     /// Pings each other member once. A silent one makes this take seconds.
     pub async fn ping_members_now(&self) {
-        if !self.is_replica() {
-            links::ping_now(&self.core().peers).await;
+        if let Some(member) = self.member() {
+            links::ping_now(&member.core.peers).await;
         }
     }
 
     /// The link to each other member.
     #[must_use]
     pub fn peer_links(&self) -> Vec<PeerLink> {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return Vec::new();
-        }
-        let peers = &self.core().peers;
+        };
+        let peers = &member.core.peers;
         let others = self
             .members()
             .into_iter()
@@ -102,15 +102,15 @@ impl Node {
     /// elected.
     #[must_use]
     pub fn has_live_leader(&self) -> bool {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return self.leadership().borrow().leader().is_some();
-        }
-        let core = self.core();
+        };
+        let core = &member.core;
         match core.role() {
             RaftRole::Elected { .. } => core.leads_a_quorum(),
             RaftRole::Following {
                 leader: Some(_), ..
-            } => core.leader_contact.silent_for() < core.config.election_timeout.end,
+            } => member.election.leader_contact.silent_for() < core.config.election_timeout.end,
             RaftRole::Following { leader: None, .. } | RaftRole::Stopped { .. } => false,
         }
     }
@@ -119,38 +119,39 @@ impl Node {
     /// started. A suspicion leads to an election only if a quorum shares it.
     #[must_use]
     pub fn leader_suspicions(&self) -> u64 {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return 0;
-        }
-        self.core().pulses.suspicions_begun()
+        };
+        member.election.pulses.suspicions_begun()
     }
 
     /// The silence after which this node would suspect its leader. It rises with the round trip and
     /// with recent gaps between the leader's pulses.
     #[must_use]
     pub fn leader_silence_limit(&self) -> Duration {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return Duration::ZERO;
-        }
-        self.core().pulses.limit()
+        };
+        member.election.pulses.limit()
     }
 
     /// How long frames took from their arrival in the journal's queue until they were durable here,
     /// in microseconds.
     #[must_use]
     pub fn durable_times(&self) -> Distribution {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return Distribution::default();
-        }
-        self.core().peers.timings.durable_times.read()
+        };
+        member.core.peers.timings.durable_times.read()
     }
 
     /// Stops or resumes tracing frames, which also measures round trips and apply times.
     pub fn set_tracing(&self, is_on: bool) {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return;
-        }
-        self.core()
+        };
+        member
+            .core
             .peers
             .timings
             .is_off
@@ -160,37 +161,37 @@ impl Node {
     /// The latest frames of this node's journal, oldest first.
     #[must_use]
     pub fn recent_frames(&self) -> Vec<FrameTrace> {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return Vec::new();
-        }
-        self.core().peers.timings.frames()
+        };
+        member.core.peers.timings.frames()
     }
 
     /// How long each frame took to apply, in microseconds.
     #[must_use]
     pub fn apply_times(&self) -> Distribution {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return Distribution::default();
-        }
-        self.core().peers.timings.apply_times.read()
+        };
+        member.core.peers.timings.apply_times.read()
     }
 
     /// The sizes and times of the batches that this node has proposed.
     #[must_use]
     pub fn batch_times(&self) -> &BatchTimes {
-        if let Standing::Outside { batch_times, .. } = &self.inner.standing {
-            return batch_times;
+        match &self.inner.standing {
+            Standing::Member(member) => member.merger.batch_times(),
+            Standing::Replica(replica) => &replica.batch_times,
         }
-        self.merger().batch_times()
     }
 
     /// The lag of each other member.
     #[must_use]
     pub fn peer_lags(&self) -> Vec<PeerLag> {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return Vec::new();
-        }
-        let core = self.core();
+        };
+        let core = &member.core;
         let log = self.engine().log_state();
         let timings = &core.peers.timings;
         let leads = core.is_elected();
@@ -265,10 +266,10 @@ impl Node {
     /// What has stopped the consensus. `None` while it runs.
     #[must_use]
     pub fn stop_cause(&self) -> Option<StopCause> {
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return self.engine().failure().map(|_| StopCause::Other);
-        }
-        self.core().stop_cause()
+        };
+        member.core.stop_cause()
     }
 
     /// Counts the open sessions in this node's applied state. May wait for the disk.

@@ -9,12 +9,13 @@ impl Node {
     /// Whether this node knows that it was removed or replaced. A replica never is.
     #[must_use]
     pub fn was_removed(&self) -> bool {
-        !self.is_replica() && self.core().was_removed()
+        self.member()
+            .is_some_and(|member| member.core.was_removed())
     }
 
     /// Resolves once [`Self::was_removed`] holds. The future does not keep the node alive.
     pub fn removed(&self) -> impl Future<Output = ()> + Send + use<> {
-        let news = (!self.is_replica()).then(|| self.core().removed.subscribe());
+        let news = self.member().map(|member| member.core.removed.subscribe());
         async move {
             if let Some(mut news) = news
                 && news.wait_for(|is_removed| *is_removed).await.is_ok()
@@ -28,19 +29,20 @@ impl Node {
     /// Says that this node had learnt of its removal before its restart. That has no effect while
     /// its membership still lists it, because its peers then tell it again.
     pub fn recall_removal(&self) {
-        if self.is_replica() || self.core().is_committed_member() {
+        let Some(member) = self.member() else { return };
+        if member.core.is_committed_member() {
             return;
         }
-        if self.core().leave() {
-            tracing::error!("{}", removal::text(self.core().peers.this()));
+        if member.core.leave() {
+            tracing::error!("{}", removal::text(member.core.peers.this()));
         }
     }
 
     /// Tells each node that still calls this one by the ids from before its recovery that it was
     /// removed. The node's present ids have no effect.
     pub fn dismiss_former_peers(&self, cluster: ClusterId, raft_id: RaftId) {
-        if !self.is_replica() {
-            self.core().peers.former_ids.lock().push((cluster, raft_id));
+        if let Some(member) = self.member() {
+            member.core.peers.former_ids.lock().push((cluster, raft_id));
         }
     }
 }

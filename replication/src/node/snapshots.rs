@@ -9,7 +9,7 @@ use calamus_proto::v1::{Consistency, ReadPoint, SeenTxn};
 use calamus_proto::{MAX_AGE_METADATA, OWN_TXN_METADATA};
 use tonic::metadata::MetadataMap;
 
-use super::{Node, reads};
+use super::{Node, Standing, reads};
 use crate::error::{TxnError, reason};
 
 impl Node {
@@ -65,19 +65,21 @@ impl Node {
     }
 
     fn local(&self) -> Result<ReadTxn, TxnError> {
-        let Some(upstream) = self.upstream() else {
-            return self.member().reads.local();
-        };
-        upstream.check_readable()?;
-        Ok(self.engine().read())
+        match &self.inner.standing {
+            Standing::Member(member) => member.reads.local(),
+            Standing::Replica(replica) => {
+                replica.upstream.check_readable()?;
+                Ok(self.engine().read())
+            }
+        }
     }
 
     /// Waits until this node has applied every commit before the call.
     async fn barrier(&self) -> Result<(), TxnError> {
         let patience = self.inner.config.read_patience;
-        match self.upstream() {
-            Some(upstream) => upstream.barrier(patience).await,
-            None => self.member().reads.barrier(patience).await,
+        match &self.inner.standing {
+            Standing::Member(member) => member.reads.barrier(patience).await,
+            Standing::Replica(replica) => replica.upstream.barrier(patience).await,
         }
     }
 
@@ -93,8 +95,10 @@ impl Node {
         }
         let began = Instant::now();
         self.barrier().await?;
-        let mut confirmed_at = self.inner.confirmed_at.lock();
-        *confirmed_at = confirmed_at.max(Some(began));
+        if let Some(member) = self.member() {
+            let mut confirmed_at = member.confirmed_at.lock();
+            *confirmed_at = confirmed_at.max(Some(began));
+        }
         Ok(())
     }
 
@@ -116,9 +120,9 @@ impl Node {
     }
 
     fn proven_age(&self) -> Option<Duration> {
-        match self.upstream() {
-            Some(upstream) => upstream.age(),
-            None => self.inner.confirmed_at.lock().map(|at| at.elapsed()),
+        match &self.inner.standing {
+            Standing::Member(member) => member.confirmed_at.lock().map(|at| at.elapsed()),
+            Standing::Replica(replica) => replica.upstream.age(),
         }
     }
 
@@ -131,10 +135,10 @@ impl Node {
 
     fn age(&self) -> Duration {
         let proven = self.proven_age().unwrap_or(Duration::MAX);
-        if self.is_replica() {
+        let Some(member) = self.member() else {
             return proven;
-        }
-        self.core().age().unwrap_or(Duration::MAX).min(proven)
+        };
+        member.age().unwrap_or(Duration::MAX).min(proven)
     }
 
     fn point(&self, txn_id: u64, age: Duration) -> ReadPoint {

@@ -9,9 +9,11 @@ use calamus_engine::tree::alloc::Allocator;
 use calamus_proto::v1::{Aim, NodeStatus, Position, Role, Seeding};
 use openraft::ServerState;
 
-use super::Node;
-use crate::cluster::membership::{aim_to_wire, removal};
-use crate::raft::core::RaftRole;
+use super::member::Member;
+use super::{Node, Standing};
+use crate::cluster::membership::removal;
+use crate::raft::view::RaftRole;
+use crate::types::members::aim_to_wire;
 use crate::types::to_log_id;
 
 pub(super) fn position(log_id: Option<LogId>) -> Option<Position> {
@@ -26,21 +28,23 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
     let counters = node.engine().status();
     let damaged = node.engine().damaged();
     let mut status = of_engine(node.engine(), &counters, &damaged);
-    let Some(upstream) = node.upstream() else {
-        return of_member(node, status, counters, &damaged);
-    };
-    upstream.describe(&mut status);
-    status
+    match &node.inner.standing {
+        Standing::Member(member) => of_member(member, status, counters, &damaged),
+        Standing::Replica(replica) => {
+            replica.upstream.describe(&mut status);
+            status
+        }
+    }
 }
 
 /// Adds the state of the consensus to `of_engine`.
 fn of_member(
-    node: &Node,
+    member: &Member,
     of_engine: NodeStatus,
     counters: EngineStatus,
     damaged: &[Damage],
 ) -> NodeStatus {
-    let core = node.core();
+    let core = &member.core;
     let metrics = core.metrics();
     let membership = metrics.membership_config.membership();
     let id = of_engine.raft_id;
@@ -70,7 +74,7 @@ fn of_member(
     let working = !stopped
         && waits_for.is_none()
         && !core.was_removed()
-        && node.seeding().progress().is_none();
+        && member.seeding.progress().is_none();
 
     NodeStatus {
         role: role.into(),
@@ -81,12 +85,12 @@ fn of_member(
         leader_address: leader.map_or_else(String::new, |leader| leader.address),
         committed: position(metrics.local_committed.as_ref().map(to_log_id)),
         voter: membership.voter_ids().any(|voter| voter == id) && !core.was_removed(),
-        state: state_text(node, role, counters.failed, waits_for, damaged),
-        frozen: node.member().merger.is_frozen(),
-        seeding: seeding_progress(node),
-        seedings_begun: node.seeding().begun(),
-        seedings_resumed: node.seeding().resumed(),
-        seedings_served: node.member().seed_pace.streams(),
+        state: state_text(member, role, counters.failed, waits_for, damaged),
+        frozen: member.merger.is_frozen(),
+        seeding: seeding_progress(member),
+        seedings_begun: member.seeding.begun(),
+        seedings_resumed: member.seeding.resumed(),
+        seedings_served: member.seed_pace.streams(),
         aim: membership
             .get_node(&id)
             .map_or(Aim::Unspecified, |node| aim_to_wire(node.aim))
@@ -153,9 +157,9 @@ fn of_engine(engine: &Engine, counters: &EngineStatus, damaged: &[Damage]) -> No
     }
 }
 
-fn seeding_progress(node: &Node) -> Option<Seeding> {
-    let (received_bytes, total_bytes) = node.seeding().progress()?;
-    let from = node.seeding().source().unwrap_or_default();
+fn seeding_progress(member: &Member) -> Option<Seeding> {
+    let (received_bytes, total_bytes) = member.seeding.progress()?;
+    let from = member.seeding.source().unwrap_or_default();
     Some(Seeding {
         from,
         received_bytes,
@@ -189,7 +193,7 @@ fn seconds(time: SystemTime) -> Option<u64> {
 }
 
 fn state_text(
-    node: &Node,
+    member: &Member,
     role: Role,
     failed: Option<String>,
     waits_for: Option<&str>,
@@ -198,18 +202,18 @@ fn state_text(
     if let Some(why) = failed {
         return format!("stopped: {why}");
     }
-    if let RaftRole::Stopped { why } = node.core().role() {
+    if let RaftRole::Stopped { why } = member.core.role() {
         return format!("stopped: {why}");
     }
-    if node.core().was_removed() {
-        return removal::text(node.engine().identity().raft_id);
+    if member.core.was_removed() {
+        return removal::text(member.core.peers.this());
     }
     if let Some(what) = waits_for {
         return format!("waits for {what}");
     }
-    if let Some((received, total)) = node.seeding().progress() {
-        let from = node
-            .seeding()
+    if let Some((received, total)) = member.seeding.progress() {
+        let from = member
+            .seeding
             .source()
             .unwrap_or_else(|| "no source yet".to_owned());
         let of = if total == 0 {
@@ -219,10 +223,10 @@ fn state_text(
         };
         return format!("seeding from {from}, {}{of} MiB received", received >> 20);
     }
-    if let Some(why) = crate::cluster::elections::trouble(node.core()) {
+    if let Some(why) = member.election.trouble() {
         return why;
     }
-    match (role, node.core().leader()) {
+    match (role, member.core.leader()) {
         (Role::Outside, _) => "waiting to be added".to_owned(),
         (_, None) => "no leader known".to_owned(),
         _ => match damaged {

@@ -23,16 +23,16 @@ impl Node {
     /// Limits the bytes of the pages in use, and the transactions a second that change something.
     /// 0 means no limit. Only the leader's quota counts, so set it on every member.
     pub fn set_quota(&self, max_bytes: u64, max_writes_per_second: u32) {
-        if !self.is_replica() {
-            self.merger().set_quota(max_bytes, max_writes_per_second);
+        if let Some(member) = self.member() {
+            member.merger.set_quota(max_bytes, max_writes_per_second);
         }
     }
 
     /// Lets a backlog of writes execute for only this percentage of the time, in small batches, so
     /// that the node's other databases do not wait behind it. 0 means no limit, and so does 100 or more.
     pub fn set_share(&self, percent: u32) {
-        if !self.is_replica() {
-            self.merger().set_share(percent);
+        if let Some(member) = self.member() {
+            member.merger.set_share(percent);
         }
     }
 
@@ -40,10 +40,8 @@ impl Node {
     /// Zero means that the database must stay open. Sessions do not count: they age while it is open.
     #[must_use]
     pub fn next_work(&self) -> Option<Duration> {
-        if self.is_replica() {
-            return None;
-        }
-        self.merger().next_work()
+        let member = self.member()?;
+        member.merger.next_work()
     }
 
     /// Makes a new or restored database refuse the sessions and leases of all others. Call it on the

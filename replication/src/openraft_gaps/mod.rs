@@ -9,8 +9,8 @@
 //! | each commit costs an extra request per follower | `commit_notes.rs` | openraft can delay commit-only requests |
 //! | a restarted voter waits for the lease of its former leader | `restart_lease.rs` | that lease is optional |
 //! | each append wakes all that watch the role | `role_changes.rs` | the server metrics omit the leader's last contact |
-//! | a leader without a quorum is still reported as leader ([1898], by design) | `cluster/leadership.rs` | openraft reports confirmed leadership |
-//! | followers wait for the lease of a dead leader | `cluster/failover.rs` | openraft can be notified of a lost leader |
+//! | a leader without a quorum is still reported as leader ([1898], by design) | `election/leadership.rs` | openraft reports confirmed leadership |
+//! | followers wait for the lease of a dead leader | `election/failover.rs` | openraft can be notified of a lost leader |
 //! | a request stream keeps the log reader, and during a read its lock, until it is polled | `pump` in `raft/client.rs` | the end of a session releases both |
 //! | flow control counts entries, not bytes | `raft/budget.rs` | openraft bounds the bytes in flight |
 //! | a removed follower is not notified | `cluster/membership/removal.rs` | removed nodes receive the final membership |

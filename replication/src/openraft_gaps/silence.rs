@@ -5,7 +5,7 @@
 //! openraft does not support.
 //!
 //! openraft's `quorum_loss_probe_interval` has the same purpose, but its silence begins as soon as
-//! the lease ends. A quorum that pauses for just over a second would then stop writes for three. It
+//! the lease ends. A quorum that is down for just over a second would then stop writes for three. It
 //! also does not cover the probes of quorum rounds, which renew the followers' leases too.
 //!
 //! With E as the maximum election timeout, a leader that has had no quorum for E alternates between

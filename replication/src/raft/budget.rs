@@ -4,7 +4,6 @@ use std::collections::VecDeque;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 /// The size and send time of each unanswered request, in order. One request may always be in
@@ -65,15 +64,6 @@ impl Budget {
     /// When the oldest request without an answer was sent.
     pub(crate) fn oldest(&self) -> Option<Instant> {
         self.sent.lock().front().map(|(_, sent)| *sent)
-    }
-}
-
-/// Aborts a task when dropped.
-pub(crate) struct AbortOnDrop(pub(crate) JoinHandle<()>);
-
-impl Drop for AbortOnDrop {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }
 

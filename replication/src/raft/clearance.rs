@@ -1,13 +1,8 @@
 //! Whether this node's directory has passed the check for a rollback, which `cluster::introduce`
 //! makes. Until then the node takes no part in the consensus.
 
-use std::time::Duration;
-
 use tokio::sync::watch;
 use tonic::Status;
-
-/// How long a member may take to answer, including a new connection and its handshakes.
-pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(crate) struct Clearance {

@@ -42,15 +42,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
-use super::budget::{AbortOnDrop, Budget};
+use super::budget::Budget;
 use super::conflict_hints::ConflictHints;
-use super::peers::{Lane, Peers};
+use super::peers::Peers;
 use super::snapshot::SeedHolds;
 use super::space::level_of;
-use super::state_machine::{StopReason, Ticket};
+use super::state_machine::Ticket;
+use super::stop::StopReason;
 use crate::groups::closed;
 use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::options::NodeConfig;
+use crate::transport::{AbortOnDrop, Lane};
 use crate::types::{self, NodeInfo, RaftVote, TypeConfig};
 
 pub(super) type RpcError = RPCError<TypeConfig>;
@@ -397,7 +399,7 @@ impl Peer {
         let call = client.append(ReceiverStream::new(receiver));
         let opening = self.limited(RPCTypes::AppendEntries, limit, call);
         let (pump, responses) = if self.shared.peers.route.is_some() {
-            // A copy that is opening reads nothing; see `groups::streams`.
+            // A copy that is opening reads nothing; see `transport::streams`.
             let responses = opening.await?;
             (start_pump(), responses)
         } else {
@@ -648,7 +650,7 @@ impl ClientContext {
         }
         Err(rpc_error(&Status::data_loss(format!(
             "{peer} denies the entry {missing}, which it has acknowledged in this term: its \
-             directory was put back to an earlier state; wipe it, and let it join again"
+             directory was put back to an earlier state; move it away, and let the node join again"
         ))))
     }
 }

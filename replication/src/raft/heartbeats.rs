@@ -2,7 +2,7 @@
 //!
 //! openraft's own timer counts from each election, so it is turned off. This one is shared by all
 //! background tasks and all groups of a node. An idle node thus wakes up once for all of them, and
-//! `groups::beats` can put many heartbeats into one message.
+//! `transport::beats` can put many heartbeats into one message.
 
 use super::core::Core;
 

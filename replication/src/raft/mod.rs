@@ -3,31 +3,32 @@
 //!
 //! | module | role |
 //! | --- | --- |
-//! | `core` | the handle; implements [`crate::consensus::Consensus`] |
-//! | `startup` | how a node that has started joins the elections |
-//! | `transfer` | the handle's choice of a successor, and the transfer of leadership |
+//! | `core` | starts openraft, and holds the handle, whose methods are in the next four rows |
+//! | `consensus` | proposals; implements [`crate::consensus::Consensus`] |
+//! | `read_index` | the entry that a linearizable read waits for |
+//! | `view` | role, leader, membership and progress, as openraft reports them |
+//! | `stop`, `timers`, `purge` | the end of the consensus, the timers of its tasks, and purges of the log |
 //! | `log_store` | the journal as openraft's log |
 //! | `journal_driver` | writes the journal from the runtime's thread |
 //! | `state_machine` | the engine's pages as openraft's state machine |
 //! | [`client`], `snapshot` | requests to peers: appends, heartbeats and votes; seeding instructions |
 //! | `conflict_hints` | where the logs of a new leader's voters end |
 //! | `heartbeats` | the timer of a leader's heartbeats |
-//! | `read_index` | quorum rounds, which confirm the leader for a read |
+//! | `rounds` | quorum rounds, which confirm the leader for a read |
 //! | [`peers`], [`addresses`], `budget` | connections, addresses, flow control |
 //! | `questions` | probes and read indexes, on streams that stay open |
-//! | `promises`, `space` | the votes, acknowledgements and free space that peers have reported |
+//! | `space` | the free space that peers have reported |
 //! | `clearance` | keeps a starting node out of the consensus until its directory is checked |
 //! | `quorum` | what holds for a majority of the voters |
 //! | `lost_writes` | stops a follower whose leader lacks entries that it has applied |
-//! | `leader_contact` | when the leader was last heard, and when its stream closes |
-//! | `freshness`, `vote_saves` | timing: the staleness of this node, and the latency of saving a vote |
+//! | `vote_saves`, `links` | the latency of saving a vote, and the traffic with each peer |
 //!
 //! # Network rules
 //!
 //! - There are two connections per peer, so that a vote never queues after megabytes of frames. The
 //!   *control* lane carries heartbeats, votes, read indexes and leadership transfers. The *data*
 //!   lane carries appends and seeding. A leader has a third connection to each voter, for
-//!   `cluster::pulse`.
+//!   `election::pulse`.
 //! - Every message names its cluster, sender and recipient, and the receiver rejects a mismatch. A
 //!   message for a wiped node, or for an address that another cluster has reused, therefore never
 //!   reaches openraft.
@@ -42,24 +43,25 @@ pub(crate) mod budget;
 pub(crate) mod clearance;
 pub mod client;
 mod conflict_hints;
+mod consensus;
 pub(crate) mod core;
-pub(crate) mod freshness;
 pub(crate) mod heartbeats;
 pub(crate) mod journal_driver;
-pub(crate) mod leader_contact;
 pub(crate) mod links;
 pub(crate) mod log_store;
 pub(crate) mod lost_writes;
 pub mod peers;
-pub(crate) mod promises;
+mod purge;
 pub(crate) mod questions;
 pub(crate) mod quorum;
-pub(crate) mod read_index;
+mod read_index;
+pub(crate) mod rounds;
 pub(crate) mod snapshot;
 pub(crate) mod space;
-mod startup;
 pub(crate) mod state_machine;
-mod transfer;
+pub(crate) mod stop;
+mod timers;
+pub(crate) mod view;
 pub(crate) mod vote_saves;
 
 #[doc(hidden)]

@@ -4,50 +4,40 @@
 //! because replication streams outlive address changes. An address from `cluster::discovery`
 //! overrides the membership.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, LogId, RaftId};
-use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use calamus_tls::Dialer;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::Status;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 use super::addresses::AddressBook;
 use super::clearance::Clearance;
 use super::links::Links;
-use super::promises::Promises;
 use super::questions::Questions;
-use super::read_index::Probe;
+use super::rounds::Probe;
 use super::snapshot::PeerPositions;
 use super::space::{Spaces, level_of};
-use super::state_machine::StopReason;
-use crate::groups::lines::Route;
-use crate::node::forward::never_sent;
+use super::stop::StopReason;
+use crate::groups::DefaultDatabase;
+use crate::groups::route::Route;
 use crate::openraft_gaps::silence::Silence;
 use crate::options::Reach;
+use crate::promises::Promises;
 use crate::timings::Timings;
+pub use crate::transport::Lane;
+use crate::transport::{client_on, connect, never_sent};
 use crate::types::{self, Membership, NodeInfo, RaftVote};
 
-/// One of the two connections to a peer. A leader's pulses have a third.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub enum Lane {
-    /// Heartbeats, votes, read indexes, hand-overs: small and urgent.
-    Control,
-    /// Frames and pages: large.
-    Data,
-}
-
-/// HTTP/2 windows of a data connection, in bytes: a frame of 16 MiB must not wait for window
-/// updates in the middle.
-const DATA_WINDOW_BYTES: u32 = 8 << 20;
 /// How long a group waits after a probe that could not connect. Many groups probe a dead node.
 const GROUP_RECONNECT_PAUSE: Duration = Duration::from_millis(300);
 
@@ -330,38 +320,6 @@ pub fn client_at(address: &str, connect_limit: Duration) -> Result<RaftClient<Ch
     connect(&Dialer::default(), address, Lane::Data, connect_limit).map(client_on)
 }
 
-/// The settings that all connections between nodes have in common.
-pub(crate) fn endpoint(address: &str, connect_limit: Duration) -> Result<Endpoint, String> {
-    let endpoint =
-        Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    // Each late answer to a cancelled call counts as such a reset, and must not end the other
-    // calls.
-    Ok(endpoint
-        .connect_timeout(connect_limit)
-        .tcp_nodelay(true)
-        .http2_max_local_error_reset_streams(usize::MAX))
-}
-
-fn connect(dialer: &Dialer, address: &str, lane: Lane, limit: Duration) -> Result<Channel, String> {
-    let endpoint = endpoint(address, limit)?
-        // Detects a dead machine. Request timeouts detect it sooner while a request is in flight.
-        .http2_keep_alive_interval(Duration::from_secs(5))
-        .keep_alive_timeout(Duration::from_secs(5));
-    let endpoint = match lane {
-        Lane::Control => endpoint,
-        Lane::Data => endpoint
-            .initial_stream_window_size(DATA_WINDOW_BYTES)
-            .initial_connection_window_size(DATA_WINDOW_BYTES * 2),
-    };
-    Ok(dialer.connect_lazy(endpoint))
-}
-
-pub(crate) fn client_on(channel: Channel) -> RaftClient<Channel> {
-    RaftClient::new(channel)
-        .max_decoding_message_size(MAX_MESSAGE_BYTES)
-        .max_encoding_message_size(MAX_MESSAGE_BYTES)
-}
-
 impl Probe for Peers {
     async fn accepts_leader(&self, id: RaftId, vote: RaftVote) -> Option<bool> {
         let is_in_group = self.route.is_some();
@@ -385,5 +343,24 @@ impl Probe for Peers {
             append_response::Result::HigherVote(_) => Some(false),
             append_response::Result::Conflict(_) => None,
         }
+    }
+}
+
+impl DefaultDatabase for Peers {
+    fn node_addresses(&self) -> BTreeMap<String, String> {
+        let members = self.members().into_iter();
+        members
+            .filter_map(|(id, node)| Some((node.name, self.way_to(id)?)))
+            .collect()
+    }
+
+    fn is_cleared(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                () = self.clearance.granted() => true,
+                () = self.stop.wait() => false,
+            }
+        })
     }
 }

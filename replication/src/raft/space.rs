@@ -9,7 +9,7 @@
 //!   the leader's own level counts. A new leader therefore does not start by rejecting
 //!   transactions.
 //! - A leader that is short of space transfers leadership to a voter that is not; see
-//!   `cluster::watchdog`.
+//!   `election::watchdog`.
 //!
 //! A level promises space only for an ordinary frame. So a node also reports its available bytes,
 //! and the leader makes no larger frame than a quorum can store.

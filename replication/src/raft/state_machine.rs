@@ -44,6 +44,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::sync::watch;
 
 use super::log_store::{READ_BYTES, REPAIR_TIMEOUT, SwitchGate, when_repaired};
+use super::stop::StopReason;
 use crate::consensus::{MANY_PAGES, StopCause};
 use crate::timings::Timings;
 use crate::types::{
@@ -52,45 +53,6 @@ use crate::types::{
 };
 
 type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, Ticket>;
-
-/// The first reason why this node stopped. Tasks wait on this rather than on the core, which may be
-/// blocked.
-#[derive(Clone, Default)]
-pub struct StopReason(watch::Sender<Option<(StopCause, String)>>);
-
-impl StopReason {
-    /// Records `why`, unless a reason is already set.
-    pub fn set(&self, why: impl Into<String>) {
-        self.set_with_cause(StopCause::Other, why);
-    }
-
-    /// Like [`Self::set`], for a known cause.
-    pub(crate) fn set_with_cause(&self, cause: StopCause, why: impl Into<String>) {
-        self.0.send_if_modified(|reason| {
-            let first = reason.is_none();
-            if first {
-                *reason = Some((cause, why.into()));
-            }
-            first
-        });
-    }
-
-    #[must_use]
-    pub fn get(&self) -> Option<String> {
-        self.0.borrow().as_ref().map(|(_, why)| why.clone())
-    }
-
-    pub(crate) fn cause(&self) -> Option<StopCause> {
-        self.0.borrow().as_ref().map(|(cause, _)| *cause)
-    }
-
-    /// Waits until a reason is set.
-    pub(crate) async fn wait(&self) {
-        let mut reason = self.0.subscribe();
-        // The sender lives as long as `self`.
-        let _ = reason.wait_for(Option::is_some).await;
-    }
-}
 
 /// The data of a snapshot.
 pub enum Ticket {

@@ -1,7 +1,7 @@
 //! Measures how long saving a vote takes.
 //!
 //! The save shares the journal's queue with frames. The core blocks on it, handles no messages and
-//! reports stale metrics. This latency dominates an election, so `cluster::failover` derives its
+//! reports stale metrics. This latency dominates an election, so `election::failover` derives its
 //! timeouts from it. Only recent saves count, because disk latency varies.
 
 use std::collections::VecDeque;

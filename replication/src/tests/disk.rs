@@ -229,7 +229,7 @@ fn a_node_whose_disk_never_recovers_reports_it_and_queues_no_readers() {
     let mut most = 0;
     let why = retry("the node says that it has stopped", || {
         drop(reads());
-        most = most.max(node.node().reads().waiting());
+        most = most.max(node.node().parts().reads.waiting());
         match &*node.node().leadership().borrow() {
             Leadership::Stopped { why } => Some(why.clone()),
             _ => None,

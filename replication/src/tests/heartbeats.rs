@@ -26,17 +26,16 @@ fn a_late_response_counts_from_the_time_of_its_heartbeat() {
     let config = NodeConfig::default();
     let delay = config.heartbeat_interval * 4;
     let (node, peers) = leader_of_scripted(root.path(), config, &runtime);
-    let core = node.node().core();
     for peer in &peers {
         peer.delay_heartbeats(delay);
     }
     // Every heartbeat from then on is delayed, and no append is in flight any more.
     let all_are_late = Instant::now() + delay * 3;
     retry("a late response counts", || {
-        let answered = Instant::now() - core.age()?;
+        let answered = Instant::now() - node.node().parts().age()?;
         (answered > all_are_late).then_some(())
     });
-    let age = core.age().expect("a quorum has answered");
+    let age = node.node().parts().age().expect("a quorum has answered");
     assert!(age >= delay, "the leader claims an age of {age:?}");
 }
 

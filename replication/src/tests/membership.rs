@@ -486,7 +486,7 @@ fn learns_of_its_removal(leader_moves: bool) {
         let other = other.expect("two are left").name;
         retry("the other leads", || {
             let leader = cluster.leader();
-            drop(leader.on(crate::cluster::leadership::transfer(
+            drop(leader.on(crate::election::transfer::to_named(
                 leader.node().core(),
                 &other,
             )));

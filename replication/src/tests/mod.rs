@@ -14,6 +14,7 @@ mod membership;
 mod pulses;
 mod questions;
 mod refusals;
+mod replica;
 mod replication;
 mod restarts;
 mod restoring;

@@ -72,7 +72,7 @@ impl Proxied {
         retry("the followers have pulses", || {
             let leader = self.cluster.leader_index();
             let has_pulses = |index: usize| {
-                let pulses = &self.cluster.nodes[index % 3].node().core().pulses;
+                let pulses = &self.cluster.nodes[index % 3].node().parts().election.pulses;
                 pulses.round_trip() > least
             };
             (has_pulses(leader + 1) && has_pulses(leader + 2)).then_some(leader)
@@ -161,8 +161,8 @@ fn a_leader_that_returns_in_time_is_protected_again() {
         })
     };
 
-    let campaigning = core.precedence.begin(vote);
-    assert!(voter.on(core.drop_lease(vote)));
+    let campaigning = voter.node().parts().election.precedence().begin(vote);
+    assert!(voter.on(voter.node().parts().election.lease.release(vote)));
     assert!(grants_pre_vote());
     drop(campaigning);
     retry("the voter protects its leader", || {

@@ -174,7 +174,7 @@ fn leadership_moves_to_the_voter_that_is_named() {
     retry("the named voter leads", || {
         let leader = cluster.leader();
         let moved = leader
-            .on(crate::cluster::leadership::transfer(
+            .on(crate::election::transfer::to_named(
                 leader.node().core(),
                 &name,
             ))

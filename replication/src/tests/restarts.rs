@@ -72,7 +72,7 @@ fn a_restarted_voter_has_a_lease_only_from_hearing_its_leader_until_losing_it() 
     assert!(grants_pre_vote(&node));
     follow(&node, leader);
     assert!(!grants_pre_vote(&node));
-    node.on(node.node().core().drop_lease(leader));
+    node.on(node.node().parts().election.lease.release(leader));
     assert!(grants_pre_vote(&node));
 }
 

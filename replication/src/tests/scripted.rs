@@ -41,6 +41,7 @@ pub(super) struct ScriptedPeer {
     /// Each heartbeat response consumes one permit.
     heartbeats: Arc<Semaphore>,
     heartbeat_delay: Arc<Mutex<Duration>>,
+    refuses_heartbeats: Arc<Mutex<bool>>,
     has_seen_transfer: Arc<Mutex<bool>>,
 }
 
@@ -58,6 +59,7 @@ impl ScriptedPeer {
             entries: Arc::new(Mutex::new(u64::MAX)),
             heartbeats: Arc::new(Semaphore::new(PLENTY)),
             heartbeat_delay: Arc::default(),
+            refuses_heartbeats: Arc::default(),
             has_seen_transfer: Arc::default(),
         };
         let server = tonic::transport::Server::builder().add_service(RaftServer::new(peer.clone()));
@@ -91,6 +93,11 @@ impl ScriptedPeer {
     /// Lets all heartbeats be answered again.
     pub(super) fn let_heartbeats(&self) {
         self.heartbeats.add_permits(PLENTY);
+    }
+
+    /// Begins or stops to fail each heartbeat, like a node that is down.
+    pub(super) fn refuse_heartbeats(&self, on: bool) {
+        *self.refuses_heartbeats.lock() = on;
     }
 
     /// Answers each further heartbeat only after `delay`.
@@ -212,6 +219,9 @@ impl Raft for ScriptedPeer {
         &self,
         request: Request<wire::AppendRequest>,
     ) -> Result<Response<wire::AppendResponse>, Status> {
+        if *self.refuses_heartbeats.lock() {
+            return Err(Status::unavailable("a scripted outage"));
+        }
         let delay = *self.heartbeat_delay.lock();
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;

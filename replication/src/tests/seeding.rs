@@ -17,9 +17,10 @@ use super::cluster::{TREE, TestCluster, retry};
 use super::replication::{purge_past, write_range};
 use super::support;
 use crate::options::NodeConfig;
-use crate::raft::core::RaftRole;
 use crate::raft::log_store::SwitchGate;
-use crate::raft::state_machine::{Seeded, StateMachine, StopReason, Ticket, meta_of};
+use crate::raft::state_machine::{Seeded, StateMachine, Ticket, meta_of};
+use crate::raft::stop::StopReason;
+use crate::raft::view::RaftRole;
 use crate::types::to_log_id;
 
 fn engine(root: &Path, name: &str) -> Engine {
@@ -218,7 +219,7 @@ fn a_seeded_node_that_leads_seeds_the_next() {
     let name = cluster.nodes[seeded].identity.name.clone();
     retry("the seeded node leads", || {
         let leader = cluster.leader();
-        drop(leader.on(crate::cluster::leadership::transfer(
+        drop(leader.on(crate::election::transfer::to_named(
             leader.node().core(),
             &name,
         )));

@@ -8,8 +8,7 @@ use tokio::runtime::Runtime;
 
 use super::cluster::{TIMEOUT, TestCluster, retry};
 use super::rounds::leader_with_own_timeouts;
-use super::scripted::ScriptedPeer;
-use crate::cluster::leadership;
+use crate::election::transfer;
 use crate::error::NodeError;
 use crate::options::NodeConfig;
 use crate::test_requests::{put, txn};
@@ -57,7 +56,7 @@ fn a_transfer_does_not_trust_a_response_from_before_the_death_of_its_target() {
     cluster.nodes[1].kill();
     let leader = &cluster.nodes[0];
     let term = leader.leading();
-    let result = leader.on(leadership::transfer(leader.node().core(), "n2"));
+    let result = leader.on(transfer::to_named(leader.node().core(), "n2"));
     assert!(matches!(result, Err(NodeError::Refused(_))), "{result:?}");
     assert_eq!(leader.leading(), term);
     cluster.close();
@@ -90,13 +89,16 @@ fn a_leader_continues_at_once_if_its_quorum_returns_just_after_the_lease() {
     let runtime = Runtime::new().expect("threads");
     let (node, peers) = leader_with_own_timeouts(root.path(), &NodeConfig::default(), &runtime);
     let core = node.node().core();
-    peers.iter().for_each(ScriptedPeer::hold);
-    // The held heartbeats are too old to renew the lease, and so are those that wait after them.
+    for peer in &peers {
+        peer.refuse_heartbeats(true);
+    }
     let pause = core.config.election_timeout.end * 3 / 2;
     retry("the lease has ended", || {
-        core.age().filter(|age| *age > pause)
+        node.node().parts().age().filter(|age| *age > pause)
     });
-    peers.iter().for_each(ScriptedPeer::let_heartbeats);
+    for peer in &peers {
+        peer.refuse_heartbeats(false);
+    }
     assert!(node.on(core.accepts_proposals()));
 }
 

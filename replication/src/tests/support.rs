@@ -8,6 +8,11 @@ use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
 use calamus_engine::EngineOptions;
 use calamus_engine::replica::{Engine, NodeIdentity};
 
+use crate::cluster::seeding::state::Seeding;
+use crate::node::Node;
+use crate::node::member::Member;
+use crate::raft::core::Core;
+
 pub(crate) const CLUSTER: ClusterId = ClusterId(0xca1a);
 pub(crate) const DATABASE: DatabaseId = calamus_engine::txn::format::mark_as_newest(0xdb);
 
@@ -35,4 +40,19 @@ pub(crate) fn identity(raft_id: u64, name: &str, address: &str) -> NodeIdentity 
 
 pub(crate) fn create(disk: Arc<dyn Disk>, directory: &Path, identity: &NodeIdentity) -> Engine {
     Engine::create(disk, directory, identity, DATABASE, options()).expect("a new directory")
+}
+
+/// The parts of a member, for tests that look inside.
+impl Node {
+    pub(super) fn parts(&self) -> &Member {
+        self.member().expect("the test has started a member")
+    }
+
+    pub(super) fn core(&self) -> &Core {
+        &self.parts().core
+    }
+
+    pub(super) fn seeding(&self) -> &Arc<Seeding> {
+        &self.parts().seeding
+    }
 }

@@ -10,6 +10,7 @@
 //! - Wire input is untrusted. No conversion panics on it.
 
 pub mod codec;
+pub(crate) mod members;
 
 use std::fmt;
 
@@ -425,6 +426,14 @@ pub fn removed_as_of(status: &Status) -> Option<LogId> {
 pub(crate) fn removal_notice_in(metadata: &MetadataMap) -> Option<LogId> {
     let bytes = metadata.get_bin(REMOVED_AS_OF)?.to_bytes().ok()?;
     wire::LogId::decode(bytes).ok().map(plain_log_id_from_wire)
+}
+
+/// Decodes a vote that may be absent.
+pub(crate) fn optional_vote(vote: Option<wire::Vote>) -> Result<Option<RaftVote>, Status> {
+    if vote.is_none() {
+        return Ok(None);
+    }
+    vote_from_wire(vote).map(Some)
 }
 
 #[cfg(test)]

@@ -28,7 +28,7 @@ pub use self::stored::older_nodes;
 #[doc(hidden)]
 pub use self::stored::{listing, raising};
 use crate::error::reason;
-use crate::layer::{LayerError, State};
+use crate::layer::{LayerError, LayerTxn, State};
 
 /// The version of a database, or the newest one that a node supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,4 +136,19 @@ pub fn obstacles(nodes: &[OlderNode], needed: Version) -> Vec<String> {
     };
     let too_old = nodes.iter().filter(|node| node.version < needed.0);
     too_old.map(describe).collect()
+}
+
+impl LayerTxn<'_> {
+    /// Whether the database's [version](self) includes `capability`.
+    pub fn allows(&self, capability: Capability) -> Result<bool, LayerError> {
+        allows(self.state(), capability)
+    }
+
+    /// Call this before anything that an older node would get wrong.
+    ///
+    /// # Errors
+    /// As [`require`].
+    pub fn require(&self, capability: Capability) -> Result<(), LayerError> {
+        require(self.state(), capability)
+    }
 }

@@ -1,5 +1,5 @@
 //! No import points upward: not between the crates of the server, and not between the rooms of the
-//! host, the commands and the client.
+//! host, the commands, the client, replication and the relay.
 //!
 //! The compiler lets a crate import only what its manifest lists, so the first test reads the
 //! manifests. Within a crate it enforces nothing, so the others read the sources. Tests and comments
@@ -58,6 +58,11 @@ fn the_rooms_of_the_client_import_only_downward() {
 }
 
 #[test]
+fn the_modules_of_replication_import_only_downward() {
+    check_rooms(&server().join("../replication/src"));
+}
+
+#[test]
 fn the_rooms_of_the_relay_import_only_downward() {
     check_rooms(&server().join("../replication/relay/src"));
 }
@@ -72,13 +77,22 @@ fn each_way_to_name_a_room_is_found() {
 /// The rooms of a crate from top to bottom, as the table in its `lib.rs` lists them.
 fn rooms_of(sources: &Path) -> Vec<String> {
     let lib = fs::read_to_string(sources.join("lib.rs")).unwrap();
-    let (_, table) = lib.split_once("//! | room |").expect("a table of rooms");
+    let (_, table) = lib
+        .split_once("//! | room |")
+        .or_else(|| lib.split_once("//! | module |"))
+        .expect("a table of modules");
     let rows = table
         .lines()
         .skip(2)
         .take_while(|line| line.starts_with("//! |"));
     rows.map(|row| row.split('`').nth(1).unwrap().to_owned())
         .collect()
+}
+
+/// Whether a module holds tests, or their support.
+fn is_test(module: &str) -> bool {
+    let mut names = module.split('/');
+    names.any(|name| name == "tests" || name.starts_with("test_") || name.ends_with("_test"))
 }
 
 fn check_rooms(sources: &Path) {
@@ -93,10 +107,10 @@ fn check_rooms(sources: &Path) {
         }
         let module = path.strip_prefix(sources).unwrap().with_extension("");
         let module = module.to_str().unwrap().trim_end_matches("/mod");
-        if ["lib", "compat"].contains(&module) || module.ends_with("_test") {
+        let room = module.split('/').next().unwrap();
+        if ["lib", "compat"].contains(&room) || is_test(module) {
             continue;
         }
-        let room = module.split('/').next().unwrap();
         let Some(place) = rooms.iter().position(|listed| listed == room) else {
             panic!("the table in lib.rs lacks the room {room}");
         };

@@ -6,8 +6,8 @@ use calamus_disk::ids::RaftId;
 use calamus_proto::v1::AddRequest;
 
 use super::{
-    Change, FormerVoters, aim_from_wire, change_locked, check_cluster, ensure_leader, removal,
-    unstarted,
+    Change, ChangeLock, FormerVoters, aim_from_wire, change_locked, check_cluster, ensure_leader,
+    removal, unstarted,
 };
 use crate::error::NodeError;
 use crate::raft::addresses::check_address;
@@ -15,13 +15,17 @@ use crate::raft::core::Core;
 use crate::types::{Aim, Membership, NodeInfo};
 
 /// Adds a node as a learner. It is promoted later if its aim is to vote. The call is idempotent.
-pub(crate) async fn add(core: &Core, request: &AddRequest) -> Result<(), NodeError> {
+pub(crate) async fn add(
+    core: &Core,
+    lock: &ChangeLock,
+    request: &AddRequest,
+) -> Result<(), NodeError> {
     ensure_leader(core)?;
     check_request(request)?;
     check_cluster(core.peers.cluster(), request)?;
     let aim = aim_from_wire(request.aim)?;
     // Lock before the check, so that two nodes cannot join concurrently under one name.
-    let _lock = core.membership_lock.lock().await;
+    let _lock = lock.lock().await;
     let membership = core
         .effective_membership()
         .await

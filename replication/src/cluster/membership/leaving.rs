@@ -21,17 +21,22 @@ use calamus_proto::v1::{ObserveRequest, RemoveRequest};
 use futures::future::join_all;
 
 use super::{
-    Change, ChangeProgress, FormerVoters, change_locked, ensure_leader, ids_named, removal,
+    Change, ChangeLock, ChangeProgress, FormerVoters, change_locked, ensure_leader, ids_named,
+    removal,
 };
 use crate::error::NodeError;
 use crate::raft::core::Core;
 use crate::types::{Aim, Membership, NodeInfo};
 
 /// Removes a member.
-pub(crate) async fn remove(core: &Core, request: &RemoveRequest) -> Result<(), NodeError> {
+pub(crate) async fn remove(
+    core: &Core,
+    lock: &ChangeLock,
+    request: &RemoveRequest,
+) -> Result<(), NodeError> {
     ensure_leader(core)?;
     let forced = is_forced(core.peers.cluster(), &request.force_cluster_id)?;
-    let _lock = core.membership_lock.lock().await;
+    let _lock = lock.lock().await;
     let membership = core.membership();
     let membership = membership.membership();
     let ids = ids_named(membership, &request.name)?;
@@ -60,11 +65,12 @@ pub(super) fn removal_of(membership: &Membership, out: &BTreeSet<u64>) -> Change
 /// Demotes a member to observer. A leader must transfer leadership before it is demoted.
 pub(crate) async fn observe(
     core: &Core,
+    lock: &ChangeLock,
     request: &ObserveRequest,
 ) -> Result<ChangeProgress, NodeError> {
     ensure_leader(core)?;
     let forced = is_forced(core.peers.cluster(), &request.force_cluster_id)?;
-    let _lock = core.membership_lock.lock().await;
+    let _lock = lock.lock().await;
     let membership = core.membership();
     let membership = membership.membership();
     let ids = ids_named(membership, &request.name)?;

@@ -42,6 +42,7 @@ mod size;
 mod unstarted;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -53,7 +54,8 @@ use openraft::ChangeMembers;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 
 use crate::error::NodeError;
-use crate::raft::core::{Core, RaftRole};
+use crate::raft::core::Core;
+use crate::raft::view::RaftRole;
 use crate::types::{Aim, Membership, NodeInfo};
 
 pub(crate) use self::joining::add;
@@ -66,6 +68,10 @@ pub(crate) use self::promotion::{promote, promote_learners, replace};
 pub(crate) use self::unstarted::of_voters;
 pub use self::unstarted::{is_unstarted, unstarted_name};
 pub use crate::types::codec;
+pub use crate::types::members::members;
+
+/// The membership lock, which is held while this node changes the membership. Clones share it.
+pub(crate) type ChangeLock = Arc<tokio::sync::Mutex<()>>;
 
 /// The progress of an accepted change that completes in the background.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -75,39 +81,9 @@ pub(crate) struct ChangeProgress {
     pub(crate) lag: u64,
 }
 
-/// Lists the members by name. In a joint membership, only nodes in both voter sets are listed as
-/// voters.
-#[must_use]
-pub fn members(membership: &Membership) -> Vec<Member> {
-    let mut sets = membership.get_joint_config().iter();
-    let first = sets.next().cloned().unwrap_or_default();
-    let voters: BTreeSet<u64> =
-        sets.fold(first, |both, set| both.intersection(set).copied().collect());
-    let mut members: Vec<Member> = membership
-        .nodes()
-        .map(|(id, node)| Member {
-            name: node.name.clone(),
-            raft_id: *id,
-            address: node.address.clone(),
-            voter: voters.contains(id),
-            aim: aim_to_wire(node.aim).into(),
-        })
-        .collect();
-    members.sort_by(|a, b| (&a.name, a.raft_id).cmp(&(&b.name, b.raft_id)));
-    members
-}
-
 /// The members of the newest membership that this node knows to be committed.
 pub(crate) fn committed_members(core: &Core) -> Vec<Member> {
     members(core.metrics().committed_membership_config.membership())
-}
-
-pub(crate) fn aim_to_wire(aim: Aim) -> proto::Aim {
-    match aim {
-        Aim::Voter => proto::Aim::Voter,
-        Aim::Learner => proto::Aim::Learner,
-        Aim::Observer => proto::Aim::Observer,
-    }
 }
 
 /// Decodes the aim in a request. `None` keeps the current aim.
@@ -215,8 +191,13 @@ fn not_leading(core: &Core) -> NodeError {
 
 /// Runs a change under the membership lock. Without the lock, the promotion task could mistake the
 /// joint membership between the two steps for an abandoned one.
-async fn change(core: &Core, change: Change, former: FormerVoters) -> Result<(), NodeError> {
-    let _lock = core.membership_lock.lock().await;
+async fn change(
+    core: &Core,
+    lock: &ChangeLock,
+    change: Change,
+    former: FormerVoters,
+) -> Result<(), NodeError> {
+    let _lock = lock.lock().await;
     change_locked(core, change, former).await
 }
 

@@ -12,11 +12,12 @@ use tokio::time::Interval;
 
 use super::leaving::{answers, dead_voters_to_remove, removal_of};
 use super::{
-    Change, ChangeProgress, FormerVoters, change, change_locked, check_cluster, ensure_leader,
-    ids_named, removal, unstarted,
+    Change, ChangeLock, ChangeProgress, FormerVoters, change, change_locked, check_cluster,
+    ensure_leader, ids_named, removal, unstarted,
 };
 use crate::error::NodeError;
-use crate::raft::core::{Core, ServerWatch};
+use crate::raft::core::Core;
+use crate::raft::view::ServerWatch;
 use crate::types::{Aim, Membership, NodeInfo};
 
 /// How often the leader checks for learners to promote.
@@ -27,6 +28,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(2);
 /// Sets a member's aim to voter. The promotion follows once it has caught up.
 pub(crate) async fn promote(
     core: &Core,
+    lock: &ChangeLock,
     request: &PromoteRequest,
 ) -> Result<ChangeProgress, NodeError> {
     ensure_leader(core)?;
@@ -40,7 +42,7 @@ pub(crate) async fn promote(
             lag: 0,
         });
     };
-    aim_to_vote(core, membership, id, None).await?;
+    aim_to_vote(core, lock, membership, id, None).await?;
     Ok(ChangeProgress {
         done: false,
         lag: lag(core, id),
@@ -49,6 +51,7 @@ pub(crate) async fn promote(
 
 async fn aim_to_vote(
     core: &Core,
+    lock: &ChangeLock,
     membership: &Membership,
     id: u64,
     replaces: Option<u64>,
@@ -63,7 +66,7 @@ async fn aim_to_vote(
         return Ok(());
     }
     let update = Change::SetNodes(BTreeMap::from([(id, wanted)]));
-    change(core, update, FormerVoters::Leave).await
+    change(core, lock, update, FormerVoters::Leave).await
 }
 
 /// Whether `seen` is the newest membership, committed and not joint.
@@ -89,6 +92,7 @@ fn lag(core: &Core, id: u64) -> u64 {
 /// promotion removes the old member in the same change, so the number of voters never grows.
 pub(crate) async fn replace(
     core: &Core,
+    lock: &ChangeLock,
     request: &ReplaceRequest,
 ) -> Result<ChangeProgress, NodeError> {
     ensure_leader(core)?;
@@ -99,7 +103,7 @@ pub(crate) async fn replace(
     super::joining::check_request(new)?;
     check_cluster(core.peers.cluster(), new)?;
     if unstarted::keeps_raft_id(core.membership().membership(), request, new) {
-        unstarted::amend(core, &request.old, new).await?;
+        unstarted::amend(core, lock, &request.old, new).await?;
         return Ok(ChangeProgress { done: true, lag: 0 });
     }
     if new.name == request.old {
@@ -127,12 +131,12 @@ pub(crate) async fn replace(
     check_old(core, membership, request, old_id).await?;
 
     if votes {
-        let _lock = core.membership_lock.lock().await;
+        let _lock = lock.lock().await;
         dead_voters_to_remove(core, membership, &request.old, &old, false).await?;
         change_locked(core, removal_of(membership, &old), FormerVoters::Leave).await?;
         return Ok(ChangeProgress { done: true, lag: 0 });
     }
-    add_replacement(core, membership, new, old_id).await?;
+    add_replacement(core, lock, membership, new, old_id).await?;
     Ok(ChangeProgress {
         done: false,
         lag: lag(core, new.raft_id),
@@ -200,6 +204,7 @@ async fn check_old(
 
 async fn add_replacement(
     core: &Core,
+    lock: &ChangeLock,
     membership: &Membership,
     new: &AddRequest,
     old: u64,
@@ -211,7 +216,7 @@ async fn add_replacement(
                 new.raft_id, known.name, known.address
             )));
         }
-        return aim_to_vote(core, membership, new.raft_id, Some(old)).await;
+        return aim_to_vote(core, lock, membership, new.raft_id, Some(old)).await;
     }
     if ids_named(membership, &new.name).is_ok() {
         return Err(NodeError::Refused(format!(
@@ -234,7 +239,7 @@ async fn add_replacement(
         "a node joins to replace another"
     );
     let addition = Change::AddNodes(BTreeMap::from([(new.raft_id, info)]));
-    change(core, addition, FormerVoters::Leave).await
+    change(core, lock, addition, FormerVoters::Leave).await
 }
 
 /// When to look for learners to promote.
@@ -248,7 +253,7 @@ impl Looks {
     /// Waits for the next look. A group looks often while a change is due, because the creation of
     /// a database waits for it, and otherwise not at all.
     async fn next(&mut self, core: &Core) {
-        if core.seat.is_none() {
+        if !core.is_in_group() {
             self.tick.tick().await;
             return;
         }
@@ -271,7 +276,7 @@ fn is_unfinished(membership: &Membership) -> bool {
 
 /// Promotes learners and finishes joint memberships, while this node leads. Runs until the core
 /// stops.
-pub(crate) async fn promote_learners(core: Core) {
+pub(crate) async fn promote_learners(core: Core, lock: ChangeLock) {
     let mut looks = Looks {
         tick: core.ticks(PROMOTION_TICK),
         seen: core.watch(),
@@ -281,7 +286,7 @@ pub(crate) async fn promote_learners(core: Core) {
         if !core.is_elected() {
             continue;
         }
-        let Ok(_lock) = core.membership_lock.try_lock() else {
+        let Ok(_lock) = lock.try_lock() else {
             continue;
         };
         let metrics = core.metrics();

@@ -89,7 +89,7 @@ async fn is_there(peers: &Peers, id: RaftId, address: &str) -> bool {
 pub(crate) fn text(id: RaftId) -> String {
     format!(
         "raft id {:016x} was removed or replaced, and takes no part any more; to come back: end \
-         this node, remove its directory, and start it with its --name and --join",
+         this node, move its directory away, and start it with its --name and --join",
         id.0
     )
 }
@@ -149,7 +149,7 @@ pub(crate) fn watch(core: Core) -> impl Future<Output = ()> + Send {
             if has_left || as_of.is_some_and(|as_of| core.believes_removal(as_of)) {
                 let is_news = core.leave();
                 // In a group, this is an ordinary move.
-                if is_news && core.seat.is_none() {
+                if is_news && !core.is_in_group() {
                     tracing::error!("{}", text(core.peers.this()));
                 }
             }

@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use calamus_proto::v1::{AddRequest, Member, ReplaceRequest};
 
-use super::{Change, FormerVoters, change_locked};
+use super::{Change, ChangeLock, FormerVoters, change_locked};
 use crate::error::NodeError;
 use crate::raft::core::Core;
 use crate::types::{Membership, NodeInfo};
@@ -75,8 +75,13 @@ pub(super) fn keeps_raft_id(
 
 /// Gives the member that is called `old` the name and the address of `new`. Its role stays.
 #[calamus_proto::compiled_once]
-pub(super) async fn amend(core: &Core, old: &str, new: &AddRequest) -> Result<(), NodeError> {
-    let _lock = core.membership_lock.lock().await;
+pub(super) async fn amend(
+    core: &Core,
+    lock: &ChangeLock,
+    old: &str,
+    new: &AddRequest,
+) -> Result<(), NodeError> {
+    let _lock = lock.lock().await;
     // The metrics could still show an entry that the previous change has claimed.
     let newest = core
         .effective_membership()

@@ -115,7 +115,6 @@ use crate::error::{TxnError, reason};
 use crate::layer::{Agenda, Layers};
 
 pub use options::{MergerOptions, WallClock};
-pub(crate) use quota::check_bytes;
 pub use times::BatchTimes;
 pub use worker::MergerStats;
 

@@ -23,6 +23,7 @@ use calamus_proto::v1::operation::Kind;
 use super::worker::Worker;
 use super::{Merger, Waiting};
 use crate::error::{TxnError, reason};
+use crate::layer::check_quota_bytes;
 use crate::leader::execute;
 
 /// After a pause, the writes of this time pass at once.
@@ -72,18 +73,6 @@ impl Quota {
     }
 }
 
-/// A `max_bytes` of 0 means no limit.
-pub(crate) fn check_bytes(used_bytes: u64, max_bytes: u64) -> Result<(), TxnError> {
-    if max_bytes == 0 || used_bytes <= max_bytes {
-        return Ok(());
-    }
-    let text = format!(
-        "the database would use {used_bytes} bytes, and its quota is {max_bytes}; nothing was \
-         changed; delete data, or raise the quota with `calamus database set NAME --max-mib N`"
-    );
-    Err(TxnError::invalid(reason::QUOTA_EXCEEDED, text))
-}
-
 impl Merger {
     /// Holds from the next batch on.
     pub(crate) fn set_quota(&self, max_bytes: u64, max_writes_per_second: u32) {
@@ -110,7 +99,7 @@ impl Worker {
         {
             return Ok(());
         }
-        check_bytes(batch.used_bytes(), self.quota.max_bytes)?;
+        check_quota_bytes(batch.used_bytes(), self.quota.max_bytes)?;
         let now = Duration::from_micros(self.uptime_micros());
         self.quota.count_write(now)
     }

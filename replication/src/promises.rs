@@ -36,10 +36,14 @@
 //! rollbacks that go undetected.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use calamus_disk::ids::{LogId, RaftId, Term};
 use calamus_engine::replica::Vote;
 use parking_lot::Mutex;
+
+/// How long a member may take to answer, including a new connection and its handshakes.
+pub(crate) const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
 /// The promises of one peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -17,9 +17,10 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 use tonic::{Code, Status};
 
-use crate::raft::core::{Core, RaftRole};
+use crate::raft::core::Core;
 use crate::raft::peers::Peers;
 use crate::raft::quorum::of_quorum;
+use crate::raft::view::RaftRole;
 use crate::types::{self, RaftVote};
 
 /// The longest pause before a broken stream is opened again, in intervals.

@@ -2,42 +2,53 @@
 
 use openraft::raft::VoteRequest;
 
-use super::core::Core;
+use super::Election;
 use crate::types::RaftVote;
 
-impl Core {
+impl Election {
     /// Lets this node campaign. `stored` is the vote in its directory. If the core has stopped, this
     /// does nothing.
-    pub(crate) async fn enable_elections(&self, stored: Option<RaftVote>) {
+    pub(crate) async fn enable(&self, stored: Option<RaftVote>) {
         if let Some(vote) = stored {
-            if vote.leader_id.voted_for != self.peers.this().0 {
+            if vote.leader_id.voted_for != self.core.peers.this().0 {
                 self.stop_waiting_for(vote).await;
-            } else if self.config.fail_points().is_set("enable_leader_restore") {
+            } else if self
+                .core
+                .config
+                .fail_points()
+                .is_set("enable_leader_restore")
+            {
                 self.resume_term(vote).await;
             }
         }
-        self.raft.runtime_config().elect(true);
+        self.core.raft.runtime_config().elect(true);
     }
 
     /// Keeps a stored vote for another node from delaying the first election.
     async fn stop_waiting_for(&self, vote: RaftVote) {
         if vote.committed {
-            self.drop_lease(vote).await;
-            self.restart_lease.begin(vote);
+            self.lease.restart(vote).await;
         }
         // openraft elects the only voter at once only if its vote is its own. After a restore or a
         // recovery, it need not be.
-        let is_only_voter = self.membership().voter_ids().eq([self.peers.this().0]);
+        let is_only_voter = self
+            .core
+            .membership()
+            .voter_ids()
+            .eq([self.core.peers.this().0]);
         if is_only_voter {
-            let _ = self.raft.trigger().elect(false).await;
+            let _ = self.core.raft.trigger().elect(false).await;
         }
     }
 
     /// The injected fault: this node takes up its stored vote, and so leads without an election.
     async fn resume_term(&self, vote: RaftVote) {
-        let last = self.read_state(|state| state.log_ids.last().copied()).await;
+        let last = self
+            .core
+            .read_state(|state| state.log_ids.last().copied())
+            .await;
         if let Ok(last) = last {
-            let _ = self.raft.vote(VoteRequest::new(vote, last)).await;
+            let _ = self.core.raft.vote(VoteRequest::new(vote, last)).await;
         }
     }
 }

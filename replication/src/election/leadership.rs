@@ -1,4 +1,4 @@
-//! Confirms, publishes and transfers this node's leadership.
+//! Confirms and publishes this node's leadership, and silences a leader that has no quorum.
 //!
 //! openraft reports a node as leader as soon as it is elected, and even after it has lost its
 //! quorum. The merger cannot rely on that: it would stage on a state that lacks earlier commits, or
@@ -7,21 +7,18 @@
 //! [`run`] publishes *leading* only after a quorum round in the current term, once the round's read
 //! index is applied. That includes the leader's first entry. After a role change, a refused or lost
 //! proposal, a hung disk or a transfer, it publishes *following* first and then confirms again.
-//!
-//! A leader accepts no transactions during a transfer. It therefore transfers only to a voter that
-//! has just responded and lacks few entries, which the voter receives before it campaigns.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use calamus_disk::ids::{LogIndex, Term};
+use calamus_disk::ids::Term;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::consensus::{Consensus, Leadership};
-use crate::error::NodeError;
 use crate::openraft_gaps::silence::QuorumLoss;
-use crate::raft::core::{Core, PeerProgress, RaftRole};
+use crate::raft::core::Core;
+use crate::raft::view::RaftRole;
 
 /// The first retry delay. It is short because the first attempt often comes before the core is
 /// ready, and all transactions wait for the second.
@@ -160,77 +157,6 @@ async fn lost(core: &Core, term: Term) {
     }
 }
 
-/// A member is unresponsive after this many heartbeat intervals without a response.
-const FRESH_HEARTBEATS: u32 = 3;
-/// A transfer is reported as failed after this many of the longest election timeouts.
-const TRANSFER_TIMEOUTS: u32 = 3;
-
-/// Checks that a voter can take over at once. The error continues a sentence that begins with the
-/// voter's name.
-fn check_progress(
-    progress: PeerProgress,
-    last: Option<LogIndex>,
-    fresh: Duration,
-    most: u64,
-) -> Result<(), String> {
-    if progress.last_answer.is_none_or(|age| age > fresh) {
-        return Err("does not answer".to_owned());
-    }
-    let count = |index: Option<LogIndex>| index.map_or(0, |index| index.0 + 1);
-    let lacks = count(last).saturating_sub(count(progress.matched));
-    if lacks > most {
-        return Err(format!(
-            "lacks {lacks} entries, and may lack {most}; wait until it has them"
-        ));
-    }
-    Ok(())
-}
-
-/// Transfers leadership to the voter named `to`, or to the best successor if `to` is empty. Returns
-/// the voter's name.
-pub(crate) async fn transfer(core: &Core, to: &str) -> Result<String, NodeError> {
-    if !core.is_elected() {
-        return Err(NodeError::NotLeader {
-            leader: core.leader(),
-        });
-    }
-    let members = super::membership::committed_members(core);
-    let target = if to.is_empty() {
-        core.successor()
-            .ok_or_else(|| NodeError::Refused("no other voter answers".to_owned()))?
-    } else {
-        let named = members
-            .iter()
-            .find(|member| member.name == to && member.voter);
-        named
-            .ok_or_else(|| NodeError::Refused(format!("no voter is called {to:?}")))?
-            .raft_id
-    };
-    let name = members
-        .iter()
-        .find(|member| member.raft_id == target)
-        .map_or_else(String::new, |m| m.name.clone());
-    if target == core.peers.this().0 {
-        return Ok(name);
-    }
-    let fresh = core.config.heartbeat_interval * FRESH_HEARTBEATS;
-    let max_lag = core.config.promotion_lag_entries;
-    let able = check_progress(core.progress(target), core.last_log_index(), fresh, max_lag);
-    if !core.config.fail_points().is_set("transfer_blindly") {
-        able.map_err(|why| NodeError::Refused(format!("{name} {why}")))?;
-        if !core.answers_now(target).await {
-            return Err(NodeError::Refused(format!("{name} does not answer")));
-        }
-    }
-    let limit = core.config.election_timeout.end * TRANSFER_TIMEOUTS;
-    let moved = core.transfer(target, limit).await;
-    moved.map_err(|_| NodeError::Timeout {
-        waited: limit,
-        what: format!("{name} has not taken over"),
-    })?;
-    Ok(name)
-}
-
 /// An elected node may fail its quorum rounds for this many of the longest election timeouts.
 const UNCONFIRMED_TIMEOUTS: u32 = 3;
 
@@ -288,51 +214,6 @@ mod tests {
         assert!(
             !soon(decided(ready(false), Duration::ZERO, pending())).await,
             "a failure returns after the pause"
-        );
-    }
-
-    #[test]
-    fn an_unresponsive_or_lagging_voter_cannot_take_over() {
-        let fresh = Duration::from_millis(300);
-        let may = |answered: Option<u64>, matched: Option<u64>| {
-            let progress = PeerProgress {
-                matched: matched.map(LogIndex),
-                last_answer: answered.map(Duration::from_millis),
-            };
-            check_progress(progress, Some(LogIndex(1_000)), fresh, 256)
-        };
-        assert_eq!(may(Some(300), Some(744)), Ok(()));
-        assert!(
-            may(Some(301), Some(1_000))
-                .unwrap_err()
-                .contains("does not answer")
-        );
-        assert!(
-            may(None, Some(1_000))
-                .unwrap_err()
-                .contains("does not answer")
-        );
-        assert!(
-            may(Some(0), Some(743))
-                .unwrap_err()
-                .contains("lacks 257 entries")
-        );
-        assert!(
-            may(Some(0), None)
-                .unwrap_err()
-                .contains("lacks 1001 entries")
-        );
-        assert_eq!(
-            check_progress(
-                PeerProgress {
-                    matched: None,
-                    last_answer: Some(fresh)
-                },
-                Some(LogIndex(255)),
-                fresh,
-                256
-            ),
-            Ok(())
         );
     }
 }

@@ -1,15 +1,18 @@
-//! Answers a leader's `Pulse` stream; `cluster/pulse/send.rs` is the other end.
+//! Answers a leader's `Pulse` stream; `election/pulse/send.rs` is the other end.
+
+use std::sync::Arc;
 
 use calamus_proto::raft::v1 as wire;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Status, Streaming};
 
-use super::service::{CertifiedName, RaftService};
+use super::MemberService;
+use crate::transport::CertifiedName;
 
 /// One answer for each pulse. The stream ends with the first error, or when the node stops.
 pub(super) fn answers(
-    service: RaftService,
+    service: Arc<MemberService>,
     request: Request<Streaming<wire::PulseRequest>>,
 ) -> BoxStream<'static, Result<wire::PulseResponse, Status>> {
     let name: Option<CertifiedName> = request.extensions().get().cloned();
@@ -20,14 +23,14 @@ pub(super) fn answers(
 }
 
 fn answer(
-    service: &RaftService,
+    service: &MemberService,
     name: Option<&CertifiedName>,
     pulse: &wire::PulseRequest,
 ) -> Result<wire::PulseResponse, Status> {
     service.check_name(name, pulse.envelope.as_ref())?;
     let from = service.check(pulse.envelope.as_ref())?;
     let vote = service.leader_vote(from, pulse.vote)?;
-    service.core.pulses.receive(vote, pulse);
+    service.election.pulses.receive(vote, pulse);
     let mut response = wire::PulseResponse::default();
     response.sent_micros = pulse.sent_micros;
     Ok(response)

@@ -8,12 +8,14 @@
 //! waits for a vote for the minimum timeout, and each voter must sync that vote first. This node
 //! knows only its own disk, so it either names that disk or points to the other nodes.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::Term;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use super::candidacy::SAVES_PER_ELECTION;
 use crate::raft::core::Core;
 
 /// This many failed terms in a row are a loop.
@@ -22,9 +24,6 @@ const FAILED_TERMS: u32 = 5;
 const QUIET_TIMEOUTS: u32 = 10;
 /// How often the log repeats the explanation.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
-/// An election takes this many vote saves in sequence: the candidate and the voters save its
-/// candidacy, and then its leadership.
-pub(crate) const SAVES_PER_ELECTION: u32 = 4;
 
 /// The terms that have failed in a row.
 #[derive(Debug, Default)]
@@ -68,8 +67,8 @@ impl FailedTerms {
 }
 
 /// Why the elections fail and what to do, if this node is in such a loop.
-pub(crate) fn trouble(core: &Core) -> Option<String> {
-    let failed = core.failed_terms.count();
+pub(crate) fn trouble(core: &Core, failed_terms: &FailedTerms) -> Option<String> {
+    let failed = failed_terms.count();
     if failed < FAILED_TERMS {
         return None;
     }
@@ -99,15 +98,14 @@ fn explain(failed: u32, save: Duration, timeout: Duration) -> String {
 }
 
 /// Runs until the core stops.
-pub(crate) async fn run(core: Core) {
+pub(crate) async fn run(core: Core, failed_terms: Arc<FailedTerms>) {
     let quiet = core.config.election_timeout.end * QUIET_TIMEOUTS;
     let mut logged_at: Option<Instant> = None;
     let mut tick = core.ticks(core.config.heartbeat_interval);
     while core.runs_after(tick.tick()).await {
         let applied = core.applied.borrow().map(|log_id| log_id.term);
-        core.failed_terms
-            .observe(core.term(), applied, Instant::now(), quiet);
-        match trouble(&core) {
+        failed_terms.observe(core.term(), applied, Instant::now(), quiet);
+        match trouble(&core, &failed_terms) {
             Some(why) if logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) => {
                 tracing::error!(term = core.term().0, "{why}");
                 logged_at = Some(Instant::now());

@@ -1,11 +1,12 @@
-//! Notices a leader that is frozen, cut off or deaf, long before its lease ends.
+//! Notices a leader that is frozen, cut off or deaf, long before its lease ends. A *deaf* leader
+//! sends, but receives nothing.
 //!
 //! A leader sends each other voter a *pulse* every 50 ms, and the voter answers it. A pulse says
 //! how long no quorum has answered. It has a thread and a connection of its own, and touches
 //! neither a disk nor openraft, so a busy leader and slow syncs do not delay it.
 //!
 //! A follower *suspects* its leader if nothing arrives from it for the *limit*, or if its pulses
-//! say that it has heard no quorum for that long. `cluster::failover` then asks the other voters,
+//! say that it has heard no quorum for that long. `election::failover` then asks the other voters,
 //! and starts an election if a quorum suspects the same leader.
 //!
 //! | file | role |
@@ -22,15 +23,12 @@
 //!
 //! # No needless elections
 //!
-//! | event | why the leader stays |
-//! | --- | --- |
-//! | one follower is cut off, or its link fails | the others do not agree |
-//! | followers pause, or all nodes do | a follower counts only the time in which it ran |
-//! | followers resume, and read old reports of their own silence | a report counts only for the time since the pulses became steady |
-//! | the pulses' connections break | appends and heartbeats count as signs of life |
-//! | pulses jitter, or the link is long | the limit grows with recent gaps and with the round trip |
-//! | the leader sends no pulses, as an older release | it is never suspected |
-//! | a follower knows no pulses | it counts as answering, and agrees only if connections are refused |
+//! - A follower counts only the time in which it ran. When it resumes, it may read old reports of its
+//!   own silence, so a report counts only for the time since the pulses became steady.
+//! - Appends and heartbeats count as signs of life, in case only the pulses' connection breaks.
+//! - The limit grows with recent gaps between pulses, and with the round trip.
+//! - A leader that sends no pulses, as an older release, is never suspected. A follower that knows
+//!   no pulses counts as answering, and agrees only if connections are refused.
 //!
 //! A leader that stalls as a whole for longer than the limit is replaced. If it turns out to have
 //! been away only briefly, the limit rises for many minutes.
@@ -44,6 +42,7 @@ mod send;
 #[cfg(test)]
 mod detector_test;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -54,6 +53,7 @@ use tokio::time::Instant;
 
 use self::detector::{Detector, Pulse};
 pub(crate) use self::send::send_while_leading;
+use super::leader_contact::LeaderContact;
 use crate::options::NodeConfig;
 use crate::raft::core::Core;
 use crate::types::RaftVote;
@@ -161,11 +161,10 @@ impl Pulses {
 }
 
 /// Measures the leader's silence. Runs until the core stops.
-pub(crate) async fn watch_leader(core: Core) {
-    let pulses = &core.pulses;
+pub(crate) async fn watch_leader(core: Core, pulses: Arc<Pulses>, leader_contact: LeaderContact) {
     let watching = async {
         loop {
-            let silent_for = core.leader_contact.silent_for();
+            let silent_for = leader_contact.silent_for();
             let has_leader = pulses.update(|detector, now| detector.look(silent_for, now));
             if has_leader {
                 let step = pulses.detector.lock().step();

@@ -3,6 +3,7 @@
 //! The groups' timers are aligned, so their heartbeats fall into few messages. The receiver answers
 //! each in a task of its own, and sends the answers that are ready. So none waits for a slower
 //! group. The stream belongs to the default database's service, but never touches its consensus.
+//! `node/service/beats.rs` is the receiving end.
 //!
 //! # Correctness
 //!
@@ -16,31 +17,27 @@ use std::time::Duration;
 
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
-use futures::stream::BoxStream;
-use futures::{Stream, StreamExt, TryStreamExt};
+use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Code, Request, Status, Streaming};
+use tonic::{Code, Status};
 
-use super::closed;
-use crate::node::service::{CertifiedName, RaftService};
-use crate::raft::budget::AbortOnDrop;
-use crate::types;
+use super::AbortOnDrop;
 
 /// How long a message waits for more heartbeats or answers.
 const LINGER: Duration = Duration::from_millis(1);
 const MAX_PER_MESSAGE: usize = 128;
 /// The most heartbeats that wait to be sent, or to be answered. A hung group has about ten.
-const MAX_WAITING: usize = 16_384;
+pub(crate) const MAX_WAITING: usize = 16_384;
 
-fn batches<T>(items: impl Stream<Item = T>) -> impl Stream<Item = Vec<T>> {
+pub(crate) fn batches<T>(items: impl Stream<Item = T>) -> impl Stream<Item = Vec<T>> {
     tokio_stream::StreamExt::chunks_timeout(items, MAX_PER_MESSAGE, LINGER)
 }
 
 /// The sending end, for one node. A heartbeat opens a new stream if the last one has ended.
-pub(super) struct Beats {
+pub(crate) struct Beats {
     client: RaftClient<Channel>,
     envelope: wire::Envelope,
     stream: Arc<Mutex<Option<OpenStream>>>,
@@ -62,7 +59,7 @@ impl Beats {
         }
     }
 
-    pub(super) async fn send(
+    pub(crate) async fn send(
         &self,
         group: &str,
         request: wire::AppendRequest,
@@ -149,77 +146,4 @@ async fn exchange(
         }
     }
     Ok(())
-}
-
-/// The receiving end. Only a message from a wrong node ends the stream.
-pub(crate) fn answers(
-    default: RaftService,
-    request: Request<Streaming<wire::BeatRequest>>,
-) -> BoxStream<'static, Result<wire::BeatResponse, Status>> {
-    let name: Option<CertifiedName> = request.extensions().get().cloned();
-    let core = default.core.clone();
-    let caller = name.clone();
-    let messages = request.into_inner().map(move |message| {
-        let message = message?;
-        check_sender(&default, caller.as_ref(), message.envelope)?;
-        let heartbeats = futures::stream::iter(message.heartbeats);
-        Ok::<_, Status>(heartbeats.map(Ok::<_, Status>))
-    });
-    let answering = messages.try_flatten().map_ok(move |heartbeat| {
-        let groups = core.groups.get();
-        let service = groups.and_then(|groups| groups.service(&heartbeat.group));
-        let task = tokio::spawn(answer(service, name.clone(), heartbeat.request));
-        async move {
-            let result = task.await.unwrap_or_else(|_| Err(closed::status()));
-            Ok::<_, Status>(to_wire(heartbeat.number, result))
-        }
-    });
-    let responses = batches(answering.try_buffer_unordered(MAX_WAITING)).map(|ready| {
-        let mut response = wire::BeatResponse::default();
-        response.answers = ready.into_iter().collect::<Result<_, Status>>()?;
-        Ok(response)
-    });
-    responses.boxed()
-}
-
-fn check_sender(
-    default: &RaftService,
-    name: Option<&CertifiedName>,
-    envelope: Option<wire::Envelope>,
-) -> Result<(), Status> {
-    default.check_name(name, envelope.as_ref())?;
-    let peers = &default.core.peers;
-    let envelope = envelope.map(|envelope| wire::Envelope {
-        to: peers.this().0,
-        ..envelope
-    });
-    types::check_envelope(envelope.as_ref(), peers.cluster(), peers.this())?;
-    Ok(())
-}
-
-async fn answer(
-    service: Option<Arc<RaftService>>,
-    name: Option<CertifiedName>,
-    request: Option<wire::AppendRequest>,
-) -> Result<wire::AppendResponse, Status> {
-    let service = service.ok_or_else(closed::status)?;
-    let request = request.unwrap_or_default();
-    service.check_name(name.as_ref(), request.envelope.as_ref())?;
-    let limit = service.core.config.answer_limit;
-    tokio::time::timeout(limit, service.answer_heartbeat(request))
-        .await
-        .map_err(|_| Status::deadline_exceeded("the consensus of this database does not answer"))?
-}
-
-fn to_wire(number: u64, result: Result<wire::AppendResponse, Status>) -> wire::GroupAnswer {
-    let mut answer = wire::GroupAnswer::default();
-    answer.number = number;
-    match result {
-        Ok(response) => answer.response = Some(response),
-        Err(status) => {
-            answer.code = status.code().into();
-            answer.message = status.message().to_owned();
-        }
-    }
-    answer
 }

@@ -9,6 +9,8 @@
 //! One probe in each heartbeat interval still goes through the core, so that a node whose core
 //! hangs stops counting as a part of a quorum. No read's correctness depends on that clock.
 
+use std::sync::Arc;
+
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::ask_request::Question;
 use calamus_proto::raft::v1::ask_response::Answer;
@@ -17,11 +19,15 @@ use futures::stream::BoxStream;
 use tokio::time::Instant;
 use tonic::{Request, Status, Streaming};
 
-use super::service::{CertifiedName, RaftService};
-use crate::types;
+use super::MemberService;
+use crate::cluster::membership::removal;
+use crate::consensus::ReadIndexError;
+use crate::raft::rounds::Witness;
+use crate::transport::CertifiedName;
+use crate::types::{self, optional_vote};
 
 struct Answering {
-    service: RaftService,
+    service: Arc<MemberService>,
     name: Option<CertifiedName>,
     questions: Streaming<wire::AskRequest>,
     core_answered: Option<Instant>,
@@ -29,7 +35,7 @@ struct Answering {
 
 /// One answer for each question. The stream ends with the first error, or when the node stops.
 pub(super) fn answers(
-    service: RaftService,
+    service: Arc<MemberService>,
     request: Request<Streaming<wire::AskRequest>>,
 ) -> BoxStream<'static, Result<wire::AskResponse, Status>> {
     let name = request.extensions().get().cloned();
@@ -95,5 +101,32 @@ impl Answering {
         let response = Box::pin(service.answer_heartbeat(heartbeat)).await?;
         self.core_answered = Some(Instant::now());
         Ok(response)
+    }
+}
+
+impl MemberService {
+    pub(super) async fn answer_read_index(
+        &self,
+        envelope: Option<&wire::Envelope>,
+        vote: Option<wire::Vote>,
+    ) -> Result<wire::ReadIndexResponse, Status> {
+        let from = self.check(envelope)?;
+        removal::check_member(&self.core, from)?;
+        let vote = optional_vote(vote)?;
+        let witness = vote.map(|vote| Witness { id: from, vote });
+        let read = self
+            .core
+            .read_index_with(None, witness)
+            .await
+            .map_err(|error| match error {
+                ReadIndexError::NotLeading { .. } => {
+                    Status::failed_precondition("this node does not lead")
+                }
+                other => Status::unavailable(other.to_string()),
+            })?;
+        self.core.commit_notes.wanted(from);
+        Ok(wire::ReadIndexResponse {
+            read_log_id: Some(types::plain_log_id_to_wire(read)),
+        })
     }
 }

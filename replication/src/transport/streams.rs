@@ -16,8 +16,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::Status;
 
-use crate::raft::budget::AbortOnDrop;
-use crate::raft::core::Core;
+use super::AbortOnDrop;
 
 type Inbound = Result<wire::AppendRequest, Status>;
 
@@ -53,9 +52,9 @@ pub(crate) fn read_ahead(
     requests.boxed()
 }
 
-/// Drops `source` when the core stops, even if the peer has stopped reading.
+/// Drops `source` when `stopped` resolves, even if the peer has stopped reading.
 pub(crate) fn until_stopped<T: Send + 'static>(
-    core: Core,
+    stopped: impl Future<Output = ()> + Send + 'static,
     mut source: ReceiverStream<T>,
 ) -> ReceiverStream<T> {
     let (sender, receiver) = mpsc::channel(1);
@@ -67,7 +66,10 @@ pub(crate) fn until_stopped<T: Send + 'static>(
                 place.send(item);
             }
         };
-        core.runs_after(passing).await;
+        tokio::select! {
+            () = passing => {}
+            () = stopped => {}
+        }
     });
     ReceiverStream::new(receiver)
 }

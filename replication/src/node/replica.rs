@@ -6,16 +6,18 @@ use std::time::Duration;
 
 use calamus_disk::ids::LogId;
 use calamus_engine::replica::Engine;
-use calamus_proto::v1::{Member, NodeStatus};
+use calamus_proto::v1 as proto;
+use calamus_proto::v1::NodeStatus;
 use futures::future::BoxFuture;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::member::Member;
 use super::{Node, NodeParts, Standing, layers};
 use crate::consensus::Leadership;
 use crate::error::{NodeError, TxnError, reason};
 use crate::layer::Layers;
+use crate::leader::merger::BatchTimes;
 use crate::options::NodeConfig;
 
 /// What feeds a replica's engine. The crate `calamus-relay` implements it.
@@ -26,7 +28,7 @@ pub trait Upstream: Send + Sync + 'static {
     /// The cluster's leader, as last heard. It is never [`Leadership::Leading`].
     fn leadership(&self) -> watch::Receiver<Leadership>;
     /// The cluster's members, as last heard.
-    fn members(&self) -> Vec<Member>;
+    fn members(&self) -> Vec<proto::Member>;
     /// The applied state has every commit that is older than this.
     fn age(&self) -> Option<Duration>;
     /// Waits until the engine has applied every commit before the call.
@@ -37,6 +39,22 @@ pub trait Upstream: Send + Sync + 'static {
     fn describe(&self, status: &mut NodeStatus);
     /// Returns once nothing changes the engine any more.
     fn stop(&self) -> BoxFuture<'_, ()>;
+}
+
+/// The parts that only a replica has.
+pub(super) struct Replica {
+    pub upstream: Arc<dyn Upstream>,
+    /// The origin of its timers.
+    started: Instant,
+    /// Always empty.
+    pub batch_times: BatchTimes,
+}
+
+impl Replica {
+    pub(super) fn next_tick(&self, period: Duration) -> tokio::time::Sleep {
+        let past_last = self.started.elapsed().as_nanos() % period.as_nanos();
+        tokio::time::sleep(period - Duration::from_nanos_u128(past_last))
+    }
 }
 
 impl Node {
@@ -57,12 +75,11 @@ impl Node {
             public_trees: layers.public_trees(),
             engine,
             config,
-            confirmed_at: Mutex::default(),
-            standing: Standing::Outside {
+            standing: Standing::Replica(Box::new(Replica {
                 upstream,
                 started: Instant::now(),
-                batch_times: Box::default(),
-            },
+                batch_times: BatchTimes::default(),
+            })),
         };
         Ok(Node {
             inner: Arc::new(parts),
@@ -72,20 +89,13 @@ impl Node {
     /// Whether this node is a replica, and so takes no part in the consensus.
     #[must_use]
     pub fn is_replica(&self) -> bool {
-        self.upstream().is_some()
-    }
-
-    pub(super) fn upstream(&self) -> Option<&dyn Upstream> {
-        match &self.inner.standing {
-            Standing::Outside { upstream, .. } => Some(&**upstream),
-            Standing::Member(_) => None,
-        }
+        self.member().is_none()
     }
 
     /// Fails on a replica, with the leader to ask instead.
-    pub(super) fn check_is_member(&self) -> Result<(), NodeError> {
-        if !self.is_replica() {
-            return Ok(());
+    pub(super) fn require_member(&self) -> Result<&Member, NodeError> {
+        if let Some(member) = self.member() {
+            return Ok(member);
         }
         let leader = self.leadership().borrow().leader().cloned();
         Err(NodeError::NotLeader { leader })

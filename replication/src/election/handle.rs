@@ -1,0 +1,181 @@
+//! Starts the tasks of this folder, and passes the messages of peers to them.
+
+use std::sync::Arc;
+
+use calamus_disk::ids::RaftId;
+use calamus_engine::replica::Engine;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use tokio::sync::watch;
+use tonic::Status;
+use tracing::Instrument;
+
+use super::failed_terms::{self, FailedTerms};
+use super::failover::Failover;
+use super::group_failover::GroupFailover;
+use super::leader_contact::LeaderContact;
+use super::lease::Lease;
+use super::precedence::Precedence;
+use super::pulse::{self, Pulses};
+use super::{leadership, watchdog};
+use crate::consensus::Leadership;
+use crate::options::NodeConfig;
+use crate::raft::core::Core;
+use crate::types::{self, RaftVote};
+
+/// One member's part in deciding who leads. Each task gets only the parts that it uses.
+pub(crate) struct Election {
+    pub(super) core: Core,
+    pub lease: Arc<Lease>,
+    pub leader_contact: LeaderContact,
+    pub pulses: Arc<Pulses>,
+    failed_terms: Arc<FailedTerms>,
+    failover: FailoverKind,
+}
+
+/// The task that replaces a lost leader, by the kind of database.
+enum FailoverKind {
+    Default(Arc<Failover>),
+    Group(Arc<GroupFailover>),
+}
+
+impl Election {
+    /// The channel that tells the core which leader not to report. A copy in a group begins by
+    /// doubting the leader of its stored vote. Call this before the core starts.
+    pub(crate) fn first_doubt(
+        engine: &Engine,
+        config: &NodeConfig,
+    ) -> watch::Sender<Option<RaftVote>> {
+        if config.reach.group.is_none() {
+            return watch::Sender::new(None);
+        }
+        watch::Sender::new(engine.vote().map(types::to_raft_vote))
+    }
+
+    /// `doubted` comes from [`Self::first_doubt`].
+    pub(crate) fn new(core: &Core, doubted: watch::Sender<Option<RaftVote>>) -> Self {
+        let lease = Arc::new(Lease::new(core.clone()));
+        let leader_contact = LeaderContact::default();
+        let pulses = Arc::new(Pulses::new(&core.config));
+        let failed_terms = Arc::default();
+        let failover = if core.is_in_group() {
+            let failover = GroupFailover::new(
+                core.clone(),
+                Arc::clone(&lease),
+                leader_contact.clone(),
+                doubted,
+            );
+            FailoverKind::Group(Arc::new(failover))
+        } else {
+            FailoverKind::Default(Arc::new(Failover {
+                core: core.clone(),
+                lease: Arc::clone(&lease),
+                leader_contact: leader_contact.clone(),
+                pulses: Arc::clone(&pulses),
+                failed_terms: Arc::clone(&failed_terms),
+                precedence: Precedence::default(),
+            }))
+        };
+        Self {
+            core: core.clone(),
+            lease,
+            leader_contact,
+            pulses,
+            failed_terms,
+            failover,
+        }
+    }
+
+    /// The tasks to spawn. Each ends when the core stops.
+    pub(crate) fn tasks(
+        &self,
+        engine: &Engine,
+        publisher: watch::Sender<Leadership>,
+    ) -> Vec<BoxFuture<'static, ()>> {
+        let core = || self.core.clone();
+        let failed_terms = Arc::clone(&self.failed_terms);
+        // The span of a named database puts its name into a task's lines.
+        let mut tasks = vec![
+            leadership::run(core(), publisher).in_current_span().boxed(),
+            watchdog::run(engine.clone(), core())
+                .in_current_span()
+                .boxed(),
+            failed_terms::run(core(), failed_terms)
+                .in_current_span()
+                .boxed(),
+            leadership::silence_without_quorum(core()).boxed(),
+        ];
+        if !self.core.config.fast_failover {
+            return tasks;
+        }
+        match &self.failover {
+            FailoverKind::Group(failover) => tasks.push(Arc::clone(failover).run().boxed()),
+            FailoverKind::Default(failover) => {
+                let pulses = Arc::clone(&self.pulses);
+                let leader_contact = self.leader_contact.clone();
+                tasks.push(Arc::clone(failover).run().boxed());
+                tasks.push(pulse::send_while_leading(core()).boxed());
+                tasks.push(pulse::watch_leader(core(), pulses, leader_contact).boxed());
+            }
+        }
+        tasks
+    }
+
+    /// In a group, campaigns until a leader is known or the core stops. Rank 0 tries first.
+    pub(crate) async fn after_opening(&self, rank: usize) {
+        if let FailoverKind::Group(failover) = &self.failover {
+            failover.after_opening(rank).await;
+        }
+    }
+
+    /// Records an append or a heartbeat from the leader of `vote`.
+    ///
+    /// # Errors
+    /// If that leader is deaf, and a quorum has given it up.
+    pub(crate) fn hear_leader(&self, vote: &RaftVote) -> Result<(), Status> {
+        if self.pulses.refuses(vote) {
+            return Err(Status::unavailable(
+                "the sender hears no quorum, so the voters elect another leader",
+            ));
+        }
+        self.leader_contact.touch();
+        if let FailoverKind::Group(failover) = &self.failover {
+            failover.hear(vote);
+        }
+        Ok(())
+    }
+
+    /// Tells `asker` whether this node has lost the leader of `vote` too.
+    pub(crate) async fn answer_lost(&self, asker: RaftId, vote: &RaftVote) -> bool {
+        match &self.failover {
+            FailoverKind::Default(failover) => failover.also_lost(vote).await,
+            FailoverKind::Group(failover) => failover.answer_lost(asker, vote).await,
+        }
+    }
+
+    /// Whether to refuse a pre-vote of `rival` that openraft would grant. `has_same_log` says that
+    /// the rival's log ends where this node's does.
+    pub(crate) fn refuses_pre_vote(&self, rival: u64, has_same_log: bool) -> bool {
+        let vote = self.core.metrics().vote;
+        let protects_leader = match &self.failover {
+            FailoverKind::Default(failover) => failover.protects_leader(&vote),
+            FailoverKind::Group(failover) => failover.protects_leader(&vote),
+        };
+        if protects_leader || self.lease.is_kept_after_restart() {
+            return true;
+        }
+        has_same_log && self.precedence().refuses(self.core.peers.this().0, rival)
+    }
+
+    pub(crate) fn precedence(&self) -> &Precedence {
+        match &self.failover {
+            FailoverKind::Default(failover) => &failover.precedence,
+            FailoverKind::Group(failover) => &failover.precedence,
+        }
+    }
+
+    /// Why the elections keep failing and what to do, if they do.
+    pub(crate) fn trouble(&self) -> Option<String> {
+        failed_terms::trouble(&self.core, &self.failed_terms)
+    }
+}

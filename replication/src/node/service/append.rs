@@ -1,0 +1,269 @@
+//! A follower's answers to appends and heartbeats.
+
+use std::sync::Arc;
+
+use calamus_disk::ids::Term;
+use calamus_engine::journal::{Frame, FrameKind};
+use calamus_proto::raft::v1 as wire;
+use calamus_proto::raft::v1::append_response;
+use futures::StreamExt;
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{ChainCheck, MemberService, ResponseStream, RpcResult, fatal};
+use crate::raft::budget::Budget;
+use crate::raft::lost_writes;
+use crate::raft::space::number_of;
+use crate::transport::{AbortOnDrop, streams};
+use crate::types::{self, Entry, TypeConfig};
+
+/// How often a follower asks whether its engine still makes room on the disk.
+const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(5);
+
+impl MemberService {
+    /// Answers a leader's append stream.
+    pub(super) fn append(
+        self: &Arc<Self>,
+        request: Request<Streaming<wire::AppendRequest>>,
+    ) -> RpcResult<ResponseStream<wire::AppendResponse>> {
+        self.check_is_open()?;
+        let (checked, requests) = mpsc::channel(1);
+        let budget = Arc::new(Budget::new(self.core.config.unacknowledged_bytes));
+        let refusal = Arc::new(Mutex::new(None));
+        let reading = {
+            let service = self.clone();
+            let budget = Arc::clone(&budget);
+            let refusal = Arc::clone(&refusal);
+            let connected = self.election.leader_contact.connected();
+            AbortOnDrop(tokio::spawn(async move {
+                let _connected = connected;
+                let result = service.read_requests(request, checked, budget).await;
+                *refusal.lock() = result.err();
+            }))
+        };
+        let results = Box::pin(self.core.raft.stream_append(ReceiverStream::new(requests)));
+        let state = (self.clone(), results, budget, refusal, reading);
+        let answers = futures::stream::unfold(
+            state,
+            |(service, mut results, budget, refusal, reading)| async move {
+                let answer = match results.next().await {
+                    Some(Ok(result)) => {
+                        budget.answered();
+                        Ok(service.stream_response(result))
+                    }
+                    Some(Err(error)) => Err(fatal(&error)),
+                    // All valid requests are answered. Now report the rejection, if any.
+                    None => Err(refusal.lock().take()?),
+                };
+                Some((answer, (service, results, budget, refusal, reading)))
+            },
+        );
+        if self.core.is_in_group() {
+            let core = self.core.clone();
+            let stopped = async move { core.stopped().await };
+            return Ok(Response::new(answers.take_until(stopped).boxed()));
+        }
+        Ok(Response::new(answers.boxed()))
+    }
+
+    /// Checks each request and passes it to the core. The first invalid request ends the stream.
+    async fn read_requests(
+        &self,
+        inbound: Request<Streaming<wire::AppendRequest>>,
+        checked: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
+        budget: Arc<Budget>,
+    ) -> Result<(), Status> {
+        let mut chain = ChainCheck::new(self.engine.clone());
+        let name = inbound.extensions().get().cloned();
+        let inbound = inbound.into_inner();
+        let mut inbound = if self.core.is_in_group() {
+            streams::read_ahead(inbound, self.core.config.unacknowledged_bytes).left_stream()
+        } else {
+            inbound.right_stream()
+        };
+        while let Some(message) = inbound.next().await.transpose()? {
+            self.check_name(name.as_ref(), message.envelope.as_ref())?;
+            let bytes = message
+                .frames
+                .iter()
+                .map(|frame| frame.header.len() + frame.payload.len())
+                .sum();
+            let mut request = self.append_request(message, &mut chain)?;
+            while !request.entries.is_empty() && self.engine.is_making_room() {
+                tokio::time::sleep(ROOM_POLL).await;
+            }
+            let refusal = self.fit(&mut request, budget.in_flight());
+            if request.entries.is_empty()
+                && let Some(refusal) = &refusal
+            {
+                return Err(refusal.clone());
+            }
+            budget.take(bytes).await;
+            if checked.send(request).await.is_err() {
+                return Ok(());
+            }
+            if let Some(refusal) = refusal {
+                return Err(refusal);
+            }
+        }
+        Ok(())
+    }
+
+    fn append_request(
+        &self,
+        message: wire::AppendRequest,
+        chain: &mut ChainCheck,
+    ) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+        let from = self.check(message.envelope.as_ref())?;
+        let vote = self.leader_vote(from, message.vote)?;
+        self.election.hear_leader(&vote)?;
+        self.core.peers.links.received_append(from, &message);
+        let previous = message.previous.map(types::plain_log_id_from_wire);
+        let frames = chain.take(previous, message.previous_chain, message.frames)?;
+        let newest = frames.last().map(|frame| frame.log_id().term.0);
+        let newest = newest
+            .max(previous.map(|log_id| log_id.term.0))
+            .max(message.committed.map(|log_id| log_id.term));
+        if newest.is_some_and(|term| term > vote.leader_id.term) {
+            return Err(Status::data_loss(format!(
+                "the leader of vote {vote} sends an entry of a later term"
+            )));
+        }
+        let log_ids = previous.into_iter().chain(frames.iter().map(Frame::log_id));
+        lost_writes::check(&self.engine, &self.core, Term(vote.leader_id.term), log_ids)?;
+        let entries = frames.into_iter().map(|frame| {
+            let log_id = frame.log_id();
+            Entry::from_frame(frame)
+                .map_err(|error| Status::data_loss(format!("frame {log_id}: {error}")))
+        });
+        Ok(AppendEntriesRequest {
+            vote,
+            prev_log_id: previous.map(types::to_raft_log_id),
+            entries: entries.collect::<Result<_, _>>()?,
+            leader_commit: message.committed.map(types::log_id_from_wire),
+        })
+    }
+
+    /// Truncates a request to the entries that fit on the disk, in addition to the bytes in flight.
+    /// Returns the error to report if it dropped any.
+    fn fit(
+        &self,
+        request: &mut AppendEntriesRequest<TypeConfig>,
+        in_flight: usize,
+    ) -> Option<Status> {
+        let record_bytes = |entry: &Entry| match &entry.frame {
+            Some(frame) if frame.kind() == FrameKind::Record => frame.frame_bytes() as u64,
+            _ => 0,
+        };
+        let all: u64 = request.entries.iter().map(record_bytes).sum();
+        if all == 0 || self.engine.has_room_for(all + in_flight as u64) {
+            return None;
+        }
+        let mut bytes = in_flight as u64;
+        let mut fits = 0;
+        for entry in &request.entries {
+            bytes += record_bytes(entry);
+            if record_bytes(entry) > 0 && !self.engine.has_room_for(bytes) {
+                break;
+            }
+            fits += 1;
+        }
+        request.entries.truncate(fits);
+        let last = request
+            .entries
+            .last()
+            .map_or(request.prev_log_id, |entry| Some(entry.log_id));
+        request.leader_commit = request.leader_commit.min(last);
+        let space = self.engine.space();
+        Some(Status::resource_exhausted(format!(
+            "the disk of this node has no space for {all} bytes of log: {} bytes are free, {} in \
+             the reserve, and {} may be needed for entries already accepted",
+            space.free_bytes.unwrap_or(0),
+            space.reserve_bytes,
+            space.needed_bytes
+        )))
+    }
+
+    pub(crate) async fn answer_heartbeat(
+        &self,
+        message: wire::AppendRequest,
+    ) -> Result<wire::AppendResponse, Status> {
+        let request = self.append_request(message, &mut ChainCheck::new(self.engine.clone()))?;
+        let is_blank = |entry: &Entry| {
+            entry
+                .frame
+                .as_ref()
+                .is_some_and(|frame| frame.kind() == FrameKind::Blank)
+        };
+        // Anything large, or subject to the space check, must use the append stream. A leader of an
+        // older release sends its first entry here.
+        if request.entries.len() > 1 || !request.entries.iter().all(is_blank) {
+            return Err(Status::invalid_argument(
+                "a heartbeat may carry at most one entry, which must be blank",
+            ));
+        }
+        let committed = request.leader_commit;
+        let now = tokio::time::Instant::now();
+        let result = self
+            .core
+            .raft
+            .append_entries(request)
+            .await
+            .map_err(fatal)?;
+        if !matches!(result, Err(AppendError::HigherVote(_))) {
+            self.wait_while_sync_hangs().await?;
+            self.election.leader_contact.accept_heartbeat(now);
+            let applied = *self.core.applied.borrow();
+            self.freshness
+                .record(committed.as_ref().map(types::to_log_id), applied, now);
+        }
+        Ok(self.stream_response(result))
+    }
+
+    /// Keeps a node with a hung disk silent, so that it is not chosen as a successor.
+    async fn wait_while_sync_hangs(&self) -> Result<(), Status> {
+        let config = &self.core.config;
+        loop {
+            let log = self.engine.log_state();
+            if log.durable == log.last {
+                return Ok(());
+            }
+            let stalled_for = self.engine.status().stalled_for;
+            if stalled_for.is_none_or(|age| age <= config.election_timeout.end) {
+                return Ok(());
+            }
+            let pause = self.core.next_tick(config.heartbeat_interval);
+            if !self.core.runs_after(pause).await {
+                return Err(fatal("a sync hangs"));
+            }
+        }
+    }
+
+    fn append_response(&self, result: append_response::Result) -> wire::AppendResponse {
+        let space = self.core.peers.spaces.own();
+        let response = wire::AppendResponse {
+            result: Some(result),
+            free_disk_bytes: space.room_bytes(),
+            space_level: number_of(space.level),
+        };
+        self.core.peers.links.answered_append(&response);
+        response
+    }
+
+    pub(super) fn stream_response(&self, result: AppendResult<TypeConfig>) -> wire::AppendResponse {
+        self.append_response(match result {
+            Ok(matching) => append_response::Result::Matching(wire::Matching {
+                log_id: matching.as_ref().map(types::log_id_to_wire),
+            }),
+            Err(AppendError::Conflict { log_id, hint: _ }) => {
+                append_response::Result::Conflict(types::log_id_to_wire(&log_id))
+            }
+            Err(AppendError::HigherVote(vote)) => {
+                append_response::Result::HigherVote(types::vote_to_wire(&vote))
+            }
+        })
+    }
+}

@@ -1,0 +1,115 @@
+//! How the consensus stops, and how its tasks learn of that.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::watch;
+
+use super::core::Core;
+use super::state_machine::cause_of_storage;
+use crate::consensus::StopCause;
+
+/// How long shutdown waits for openraft to stop.
+const SHUTDOWN_LIMIT: Duration = Duration::from_secs(5);
+
+/// The first reason why this node stopped. Tasks wait on this rather than on the core, which may be
+/// blocked.
+#[derive(Clone, Default)]
+pub struct StopReason(watch::Sender<Option<(StopCause, String)>>);
+
+impl StopReason {
+    /// Records `why`, unless a reason is already set.
+    pub fn set(&self, why: impl Into<String>) {
+        self.set_with_cause(StopCause::Other, why);
+    }
+
+    /// Like [`Self::set`], for a known cause.
+    pub(crate) fn set_with_cause(&self, cause: StopCause, why: impl Into<String>) {
+        self.0.send_if_modified(|reason| {
+            let first = reason.is_none();
+            if first {
+                *reason = Some((cause, why.into()));
+            }
+            first
+        });
+    }
+
+    #[must_use]
+    pub fn get(&self) -> Option<String> {
+        self.0.borrow().as_ref().map(|(_, why)| why.clone())
+    }
+
+    pub(crate) fn cause(&self) -> Option<StopCause> {
+        self.0.borrow().as_ref().map(|(cause, _)| *cause)
+    }
+
+    /// Waits until a reason is set.
+    pub(crate) async fn wait(&self) {
+        let mut reason = self.0.subscribe();
+        // The sender lives as long as `self`.
+        let _ = reason.wait_for(Option::is_some).await;
+    }
+}
+
+impl Core {
+    /// The reason why the core has stopped or was asked to stop, if any.
+    pub(super) fn ended(&self) -> Option<String> {
+        if let Some(why) = self.stop.get() {
+            return Some(why);
+        }
+        let metrics = self.raft.metrics();
+        let fatal = metrics.borrow_watched().running_state.clone().err()?;
+        Some(fatal.to_string())
+    }
+
+    /// What has stopped the core, if it has stopped or was asked to.
+    pub(crate) fn stop_cause(&self) -> Option<StopCause> {
+        self.ended()?;
+        let recorded = self.stop.cause().unwrap_or(StopCause::Other);
+        if recorded != StopCause::Other {
+            return Some(recorded);
+        }
+        if self.log_met_damage.load(Ordering::SeqCst) {
+            return Some(StopCause::Damage);
+        }
+        let failure = self.engine.failure();
+        Some(failure.as_ref().map_or(StopCause::Other, cause_of_storage))
+    }
+
+    /// Waits until the core has stopped, for whatever reason.
+    pub(crate) async fn stopped(&self) {
+        let mut seen = self.watch();
+        while self.ended().is_none() {
+            tokio::select! {
+                more = self.changed(&mut seen) => if !more { return },
+                () = self.stop.wait() => return,
+            }
+        }
+    }
+
+    /// Waits for `pause`. Returns `false` if the core stops first, which ends the loop of a
+    /// background task.
+    pub(crate) async fn runs_after(&self, pause: impl Future) -> bool {
+        tokio::select! {
+            _ = pause => true,
+            () = self.stopped() => false,
+        }
+    }
+
+    /// Stops the consensus. It counts as stopped immediately. If a hung disk blocks openraft, the
+    /// wait times out.
+    pub(crate) async fn shutdown(&self, why: &str) {
+        self.shutdown_with_cause(StopCause::Other, why).await;
+    }
+
+    /// Like [`Self::shutdown`], for a known cause.
+    pub(crate) async fn shutdown_with_cause(&self, cause: StopCause, why: &str) {
+        self.stop.set_with_cause(cause, why);
+        match tokio::time::timeout(SHUTDOWN_LIMIT, self.raft.shutdown()).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => tracing::error!(%error, "the consensus failed during shutdown"),
+            Err(_) => tracing::error!("the consensus cannot shut down: a disk operation hangs"),
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The connections that many databases share: at most three to each node, and none while no such
+//! database is open.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use calamus_proto::raft::v1 as wire;
+use calamus_tls::Dialer;
+use parking_lot::Mutex;
+use tonic::transport::Channel;
+
+use super::beats::Beats;
+use super::{client_on, for_many_calls};
+
+/// Opens the shared connections of one node.
+pub(crate) struct Connector {
+    pub dialer: Dialer,
+    pub connect_limit: Duration,
+    /// From this node's default database to that of any other node.
+    pub envelope: wire::Envelope,
+}
+
+impl Connector {
+    /// A new connection, which connects on first use. An error says why the address is not usable.
+    pub(crate) fn connect(&self, address: &str) -> Result<Channel, String> {
+        let endpoint = super::endpoint(address, self.connect_limit)?;
+        Ok(self.dialer.connect_lazy(for_many_calls(endpoint)))
+    }
+}
+
+/// The connections to one node.
+pub(crate) struct NodeConnections {
+    pub control: Channel,
+    pub data: Channel,
+    pub forwards: Channel,
+    pub beats: Beats,
+}
+
+/// The connections to each address. They close when this is dropped.
+#[derive(Default)]
+pub(crate) struct SharedConnections(Mutex<BTreeMap<String, Arc<NodeConnections>>>);
+
+impl SharedConnections {
+    pub(crate) fn to(
+        &self,
+        address: &str,
+        connector: &Connector,
+    ) -> Result<Arc<NodeConnections>, String> {
+        let mut by_address = self.0.lock();
+        if let Some(known) = by_address.get(address) {
+            return Ok(Arc::clone(known));
+        }
+        let control = connector.connect(address)?;
+        let connections = Arc::new(NodeConnections {
+            beats: Beats::new(client_on(control.clone()), connector.envelope.clone()),
+            control,
+            data: connector.connect(address)?,
+            forwards: connector.connect(address)?,
+        });
+        by_address.insert(address.to_owned(), Arc::clone(&connections));
+        Ok(connections)
+    }
+}
