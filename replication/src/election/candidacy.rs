@@ -2,8 +2,10 @@
 //!
 //! # Slow disks
 //!
-//! An election takes two syncs in sequence: the candidate saves its vote, then the voters save
-//! theirs. With a fixed timeout, nodes with slow disks would keep aborting each other's attempts.
+//! A candidate wins after two syncs in sequence: it saves its vote, then the voters save theirs. Two
+//! more record its leadership.
+//!
+//! With a fixed timeout, nodes with slow disks would keep aborting each other's attempts.
 //! The timeout is therefore four times the longest recent vote save, which allows for a peer's disk
 //! that is twice as slow. It is capped at the maximum election timeout, when openraft starts a new
 //! attempt anyway. Syncs that take more than half of that need longer election timeouts.

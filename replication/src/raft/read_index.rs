@@ -59,7 +59,8 @@ impl Core {
     }
 
     /// Like [`Self::leader_read_index`], for a follower's read. The round is skipped if `witness`
-    /// completes a quorum.
+    /// completes a quorum. One still runs in each heartbeat interval, for health checks and not for
+    /// safety: see [`super::rounds`].
     pub(crate) async fn read_index_with(
         &self,
         term: Option<Term>,
