@@ -223,9 +223,11 @@ impl Plan {
 
     /// The power cuts after the steps of a copy come on top of these faults, so they are fewer.
     pub fn with_databases(mut self) -> Plan {
-        // Rot has `default` and several copies to choose from.
-        if self.faults.contains(&Kind::Rot) {
-            self.faults.extend([Kind::Rot; 4]);
+        // These matter only on certain nodes at certain times, so there are more of them.
+        for kind in [Kind::Rot, Kind::ClockJump] {
+            if self.faults.contains(&kind) {
+                self.faults.extend([kind; 5]);
+            }
         }
         self.faults.extend([Kind::Kill, Kind::Partition]);
         Plan {
