@@ -12,11 +12,11 @@ use tokio::time::{sleep, timeout};
 
 use super::callers::{Caller, Callers};
 use super::tenant::Tenant;
-use super::{PATIENCE, insist};
+use super::{PATIENCE, insist, lag};
 use crate::cluster::cluster;
 use crate::cluster::named::{ETCD_PORT, label};
 use crate::plan::{one_of, time_between};
-use crate::{kernel, trace};
+use crate::trace;
 
 /// A node waits up to 2 s for the effect of a command.
 const DEADLINE: Duration = Duration::from_secs(3);
@@ -97,30 +97,28 @@ impl Operator {
             second
         };
         let callers = Callers::of(Claim::Name(name.to_owned()));
-        let second = callers.call_during(Box::pin(replace)).await;
+        let second = callers.call_during(lag::during(replace)).await;
         tokio::join!(self.delete(&first), second.come_to_rest());
         second
     }
 
-    /// Moves a port back and forth between two running databases, for as long as the faults last.
+    /// Moves a port back and forth between two running databases.
     /// Returns the first database, and deletes the other.
     pub async fn move_a_port(&self, name: &str, other_name: &str) -> Tenant {
-        let end = kernel::now() + cluster().plan.time_with_faults;
         let (first, other) = tokio::join!(
             self.create(name, self.home()),
             self.create(other_name, self.away())
         );
         let callers = Callers::of(Claim::Port(ETCD_PORT));
         let moves = async {
-            let (mut from, mut to) = (&first, &other);
-            loop {
-                self.move_port(from, to).await;
-                tokio::join!(from.burst(), sleep(time_between(500.0, 3000.0)));
+            self.move_port(&other, &first).await;
+            for (from, to) in [(&first, &other), (&other, &first)] {
+                let move_and_watch = async {
+                    self.move_port(from, to).await;
+                    tokio::join!(from.burst(), sleep(time_between(500.0, 1500.0)));
+                };
+                lag::during(move_and_watch).await;
                 callers.check_former_owner(&from.name).await;
-                if kernel::now() >= end {
-                    break;
-                }
-                std::mem::swap(&mut from, &mut to);
             }
         };
         callers.call_during(Box::pin(moves)).await;

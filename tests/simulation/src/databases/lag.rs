@@ -1,0 +1,68 @@
+//! A fault that lasts while the operator works: some nodes lose their link to the leader of
+//! `default`. Their catalog grows old, but they still reach the clients and the other nodes.
+
+use rand::seq::SliceRandom;
+use tokio::time::timeout;
+
+use crate::cluster::{Member, cluster};
+use crate::plan::{one_of, time_between};
+use crate::{kernel, trace};
+
+/// Both directions between two nodes are cut until this is dropped.
+struct Cut(&'static Member, &'static Member);
+
+impl Cut {
+    fn between(one: &'static Member, other: &'static Member) -> Cut {
+        trace::note(format_args!(
+            "FAULT a cut between {} and {}",
+            one.name, other.name
+        ));
+        trace::count("nodes with a lagging catalog", 1);
+        kernel::call(|kernel| {
+            kernel.link(one.machine, other.machine).cuts += 1;
+            kernel.link(other.machine, one.machine).cuts += 1;
+        });
+        Cut(one, other)
+    }
+}
+
+impl Drop for Cut {
+    fn drop(&mut self) {
+        let Cut(one, other) = *self;
+        trace::note(format_args!(
+            "END of the cut between {} and {}",
+            one.name, other.name
+        ));
+        kernel::call(|kernel| {
+            kernel.link(one.machine, other.machine).cuts -= 1;
+            kernel.link(other.machine, one.machine).cuts -= 1;
+        });
+    }
+}
+
+fn draw_cuts() -> Vec<Cut> {
+    let Some(leader) = cluster().leader() else {
+        return Vec::new();
+    };
+    let mut followers = cluster().members();
+    followers.retain(|member| member.name != leader.name);
+    followers.shuffle(&mut rand::rng());
+    let largest_minority = followers.len() / 2;
+    followers.truncate(one_of(&[0, 1, 1, largest_minority, largest_minority]));
+    followers
+        .into_iter()
+        .map(|member| Cut::between(member, leader))
+        .collect()
+}
+
+/// Runs `work`, usually with the fault. That ends after some seconds, because `work` may need
+/// the lagging nodes.
+pub async fn during<T>(work: impl Future<Output = T>) -> T {
+    let mut work = Box::pin(work);
+    let cuts = draw_cuts();
+    if let Ok(result) = timeout(time_between(3000.0, 7000.0), &mut work).await {
+        return result;
+    }
+    drop(cuts);
+    work.await
+}
