@@ -164,8 +164,6 @@ impl Copies {
             folder,
             self.groups.group(&entry.id),
         ));
-        let directory = copy.folder.path.clone();
-        copy.group.set_location(self.disk.clone(), directory);
         by_id.insert(entry.id.clone(), copy.clone());
         copy
     }

@@ -31,6 +31,7 @@ use tower::Service;
 
 use super::Copies;
 use super::copy::{Open, Phase};
+use super::folder::Folder;
 use super::incarnations::{database_of, group_id};
 use crate::access::Caller;
 use crate::access::caller::Who;
@@ -340,12 +341,13 @@ impl Copies {
             call,
             request.headers(),
         )?;
-        Ok(self
-            .groups
-            .group(id)
-            .answer_closed(request)
-            .await
-            .map(ResponseBody::from))
+        let closed = self.groups.group(id);
+        // A folder has a vote even while the applied catalog is too old to list it.
+        if !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            let folder = Folder::new(self.disk.clone(), &self.default.config.dir, id);
+            closed.set_location(self.disk.clone(), folder.path);
+        }
+        Ok(closed.answer_closed(request).await.map(ResponseBody::from))
     }
 }
 
