@@ -145,7 +145,7 @@ impl Callers {
     async fn keep_calling(&self, member: &'static Member) {
         let caller = Caller::new(member, &self.claim);
         loop {
-            sleep(time_between(100.0, 1000.0)).await;
+            sleep(time_between(200.0, 800.0)).await;
             let call = async {
                 match rand::random_range(0..10) {
                     0 => self.hold_lease(&caller).await,

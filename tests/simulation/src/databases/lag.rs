@@ -1,9 +1,11 @@
 //! A fault that lasts while the operator works: some nodes lose their link to the leader of
 //! `default`. Their catalog grows old, but they still reach the clients and the other nodes.
 
+use calamus_host::catalog::EntryRules;
 use rand::seq::SliceRandom;
 use tokio::time::timeout;
 
+use super::entry_of;
 use crate::cluster::{Member, cluster};
 use crate::plan::{one_of, time_between};
 use crate::{kernel, trace};
@@ -40,27 +42,31 @@ impl Drop for Cut {
     }
 }
 
-fn draw_cuts() -> Vec<Cut> {
+/// It prefers either the holders of the database `id`, or the nodes that forward to them.
+fn draw_cuts(id: &str) -> Vec<Cut> {
     let Some(leader) = cluster().leader() else {
         return Vec::new();
     };
     let mut followers = cluster().members();
     followers.retain(|member| member.name != leader.name);
     followers.shuffle(&mut rand::rng());
+    let entry = entry_of(id);
+    let prefers_holders: bool = rand::random();
+    followers.sort_by_key(|member| entry.holder(&member.name).is_some() != prefers_holders);
     let largest_minority = followers.len() / 2;
-    followers.truncate(one_of(&[0, 1, 1, largest_minority, largest_minority]));
+    followers.truncate(one_of(&[1, largest_minority]));
     followers
         .into_iter()
         .map(|member| Cut::between(member, leader))
         .collect()
 }
 
-/// Runs `work`, usually with the fault. That ends after some seconds, because `work` may need
-/// the lagging nodes.
-pub async fn during<T>(work: impl Future<Output = T>) -> T {
+/// Runs `work` on the database `id`, with the fault. That ends after some seconds, because `work`
+/// may need the lagging nodes.
+pub async fn during<T>(id: &str, work: impl Future<Output = T>) -> T {
     let mut work = Box::pin(work);
-    let cuts = draw_cuts();
-    if let Ok(result) = timeout(time_between(3000.0, 7000.0), &mut work).await {
+    let cuts = draw_cuts(id);
+    if let Ok(result) = timeout(time_between(4000.0, 8000.0), &mut work).await {
         return result;
     }
     drop(cuts);

@@ -85,6 +85,7 @@ impl Operator {
     pub async fn use_a_name_twice(&self, name: &str, other_name: &str) -> Tenant {
         let mut first = self.create(name, &[]).await;
         first.come_to_rest().await;
+        let first_id = first.id.clone();
         let replace = async {
             first.call_during(self.drop_database(&first, None)).await;
             let second = first.call_during(self.create(name, self.home())).await;
@@ -97,7 +98,7 @@ impl Operator {
             second
         };
         let callers = Callers::of(Claim::Name(name.to_owned()));
-        let second = callers.call_during(lag::during(replace)).await;
+        let second = callers.call_during(lag::during(&first_id, replace)).await;
         tokio::join!(self.delete(&first), second.come_to_rest());
         second
     }
@@ -115,9 +116,9 @@ impl Operator {
             for (from, to) in [(&first, &other), (&other, &first)] {
                 let move_and_watch = async {
                     self.move_port(from, to).await;
-                    tokio::join!(from.burst(), sleep(time_between(500.0, 1500.0)));
+                    tokio::join!(from.burst(), sleep(time_between(1000.0, 2000.0)));
                 };
-                lag::during(move_and_watch).await;
+                lag::during(&from.id, move_and_watch).await;
                 callers.check_former_owner(&from.name).await;
             }
         };
