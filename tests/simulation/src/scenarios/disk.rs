@@ -20,7 +20,7 @@ use crate::load::connect;
 use crate::plan::Plan;
 
 async fn put(client: &Client, value: &str) {
-    let txn = Txn::new().put(TREE, "key", value);
+    let txn = Txn::new().put(TREE, "key", value.to_owned());
     client.txn(txn.idempotent().deadline(LIMIT)).await.unwrap();
 }
 
