@@ -1,7 +1,8 @@
 //! What happens to the sites. The seed draws the story, and each of its times and outages.
 
+use calamus_client::{Client, Options};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::operator::{promote, switch};
 use super::outages::{Partition, power_off, power_on};
@@ -10,6 +11,7 @@ use super::{Layout, Nodes, addresses};
 use crate::cluster::{Member, wait_until};
 use crate::load::replicas;
 use crate::plan::{one_of, time_between};
+use crate::trace;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Story {
@@ -82,6 +84,9 @@ impl Story {
             partitions.push(Partition::between(old, site));
             sleep(time_between(1.0, 1500.0)).await;
         }
+        if rand::random_bool(0.3) {
+            let _ = timeout(time_between(2000.0, 4000.0), write_much(old)).await;
+        }
         if rand::random_bool(0.6) {
             power_off(old);
         }
@@ -107,6 +112,20 @@ impl Story {
             drop(partitions);
         };
         tokio::join!(reconnect, power_on(old), power_on(first));
+    }
+}
+
+/// Writes more than a small journal retains.
+async fn write_much(site: Nodes) {
+    let Ok(client) = Client::connect(addresses(site), Options::default()).await else {
+        return;
+    };
+    trace::count("bulk loads on a site that is cut off", 1);
+    for _ in 0..12 {
+        let mut value = vec![0_u8; 50_000];
+        rand::fill(value.as_mut_slice());
+        let _ = client.tree("churn").put("bulk", value).await;
+        sleep(time_between(20.0, 100.0)).await;
     }
 }
 
