@@ -153,7 +153,10 @@ fn members_of(dir: &Path, survivor: &SurvivorReport) -> Result<Option<Vec<Member
 }
 
 fn named_databases(disk: &dyn Disk, dir: &Path) -> Vec<String> {
-    disk.list_dir(&dir.join("databases")).unwrap_or_default()
+    let mut folders = disk.list_dir(&dir.join("databases")).unwrap_or_default();
+    // A folder such as `ID.damaged` never runs, and outlasts its database.
+    folders.retain(|name| !name.contains('.'));
+    folders
 }
 
 /// Turns the former peers away, and notes whether this start has the flag.

@@ -33,6 +33,8 @@ const SERVED: &str = "served-";
 const CATALOG: &str = "catalog-";
 const DAMAGED: &str = "damaged";
 const DELETED: &str = "deleted";
+/// The timeline of a catalog that has never gone back.
+const FIRST_TIMELINE: Timeline = Timeline(1);
 
 /// What a node must know about a copy without opening it. A lost note costs one opening. Times
 /// are microseconds since 1970.
@@ -175,7 +177,7 @@ impl Folder {
 
     /// Whether the files may have served since the time at which `entry` asked for their deletion.
     /// That happens only if the catalog has gone back. A copy from an earlier release names no
-    /// catalog, so only its drops and its raft id can tell.
+    /// catalog, and counts as one of the first timeline.
     pub fn is_newer_than(
         &self,
         entry: &Entry,
@@ -183,7 +185,11 @@ impl Folder {
         catalog: Timeline,
     ) -> Result<bool, StorageError> {
         let catalogs = self.records(CATALOG)?;
-        let is_foreign = !catalogs.is_empty() && !catalogs.contains(&catalog.to_string());
+        let is_foreign = if catalogs.is_empty() {
+            catalog != FIRST_TIMELINE && self.has_served_after(0)?
+        } else {
+            !catalogs.contains(&catalog.to_string())
+        };
         if is_foreign && !FailPoints::from_environment().is_set("copies.deleted_by_any_catalog") {
             return Ok(true);
         }
@@ -198,6 +204,10 @@ impl Folder {
     /// Whether a refill has left files of this database.
     pub fn has_files_aside(&self) -> Result<bool, StorageError> {
         self.disk.exists(&self.path.with_extension(DAMAGED))
+    }
+
+    pub fn free_bytes(&self) -> Result<u64, StorageError> {
+        self.disk.free_bytes(self.parent())
     }
 
     /// Moves redundant files away, beside those of earlier refills. Of successive copies that never
@@ -284,6 +294,12 @@ mod tests {
         assert!(is_kept(RESTORED));
         folder.record_service(0, RESTORED).unwrap();
         assert!(!is_kept(RESTORED));
+
+        // An earlier release has left only `served-0`.
+        for record in ["catalog-1", "catalog-77"] {
+            std::fs::remove_file(folder.path.join(record)).unwrap();
+        }
+        assert_eq!([ORIGINAL, RESTORED].map(is_kept), [false, true]);
     }
 
     #[test]

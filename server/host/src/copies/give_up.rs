@@ -28,6 +28,7 @@ use super::jobs::{Problem, blocking};
 use super::{BRIEFLY, Copies};
 use crate::catalog::{Entry, EntryRules, Stage, State};
 use crate::startup::redundancy::{self, Redundancy};
+use crate::startup::refill;
 
 /// How often the other holders are asked for their state. The pause grows by a step each time.
 const QUESTIONS: u32 = 9;
@@ -89,7 +90,11 @@ impl Copies {
             self.store.amend(&copy.id, fail).await?;
             return Err(why.into());
         }
-        if let Err(problem) = self.check_redundant(copy, entry).await {
+        let checks = async {
+            self.check_space(copy).await?;
+            self.check_redundant(copy, entry).await
+        };
+        if let Err(problem) = checks.await {
             // The disk may work again, or an operator may mend the files.
             let files = &mut copy.facts.lock().files;
             if matches!(files, Files::Damaged(_) | Files::Outdated(_)) {
@@ -102,6 +107,30 @@ impl Copies {
             "this node replaces its copy with one from the other holders"
         );
         Ok(())
+    }
+
+    /// Keeps repeated refills from filling the disk, which all databases share.
+    async fn check_space(&self, copy: &LocalCopy) -> Result<(), Problem> {
+        let is_outdated = matches!(copy.facts.lock().files, Files::Outdated(_));
+        if is_outdated || !with_folder(copy, Folder::has_files_aside).await? {
+            return Ok(());
+        }
+        let free = with_folder(copy, Folder::free_bytes)
+            .await
+            .unwrap_or(u64::MAX);
+        let data_bytes = copy.facts.lock().note.bytes;
+        let needed = refill::needed_bytes(&self.default.config, data_bytes, free)
+            .map_err(|failure| failure.why)?;
+        if free >= needed {
+            return Ok(());
+        }
+        let text = format!(
+            "another refill needs {} MiB, and {} are free; move the folders {}.damaged* away",
+            needed >> 20,
+            free >> 20,
+            copy.folder.path.display()
+        );
+        Err(text.into())
     }
 
     /// Deletes a copy that has moved, or whose database is being deleted.

@@ -146,7 +146,12 @@ pub async fn begin(
     })?;
 
     let free = disk.free_bytes(dir).unwrap_or(u64::MAX);
-    let needed = needed_bytes(config, &others.cluster, free)?;
+    let pages = others
+        .cluster
+        .members
+        .iter()
+        .map(|member| member.page_count);
+    let needed = needed_bytes(config, pages.max().unwrap_or(0) * PAGE_BYTES, free)?;
     if free < needed && !is_outdated {
         let more = format!(
             "a refill needs {} MiB besides the damaged files, and {} are free",
@@ -172,10 +177,12 @@ pub async fn begin(
     move_all(disk, dir, mark)
 }
 
-/// The free space that a refill from `cluster` needs on a disk with `free_bytes`.
-fn needed_bytes(config: &ServeConfig, cluster: &Joined, free_bytes: u64) -> Result<u64, Failure> {
-    let pages = cluster.members.iter().map(|member| member.page_count).max();
-    let data_bytes = pages.unwrap_or(0) * PAGE_BYTES;
+/// The free space that a refill of `data_bytes` needs on a disk with `free_bytes`.
+pub(crate) fn needed_bytes(
+    config: &ServeConfig,
+    data_bytes: u64,
+    free_bytes: u64,
+) -> Result<u64, Failure> {
     // Include the reserve and the high mark: with less space, this node would make the cluster
     // reject writes.
     let marks = config

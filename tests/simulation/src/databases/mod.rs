@@ -144,6 +144,8 @@ pub async fn run(seed: u64) {
         tenant.commit_within(PATIENCE).await;
         tenant.check_history();
     }
+    // The last reports may be from before these writes have opened the copies.
+    sleep(Duration::from_secs(1)).await;
     wait_until("all copies are closed and sound", PATIENCE, || {
         tenants.iter().all(|tenant| is_closed(&tenant.id))
     })
