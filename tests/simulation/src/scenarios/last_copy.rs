@@ -142,3 +142,23 @@ async fn a_copy_that_has_moved_is_deleted_only_while_its_successor_works() {
     .await;
     assert!(!n1.state().disk.exists(&folder_of(ID)).unwrap());
 }
+
+#[simulated]
+async fn a_second_refill_waits_for_space() {
+    let ([_, _, n3, _], _) = start().await;
+    n3.cut_power(LIMIT);
+    let disk = n3.state().disk.clone();
+    let aside = folder_of(ID).with_extension("damaged");
+    disk.create_dir_all(&aside).unwrap();
+    disk.remove_file(&folder_of(ID).join("node.meta")).unwrap();
+    n3.fill_disk(10 << 20);
+    restart(n3).await;
+    until("the node refuses", async || {
+        reports(n3, "another refill needs").then_some(())
+    })
+    .await;
+
+    disk.set_space_limit(None);
+    until("it has a new copy", async || raft_id_on(n3)).await;
+    assert!(disk.exists(&aside).unwrap());
+}
