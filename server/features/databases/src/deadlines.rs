@@ -11,7 +11,8 @@
 //! | is after it, at a later look | continues |
 //!
 //! With a steady clock and one leader, the timer ends at the deadline. No timer is longer than
-//! [`LONGEST_TIMER`], so a clock that stays wrong for longer is believed.
+//! [`LONGEST_TIMER`], so a clock that stays wrong for longer is believed. So is, after that time, a
+//! deadline that a wrong clock has set too early.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
