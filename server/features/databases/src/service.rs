@@ -67,6 +67,14 @@ impl Databases for DatabasesService {
 
 type Changed = Result<DatabaseInfo, TxnError>;
 
+/// An undrop may be too urgent to wait for an upgrade.
+fn with_way_out(mut refusal: TxnError) -> TxnError {
+    refusal.message += "; before that upgrade, start or remove each member that does not answer; \
+                        a dropped database is still deleted at the time that `calamus database \
+                        list` shows";
+    refusal
+}
+
 impl DatabasesService {
     async fn try_create(&self, request: Request<CreateDatabaseRequest>) -> Changed {
         let caller = Caller::of(&request);
@@ -231,7 +239,7 @@ impl DatabasesService {
                 match require_version() {
                     Ok(()) => begin_incarnation(before, &mut after)?,
                     Err(_) if all_answer => {}
-                    Err(refusal) => return Err(refusal.into()),
+                    Err(refusal) => return Err(with_way_out(refusal.into())),
                 }
             }
             Ok(after)

@@ -161,6 +161,7 @@ impl Copies {
     async fn until_unwanted(self: &Arc<Self>, copy: &Arc<LocalCopy>, opened: &Entry, open: &Open) {
         let node = &open.database.node;
         let mut catalogs = self.store.subscribe();
+        let mut previous = Arc::new(opened.clone());
         let mut applied = node.engine().applied().log_id;
         let mut has_served = false;
         let mut written = copy.facts.lock().note.clone();
@@ -173,9 +174,10 @@ impl Copies {
                 return;
             }
             // Before version 5, an entry loses a claim within its incarnation.
-            if entry.incarnation != opened.incarnation || loses_claim(opened, &entry) {
+            if entry.incarnation != opened.incarnation || loses_claim(&previous, &entry) {
                 return;
             }
+            previous = entry.clone();
             set_quota(node, &entry);
             let before = std::mem::replace(&mut applied, node.engine().applied().log_id);
             let is_catching_up = applied != before && !*open.is_ready.borrow();

@@ -1,8 +1,9 @@
 //! A name or a port goes from `old` to another database, and one node does not hear of it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use calamus_client::{Client, Credentials, Options};
+use calamus_client::{Client, Credentials, Options, Txn};
 use calamus_host::catalog::{Claim, Entry};
 use calamus_kernel::simulated;
 use calamus_proto::v1::{ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo};
@@ -181,7 +182,11 @@ async fn a_reused_name_leads_neither_a_call_nor_a_new_client_to_its_former_datab
     let client = connect(&[nodes.stale, nodes.current]).await;
     assert_eq!(client.topology().cluster_id, later.cluster_id);
     let misled = connect(&[nodes.stale]).await;
-    misled.put("tree", "key", "value").await.unwrap_err();
+    let put = Txn::new().put("tree", "key", "value");
+    misled
+        .txn(put.deadline(Duration::from_secs(2)))
+        .await
+        .unwrap_err();
 }
 
 #[simulated]
