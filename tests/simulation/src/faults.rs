@@ -129,6 +129,10 @@ impl Faults {
     fn begin(&mut self, kind: Kind, target: &'static Member) {
         let target = match kind {
             Kind::Rot => *self.rotting.get_or_insert(target),
+            // The leader's clock sets the deadlines of the catalog, and ends them.
+            Kind::ClockJump if cluster().plan.has_databases && rand::random_bool(0.7) => {
+                cluster().leader().unwrap_or(target)
+            }
             _ => target,
         };
         let is_same = |fault: &Active| fault.kind == kind && fault.target.name == target.name;
@@ -201,7 +205,12 @@ impl Beginning<'_> {
                 let set_error = |millis| {
                     kernel::call(|kernel| kernel.set_clock_error(target.machine, millis));
                 };
-                let millis = one_of(&[-1, 1]) * one_of(&[300, 5_000, 3_600_000, 40_000_000_000]);
+                let sizes: &[i64] = if cluster().plan.has_databases {
+                    &[5_000, 3_600_000, 200_000_000, 40_000_000_000]
+                } else {
+                    &[300, 5_000, 3_600_000, 40_000_000_000]
+                };
+                let millis = one_of(&[-1, 1]) * one_of(sizes);
                 set_error(millis);
                 self.at_end(move || set_error(0));
                 return format!("by {millis} ms");
