@@ -37,24 +37,20 @@ impl Follower {
         let fork = self.memory.borrow().fork;
         let public = &self.settings.public_trees;
         let saved = lost::save(&self.directory, &self.engine, public, fork);
-        let files = self.directory.lost_files().unwrap_or_default();
-        self.progress.lock().has_lost_txns = !files.is_empty();
-
         let is_whole = saved.map_err(|error| error.to_string())?;
         if is_whole {
             return Ok(());
         }
         let why = "its journal lacks some of them";
+        let next = "keep this directory, and start the node in a new one";
         if self.is_standby() {
-            return Err(format!(
-                "{why}; keep this directory, and start the node in a new one"
-            ));
+            return Err(format!("{why}; {next}"));
         }
         if FailPoints::from_environment().is_set("relay.database_not_saved") {
             return Ok(());
         }
         lost::save_database(&self.directory, &self.engine, fork)
-            .map_err(|error| format!("{why}, and the backup of its database fails: {error}"))
+            .map_err(|error| format!("{why}, and its backup fails: {error}; if that lasts, {next}"))
     }
 }
 
@@ -132,8 +128,13 @@ impl Driver {
 
     async fn save_lost(&mut self) -> Result<(), Trouble> {
         let follower = self.follower.clone();
-        let saved = blocking(move || follower.save_lost()).await;
-        saved.map_err(|why| {
+        let saving = blocking(move || {
+            let saved = follower.save_lost();
+            let has_lost_txns = follower.directory.has_lost_txns();
+            follower.progress.lock().has_lost_txns = has_lost_txns;
+            saved
+        });
+        saving.await.map_err(|why| {
             Trouble::Waiting(format!(
                 "it cannot save the transactions that a forced promotion has lost: {why}"
             ))
@@ -157,7 +158,14 @@ impl Driver {
         if !self.follower.settings.has_fixed_parent {
             nodes.extend(addresses(&memory.roots));
         }
-        matches!(self.may_be_replaced().await, Ok(true)) && self.copy_from(&nodes).await
+        match self.may_be_replaced().await {
+            Ok(true) => self.copy_from(&nodes).await,
+            Err(Trouble::Waiting(why)) => {
+                self.complain(format!("damaged, and {why}"));
+                false
+            }
+            _ => false,
+        }
     }
 
     async fn may_be_replaced(&mut self) -> Result<bool, Trouble> {

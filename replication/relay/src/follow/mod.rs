@@ -121,7 +121,7 @@ impl Follower {
         let term = engine.log_state().last.unwrap_or_default().term;
         let progress = Progress {
             state: "starting".to_owned(),
-            has_lost_txns: directory.lost_files().is_ok_and(|files| !files.is_empty()),
+            has_lost_txns: directory.has_lost_txns(),
             ..Progress::default()
         };
         let follower = Arc::new(Follower {
@@ -155,6 +155,11 @@ impl Follower {
 
     pub(crate) fn catalog_id(&self) -> Option<String> {
         self.memory.borrow().catalog_id.clone()
+    }
+
+    /// The addresses of the members and the stand-by nodes, as last heard.
+    pub(crate) fn known_roots(&self) -> Vec<String> {
+        self.memory.borrow().roots.clone()
     }
 
     /// Whether it has neighbours.

@@ -225,6 +225,7 @@ fn a_database_is_saved_once_and_durably_wherever_the_process_dies() {
         let is_complete = save(&disk).is_ok();
         for disk in [disk.crash(CrashChoice::Seeded(operations)), disk.kill()] {
             save(&disk).unwrap();
+            assert!(directory(&disk).has_lost_txns());
             let disk = Arc::new(disk.crash(CrashChoice::LoseAll));
             let store = DirectoryStore::new(disk, "/node/lost-0.backup".as_ref());
             let backups = Backups::new(Arc::new(store), BackupOptions::default());

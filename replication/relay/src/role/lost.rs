@@ -33,6 +33,12 @@ const PREFIX: &str = "lost-";
 const UNFINISHED: &str = "lost.new";
 
 impl Directory {
+    /// Whether it is known to hold lost transactions, in a file or in a backup.
+    pub(crate) fn has_lost_txns(&self) -> bool {
+        let names = self.disk.list_dir(&self.path).unwrap_or_default();
+        names.iter().any(|name| name.starts_with(PREFIX))
+    }
+
     /// The files with lost transactions.
     ///
     /// # Errors

@@ -95,6 +95,16 @@ impl Relay {
         self.check_name(&wish.name)
     }
 
+    /// Where a refused replica should ask next. A stand-by of a promotion that has lost may know
+    /// only the former members of that one, so those name the winner that has fenced them.
+    fn referrals(&self, is_standby: bool) -> Vec<String> {
+        let referrals = self.feeder.referrals(is_standby);
+        match self.follower() {
+            Some(follower) if is_standby && referrals.is_empty() => follower.known_roots(),
+            _ => referrals,
+        }
+    }
+
     /// Refuses a copy that would take a replica to another history unprepared.
     fn check_seed(&self, request: &SeedRequest) -> Result<(), Status> {
         let engine = self.node.engine();
@@ -144,7 +154,7 @@ impl relay_server::Relay for Service {
             }
             Err(mut refusal) => {
                 if refusal.reason() != Reason::Foreign {
-                    refusal.referrals = relay.feeder.referrals(is_standby);
+                    refusal.referrals = relay.referrals(is_standby);
                 }
                 let _ = outlet.try_send(Ok(Down {
                     kind: Some(down::Kind::Refusal(refusal)),

@@ -6,10 +6,11 @@ use calamus_kernel::simulated;
 use calamus_proto::v1::ListReplicasRequest;
 use calamus_proto::v1::replicas_client::ReplicasClient;
 
-use super::{channel_to, start, until};
+use super::{channel_to, start_with, until};
 use crate::cluster::{Member, cluster};
 use crate::load::{self, replicas};
 use crate::operator::IS_DONE;
+use crate::plan::Plan;
 use crate::sites::operator::promote;
 use crate::sites::outages::{Partition, power_off, power_on};
 use crate::sites::settle::says_it_is_stranded;
@@ -17,7 +18,11 @@ use crate::sites::{Nodes, addresses, rescue, start_replicas};
 
 /// Starts the members, and returns them with the free machines.
 async fn start_members(planted: &str) -> (Nodes, Nodes) {
-    start(planted).await;
+    let plan = Plan {
+        has_replicas: true,
+        ..Plan::calm()
+    };
+    start_with(plan, planted).await;
     // The operator then sets no traps.
     IS_DONE.store(true, Ordering::Relaxed);
     cluster().machines.split_at(3)
@@ -86,19 +91,26 @@ async fn a_loser_that_does_not_save_the_end_of_its_log_loses_that_write() {
 }
 
 #[simulated]
-async fn the_winner_fences_a_loser_that_it_has_never_listed() {
+async fn a_site_that_the_winner_has_never_listed_learns_that_it_has_lost() {
     let (old, free) = start_members("").await;
-    let (winner, loser) = free[..2].split_at(1);
+    let (winner, loser) = free[..3].split_at(1);
     add_standbys(winner, old, 1).await;
     let partitions = [
         Partition::between(winner, old),
         Partition::between(winner, loser),
     ];
-    add_standbys(loser, old, 2).await;
+    add_standbys(loser, old, 3).await;
     power_off(old);
-    promote(loser).await;
+    promote(&loser[..1]).await;
+    until("its stand-by follows it", async || {
+        let [member, standby] = [loser[0].role()?, loser[1].role()?];
+        (!member.is_replica && standby.timeline == member.timeline).then_some(())
+    })
+    .await;
     promote(winner).await;
     drop(partitions);
 
-    wait_until_stranded(&loser[0]).await;
+    for node in loser {
+        wait_until_stranded(node).await;
+    }
 }

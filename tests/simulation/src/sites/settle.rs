@@ -52,7 +52,7 @@ fn is_stranded(node: &Member, leader: &Role) -> bool {
         return false;
     }
     if leader.ancestors.contains(&role.timeline) {
-        return says(node, KEEPS_DIRECTORY);
+        return !is_plain(node) && says(node, KEEPS_DIRECTORY);
     }
     is_plain(node) || says(node, OTHER_HISTORY)
 }
