@@ -5,8 +5,10 @@
 use std::time::Duration;
 
 use calamus_disk::{Fault, Trouble};
+use calamus_host::catalog::State;
 use tokio::time::sleep;
 
+use crate::cluster::named::catalog;
 use crate::cluster::{CLIENTS, CopyRot, DiskFaults, Member, Trap, cluster};
 use crate::kernel::{self, MachineId};
 use crate::plan::{Kind, one_of, time_between};
@@ -53,6 +55,13 @@ fn other_machines(target: &Member) -> Vec<MachineId> {
     machines
 }
 
+/// Whether the time for a creation, or for undoing a drop, is running.
+fn has_deadline() -> bool {
+    let catalog = catalog();
+    let mut states = catalog.entries().map(|entry| entry.state());
+    states.any(|state| matches!(state, State::Creating | State::Dropping | State::Dropped))
+}
+
 fn name_of(machine: MachineId) -> String {
     crate::cluster::machine_names().swap_remove(machine.0)
 }
@@ -82,6 +91,9 @@ impl Faults {
             if next <= kernel::now() {
                 self.begin(one_of(&plan.faults), draw_target());
                 next = kernel::now() + plan.longest_pause_between_faults.mul_f32(rand::random());
+            }
+            if plan.faults.contains(&Kind::ClockJump) && has_deadline() && rand::random_bool(0.5) {
+                self.begin(Kind::ClockJump, draw_target());
             }
             self.copy_rot.poll();
             sleep(POLL).await;

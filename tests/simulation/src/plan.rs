@@ -223,11 +223,9 @@ impl Plan {
 
     /// The power cuts after the steps of a copy come on top of these faults, so they are fewer.
     pub fn with_databases(mut self) -> Plan {
-        // These matter only on certain nodes at certain times, so there are more of them.
-        for kind in [Kind::Rot, Kind::ClockJump] {
-            if self.faults.contains(&kind) {
-                self.faults.extend([kind; 5]);
-            }
+        // Rot has `default` and several copies to choose from.
+        if self.faults.contains(&Kind::Rot) {
+            self.faults.extend([Kind::Rot; 5]);
         }
         self.faults.extend([Kind::Kill, Kind::Partition]);
         Plan {
