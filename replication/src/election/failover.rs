@@ -16,8 +16,8 @@
 //! [`Failover::protects_leader`].
 //!
 //! A leader that lives but was deposed also falls silent. Its followers' leases would block the
-//! next election, so a follower asks a silent leader whether it has moved to a later term, and
-//! drops its lease if so.
+//! next election, so a follower asks a silent leader whether it has moved to a later term or has
+//! restarted, and drops its lease if so.
 //!
 //! # Safety
 //!
@@ -158,7 +158,7 @@ impl Failover {
         if !self.is_gone(&address, &vote, rounds).await {
             let is_silent = !self.leader_contact.seen_since(began) && has_same_vote();
             if is_silent && self.ask(RaftId(vote.leader_id.voted_for), &vote).await {
-                // The nodes of the later term campaign already.
+                // The nodes of the later term campaign already. After a restart, the timers decide.
                 self.lease.release(vote).await;
             }
             return false;
@@ -276,11 +276,12 @@ impl Failover {
 
     /// Whether this node follows the leader of `vote` and has lost it. Either it suspects that
     /// leader, or it cannot connect to it and receives nothing from it while trying. The leader of
-    /// `vote` itself says whether it was deposed.
+    /// `vote` itself says whether it was deposed or has restarted.
     pub(super) async fn also_lost(&self, vote: &RaftVote) -> bool {
         let metrics = self.core.metrics();
         if vote.leader_id.voted_for == metrics.id {
-            return metrics.vote.leader_id.term > vote.leader_id.term;
+            let has_restarted = metrics.vote == *vote && !metrics.state.is_leader();
+            return has_restarted || metrics.vote.leader_id.term > vote.leader_id.term;
         }
         if metrics.vote != *vote {
             return false;

@@ -244,6 +244,10 @@ impl GroupFailover {
                 patience *= 2;
                 continue;
             }
+            // The lease for a stored vote has been kept until now.
+            if vote.committed && self.doubts(&vote) {
+                self.lease.release(vote).await;
+            }
             // openraft ignores this on a leader, on a learner, and under a lease.
             if !self.core.was_removed() && self.core.raft.trigger().elect(true).await.is_err() {
                 return;

@@ -153,6 +153,21 @@ impl Election {
         }
     }
 
+    /// Drops the lease before a pre-vote for `candidacy`, if it protects no leader. A leader that
+    /// asks for a later term has restarted, was deposed, or has failed to hand over.
+    pub(crate) async fn before_pre_vote(&self, candidacy: &RaftVote) {
+        let vote = self.core.metrics().vote;
+        let has_resigned = candidacy.leader_id.voted_for == vote.leader_id.voted_for
+            && candidacy.leader_id.term > vote.leader_id.term;
+        let is_doubted = match &self.failover {
+            FailoverKind::Default(_) => false,
+            FailoverKind::Group(failover) => failover.doubts(&vote),
+        };
+        if vote.committed && (has_resigned || is_doubted) {
+            self.lease.release(vote).await;
+        }
+    }
+
     /// Whether to refuse a pre-vote of `rival` that openraft would grant. `has_same_log` says that
     /// the rival's log ends where this node's does.
     pub(crate) fn refuses_pre_vote(&self, rival: u64, has_same_log: bool) -> bool {
@@ -161,7 +176,7 @@ impl Election {
             FailoverKind::Default(failover) => failover.protects_leader(&vote),
             FailoverKind::Group(failover) => failover.protects_leader(&vote),
         };
-        if protects_leader || self.lease.is_kept_after_restart() {
+        if protects_leader && rival != vote.leader_id.voted_for {
             return true;
         }
         has_same_log && self.precedence().refuses(self.core.peers.this().0, rival)

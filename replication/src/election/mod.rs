@@ -20,9 +20,10 @@
 //! | sends, but receives nothing | its pulses say that no quorum answers | the same, and the followers refuse its messages | `pulse`, `failover` |
 //! | is missed by only a minority | the other voters do not agree | it stays | `failover` |
 //! | returns before it is replaced | its followers hear it again | their campaigns end, and they refuse pre-votes | `failover` |
-//! | was deposed by a candidate that cannot win | a follower hears nothing, and asks it | the follower drops its lease | `failover` |
+//! | was deposed by a candidate that cannot win, or has restarted | a follower hears nothing, and asks it | the follower drops its lease | `failover` |
 //! | of a named database is lost or closed | a follower's stream ends, or two heartbeats are missing; it asks the leader | unless that still leads, the follower drops its lease and campaigns | `group_failover` |
-//! | is known only from a stored vote | a node that starts or opens | no lease holds until it is heard; a named database campaigns at once | `startup`, `group_failover` |
+//! | is known only from a stored vote | a node that starts or opens | the lease holds until a row above or the next one applies; a named database campaigns at once, unless that node still leads | `startup`, `group_failover` |
+//! | campaigns again, as after a lost transfer | a follower gets its pre-vote | the follower drops its lease | `handle` |
 //! | has no quorum, and is not replaced | the leader, after 2 E | it falls silent, so that the leases end | `leadership` |
 //! | is silent, and no row above applies | a follower's timer, after 1.5 to 2 E | the follower campaigns | openraft |
 //! | has a hung, failed, full or damaged disk | the leader polls its engine | it hands over; a failed disk, or one that stays hung, stops it | `watchdog`, `transfer` |

@@ -11,7 +11,7 @@ impl Election {
     pub(crate) async fn enable(&self, stored: Option<RaftVote>) {
         if let Some(vote) = stored {
             if vote.leader_id.voted_for != self.core.peers.this().0 {
-                self.stop_waiting_for(vote).await;
+                self.elect_if_only_voter().await;
             } else if self
                 .core
                 .config
@@ -24,13 +24,9 @@ impl Election {
         self.core.raft.runtime_config().elect(true);
     }
 
-    /// Keeps a stored vote for another node from delaying the first election.
-    async fn stop_waiting_for(&self, vote: RaftVote) {
-        if vote.committed {
-            self.lease.restart(vote).await;
-        }
-        // openraft elects the only voter at once only if its vote is its own. After a restore or a
-        // recovery, it need not be.
+    /// openraft elects the only voter at once only if its vote is its own. After a restore or a
+    /// recovery, it need not be.
+    async fn elect_if_only_voter(&self) {
         let is_only_voter = self
             .core
             .membership()

@@ -17,13 +17,21 @@ use crate::raft::view::PeerProgress;
 use crate::types::TypeConfig;
 use crate::types::members::members;
 
-/// A member is unresponsive after this many heartbeat intervals without a response.
+/// A member is unresponsive after this many heartbeat intervals and a round trip without a response.
 const FRESH_HEARTBEATS: u32 = 3;
 
 /// A transfer is reported as failed after this many of the longest election timeouts.
 const TRANSFER_TIMEOUTS: u32 = 3;
 
 impl Core {
+    /// The greatest age of the last response at which member `id` is responsive. It gets one
+    /// heartbeat at a time, so its responses are at least a round trip apart.
+    fn response_limit(&self, id: u64) -> Duration {
+        let measured = self.last_round_trip(id).unwrap_or_default();
+        let round_trip = measured.min(self.config.election_timeout.start);
+        self.config.heartbeat_interval * FRESH_HEARTBEATS + round_trip
+    }
+
     /// Whether member `id` accepts a heartbeat that is sent from now on. An earlier response may be
     /// from a process that has ended since.
     pub(crate) async fn answers_now(&self, id: u64) -> bool {
@@ -40,7 +48,8 @@ impl Core {
     }
 
     /// Transfers leadership to `to` and waits until another node leads. If none does within an
-    /// election timeout, openraft lets this node campaign again.
+    /// election timeout, openraft lets this node campaign again. Its pre-vote ends the followers'
+    /// leases, which the probes of reads have renewed meanwhile.
     pub(crate) async fn transfer(&self, to: u64, limit: Duration) -> Result<(), String> {
         // A successor that has just restarted campaigns only after a message from this leader, and
         // a transfer ends the heartbeats.
@@ -85,7 +94,6 @@ impl Core {
     /// matching log.
     fn best_voter(&self, eligible: impl Fn(u64, PeerProgress) -> bool) -> Option<u64> {
         let metrics = self.metrics();
-        let fresh = self.config.heartbeat_interval * FRESH_HEARTBEATS;
         let others = metrics
             .membership_config
             .voter_ids()
@@ -93,6 +101,7 @@ impl Core {
         others
             .map(|id| (self.progress(id), id))
             .filter(|(progress, id)| {
+                let fresh = self.response_limit(*id);
                 progress.last_answer.is_some_and(|age| age <= fresh) && eligible(*id, *progress)
             })
             .max_by_key(|(progress, id)| (progress.matched, *id))
@@ -107,7 +116,7 @@ impl Core {
             if last.saturating_sub(matched) > self.config.promotion_lag_entries {
                 return false;
             }
-            let fresh = self.config.heartbeat_interval * FRESH_HEARTBEATS;
+            let fresh = self.response_limit(id);
             self.peers.spaces.level(id, fresh) == Some(SpaceLevel::Normal)
         })
     }
@@ -140,7 +149,7 @@ pub(crate) async fn to_named(core: &Core, to: &str) -> Result<String, NodeError>
     if target == core.peers.this().0 {
         return Ok(name);
     }
-    let fresh = core.config.heartbeat_interval * FRESH_HEARTBEATS;
+    let fresh = core.response_limit(target);
     let max_lag = core.config.promotion_lag_entries;
     let able = check_progress(core.progress(target), core.last_log_index(), fresh, max_lag);
     if !core.config.fail_points().is_set("transfer_blindly") {

@@ -17,8 +17,8 @@ use crate::consensus::{Consensus, Leadership};
 use crate::error::{NodeError, TxnError};
 use crate::types::RaftVote;
 
-/// After this many heartbeat intervals without a message, a leader must answer before it gets a
-/// transaction.
+/// After this many heartbeat intervals and a round trip without a message, a leader must answer
+/// before it gets a transaction.
 const SILENT_HEARTBEATS: u32 = 2;
 
 impl Member {
@@ -37,7 +37,7 @@ impl Member {
     /// Like [`Self::wait_for_leader`], but returns another node as the leader only if it has just
     /// been heard.
     #[calamus_proto::compiled_once]
-    pub(super) async fn wait_for_live_leader(&self) -> Result<Leadership, TxnError> {
+    pub(crate) async fn wait_for_live_leader(&self) -> Result<Leadership, TxnError> {
         let core = &self.core;
         loop {
             let known = self.wait_for_leader().await;
@@ -48,7 +48,9 @@ impl Member {
             else {
                 return Ok(known);
             };
-            let silence = core.config.heartbeat_interval * SILENT_HEARTBEATS;
+            // A leader sends the next heartbeat only after the response to the last.
+            let round_trip = self.election.pulses.round_trip();
+            let silence = core.config.heartbeat_interval * SILENT_HEARTBEATS + round_trip;
             let is_heard = self.election.leader_contact.silent_for() < silence;
             let vote = RaftVote::new_committed(leader.term.0, leader.raft_id.0);
             if is_heard && !self.election.pulses.suspects(&vote) {

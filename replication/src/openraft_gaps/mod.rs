@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | a leader without a quorum blocks elections, or falls silent too early ([2080]) | `silence.rs` | openraft's silence can begin later than the end of the lease |
 //! | each commit costs an extra request per follower | `commit_notes.rs` | openraft can delay commit-only requests |
-//! | a restarted voter waits for the lease of its former leader | `restart_lease.rs` | that lease is optional |
+//! | a lease refuses the pre-vote of its own leader, after a restart or a lost transfer | `before_pre_vote` in `election/handle.rs` | openraft grants it, as it does that leader's vote |
 //! | each append wakes all that watch the role | `role_changes.rs` | the server metrics omit the leader's last contact |
 //! | a leader without a quorum is still reported as leader ([1898], by design) | `election/leadership.rs` | openraft reports confirmed leadership |
 //! | followers wait for the lease of a dead leader | `election/failover.rs` | openraft can be notified of a lost leader |
@@ -15,10 +15,15 @@
 //! | flow control counts entries, not bytes | `raft/budget.rs` | openraft bounds the bytes in flight |
 //! | a removed follower is not notified | `cluster/membership/removal.rs` | removed nodes receive the final membership |
 //!
+//! Two tests show whether a release of openraft has closed a gap:
+//!
+//! - `a_leader_continues_at_once_if_its_quorum_returns_just_after_the_lease` fails with
+//!   `quorum_loss_probe_interval` in place of `silence.rs`.
+//! - `an_append_stream_releases_its_requests_without_the_help_of_the_transport` fails without `pump`.
+//!
 //! [1898]: https://github.com/databendlabs/openraft/issues/1898
 //! [2080]: https://github.com/databendlabs/openraft/issues/2080
 
 pub(crate) mod commit_notes;
-pub(crate) mod restart_lease;
 pub(crate) mod role_changes;
 pub(crate) mod silence;

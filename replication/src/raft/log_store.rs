@@ -30,6 +30,9 @@
 //!   is written.
 //! - A deposed leader's replication task may race with a truncation or purge. The read then returns
 //!   fewer entries. An error would stop the node.
+//! - A read for a follower waits only briefly for the repair of a frame, and then returns nothing.
+//!   openraft cancels no read, and a purge waits for it with all later commands. It asks again
+//!   while it still needs the frame, so only a frame that is needed can stop the node.
 //! - Reads are bounded in bytes. openraft's limit of 300 entries is not enough when an entry can
 //!   have 16 MiB.
 //! - Startup needs only the term boundaries. The journal has all log ids in memory, so no frame is
@@ -61,6 +64,11 @@ use crate::types::{
 /// Wraps an engine error for openraft, which treats every storage error as fatal.
 pub(crate) fn storage_error(error: StorageError) -> io::Error {
     io::Error::other(error)
+}
+
+/// The engine error that [`storage_error`] has wrapped.
+fn cause(error: &io::Error) -> Option<StorageError> {
+    error.get_ref()?.downcast_ref().cloned()
 }
 
 /// Lets an append wait for a generation switch. Holds the error if a switch has failed.
@@ -275,6 +283,8 @@ pub struct LogReader {
     /// Set when a read fails on damage that was not repaired. openraft then stops, but keeps only
     /// the text of the error.
     met_damage: Arc<AtomicBool>,
+    /// How long the reads for a follower have waited for a repair, since one last succeeded.
+    waited_for_repair: Duration,
 }
 
 impl LogReader {
@@ -282,6 +292,7 @@ impl LogReader {
         Self {
             engine,
             met_damage: Arc::default(),
+            waited_for_repair: Duration::ZERO,
         }
     }
 
@@ -334,13 +345,33 @@ impl LogReader {
 
     /// Like [`Self::read_some`], but waits for a damaged frame to be repaired.
     async fn read_repaired(&self, start: LogIndex, end: LogIndex) -> Result<Vec<Entry>, io::Error> {
-        let damage = |error: &io::Error| error.get_ref()?.downcast_ref::<StorageError>().cloned();
-        let read = when_repaired(REPAIR_TIMEOUT, || self.read_some(start, end), damage).await;
-        let failure = read.as_ref().err().and_then(damage);
-        if failure.is_some_and(|error| error.damage().is_some()) {
+        let read = when_repaired(REPAIR_TIMEOUT, || self.read_some(start, end), cause).await;
+        read.inspect_err(|error| self.note_failure(error))
+    }
+
+    /// Like [`Self::read_repaired`], but spreads the wait over many calls, which return no entries.
+    async fn read_for_follower(
+        &mut self,
+        start: LogIndex,
+        end: LogIndex,
+    ) -> Result<Vec<Entry>, io::Error> {
+        let read = when_repaired(BRIEF_REPAIR_WAIT, || self.read_some(start, end), cause).await;
+        let Err(error) = read else {
+            self.waited_for_repair = Duration::ZERO;
+            return read;
+        };
+        self.waited_for_repair += BRIEF_REPAIR_WAIT;
+        if is_repairable(cause(&error)) && self.waited_for_repair < REPAIR_TIMEOUT {
+            return Ok(Vec::new());
+        }
+        self.note_failure(&error);
+        Err(error)
+    }
+
+    fn note_failure(&self, error: &io::Error) {
+        if cause(error).is_some_and(|cause| cause.damage().is_some()) {
             self.met_damage.store(true, Ordering::SeqCst);
         }
-        read
     }
 
     fn last_of_term(&self, first: LogId, last: LogId) -> Result<LogId, io::Error> {
@@ -401,7 +432,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         if first.0 != start {
             return Ok(Vec::new());
         }
-        self.read_repaired(first, end).await
+        self.read_for_follower(first, end).await
     }
 
     async fn entries_stream<RB>(
@@ -449,6 +480,16 @@ pub(crate) const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval between two checks for new or repaired damage.
 pub(crate) const REPAIR_POLL: Duration = Duration::from_millis(100);
 
+/// How long one read for a follower waits for a repair.
+const BRIEF_REPAIR_WAIT: Duration = Duration::from_millis(200);
+
+fn is_repairable(error: Option<StorageError>) -> bool {
+    matches!(
+        error,
+        Some(StorageError::DamagedPage { .. } | StorageError::DamagedFrame { .. })
+    )
+}
+
 /// Retries `work` for up to `timeout` while it fails on damage that `cluster::repair` may fix.
 pub(crate) async fn when_repaired<T, E>(
     timeout: Duration,
@@ -461,11 +502,7 @@ pub(crate) async fn when_repaired<T, E>(
             Err(error) => error,
             done => return done,
         };
-        let repairable = matches!(
-            damage(&error),
-            Some(StorageError::DamagedPage { .. } | StorageError::DamagedFrame { .. })
-        );
-        if !repairable || Instant::now() >= end {
+        if !is_repairable(damage(&error)) || Instant::now() >= end {
             return Err(error);
         }
         drop(error);

@@ -200,6 +200,13 @@ impl Core {
         }
     }
 
+    /// How long the last response of member `id` has taken. Only a leader has this information.
+    pub(crate) fn last_round_trip(&self, id: u64) -> Option<Duration> {
+        let sent = (*self.metrics().heartbeat?.get(&id)?)?;
+        let since_arrival = self.peers.positions.age(RaftId(id))?;
+        sent.elapsed().checked_sub(since_arrival)
+    }
+
     pub(crate) fn last_log_index(&self) -> Option<LogIndex> {
         self.metrics().last_log_index.map(LogIndex)
     }

@@ -1,11 +1,18 @@
 //! A damaged node does not hold up the others.
 
-use std::time::Instant;
+use std::path::Path;
+use std::time::{Duration, Instant};
 
 use calamus_kernel::simulated;
+use tokio::runtime::Runtime;
 
-use super::cluster::{TIMEOUT, TestCluster, retry};
+use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
+use super::restarts::{follow, without_timers};
+use super::rounds::leader_of_scripted;
+use crate::options::NodeConfig;
 use crate::raft::log_store::REPAIR_TIMEOUT;
+use crate::raft::view::RaftRole;
+use crate::types::RaftVote;
 
 /// The node's log is whole, so it can be elected. No peer has the page that it needs, and one of
 /// them is down, so it would wait for a minute.
@@ -92,4 +99,63 @@ fn an_idle_node_overwrites_a_damaged_page_that_it_has_reused() {
     });
     drop(engine);
     cluster.close();
+}
+
+fn has_stopped(node: &TestNode) -> bool {
+    matches!(node.node().core().role(), RaftRole::Stopped { .. })
+}
+
+/// A leader that has met a damaged frame, which a follower needs and no peer supplies.
+fn leader_with_a_damaged_frame(root: &Path, runtime: &Runtime) -> TestNode {
+    const VALUE: &[u8] = b"a value that is easy to find";
+    let config = NodeConfig {
+        heartbeat_interval: Duration::from_secs(5),
+        ..without_timers()
+    };
+    let (mut node, [lagging, _]) = leader_of_scripted(root, config, runtime);
+    node.put("key", VALUE).expect("it leads");
+    for _ in 0..3 {
+        node.put("later", b"x").expect("it leads");
+    }
+    // The restart empties the journal's cache.
+    node.kill();
+    node.restart();
+
+    let generation = node.engine().status().generation.0;
+    let journal = node.directory.join(format!("g{generation}/journal"));
+    for file in std::fs::read_dir(journal).expect("a journal") {
+        let path = file.expect("listed").path();
+        let mut bytes = std::fs::read(&path).unwrap_or_default();
+        if let Some(place) = bytes.windows(VALUE.len()).position(|part| part == VALUE) {
+            bytes[place] ^= 1;
+            std::fs::write(&path, bytes).expect("written");
+        }
+    }
+    lagging.set_log(None, 1);
+    let core = node.node().core();
+    node.on(core.raft.trigger().elect(false)).expect("it runs");
+    retry("the leader meets the damage", || {
+        (node.engine().damage_counts().open > 0).then_some(())
+    });
+    node
+}
+
+#[simulated]
+fn a_damaged_frame_does_not_stop_a_deposed_leader() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let runtime = Runtime::new().expect("threads");
+    let node = leader_with_a_damaged_frame(root.path(), &runtime);
+    follow(&node, RaftVote::new_committed(5, 103));
+    std::thread::sleep(REPAIR_TIMEOUT * 5 / 4);
+    assert!(!has_stopped(&node));
+}
+
+#[simulated]
+fn a_damaged_frame_that_a_follower_needs_stops_the_leader_in_the_end() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let runtime = Runtime::new().expect("threads");
+    let node = leader_with_a_damaged_frame(root.path(), &runtime);
+    std::thread::sleep(REPAIR_TIMEOUT * 3 / 4);
+    assert!(!has_stopped(&node));
+    retry("it stops", || has_stopped(&node).then_some(()));
 }

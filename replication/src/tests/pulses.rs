@@ -9,6 +9,7 @@ use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
 use calamus_proto::v1::Consistency;
+use futures::FutureExt;
 use tokio::runtime::Runtime;
 use tonic::Code;
 
@@ -66,6 +67,16 @@ impl Proxied {
         }
     }
 
+    fn delay_links(&self, one_way: Duration) {
+        for from in NAMES {
+            for to in NAMES.into_iter().filter(|to| *to != from) {
+                let delay = Fault::delay(one_way, Duration::ZERO);
+                let slowed = self.mesh.proxy(from, to).set(delay);
+                self.runtime.block_on(slowed).expect("it listens");
+            }
+        }
+    }
+
     /// Waits until both followers have a pulse that reports a round trip above `least`. Returns the
     /// leader.
     fn wait_for_pulses(&self, least: Duration) -> usize {
@@ -117,13 +128,7 @@ fn a_leader_that_is_cut_off_is_replaced_and_a_waiting_read_moves_on() {
 fn a_deaf_leader_is_replaced_over_long_links() {
     let proxied = Proxied::start();
     let one_way = Duration::from_millis(80);
-    for from in NAMES {
-        for to in NAMES.into_iter().filter(|to| *to != from) {
-            let delay = Fault::delay(one_way, Duration::ZERO);
-            let slowed = proxied.mesh.proxy(from, to).set(delay);
-            proxied.runtime.block_on(slowed).expect("it listens");
-        }
-    }
+    proxied.delay_links(one_way);
     let leader = proxied.wait_for_pulses(one_way * 3 / 2);
     for step in [1, 2] {
         let from = NAMES[(leader + step) % 3];
@@ -197,4 +202,28 @@ fn only_a_leader_of_this_cluster_may_send_pulses() {
     for (to, node_id, committed) in [(102, 77, true), (101, 78, true), (101, 77, false)] {
         assert_eq!(send(to, node_id, committed), Err(Code::FailedPrecondition));
     }
+}
+
+/// A follower gets one heartbeat in each round trip.
+#[simulated]
+fn long_links_make_neither_the_leader_nor_its_successors_look_silent() {
+    let proxied = Proxied::start();
+    let one_way = Duration::from_millis(200);
+    proxied.delay_links(one_way);
+    let leader = proxied.wait_for_pulses(one_way * 3 / 2);
+    let core = proxied.cluster.nodes[leader].node().core();
+    let follower = &proxied.cluster.nodes[(leader + 1) % 3];
+    retry("a heartbeat has taken the long way", || {
+        let round_trip = core.last_round_trip(follower.identity.raft_id.0);
+        round_trip.filter(|time| *time > one_way * 3 / 2)
+    });
+    for _ in 0..50 {
+        assert!(core.successor_with_space().is_some());
+        let member = follower.node().parts();
+        let at_once = follower.on(async { member.wait_for_live_leader().now_or_never() });
+        assert!(at_once.is_some(), "a write would wait for a read index");
+        std::thread::sleep(one_way / 10);
+    }
+    proxied.delay_links(Duration::ZERO);
+    proxied.cluster.close();
 }

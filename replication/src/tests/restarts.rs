@@ -25,7 +25,7 @@ use crate::types::{self, RaftVote};
 const A_WHILE: Duration = Duration::from_millis(500);
 
 /// No lease ends and no election starts while a test waits.
-fn without_timers() -> NodeConfig {
+pub(super) fn without_timers() -> NodeConfig {
     NodeConfig {
         election_timeout: TIMEOUT * 2..TIMEOUT * 4,
         fast_failover: false,
@@ -34,7 +34,7 @@ fn without_timers() -> NodeConfig {
 }
 
 /// Passes a heartbeat from the leader of `vote` to the node's core.
-fn follow(node: &TestNode, vote: RaftVote) {
+pub(super) fn follow(node: &TestNode, vote: RaftVote) {
     let heartbeat = AppendEntriesRequest {
         vote,
         prev_log_id: None,
@@ -47,10 +47,14 @@ fn follow(node: &TestNode, vote: RaftVote) {
     retry("the metrics show it", || core.metrics().last_leader_contact);
 }
 
-fn grants_pre_vote(node: &TestNode) -> bool {
+fn grants_pre_vote(node: &TestNode, term: u64, candidate: u64) -> bool {
     let request = wire::VoteRequest {
-        envelope: Some(types::envelope(CLUSTER, RaftId(103), node.identity.raft_id)),
-        vote: Some(types::vote_to_wire(&RaftVote::new(9, 103))),
+        envelope: Some(types::envelope(
+            CLUSTER,
+            RaftId(candidate),
+            node.identity.raft_id,
+        )),
+        vote: Some(types::vote_to_wire(&RaftVote::new(term, candidate))),
         ..Default::default()
     };
     node.on(async {
@@ -62,18 +66,72 @@ fn grants_pre_vote(node: &TestNode) -> bool {
 }
 
 #[simulated]
-fn a_restarted_voter_has_a_lease_only_from_hearing_its_leader_until_losing_it() {
+fn a_restarted_voter_keeps_its_lease_until_its_leader_campaigns() {
     let root = tempfile::tempdir().expect("a temporary directory");
     let mut node = TestNode::create(root.path(), "n1", 101, &without_timers());
     let leader = RaftVote::new_committed(5, 102);
     follow(&node, leader);
     node.kill();
     node.restart();
-    assert!(grants_pre_vote(&node));
-    follow(&node, leader);
-    assert!(!grants_pre_vote(&node));
-    node.on(node.node().parts().election.lease.release(leader));
-    assert!(grants_pre_vote(&node));
+    assert!(!grants_pre_vote(&node, 6, 103));
+    // This one was delayed since before the leader's election.
+    assert!(!grants_pre_vote(&node, 5, 102));
+    assert!(!grants_pre_vote(&node, 6, 103));
+    assert!(grants_pre_vote(&node, 6, 102));
+    assert!(grants_pre_vote(&node, 6, 103));
+}
+
+#[simulated]
+fn restarted_followers_wait_for_a_silent_leader_as_long_as_others() {
+    let mut cluster = TestCluster::start_with(
+        3,
+        &NodeConfig {
+            fast_failover: false,
+            ..NodeConfig::default()
+        },
+    );
+    for follower in [1, 2] {
+        cluster.nodes[follower].kill();
+        cluster.nodes[follower].restart();
+        cluster.write("key", b"x");
+        cluster.assert_equal();
+    }
+    let term = cluster.nodes[0].leading().expect("it still leads");
+    cluster.nodes[0].kill();
+    std::thread::sleep(NodeConfig::default().election_timeout.end * 13 / 10);
+    assert_eq!(cluster.nodes[1].node().core().term(), term);
+    cluster.close();
+}
+
+#[simulated]
+fn the_first_election_after_all_have_stopped_waits_for_no_lease() {
+    let config = NodeConfig {
+        fast_failover: true,
+        ..without_timers()
+    };
+    let mut cluster = TestCluster::start_with(3, &config);
+    for does_leader_return in [true, false] {
+        let leader = cluster.leader_index();
+        for step in [1, 2, 0] {
+            cluster.nodes[(leader + step) % 3].kill();
+        }
+        for (index, node) in cluster.nodes.iter_mut().enumerate() {
+            if index != leader || does_leader_return {
+                node.restart();
+            }
+        }
+        // This stands in for the timer. openraft ignores it under a lease.
+        let follower = &cluster.nodes[(leader + 1) % 3];
+        retry("a node is elected", || {
+            std::thread::sleep(A_WHILE);
+            let trigger = follower.node().core().raft.trigger();
+            follower.on(trigger.elect(true)).expect("it runs");
+            cluster.nodes.iter().find_map(TestNode::leading)
+        });
+        cluster.write("key", b"x");
+        cluster.assert_equal();
+    }
+    cluster.close();
 }
 
 #[simulated]

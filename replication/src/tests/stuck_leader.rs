@@ -37,6 +37,30 @@ fn a_leader_campaigns_again_after_a_lost_transfer() {
     node.put("after", b"x").expect("it leads");
 }
 
+/// The probe of each read renews a follower's lease.
+#[simulated]
+fn reads_do_not_prolong_a_lost_transfer() {
+    const READS_PER_TIMEOUT: u32 = 20;
+    let mut cluster = TestCluster::start_with(3, &long_timeouts());
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    let core = cluster.nodes[0].node().core().clone();
+    let term = core.term();
+    let lost = cluster.nodes[0].on(core.transfer(102, ELECTION / 10));
+    assert!(lost.is_err());
+    cluster.nodes[2].restart();
+
+    for _ in 0..READS_PER_TIMEOUT * 5 / 4 {
+        let reader = core.clone();
+        drop(cluster.nodes[0].spawn(async move { reader.leader_read_index(None).await }));
+        std::thread::sleep(ELECTION / READS_PER_TIMEOUT);
+    }
+    assert!(core.term() > term, "the transfer still blocks all writes");
+    drop(core);
+    cluster.write("after", b"x");
+    cluster.close();
+}
+
 #[simulated]
 fn a_cluster_works_again_when_the_successor_of_a_lost_transfer_returns() {
     let mut cluster = TestCluster::start(2);

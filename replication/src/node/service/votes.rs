@@ -34,6 +34,7 @@ impl MemberService {
         let request = self.vote_request(&message)?;
         let rival = request.vote.leader_id.voted_for;
         let rivals_log = request.last_log_id;
+        self.election.before_pre_vote(&request.vote).await;
         let mut response = self.core.raft.pre_vote(request).await.map_err(fatal)?;
         if response.vote_granted {
             let has_same_log = rivals_log == response.last_log_id;
@@ -49,7 +50,6 @@ impl MemberService {
         let from = self.check(message.envelope.as_ref())?;
         let vote = self.leader_vote(from, message.from_leader)?;
         let last_log = message.last_log.map(types::log_id_from_wire);
-        self.election.lease.note_transfer(&vote);
         let request = TransferLeaderRequest::new(vote, message.to_node, last_log);
         let response = self
             .core
