@@ -191,10 +191,19 @@ pub(crate) fn compare(parent: &Engine, child: &History) -> Result<(), Refusal> {
 }
 
 /// Refuses a copy of `source` that would take entries from `child` which it has not saved.
-/// `heard_era` is the latest era of which the child has heard.
-pub(crate) fn check_copy(source: &Engine, child: &History, heard_era: u64) -> Result<(), String> {
+/// `heard_era` is the latest era of which the child has heard. Rival promotions may share an era, so
+/// `saved_for` names the timeline of the one whose losses it has saved. An older release names none.
+pub(crate) fn check_copy(
+    source: &Engine,
+    child: &History,
+    heard_era: u64,
+    saved_for: Option<u64>,
+) -> Result<(), String> {
     if let Err(refusal) = compare(source, child) {
-        let has_saved = refusal.fork.is_some_and(|fork| fork.era <= heard_era);
+        let has_saved = refusal.fork.is_some_and(|fork| match saved_for {
+            Some(timeline) => fork.timeline == timeline,
+            None => fork.era <= heard_era,
+        });
         if refusal.reason() == Reason::Purged || has_saved {
             return Ok(());
         }

@@ -26,6 +26,8 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 /// In the answer to `Identify`, the id that a named database has in the catalog.
 pub(crate) const CATALOG_ID_METADATA: &str = "calamus-catalog-id";
+/// In a request for a copy, the timeline of the promotion whose losses the replica has saved.
+pub(crate) const SAVED_FOR_METADATA: &str = "calamus-saved-for";
 
 pub(crate) type Client = RelayClient<Channel>;
 

@@ -7,6 +7,8 @@
 //!   database may be the last copy of them. A plain replica then takes a backup. A stand-by keeps
 //!   the database, and takes no copy.
 //! - A delayed replica waits for its delay, and while it is paused, because a copy ends its past.
+//!   It then applies a stored promotion. Only so can it name its timeline, by which a rival that
+//!   has purged its log knows to refuse the copy.
 
 use std::time::Duration;
 
@@ -186,7 +188,20 @@ impl Driver {
             );
             return Ok(false);
         }
+        self.apply_stored_promotion().await?;
         Ok(true)
+    }
+
+    async fn apply_stored_promotion(&mut self) -> Result<(), Trouble> {
+        let engine = &self.follower.engine;
+        if history::era(engine.applied().log_id) == history::era(engine.log_state().last) {
+            return Ok(());
+        }
+        match self.intake.apply_all().await {
+            // Only the copy mends that.
+            Err(Trouble::Damage(_)) => Ok(()),
+            applied => applied,
+        }
     }
 
     /// Returns whether the backups have brought the replica further.

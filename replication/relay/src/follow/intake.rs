@@ -149,7 +149,7 @@ impl Intake {
                 .await;
         }
         if delay.is_zero() || !was_current {
-            return self.apply_while(|_| true).await;
+            return self.apply_all().await;
         }
         let Some((micros, heard_at)) = self.cluster_time else {
             return Ok(());
@@ -157,6 +157,11 @@ impl Intake {
         let due = (Duration::from_micros(micros) + heard_at.elapsed()).saturating_sub(delay);
         self.apply_records(|record| Duration::from_micros(record.wall_time_micros) <= due)
             .await
+    }
+
+    /// Applies all stored frames, whatever the delay.
+    pub async fn apply_all(&mut self) -> Result<(), Trouble> {
+        self.apply_while(|_| true).await
     }
 
     /// Applies frames up to the first record that is not due.

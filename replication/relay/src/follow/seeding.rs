@@ -12,13 +12,13 @@ use calamus_proto::relay::v1::SeedRequest;
 use calamus_replication::cluster::seeding::wire::{from_wire, resume_to_wire};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tonic::Code;
+use tonic::{Code, Request};
 
 use super::Follower;
 use super::intake::{Intake, Trouble};
 use crate::disk_work::blocking;
 use crate::history;
-use crate::links::{Links, in_time};
+use crate::links::{Links, SAVED_FOR_METADATA, in_time};
 
 /// A source may run a checkpoint before its first chunk.
 const STALL_LIMIT: Duration = Duration::from_secs(30);
@@ -36,12 +36,16 @@ pub(super) async fn copy_from_node(
 ) -> Result<(), String> {
     let engine = &follower.engine;
     let resume = partial.as_mut().and_then(SeedReceiver::resume);
-    let request = SeedRequest {
+    let fork = follower.memory.borrow().fork;
+    let mut request = Request::new(SeedRequest {
         history: Some(history::of(engine)),
         name: engine.identity().name,
         resume: resume.map(|resume| resume_to_wire(engine, &resume)),
-        era: follower.memory.borrow().fork.last_era,
-    };
+        era: fork.last_era,
+    });
+    request
+        .metadata_mut()
+        .insert(SAVED_FOR_METADATA, fork.timeline.into());
     let opened = in_time(async { links.connect(node).await?.seed(request).await }).await;
     let mut chunks = opened
         .map_err(|status| text(status.message()))?
@@ -110,14 +114,16 @@ pub(super) async fn plan(
     let full = chain.full();
     let newest = chain.newest().manifest.end.log_id();
     let own = history::end_of(&follower.engine);
-    let known_era = follower.memory.borrow().fork.last_era;
-    if newest <= own.previous || history::era(newest) < known_era {
+    let fork = follower.memory.borrow().fork;
+    if newest <= own.previous || history::era(newest) < fork.last_era {
         return Ok(None);
     }
-    let has_missed_promotion = history::era(own.previous) < known_era;
+    // The replica saves only what the known promotion has lost. A rival may have lost more.
+    let is_of_missed_promotion =
+        history::era(own.previous) < fork.era && full.timeline().0 == fork.timeline;
     if own.previous.is_some()
         && full.timeline() != follower.engine.timeline()
-        && !has_missed_promotion
+        && !is_of_missed_promotion
     {
         return Err(text("they belong to another timeline"));
     }

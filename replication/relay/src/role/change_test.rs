@@ -243,12 +243,12 @@ fn a_database_is_saved_once_and_durably_wherever_the_process_dies() {
 fn a_node_that_lags_gives_no_copy() {
     let source = start(&directory(&prepared(&Role::Member, &Change::Join))).unwrap();
     let child = history::of(&source);
-    let why = history::check_copy(&source, &child, 0).unwrap_err();
+    let why = history::check_copy(&source, &child, 0, None).unwrap_err();
     assert!(why.contains("lacks this replica's last entries"), "{why}");
 
     let last = source.read_frames(LogIndex(2), LogIndex(3), 1).unwrap();
     source.apply(&last[0]).unwrap();
-    history::check_copy(&source, &child, 0).unwrap();
+    history::check_copy(&source, &child, 0, None).unwrap();
 }
 
 #[test]
@@ -259,8 +259,26 @@ fn a_rival_promotion_that_is_not_applied_yet_is_another_history() {
     let loser = start(&directory(&prepared(&Role::Member, &PROMOTE))).unwrap();
     let mut child = history::of(&loser);
     child.timeline = 0;
-    let why = history::check_copy(&winner, &child, 2).unwrap_err();
+    let why = history::check_copy(&winner, &child, 2, None).unwrap_err();
     assert!(why.contains("another history"), "{why}");
+}
+
+#[test]
+fn a_replica_gets_a_copy_only_across_the_promotion_for_which_it_has_saved() {
+    let source = start(&directory(&prepared(&Role::Member, &PROMOTE))).unwrap();
+    let old = start(&directory(&prepared(&Role::Member, &Change::Join))).unwrap();
+    let mut child = history::of(&old);
+    // Its last entry is not the one that the source has kept.
+    child.chain ^= 1;
+    let timeline = source.timeline().0;
+    let rival = timeline ^ 1;
+    let why = history::check_copy(&source, &child, 1, Some(rival)).unwrap_err();
+    assert!(why.contains("has lost this replica's last"), "{why}");
+    history::check_copy(&source, &child, 1, Some(timeline)).unwrap();
+
+    // An older release names only the era.
+    history::check_copy(&source, &child, 0, None).unwrap_err();
+    history::check_copy(&source, &child, 1, None).unwrap();
 }
 
 /// Each expected line has the fields `key`, `known_committed` and `maybe_kept`.

@@ -34,7 +34,7 @@ const UNFINISHED: &str = "lost.new";
 
 impl Directory {
     /// Whether it is known to hold lost transactions, in a file or in a backup.
-    pub(crate) fn has_lost_txns(&self) -> bool {
+    pub fn has_lost_txns(&self) -> bool {
         let names = self.disk.list_dir(&self.path).unwrap_or_default();
         names.iter().any(|name| name.starts_with(PREFIX))
     }

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{Relay, fence};
 use crate::follow::Command;
 use crate::history;
-use crate::links::{CATALOG_ID_METADATA, in_time};
+use crate::links::{CATALOG_ID_METADATA, SAVED_FOR_METADATA, in_time};
 use crate::tree::{Gossip, addresses};
 
 /// The messages that wait for a child's connection.
@@ -106,7 +106,7 @@ impl Relay {
     }
 
     /// Refuses a copy that would take a replica to another history unprepared.
-    fn check_seed(&self, request: &SeedRequest) -> Result<(), Status> {
+    fn check_seed(&self, request: &SeedRequest, saved_for: Option<u64>) -> Result<(), Status> {
         let engine = self.node.engine();
         if self
             .follower()
@@ -116,7 +116,8 @@ impl Relay {
             return Err(Status::unavailable("it feeds no replicas now"));
         }
         let theirs = request.history.clone().unwrap_or_default();
-        history::check_copy(engine, &theirs, request.era).map_err(Status::failed_precondition)
+        history::check_copy(engine, &theirs, request.era, saved_for)
+            .map_err(Status::failed_precondition)
     }
 }
 
@@ -167,10 +168,12 @@ impl relay_server::Relay for Service {
     async fn seed(&self, request: Request<SeedRequest>) -> Reply<Self::SeedStream> {
         let relay = self.0.clone();
         let certified = relay.check_caller(&request)?;
+        let saved_for = request.metadata().get(SAVED_FOR_METADATA);
+        let saved_for = saved_for.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         let request = request.into_inner();
         let name = certified.unwrap_or_else(|| request.name.clone());
         relay.check_name(&name)?;
-        relay.check_seed(&request)?;
+        relay.check_seed(&request, saved_for)?;
         let Ok(turn) = relay.seeds.clone().try_acquire_owned() else {
             return Err(Status::resource_exhausted("it is seeding other replicas"));
         };

@@ -244,7 +244,12 @@ impl ReplicasService {
 }
 
 fn send_lost(directory: &Directory, chunks: &mpsc::Sender<Chunk>) -> Result<(), StorageError> {
-    for path in directory.lost_files()? {
+    let files = directory.lost_files()?;
+    if files.is_empty() && directory.has_lost_txns() {
+        let text = "the journal no longer held them, so they are only in `lost-*.backup` in the node's directory; read that with `calamus restore`";
+        let _ = chunks.blocking_send(Err(Status::failed_precondition(text)));
+    }
+    for path in files {
         let file = directory.disk.open(&path, OpenMode::Read)?;
         let length = file.len()?;
         for offset in (0..length).step_by(CHUNK_BYTES as usize) {

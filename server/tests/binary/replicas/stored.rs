@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use super::{Bed, Read, get, ok, state_has};
+use crate::common::run;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
@@ -26,6 +27,12 @@ async fn a_promotion_its_lost_transactions_and_a_pause_are_read_from_stored_file
     let following = format!("{moved} --replica-of {}", new.address);
     let old = bed.restart("old", &following).when_ready();
     assert!(ok(&format!("standby lost {}", old.address)).contains(r#""value":"lost""#));
+
+    // A backup without lines must not read as "nothing was lost".
+    std::fs::create_dir(bed.dir("new/lost-7.backup")).unwrap();
+    let export = run(&["standby", "lost", &new.address]);
+    let complaint = String::from_utf8_lossy(&export.stderr);
+    assert!(complaint.contains("lost-*.backup"), "{complaint}");
 
     let late = bed.restart("late", &following);
     state_has(&late, "paused; following");
