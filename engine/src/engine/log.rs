@@ -91,7 +91,7 @@ impl Engine {
         (&self.core.disk, &self.core.directory)
     }
 
-    /// The last saved vote.
+    /// The last saved vote. During its save, it may not be durable yet.
     #[must_use]
     pub fn vote(&self) -> Option<Vote> {
         *self.core.vote.lock()
