@@ -31,6 +31,8 @@ mod calls;
 mod fairness;
 mod fiber;
 mod network;
+#[cfg(test)]
+mod network_test;
 mod processes;
 mod scheduler;
 mod sockets;

@@ -4,6 +4,10 @@
 //! no packet is dropped here: one that meets a cut, or is lost by chance, arrives when TCP would
 //! have sent it again. The later packets of its connection wait for it. So a connection attempt
 //! across a cut times out, and only a machine that runs can refuse it.
+//!
+//! The exception is a power cut, which drops the machine's own packets, and so its acknowledgements.
+//! Its peers then retransmit. Otherwise one with a full window would never send again, and would
+//! never get the reset of the restarted machine.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -164,25 +168,30 @@ impl Network {
 
     /// Ends a connection at its end `local`, as if `peer` had reset it.
     fn reset(&mut self, local: SocketAddr, peer: SocketAddr) {
-        let segment = TcpSegment {
-            src_port: peer.port(),
-            dst_port: local.port(),
-            seq: 0,
-            ack: 0,
-            flags: TcpFlags {
-                rst: true,
-                ..TcpFlags::default()
-            },
-            window: 0,
-            payload: Bytes::new(),
+        let flags = TcpFlags {
+            rst: true,
+            ..TcpFlags::default()
         };
-        self.stack.deliver(Packet {
-            src: peer.ip(),
-            dst: local.ip(),
-            ttl: 1,
-            payload: Transport::Tcp(segment),
-        });
+        self.stack.deliver(empty_packet(peer, local, flags));
         self.may_send = true;
+    }
+}
+
+fn empty_packet(from: SocketAddr, to: SocketAddr, flags: TcpFlags) -> Packet {
+    let segment = TcpSegment {
+        src_port: from.port(),
+        dst_port: to.port(),
+        seq: 0,
+        ack: 0,
+        flags,
+        window: 0,
+        payload: Bytes::new(),
+    };
+    Packet {
+        src: from.ip(),
+        dst: to.ip(),
+        ttl: 1,
+        payload: Transport::Tcp(segment),
     }
 }
 
@@ -215,6 +224,21 @@ impl Kernel {
     pub(super) fn reset_connections_of(&mut self, machine: MachineId) {
         for (local, peer) in connections_of(machine) {
             self.network.reset(local, peer);
+        }
+    }
+
+    /// Sends a packet on each connection with data that `machine` has not acknowledged. The machine
+    /// has forgotten these connections, so an empty packet gets the same reset as the data would.
+    pub(super) fn retransmit_to(&mut self, machine: MachineId) {
+        for sender in (0..self.network.hosts.len()).map(MachineId) {
+            for socket in turmoil_net::netstat(sender.address_in_stack()).entries {
+                if let Some(peer) = socket.peer
+                    && peer.ip() == machine.address_in_stack()
+                    && socket.send_q > 0
+                {
+                    self.send_packet(empty_packet(socket.local, peer, TcpFlags::default()));
+                }
+            }
         }
     }
 

@@ -126,6 +126,7 @@ impl Kernel {
         self.reset_connections_of(machine);
         self.kill(id);
         self.send_packets();
+        self.retransmit_to(machine);
     }
 
     /// Like SIGSTOP and SIGCONT.
