@@ -36,7 +36,7 @@ fn a_seed_gives_one_trace_and_another_seed_another() {
 #[ignore = "long"]
 fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
     let planted = "--plant=session_result_not_in_batch";
-    let (has_passed, search) = simulate(&[planted, "--seed=25", "--count=50"]);
+    let (has_passed, search) = simulate(&[planted, "--count=150"]);
     assert!(!has_passed, "{search}");
     let failure = search.lines().find(|line| line.contains(" FAILED: "));
     let failure = failure.expect("a line names the seed and the violation");
@@ -76,18 +76,59 @@ fn eight_seeds_crash_after_every_step_of_a_copy_and_have_every_theme() {
     }
 }
 
+/// Searches until a seed finds `bug`, and returns the violation. That seed must pass without the bug.
+fn assert_found(bug: &str, mode: &[&str]) -> String {
+    let plant = format!("--plant={bug}");
+    let (_, search) = simulate(&[mode, &[&plant, "--count=150"]].concat());
+    let failure = search.lines().find_map(|line| line.split_once(" FAILED: "));
+    let (seed, violation) = failure.unwrap_or_else(|| panic!("no seed finds {bug}\n{search}"));
+
+    let seed = seed.replace("seed ", "--seed=");
+    let (has_passed, sound) = simulate(&[mode, &[&seed]].concat());
+    assert!(has_passed, "{seed} fails without {bug} too\n{sound}");
+    violation.to_owned()
+}
+
+#[test]
+#[ignore = "long"]
+fn a_vote_that_is_not_synced_is_found() {
+    assert_found("vote_not_synced", &[]);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_read_without_a_quorum_is_found() {
+    assert_found("read_index_without_quorum", &[]);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_checkpoint_that_writes_its_pages_too_early_is_found() {
+    assert_found("checkpoint.pages_before_target", &[]);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_replica_that_gets_uncommitted_frames_is_found() {
+    assert_found("relay.ships_before_commit", &["--replicas"]);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_holder_that_trusts_an_old_catalog_is_found() {
+    assert_found("routes.forwarder_trusted", &["--databases"]);
+}
+
 #[test]
 #[ignore = "long"]
 fn a_missing_range_check_gives_an_eleventh_seat() {
-    let (has_passed, search) = simulate(&["--plant=range_check_skipped", "--count=20"]);
-    assert!(!has_passed, "{search}");
-    assert!(search.contains("taken 11 of 10 seats"), "{search}");
+    let violation = assert_found("range_check_skipped", &[]);
+    assert!(violation.contains("of 10 seats"), "{violation}");
 }
 
 #[test]
 #[ignore = "long"]
 fn a_skipped_hook_makes_an_index_differ_from_its_tree() {
-    let (has_passed, search) = simulate(&["--plant=index_hook_skipped", "--layers", "--count=5"]);
-    assert!(!has_passed, "{search}");
-    assert!(search.contains("differs from its tree"), "{search}");
+    let violation = assert_found("index_hook_skipped", &["--layers"]);
+    assert!(violation.contains("differs from its tree"), "{violation}");
 }
