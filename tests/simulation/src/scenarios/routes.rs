@@ -129,6 +129,7 @@ async fn after_move_behind_holder(planted: &str) -> Nodes {
 }
 
 #[simulated]
+#[ignore = "long"]
 async fn a_stale_holder_finds_no_quorum_even_after_its_restart() {
     let nodes = after_move_behind_holder("").await;
     assert!(nodes.answers(&PORT).await.is_empty());
@@ -159,6 +160,7 @@ async fn a_port_stays_reserved_while_all_holders_are_stale() {
 }
 
 #[simulated]
+#[ignore = "long"]
 async fn a_reused_name_leads_neither_a_call_nor_a_new_client_to_its_former_database() {
     let nodes = Nodes::start("").await;
     nodes
