@@ -46,7 +46,7 @@ pub async fn write(client: Client) {
     }
 }
 
-/// Like [`write`], with a client that connects among the faults.
+/// Like [`write()`], with a client that connects among the faults.
 pub async fn write_to(addresses: Vec<String>) {
     loop {
         match Client::connect(&addresses, Options::default()).await {
