@@ -39,10 +39,12 @@ async fn loses_something(cluster: &mut Cluster, ledger: impl Future<Output = Led
 /// Only the leader is sure to answer after a loss. A node that had committed the lost writes may
 /// stop its consensus.
 async fn scan_from_leader(cluster: &Cluster, tree: &str) -> Option<Vec<Entry>> {
-    cluster
-        .scan_from(cluster.leader_now().await?, tree)
-        .await
-        .ok()
+    let leader = cluster.leader_now().await?;
+    match cluster.scan_from(leader, tree).await {
+        // Even the write that created the tree may be lost.
+        Err(status) if status.code() == tonic::Code::NotFound => Some(Vec::new()),
+        scanned => scanned.ok(),
+    }
 }
 
 /// Whether the leader's data differs from the acknowledged writes.
