@@ -14,7 +14,7 @@
 //! | lies beyond the parent's log, in an earlier term | foreign |
 //! | lies beyond the parent's log | follow: the child checks each frame and beacon itself |
 
-use calamus_engine::replica::{Engine, LogEnd, LogId};
+use calamus_engine::replica::{Engine, FrameKind, LogEnd, LogId, LogIndex, Record};
 use calamus_proto::era_of;
 use calamus_proto::relay::v1::refusal::Reason;
 use calamus_proto::relay::v1::{self as wire, History, Refusal};
@@ -82,6 +82,33 @@ pub(crate) fn of(engine: &Engine) -> History {
             0
         },
     }
+}
+
+/// The timeline of a promotion that `engine` has stored but not applied. Any sound record of its era
+/// names it. It blocks.
+pub(crate) fn stored_timeline(engine: &Engine) -> Option<u64> {
+    let last = engine.log_state().last;
+    let unapplied = entries(engine.applied().log_id)..entries(last);
+    unapplied
+        .rev()
+        .map(LogIndex)
+        .take_while(|index| era(engine.log_id(*index)) == era(last))
+        .find_map(|index| timeline_of_record(engine, index))
+}
+
+fn timeline_of_record(engine: &Engine, index: LogIndex) -> Option<u64> {
+    let frames = engine.read_frames(index, index.next(), 1).ok()?;
+    let frame = frames.first()?;
+    if frame.kind() != FrameKind::Record {
+        return None;
+    }
+    let header = Record::decode_header(frame.payload().bytes()).ok()?;
+    Some(header.timeline.0)
+}
+
+/// Whether the log of `engine` has a promotion that is not applied.
+pub(crate) fn has_stored_promotion(engine: &Engine) -> bool {
+    era(engine.applied().log_id) < era(engine.log_state().last)
 }
 
 /// The promotions that `engine` has applied, oldest first.

@@ -7,8 +7,8 @@
 //!   database may be the last copy of them. A plain replica then takes a backup. A stand-by keeps
 //!   the database, and takes no copy.
 //! - A delayed replica waits for its delay, and while it is paused, because a copy ends its past.
-//!   It then applies a stored promotion. Only so can it name its timeline, by which a rival that
-//!   has purged its log knows to refuse the copy.
+//!   It then applies a stored promotion. If damage prevents that, it reads the timeline from its
+//!   journal. A rival that has purged its log knows only by that timeline to refuse the copy.
 
 use std::time::Duration;
 
@@ -193,8 +193,7 @@ impl Driver {
     }
 
     async fn apply_stored_promotion(&mut self) -> Result<(), Trouble> {
-        let engine = &self.follower.engine;
-        if history::era(engine.applied().log_id) == history::era(engine.log_state().last) {
+        if !history::has_stored_promotion(&self.follower.engine) {
             return Ok(());
         }
         match self.intake.apply_all().await {

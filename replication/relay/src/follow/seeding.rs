@@ -8,7 +8,7 @@ use std::time::Duration;
 use calamus_engine::backup::Backups;
 use calamus_engine::replica::seed::{SeedChunk, SeedError, SeedManifest, SeedReceiver, SeedResume};
 use calamus_engine::replica::{Engine, LogEnd, PageNumber};
-use calamus_proto::relay::v1::SeedRequest;
+use calamus_proto::relay::v1::{History, SeedRequest};
 use calamus_replication::cluster::seeding::wire::{from_wire, resume_to_wire};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -27,6 +27,18 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
+/// The history with its timeline, even if damage keeps the replica from applying a promotion.
+async fn history_for_copy(engine: Arc<Engine>) -> Result<History, String> {
+    let mut own = history::of(&engine);
+    if history::has_stored_promotion(&engine) {
+        let unknown = "damage hides which promotion this replica has followed; keep this \
+                       directory, and start the node in a new one";
+        let timeline = blocking(move || history::stored_timeline(&engine)).await;
+        own.timeline = timeline.ok_or(unknown)?;
+    }
+    Ok(own)
+}
+
 /// Copies from one node. After a broken stream, `partial` holds what has arrived.
 pub(super) async fn copy_from_node(
     follower: &Follower,
@@ -35,10 +47,11 @@ pub(super) async fn copy_from_node(
     partial: &mut Option<SeedReceiver>,
 ) -> Result<(), String> {
     let engine = &follower.engine;
+    let own = history_for_copy(engine.clone()).await?;
     let resume = partial.as_mut().and_then(SeedReceiver::resume);
     let fork = follower.memory.borrow().fork;
     let mut request = Request::new(SeedRequest {
-        history: Some(history::of(engine)),
+        history: Some(own),
         name: engine.identity().name,
         resume: resume.map(|resume| resume_to_wire(engine, &resume)),
         era: fork.last_era,

@@ -264,6 +264,33 @@ fn a_rival_promotion_that_is_not_applied_yet_is_another_history() {
 }
 
 #[test]
+fn the_journal_names_the_timeline_of_a_promotion_that_is_not_applied() {
+    let base = prepared(&Role::Member, &PROMOTE);
+    let copy = || directory(&base.crash(CrashChoice::KeepAll));
+    let promoted = start(&copy()).unwrap();
+    let rival = start(&copy()).unwrap();
+    let Directory { disk, path } = copy();
+    let (replica, _) = Engine::open(disk, &path, options()).unwrap();
+    assert!(!history::has_stored_promotion(&replica));
+
+    // These are the record of the promotion, and then a membership.
+    for index in [3, 4].map(LogIndex) {
+        let frames = promoted.read_frames(index, index.next(), 1).unwrap();
+        replica.append(frames, Box::new(drop)).unwrap();
+    }
+    assert!(history::has_stored_promotion(&replica));
+    let mut child = history::of(&replica);
+    child.timeline = history::stored_timeline(&replica).unwrap();
+    assert_eq!(child.timeline, promoted.timeline().0);
+    history::check_copy(&promoted, &child, 1, None).unwrap();
+
+    // As after a purge, the rival finds no chain value that differs.
+    child.chain = rival.last_chain();
+    let why = history::check_copy(&rival, &child, 1, None).unwrap_err();
+    assert!(why.contains("another history"), "{why}");
+}
+
+#[test]
 fn a_replica_gets_a_copy_only_across_the_promotion_for_which_it_has_saved() {
     let source = start(&directory(&prepared(&Role::Member, &PROMOTE))).unwrap();
     let old = start(&directory(&prepared(&Role::Member, &Change::Join))).unwrap();
