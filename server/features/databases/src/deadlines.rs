@@ -17,12 +17,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use calamus_host::catalog::{Catalog, Entry, State};
+use calamus_host::catalog::{AT_ONCE, Catalog, Entry, State};
 
 /// The time for a creation that restores nothing.
 pub const CREATION_MICROS: u64 = 120_000_000;
-/// The deadline of a drop that keeps nothing. It has passed on every clock, and needs no timer.
-pub const AT_ONCE: u64 = 0;
 const LONGEST_TIMER: Duration = Duration::from_secs(600);
 
 struct Timer {

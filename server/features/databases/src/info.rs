@@ -3,14 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use calamus_host::catalog::{CopyReport, Entry, Holder, Stage, State};
+use calamus_host::catalog::{AT_ONCE, CopyReport, Entry, Holder, Stage, State};
 use calamus_host::database::{Database, NamedDatabases};
 use calamus_proto::copies::v1::ExchangeRequest;
 use calamus_proto::v1::{DatabaseCopy, DatabaseInfo, Member};
 use calamus_replication::leader::merger::WallClock;
 use futures::future::join_all;
-
-use crate::deadlines::AT_ONCE;
 
 /// The time for a member that has missed its last exchange, so that a hung node delays calls little.
 const SILENT_MEMBER_LIMIT: Duration = Duration::from_millis(200);

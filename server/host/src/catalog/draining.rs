@@ -11,7 +11,7 @@ use calamus_replication::error::{TxnError, reason};
 use futures::future::join_all;
 use tonic::Code;
 
-use super::{Catalog, Change, Entry, EntryRules, Neighbours, Stage, State, Store};
+use super::{AT_ONCE, Catalog, Change, Entry, EntryRules, Neighbours, Stage, State, Store};
 
 /// How long a node drains after the last try to remove it.
 const DRAIN_MICROS: u64 = 600_000_000;
@@ -50,7 +50,7 @@ impl Departure<'_> {
         let catalog = store.current().await?;
         let members = node.members();
         let now = node.wall_clock().micros();
-        check_undo(&catalog, &members, self.name, now)?;
+        check_undo(&catalog, &members, self.name)?;
         if !catalog.is_draining(self.name, now) {
             self.check_quorum(&members, neighbours).await?;
         }
@@ -69,7 +69,7 @@ impl Departure<'_> {
             TxnError::not_committed(error.reason, text)
         })?;
         // A drop may have completed meanwhile.
-        check_undo(&catalog, &members, self.name, now)?;
+        check_undo(&catalog, &members, self.name)?;
         check_drained(&catalog, self.name)
     }
 
@@ -130,12 +130,13 @@ fn refused(text: String) -> TxnError {
     TxnError::invalid(reason::REFUSED, text)
 }
 
-/// A dropped database cannot move, so it must keep a majority of its copies.
-fn check_undo(catalog: &Catalog, members: &[Member], name: &str, now: u64) -> Result<(), TxnError> {
+/// A dropped database cannot move, so it must keep a majority of its copies. Its time is over only
+/// when the planner says so, because a clock may be wrong.
+fn check_undo(catalog: &Catalog, members: &[Member], name: &str) -> Result<(), TxnError> {
     let is_member = |node: &str| members.iter().any(|member| member.name == node);
     let stays = |node: &str| node != name && is_member(node);
     for entry in catalog.entries() {
-        let can_return = entry.state() == State::Dropped && now < entry.delete_at_micros;
+        let can_return = entry.state() == State::Dropped && entry.delete_at_micros != AT_ONCE;
         if can_return && has_majority(entry, is_member) && !has_majority(entry, stays) {
             return Err(refused(format!(
                 "without {name}, the drop of the database {:?} could not be undone; undo it now, \
@@ -189,7 +190,9 @@ mod tests {
     use super::*;
     use crate::catalog::Holder;
 
-    fn catalog(state: State, stage: Stage, nodes: &[&str]) -> Catalog {
+    const LONG_AGO: u64 = 100;
+
+    fn catalog(state: State, stage: Stage, nodes: &[&str], delete_at_micros: u64) -> Catalog {
         let holder = |node: &&str| Holder {
             node: (*node).to_owned(),
             stage: stage.into(),
@@ -200,14 +203,14 @@ mod tests {
             name: "shop".to_owned(),
             state: state.into(),
             holders: nodes.iter().map(holder).collect(),
-            delete_at_micros: 100,
+            delete_at_micros,
             ..Entry::default()
         }])
     }
 
     #[test]
     fn a_node_is_drained_once_it_is_outside_every_live_group() {
-        let check = |state, stage| check_drained(&catalog(state, stage, &["a"]), "a");
+        let check = |state, stage| check_drained(&catalog(state, stage, &["a"], LONG_AGO), "a");
         let error = check(State::Ready, Stage::Leaving).unwrap_err();
         assert!(error.retryable && error.message.ends_with("1 left: shop"));
         assert!(check(State::Creating, Stage::Wanted).is_err());
@@ -221,14 +224,14 @@ mod tests {
             name: name.to_owned(),
             ..Member::default()
         });
-        let may_leave = |nodes: &[&str], now| {
-            let catalog = catalog(State::Dropped, Stage::Wanted, nodes);
-            check_undo(&catalog, &members, "a", now).is_ok()
+        let may_leave = |nodes: &[&str], deadline| {
+            let catalog = catalog(State::Dropped, Stage::Wanted, nodes, deadline);
+            check_undo(&catalog, &members, "a").is_ok()
         };
-        assert!(may_leave(&["a", "b", "c"], 0));
-        assert!(!may_leave(&["a", "b", "gone"], 0));
-        assert!(may_leave(&["a", "gone", "lost"], 0));
-        assert!(!may_leave(&["a"], 99));
-        assert!(may_leave(&["a"], 100));
+        assert!(may_leave(&["a", "b", "c"], LONG_AGO));
+        assert!(!may_leave(&["a", "b", "gone"], LONG_AGO));
+        assert!(may_leave(&["a", "gone", "lost"], LONG_AGO));
+        assert!(!may_leave(&["a"], LONG_AGO));
+        assert!(may_leave(&["a"], AT_ONCE));
     }
 }

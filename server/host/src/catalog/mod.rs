@@ -31,6 +31,9 @@ pub use self::entry::{Claim, EntryRules};
 pub use self::neighbours::Neighbours;
 pub use self::store::{Change, Store, TREE};
 
+/// The deadline of a drop that keeps nothing. It has passed on every clock, and needs no timer.
+pub const AT_ONCE: u64 = 0;
+
 /// One version of the catalog.
 #[derive(Default)]
 pub struct Catalog {

@@ -9,7 +9,9 @@ mod input;
 #[cfg(test)]
 mod rules_test;
 
-use calamus_host::catalog::{Catalog, Claim, Entry, EntryRules, Stage, State, no_such_database};
+use calamus_host::catalog::{
+    AT_ONCE, Catalog, Claim, Entry, EntryRules, Stage, State, no_such_database,
+};
 use calamus_proto::v1::{
     ConfigureDatabaseRequest, DropDatabaseRequest, MoveDatabaseRequest, UndropDatabaseRequest,
 };
@@ -17,7 +19,6 @@ use calamus_proto::{DEFAULT_DATABASE, is_database_id};
 use calamus_replication::error::{TxnError, reason};
 
 pub use self::create::{create, draft};
-use crate::deadlines::AT_ONCE;
 use crate::info::state_word;
 use crate::nodes::{Nodes, new_holder};
 
