@@ -292,6 +292,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn folders_that_never_run_are_no_named_databases() {
+        let dir = tempfile::tempdir().unwrap();
+        let found = || named_databases(&RealDisk::new(), dir.path());
+        assert!(found().is_empty());
+
+        let databases = dir.path().join("databases");
+        for name in ["3f", "3f.damaged", "a8.damaged-2", "c1.deleted"] {
+            std::fs::create_dir_all(databases.join(name)).unwrap();
+        }
+        assert_eq!(found(), ["3f"]);
+    }
+
+    #[test]
     fn the_stored_file_is_read() {
         let dir = tempfile::tempdir().unwrap();
         let stored = r#"{"former_ids": [[340282366920938463463374607431768211455, 7]],
