@@ -19,7 +19,7 @@ use calamus_engine::journal::{Frame, FrameError, FrameHeader, FrameKind, Payload
 use calamus_engine::replica::Vote;
 use calamus_proto::raft::v1 as wire;
 use openraft::entry::{EntryPayload, RaftEntry};
-use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime, leader_id_std};
+use openraft::impls::{BoxedErrorSource, TokioRuntime, leader_id_std};
 use openraft::raft::ClientWriteResult;
 use openraft::vote::{RaftLeaderId, RaftVote as _};
 use openraft::{ChangeMembers, OptionalSend, RaftTypeConfig};
@@ -52,8 +52,10 @@ pub struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
     type AsyncRuntime = TokioRuntime;
+    /// The default holds one entry inline. That enlarges each of openraft's commands, and a write
+    /// copies those many times.
     type Batch<T>
-        = InlineBatch<T>
+        = Vec<T>
     where
         T: OptionalSend + 'static;
     type D = Proposal;
