@@ -501,16 +501,18 @@ struct AppendResponses {
 impl AppendResponses {
     /// The responses up to and including the first failure.
     fn into_stream(self, timeout: RpcError) -> BoxStream<'static, AppendResult> {
-        let stream =
-            futures::stream::unfold((self, timeout), |(mut answers, timeout)| async move {
-                if answers.ended {
-                    return None;
-                }
-                let answer = answers.next(&timeout).await?;
-                // Responses after a failure are meaningless.
-                answers.ended = !matches!(answer, Ok(Ok(_)));
-                Some((answer, (answers, timeout)))
-            });
+        // Without the box, `unfold` would copy the state several times for each response.
+        let state = Box::new((self, timeout));
+        let stream = futures::stream::unfold(state, |mut state| async move {
+            let (answers, timeout) = &mut *state;
+            if answers.ended {
+                return None;
+            }
+            let answer = answers.next(timeout).await?;
+            // Responses after a failure are meaningless.
+            answers.ended = !matches!(answer, Ok(Ok(_)));
+            Some((answer, state))
+        });
         stream.boxed()
     }
 
