@@ -13,6 +13,7 @@
 //! | followers wait for the lease of a dead leader | `election/failover.rs` | openraft can be notified of a lost leader |
 //! | a request stream keeps the log reader, and during a read its lock, until it is polled | `pump` in `raft/client.rs` | the end of a session releases both |
 //! | flow control counts entries, not bytes | `raft/budget.rs` | openraft bounds the bytes in flight |
+//! | entries of any size are read ahead of the state machine | `entries_stream` in `raft/log_store.rs` | openraft bounds the bytes that it reads ahead |
 //! | a removed follower is not notified | `cluster/membership/removal.rs` | removed nodes receive the final membership |
 //!
 //! Two tests show whether a release of openraft has closed a gap:

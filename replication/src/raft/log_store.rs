@@ -58,7 +58,8 @@ use tokio::time::Instant;
 use super::vote_saves::VoteSaves;
 use crate::timings::Timings;
 use crate::types::{
-    Entry, RaftLogId, RaftVote, TypeConfig, to_log_id, to_raft_log_id, to_raft_vote, to_vote,
+    Entry, EntryBody, RaftLogId, RaftVote, TypeConfig, to_log_id, to_raft_log_id, to_raft_vote,
+    to_vote,
 };
 
 /// Wraps an engine error for openraft, which treats every storage error as fatal.
@@ -435,6 +436,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
         self.read_for_follower(first, end).await
     }
 
+    /// Yields the entries without their records. openraft uses this stream only to feed the state
+    /// machine, and buffers it whatever its size. So the state machine reads the records itself.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -449,7 +452,11 @@ impl RaftLogReader<TypeConfig> for LogReader {
                 return Ok(None);
             }
             let next = LogIndex(start.0 + chunk.len() as u64);
-            let entries = stream::iter(chunk.into_iter().map(Ok));
+            if next < end {
+                // Heartbeats keep flowing while a long backlog is read.
+                tokio::task::yield_now().await;
+            }
+            let entries = stream::iter(chunk.into_iter().map(without_record).map(Ok));
             io::Result::Ok(Some((entries, (reader, next))))
         });
         chunks.try_flatten()
@@ -472,6 +479,15 @@ impl RaftLogReader<TypeConfig> for LogReader {
             first = self.log_id(end.index.0 + 1)?;
         }
     }
+}
+
+/// Keeps the log id, and a membership, with which openraft answers the caller that proposed it.
+fn without_record(mut entry: Entry) -> Entry {
+    entry.frame = None;
+    if matches!(entry.body, EntryBody::Normal(_)) {
+        entry.body = EntryBody::Blank;
+    }
+    entry
 }
 
 /// How long the consensus waits for the repair of a page or frame.
@@ -522,9 +538,7 @@ mod tests {
     use super::*;
     use crate::tests::support;
 
-    #[tokio::test]
-    async fn a_read_that_races_with_a_truncation_returns_fewer_entries() {
-        let directory = tempfile::tempdir().expect("a temporary directory");
+    async fn engine_with_four_entries(directory: &tempfile::TempDir) -> Engine {
         let identity = support::identity(1, "n", "h:1");
         let engine = support::create(
             Arc::new(RealDisk::new()),
@@ -533,8 +547,14 @@ mod tests {
         );
         let mut chain = engine.last_chain();
         let frames = (0..4).map(|index| {
-            let payload = Payload::new(bytes::Bytes::new());
-            let frame = Frame::encode(FrameKind::Blank, LogId::new(1, index), None, chain, payload);
+            let payload = Payload::new(bytes::Bytes::from_static(b"pages"));
+            let frame = Frame::encode(
+                FrameKind::Record,
+                LogId::new(1, index),
+                None,
+                chain,
+                payload,
+            );
             chain = frame.chain();
             frame
         });
@@ -542,6 +562,27 @@ mod tests {
         durable(|done| engine.append(frames, done))
             .await
             .expect("durable");
+        engine
+    }
+
+    #[tokio::test]
+    async fn the_entries_that_wait_to_be_applied_hold_no_frames() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let mut reader = LogReader::new(engine_with_four_entries(&directory).await);
+        let stream = reader.entries_stream(1..).await;
+        let entries: Vec<Entry> = stream.try_collect().await.expect("readable");
+        let indexes: Vec<u64> = entries.iter().map(|entry| entry.log_id.index()).collect();
+        assert_eq!(indexes, [1, 2, 3]);
+        for entry in entries {
+            assert!(entry.frame.is_none());
+            assert!(matches!(entry.body, EntryBody::Blank));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_read_that_races_with_a_truncation_returns_fewer_entries() {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let engine = engine_with_four_entries(&directory).await;
         let mut reader = LogReader::new(engine.clone());
         let (start, end) = reader.clamp(&(2..4));
         assert_eq!(reader.read_some(start, end).expect("there").len(), 2);

@@ -5,6 +5,8 @@
 //! - `apply` passes committed frames to the engine in log order, on the leader and on followers
 //!   alike. It writes nothing to disk. Checkpoints write the pages later, once their frames are
 //!   durable.
+//! - openraft only names the entries. `apply` reads their frames, a bounded amount at a time, so a
+//!   node that applies slowly does not hold its backlog in memory.
 //! - After a crash, the engine replays its journal, and `applied_state` reports to openraft where
 //!   the replay ended.
 //! - A record that does not build on the applied transaction is void, on every node alike.
@@ -27,6 +29,7 @@
 //!   stream continues to its source's applied entry. After a restart, openraft takes the purge
 //!   point from the journal, which begins at the checkpoint.
 
+use std::collections::VecDeque;
 use std::io;
 use std::panic::resume_unwind;
 use std::sync::Arc;
@@ -156,6 +159,20 @@ impl StateMachine {
         }
     }
 
+    /// Reads the frame `first`, and as many of those up to `last` as fit [`READ_BYTES`].
+    async fn read_committed(&self, first: LogIndex, last: LogIndex) -> io::Result<Vec<Frame>> {
+        let read = || self.engine.read_frames(first, last.next(), READ_BYTES);
+        let frames = when_repaired(REPAIR_TIMEOUT, read, |error| Some(error.clone()))
+            .await
+            .map_err(|error| self.fail_with_cause(cause_of_storage(&error), error))?;
+        if frames.is_empty() {
+            return Err(self.fail(format!(
+                "the journal has no entry {first}, which is committed"
+            )));
+        }
+        Ok(frames)
+    }
+
     /// Applies the journal's entries up to and including `target`.
     async fn apply_up_to(&self, target: LogId) -> Result<(), io::Error> {
         loop {
@@ -167,18 +184,7 @@ impl StateMachine {
             if next > target.index {
                 return Ok(());
             }
-            let read = || {
-                self.engine
-                    .read_frames(next, target.index.next(), READ_BYTES)
-            };
-            let frames = when_repaired(REPAIR_TIMEOUT, read, |error| Some(error.clone()))
-                .await
-                .map_err(|error| self.fail_with_cause(cause_of_storage(&error), error))?;
-            if frames.is_empty() {
-                return Err(self.fail(format!(
-                    "the journal has no entry {next}, which is committed"
-                )));
-            }
+            let frames = self.read_committed(next, target.index).await?;
             for frame in &frames {
                 self.apply_repaired(frame).await?;
                 tokio::task::consume_budget().await;
@@ -211,19 +217,27 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((meta.last_log_id, meta.last_membership))
     }
 
-    async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
+    async fn apply<Strm>(&mut self, entries: Strm) -> Result<(), io::Error>
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        while let Some((entry, responder)) = entries.try_next().await? {
-            let frame = entry
-                .frame
-                .as_ref()
-                .expect("an entry to apply comes from the journal, with its frame");
+        let entries: Vec<EntryResponder<TypeConfig>> = entries.try_collect().await?;
+        let Some(last) = entries.last().map(|(entry, _)| to_log_id(&entry.log_id)) else {
+            return Ok(());
+        };
+        let mut frames = VecDeque::new();
+        for (entry, responder) in entries {
+            let log_id = to_log_id(&entry.log_id);
+            if frames.is_empty() {
+                frames = self.read_committed(log_id.index, last.index).await?.into();
+            }
+            let frame: Frame = frames.pop_front().expect("a read returns a frame");
+            assert_eq!(frame.log_id(), log_id, "a committed entry never changes");
+
             let began = Instant::now();
-            let outcome = self.apply_repaired(frame).await?;
-            self.timings.applied(frame.log_id(), began);
-            self.applied.send_replace(Some(to_log_id(&entry.log_id)));
+            let outcome = self.apply_repaired(&frame).await?;
+            self.timings.applied(log_id, began);
+            self.applied.send_replace(Some(log_id));
             if let Some(responder) = responder {
                 responder.send(outcome);
             }

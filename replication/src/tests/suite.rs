@@ -158,7 +158,7 @@ impl RaftStateMachine<TypeConfig> for SuiteMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        while let Some((mut entry, responder)) = entries.try_next().await? {
+        while let Some((entry, responder)) = entries.try_next().await? {
             let log_id = to_log_id(&entry.log_id);
             let last = self.engine.log_state().last;
             let next = last.map_or(0, |last| last.index.0 + 1);
@@ -178,8 +178,7 @@ impl RaftStateMachine<TypeConfig> for SuiteMachine {
             }
             let (kind, payload) = entry.frame_parts();
             let frame = Frame::encode(kind, log_id, None, self.engine.last_chain(), payload);
-            append(&self.engine, vec![frame.clone()]).await;
-            entry.frame = Some(frame);
+            append(&self.engine, vec![frame]).await;
             self.inner
                 .apply(futures::stream::iter([Ok((entry, responder))]))
                 .await?;
