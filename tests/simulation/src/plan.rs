@@ -108,8 +108,8 @@ impl Kind {
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
     segment: u64,
-    checkpoint: u64,
-    retention: u64,
+    pub checkpoint: u64,
+    pub retention: u64,
     frame_cache: usize,
     page_versions: usize,
     defer_from: usize,

@@ -363,6 +363,11 @@ impl SeedSource {
         }
     }
 
+    /// Ends the stream, and returns the pin of the frames that it has not read.
+    pub fn into_pin(self) -> Pin {
+        self.pin
+    }
+
     fn check_pin(&self) -> Result<(), SeedError> {
         let needs_journal = !matches!(self.phase, SourcePhase::Finished);
         if needs_journal && self.pin.check().is_err() {

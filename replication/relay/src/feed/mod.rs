@@ -1,9 +1,11 @@
 //! The parent's side, on members and on replicas alike.
 //!
-//! A child gets only frames that this node has applied, and so only committed ones. It pins no
-//! journal, and nothing here waits for it: a child that lags beyond the journal is seeded.
+//! A child gets only frames that this node has applied, and so only committed ones. Nothing here
+//! waits for it: a child that lags beyond the journal is seeded. It pins the journal only until it
+//! has caught up after that copy.
 
 mod child;
+mod hold;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 pub(crate) use self::child::{Child, Outlet};
+pub(crate) use self::hold::hold_journal;
 use crate::history::{self, refusal};
 use crate::registry;
 use crate::tree::{Applicant, Place, Places, Standing};

@@ -9,14 +9,16 @@ use calamus_proto::relay::v1::{
     Down, FenceRequest, FenceResponse, GossipRequest, GossipResponse, History, IdentifyRequest,
     SeedRequest, Up, Wish, down, gossip_request, relay_server, up,
 };
-use calamus_replication::cluster::seeding::source::stream_now;
+use calamus_replication::cluster::seeding::source::stream_and_hold;
 use calamus_replication::raft::addresses::check_address;
 use futures::StreamExt;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Relay, fence};
+use crate::feed::hold_journal;
 use crate::follow::Command;
 use crate::history;
 use crate::links::{CATALOG_ID_METADATA, SAVED_FOR_METADATA, in_time};
@@ -184,22 +186,29 @@ impl relay_server::Relay for Service {
             resume: request.resume,
             ..raft::SeedRequest::default()
         };
-        let mut chunks = stream_now(
+        let began = Instant::now();
+        let (hand_over, mut handed_over) = oneshot::channel();
+        let mut chunks = stream_and_hold(
             engine,
             relay.seed_pace.clone(),
             relay.seed_hold_bytes,
             request,
             |_| {},
+            move |pin| drop(hand_over.send(pin)),
         );
         let (outlet, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Some(chunk) = chunks.next().await {
                 let chunk = relay.check_name(&name).and(chunk);
                 if outlet.send_timeout(chunk, SEED_STALL_LIMIT).await.is_err() {
-                    break;
+                    return;
                 }
             }
-            drop(turn);
+            let feeder = Arc::downgrade(&relay.feeder);
+            drop((turn, outlet, relay));
+            if let Ok(pin) = handed_over.try_recv() {
+                hold_journal(feeder, &name, pin, began.elapsed()).await;
+            }
         });
         Ok(Response::new(ReceiverStream::new(stream)))
     }

@@ -81,8 +81,9 @@ pub struct Overlay {
     roots: Vec<Address>,
     neighbours: Neighbours,
     parent: Option<Parent>,
-    /// The parent of the last parent, which has a free place if that one has died.
-    grandparent: Option<Address>,
+    /// The node that the next search asks first. The parent of the last parent has a free place if
+    /// that one has died. The source of a copy keeps the frames after it.
+    first_choice: Option<Address>,
     rival: Option<Rival>,
     search: Option<Search>,
     next_search: Duration,
@@ -101,7 +102,7 @@ impl Overlay {
             sources,
             roots: Vec::new(),
             parent: None,
-            grandparent: None,
+            first_choice: None,
             rival: None,
             search: None,
             next_search: Duration::ZERO,
@@ -237,7 +238,7 @@ impl Overlay {
     pub fn leave_parent(&mut self, now: Duration) {
         if let Some(parent) = self.parent.take() {
             self.actions.push(Action::LeaveParent);
-            self.grandparent = parent.standing.path.iter().nth_back(1).cloned();
+            self.first_choice = parent.standing.path.iter().nth_back(1).cloned();
             self.neighbours.forget(&parent.address);
         }
         self.rival = None;
@@ -338,7 +339,7 @@ impl Overlay {
         rooted.retain(|(_, standing)| standing.is_rooted && self.may_follow(standing));
         rooted.sort_by_key(|(_, standing)| standing.path.len());
 
-        let mut candidates = Vec::from_iter(self.grandparent.take());
+        let mut candidates = Vec::from_iter(self.first_choice.take());
         candidates.extend(rooted.into_iter().map(|(address, _)| address.clone()));
         candidates.extend(self.neighbours.sample(SAMPLE));
         for known in [&mut self.sources, &mut self.roots] {
@@ -401,6 +402,7 @@ impl Overlay {
             // Referrals lead away from the members, which are to be spared.
             purged.reverse();
             purged.sort_by_key(|address| self.roots.contains(address));
+            self.first_choice = purged.first().cloned();
             self.actions.push(Action::Seed { from: purged });
         }
         let doubled = FIRST_PAUSE * (1 << self.searches_in_vain.min(8));

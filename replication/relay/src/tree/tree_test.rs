@@ -87,6 +87,18 @@ fn a_seed_comes_from_a_replica_before_a_member() {
 }
 
 #[test]
+fn the_source_of_a_copy_is_asked_first() {
+    let mut overlay = Overlay::new("me".into(), Parents::ByReferral, vec!["member".into()], 1);
+    overlay.tick(at(0));
+    overlay.refused(&"member".into(), vec!["other".into()], true, at(0));
+    overlay.refused(&"other".into(), Vec::new(), true, at(0));
+    assert_eq!(asked(&mut overlay), ["member", "other"]);
+    overlay.leave_parent(at(1000));
+    overlay.tick(at(2000));
+    assert_eq!(asked(&mut overlay), ["other"]);
+}
+
+#[test]
 fn each_kind_of_parent_has_its_places() {
     let count = |places: Places, place, insists| {
         let applicant = Applicant {

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use calamus_disk::ids::{LogId, RaftId};
-use calamus_engine::replica::Engine;
 use calamus_engine::replica::seed::{SeedError, SeedSource};
+use calamus_engine::replica::{Engine, Pin};
 use calamus_proto::raft::v1 as wire;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -67,10 +67,23 @@ pub fn stream_now(
     request: wire::SeedRequest,
     on_chunk: impl Fn(&wire::SeedChunk) + Send + 'static,
 ) -> ReceiverStream<Result<wire::SeedChunk, Status>> {
+    stream_and_hold(engine, pace, hold_bytes, request, on_chunk, drop)
+}
+
+/// Like [`stream_now`]. After the last chunk, `on_done` gets the pin of the frames that follow.
+pub fn stream_and_hold(
+    engine: Engine,
+    pace: Arc<Pace>,
+    hold_bytes: u64,
+    request: wire::SeedRequest,
+    on_chunk: impl Fn(&wire::SeedChunk) + Send + 'static,
+    on_done: impl FnOnce(Pin) + Send + 'static,
+) -> ReceiverStream<Result<wire::SeedChunk, Status>> {
     let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
     tokio::task::spawn_blocking(move || {
         let source = begin(&engine, hold_bytes, &request);
-        let pumped = source.and_then(|source| pump(source, &pace, &on_chunk, &request, &sender));
+        let pumped =
+            source.and_then(|source| pump(source, &pace, &on_chunk, on_done, &request, &sender));
         if let Err(error) = pumped {
             tracing::warn!(%error, "seeding another node ended");
             // The receiver may have disconnected.
@@ -144,6 +157,7 @@ fn pump(
     mut source: SeedSource,
     pace: &Pace,
     on_chunk: &dyn Fn(&wire::SeedChunk),
+    on_done: impl FnOnce(Pin),
     request: &wire::SeedRequest,
     sender: &mpsc::Sender<Result<wire::SeedChunk, Status>>,
 ) -> Result<(), Status> {
@@ -170,5 +184,6 @@ fn pump(
             return Ok(());
         }
     }
+    on_done(source.into_pin());
     Ok(())
 }

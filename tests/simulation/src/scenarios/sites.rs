@@ -1,10 +1,12 @@
-//! Two forced promotions that do not know of each other.
+//! Stand-by sites: their seeding, and two forced promotions that do not know of each other.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use calamus_kernel::simulated;
 use calamus_proto::v1::ListReplicasRequest;
 use calamus_proto::v1::replicas_client::ReplicasClient;
+use tokio::time::sleep;
 
 use super::{channel_to, start_with, until};
 use crate::cluster::{Member, cluster};
@@ -113,4 +115,38 @@ async fn a_site_that_the_winner_has_never_listed_learns_that_it_has_lost() {
     for node in loser {
         wait_until_stranded(node).await;
     }
+}
+
+#[simulated]
+async fn one_copy_is_enough_although_the_members_purge_while_it_is_installed() {
+    let mut plan = Plan {
+        has_replicas: true,
+        latency: Duration::from_millis(20),
+        sync_time: Duration::from_millis(20),
+        ..Plan::calm()
+    };
+    plan.sizes.checkpoint = 16 << 10;
+    plan.sizes.retention = 0;
+    start_with(plan, "").await;
+    let (members, free) = cluster().machines.split_at(3);
+    let client = load::connect_to(addresses(members)).await;
+    let write = async {
+        loop {
+            let mut value = vec![0_u8; 20_000];
+            rand::fill(value.as_mut_slice());
+            client.tree("churn").put("key", value).await.unwrap();
+        }
+    };
+    let add_standby = async {
+        sleep(Duration::from_secs(5)).await;
+        add_standbys(&free[..1], members, 1).await;
+    };
+    tokio::select! {
+        () = write => {}
+        () = add_standby => {}
+    }
+
+    let mut standby = ReplicasClient::new(channel_to(&free[0]));
+    let listed = standby.list(ListReplicasRequest::default()).await.unwrap();
+    assert_eq!(listed.into_inner().node.unwrap().seedings, 1);
 }
