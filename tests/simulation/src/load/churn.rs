@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_client::{Client, Tree, TxnError};
+use calamus_client::{Client, ReadError, Tree, TxnError};
 use futures::future::join_all;
 use tokio::time::sleep;
 
@@ -33,9 +33,10 @@ pub async fn churn(client: Client) {
 pub async fn run(client: Client) {
     let tree = client.tree(TREE);
     let writes = write_until_the_end(&tree).await;
+    let mut puts = writes.iter().filter(|write| write.value.is_some());
+    let has_put = puts.any(|put| put.acknowledged_in.is_some());
     for key in 0..KEYS {
-        let entry = insist("reading a large value", || tree.get([key])).await;
-        let found = entry.map(|entry| entry.value);
+        let found = insist("reading a large value", || read(&tree, key, has_put)).await;
         let of_key = || writes.iter().filter(|write| write.key == key);
         let last_burst = of_key().filter_map(|write| write.acknowledged_in).max();
         let mut last = of_key().filter(|write| [None, last_burst].contains(&write.acknowledged_in));
@@ -45,6 +46,21 @@ pub async fn run(client: Client) {
             "the key {key} of {TREE} has {:?} bytes, which are not those of its last write",
             found.map(|value| value.len())
         );
+    }
+}
+
+async fn read(tree: &Tree, key: u8, has_put: bool) -> Result<Option<Bytes>, ReadError> {
+    match tree.get([key]).await {
+        Ok(entry) => Ok(entry.map(|entry| entry.value)),
+        // The faults may have let no put through.
+        Err(ReadError(failure)) if failure.reason == "no_such_tree" => {
+            require!(
+                !has_put,
+                "the tree {TREE} is missing after an acknowledged put"
+            );
+            Ok(None)
+        }
+        Err(error) => Err(error),
     }
 }
 
