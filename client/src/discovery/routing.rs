@@ -419,7 +419,24 @@ impl Routing {
             }
             self.confirmed = true;
         }
+        if self.era() > 0 {
+            self.allow_for_rival(address, status.voter, &status.leader_address, status.term);
+        }
         Ok(self.learn_leader(address, status.leader_address, status.term))
+    }
+
+    /// Two promotions that know nothing of each other begin the same era, and the winner may have
+    /// the lower term. So a client that has lost its leader believes a voter of any term of that era.
+    fn allow_for_rival(&mut self, address: &str, is_voter: bool, leader: &str, term: u64) {
+        if !is_voter {
+            // The losing leader becomes a stand-by, and never names a successor.
+            self.topology.leader.take_if(|known| known == address);
+            return;
+        }
+        let names_usable_leader = !leader.is_empty() && !self.is_suspect(leader);
+        if names_usable_leader && self.topology.leader.is_none() {
+            self.term = self.term.min(term);
+        }
     }
 
     /// Whether the member list was asked for within `time`, and nothing shows it to be wrong.
@@ -515,6 +532,40 @@ mod tests {
         for (address, next) in [("b:1", "a:1"), ("a:1", "c:1"), ("c:1", "b:1")] {
             known.avoid(address, Avoided::ByReads);
             assert_eq!(pick(&mut known, ReadFrom::Endpoints, Purpose::Read), next);
+        }
+    }
+
+    /// The status of a voter in the first era after a promotion.
+    fn promoted(leader: &str, term: u64) -> NodeStatus {
+        NodeStatus {
+            cluster_id: "ours".into(),
+            voter: true,
+            leader_address: leader.into(),
+            term: calamus_proto::TERMS_PER_ERA + term,
+            ..NodeStatus::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_rival_promotion_with_a_lower_term_replaces_a_lost_leader() {
+        for is_down in [true, false] {
+            let mut known = known();
+            assert_eq!(known.learn("a:1", promoted("a:1", 9)), Ok(true));
+            assert_eq!(known.learn("d:1", promoted("d:1", 1)), Ok(false));
+
+            if is_down {
+                known.failed("a:1");
+            } else {
+                let standby = NodeStatus {
+                    voter: false,
+                    ..promoted("", 9)
+                };
+                assert_eq!(known.learn("a:1", standby), Ok(false));
+            }
+            assert_eq!(known.learn("d:1", promoted("d:1", 1)), Ok(true));
+            assert_eq!(known.learn("d:1", promoted("e:1", 2)), Ok(true));
+            let picked = known.pick(ReadFrom::Leader, None, Purpose::Write);
+            assert_eq!(picked.as_deref(), Some("e:1"));
         }
     }
 
