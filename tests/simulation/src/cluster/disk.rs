@@ -25,6 +25,8 @@ use crate::{kernel, trace};
 
 /// How often a sync on a hanging disk looks whether the disk works again.
 const HANG_POLL: Duration = Duration::from_millis(50);
+/// A leader without a successor waits this many of the longest election timeouts for a hung sync.
+const STOP_AFTER: u32 = 10;
 
 #[derive(Clone, Debug, Default)]
 pub struct DiskFaults {
@@ -105,11 +107,22 @@ impl Member {
             .sync_time
             .mul_f32(rand::random_range(0.3..1.0));
         let delay = self.state().disk_faults.sync_delay;
+        let began = kernel::now();
         std::thread::sleep(usual + delay);
+        self.wait_while_disk_hangs(began);
+        self.before_change(path);
+    }
+
+    /// Also records whether the sync has taken so long that the node may stop.
+    fn wait_while_disk_hangs(&self, sync_began: Duration) {
+        let longest_election_ms = 2 * u64::from(cluster().plan.election_timeout_ms);
+        let may_stop_at = sync_began + Duration::from_millis(longest_election_ms) * STOP_AFTER;
         while self.state().disk_faults.hangs {
             std::thread::sleep(HANG_POLL);
+            if kernel::now() > may_stop_at {
+                self.state().process_had_long_hang = true;
+            }
         }
-        self.before_change(path);
     }
 
     /// The data file of the newest generation.

@@ -88,6 +88,8 @@ pub struct State {
     pub had_rot: bool,
     pub had_full_disk: bool,
     pub(super) process_had_full_disk: bool,
+    /// Whether a sync has hung for long enough to stop the running process. It excuses only a restart.
+    pub(super) process_had_long_hang: bool,
     /// The ids of the named databases whose copies had rot. `had_rot` is about `default`.
     pub rotten_copies: BTreeSet<String>,
     /// Whether a refill of `default` has begun.
@@ -125,6 +127,7 @@ impl Member {
             had_rot: false,
             had_full_disk: false,
             process_had_full_disk: false,
+            process_had_long_hang: false,
             rotten_copies: BTreeSet::new(),
             has_set_aside: false,
         };
@@ -223,6 +226,7 @@ impl Member {
                 let state = self.state();
                 require!(
                     state.has_excuse()
+                        || state.process_had_long_hang
                         || state
                             .directory()
                             .next_role()
@@ -392,6 +396,7 @@ impl State {
         self.journal_writes = JournalWrites::default();
         self.process = None;
         self.process_had_full_disk = self.disk_faults.space_limit.is_some();
+        self.process_had_long_hang = false;
         self.has_reported = false;
         self.power_ends_at = None;
         self.leads = None;
