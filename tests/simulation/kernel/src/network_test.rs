@@ -45,3 +45,21 @@ async fn a_restarted_machine_resets_a_sender_whose_window_is_full() {
     let error = stream.read_u8().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
+
+#[simulated]
+async fn a_restarted_machine_resets_a_connection_whose_handshake_was_unfinished() {
+    let address = SocketAddr::from((RECEIVER.address(), 7001));
+    let serve = move || block_on(hold_a_connection(address));
+    let process = call(|kernel| kernel.start_process(RECEIVER, Variables::new(), serve));
+    sleep(UNTIL_QUIET).await;
+
+    // The last packet of the handshake is still on its way when the power fails.
+    call(|kernel| kernel.link(SENDER, RECEIVER).latency = Duration::from_millis(100));
+    let mut stream = TcpStream::connect(address).await.unwrap();
+    call(|kernel| kernel.cut_power(process));
+    stream.write_u8(0).await.unwrap();
+
+    call(|kernel| kernel.start_process(RECEIVER, Variables::new(), || ()));
+    let error = stream.read_u8().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::ConnectionReset);
+}

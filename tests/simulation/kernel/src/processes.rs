@@ -123,8 +123,10 @@ impl Kernel {
         let machine = self.process(id).machine;
         self.send_packets();
         self.network.set_power(machine, false);
-        self.reset_connections_of(machine);
+        // The listeners close first, which removes their unfinished handshakes. After a reset, the
+        // stack would keep such a connection for ever, and ignore the packets of its peer.
         self.kill(id);
+        self.reset_connections_of(machine);
         self.send_packets();
         self.retransmit_to(machine);
     }
