@@ -1,11 +1,13 @@
-//! Stand-by sites: their seeding, and two forced promotions that do not know of each other.
+//! Stand-by sites: seeding, joining, and two forced promotions that do not know of each other.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use calamus_disk::{Fault, Trouble};
 use calamus_kernel::simulated;
-use calamus_proto::v1::ListReplicasRequest;
+use calamus_proto::v1::change_role_request::Change;
 use calamus_proto::v1::replicas_client::ReplicasClient;
+use calamus_proto::v1::{ChangeRoleRequest, ListReplicasRequest};
 use tokio::time::sleep;
 
 use super::{channel_to, start_with, until};
@@ -115,6 +117,23 @@ async fn a_site_that_the_winner_has_never_listed_learns_that_it_has_lost() {
     for node in loser {
         wait_until_stranded(node).await;
     }
+}
+
+#[simulated]
+async fn a_stand_by_does_not_join_with_frames_that_it_has_failed_to_store() {
+    let (members, free) = start_members("").await;
+    add_standbys(&free[..1], members, 1).await;
+    let client = load::connect_to(addresses(members)).await;
+    let trouble = Trouble::new(Fault::FailWrite).of("journal").times(100);
+    free[0].state().disk.plan(trouble);
+    client.tree("churn").put("key", "").await.unwrap();
+    // The frame arrives in this time, but the node does not restart yet.
+    sleep(Duration::from_millis(300)).await;
+
+    let mut join = ChangeRoleRequest::default();
+    join.change = Some(Change::Join(true));
+    let mut standby = ReplicasClient::new(channel_to(&free[0]));
+    standby.change_role(join).await.unwrap_err();
 }
 
 #[simulated]
