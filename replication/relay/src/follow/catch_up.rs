@@ -252,6 +252,7 @@ impl Driver {
                     self.follower.show("looking for a parent");
                     self.intake.start_over();
                     self.forget_candidates();
+                    self.overlay.seeded_by(node.clone());
                     return true;
                 }
                 Err(why) => self.complain(format!("waiting for a copy; {node}: {why}")),

@@ -247,6 +247,11 @@ impl Overlay {
         self.next_search = now + FIRST_PAUSE.mul_f32(self.random.random());
     }
 
+    /// Records that a copy from `source` is installed.
+    pub fn seeded_by(&mut self, source: Address) {
+        self.first_choice = Some(source);
+    }
+
     /// Records a message of the replica at the end of `standing.path`.
     pub fn hear_gossip(&mut self, standing: Standing, gossip: Gossip, now: Duration) {
         let Some(from) = standing.path.last().cloned() else {
@@ -402,7 +407,6 @@ impl Overlay {
             // Referrals lead away from the members, which are to be spared.
             purged.reverse();
             purged.sort_by_key(|address| self.roots.contains(address));
-            self.first_choice = purged.first().cloned();
             self.actions.push(Action::Seed { from: purged });
         }
         let doubled = FIRST_PAUSE * (1 << self.searches_in_vain.min(8));

@@ -94,6 +94,7 @@ fn the_source_of_a_copy_is_asked_first() {
     overlay.refused(&"other".into(), Vec::new(), true, at(0));
     assert_eq!(asked(&mut overlay), ["member", "other"]);
     overlay.leave_parent(at(1000));
+    overlay.seeded_by("other".into());
     overlay.tick(at(2000));
     assert_eq!(asked(&mut overlay), ["other"]);
 }
