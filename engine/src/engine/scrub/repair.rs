@@ -7,7 +7,8 @@
 //! - *A page with an unknown checksum,* damaged before this process first read it: the digest of
 //!   the finished checkpoint is a sum over all pages. After one scrub pass all other pages are
 //!   known, and the copy must contribute exactly the difference. If several pages are unknown, the
-//!   engine keeps their copies until it can check them together.
+//!   engine keeps their copies until it can check them together. The file has no digest after an
+//!   interrupted checkpoint, so the engine first finishes that.
 //! - *A page with a backlog* may also get a later version, if the backlog turns that into the
 //!   applied one. Such a copy stays in memory until a checkpoint writes the result.
 //! - *A frame:* the copy must match the chain value in memory, which covers the frame and the whole
@@ -39,7 +40,7 @@ use crate::store::versions::{Found, Image};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
-/// Why a repair failed. Nothing was written, except possibly after a disk error.
+/// Why a repair failed. The copy was not written, except possibly after a disk error.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum RepairError {
@@ -117,6 +118,13 @@ impl Engine {
     /// damaged.
     pub fn repair_page(&self, number: PageNumber, bytes: &[u8]) -> Result<(), RepairError> {
         let core = &self.core;
+        // No checkpoint may ever become due, because apply may be waiting for this page.
+        if needs_checkpoint(core, number)
+            && let Err(error) = core.checkpoint()
+        {
+            tracing::warn!(%error, "cannot finish the checkpoint that a repair needs");
+        }
+
         let _maintenance = core.maintenance.lock();
         let store = core.store();
         let part = DamagedPart::Page(number);
@@ -236,6 +244,17 @@ impl Engine {
         }
         Ok(copies)
     }
+}
+
+/// Whether only the digest can verify a copy of this page, and an interrupted checkpoint has left
+/// the file without one.
+fn needs_checkpoint(core: &Core, number: PageNumber) -> bool {
+    let _maintenance = core.maintenance.lock();
+    let store = core.store();
+    let meta = core.meta.lock().value;
+    meta.checkpoint_running()
+        && store.data.register().has_page(number)
+        && store.data.checksums().get(number).is_none()
 }
 
 fn write(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<(), StorageError> {

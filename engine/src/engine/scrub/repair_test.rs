@@ -137,6 +137,30 @@ fn copies_of_unread_pages_are_verified_by_the_digest() {
     check(&engine);
 }
 
+#[test]
+fn an_unread_page_is_repaired_after_an_interrupted_checkpoint() {
+    let (sim, engine) = filled();
+    let leaf = leaf_of(&engine);
+    let right = page_in(&sim, leaf);
+    commit(&engine, |batch| {
+        batch.create_tree("other").unwrap();
+    });
+    sim.fail_next_sync_of(&data());
+    engine.checkpoint().expect_err("the sync fails");
+    drop(engine);
+    let sim = sim.crash(CrashChoice::LoseAll);
+    sim.flip_bit(&data(), byte_of(leaf) + 5000, 1);
+
+    let engine = reopened(&sim);
+    engine.scrub_now().unwrap();
+    assert!(engine.checkpointed().log_id < engine.applied().log_id);
+    engine
+        .repair_page(PageNumber(leaf), &right)
+        .expect("the copy is correct");
+    assert!(engine.damaged().is_empty() && engine.scrub_now().unwrap().proven);
+    check(&engine);
+}
+
 /// Cuts the power at every operation of a repair. A page that is still damaged can be repaired
 /// again.
 #[test]
