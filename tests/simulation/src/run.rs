@@ -7,6 +7,7 @@
 //! 5. The nodes stop. Their directories must be sound, and their data files equal.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,7 +18,7 @@ use calamus_engine::care::check_directory;
 use calamus_engine::store::AppliedState;
 use calamus_proto::era_of;
 use rand::seq::SliceRandom;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 use tracing_subscriber::filter::Targets;
 
 use crate::cluster::{Cluster, Member, cluster, directory, machine_names, wait_until};
@@ -29,6 +30,8 @@ use crate::{databases, heap, kernel, operator, repairs, rollback, sites};
 
 /// How soon a healthy quorum must commit a write.
 const PROGRESS_LIMIT: Duration = Duration::from_secs(10);
+/// How long the manual lets a seeding wait for a source that sends nothing.
+const SILENT_SOURCE_LIMIT: Duration = Duration::from_secs(15);
 /// How long a healthy cluster may take for each of the later steps.
 const STEP_LIMIT: Duration = Duration::from_secs(100);
 /// No run takes this long unless a step hangs.
@@ -118,7 +121,7 @@ async fn direct(seed: u64, given: Given, planted: String) {
         operator::back_up_and_restore(),
     );
 
-    commit_a_write(&client).await;
+    commit_a_write(&client, &cluster().members()).await;
     catch_up().await;
     trace::note("PHASE the loads end");
     loads.end(&client).await;
@@ -148,11 +151,31 @@ async fn heal_a_quorum(faults: &mut Faults, client: &Client) {
     trace::note(format_args!("PHASE only {names:?} are healed"));
     trace::count("runs that healed only a quorum first", 1);
     faults.heal(&members);
-    commit_a_write(client).await;
+    commit_a_write(client, &members).await;
 }
 
-async fn commit_a_write(client: &Client) {
-    let began = Instant::now();
+/// For how long after `began` the healed nodes were seeding from other nodes. Each such source
+/// counts for at most [`SILENT_SOURCE_LIMIT`].
+fn time_with_faulty_sources(healed: &[&Member], began: Duration) -> Duration {
+    let mut longest = Duration::ZERO;
+    for member in healed {
+        let mut spent = Duration::ZERO;
+        let mut allowed = Duration::ZERO;
+        for (source, last_report) in &member.state().last_seeding_from {
+            let is_healed = healed.iter().any(|other| other.name == *source);
+            let is_node = cluster().machines.iter().any(|node| node.name == *source);
+            if is_node && !is_healed && *last_report > began {
+                spent = spent.max(last_report.saturating_sub(began));
+                allowed += SILENT_SOURCE_LIMIT;
+            }
+        }
+        longest = longest.max(spent.min(allowed));
+    }
+    longest
+}
+
+async fn commit_a_write(client: &Client, healed: &[&Member]) {
+    let began = kernel::now();
     let write = async {
         let put = || {
             Txn::new()
@@ -164,14 +187,20 @@ async fn commit_a_write(client: &Client) {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    require!(
-        timeout(PROGRESS_LIMIT, write).await.is_ok(),
-        "a healthy quorum has committed no write in {PROGRESS_LIMIT:?}{}",
-        cluster().describe()
-    );
+    let mut write = pin!(write);
+    let mut left = PROGRESS_LIMIT;
+    while timeout(left, &mut write).await.is_err() {
+        let limit = PROGRESS_LIMIT + time_with_faulty_sources(healed, began);
+        left = (began + limit).saturating_sub(kernel::now());
+        require!(
+            !left.is_zero(),
+            "a healthy quorum has committed no write in {limit:?}{}",
+            cluster().describe()
+        );
+    }
     trace::note(format_args!(
         "a write has committed after {:.0?}",
-        began.elapsed()
+        kernel::now().saturating_sub(began)
     ));
 }
 
