@@ -34,7 +34,7 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 const MOST_ASKED: usize = 48;
 /// How many are taken from the reserve, and from one list of referrals.
 const SAMPLE: usize = 3;
-/// A search ends when this many nodes lack the next frame.
+/// A search ends when this many nodes lack the next frame, unless the parents are fixed.
 const ENOUGH_PURGED: usize = 4;
 /// After this many searches in vain, a replica is seeded although it has a parent that is cut off.
 const SEARCHES_BEFORE_SEED: u32 = 3;
@@ -374,7 +374,9 @@ impl Overlay {
             return;
         };
         search.next_ask = now + HEDGE;
-        if search.asked.len() >= MOST_ASKED || search.purged.len() >= ENOUGH_PURGED {
+        // Fixed sources keep their order, so the source of a copy may be the last of them.
+        let needs_copy = self.parents != Parents::Fixed && search.purged.len() >= ENOUGH_PURGED;
+        if search.asked.len() >= MOST_ASKED || needs_copy {
             search.candidates.clear();
         }
         search

@@ -100,6 +100,19 @@ fn the_source_of_a_copy_is_asked_first() {
 }
 
 #[test]
+fn all_fixed_sources_are_asked_in_their_order_before_another_copy() {
+    let names = ["a", "b", "c", "d", "e"];
+    let sources = names.into_iter().map(Into::into).collect();
+    let mut overlay = Overlay::new("me".into(), Parents::Fixed, sources, 1);
+    overlay.seeded_by("e".into());
+    overlay.tick(at(0));
+    for name in ["a", "b", "c", "d"] {
+        overlay.refused(&name.into(), Vec::new(), true, at(0));
+    }
+    assert_eq!(asked(&mut overlay), names);
+}
+
+#[test]
 fn each_kind_of_parent_has_its_places() {
     let count = |places: Places, place, insists| {
         let applicant = Applicant {
