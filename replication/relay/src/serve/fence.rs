@@ -27,6 +27,7 @@ use tokio::time::timeout;
 use tonic::Status;
 
 use super::Relay;
+use crate::disk_work::blocking;
 use crate::follow::Command;
 use crate::history;
 use crate::links::{Links, in_time};
@@ -129,7 +130,8 @@ fn judge(node: &Node, forks: &[Fork]) -> Result<News, Status> {
 pub(super) async fn obey(relay: &Arc<Relay>, request: FenceRequest) -> Result<(), Status> {
     let node = relay.node.clone();
     let sources = texts(&addresses(&request.sources));
-    let fork = match judge(&node, &request.forks)? {
+    let fork: Option<history::Fork> = match judge(&node, &request.forks)? {
+        News::Known if node.is_replica() => return sync_journal(&node).await,
         News::Known => return Ok(()),
         News::Missed(fork) => Some(fork.into()),
         News::Outdone => None,
@@ -153,6 +155,10 @@ pub(super) async fn obey(relay: &Arc<Relay>, request: FenceRequest) -> Result<()
             .try_send(Command::Fence(fork, sources, reply));
         done.await
             .map_err(|_| Status::unavailable("this replica is busy"))?;
+        // The replica records nothing if the promotion has reached its log meanwhile.
+        if history::era(node.engine().log_state().last) >= fork.era {
+            sync_journal(&node).await?;
+        }
         if relay.is_changing_role().await {
             return Err(Status::unavailable(
                 "this node is restarting in another role",
@@ -171,6 +177,13 @@ pub(super) async fn obey(relay: &Arc<Relay>, request: FenceRequest) -> Result<()
     };
     let recorded = relay.restart_as(change, tell_peers(node, request)).await;
     recorded.map_err(|error| Status::unavailable(error.to_string()))
+}
+
+/// A replica's log shows a promotion before it is durable, and an answered fence is not repeated.
+async fn sync_journal(node: &Node) -> Result<(), Status> {
+    let engine = node.engine().clone();
+    let synced = blocking(move || engine.sync_journal()).await;
+    synced.map_err(|error| Status::unavailable(error.to_string()))
 }
 
 /// The promoted site may not reach all members, or know the newest.

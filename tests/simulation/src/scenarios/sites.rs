@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use calamus_disk::{Fault, Trouble};
 use calamus_kernel::simulated;
+use calamus_proto::relay::v1::relay_client::RelayClient;
+use calamus_proto::relay::v1::{FenceRequest, IdentifyRequest};
 use calamus_proto::v1::change_role_request::Change;
 use calamus_proto::v1::replicas_client::ReplicasClient;
 use calamus_proto::v1::{ChangeRoleRequest, ListReplicasRequest};
@@ -119,8 +121,8 @@ async fn a_site_that_the_winner_has_never_listed_learns_that_it_has_lost() {
     }
 }
 
-#[simulated]
-async fn a_stand_by_does_not_join_with_frames_that_it_has_failed_to_store() {
+/// Starts a cluster with a stand-by, which then fails to store a frame.
+async fn standby_with_unstored_frame() -> &'static Member {
     let (members, free) = start_members("").await;
     add_standbys(&free[..1], members, 1).await;
     let client = load::connect_to(addresses(members)).await;
@@ -129,10 +131,28 @@ async fn a_stand_by_does_not_join_with_frames_that_it_has_failed_to_store() {
     client.tree("churn").put("key", "").await.unwrap();
     // The frame arrives in this time, but the node does not restart yet.
     sleep(Duration::from_millis(300)).await;
+    &free[0]
+}
 
+#[simulated]
+async fn a_stand_by_does_not_answer_a_fence_from_frames_that_it_has_failed_to_store() {
+    let node = standby_with_unstored_frame().await;
+    let mut standby = RelayClient::new(channel_to(node));
+    let history = standby.identify(IdentifyRequest {}).await.unwrap();
+    let without_news = FenceRequest {
+        cluster_id: history.into_inner().cluster_id,
+        ..FenceRequest::default()
+    };
+    let refusal = standby.fence(without_news).await.unwrap_err();
+    assert_eq!(refusal.code(), tonic::Code::Unavailable);
+}
+
+#[simulated]
+async fn a_stand_by_does_not_join_with_frames_that_it_has_failed_to_store() {
+    let node = standby_with_unstored_frame().await;
     let mut join = ChangeRoleRequest::default();
     join.change = Some(Change::Join(true));
-    let mut standby = ReplicasClient::new(channel_to(&free[0]));
+    let mut standby = ReplicasClient::new(channel_to(node));
     standby.change_role(join).await.unwrap_err();
 }
 
