@@ -65,6 +65,10 @@ impl Child {
         }
     }
 
+    pub(super) fn note_report(&self, report: Report) {
+        *self.report.lock() = (report, Instant::now());
+    }
+
     pub fn last_report(&self) -> Report {
         self.report.lock().0
     }
@@ -148,7 +152,7 @@ impl Seat {
         let Some(up::Kind::Report(first)) = next_message(&mut messages).await? else {
             return Err(Status::invalid_argument("a report must follow the welcome"));
         };
-        *self.child.report.lock() = (first, Instant::now());
+        self.child.note_report(first);
 
         let (asked, questions) = watch::channel(0);
         tokio::select! {
@@ -163,9 +167,7 @@ impl Seat {
     async fn listen(&self, mut messages: Streaming<Up>, asked: watch::Sender<u64>) -> Ended {
         loop {
             match next_message(&mut messages).await? {
-                Some(up::Kind::Report(report)) => {
-                    *self.child.report.lock() = (report, Instant::now())
-                }
+                Some(up::Kind::Report(report)) => self.child.note_report(report),
                 Some(up::Kind::Question(number)) => {
                     asked.send_replace(number);
                 }

@@ -15,7 +15,7 @@ use crate::tree::BEAT;
 
 /// A replica that takes no frame for this long, plus the time of its copy, has died or has found
 /// another parent. The time of the copy counts because a large one takes long to install.
-const PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Moves `pin` along with the reports of the replica `name`, and drops it in the end. The feeder is
 /// weak, so that this keeps no closed database open.

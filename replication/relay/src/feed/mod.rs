@@ -6,6 +6,8 @@
 
 mod child;
 mod hold;
+#[cfg(test)]
+mod hold_test;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
