@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from calamus_client._lookout import ANSWER_SECONDS, NEWS_SECONDS, Lookout
+from calamus_client._lookout import ANSWER_SECONDS, NEWS_SECONDS, TERMS_PER_ERA, Lookout
 from calamus_client.v1.cluster_pb2 import NodeStatus
 
 
@@ -74,3 +74,19 @@ def test_a_far_node_may_be_silent_for_longer_and_the_leader_for_ever(lookout: Lo
     assert [verdict(lookout, node) for node in nodes] == [True, None, False]
     clock.now += 0.2
     assert [verdict(lookout, node) for node in nodes] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("known_era", "other_era", "still_votes", "is_rival"),
+    [(1, 1, False, True), (1, 1, True, False), (2, 1, False, False), (0, 0, False, False)],
+)
+def test_elections_of_a_rival_promotion_are_news(
+    lookout: Lookout, known_era: int, other_era: int, still_votes: bool, is_rival: bool
+) -> None:
+    known = known_era * TERMS_PER_ERA + 9
+    lower = other_era * TERMS_PER_ERA + 1
+    assert lookout.note_leader(NodeStatus(term=known, leader_address="loser"))
+    loser = NodeStatus(term=known, voter=still_votes)
+    winner = NodeStatus(term=lower, voter=True, leader_address="winner")
+    lookout.allow_for_rival([loser, winner])
+    assert lookout.note_leader(NodeStatus(term=lower + 1, leader_address="next")) == is_rival

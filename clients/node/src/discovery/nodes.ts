@@ -101,6 +101,19 @@ export class Nodes {
     for (const status of statuses) this.#noteLeader(status);
   }
 
+  /**
+   * Two promotions that know nothing of each other begin the same era, and the winner may have the
+   * lower term. So the client gives up a term that no voter in a search has.
+   */
+  allowForRival(statuses: pb.NodeStatus[]): void {
+    const voters = statuses.filter((status) => status.voter);
+    const [newest] = voters.toSorted((a, b) => Number(b.term - a.term));
+    if (!newest?.leaderAddress || newest.term >= this.elected.term) return;
+    const era = this.elected.term / TERMS_PER_ERA;
+    if (era === 0n || newest.term / TERMS_PER_ERA !== era) return;
+    this.elected = { term: newest.term, leader: newest.leaderAddress, heardAt: now() };
+  }
+
   /** Asks a node for its status, or joins the open question. A failure counts as not sent. */
   ask(peer: Peer): Promise<pb.NodeStatus> {
     peer.question ??= { askedAt: now(), answer: this.#ask(peer) };

@@ -54,9 +54,9 @@ export class Router {
   /** Finds the leader, or else any node that answers. */
   async search(avoid: readonly string[]): Promise<Peer> {
     const { answers, failures } = await this.#askAll(avoid);
-    if (answers.length > 0 && !this.nodes.clusterId) {
-      this.nodes.bind(answers.map((answer) => answer.status));
-    }
+    const statuses = answers.map((answer) => answer.status);
+    if (statuses.length > 0 && !this.nodes.clusterId) this.nodes.bind(statuses);
+    this.nodes.allowForRival(statuses);
     const wanted = answers.filter((answer) => !avoid.includes(answer.peer.address));
     const candidates = wanted.length > 0 ? wanted : answers;
     const leader = candidates.find((answer) => this.#leads(answer.status));

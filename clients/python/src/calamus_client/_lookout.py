@@ -7,7 +7,7 @@ leads in a later term, and the called node is silent or does not know of that te
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from .v1.cluster_pb2 import NodeStatus
@@ -24,6 +24,8 @@ NEWS_SECONDS = 0.02
 ANSWER_SECONDS = 0.15
 # The time limit of a question.
 QUESTION_SECONDS = 1.0
+# A forced promotion of a stand-by begins a new era.
+TERMS_PER_ERA = 1_000_000_000
 
 
 @dataclass
@@ -58,6 +60,20 @@ class Lookout:
             self.term, self._leader, self._heard_at = status.term, status.leader_address, time.monotonic()
             self._debt = 0.0
             return True
+
+    def allow_for_rival(self, statuses: Iterable[NodeStatus]) -> None:
+        """Gives up a term that no voter in a search has.
+
+        Two promotions that know nothing of each other begin the same era, and the winner may have the lower term.
+        """
+        voters = [status for status in statuses if status.voter]
+        newest = max(voters, key=lambda status: status.term, default=None)
+        if newest is None or not newest.leader_address:
+            return
+        with self._lock:
+            era_start = self.term - self.term % TERMS_PER_ERA
+            if 0 < era_start <= newest.term < self.term:
+                self.term, self._leader, self._heard_at = newest.term, newest.leader_address, time.monotonic()
 
     def note_round_trip(self, node: str, seconds: float) -> None:
         with self._lock:

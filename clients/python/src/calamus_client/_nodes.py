@@ -14,14 +14,12 @@ from google.protobuf.message import Message
 from ._errors import Failure, closed, reused_name
 from ._fork import Owner
 from ._io import Call, Holding, Inbox, Link, M, Metadata, Runtime, Stream, left
-from ._lookout import LOOK_AFTER_SECONDS, QUESTION_SECONDS, QUICK_ROUND_SECONDS, Lookout
+from ._lookout import LOOK_AFTER_SECONDS, QUESTION_SECONDS, QUICK_ROUND_SECONDS, TERMS_PER_ERA, Lookout
 from .v1.auth_pb2 import SignInRequest, SignInResponse
 from .v1.cluster_pb2 import ROLE_LEADER, NodeStatus, StatusRequest, StatusResponse
 
 ReadFrom: TypeAlias = Literal["leader", "endpoints", "spread"]
 
-# A forced promotion of a stand-by begins a new era.
-TERMS_PER_ERA = 1_000_000_000
 # The time limit of a status or a sign-in.
 PROBE_SECONDS = 3.0
 # How long a search waits for the leader once another node has answered.
@@ -387,6 +385,7 @@ class Nodes:
             message = f"the addresses belong to several clusters: {which}; give those of one"
             raise Failure("other_cluster", message, retryable=False)
         self._cluster_id = found[best].cluster_id
+        self._lookout.allow_for_rival(found.values())
         # A hung member delays the list, so only a new client waits for it.
         listing = await self._status(best, end, all_nodes=True)
         listing.on_end(lambda: self._learn(listing))
