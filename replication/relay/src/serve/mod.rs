@@ -208,13 +208,13 @@ impl Relay {
         let change = match (wanted, self.follower()) {
             (Wanted::Join(_), None) | (Wanted::StandBy(_), Some(_)) => return Ok(()),
             (Wanted::Join(_), Some(follower)) => {
+                if !follower.status().is_current {
+                    return refused("this stand-by lags");
+                }
                 // A stand-by applies frames before they are durable. If the restart lost a promotion,
                 // the node would be a member of the old timeline, and could never be added.
                 let engine = self.node.engine().clone();
                 blocking(move || engine.sync_journal()).await?;
-                if !follower.status().is_current {
-                    return refused("this stand-by lags");
-                }
                 Change::Join
             }
             (Wanted::StandBy(_), None) => {
