@@ -153,7 +153,12 @@ async fn a_stand_by_does_not_join_with_frames_that_it_has_failed_to_store() {
     let mut join = ChangeRoleRequest::default();
     join.change = Some(Change::Join(true));
     let mut standby = ReplicasClient::new(channel_to(node));
-    standby.change_role(join).await.unwrap_err();
+    let refusal = standby.change_role(join).await.unwrap_err();
+    assert_eq!(refusal.code(), tonic::Code::Internal, "{refusal}");
+    assert!(
+        refusal.message().contains("storage is stopped"),
+        "{refusal}"
+    );
 }
 
 #[simulated]
