@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 
 use boot_time::Instant;
 use calamus_engine::replica::FailPoints;
+use calamus_proto::era_of;
 use calamus_proto::relay::v1::{Mark, Roots};
 use calamus_proto::v1::Consistency;
 use calamus_replication::error::TxnError;
@@ -15,6 +16,7 @@ use calamus_replication::{Leadership, Node};
 use tokio::time::timeout;
 
 use crate::feed::{Feeder, Outlook};
+use crate::history;
 use crate::registry;
 use crate::tree::{BEAT, Places, Standing};
 
@@ -105,6 +107,11 @@ pub(super) async fn keep_registry(node: &Node, feeder: &Feeder) -> Infallible {
 }
 
 async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), TxnError> {
+    // A new member that replays an earlier era does not know yet which nodes must be fenced.
+    let era_of_vote = node.engine().vote().map_or(0, |vote| era_of(vote.term.0));
+    if history::era(node.engine().applied().log_id) < era_of_vote {
+        return Ok(());
+    }
     let Ok(recorded) = registry::standbys(node.engine()) else {
         return Ok(());
     };
@@ -120,7 +127,15 @@ async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), TxnError> {
         let mut standby =
             registry::new_standby(node.engine(), &child.wish.name, &child.wish.address);
         standby.supported_version = child.wish.supported_version;
-        let is_listed = recorded.iter().any(|other| other.name == standby.name);
+        let listed = recorded.iter().find(|other| other.name == standby.name);
+        // A child may not have stored the promotion. Only its answer to a fence proves that it has.
+        if let Some(unfenced) = listed.filter(|other| other.must_be_fenced) {
+            if unfenced.address == standby.address {
+                continue;
+            }
+            standby.must_be_fenced = true;
+        }
+        let is_listed = listed.is_some();
         // Two stand-by nodes with one name must not overwrite each other for ever.
         if is_listed && child.was_recorded.load(Ordering::Relaxed) {
             continue;

@@ -6,10 +6,11 @@ use std::time::Duration;
 use calamus_disk::{Fault, Trouble};
 use calamus_kernel::simulated;
 use calamus_proto::relay::v1::relay_client::RelayClient;
-use calamus_proto::relay::v1::{FenceRequest, IdentifyRequest};
+use calamus_proto::relay::v1::{FenceRequest, IdentifyRequest, Up, Wish, down, up};
 use calamus_proto::v1::change_role_request::Change;
 use calamus_proto::v1::replicas_client::ReplicasClient;
-use calamus_proto::v1::{ChangeRoleRequest, ListReplicasRequest};
+use calamus_proto::v1::{ChangeRoleRequest, ListReplicasRequest, Standby};
+use futures::{StreamExt, stream};
 use tokio::time::sleep;
 
 use super::{channel_to, start_with, until};
@@ -119,6 +120,65 @@ async fn a_site_that_the_winner_has_never_listed_learns_that_it_has_lost() {
     for node in loser {
         wait_until_stranded(node).await;
     }
+}
+
+/// Takes a stand-by's place below `parent` for several beats, and stores nothing.
+async fn follow_without_storing(parent: &Member, name: &str, address: String) {
+    let mut relay = RelayClient::new(channel_to(parent));
+    let history = relay.identify(IdentifyRequest {}).await.unwrap();
+    let wish = Wish {
+        history: Some(history.into_inner()),
+        name: name.to_owned(),
+        address,
+        is_standby: true,
+        ..Wish::default()
+    };
+    let first = Up {
+        kind: Some(up::Kind::Wish(wish)),
+    };
+    let messages = stream::iter([first]).chain(stream::pending());
+    let mut answers = relay.follow(messages).await.unwrap().into_inner();
+    let answer = answers.message().await.unwrap().unwrap();
+    assert!(
+        matches!(answer.kind, Some(down::Kind::Welcome(_))),
+        "{answer:?}"
+    );
+    sleep(Duration::from_secs(2)).await;
+}
+
+async fn listed_standby(member: &Member, name: &str) -> Standby {
+    let mut client = ReplicasClient::new(channel_to(member));
+    let listed = client.list(ListReplicasRequest::default()).await.unwrap();
+    let mut standbys = listed.into_inner().standbys.into_iter();
+    standbys.find(|standby| standby.name == name).unwrap()
+}
+
+#[simulated]
+async fn a_stand_by_that_follows_must_still_answer_the_fence() {
+    let (old, free) = start_members("").await;
+    add_standbys(&free[..2], old, 2).await;
+    let (promoted, other) = free[..2].split_at(1);
+    power_off(old);
+    power_off(other);
+    promote(promoted).await;
+    // The new member offers its places with a beat.
+    sleep(Duration::from_secs(1)).await;
+
+    // The stand-by comes from its own address, moves to another, and moves back.
+    let name = &other[0].name;
+    for machine in [&other[0], &free[2], &other[0]] {
+        follow_without_storing(&promoted[0], name, machine.address()).await;
+        let listed = listed_standby(&promoted[0], name).await;
+        assert!(listed.must_be_fenced);
+        assert_eq!(listed.address, machine.address());
+    }
+
+    power_on(other).await;
+    until("it answers the fence", async || {
+        let listed = listed_standby(&promoted[0], name).await;
+        (!listed.must_be_fenced).then_some(())
+    })
+    .await;
 }
 
 /// Starts a cluster with a stand-by, which then fails to store a frame.
