@@ -14,6 +14,7 @@
 //! | `isolation` | the faults of one database's folders |
 //! | `rollback` | a folder or a machine that returns to an earlier image |
 //! | `callers` | clients that know only a name or a port |
+//! | `misled` | new clients that reach a name's former database |
 //! | `lag` | nodes whose catalog grows old during a command |
 //! | `lease` | a tenant's lease |
 //! | `tenant` | the client of one database, and the promises that it checks |
@@ -23,6 +24,7 @@ pub mod disaster;
 mod isolation;
 mod lag;
 mod lease;
+mod misled;
 mod operator;
 mod rollback;
 mod tenant;

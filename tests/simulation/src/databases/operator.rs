@@ -11,6 +11,7 @@ use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 
 use super::callers::{Caller, Callers};
+use super::misled::MisledClients;
 use super::tenant::Tenant;
 use super::{PATIENCE, insist, lag};
 use crate::cluster::cluster;
@@ -89,16 +90,20 @@ impl Operator {
         let replace = async {
             first.call_during(self.drop_database(&first, None)).await;
             let second = first.call_during(self.create(name, self.home())).await;
-            first.burst().await;
+            let misled = MisledClients::connect(&second, &first).await;
+            tokio::join!(first.burst(), misled.check_calls_fail());
             if rand::random_bool(0.7) {
                 self.undrop(&first, Some(other_name)).await;
                 first.rename(other_name).await;
                 first.commit_within(PATIENCE).await;
+                misled.check_calls_fail().await;
             }
-            second
+            (second, misled)
         };
         let callers = Callers::of(Claim::Name(name.to_owned()));
-        let second = callers.call_during(lag::during(&first_id, replace)).await;
+        let (second, misled) = callers.call_during(lag::during(&first_id, replace)).await;
+        misled.check_calls_fail().await;
+        drop(misled);
         tokio::join!(self.delete(&first), second.come_to_rest());
         second
     }

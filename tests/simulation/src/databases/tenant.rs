@@ -38,7 +38,7 @@ pub struct Tenant {
     /// Set from the confirmation of a drop until the operator asks to undo it.
     pub is_dropped: Cell<bool>,
     pub name: String,
-    cluster_id: String,
+    pub cluster_id: String,
     client: Client,
     /// Only some tenants have one, because it keeps their database open.
     lease: Option<Lease>,
@@ -61,7 +61,7 @@ struct Answer {
 }
 
 /// Connects once. The manual promises the right database to a new client that reaches a node with
-/// the current catalog. `callers` checks what the other nodes do with the name.
+/// the current catalog. `misled` checks the new clients of the other nodes.
 async fn connect(name: &str, cluster_id: &str) -> Client {
     let addresses = current_nodes().await;
     let options = Options {

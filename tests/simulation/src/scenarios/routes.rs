@@ -189,6 +189,16 @@ async fn a_reused_name_leads_neither_a_call_nor_a_new_client_to_its_former_datab
         .txn(put.deadline(Duration::from_secs(2)))
         .await
         .unwrap_err();
+
+    set_isolated(nodes.stale, false);
+    let is_told = async || {
+        let put = Txn::new().put("tree", "key", "value");
+        let written = misled.txn(put.deadline(Duration::from_secs(2))).await;
+        let error = written.unwrap_err();
+        (error.failure().reason == "other_cluster").then_some(())
+    };
+    until("the client hears of the other database", is_told).await;
+    misled.tree("tree").get("key").await.unwrap_err();
 }
 
 #[simulated]
