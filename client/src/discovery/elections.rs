@@ -13,7 +13,7 @@ pub(crate) struct Elected {
     pub heard_at: Instant,
 }
 
-/// The newest term that is known to have a leader. Calls can wait for a later one.
+/// The term of the leader that the client has last believed. Calls can wait for a later one.
 #[derive(Debug)]
 pub(crate) struct Elections {
     /// Every attempt reads the term, so it has a copy that needs no lock.
@@ -39,10 +39,12 @@ impl Elections {
         self.term.load(Ordering::Relaxed)
     }
 
-    /// Records that `term` has a leader. Returns whether that is news.
+    /// Records the term of a leader that the routing believes. Returns whether that is news.
+    ///
+    /// The term may be lower than before, because a rival promotion can win with a lower term.
     pub fn note_term(&self, term: u64) -> bool {
         self.newest.send_if_modified(|newest| {
-            if term <= newest.term {
+            if term == newest.term {
                 return false;
             }
             let heard_at = Instant::now();

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use calamus_harness::Wait;
 use calamus_kernel::simulated;
+use calamus_proto::TERMS_PER_ERA;
 use futures::future::join_all;
 use tokio::time::Instant;
 
@@ -81,6 +82,27 @@ async fn a_write_at_a_replaced_leader_is_unknown_at_once_and_is_not_repeated() {
         [fakes[0].txns(), fakes[1].txns(), fakes[2].txns()],
         [1, 0, 0]
     );
+}
+
+#[simulated]
+async fn an_election_is_noticed_after_a_rival_promotion_has_won_with_a_lower_term() {
+    let fakes = cluster(3);
+    lead(&fakes, 2, TERMS_PER_ERA + 9, "cluster-1");
+    let client = connect(&fakes).await;
+    let discovery = client.discovery();
+    // Late answers with the loser's term arrive in this time.
+    tokio::time::sleep(SLOW).await;
+
+    lead(&fakes, 0, TERMS_PER_ERA + 1, "cluster-1");
+    discovery.routing().failed(&fakes[2].address);
+    let winner = fakes[0].script.lock().unwrap().status.clone();
+    assert_eq!(discovery.learn(&fakes[0].address, winner), Ok(true));
+
+    let term = discovery.elections.term();
+    lead(&fakes[1..], 0, TERMS_PER_ERA + 2, "cluster-1");
+    let replaced = discovery.gone_on_without(&fakes[0].address, term, Instant::now());
+    let in_time = tokio::time::timeout(SLOW, replaced).await;
+    in_time.expect("the client notices the election");
 }
 
 #[simulated]
