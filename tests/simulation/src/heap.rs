@@ -3,15 +3,25 @@
 //! General allocators keep a cache for each thread, which wastes the processor's cache when hundreds
 //! of threads take turns on it, and mimalloc also reads the real clock. A run is short and has one
 //! real thread, so this one only keeps a list of free blocks for each size, in huge pages.
+//!
+//! The system clears fresh pages, which can take a tenth of a run. So each job of a search lends the
+//! same memory to all its runs, as their standard input. No block relies on its earlier content.
 
 #![expect(unsafe_code, reason = "it is an allocator")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
+use std::ffi::c_void;
+use std::fs::File;
+use std::os::fd::{FromRawFd, RawFd};
+use std::os::unix::fs::FileExt;
 use std::ptr;
 
 /// Only the pages in use take memory. Beyond this, the system's allocator takes over.
 const AREA_BYTES: usize = 1 << 30;
+/// How much of the area a job lends. Most runs need less.
+const LENT_BYTES: usize = 128 << 20;
+const HUGE_PAGE_BYTES: usize = 2 << 20;
 /// Larger blocks come from the system's allocator.
 const LARGEST_BLOCK: usize = 16 << 20;
 /// Up to this size, blocks are multiples of `GRAIN`. Larger ones have four sizes for each doubling.
@@ -42,18 +52,58 @@ unsafe impl Sync for Heap {}
 /// allocator stays.
 ///
 /// # Safety
-/// It may be called once, and from then on no other real thread may allocate or free in Rust.
-pub(super) unsafe fn take_over() {
+/// It may be called once, and from then on no other real thread may allocate or free in Rust. With
+/// `is_lent`, standard input must come from [`memory_to_lend`], and no other process may be using it.
+pub(super) unsafe fn take_over(is_lent: bool) {
+    let lent = is_lent.then_some(libc::STDIN_FILENO);
+    if let Some(area) = map_area(lent) {
+        HEAP.area.set(area.cast());
+    }
+}
+
+/// Creates memory that one run after the other can use. `None` if the system gives it no huge pages.
+pub(super) fn memory_to_lend() -> Option<File> {
+    // SAFETY: the name ends with a zero.
+    let descriptor = unsafe { libc::memfd_create(c"heap".as_ptr(), libc::MFD_CLOEXEC) };
+    if descriptor < 0 {
+        return None;
+    }
+    // SAFETY: the descriptor is open, and has no other owner.
+    let memory = unsafe { File::from_raw_fd(descriptor) };
+    memory.set_len(LENT_BYTES as u64).ok()?;
+    // Linux makes no huge page out of an empty range.
+    for offset in (0..LENT_BYTES).step_by(HUGE_PAGE_BYTES) {
+        memory.write_all_at(&[0], offset as u64).ok()?;
+    }
+
+    let area = map_area(Some(descriptor))?;
+    // SAFETY: the advice does not change the content.
+    let is_huge = unsafe { libc::madvise(area, LENT_BYTES, libc::MADV_COLLAPSE) } == 0;
+    // SAFETY: nothing points into the area.
+    unsafe { libc::munmap(area, AREA_BYTES) };
+    is_huge.then_some(memory)
+}
+
+/// Maps a new area, which begins with the `lent` memory if there is any.
+fn map_area(lent: Option<RawFd>) -> Option<*mut c_void> {
     let access = libc::PROT_READ | libc::PROT_WRITE;
-    let kind = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-    // SAFETY: the mapping is new, and the advice does not change its content.
-    unsafe {
-        let area = libc::mmap(ptr::null_mut(), AREA_BYTES, access, kind, -1, 0);
-        if area != libc::MAP_FAILED {
-            libc::madvise(area, AREA_BYTES, libc::MADV_HUGEPAGE);
-            HEAP.area.set(area.cast());
+    let private = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
+    // SAFETY: the mapping is new.
+    let area = unsafe { libc::mmap(ptr::null_mut(), AREA_BYTES, access, private, -1, 0) };
+    if area == libc::MAP_FAILED {
+        return None;
+    }
+    if let Some(descriptor) = lent {
+        let shared = libc::MAP_SHARED | libc::MAP_FIXED;
+        // SAFETY: it replaces only a part of the new mapping.
+        let start = unsafe { libc::mmap(area, LENT_BYTES, access, shared, descriptor, 0) };
+        if start == libc::MAP_FAILED {
+            return None;
         }
     }
+    // SAFETY: the advice does not change the content.
+    unsafe { libc::madvise(area, AREA_BYTES, libc::MADV_HUGEPAGE) };
+    Some(area)
 }
 
 /// The class for `bytes`, and the size of its blocks.

@@ -130,6 +130,9 @@ struct Arguments {
     /// Run the first seed without a child process. The environment must be empty.
     #[arg(long)]
     in_this_process: bool,
+    /// Standard input is the memory for the heap. Only a search passes this, to its child processes.
+    #[arg(long, hide = true)]
+    lent_heap: bool,
 }
 
 fn processors() -> NonZeroUsize {
@@ -195,7 +198,7 @@ fn main() -> ExitCode {
             has_databases: arguments.databases,
             uses_layers: arguments.layers || arguments.seed.is_multiple_of(SEED_WITH_LAYERS),
         };
-        run::simulate(arguments.seed, given, planted, log);
+        run::simulate(arguments.seed, given, planted, log, arguments.lent_heap);
     }
     search::search(&arguments)
 }

@@ -41,13 +41,13 @@ const SEED_WITH_ROLLBACK: u64 = 7;
 
 /// Simulates one seed, prints its trace and its report, and ends the program.
 #[expect(unsafe_code, reason = "it changes the allocator")]
-pub fn simulate(seed: u64, given: Given, planted: String, log: Targets) -> ! {
+pub fn simulate(seed: u64, given: Given, planted: String, log: Targets, has_lent_heap: bool) -> ! {
     trace::capture(log);
     let threads = std::fs::read_dir("/proc/self/task").expect("/proc is mounted");
     assert_eq!(threads.count(), 1, "a simulation needs a program to itself");
     // SAFETY: there is no other thread, and so no earlier simulation. The kernel's further threads
-    // allocate nothing.
-    unsafe { heap::take_over() };
+    // allocate nothing. A job lends its memory to one run at a time.
+    unsafe { heap::take_over(has_lent_heap) };
     kernel::run(seed, &machine_names(), move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().expect("a runtime can start");

@@ -3,6 +3,7 @@
 //! A fresh process has fresh statics, so a seed gives the same run whatever ran before it.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::{self, Read};
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,13 +12,15 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::Arguments;
 use crate::trace::Report;
+use crate::{Arguments, heap};
 
 /// A run that takes this much real time has a thread that never waits.
 const REAL_TIME_LIMIT: Duration = Duration::from_secs(300);
 /// How many lines of its trace a failure shows.
 const LAST_LINES: usize = 40;
+/// With fewer seeds for each job, memory to lend costs more time than it saves.
+const LEAST_SEEDS_TO_LEND: u64 = 4;
 
 struct Run {
     trace: String,
@@ -39,14 +42,20 @@ pub fn search(arguments: &Arguments) -> ExitCode {
     let end = arguments.seed.saturating_add(arguments.count);
     let next = AtomicU64::new(arguments.seed);
     let totals = Mutex::new(Totals::default());
+    let seeds_per_job = arguments.count / arguments.jobs.get() as u64;
     let work = || {
+        let memory = if seeds_per_job >= LEAST_SEEDS_TO_LEND {
+            heap::memory_to_lend()
+        } else {
+            None
+        };
         loop {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             let has_failed = !totals.lock().failed_seeds.is_empty();
             if seed >= end || (has_failed && !arguments.keep_going) {
                 return;
             }
-            let run = try_seed(arguments, seed);
+            let run = try_seed(arguments, seed, memory.as_ref());
             let mut totals = totals.lock();
             print_run(arguments, seed, &run);
             totals.add(seed, run);
@@ -67,9 +76,9 @@ pub fn search(arguments: &Arguments) -> ExitCode {
     }
 }
 
-fn try_seed(arguments: &Arguments, seed: u64) -> Run {
+fn try_seed(arguments: &Arguments, seed: u64, memory: Option<&File>) -> Run {
     let run_once = || {
-        let run = run_child(arguments, seed);
+        let run = run_child(arguments, seed, memory);
         run.unwrap_or_else(|error| panic!("cannot run this program again: {error}"))
     };
     let mut run = run_once();
@@ -85,14 +94,18 @@ fn try_seed(arguments: &Arguments, seed: u64) -> Run {
     run
 }
 
-fn run_child(arguments: &Arguments, seed: u64) -> io::Result<Run> {
+fn run_child(arguments: &Arguments, seed: u64, memory: Option<&File>) -> io::Result<Run> {
     let began = Instant::now();
-    let mut child = Command::new(std::env::current_exe()?)
+    let mut command = Command::new(std::env::current_exe()?);
+    match memory {
+        Some(memory) => command.arg("--lent-heap").stdin(memory.try_clone()?),
+        None => command.stdin(Stdio::null()),
+    };
+    let mut child = command
         .arg("--in-this-process")
         .args(arguments.flags_for(seed))
         .env_clear()
         .env("GLIBC_TUNABLES", calamus_kernel::ALLOCATOR_SETTINGS)
-        .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()?;
     let mut pipe = child.stdout.take().expect("it is piped");
