@@ -35,7 +35,9 @@ use std::time::Duration;
 
 use calamus_disk::{CrashChoice, Disk};
 use calamus_engine::care::check_directory;
+use calamus_engine::small_file;
 use calamus_host::catalog::{Entry, EntryRules, State};
+use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
 use self::disaster::Disaster;
@@ -148,8 +150,9 @@ pub async fn run(seed: u64) {
     }
     // The last reports may be from before these writes have opened the copies.
     sleep(Duration::from_secs(1)).await;
-    wait_until("all copies are closed and sound", PATIENCE, || {
-        tenants.iter().all(|tenant| is_closed(&tenant.id))
+    let is_at_rest = |tenant: &Tenant| is_closed(&tenant.id) && !opens_again(&tenant.id);
+    wait_until("all copies are sound, and stay closed", PATIENCE, || {
+        tenants.iter().all(is_at_rest)
     })
     .await;
 }
@@ -273,6 +276,29 @@ fn is_closed(id: &str) -> bool {
         let copy = state.copies.iter().find(|copy| copy.id == id);
         copy.is_some_and(|copy| !copy.is_open && copy.problem.is_empty())
     })
+}
+
+/// A part of a copy's file `note`.
+#[derive(Default, Deserialize)]
+struct Note {
+    /// It is 0 until the copy has closed in an orderly way.
+    due_micros: u64,
+    lagging: Vec<String>,
+}
+
+/// Whether a holder must still open its copy, after a crash or for a holder that lags.
+fn opens_again(id: &str) -> bool {
+    let entry = entry_of(id);
+    for member in holders_of(&entry) {
+        let disk = member.state().disk.clone();
+        let stored = small_file::read_json::<Note>(&disk, &folder_of(id), "note");
+        let note = stored.ok().flatten().unwrap_or_default();
+        let holder_lags = note.lagging.iter().any(|name| entry.holder(name).is_some());
+        if note.due_micros == 0 || holder_lags {
+            return true;
+        }
+    }
+    false
 }
 
 /// Checks the disks, once the nodes have stopped.
