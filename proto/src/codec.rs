@@ -6,9 +6,9 @@
 use std::marker::PhantomData;
 
 use prost::Message;
+use prost::bytes::Buf;
 use tonic::Status;
-use tonic::codec::{BufferSettings, Codec, EncodeBuf, Encoder};
-use tonic_prost::ProstDecoder;
+use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 pub fn buffers() -> BufferSettings {
     BufferSettings::new(512, 32 << 10)
@@ -19,6 +19,13 @@ pub fn encode(message: &impl Message, buffer: &mut EncodeBuf<'_>) -> Result<(), 
     message
         .encode(buffer)
         .map_err(|error| Status::internal(error.to_string()))
+}
+
+/// Takes the message out of the buffer first. That copies nothing, and makes each step to the next
+/// field cheaper.
+pub fn decode<M: Message + Default>(buffer: &mut DecodeBuf<'_>) -> Result<M, Status> {
+    let bytes = buffer.copy_to_bytes(buffer.remaining());
+    M::decode(bytes).map_err(|error| Status::internal(error.to_string()))
 }
 
 pub struct FittedCodec<Sent, Received>(PhantomData<(Sent, Received)>);
@@ -35,14 +42,14 @@ impl<Sent: Message + 'static, Received: Message + Default + 'static> Codec
     type Encode = Sent;
     type Decode = Received;
     type Encoder = FittedEncoder<Sent>;
-    type Decoder = ProstDecoder<Received>;
+    type Decoder = FittedDecoder<Received>;
 
     fn encoder(&mut self) -> Self::Encoder {
         FittedEncoder(PhantomData)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        ProstDecoder::new(buffers())
+        FittedDecoder(PhantomData)
     }
 }
 
@@ -54,6 +61,21 @@ impl<Sent: Message> Encoder for FittedEncoder<Sent> {
 
     fn encode(&mut self, message: Sent, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         encode(&message, buffer)
+    }
+
+    fn buffer_settings(&self) -> BufferSettings {
+        buffers()
+    }
+}
+
+pub struct FittedDecoder<Received>(PhantomData<Received>);
+
+impl<Received: Message + Default> Decoder for FittedDecoder<Received> {
+    type Item = Received;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Received>, Status> {
+        decode(buffer).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {

@@ -15,7 +15,7 @@ use tonic::codegen::{Body as HttpBody, BoxFuture, StdError};
 use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 
-use crate::codec::{buffers, encode};
+use crate::codec::{buffers, decode, encode};
 
 /// A message that is about to be sent.
 pub trait Sendable: Send + Sync {
@@ -40,10 +40,7 @@ pub struct BoxCodec {
 impl BoxCodec {
     fn receiving<M: Message + Default + 'static>() -> BoxCodec {
         BoxCodec {
-            decode: |buffer| match M::decode(buffer) {
-                Ok(message) => Ok(Box::new(message)),
-                Err(error) => Err(Status::internal(error.to_string())),
-            },
+            decode: |buffer| Ok(Box::new(decode::<M>(buffer)?)),
         }
     }
 }
