@@ -510,13 +510,24 @@ impl Store {
             let base = base?;
             let old = base.checksum();
             let encoded = diff.encoded_in(bytes);
-            // The superblock is decoded from the whole page.
-            let stays_a_patch = encoded.len() <= MAX_PATCH_BYTES && diff.page != PageNumber(0);
+            let is_superblock = diff.page == PageNumber(0);
+            let stays_a_patch = if is_superblock {
+                // The rest of the page was checked when the base was decoded.
+                patch::is_within(encoded, Superblock::USED.end)
+            } else {
+                encoded.len() <= MAX_PATCH_BYTES
+            };
             if stays_a_patch && let PageRef::Version(base) = base {
                 let patch = Patch::from_encoded(encoded);
                 preview.show(&base, &patch);
                 let new = self.versions.checksum_after(diff.page, &base, &preview);
                 decoding.verify(diff.page, preview.page.checksum(), new)?;
+                if is_superblock {
+                    let page = preview.part(&base, &patch, Superblock::USED);
+                    let superblock = Superblock::decode_fields(page)
+                        .map_err(|what| explain_superblock(decoding.log_id, page, what))?;
+                    decoding.superblock = Some(superblock);
+                }
                 decoding.add(diff.page, Content::patched(base, patch), old, new);
                 continue;
             }

@@ -109,6 +109,11 @@ pub(super) fn lines(encoded: &[u8]) -> Lines {
     lines
 }
 
+/// Whether validated, encoded ranges change only the first `length` bytes of a page.
+pub(super) fn is_within(encoded: &[u8], length: usize) -> bool {
+    parts(encoded).all(|(offset, bytes)| offset + bytes.len() <= length)
+}
+
 #[inline]
 fn parts(mut encoded: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     std::iter::from_fn(move || {
@@ -143,5 +148,12 @@ impl Preview {
             to[line] = from[line];
         }
         patch.apply_to(&mut self.page);
+    }
+
+    /// Returns a page in which `part` is as in `base` after `patch`. Its other bytes mean nothing.
+    pub(super) fn part(&mut self, base: &Page, patch: &Patch, part: Range<usize>) -> &Page {
+        self.page.bytes_mut()[part.clone()].copy_from_slice(&base.bytes()[part]);
+        patch.apply_to(&mut self.page);
+        &self.page
     }
 }

@@ -54,6 +54,15 @@ pub struct Superblock {
 impl Superblock {
     /// Decodes page 0, or describes its defect. The caller verifies the checksum.
     pub fn decode(page: &Page) -> Result<Self, &'static str> {
+        let superblock = Self::decode_fields(page)?;
+        if page.bytes()[END_OFFSET..] != [0; PAGE_BYTES - END_OFFSET] {
+            return Err("the superblock has bytes after its fields");
+        }
+        Ok(superblock)
+    }
+
+    /// Like [`Self::decode`], but reads only the bytes in [`Self::USED`].
+    pub(crate) fn decode_fields(page: &Page) -> Result<Self, &'static str> {
         let bytes = page.bytes();
         if page.kind() != Some(PageKind::Superblock)
             || bytes[9..PAGE_HEADER_BYTES].iter().any(|byte| *byte != 0)
@@ -75,9 +84,6 @@ impl Superblock {
         };
         if trees.kind != TreeKind::Plain {
             return Err("the superblock has a tree of trees of the wrong kind");
-        }
-        if bytes[END_OFFSET..] != [0; PAGE_BYTES - END_OFFSET] {
-            return Err("the superblock has bytes after its fields");
         }
         Ok(Self {
             txn_id: TxnId(u64_at(bytes, 32)),
