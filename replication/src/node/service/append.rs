@@ -1,27 +1,103 @@
 //! A follower's answers to appends and heartbeats.
 
 use std::sync::Arc;
+use std::task::Poll;
 
 use calamus_disk::ids::Term;
 use calamus_engine::journal::{Frame, FrameKind};
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
-use futures::StreamExt;
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{ChainCheck, MemberService, ResponseStream, RpcResult, fatal};
+use super::{CertifiedName, ChainCheck, MemberService, ResponseStream, RpcResult, fatal};
+use crate::election::leader_contact::Connected;
 use crate::raft::budget::Budget;
 use crate::raft::lost_writes;
 use crate::raft::space::number_of;
-use crate::transport::{AbortOnDrop, streams};
+use crate::transport::streams;
 use crate::types::{self, Entry, TypeConfig};
 
 /// How often a follower asks whether its engine still makes room on the disk.
 const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(5);
+
+/// The requests of one append stream, checked for the core. The first refusal ends them.
+struct Requests {
+    service: Arc<MemberService>,
+    sender: Option<CertifiedName>,
+    messages: BoxStream<'static, Result<wire::AppendRequest, Status>>,
+    chain: ChainCheck,
+    budget: Arc<Budget>,
+    refusal: Arc<Mutex<Option<Status>>>,
+    _connected: Connected,
+}
+
+impl Requests {
+    fn new(service: Arc<MemberService>, call: Request<Streaming<wire::AppendRequest>>) -> Self {
+        let limit_bytes = service.core.config.unacknowledged_bytes;
+        let sender = call.extensions().get().cloned();
+        let messages = if service.core.is_in_group() {
+            streams::read_ahead(call.into_inner(), limit_bytes)
+        } else {
+            call.into_inner().boxed()
+        };
+        Self {
+            sender,
+            messages,
+            chain: ChainCheck::new(service.engine.clone()),
+            budget: Arc::new(Budget::new(limit_bytes)),
+            refusal: Arc::default(),
+            _connected: service.election.leader_contact.connected(),
+            service,
+        }
+    }
+
+    fn into_stream(self) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> {
+        // Without the box, `unfold` would copy the state for each request.
+        stream::unfold(Box::new(self), |mut requests| async move {
+            match requests.next().await {
+                Ok(request) => Some((request?, requests)),
+                Err(refusal) => {
+                    *requests.refusal.lock() = Some(refusal);
+                    None
+                }
+            }
+        })
+    }
+
+    async fn next(&mut self) -> Result<Option<AppendEntriesRequest<TypeConfig>>, Status> {
+        if self.refusal.lock().is_some() {
+            return Ok(None);
+        }
+        let Some(message) = self.messages.next().await.transpose()? else {
+            return Ok(None);
+        };
+        let service = &self.service;
+        service.check_name(self.sender.as_ref(), message.envelope.as_ref())?;
+        let bytes = message
+            .frames
+            .iter()
+            .map(|frame| frame.header.len() + frame.payload.len())
+            .sum();
+        let mut request = service.append_request(message, &mut self.chain)?;
+
+        while !request.entries.is_empty() && service.engine.is_making_room() {
+            tokio::time::sleep(ROOM_POLL).await;
+        }
+        if let Some(refusal) = service.fit(&mut request, self.budget.in_flight()) {
+            if request.entries.is_empty() {
+                return Err(refusal);
+            }
+            // The entries that fit are the last of this stream.
+            *self.refusal.lock() = Some(refusal);
+        }
+        self.budget.take(bytes).await;
+        Ok(Some(request))
+    }
+}
 
 impl MemberService {
     /// Answers a leader's append stream.
@@ -30,86 +106,25 @@ impl MemberService {
         request: Request<Streaming<wire::AppendRequest>>,
     ) -> RpcResult<ResponseStream<wire::AppendResponse>> {
         self.check_is_open()?;
-        let (checked, requests) = mpsc::channel(1);
-        let budget = Arc::new(Budget::new(self.core.config.unacknowledged_bytes));
-        let refusal = Arc::new(Mutex::new(None));
-        let reading = {
-            let service = self.clone();
-            let budget = Arc::clone(&budget);
-            let refusal = Arc::clone(&refusal);
-            let connected = self.election.leader_contact.connected();
-            AbortOnDrop(tokio::spawn(async move {
-                let _connected = connected;
-                let result = service.read_requests(request, checked, budget).await;
-                *refusal.lock() = result.err();
-            }))
-        };
-        let results = Box::pin(self.core.raft.stream_append(ReceiverStream::new(requests)));
-        let state = (self.clone(), results, budget, refusal, reading);
-        let answers = futures::stream::unfold(
-            state,
-            |(service, mut results, budget, refusal, reading)| async move {
-                let answer = match results.next().await {
-                    Some(Ok(result)) => {
-                        budget.answered();
-                        Ok(service.stream_response(result))
-                    }
-                    Some(Err(error)) => Err(fatal(&error)),
-                    // All valid requests are answered. Now report the rejection, if any.
-                    None => Err(refusal.lock().take()?),
-                };
-                Some((answer, (service, results, budget, refusal, reading)))
-            },
-        );
+        let requests = Requests::new(self.clone(), request);
+        let budget = Arc::clone(&requests.budget);
+        let refusal = Arc::clone(&requests.refusal);
+        let service = self.clone();
+        let results = self.core.raft.stream_append(requests.into_stream());
+        let accepted = results.map(move |result| {
+            let result = result.map_err(fatal)?;
+            budget.answered();
+            Ok(service.stream_response(result))
+        });
+        // The refusal, if any, follows the answers to all valid requests.
+        let refused = stream::poll_fn(move |_| Poll::Ready(refusal.lock().take().map(Err)));
+        let answers = accepted.chain(refused);
         if self.core.is_in_group() {
             let core = self.core.clone();
             let stopped = async move { core.stopped().await };
             return Ok(Response::new(answers.take_until(stopped).boxed()));
         }
         Ok(Response::new(answers.boxed()))
-    }
-
-    /// Checks each request and passes it to the core. The first invalid request ends the stream.
-    async fn read_requests(
-        &self,
-        inbound: Request<Streaming<wire::AppendRequest>>,
-        checked: mpsc::Sender<AppendEntriesRequest<TypeConfig>>,
-        budget: Arc<Budget>,
-    ) -> Result<(), Status> {
-        let mut chain = ChainCheck::new(self.engine.clone());
-        let name = inbound.extensions().get().cloned();
-        let inbound = inbound.into_inner();
-        let mut inbound = if self.core.is_in_group() {
-            streams::read_ahead(inbound, self.core.config.unacknowledged_bytes).left_stream()
-        } else {
-            inbound.right_stream()
-        };
-        while let Some(message) = inbound.next().await.transpose()? {
-            self.check_name(name.as_ref(), message.envelope.as_ref())?;
-            let bytes = message
-                .frames
-                .iter()
-                .map(|frame| frame.header.len() + frame.payload.len())
-                .sum();
-            let mut request = self.append_request(message, &mut chain)?;
-            while !request.entries.is_empty() && self.engine.is_making_room() {
-                tokio::time::sleep(ROOM_POLL).await;
-            }
-            let refusal = self.fit(&mut request, budget.in_flight());
-            if request.entries.is_empty()
-                && let Some(refusal) = &refusal
-            {
-                return Err(refusal.clone());
-            }
-            budget.take(bytes).await;
-            if checked.send(request).await.is_err() {
-                return Ok(());
-            }
-            if let Some(refusal) = refusal {
-                return Err(refusal);
-            }
-        }
-        Ok(())
     }
 
     fn append_request(
