@@ -35,7 +35,7 @@
 //! because it sends entries before it has synced them. `docs/operations/membership.md` lists the
 //! rollbacks that go undetected.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use calamus_disk::ids::{LogId, RaftId, Term};
@@ -74,7 +74,7 @@ pub(crate) fn forgotten_candidacy(
 
 /// The promises of all peers.
 #[derive(Default)]
-pub(crate) struct Promises(Mutex<HashMap<RaftId, Promise>>);
+pub(crate) struct Promises(Mutex<BTreeMap<RaftId, Promise>>);
 
 impl Promises {
     /// Records that a peer voted for this node.

@@ -4,7 +4,7 @@
 //! Nothing here decides anything. The log store, the network client and the state machine report to
 //! `Timings`, and only metrics and log lines read it.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
@@ -52,7 +52,7 @@ pub(crate) struct Timings {
 struct Recent {
     frames: VecDeque<FrameTrace>,
     milestones: VecDeque<(LogIndex, Instant)>,
-    round_trips: HashMap<RaftId, Histogram>,
+    round_trips: BTreeMap<RaftId, Histogram>,
 }
 
 impl Recent {

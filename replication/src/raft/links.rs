@@ -9,7 +9,7 @@
 //! without addresses, which touches neither the consensus nor the disk. It has a connection of its
 //! own, so it delays no vote and no heartbeat.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -48,7 +48,7 @@ pub(crate) struct Link {
 /// The figures of all peers.
 #[derive(Default)]
 pub(crate) struct Links {
-    by_peer: Mutex<HashMap<RaftId, Link>>,
+    by_peer: Mutex<BTreeMap<RaftId, Link>>,
     /// The raft id that has sent the last append or heartbeat. An answer does not name its
     /// recipient.
     appender: AtomicU64,
@@ -94,7 +94,7 @@ pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
         tokio::time::sleep(PING_INTERVAL).await;
         interval = GROUP_PING_INTERVAL;
     }
-    let mut lines = HashMap::new();
+    let mut lines = BTreeMap::new();
     loop {
         lines = ping_round(peers, lines).await;
         tokio::time::sleep(interval).await;
@@ -103,10 +103,10 @@ pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
 
 /// Pings the other members once, on new connections.
 pub(crate) async fn ping_now(peers: &Peers) {
-    ping_round(peers, HashMap::new()).await;
+    ping_round(peers, BTreeMap::new()).await;
 }
 
-async fn ping_round(peers: &Peers, mut lines: HashMap<RaftId, Line>) -> HashMap<RaftId, Line> {
+async fn ping_round(peers: &Peers, mut lines: BTreeMap<RaftId, Line>) -> BTreeMap<RaftId, Line> {
     let members = peers.members().into_iter().map(|(id, _)| id);
     let others = members.filter(|id| *id != peers.this());
     let pings: Vec<_> = others

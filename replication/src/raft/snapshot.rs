@@ -9,7 +9,7 @@
 //! While the follower seeds itself, a [`SeedHold`] keeps the leader from purging the entries that
 //! it needs next.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -98,7 +98,7 @@ const ABOUT_AS_FAR: u64 = 256;
 
 /// The log position that each peer last reported to this leader.
 #[derive(Default)]
-pub(crate) struct PeerPositions(Mutex<HashMap<RaftId, PeerPosition>>);
+pub(crate) struct PeerPositions(Mutex<BTreeMap<RaftId, PeerPosition>>);
 
 #[derive(Clone, Copy)]
 struct PeerPosition {
@@ -172,7 +172,7 @@ pub struct SeedHolds(Arc<Mutex<Holds>>);
 #[derive(Default)]
 struct Holds {
     next: u64,
-    held: HashMap<u64, Vec<LogIndex>>,
+    held: BTreeMap<u64, Vec<LogIndex>>,
 }
 
 impl SeedHolds {

@@ -19,7 +19,7 @@
 //! the leader retries as for an unreachable peer. A later rejection is impossible, because a
 //! journal error would stop the node.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use calamus_engine::replica::{LEAST_ORDINARY_FRAME_BYTES, Space, SpaceLevel};
@@ -41,10 +41,10 @@ struct SpaceReport {
 #[derive(Default)]
 pub(crate) struct Spaces {
     own: Mutex<Space>,
-    reports: Mutex<HashMap<u64, SpaceReport>>,
+    reports: Mutex<BTreeMap<u64, SpaceReport>>,
     /// The bytes that each peer has last reported as available.
-    available: Mutex<HashMap<u64, u64>>,
-    refused: Mutex<HashMap<u64, Instant>>,
+    available: Mutex<BTreeMap<u64, u64>>,
+    refused: Mutex<BTreeMap<u64, Instant>>,
 }
 
 /// Decodes a level. An unknown level from a later version counts as full, to be safe.
