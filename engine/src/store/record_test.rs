@@ -12,10 +12,12 @@ use crate::engine::rig_test::{append, commit, create};
 use crate::journal::format::{Frame, FrameKind, Payload};
 use crate::store::ApplyError;
 use crate::store::record::{Counts, RECORD_HEADER_BYTES, Record, RecordWriter};
+use crate::tree::page::superblock::{NEWEST_FORMAT, Superblock};
 use crate::tree::page::{Page, checksum};
 
 const RECORD_VERSION_OFFSET: usize = 4;
 const SUPERBLOCK_VERSION_OFFSET: usize = 24;
+const SUPERBLOCK_PAGE_COUNT_OFFSET: usize = 28;
 const LAST_TXN_OFFSET: usize = 24;
 const FREED_COUNT_OFFSET: usize = 80;
 
@@ -168,6 +170,80 @@ fn an_older_format_version_is_not_called_newer() {
     for message in [rejection_of_record(1), rejection_of_superblock(1)] {
         assert!(message.contains("unknown format version"), "{message}");
         assert!(!message.contains("newer"), "{message}");
+    }
+}
+
+/// A record in place of `next` that has only a diff of page 0, which writes `value` at `offset`.
+/// Its checksum and its digest are right.
+fn superblock_diff(follower: &Engine, next: &[u8], offset: usize, value: u32) -> Vec<u8> {
+    let number = PageNumber(0);
+    let mut header = Record::decode_header(next).expect("sound");
+    let store = follower.core.store();
+    let base = store.page_at(number, header.builds_on).expect("readable");
+
+    let mut superblock = Superblock::decode(&base).expect("sound");
+    superblock.txn_id = header.last_txn;
+    superblock.wall_time_micros = header.wall_time_micros;
+    let mut page = Page::zeroed();
+    superblock.encode(&mut page);
+    page.bytes_mut()[offset..offset + 4].copy_from_slice(&value.to_le_bytes());
+    checksum::seal(number, &mut page);
+    header.digest = header
+        .base_digest
+        .replace(number, base.checksum(), page.checksum());
+
+    let changed: Vec<usize> = (0..page.bytes().len())
+        .filter(|at| page.bytes()[*at] != base.bytes()[*at])
+        .collect();
+    let mut record = RecordWriter::new(0);
+    record.put_u32(0);
+    record.put_u16(changed.len());
+    record.put_u16(0);
+    for at in changed {
+        record.put_u16(at);
+        record.put_u16(1);
+        record.put(&[page.bytes()[at]]);
+    }
+    let counts = Counts {
+        freed: 0,
+        full: 0,
+        diffs: 1,
+        names: 0,
+        operations: 0,
+    };
+    record.finish(&header, counts).to_vec()
+}
+
+/// The message for a [`superblock_diff`], from a follower with page 0 in memory or in its file.
+fn rejection_of_diff(offset: usize, value: u32, is_in_memory: bool) -> String {
+    let (follower, next) = next_record();
+    if !is_in_memory {
+        follower.checkpoint().expect("written");
+    }
+    let store = follower.core.store();
+    assert_eq!(store.versions.has_any(PageNumber(0)), is_in_memory);
+
+    let record = superblock_diff(&follower, &next, offset, value);
+    rejection(&follower, record)
+}
+
+/// A diff to a page 0 in memory may stay a patch, of which only the fields are decoded.
+#[test]
+fn a_bad_superblock_diff_gives_the_same_error_in_memory_and_in_the_file() {
+    let cases = [
+        (Superblock::USED.end, 1, "bytes after its fields"),
+        (SUPERBLOCK_PAGE_COUNT_OFFSET, 1, "an impossible page count"),
+        (
+            SUPERBLOCK_VERSION_OFFSET,
+            NEWEST_FORMAT + 1,
+            "a newer version of Calamus wrote it",
+        ),
+    ];
+    for (offset, value, expected) in cases {
+        let in_memory = rejection_of_diff(offset, value, true);
+        let in_file = rejection_of_diff(offset, value, false);
+        assert!(in_file.contains(expected), "{in_file}");
+        assert_eq!(in_memory, in_file);
     }
 }
 
