@@ -346,6 +346,9 @@ impl NodeFile {
         let path = self.file.path();
         self.member.before_sync(path);
         if self.has_unsynced_overwrite.swap(false, Ordering::Relaxed) {
+            if has_component(path, "journal") {
+                self.member.check_journal_overwrite(path);
+            }
             self.member.before_overwrite_is_durable(path);
         }
     }

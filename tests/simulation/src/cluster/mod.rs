@@ -6,6 +6,7 @@
 //! | `disk` | its disk, which takes time, and can cut the power at a chosen call |
 //! | `queue` | the journal's queued writes, which can outlive their process |
 //! | `renames` | the rules for a rename that is not durable yet |
+//! | `overwrites` | the same for a write that goes back in a journal |
 //! | `rot` | flips bits |
 //! | `probe` | a feature in each node that reports its state, and takes backups |
 //! | `ledger` | the rules that hold between all nodes at all times |
@@ -20,6 +21,7 @@ pub mod last_copy;
 mod ledger;
 mod member;
 pub mod named;
+mod overwrites;
 mod probe;
 mod queue;
 mod renames;
