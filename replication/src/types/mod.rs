@@ -11,6 +11,8 @@
 
 pub mod codec;
 pub(crate) mod members;
+mod runtime;
+mod watch;
 
 use std::fmt;
 
@@ -19,7 +21,7 @@ use calamus_engine::journal::{Frame, FrameError, FrameHeader, FrameKind, Payload
 use calamus_engine::replica::Vote;
 use calamus_proto::raft::v1 as wire;
 use openraft::entry::{EntryPayload, RaftEntry};
-use openraft::impls::{BoxedErrorSource, TokioRuntime, leader_id_std};
+use openraft::impls::{BoxedErrorSource, leader_id_std};
 use openraft::raft::ClientWriteResult;
 use openraft::vote::{RaftLeaderId, RaftVote as _};
 use openraft::{ChangeMembers, OptionalSend, RaftTypeConfig};
@@ -51,7 +53,7 @@ pub type EntryBody = EntryPayload<Proposal, Membership>;
 pub struct TypeConfig;
 
 impl RaftTypeConfig for TypeConfig {
-    type AsyncRuntime = TokioRuntime;
+    type AsyncRuntime = runtime::Runtime;
     /// The default holds one entry inline. That enlarges each of openraft's commands, and a write
     /// copies those many times.
     type Batch<T>

@@ -110,6 +110,7 @@ impl MemberService {
         let budget = Arc::clone(&requests.budget);
         let refusal = Arc::clone(&requests.refusal);
         let service = self.clone();
+        // openraft drops the requests when their results are dropped.
         let results = self.core.raft.stream_append(requests.into_stream());
         let accepted = results.map(move |result| {
             let result = result.map_err(fatal)?;
