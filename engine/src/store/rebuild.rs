@@ -71,7 +71,7 @@ impl Store {
     /// lock.
     #[inline]
     pub(crate) fn should_defer(&self, number: PageNumber, diff_bytes: usize) -> bool {
-        // The superblock is decoded from the whole page.
+        // The superblock is decoded at once.
         if diff_bytes > MAX_PATCH_BYTES || number == PageNumber(0) {
             return false;
         }

@@ -382,12 +382,13 @@ impl VersionTable {
             .is_some_and(|history| history.sums.is_some())
     }
 
-    /// Flips a bit of every patched page, as faulty memory would.
+    /// Flips a bit of every patched page but the superblock, as faulty memory would.
     #[cfg(test)]
     pub(crate) fn damage_patched_pages(&self, offset: usize) {
         for shard in &self.shards {
-            for history in shard.write().values_mut() {
-                if history.sums.is_some()
+            for (number, history) in shard.write().iter_mut() {
+                if *number != PageNumber(0)
+                    && history.sums.is_some()
                     && let Some(version) = history.versions.last_mut()
                     && let Image::Page(page) = &mut version.content.image
                 {
