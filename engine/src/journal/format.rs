@@ -78,6 +78,7 @@
 //! ```
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex, NEVER_REACHED, Term};
@@ -300,9 +301,12 @@ impl Payload {
     }
 }
 
-/// One log entry: a header and a verified payload.
+/// One log entry: a header and a verified payload. Clones share both.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Frame {
+pub struct Frame(Arc<FrameParts>);
+
+#[derive(Debug, PartialEq, Eq)]
+struct FrameParts {
     header: [u8; FRAME_HEADER_BYTES],
     kind: FrameKind,
     log_id: LogId,
@@ -454,14 +458,14 @@ impl FrameHeader {
             chain,
             ..
         } = self;
-        Ok(Frame {
+        Ok(Frame(Arc::new(FrameParts {
             header,
             kind,
             log_id,
             commit,
             chain,
             payload,
-        })
+        })))
     }
 }
 
@@ -496,62 +500,62 @@ impl Frame {
         header[CHAIN_OFFSET..CHAIN_OFFSET + 8].copy_from_slice(&chain.to_le_bytes());
         let crc = crc32fast::hash(&header[..HEADER_CRC_OFFSET]);
         header[HEADER_CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
-        Self {
+        Self(Arc::new(FrameParts {
             header,
             kind,
             log_id,
             commit,
             chain,
             payload,
-        }
+        }))
     }
 
     /// Whether this frame follows one with chain value `previous_chain`.
     #[must_use]
     pub fn follows(&self, previous_chain: u64) -> bool {
-        xxh3_64_with_seed(&self.header[..CHAIN_OFFSET], previous_chain) == self.chain
+        xxh3_64_with_seed(&self.0.header[..CHAIN_OFFSET], previous_chain) == self.0.chain
     }
 
     /// The header as bytes.
     #[must_use]
     pub fn header(&self) -> &[u8; FRAME_HEADER_BYTES] {
-        &self.header
+        &self.0.header
     }
 
     /// The kind of payload.
     #[must_use]
     pub fn kind(&self) -> FrameKind {
-        self.kind
+        self.0.kind
     }
 
     /// The log id.
     #[must_use]
     pub fn log_id(&self) -> LogId {
-        self.log_id
+        self.0.log_id
     }
 
     /// The highest index known committed by the leader when it encoded the frame.
     #[must_use]
     pub fn commit(&self) -> Option<LogIndex> {
-        self.commit
+        self.0.commit
     }
 
     /// The chain value after this frame.
     #[must_use]
     pub fn chain(&self) -> u64 {
-        self.chain
+        self.0.chain
     }
 
     /// The payload.
     #[must_use]
     pub fn payload(&self) -> &Payload {
-        &self.payload
+        &self.0.payload
     }
 
     /// The length of the whole frame, in bytes, padding included.
     #[must_use]
     pub fn frame_bytes(&self) -> usize {
-        frame_bytes(self.payload.bytes.len())
+        frame_bytes(self.0.payload.bytes.len())
     }
 }
 
