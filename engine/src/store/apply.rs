@@ -505,7 +505,7 @@ impl Store {
             .flat_map(|group| self.prefetched(group, bytes))
             .map(|diff| (diff, self.page_at(diff.page, snapshot)))
             .peekable();
-        let mut preview = Preview::new();
+        let mut preview = self.preview.lock();
         while let Some((diff, base)) = bases.next() {
             let base = base?;
             let old = base.checksum();

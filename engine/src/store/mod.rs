@@ -164,6 +164,8 @@ pub struct Store {
     pub(crate) readers: Readers<View>,
     pub(crate) head: Mutex<Head>,
     pub(crate) batch_lock: Arc<Mutex<()>>,
+    /// Serves the decoding of all records, so that none has to clear a page for it.
+    preview: Mutex<patch::Preview>,
     pub(crate) journal: Journal,
     pub(crate) counters: Arc<Counters>,
     pub(crate) limits: StoreLimits,
@@ -225,6 +227,7 @@ impl Store {
             readers: Readers::new(view.applied.txn_id, view.clone()),
             head: Mutex::new(Head::new(view)),
             batch_lock: Arc::default(),
+            preview: Mutex::new(patch::Preview::new()),
             journal,
             counters,
             limits,
