@@ -174,6 +174,20 @@ fn time_with_faulty_sources(healed: &[&Member], began: Duration) -> Duration {
     longest
 }
 
+/// For how long after `began` the operator's stops left the healed nodes without a quorum. A stop
+/// counts only once it has ended, so one that hangs excuses nothing.
+fn time_with_stops(healed: &[&Member], began: Duration) -> Duration {
+    let mut ends = Vec::new();
+    for member in healed {
+        ends.push(member.state().stopped_at);
+    }
+    ends.sort_unstable();
+    let quorum = cluster().members().len() / 2 + 1;
+    ends.truncate(quorum);
+    let last_end = ends.pop().unwrap_or_default();
+    last_end.saturating_sub(began)
+}
+
 async fn commit_a_write(client: &Client, healed: &[&Member]) {
     let began = kernel::now();
     let write = async {
@@ -190,7 +204,10 @@ async fn commit_a_write(client: &Client, healed: &[&Member]) {
     let mut write = pin!(write);
     let mut left = PROGRESS_LIMIT;
     while timeout(left, &mut write).await.is_err() {
-        let limit = PROGRESS_LIMIT + time_with_faulty_sources(healed, began);
+        let mut limit = PROGRESS_LIMIT + time_with_faulty_sources(healed, began);
+        if began + limit <= kernel::now() {
+            limit = limit.max(PROGRESS_LIMIT + time_with_stops(healed, began));
+        }
         left = (began + limit).saturating_sub(kernel::now());
         require!(
             !left.is_zero(),

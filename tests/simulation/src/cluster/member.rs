@@ -71,6 +71,10 @@ pub struct State {
     /// Requests to the probe.
     pub is_asked_to_stop: bool,
     pub is_asked_for_backup: bool,
+    /// Whether the probe has told the running process to stop.
+    pub(super) is_stopping: bool,
+    /// When the last process ended that was told to stop.
+    pub stopped_at: Duration,
 
     /// The last report of a probe, perhaps of an earlier process.
     pub view: Option<View>,
@@ -120,6 +124,8 @@ impl Member {
             scrubs_fast: plan.faults.contains(&Kind::Rot) && !plan.has_databases,
             is_asked_to_stop: false,
             is_asked_for_backup: false,
+            is_stopping: false,
+            stopped_at: Duration::ZERO,
             view: None,
             has_reported: false,
             last_seeding_from: BTreeMap::new(),
@@ -406,5 +412,9 @@ impl State {
         self.copies.clear();
         self.is_asked_to_stop = false;
         self.is_asked_for_backup = false;
+        if self.is_stopping {
+            self.is_stopping = false;
+            self.stopped_at = kernel::now();
+        }
     }
 }

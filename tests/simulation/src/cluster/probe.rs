@@ -146,6 +146,7 @@ async fn report_state(member: &'static Member, database: Arc<Database>) -> Infal
             if cluster().is_ending.load(Ordering::Relaxed) {
                 verify_layers(member, node.engine());
             }
+            member.state().is_stopping = true;
             database.config.overrides.stop.notify_one();
         }
         node.next_tick(POLL).await;
