@@ -11,6 +11,10 @@
 //! reseeds the node. It stops earlier, after [`STALLED`], if apply is blocked and no other member
 //! has the page, because the others only move further ahead.
 //!
+//! A leader also stops after [`STALLED`] if a quorum has never received its damaged frame. It can
+//! neither commit nor hand over, and its longer log would win each election. The frame is not
+//! committed, so that quorum continues without it.
+//!
 //! A wrong digest and damaged journal blocks other than frames cannot be repaired. The log explains
 //! what to do.
 
@@ -29,9 +33,10 @@ use crate::consensus::StopCause;
 use crate::raft::core::Core;
 use crate::raft::log_store::REPAIR_POLL;
 use crate::raft::peers::{Lane, Peers};
+use crate::raft::rounds::is_quorum;
 use crate::types;
 
-/// How long apply may be blocked by a damaged page that no member can supply.
+/// How long apply may be blocked by a damaged part that no member can supply.
 const STALLED: Duration = Duration::from_secs(2);
 /// The poll interval doubles up to this limit while no member can help.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
@@ -41,7 +46,7 @@ const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn run(engine: Engine, core: Core) {
     let mut wait = REPAIR_POLL;
     let mut round = 0_usize;
-    // The applied entry, and the time since which a page has been unobtainable at that entry.
+    // The applied entry, and the time since which a part has been unobtainable at that entry.
     let mut stalled: Option<(Option<LogId>, Instant)> = None;
     let mut tick = core.ticks(REPAIR_POLL);
     while core.runs_after(tick.tick()).await {
@@ -55,6 +60,7 @@ pub(crate) async fn run(engine: Engine, core: Core) {
             repaired,
             undecided,
             gone,
+            unsent,
         } = repair_all(&engine, &core, round).await;
         wait = if repaired {
             REPAIR_POLL
@@ -64,15 +70,19 @@ pub(crate) async fn run(engine: Engine, core: Core) {
         let applied = engine.applied().log_id;
         let is_stuck =
             !repaired && !undecided && applied < engine.log_state().last && !core.leads_a_quorum();
-        match (gone, stalled) {
-            _ if !is_stuck => stalled = None,
+        let obstacle = match (gone, unsent) {
+            (Some(number), _) if is_stuck => Some(format!(
+                "page {number} is damaged, and no other node has that version of it any more"
+            )),
+            (_, Some(frame)) => Some(format!(
+                "frame {frame} is damaged, and a quorum has never received it"
+            )),
+            _ => None,
+        };
+        match (obstacle, stalled) {
             (None, _) => stalled = None,
-            (Some(number), Some((at, since))) if at == applied => {
+            (Some(why), Some((at, since))) if at == applied => {
                 if since.elapsed() >= STALLED {
-                    let why = format!(
-                        "page {number} is damaged, and no other node has that version of it any \
-                         more"
-                    );
                     return core.shutdown_with_cause(StopCause::Damage, &why).await;
                 }
             }
@@ -94,6 +104,8 @@ struct Attempt {
     undecided: bool,
     /// A page that no member can supply, if seeding could replace it.
     gone: Option<PageNumber>,
+    /// A frame that keeps this leader from committing.
+    unsent: Option<LogId>,
 }
 
 async fn repair_all(engine: &Engine, core: &Core, round: usize) -> Attempt {
@@ -131,7 +143,14 @@ async fn repair_all(engine: &Engine, core: &Core, round: usize) -> Attempt {
                 Fetched::Gone if donors.members.len() >= 2 => attempt.gone = Some(number),
                 Fetched::Gone => {}
             },
-            DamagedPart::Frame(log_id) => attempt.repaired |= donors.frame(log_id).await,
+            DamagedPart::Frame(log_id) => match donors.frame(log_id).await {
+                Ok(()) => attempt.repaired = true,
+                Err(lacking) => {
+                    if blocks_commits(engine, core, log_id, &lacking) {
+                        attempt.unsent = Some(log_id);
+                    }
+                }
+            },
             _ => {}
         }
     }
@@ -139,6 +158,19 @@ async fn repair_all(engine: &Engine, core: &Core, round: usize) -> Attempt {
         overwrite_damage(engine.clone()).await;
     }
     attempt
+}
+
+/// Whether this node is elected, and has yet to send `frame` to a quorum of the other voters. The
+/// members in `lacking` have answered that they do not have it.
+fn blocks_commits(engine: &Engine, core: &Core, frame: LogId, lacking: &[RaftId]) -> bool {
+    if !core.is_elected() || engine.applied().log_id >= Some(frame) {
+        return false;
+    }
+    // A voter that has purged the frame lacks it too, but does not need it.
+    let needs_frame =
+        |id: u64| lacking.contains(&RaftId(id)) && core.progress(id).matched < Some(frame.index);
+    let membership = core.membership();
+    is_quorum(membership.membership().get_joint_config(), needs_frame)
 }
 
 async fn overwrite_damage(engine: Engine) {
@@ -254,11 +286,16 @@ impl Donors<'_> {
         Ok(response.into_inner().copies)
     }
 
-    async fn frame(&self, log_id: LogId) -> bool {
+    /// Repairs a frame. The error lists the members that have answered that they lack it.
+    async fn frame(&self, log_id: LogId) -> Result<(), Vec<RaftId>> {
+        let mut lacking = Vec::new();
         for member in &self.members {
             let raw = match self.raw_frame(*member, log_id).await {
                 Ok(Some(raw)) => raw,
-                Ok(None) => continue,
+                Ok(None) => {
+                    lacking.push(*member);
+                    continue;
+                }
                 Err(error) => {
                     tracing::warn!(
                         member = %member.0,
@@ -280,9 +317,9 @@ impl Donors<'_> {
                         from = %member.0,
                         "a damaged frame is repaired"
                     );
-                    return true;
+                    return Ok(());
                 }
-                Ok(Err(RepairError::NotDamaged(_))) => return true,
+                Ok(Err(RepairError::NotDamaged(_))) => return Ok(()),
                 Ok(Err(error)) => {
                     tracing::warn!(
                         frame = %log_id,
@@ -294,7 +331,7 @@ impl Donors<'_> {
                 Err(panic) => tracing::error!(frame = %log_id, %panic, "a repair panicked"),
             }
         }
-        false
+        Err(lacking)
     }
 
     async fn raw_frame(

@@ -113,7 +113,7 @@ impl Witness {
     }
 }
 
-fn is_quorum(voter_sets: &[BTreeSet<u64>], accepts: impl Fn(u64) -> bool) -> bool {
+pub(crate) fn is_quorum(voter_sets: &[BTreeSet<u64>], accepts: impl Fn(u64) -> bool) -> bool {
     voter_sets
         .iter()
         .all(|voters| voters.iter().filter(|id| accepts(**id)).count() > voters.len() / 2)

@@ -1,24 +1,27 @@
 //! A damaged node does not hold up the others.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use calamus_kernel::simulated;
 use tokio::runtime::Runtime;
 
-use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
+use super::cluster::{TIMEOUT, TREE, TestCluster, TestNode, retry};
 use super::restarts::{follow, without_timers};
 use super::rounds::leader_of_scripted;
 use crate::options::NodeConfig;
 use crate::raft::log_store::REPAIR_TIMEOUT;
 use crate::raft::view::RaftRole;
+use crate::test_requests;
 use crate::types::RaftVote;
+
+const VALUE: &[u8] = b"a value that is easy to find";
+const ROTTEN_VALUE: &[u8] = b"A value that is easy to find";
 
 /// The node's log is whole, so it can be elected. No peer has the page that it needs, and one of
 /// them is down, so it would wait for a minute.
 #[simulated]
 fn a_leader_that_waits_for_a_repair_hands_over() {
-    const VALUE: &[u8] = b"a value that is easy to find";
     let mut cluster = TestCluster::start(3);
     let sound = cluster.leader_index();
     let (damaged, down) = ((sound + 1) % 3, (sound + 2) % 3);
@@ -105,9 +108,24 @@ fn has_stopped(node: &TestNode) -> bool {
     matches!(node.node().core().role(), RaftRole::Stopped { .. })
 }
 
+fn journal_of(node: &TestNode) -> PathBuf {
+    let generation = node.engine().status().generation.0;
+    node.directory.join(format!("g{generation}/journal"))
+}
+
+fn replace_in_journal(journal: &Path, old: &[u8], new: &[u8]) {
+    for file in std::fs::read_dir(journal).expect("a journal") {
+        let path = file.expect("listed").path();
+        let mut bytes = std::fs::read(&path).unwrap_or_default();
+        if let Some(place) = bytes.windows(old.len()).position(|part| part == old) {
+            bytes[place..place + new.len()].copy_from_slice(new);
+            std::fs::write(&path, bytes).expect("written");
+        }
+    }
+}
+
 /// A leader that has met a damaged frame, which a follower needs and no peer supplies.
 fn leader_with_a_damaged_frame(root: &Path, runtime: &Runtime) -> TestNode {
-    const VALUE: &[u8] = b"a value that is easy to find";
     let config = NodeConfig {
         heartbeat_interval: Duration::from_secs(5),
         ..without_timers()
@@ -121,16 +139,7 @@ fn leader_with_a_damaged_frame(root: &Path, runtime: &Runtime) -> TestNode {
     node.kill();
     node.restart();
 
-    let generation = node.engine().status().generation.0;
-    let journal = node.directory.join(format!("g{generation}/journal"));
-    for file in std::fs::read_dir(journal).expect("a journal") {
-        let path = file.expect("listed").path();
-        let mut bytes = std::fs::read(&path).unwrap_or_default();
-        if let Some(place) = bytes.windows(VALUE.len()).position(|part| part == VALUE) {
-            bytes[place] ^= 1;
-            std::fs::write(&path, bytes).expect("written");
-        }
-    }
+    replace_in_journal(&journal_of(&node), VALUE, ROTTEN_VALUE);
     lagging.set_log(None, 1);
     let core = node.node().core();
     node.on(core.raft.trigger().elect(false)).expect("it runs");
@@ -158,4 +167,43 @@ fn a_damaged_frame_that_a_follower_needs_stops_the_leader_in_the_end() {
     std::thread::sleep(REPAIR_TIMEOUT * 3 / 4);
     assert!(!has_stopped(&node));
     retry("it stops", || has_stopped(&node).then_some(()));
+}
+
+#[simulated]
+fn a_leader_with_the_only_copy_of_a_damaged_frame_makes_way_for_a_quorum() {
+    let mut cluster = TestCluster::start(3);
+    cluster.write("before", b"x");
+    cluster.assert_equal();
+    let damaged = cluster.leader_index();
+    let (second, third) = ((damaged + 1) % 3, (damaged + 2) % 3);
+    cluster.nodes[second].kill();
+    cluster.nodes[third].kill();
+
+    let node = &mut cluster.nodes[damaged];
+    let value = std::str::from_utf8(VALUE).expect("text");
+    let request = test_requests::txn(vec![test_requests::put(TREE, "key", value)]);
+    let writing = Box::pin(node.node().txn(request));
+    let answer = node.on(async { tokio::time::timeout(Duration::from_secs(1), writing).await });
+    assert!(!matches!(answer, Ok(Ok(_))));
+    // The restart empties the journal's cache.
+    node.kill();
+    node.restart();
+    let journal = journal_of(node);
+    replace_in_journal(&journal, VALUE, ROTTEN_VALUE);
+
+    // Only the longer log can win, and the third node may still have the frame.
+    cluster.nodes[second].restart();
+    retry("the leader meets the damage", || {
+        (cluster.nodes[damaged].engine().damage_counts().open > 0).then_some(())
+    });
+    std::thread::sleep(Duration::from_secs(4));
+    assert!(!has_stopped(&cluster.nodes[damaged]));
+
+    cluster.nodes[third].restart();
+    cluster.write("after", b"x");
+
+    cluster.nodes[damaged].kill();
+    replace_in_journal(&journal, ROTTEN_VALUE, VALUE);
+    cluster.nodes[damaged].restart();
+    cluster.close();
 }
