@@ -332,6 +332,30 @@ fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     cluster.close();
 }
 
+/// The other voters could have elected a leader that has demoted the member.
+#[simulated]
+fn a_leader_without_a_quorum_reports_no_promotion_as_done() {
+    let mut cluster = TestCluster::start(3);
+    let request = proto::PromoteRequest {
+        name: "n2".to_owned(),
+    };
+    let promote = |node: &TestNode| node.on(node.node().promote(request.clone()));
+    happens("n2 votes", promote, &cluster);
+
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    let result = promote(&cluster.nodes[0]);
+    assert!(
+        matches!(result, Err(NodeError::NotLeader { .. })),
+        "{result:?}"
+    );
+
+    cluster.nodes[1].restart();
+    cluster.nodes[2].restart();
+    cluster.write("k", b"v");
+    cluster.close();
+}
+
 #[simulated]
 fn a_demotion_that_leaves_no_quorum_is_rejected() {
     let mut cluster = TestCluster::start(3);

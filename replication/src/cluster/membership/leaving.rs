@@ -22,7 +22,7 @@ use futures::future::join_all;
 
 use super::{
     Change, ChangeLock, ChangeProgress, FormerVoters, change_locked, ensure_leader, ids_named,
-    removal,
+    is_in_force, removal,
 };
 use crate::error::NodeError;
 use crate::raft::core::Core;
@@ -96,9 +96,10 @@ pub(crate) async fn observe(
         let is_current = set
             .iter()
             .all(|(id, node)| membership.get_node(id) == Some(node));
-        if !is_current {
-            change_locked(core, Change::SetNodes(set), FormerVoters::Stay).await?;
+        if is_current && is_in_force(core, membership).await? {
+            return done;
         }
+        change_locked(core, Change::SetNodes(set), FormerVoters::Stay).await?;
         return done;
     }
 

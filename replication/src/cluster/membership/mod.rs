@@ -28,6 +28,8 @@
 //!   too.
 //! - A change waits until the leader has committed an entry of its term. Otherwise two leaders could
 //!   leave one joint membership in opposite directions, with quorums that do not overlap.
+//! - A leader reports a promotion, demotion or replacement as already done only after a quorum has
+//!   confirmed that it still leads.
 //! - An error from openraft means *nothing was changed* only if the membership is still the same.
 //!   Both steps of a change return the same errors, but after the first step the change is in
 //!   progress.
@@ -187,6 +189,30 @@ fn not_leading(core: &Core) -> NodeError {
     ensure_leader(core)
         .err()
         .unwrap_or(NodeError::NotLeader { leader: None })
+}
+
+/// Whether `seen` is settled, and no other leader had changed it before this call. A request that
+/// `seen` already fulfils commits nothing, so only a quorum round proves that this node still leads.
+async fn is_in_force(core: &Core, seen: &Membership) -> Result<bool, NodeError> {
+    let term = ensure_leader(core)?;
+    if !is_settled(core, seen) {
+        return Ok(false);
+    }
+    let round = core.leader_read_index(Some(term)).await;
+    round.map_err(|_| not_leading(core))?;
+    Ok(is_settled(core, seen))
+}
+
+/// Whether `seen` is the newest membership, committed and not joint.
+///
+/// openraft publishes a new membership before its full metrics. Those alone could still show the
+/// previous membership as settled, and a change that has only begun would be reported as done.
+fn is_settled(core: &Core, seen: &Membership) -> bool {
+    let metrics = core.metrics();
+    let newest = &metrics.membership_config;
+    newest == &metrics.committed_membership_config
+        && newest.membership() == seen
+        && seen.get_joint_config().len() == 1
 }
 
 /// Runs a change under the membership lock. Without the lock, the promotion task could mistake the

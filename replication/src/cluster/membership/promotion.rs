@@ -13,7 +13,7 @@ use tokio::time::Interval;
 use super::leaving::{answers, dead_voters_to_remove, removal_of};
 use super::{
     Change, ChangeLock, ChangeProgress, FormerVoters, change, change_locked, check_cluster,
-    ensure_leader, ids_named, removal, unstarted,
+    ensure_leader, ids_named, is_in_force, removal, unstarted,
 };
 use crate::error::NodeError;
 use crate::raft::core::Core;
@@ -37,10 +37,8 @@ pub(crate) async fn promote(
     let ids = ids_named(membership, &request.name)?;
     // During a replacement two members share the name. Pick the learner.
     let Some(id) = membership.non_write_voter_ids().find(|id| ids.contains(id)) else {
-        return Ok(ChangeProgress {
-            done: is_settled(core, membership),
-            lag: 0,
-        });
+        let done = is_in_force(core, membership).await?;
+        return Ok(ChangeProgress { done, lag: 0 });
     };
     aim_to_vote(core, lock, membership, id, None).await?;
     Ok(ChangeProgress {
@@ -67,18 +65,6 @@ async fn aim_to_vote(
     }
     let update = Change::SetNodes(BTreeMap::from([(id, wanted)]));
     change(core, lock, update, FormerVoters::Leave).await
-}
-
-/// Whether `seen` is the newest membership, committed and not joint.
-///
-/// openraft publishes a new membership before its full metrics. Those alone could still show the
-/// previous membership as settled, and a change that has only begun would be reported as done.
-fn is_settled(core: &Core, seen: &Membership) -> bool {
-    let metrics = core.metrics();
-    let newest = &metrics.membership_config;
-    newest == &metrics.committed_membership_config
-        && newest.membership() == seen
-        && seen.get_joint_config().len() == 1
 }
 
 /// How many entries a member lacks, as far as this leader knows.
@@ -120,10 +106,8 @@ pub(crate) async fn replace(
         Ok(old) => old,
         // A retry of a replacement that has completed.
         Err(_) if votes => {
-            return Ok(ChangeProgress {
-                done: is_settled(core, membership),
-                lag: 0,
-            });
+            let done = is_in_force(core, membership).await?;
+            return Ok(ChangeProgress { done, lag: 0 });
         }
         Err(error) => return Err(error),
     };
