@@ -204,10 +204,8 @@ async fn commit_a_write(client: &Client, healed: &[&Member]) {
     let mut write = pin!(write);
     let mut left = PROGRESS_LIMIT;
     while timeout(left, &mut write).await.is_err() {
-        let mut limit = PROGRESS_LIMIT + time_with_faulty_sources(healed, began);
-        if began + limit <= kernel::now() {
-            limit = limit.max(PROGRESS_LIMIT + time_with_stops(healed, began));
-        }
+        let excused = time_with_faulty_sources(healed, began).max(time_with_stops(healed, began));
+        let limit = PROGRESS_LIMIT + excused;
         left = (began + limit).saturating_sub(kernel::now());
         require!(
             !left.is_zero(),
