@@ -35,7 +35,7 @@ use parking_lot::MutexGuard;
 
 use crate::journal::format::{Frame, FrameKind, Payload};
 use crate::store::backlog::Entry;
-use crate::store::patch::{self, MAX_PATCH_BYTES, Patch, Preview};
+use crate::store::patch::{self, MAX_PATCH_BYTES, Patch};
 use crate::store::record::{Listing, PageDiff, Record, RecordError};
 use crate::store::versions::{Content, Image, PREFETCH_PAGES, next_group};
 use crate::store::{AppliedState, Counters, Mark, Store, View};
