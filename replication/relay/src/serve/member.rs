@@ -120,7 +120,8 @@ async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), TxnError> {
             .iter()
             .any(|member| member.voter && member.name == name)
     };
-    for child in feeder.children() {
+    let children = feeder.children();
+    for child in &children {
         if !child.wish.is_standby || votes(&child.wish.name) {
             continue;
         }
@@ -130,7 +131,12 @@ async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), TxnError> {
         let listed = recorded.iter().find(|other| other.name == standby.name);
         // A child may not have stored the promotion. Only its answer to a fence proves that it has.
         if let Some(unfenced) = listed.filter(|other| other.must_be_fenced) {
-            if unfenced.address == standby.address {
+            // After a move, the stream from the old address may linger. It must end first, or it
+            // would record that address again.
+            let follows_from_listed_address = children.iter().any(|other| {
+                other.wish.name == unfenced.name && other.wish.address == unfenced.address
+            });
+            if follows_from_listed_address {
                 continue;
             }
             standby.must_be_fenced = true;

@@ -137,6 +137,8 @@ async fn follow_without_storing(parent: &Member, name: &str, address: String) {
         kind: Some(up::Kind::Wish(wish)),
     };
     let messages = stream::iter([first]).chain(stream::pending());
+    // The stream outlasts this call, and so overlaps the next one.
+    let messages = messages.take_until(sleep(Duration::from_secs(3)));
     let mut answers = relay.follow(messages).await.unwrap().into_inner();
     let answer = answers.message().await.unwrap().unwrap();
     assert!(
