@@ -332,19 +332,20 @@ fn a_held_learner_can_be_promoted_and_a_demoted_voter_keeps_replicating() {
     cluster.close();
 }
 
-/// The other voters could have elected a leader that has demoted the member.
-#[simulated]
-fn a_leader_without_a_quorum_reports_no_promotion_as_done() {
-    let mut cluster = TestCluster::start(3);
-    let request = proto::PromoteRequest {
-        name: "n2".to_owned(),
-    };
-    let promote = |node: &TestNode| node.on(node.node().promote(request.clone()));
-    happens("n2 votes", promote, &cluster);
+/// Completes a change on the first node, and repeats it while all others are down. They could have
+/// elected a leader that has undone the change.
+fn is_done_only_with_a_quorum(
+    mut cluster: TestCluster,
+    ask: impl Fn(&TestNode) -> Result<proto::ChangeResponse, NodeError>,
+) {
+    happens("the change is done", &ask, &cluster);
+    cluster.write("k", b"before");
+    assert_eq!(cluster.leader_index(), 0);
+    assert!(ask(&cluster.nodes[0]).expect("a quorum is up").done);
 
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
-    let result = promote(&cluster.nodes[0]);
+    let result = ask(&cluster.nodes[0]);
     assert!(
         matches!(result, Err(NodeError::NotLeader { .. })),
         "{result:?}"
@@ -352,8 +353,41 @@ fn a_leader_without_a_quorum_reports_no_promotion_as_done() {
 
     cluster.nodes[1].restart();
     cluster.nodes[2].restart();
-    cluster.write("k", b"v");
+    cluster.write("k", b"after");
     cluster.close();
+}
+
+#[simulated]
+fn a_leader_without_a_quorum_reports_no_promotion_as_done() {
+    let request = proto::PromoteRequest {
+        name: "n2".to_owned(),
+    };
+    let promote = |node: &TestNode| node.on(node.node().promote(request.clone()));
+    is_done_only_with_a_quorum(TestCluster::start(3), promote);
+}
+
+#[simulated]
+fn a_leader_without_a_quorum_reports_no_demotion_as_done() {
+    let request = proto::ObserveRequest {
+        name: "n3".to_owned(),
+        ..Default::default()
+    };
+    let observe = |node: &TestNode| node.on(node.node().observe(request.clone()));
+    is_done_only_with_a_quorum(TestCluster::start(3), observe);
+}
+
+#[simulated]
+fn a_leader_without_a_quorum_reports_no_replacement_as_done() {
+    let mut cluster = TestCluster::start(3);
+    cluster.nodes[2].kill();
+    cluster.nodes[2] = TestNode::create(cluster.root.path(), "n4", 104, &NodeConfig::default());
+    let request = proto::ReplaceRequest {
+        old: "n3".to_owned(),
+        new: Some(cluster.nodes[2].add_request(false)),
+        old_may_be_alive: false,
+    };
+    let replace = |node: &TestNode| node.on(node.node().replace(request.clone()));
+    is_done_only_with_a_quorum(cluster, replace);
 }
 
 #[simulated]
