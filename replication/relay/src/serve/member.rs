@@ -60,7 +60,7 @@ pub(super) async fn send_beacons(node: &Node, feeder: &Feeder) -> Infallible {
     }
 }
 
-fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, Instant)>) {
+pub(super) fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, Instant)>) {
     let identity = node.engine().identity();
     let (term, leader) = match &*node.leadership().borrow() {
         Leadership::Leading { term } => (term.0, identity.raft_id.0),
@@ -106,7 +106,7 @@ pub(super) async fn keep_registry(node: &Node, feeder: &Feeder) -> Infallible {
     }
 }
 
-async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), TxnError> {
+pub(super) async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), TxnError> {
     // A new member that replays an earlier era does not know yet which nodes must be fenced.
     let era_of_vote = node.engine().vote().map_or(0, |vote| era_of(vote.term.0));
     if history::era(node.engine().applied().log_id) < era_of_vote {

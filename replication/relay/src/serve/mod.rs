@@ -8,6 +8,8 @@
 
 mod fence;
 mod member;
+#[cfg(test)]
+mod member_test;
 mod service;
 
 use std::convert::Infallible;
