@@ -40,6 +40,8 @@ pub(crate) struct Child {
     pub place: Place,
     /// Whether this stand-by has been in the registry since it came.
     pub was_recorded: AtomicBool,
+    /// Whether the registry has had this stream's address while the stand-by was not fenced.
+    pub was_listed_unfenced: AtomicBool,
     outlet: Outlet,
     /// The last report, and when it arrived.
     report: Mutex<(Report, Instant)>,
@@ -59,6 +61,7 @@ impl Child {
             wish,
             place,
             was_recorded: AtomicBool::new(false),
+            was_listed_unfenced: AtomicBool::new(false),
             outlet,
             report: Mutex::new((Report::default(), Instant::now())),
             surveys: Mutex::default(),

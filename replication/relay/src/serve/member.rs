@@ -120,8 +120,7 @@ pub(super) async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), 
             .iter()
             .any(|member| member.voter && member.name == name)
     };
-    let children = feeder.children();
-    for child in &children {
+    for child in feeder.children() {
         if !child.wish.is_standby || votes(&child.wish.name) {
             continue;
         }
@@ -131,15 +130,16 @@ pub(super) async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), 
         let listed = recorded.iter().find(|other| other.name == standby.name);
         // A child may not have stored the promotion. Only its answer to a fence proves that it has.
         if let Some(unfenced) = listed.filter(|other| other.must_be_fenced) {
-            // After a move, the stream from the old address may linger. It must end first, or it
-            // would record that address again.
-            let follows_from_listed_address = children.iter().any(|other| {
-                other.wish.name == unfenced.name && other.wish.address == unfenced.address
-            });
-            if follows_from_listed_address {
+            if unfenced.address == standby.address {
+                child.was_listed_unfenced.store(true, Ordering::Relaxed);
                 continue;
             }
             standby.must_be_fenced = true;
+        }
+        // After a move, the old stream may linger on any member. It must not undo the move.
+        let is_listed_elsewhere = listed.is_some_and(|other| other.address != standby.address);
+        if is_listed_elsewhere && child.was_listed_unfenced.load(Ordering::Relaxed) {
+            continue;
         }
         let is_listed = listed.is_some();
         // Two stand-by nodes with one name must not overwrite each other for ever.

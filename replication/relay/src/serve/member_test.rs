@@ -85,3 +85,28 @@ async fn a_member_that_replays_an_earlier_era_records_no_stand_by() {
     assert_eq!(registry::standbys(engine).unwrap().len(), 1);
     node.shutdown(false).await.unwrap();
 }
+
+/// Two feeders on one node share only the registry, as two members do.
+#[tokio::test]
+async fn a_stream_that_lingers_on_another_member_does_not_undo_a_move() {
+    let node = lone_member().await;
+    let engine = node.engine();
+    let mut standby = registry::new_standby(engine, NAME, ADDRESS);
+    standby.must_be_fenced = true;
+    registry::record_standby(&node, &standby).await.unwrap();
+    let (old_parent, _old_seat) = feed_standby(&node, ADDRESS);
+    update_registry(&node, &old_parent).await.unwrap();
+
+    standby.address = "s1:2".to_owned();
+    let (new_parent, _new_seat) = feed_standby(&node, &standby.address);
+    update_registry(&node, &new_parent).await.unwrap();
+    update_registry(&node, &old_parent).await.unwrap();
+    assert_eq!(registry::standbys(engine).unwrap(), [standby.clone()]);
+
+    // The stand-by answers the fence, and the old stream still lingers.
+    standby.must_be_fenced = false;
+    registry::record_standby(&node, &standby).await.unwrap();
+    update_registry(&node, &old_parent).await.unwrap();
+    assert_eq!(registry::standbys(engine).unwrap(), [standby]);
+    node.shutdown(false).await.unwrap();
+}
