@@ -152,6 +152,22 @@ impl Member {
         state.had_full_disk = true;
         state.process_had_full_disk = true;
     }
+
+    /// Records whether a rename to `to` begins a refill because a seed does not fit beside the old
+    /// files. For that, `default` restarts and writes a marker, whereas a copy is deleted by the same
+    /// process. Any later process may finish the refill.
+    fn note_refill_for_space(&self, to: &Path) {
+        let name = to.file_name().unwrap_or_default().to_string_lossy();
+        let mut state = self.state();
+        if state.process_is_outdated && name == "setting-aside" {
+            state.refills_for_space = true;
+        }
+        if state.process_had_full_disk
+            && let Some(id) = name.strip_suffix(".deleted")
+        {
+            state.deleted_for_space.insert(id.to_owned());
+        }
+    }
 }
 
 /// The files that a process has opened for direct writes. Only those take queued writes.
@@ -291,6 +307,7 @@ impl DiskInFront for NodeDisk {
 
     fn rename(&self, from: &Path, to: &Path) -> Result<(), StorageError> {
         self.member.before_change(to);
+        self.member.note_refill_for_space(to);
         if self.disk.list_dir(from).is_err() && from.parent() == to.parent() {
             return self.disk.rename(from, to);
         }

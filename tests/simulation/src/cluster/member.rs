@@ -90,10 +90,16 @@ pub struct State {
     pub leads: Option<Term>,
     /// Whether a node with this directory has ever been a member. Until then its start may fail.
     pub has_joined: bool,
-    /// Faults that excuse failed starts and refills.
+    /// Rot excuses failed starts and refills.
     pub had_rot: bool,
     pub had_full_disk: bool,
     pub(super) process_had_full_disk: bool,
+    /// Whether the running process replaces one whose full disk had no space for a seed.
+    pub(super) process_is_outdated: bool,
+    /// Whether such a process has begun a refill. That excuses one new raft id.
+    pub(super) refills_for_space: bool,
+    /// The ids of the copies that a process with a full disk has deleted. Each may get one new raft id.
+    pub(super) deleted_for_space: BTreeSet<String>,
     /// Whether a sync has hung for long enough to stop the running process. It excuses only a restart.
     pub(super) process_had_long_hang: bool,
     /// The ids of the named databases whose copies had rot. `had_rot` is about `default`.
@@ -136,6 +142,9 @@ impl Member {
             had_rot: false,
             had_full_disk: false,
             process_had_full_disk: false,
+            process_is_outdated: false,
+            refills_for_space: false,
+            deleted_for_space: BTreeSet::new(),
             process_had_long_hang: false,
             rotten_copies: BTreeSet::new(),
             has_set_aside: false,
@@ -210,6 +219,8 @@ impl Member {
         state.rotten_copies.clear();
         state.has_set_aside = false;
         state.had_full_disk = false;
+        state.refills_for_space = false;
+        state.deleted_for_space.clear();
     }
 
     pub fn set_frozen(&self, is_frozen: bool) {
@@ -243,9 +254,12 @@ impl Member {
                     "{} has restarted itself, although its disk is sound",
                     self.name
                 );
+                let cause = variables.get(c"CALAMUS_STOP_CAUSE").map(CString::as_c_str);
+                let is_outdated = state.process_had_full_disk && cause == Some(c"outdated");
                 drop(state);
                 trace::count("restarts of a node by itself", 1);
                 self.kill();
+                self.state().process_is_outdated = is_outdated;
                 self.state().own_restarts += 1;
                 self.start(variables);
             }
@@ -380,9 +394,11 @@ impl State {
         }
     }
 
-    /// Whether the node has a reason to replace its copy of a named database.
-    pub fn may_lose_copy(&self, id: &str) -> bool {
-        self.rotten_copies.contains(id) || self.had_full_disk
+    /// Whether the node has a reason to replace its copy of a named database. A lack of space counts
+    /// only once.
+    pub(super) fn take_excuse_for_copy(&mut self, id: &str) -> bool {
+        let lacked_space = self.deleted_for_space.remove(id);
+        lacked_space || self.rotten_copies.contains(id)
     }
 
     fn end_due_writes(&mut self) {
@@ -405,6 +421,7 @@ impl State {
         self.journal_writes = JournalWrites::default();
         self.process = None;
         self.process_had_full_disk = self.disk_faults.space_limit.is_some();
+        self.process_is_outdated = false;
         self.process_had_long_hang = false;
         self.has_reported = false;
         self.power_ends_at = None;

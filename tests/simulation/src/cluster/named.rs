@@ -136,7 +136,7 @@ impl Register {
                 .map_or(0, |former| former.raft_id);
             if former_id != 0 && former_id != holder.raft_id {
                 let had_fault = |member: &Member| {
-                    member.name == holder.node && member.state().may_lose_copy(&entry.id)
+                    member.name == holder.node && member.state().take_excuse_for_copy(&entry.id)
                 };
                 require!(
                     cluster().machines.iter().any(had_fault)

@@ -221,8 +221,9 @@ fn record(member: &Member, view: View) {
         && earlier.status.raft_id != status.raft_id
         && !cluster().plan.has_replicas
     {
+        let lacked_space = std::mem::take(&mut state.refills_for_space);
         require!(
-            state.had_rot || state.had_full_disk,
+            state.had_rot || lacked_space,
             "{} has given up its directory, although its disk is sound",
             member.name
         );

@@ -151,6 +151,7 @@ async fn a_second_refill_waits_for_space() {
     let aside = folder_of(ID).with_extension("damaged");
     disk.create_dir_all(&aside).unwrap();
     disk.remove_file(&folder_of(ID).join("node.meta")).unwrap();
+    cluster().register.lock().faulty = Some(ID.to_owned());
     n3.fill_disk(10 << 20);
     restart(n3).await;
     until("the node refuses", async || {
