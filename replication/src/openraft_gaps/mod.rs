@@ -6,6 +6,7 @@
 //! | gap | file | can be removed when |
 //! | --- | --- | --- |
 //! | a leader without a quorum blocks elections, or falls silent too early ([2080]) | `silence.rs` | openraft's silence can begin later than the end of the lease |
+//! | the timer of heartbeats counts from each election, so the groups of a node wake up separately | `raft/heartbeats.rs` | groups can share the origin of that timer |
 //! | each commit costs an extra request per follower | `commit_notes.rs` | openraft can delay commit-only requests |
 //! | a lease refuses the pre-vote of its own leader, after a restart or a lost transfer | `before_pre_vote` in `election/handle.rs` | openraft grants it, as it does that leader's vote |
 //! | each append wakes all that watch the role | `role_changes.rs` | the server metrics omit the leader's last contact |
