@@ -407,11 +407,11 @@ impl State {
         }
     }
 
-    /// Whether the running process may fail. An error or a full disk excuses no later process.
+    /// Whether the running process may fail. An error or a full disk excuses no later process,
+    /// except during the refill that it has caused.
     fn has_excuse(&self) -> bool {
         let had_error = self.disk.faults_happened() > 0;
-        let is_refilled = self.had_full_disk && self.has_set_aside;
-        self.had_rot || had_error || self.process_had_full_disk || is_refilled
+        self.had_rot || had_error || self.process_had_full_disk || self.refills_for_space
     }
 
     /// Records that the process is gone, and has left `disk`.

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use calamus_disk::{CrashChoice, Disk, SimDisk};
 use calamus_engine::journal::survey;
 
-use super::Member;
+use super::named::{FOLDER, folder_of};
+use super::{Member, directory};
 use crate::trace;
 
 const IMAGES_PER_LOOK: u64 = 32;
@@ -28,7 +29,14 @@ impl Member {
     /// Call it just before an overwrite in `segment` becomes durable.
     pub(super) fn check_journal_overwrite(&self, segment: &Path) {
         let state = self.state();
-        let had_rot = state.had_rot || !state.rotten_copies.is_empty();
+        let had_rot = if segment.starts_with(directory().join(FOLDER)) {
+            state
+                .rotten_copies
+                .iter()
+                .any(|id| segment.starts_with(folder_of(id)))
+        } else {
+            state.had_rot
+        };
         let disk = state.disk.clone();
         drop(state);
         let journal = segment.parent().expect("a file has a directory");
