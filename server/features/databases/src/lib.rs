@@ -11,12 +11,14 @@
 //! | `rules` | what each request makes of the catalog |
 //! | `planner` | what the cluster changes by itself: moves, and the end of drops |
 //! | `deadlines` | keeps a jump of the wall clock from ending a drop or a creation |
+//! | `drops` | keeps a name until a leader that has missed the drop can no longer append |
 //! | `metrics` | the figures of all databases on the page of `default` |
 //! | `info` | an entry as operators see it |
 //! | `nodes` | the members as places for copies |
 
 mod command;
 mod deadlines;
+mod drops;
 mod dumps;
 mod info;
 mod metrics;

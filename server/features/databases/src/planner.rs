@@ -14,10 +14,10 @@ use calamus_host::catalog::{
     Catalog, Change, Entry, EntryRules, Holder, Stage, State, has_majority,
 };
 use calamus_host::database::{Database, NamedDatabases};
-use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 
 use crate::deadlines::{CREATION_MICROS, Timers};
+use crate::drops::LeaderLeases;
 use crate::nodes::{Nodes, new_holder};
 
 /// How often the planner looks at the members and the clock.
@@ -39,11 +39,12 @@ pub async fn run(database: Arc<Database>) -> Infallible {
     drop(named);
 
     let mut timers = Timers::default();
+    let mut leases = LeaderLeases::default();
     while versions.wait_for(|found| !found.is_empty()).await.is_ok() {
         if !node.leads() {
             timers = Timers::default();
         } else if let Some(named) = database.host.named()
-            && let Err(error) = act(node, &*named, &mut timers).await
+            && let Err(error) = act(&database, &*named, &mut timers, &mut leases).await
         {
             tracing::debug!(%error, "the catalog cannot be changed now");
         }
@@ -56,14 +57,36 @@ pub async fn run(database: Arc<Database>) -> Infallible {
     std::future::pending().await
 }
 
-async fn act(node: &Node, named: &dyn NamedDatabases, timers: &mut Timers) -> Result<(), TxnError> {
+async fn act(
+    database: &Database,
+    named: &dyn NamedDatabases,
+    timers: &mut Timers,
+    leases: &mut LeaderLeases,
+) -> Result<(), TxnError> {
+    let node = &database.node;
+    let fail_points = FailPoints::from_environment();
+    let lease = if fail_points.is_set("planner.lease_not_awaited") {
+        Duration::ZERO
+    } else {
+        database.config.election_timeout().end
+    };
+    let members = node.members();
+    // Without a membership, every holder would look like a former member.
+    let is_member =
+        |name: &str| members.is_empty() || members.iter().any(|member| member.name == name);
+    leases.update(&named.store().applied(), is_member, lease);
     timers.update(
         &named.store().applied(),
         node.wall_clock().micros(),
         Instant::now(),
     );
-    let trusts_clock = FailPoints::from_environment().is_set("planner.trusts_wall_clock");
-    let timer_has_ended = |entry: &Entry| trusts_clock || timers.has_ended(entry, Instant::now());
+    let trusts_clock = fail_points.is_set("planner.trusts_wall_clock");
+    let timer_has_ended = |entry: &Entry| {
+        if entry.state() == State::Dropping {
+            return leases.has_ended(entry);
+        }
+        trusts_clock || timers.has_ended(entry, Instant::now())
+    };
     let plan = |catalog: &Catalog| {
         let now = node.wall_clock().micros();
         let is_live = |name: &str| named.neighbours().is_live(name);
@@ -123,7 +146,7 @@ fn advance(entry: &Entry, nodes: &Nodes, now: u64, timer_has_ended: bool) -> Opt
             let why = creation_failure(entry, nodes, now, timer_has_ended)?;
             amended(entry, |entry| entry.fail(why, now))
         }
-        State::Dropping => amended(entry, |entry| {
+        State::Dropping if timer_has_ended => amended(entry, |entry| {
             entry.complete_drop(|node| nodes.is_member(node));
         }),
         State::Dropped | State::Failed if entry.delete_at_micros <= now && timer_has_ended => {

@@ -16,7 +16,8 @@
 //! has appended under it is either committed already, or never will be. No write costs an extra
 //! message, and no clock is involved.
 //!
-//! A dropped database reserves nothing, because its drop has stopped a quorum already.
+//! A dropped database reserves nothing, because its drop has stopped a quorum already, and has
+//! outlasted the lease in which a remaining leader could append.
 
 use std::convert::Infallible;
 use std::time::Duration;

@@ -15,7 +15,7 @@ use tracing::{Instrument, error_span, info, warn};
 use super::Copies;
 use super::copy::{Facts, Files, Job, LocalCopy, Phase};
 use super::folder::Note;
-use crate::catalog::{Entry, EntryRules, State};
+use crate::catalog::{Entry, EntryRules, Holder, Stage, State};
 use crate::config::overrides::CopyStep;
 
 /// The pause after a failed job doubles from the first to the longest.
@@ -191,7 +191,13 @@ impl Copies {
             if let Some(holder) = entry.holder_mut(&self.this.name) {
                 holder.confirmed_drops = holder.confirmed_drops.max(drops);
             }
-            entry.complete_drop(|_| true);
+            // A holder that has not confirmed may still lead. The planner waits for its lease.
+            let may_run = |holder: &Holder| {
+                holder.stage() != Stage::Removed && holder.confirmed_drops < entry.drops
+            };
+            if !entry.holders.iter().any(may_run) {
+                entry.complete_drop(|_| true);
+            }
         };
         self.store.amend(&copy.id, confirm).await?;
         self.passed(CopyStep::DropConfirmed);

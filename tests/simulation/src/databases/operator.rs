@@ -87,6 +87,7 @@ impl Operator {
         let mut first = self.create(name, &[]).await;
         first.come_to_rest().await;
         let first_id = first.id.clone();
+        let callers = Callers::of(Claim::Name(name.to_owned()));
         let replace = async {
             first.call_during(self.drop_database(&first, None)).await;
             let second = first.call_during(self.create(name, self.home())).await;
@@ -97,10 +98,10 @@ impl Operator {
                 first.rename(other_name).await;
                 first.commit_within(PATIENCE).await;
                 misled.check_calls_fail().await;
+                callers.check_former_owner(other_name).await;
             }
             (second, misled)
         };
-        let callers = Callers::of(Claim::Name(name.to_owned()));
         let (second, misled) = callers.call_during(lag::during(&first_id, replace)).await;
         misled.check_calls_fail().await;
         drop(misled);

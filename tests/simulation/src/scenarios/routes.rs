@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_client::{Client, Credentials, Options, Txn};
-use calamus_host::catalog::{Claim, Entry};
+use calamus_host::catalog::{Claim, Entry, EntryRules};
 use calamus_kernel::simulated;
 use calamus_proto::v1::{ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo};
 use tokio::time::timeout;
@@ -199,6 +199,48 @@ async fn a_reused_name_leads_neither_a_call_nor_a_new_client_to_its_former_datab
     };
     until("the client hears of the other database", is_told).await;
     misled.tree("tree").get("key").await.unwrap_err();
+}
+
+/// Cuts off the leader of `old`, gives the name to another database, and puts through that leader.
+/// Returns the keys of the former database after an `undrop`.
+async fn keys_after_put_on_cut_off_leader(planted: &str) -> Vec<String> {
+    let nodes = Nodes::start(planted).await;
+    let operator = &nodes.operator;
+    let holders = [nodes.stale, nodes.current, nodes.leader];
+    let id = nodes.create("old", &holders).await.id;
+    let name = Claim::Name("old".into());
+    until("the name works", async || nodes.put(&name).await).await;
+
+    set_isolated(nodes.stale, true);
+    operator.drop_database("old", None).await.unwrap();
+    nodes.create("old", &[nodes.current]).await;
+    let caller = Caller::new(nodes.stale, &name);
+    let answer = timeout(Duration::from_secs(2), caller.put("late".into())).await;
+    assert!(!matches!(answer, Ok(Ok(_))), "the put has no quorum");
+
+    set_isolated(nodes.stale, false);
+    until("the former leader confirms the drop", async || {
+        let entry = catalog().get(&id).cloned()?;
+        (entry.holder(&nodes.stale.name)?.confirmed_drops == 1).then_some(())
+    })
+    .await;
+    // The next quorum includes the former leader, so the longest log wins.
+    kill(nodes.current);
+    operator.undrop_database(&id, Some("former")).await.unwrap();
+    let reader = Caller::new(nodes.stale, &Claim::Name("former".into()));
+    let (_, keys) = until("it is back", async || reader.read().await.ok()).await;
+    keys.into_iter().collect()
+}
+
+#[simulated]
+async fn an_undrop_commits_no_put_that_was_meant_for_the_next_database() {
+    assert_eq!(keys_after_put_on_cut_off_leader("").await, ["key"]);
+}
+
+#[simulated]
+async fn an_undrop_commits_such_a_put_if_the_drop_ends_within_the_lease() {
+    let keys = keys_after_put_on_cut_off_leader("planner.lease_not_awaited").await;
+    assert_eq!(keys, ["key", "late"]);
 }
 
 #[simulated]
