@@ -35,6 +35,7 @@
 //!   progress.
 //! - The next leader finishes an interrupted joint change. Former voters stay members if their aim
 //!   is no longer to vote, and are removed otherwise. One change never mixes both kinds.
+//!   Until then, a change of voters that would give them the other fate is rejected as busy.
 
 mod joining;
 mod leaving;
@@ -238,6 +239,7 @@ async fn change_locked(core: &Core, change: Change, former: FormerVoters) -> Res
         .await
         .map_err(NodeError::Stopped)?;
     size::check(before.membership(), &change)?;
+    promotion::check_former(before.membership(), &change, former)?;
     let changing = core
         .raft
         .change_membership(change, former == FormerVoters::Stay);

@@ -305,6 +305,34 @@ fn former(membership: &Membership) -> FormerVoters {
     }
 }
 
+/// Rejects a change that would alter the fate of the former voters in a joint membership. openraft
+/// applies `fate` to them too, if the change edits the voters.
+pub(super) fn check_former(
+    membership: &Membership,
+    change: &Change,
+    fate: FormerVoters,
+) -> Result<(), NodeError> {
+    let sets = membership.get_joint_config();
+    let has_former = sets.len() > 1 && !sets[0].is_subset(&sets[1]);
+    if has_former && edits_voters(change) && fate != former(membership) {
+        return Err(NodeError::Busy(
+            "an earlier removal or demotion is not finished yet".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+fn edits_voters(change: &Change) -> bool {
+    match change {
+        Change::AddVoterIds(_)
+        | Change::AddVoters(_)
+        | Change::RemoveVoters(_)
+        | Change::ReplaceAllVoters(_) => true,
+        Change::Batch(changes) => changes.iter().any(edits_voters),
+        _ => false,
+    }
+}
+
 async fn next_change(core: &Core, membership: &Membership) -> Option<(Change, FormerVoters)> {
     if membership.get_joint_config().len() > 1 {
         return Some((Change::AddVoterIds(BTreeSet::new()), former(membership)));
@@ -374,4 +402,39 @@ fn promotion(membership: &Membership, learner: u64) -> Change {
         changes.push(removal_of(membership, &old));
     }
     Change::Batch(changes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A joint membership in which node 1, which has this aim, loses its vote.
+    fn joint(aim: Aim) -> Membership {
+        let info = |aim: Aim| NodeInfo {
+            aim,
+            ..NodeInfo::default()
+        };
+        let nodes: BTreeMap<u64, NodeInfo> =
+            BTreeMap::from([(1, info(aim)), (2, info(Aim::Voter)), (3, info(Aim::Voter))]);
+        let sets = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3])];
+        Membership::new(sets, nodes).expect("every voter is a node")
+    }
+
+    #[test]
+    fn a_change_does_not_alter_the_fate_of_former_voters() {
+        let of_voters = Change::Batch(vec![Change::RemoveVoters(BTreeSet::from([2]))]);
+        let of_nodes = Change::Batch(vec![Change::SetNodes(BTreeMap::new())]);
+        let finish = Change::AddVoterIds(BTreeSet::new());
+        for (aim, same, other) in [
+            (Aim::Voter, FormerVoters::Leave, FormerVoters::Stay),
+            (Aim::Observer, FormerVoters::Stay, FormerVoters::Leave),
+        ] {
+            let membership = joint(aim);
+            let result = check_former(&membership, &of_voters, other);
+            assert!(matches!(result, Err(NodeError::Busy(_))), "{result:?}");
+            check_former(&membership, &of_voters, same).expect("the fate is the same");
+            check_former(&membership, &of_nodes, other).expect("the voter sets stay");
+            check_former(&membership, &finish, same).expect("the change can be finished");
+        }
+    }
 }
