@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_disk::Disk;
+use calamus_disk::{BLOCK_BYTES, CrashChoice, Disk, OpenMode, SimDisk};
 use calamus_engine::care::check_directory;
 use calamus_engine::store::damage::DamagedPart;
 use calamus_host::catalog::EntryRules;
@@ -123,4 +123,29 @@ fn remaining_damage(member: &Member) -> Option<String> {
         }
     }
     None
+}
+
+/// Syncs the last written block of each segment in which a power cut would bring back rot.
+///
+/// An idle journal writes that block again from memory, for an attest block, and does not sync it. If
+/// the segment then ends, that write hides the block's rot from every read, so no scrub can repair it.
+pub fn sync_hidden_rot(disk: &SimDisk) {
+    let durable: Arc<dyn Disk> = Arc::new(disk.crash(CrashChoice::LoseAll));
+    let Ok(report) = check_directory(&durable, directory(), &mut |_| {}) else {
+        return;
+    };
+    for finding in &report.findings {
+        if finding.file.extension() != Some("seg".as_ref()) {
+            continue;
+        }
+        for (path, id) in disk.files(&finding.file) {
+            let file = disk.open(&path, OpenMode::Read).expect("it is listed");
+            let mut bytes = vec![0; file.len().expect("the disk works") as usize];
+            file.read_exact_at(&mut bytes, 0).expect("the disk works");
+            let last = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64;
+            let start = last - last % BLOCK_BYTES;
+            disk.sync_range(id, &path, start..start + BLOCK_BYTES)
+                .expect("the disk works");
+        }
+    }
 }

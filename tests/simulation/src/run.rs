@@ -279,6 +279,9 @@ pub async fn stop_and_compare() {
     for member in members {
         let name = &member.name;
         let disk = member.state().disk.clone();
+        if member.state().had_rot {
+            repairs::sync_hidden_rot(&disk);
+        }
         checked_state(
             &format!("{name} after a power cut"),
             disk.crash(CrashChoice::LoseAll),
