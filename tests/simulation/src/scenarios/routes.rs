@@ -6,10 +6,13 @@ use std::time::Duration;
 use calamus_client::{Client, Credentials, Options, Txn};
 use calamus_host::catalog::{Claim, Entry, EntryRules};
 use calamus_kernel::simulated;
-use calamus_proto::v1::{ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo};
+use calamus_proto::v1::databases_client::DatabasesClient;
+use calamus_proto::v1::{
+    ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo, DropDatabaseRequest,
+};
 use tokio::time::timeout;
 
-use super::{LIMIT, kill, leader, peers_of, restart, set_isolated, start_with, until};
+use super::{LIMIT, channel_to, kill, leader, peers_of, restart, set_isolated, start_with, until};
 use crate::cluster::named::{ETCD_PORT, catalog};
 use crate::cluster::{Member, cluster};
 use crate::databases::callers::Caller;
@@ -212,8 +215,19 @@ async fn keys_after_put_on_cut_off_leader(planted: &str) -> Vec<String> {
     until("the name works", async || nodes.put(&name).await).await;
 
     set_isolated(nodes.stale, true);
-    operator.drop_database("old", None).await.unwrap();
-    nodes.create("old", &[nodes.current]).await;
+    // The operator's client might try the cut-off node first, and so outlast the lease by itself.
+    let mut on_leader = DatabasesClient::new(channel_to(nodes.leader));
+    let mut request = DropDatabaseRequest::default();
+    request.database.clone_from(&id);
+    on_leader.drop_database(request).await.unwrap();
+    let mut request = CreateDatabaseRequest::default();
+    request.name = "old".to_owned();
+    request.nodes = vec![nodes.current.name.clone()];
+    until("the name is free", async || {
+        on_leader.create(request.clone()).await.ok()
+    })
+    .await;
+
     let caller = Caller::new(nodes.stale, &name);
     let answer = timeout(Duration::from_secs(2), caller.put("late".into())).await;
     assert!(!matches!(answer, Ok(Ok(_))), "the put has no quorum");
