@@ -162,6 +162,8 @@ mod rig_test;
 #[cfg(test)]
 pub(crate) mod room_test;
 #[cfg(test)]
+mod spare_test;
+#[cfg(test)]
 mod stall_test;
 #[cfg(test)]
 mod stop_test;

@@ -24,6 +24,7 @@
 //! that is too small or far too large for the next segment ([`super::room`]).
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -324,8 +325,9 @@ fn create(
     let file = create_empty(disk, &path)?;
     let finished = make_spare(disk, &*file, rooms, room, &next)?;
     note_progress(&mut shared.state.lock(), runner);
-    shared.retrier.retry(|| disk.sync_dir(&shared.directory))?;
-    Ok(finished.then_some(Spare { path, room }))
+    let spare = Spare { path, room };
+    sync_names(disk, &shared.directory, Some(&spare), &shared.retrier)?;
+    Ok(finished.then_some(spare))
 }
 
 /// Whether the free space can hold `bytes`. A disk that cannot report its free space counts as
@@ -357,7 +359,8 @@ fn pace_zeroing(shared: &Shared, done: u64, runner: Runner) -> Zeroing {
     }
 }
 
-/// Durably renames a segment to spare `keep_as`, or deletes it. Returns the spare.
+/// Durably renames a segment to spare `keep_as`, or deletes it. Returns the spare. After an error, it
+/// can be called again.
 fn retire_file(
     disk: &dyn Disk,
     directory: &Path,
@@ -366,16 +369,41 @@ fn retire_file(
     retrier: &Retrier,
 ) -> Result<Option<Spare>, StorageError> {
     let path = segment_path(directory, segment.number);
-    let kept = keep_as.map(|number| Spare {
+    let mut kept = keep_as.map(|number| Spare {
         path: spare_path(directory, number),
         room: segment.room,
     });
-    match &kept {
-        Some(spare) => retrier.retry(|| disk.rename(&path, &spare.path))?,
-        None => disk.remove_file(&path)?,
+    let retired = match &kept {
+        Some(spare) => retrier.retry(|| disk.rename(&path, &spare.path)),
+        None => disk.remove_file(&path),
+    };
+    match retired {
+        Ok(()) => {}
+        // An earlier attempt has failed only in its sync.
+        Err(StorageError::Io {
+            kind: ErrorKind::NotFound,
+            ..
+        }) => kept = None,
+        Err(error) => return Err(error),
     }
-    retrier.retry(|| disk.sync_dir(directory))?;
+    sync_names(disk, directory, kept.as_ref(), retrier)?;
     Ok(kept)
+}
+
+/// Syncs the directory. On error, tries to remove the `new` spare, which nothing would ever use.
+fn sync_names(
+    disk: &dyn Disk,
+    directory: &Path,
+    new: Option<&Spare>,
+    retrier: &Retrier,
+) -> Result<(), StorageError> {
+    let synced = retrier.retry(|| disk.sync_dir(directory));
+    if synced.is_err()
+        && let Some(spare) = new
+    {
+        let _ = disk.remove_file(&spare.path);
+    }
+    synced
 }
 
 /// Retires truncated segments immediately, because the writer will reuse their names.

@@ -1,0 +1,70 @@
+//! A failed sync of the directory must neither stop the recycling nor leave a file behind.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use calamus_disk::sim::{Fault, Trouble};
+use calamus_disk::{CrashChoice, Disk, SimDisk};
+
+use crate::journal::journal_test::{EMPTY, frames_after, small};
+use crate::journal::spare::{self, KEPT_SPARES};
+use crate::journal::{Journal, JournalMode, LogEnd};
+
+const DIRECTORY: &str = "/db/journal";
+
+fn create(disk: &SimDisk) -> Journal {
+    let options = small(JournalMode::Inline);
+    Journal::create(Arc::new(disk.clone()), Path::new(DIRECTORY), EMPTY, options).unwrap()
+}
+
+fn add_segments(journal: &Journal, count: usize) {
+    let wanted = journal.stats().segments + count;
+    while journal.stats().segments < wanted {
+        let end = LogEnd {
+            previous: journal.last(),
+            chain: journal.last_chain(),
+        };
+        journal
+            .append(frames_after(end, 1, &[3000]), Box::new(drop))
+            .unwrap();
+    }
+}
+
+#[track_caller]
+fn assert_no_stray_file(disk: &SimDisk, journal: &Journal) {
+    let spares = journal.shared().state.lock().spares.ready();
+    let names = disk.list_dir(Path::new(DIRECTORY)).unwrap();
+    assert_eq!(names.len(), journal.stats().segments + spares, "{names:?}");
+}
+
+#[test]
+fn purged_segments_go_after_a_failed_sync() {
+    // The first segments become spares, and the last ones are deleted.
+    let purged = KEPT_SPARES + 2;
+    for good_syncs in 0..purged as u64 {
+        let disk = SimDisk::new(good_syncs);
+        let journal = create(&disk);
+        add_segments(&journal, purged);
+        disk.plan(Trouble::new(Fault::FailSyncDirectory).after(good_syncs));
+        journal.purge(journal.last().unwrap().index).unwrap_err();
+
+        // A new segment ends the pause before the retry.
+        add_segments(&journal, 1);
+        spare::housekeep_all(journal.shared()).unwrap();
+        assert_no_stray_file(&disk, &journal);
+        let durable = Arc::new(disk.crash(CrashChoice::LoseAll));
+        let options = small(JournalMode::Inline);
+        let (_, scan) = Journal::open(durable, Path::new(DIRECTORY), options).unwrap();
+        assert_eq!((scan.damage, scan.last.previous), (None, journal.last()));
+    }
+}
+
+#[test]
+fn a_new_spare_is_removed_after_a_failed_sync() {
+    let disk = SimDisk::new(1);
+    let journal = create(&disk);
+    disk.plan(Trouble::new(Fault::FailSyncDirectory));
+    journal.shared().state.lock().spares.want();
+    spare::housekeep_all(journal.shared()).unwrap_err();
+    assert_no_stray_file(&disk, &journal);
+}
