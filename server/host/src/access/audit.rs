@@ -246,7 +246,9 @@ impl Rotating {
             .is_ok_and(|length| length + line.len() as u64 > self.max_bytes);
         if is_full {
             let old = |number: u32| self.path.with_added_extension(number.to_string());
-            for number in (1..OLD_FILES).rev().filter(|number| old(*number).exists()) {
+            // A failed rotation leaves a gap. The files after it have moved already.
+            let gap = (1..OLD_FILES).find(|number| !old(*number).exists());
+            for number in (1..gap.unwrap_or(OLD_FILES)).rev() {
                 fs::rename(old(number), old(number + 1))?;
             }
             fs::rename(&self.path, old(1))?;
@@ -294,6 +296,21 @@ mod tests {
                 .collect::<String>()
         );
         assert_eq!(fs::read_dir(&temp).unwrap().count(), 10);
+    }
+
+    #[test]
+    fn a_rotation_that_failed_at_its_last_rename_drops_no_further_file() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("audit.jsonl");
+        let old = |number: u32| path.with_added_extension(number.to_string());
+        fs::write(&path, "1").unwrap();
+        for number in 2..=OLD_FILES {
+            fs::write(old(number), number.to_string()).unwrap();
+        }
+        Rotating::open(&path, 1).unwrap().append(b"0").unwrap();
+        for number in 1..=OLD_FILES {
+            assert_eq!(fs::read_to_string(old(number)).unwrap(), number.to_string());
+        }
     }
 
     #[test]
