@@ -156,11 +156,19 @@ fn compress(path: &Path) -> io::Result<()> {
         .create(true)
         .truncate(true)
         .mode(mode)
-        .open(name)?;
-    let mut encoder = GzEncoder::new(target, Compression::fast());
-    io::copy(&mut source, &mut encoder)?;
-    encoder.finish()?.sync_all()?;
+        .open(&name)?;
+    if let Err(error) = write_compressed(&mut source, target) {
+        // The fragment would count as an old log, and displace a whole one.
+        let _ = fs::remove_file(name);
+        return Err(error);
+    }
     fs::remove_file(path)
+}
+
+fn write_compressed(source: &mut File, target: File) -> io::Result<()> {
+    let mut encoder = GzEncoder::new(target, Compression::fast());
+    io::copy(source, &mut encoder)?;
+    encoder.finish()?.sync_all()
 }
 
 impl Write for RotatedFile {
@@ -205,6 +213,16 @@ mod tests {
         let old: Vec<String> = log.old_logs().unwrap().into_iter().map(unpack).collect();
         assert_eq!(old, ["three\n", "two\n"]);
         assert_eq!(fs::read_to_string(&log.path).unwrap(), "end\n");
+    }
+
+    #[test]
+    fn a_failed_compression_leaves_no_fragment() {
+        let dir = tempfile::tempdir().unwrap();
+        // A directory can be opened, but not read.
+        let unreadable = dir.path().join("old.log");
+        fs::create_dir(&unreadable).unwrap();
+        compress(&unreadable).unwrap_err();
+        assert!(!dir.path().join("old.log.gz").exists());
     }
 
     #[test]
