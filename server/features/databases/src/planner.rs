@@ -15,6 +15,7 @@ use calamus_host::catalog::{
 };
 use calamus_host::database::{Database, NamedDatabases};
 use calamus_replication::error::TxnError;
+use calamus_replication::options::GROUP_TIME_FACTOR;
 
 use crate::deadlines::{CREATION_MICROS, Timers};
 use crate::drops::LeaderLeases;
@@ -68,7 +69,7 @@ async fn act(
     let lease = if fail_points.is_set("planner.lease_not_awaited") {
         Duration::ZERO
     } else {
-        database.config.election_timeout().end
+        database.config.election_timeout().end * GROUP_TIME_FACTOR
     };
     let members = node.members();
     // Without a membership, every holder would look like a former member.

@@ -1,6 +1,8 @@
 //! A fault that lasts while the operator works: some nodes lose their link to the leader of
 //! `default`. Their catalog grows old, but they still reach the clients and the other nodes.
 
+use std::time::Duration;
+
 use calamus_host::catalog::EntryRules;
 use rand::seq::SliceRandom;
 use tokio::time::timeout;
@@ -9,6 +11,8 @@ use super::entry_of;
 use crate::cluster::{Member, cluster};
 use crate::plan::{one_of, time_between};
 use crate::{kernel, trace};
+
+const DROP_TIME: Duration = Duration::from_secs(3);
 
 /// Both directions between two nodes are cut until this is dropped.
 struct Cut(&'static Member, &'static Member);
@@ -67,6 +71,12 @@ pub async fn during<T>(id: &str, work: impl Future<Output = T>) -> T {
     let mut work = Box::pin(work);
     let cuts = draw_cuts(id);
     if let Ok(result) = timeout(time_between(4000.0, 8000.0), &mut work).await {
+        return result;
+    }
+    // A drop waits for the lease of a lagging holder, and the next commands must meet the fault too.
+    if entry_of(id).drops > 0
+        && let Ok(result) = timeout(DROP_TIME, &mut work).await
+    {
         return result;
     }
     drop(cuts);

@@ -10,7 +10,7 @@ use calamus_proto::v1::databases_client::DatabasesClient;
 use calamus_proto::v1::{
     ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo, DropDatabaseRequest,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::{LIMIT, channel_to, kill, leader, peers_of, restart, set_isolated, start_with, until};
 use crate::cluster::named::{ETCD_PORT, catalog};
@@ -215,6 +215,7 @@ async fn keys_after_put_on_cut_off_leader(planted: &str) -> Vec<String> {
     until("the name works", async || nodes.put(&name).await).await;
 
     set_isolated(nodes.stale, true);
+    let cut_off_at = Instant::now();
     // The operator's client might try the cut-off node first, and so outlast the lease by itself.
     let mut on_leader = DatabasesClient::new(channel_to(nodes.leader));
     let mut request = DropDatabaseRequest::default();
@@ -227,6 +228,11 @@ async fn keys_after_put_on_cut_off_leader(planted: &str) -> Vec<String> {
         on_leader.create(request.clone()).await.ok()
     })
     .await;
+    if planted.is_empty() {
+        // A group's lease is six times the flag.
+        let lease = 6 * Duration::from_millis(u64::from(cluster().plan.election_timeout_ms));
+        assert!(cut_off_at.elapsed() >= lease, "the name is free too early");
+    }
 
     let caller = Caller::new(nodes.stale, &name);
     let answer = timeout(Duration::from_secs(2), caller.put("late".into())).await;
