@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | [`serve`] | the life of one node: start, background tasks, reload, shutdown. Read this first |
 //! | `copies` | this node's copies of the databases besides `default`: routing, opening, closing, moving |
+//! | `launch` | the start and the background tasks of any one database |
 //! | [`feature`] | what a feature declares, and how the host puts the features together |
 //! | [`port`] | the way of a request: connections, TLS, admission, routing, HTTP pages |
 //! | [`database`] | the state of one running database, which features get as an argument |
@@ -38,6 +39,7 @@ mod copies;
 pub mod database;
 pub mod failure;
 pub mod feature;
+mod launch;
 pub mod metrics;
 pub mod names;
 pub mod peer;

@@ -30,7 +30,7 @@ pub(crate) struct Slot {
 impl Share {
     /// `None` for the default database.
     pub fn of(database: &Database) -> Option<Share> {
-        database.config.named.as_ref().map(|_| Share {
+        database.may_close().then(|| Share {
             slots: database.host.backup_slots.clone(),
             taken: Arc::default(),
             looked_at: Mutex::default(),

@@ -141,7 +141,7 @@ impl Feature for Databases {
     ) -> Result<(), Failure> {
         let dumps = DatabaseDumpsServer::new(DumpService(database.layer_calls()));
         running.serve(dumps.max_decoding_message_size(dumps::file::MAX_PART_BYTES));
-        if database.config.named.is_some() {
+        if !database.holds_catalog() {
             return Ok(());
         }
         let service = DatabasesService {

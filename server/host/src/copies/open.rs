@@ -1,4 +1,4 @@
-//! Opens a copy: its engine, its consensus, its features and the way of its requests.
+//! Opens a copy: its files, its database (`launch/`), its features and the way of its requests.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::catalog::{Entry, EntryRules};
 use crate::config::ServeConfig;
 use crate::config::databases::Named;
 use crate::config::overrides::CopyStep;
-use crate::database::Database;
-use crate::feature::{Assembled, Feature, calls_of, console_of};
+use crate::feature::{Assembled, Feature};
+use crate::launch::{Launch, LaunchError, Launched};
 use crate::peer::Peers;
 use crate::places::targets::Targets;
 use crate::port::admission::Port;
@@ -26,8 +26,7 @@ use crate::port::drain::Drain;
 use crate::port::health::Health;
 use crate::port::router::Router;
 use crate::port::stack;
-use crate::seeding::SeedPreference;
-use crate::startup::{consensus, open_error};
+use crate::startup::open_error;
 
 /// What the task of an open copy holds.
 pub(super) struct Running {
@@ -121,60 +120,43 @@ impl Copies {
             id: entry.id.clone(),
         });
         config.peers = self.peers_of(entry);
-        let mut features = self.features.create();
-        let targets = self.targets_of(entry);
-        let layers = crate::feature::layers_of(&mut features, &engine, &config, &targets);
-
-        let clock = self.default.node.wall_clock().clone();
-        let mut options =
-            consensus::options(&config, clock, Vec::new()).map_err(|failure| failure.why)?;
-        let group = copy.group.with_id(&group_id(&entry.id, entry.incarnation));
-        options.reach = options.reach.in_group(group);
-        let node = match Node::start_with_layers(engine.clone(), options, layers).await {
-            Ok(node) => node,
-            Err(error) => {
-                if matches!(error, NodeError::RolledBack(_)) {
-                    copy.facts.lock().files = Files::RolledBack(error.to_string());
-                }
-                tokio::task::spawn_blocking(move || engine.close()).await?;
-                return Err(error.into());
-            }
+        let default = &self.default;
+        let launch = Launch {
+            engine,
+            config,
+            targets: self.targets_of(entry),
+            disk: self.disk.clone(),
+            host: default.host.clone(),
+            clock: default.node.wall_clock().clone(),
+            members_at: Vec::new(),
+            group: Some(copy.group.with_id(&group_id(&entry.id, entry.incarnation))),
         };
+        let access_of = |node: &Node, config: &ServeConfig| {
+            default
+                .access
+                .for_database(node, &entry.name, &config.security)
+        };
+        let mut features = self.features.create();
+        let launched = launch.start(&mut features, access_of).await;
+        let launched = launched.map_err(|error| note_failed_launch(copy, error))?;
+        let node = launched.database.node.clone();
         set_quota(&node, entry);
 
-        let running = self.assemble(&node, entry, config, features).await;
+        let running = self.start_features(launched, entry, features).await;
         if running.is_err() {
             node.shutdown(false).await?;
         }
         running
     }
 
-    async fn assemble(
+    async fn start_features(
         &self,
-        node: &Node,
+        launched: Launched,
         entry: &Entry,
-        config: ServeConfig,
         features: Vec<Box<dyn Feature>>,
     ) -> Result<Running, Problem> {
-        let default = &self.default;
-        let relay = consensus::relay_of(node, None, &config, &self.disk);
-        let access = default
-            .access
-            .for_database(node, &entry.name, &config.security);
-        let targets = watch::Sender::new(self.targets_of(entry));
-        let seeding =
-            SeedPreference::following(self.disk.clone(), &config.dir, targets.subscribe());
-        let database = Database::new(
-            default.host.clone(),
-            access,
-            config,
-            targets.subscribe(),
-            seeding,
-            calls_of(&features),
-            console_of(&features),
-        );
-        database.set_relay(relay);
-        database.set_monitoring(&default.monitoring());
+        let database = launched.database;
+        database.set_monitoring(&self.default.monitoring());
         let assembled = Assembled::start(&database, features)
             .await
             .map_err(|failure| failure.to_string())?;
@@ -195,10 +177,23 @@ impl Copies {
             open: Arc::new(open),
             drain,
             health: assembled.health,
-            targets,
+            targets: launched.set_targets,
             tasks: assembled.tasks,
             last_work: assembled.last_work,
         })
+    }
+}
+
+/// Notes if another opening cannot help.
+fn note_failed_launch(copy: &LocalCopy, error: LaunchError) -> Problem {
+    match error {
+        LaunchError::Settings(failure) => failure.into(),
+        LaunchError::Consensus(error) => {
+            if matches!(error, NodeError::RolledBack(_)) {
+                copy.facts.lock().files = Files::RolledBack(error.to_string());
+            }
+            error.into()
+        }
     }
 }
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use calamus_disk::ids::Timeline;
 use calamus_replication::error::{TxnError, reason};
-use calamus_replication::{Leadership, Node, StopCause};
+use calamus_replication::{Node, StopCause};
 use futures::FutureExt;
-use futures::future::{BoxFuture, join_all, select_all};
+use futures::future::{BoxFuture, join_all};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -22,6 +22,7 @@ use super::{BRIEFLY, Copies, TICK};
 use crate::catalog::{Entry, EntryRules, State, loses_claim};
 use crate::config::overrides::CopyStep;
 use crate::database::Database;
+use crate::launch::{run_tasks, why_stopped};
 use crate::places::targets::Targets;
 use crate::port::health::Health;
 use crate::version::Upkeep;
@@ -76,14 +77,8 @@ impl Copies {
     ) -> Result<(), Problem> {
         let open = &*running.open;
         let database = &*open.database;
-        let relay = database.relay().expect("the start has set it");
         let mut tasks: Vec<BoxFuture<'_, Infallible>> = std::mem::take(&mut running.tasks);
         tasks.extend([
-            relay.run().boxed(),
-            database
-                .count_leaders()
-                .then(|()| std::future::pending())
-                .boxed(),
             self.become_ready(open, entry, &running.health).boxed(),
             self.keep_settled(copy, &database.node).boxed(),
             self.release_claims(entry, &database.node).boxed(),
@@ -91,8 +86,7 @@ impl Copies {
         ]);
         let mut stop = self.stop.subscribe();
         tokio::select! {
-            (never, ..) = select_all(tasks) => match never {},
-            failure = database.access.keep_current() => Err(failure.to_string().into()),
+            failure = run_tasks(database, tasks) => Err(failure.to_string().into()),
             problem = stopped(copy, &database.node) => Err(problem),
             () = self.until_unwanted(copy, entry, open) => Ok(()),
             _ = stop.wait_for(Option::is_some) => Ok(()),
@@ -297,12 +291,7 @@ async fn write_note(copy: &LocalCopy) {
 
 /// Resolves when the consensus has stopped by itself, and notes if another opening cannot help.
 async fn stopped(copy: &LocalCopy, node: &Node) -> Problem {
-    let mut leadership = node.leadership();
-    let stopped = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. }));
-    let why = match stopped.await.as_deref() {
-        Ok(Leadership::Stopped { why }) => why.clone(),
-        _ => "its task has ended".to_owned(),
-    };
+    let why = why_stopped(node).await;
     match node.stop_cause() {
         Some(StopCause::Damage) => copy.facts.lock().files = Files::Damaged(why.clone()),
         Some(StopCause::Outdated) => copy.facts.lock().files = Files::Outdated(why.clone()),

@@ -158,6 +158,16 @@ impl Database {
         self.monitoring.lock().clone()
     }
 
+    /// Whether this is the database in the node's own directory, which lists the others.
+    pub fn holds_catalog(&self) -> bool {
+        self.config.named.is_none()
+    }
+
+    /// Whether the node closes this database while it is idle. Only the catalog is always needed.
+    pub fn may_close(&self) -> bool {
+        !self.holds_catalog()
+    }
+
     /// What the service of a layer needs.
     pub fn layer_calls(&self) -> LayerCalls {
         LayerCalls {

@@ -7,13 +7,14 @@ use std::time::{Duration, Instant};
 use calamus_disk::Disk;
 use calamus_proto::v1::Aim;
 use calamus_relay::follow::Follower;
-use calamus_replication::{Leadership, Node, NodeError, StopCause};
+use calamus_replication::{Node, NodeError, StopCause};
 use tracing::{error, info, warn};
 
 use crate::access::Access;
 use crate::config::ServeConfig;
 use crate::database::Preparation;
 use crate::failure::Failure;
+use crate::launch::why_stopped;
 use crate::peer::{self, address};
 use crate::port::health::Health;
 use crate::process::{notify, output, restart};
@@ -64,10 +65,9 @@ impl LocalMember<'_> {
 
     /// A replica that has ever been current starts without its cluster.
     async fn run_replica(&self, follower: &Follower) -> Result<(), Failure> {
-        let mut leadership = self.node.leadership();
         let has_data = tokio::select! {
             () = follower.was_current() => true,
-            _ = leadership.wait_for(|now| matches!(now, Leadership::Stopped { .. })) => false,
+            _ = why_stopped(self.node) => false,
         };
         if has_data {
             self.access.set_ready();
@@ -105,11 +105,10 @@ impl LocalMember<'_> {
 
         let upkeep = Upkeep::Default(self.node);
         upkeep.refresh().await;
-        let mut leadership = self.node.leadership();
         let is_prepared = tokio::select! {
             biased;
             () = self.preparation.ended() => true,
-            _ = leadership.wait_for(|now| matches!(now, Leadership::Stopped { .. })) => false,
+            _ = why_stopped(self.node) => false,
         };
         if !is_prepared {
             return self.monitor().await;
@@ -154,14 +153,8 @@ impl LocalMember<'_> {
     /// Keeps the health status current until the consensus stops, then restarts the process as soon
     /// as possible.
     async fn monitor(&self) -> Result<(), Failure> {
-        let mut leadership = self.node.leadership();
-        let stopped = leadership.wait_for(|shown| matches!(shown, Leadership::Stopped { .. }));
-
         let why = tokio::select! {
-            stopped = stopped => match stopped.as_deref() {
-                Ok(Leadership::Stopped { why }) => why.clone(),
-                _ => "its task has ended".to_owned(),
-            },
+            why = why_stopped(self.node) => why,
             never = self.keep_health_current() => match never {},
         };
         if self.node.stop_cause() == Some(StopCause::RolledBack) {

@@ -3,7 +3,7 @@
 //! Start:
 //! 1. Tie the process to its parent and read the configuration and the certificates.
 //! 2. Serve `--metrics-listen`, open the directory and bind the socket ([`crate::startup`]).
-//! 3. Start the consensus, the features and the ports (`start.rs`).
+//! 3. Start `default` like any database (`launch/`), then its features and the ports (`start.rs`).
 //! 4. On the first start, bootstrap or join a cluster (`member.rs`).
 //! 5. Announce a changed address ([`crate::peer::address`]) while waiting to become ready.
 //!
@@ -18,7 +18,8 @@
 //! 5. The node stops and closes its files.
 //! 6. The connections of the peers close.
 //!
-//! A node that has recorded a new role shuts down in the same way, and then restarts (`replica.rs`).
+//! A node that has recorded a new role shuts down in the same way, and then restarts
+//! (`launch/replica.rs`).
 //!
 //! If the consensus stops, for example after a failed sync, the node logs that once. It keeps
 //! serving local reads and handling signals until it can restart (`process/restart.rs`).
@@ -26,7 +27,6 @@
 mod member;
 mod reload;
 mod removal;
-mod replica;
 mod start;
 
 use std::convert::Infallible;
@@ -47,6 +47,7 @@ use crate::config::faults::FaultGate;
 use crate::database::Database;
 use crate::failure::Failure;
 use crate::feature::Features;
+use crate::launch::run_tasks;
 use crate::peer::clock;
 use crate::port::connections::Connections;
 use crate::port::health::Health;
@@ -189,22 +190,15 @@ async fn run_until_shutdown(
         let connections = connections.clone();
         tokio::task::spawn_blocking(move || handshake::cut_distrusted(&connections));
     };
-    let count_leaders = async {
-        database.count_leaders().await;
-        std::future::pending().await
-    };
     let reloads = signals.reload.clone();
 
+    let of_features = std::mem::take(&mut started.tasks);
+    // The tasks of the process, which it has once however many databases it runs.
     let mut tasks = FuturesUnordered::new();
-    for task in std::mem::take(&mut started.tasks) {
-        tasks.push(task.boxed_local());
-    }
     tasks.extend([
-        count_leaders.boxed_local(),
         free_memory::keep_collecting(node).boxed_local(),
         reload::on_signal(&reloads, database, features, &started.set_targets).boxed_local(),
         lead_only_while_reachable(node, connections).boxed_local(),
-        relay.run().boxed_local(),
         certificates::keep_current(access.ports(), node.engine(), cut_distrusted).boxed_local(),
     ]);
     if !node.is_replica() {
@@ -213,7 +207,7 @@ async fn run_until_shutdown(
     }
     let hand_over = tokio::select! {
         failed = Box::pin(member.run(started.first_start.take())) => return failed,
-        failure = access.keep_current() => return Err(failure),
+        failure = run_tasks(database, of_features) => return Err(failure),
         Some(never) = tasks.next() => match never {},
         hand_over = signals.next() => hand_over,
         () = relay.must_restart() => false,

@@ -5,15 +5,13 @@ use std::sync::Arc;
 use calamus_disk::{Disk, file_system_limits};
 use calamus_engine::replica::Engine;
 use calamus_engine::small_file;
-use calamus_relay::follow::Follower;
-use calamus_replication::layer::Layers;
 use calamus_replication::{Node, NodeError};
 use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tracing::{info, warn};
 
-use super::{reload, replica};
+use super::reload;
 use crate::access::ports::Ports;
 use crate::access::protections::Protections;
 use crate::access::{Access, Audit, certificates};
@@ -21,9 +19,10 @@ use crate::config::ServeConfig;
 use crate::config::faults::{self, FaultGate};
 use crate::config::file::ConfigFile;
 use crate::copies::{Copies, Switch};
-use crate::database::{Database, ForeignPort, Host};
+use crate::database::{ForeignPort, Host};
 use crate::failure::Failure;
-use crate::feature::{Assembled, Feature, Features, calls_of, console_of};
+use crate::feature::{Assembled, Feature, Features, calls_of};
+use crate::launch::{Launch, LaunchError, Launched};
 use crate::peer::Peers;
 use crate::peer::clock::AgreedClock;
 use crate::places::targets::Targets;
@@ -36,10 +35,9 @@ use crate::port::metrics_listener::{self, Probed};
 use crate::port::router::Router;
 use crate::port::{Servers, listeners};
 use crate::process::{huge_pages, output};
-use crate::seeding::SeedPreference;
 use crate::sockets::Listener;
 use crate::startup::first_start::FirstStart;
-use crate::startup::{self, Opened, PID_FILE, consensus};
+use crate::startup::{self, Opened, PID_FILE};
 
 /// A node whose settings are checked, and whose directory is still untouched.
 pub(super) struct Prepared {
@@ -143,41 +141,8 @@ impl Prepared {
             return Err(failure);
         }
         let name = engine.identity().name;
-        let mut config = self.config;
 
-        let layers = crate::feature::layers_of(&mut self.features, &engine, &config, &self.targets);
-        let clock = AgreedClock::default();
-        let has_new_role = replica::change_role(&mut config, &disk, &engine, &layers)?;
-        let follower = replica::follow(&config, &disk, &engine, &layers, &self.targets)?;
-        let node = start_node(engine, &config, &clock, layers, follower.clone()).await?;
-        let relay = consensus::relay_of(&node, follower, &config, &disk);
-
-        let beyond_loopback = own_sockets.iter().any(|socket| !socket.bound.is_local());
-        let access = Access::new(
-            &node,
-            self.ports,
-            self.audit,
-            &config.security,
-            beyond_loopback,
-        );
-        if let Some(follower) = relay.follower() {
-            access.distrust(replica::old_rights(follower, &config));
-        }
-        if has_new_role {
-            // It has been current in its former role, and so knows the users.
-            access.set_ready();
-            first_start = None;
-        }
-        if access.status().exposed {
-            warn!("{EXPOSED}");
-        }
-        let (set_targets, targets) = watch::channel(self.targets);
-        let seeding = SeedPreference::following(disk.clone(), &config.dir, targets.clone());
-        if !node.is_replica() {
-            seeding.at_start(&node, config.seed_from.as_ref())?;
-        }
-
-        let limits = Limits::new(&config);
+        let limits = Limits::new(&self.config);
         let counted = self.connections.clone();
         let host = Host {
             foreign_ports: self
@@ -189,18 +154,45 @@ impl Prepared {
             count_connections: Box::new(move || counted.count()),
             ..Host::default()
         };
-        let calls = calls_of(&self.features);
-        let console = console_of(&self.features);
-        let database = Database::new(
-            Arc::new(host),
-            access,
-            config,
-            targets,
-            seeding,
-            calls,
-            console,
-        );
-        database.set_relay(relay);
+        let clock = AgreedClock::default();
+        let launch = Launch {
+            engine,
+            members_at: self.config.hosts(),
+            config: self.config,
+            targets: self.targets,
+            disk: disk.clone(),
+            host: Arc::new(host),
+            clock: clock.wall_clock(),
+            group: None,
+        };
+        let beyond_loopback = own_sockets.iter().any(|socket| !socket.bound.is_local());
+        let access_of = |node: &Node, config: &ServeConfig| {
+            Access::new(
+                node,
+                self.ports,
+                self.audit,
+                &config.security,
+                beyond_loopback,
+            )
+        };
+        let launched = launch.start(&mut self.features, access_of).await;
+        let Launched {
+            database,
+            set_targets,
+            has_new_role,
+        } = launched.map_err(cannot_launch)?;
+
+        let node = database.node.clone();
+        if has_new_role {
+            first_start = None;
+        }
+        if database.access.status().exposed {
+            warn!("{EXPOSED}");
+        }
+        if !node.is_replica() {
+            let given = database.config.seed_from.as_ref();
+            database.seeding.at_start(&node, given)?;
+        }
         reload::apply_at_start(&database);
         let copies = (!node.is_replica())
             .then(|| Copies::new(&database, self.program, disk.clone(), limits.clone()));
@@ -280,22 +272,14 @@ fn write_pid(disk: &dyn Disk, config: &ServeConfig) -> Result<(), Failure> {
     })
 }
 
-async fn start_node(
-    engine: Engine,
-    config: &ServeConfig,
-    clock: &AgreedClock,
-    layers: Layers,
-    follower: Option<Arc<Follower>>,
-) -> Result<Node, Failure> {
-    let replication = consensus::options(config, clock.wall_clock(), config.hosts())?;
-    let started = match follower {
-        Some(follower) => Node::start_outside(engine, replication, layers, follower),
-        None => Node::start_with_layers(engine, replication, layers).await,
-    };
-    started.map_err(|error| match error {
-        NodeError::RolledBack(_) => rolled_back(&error.to_string()),
-        _ => Failure::new(CANNOT_START, error, "run `calamus check DIR`"),
-    })
+fn cannot_launch(error: LaunchError) -> Failure {
+    match error {
+        LaunchError::Settings(failure) => failure,
+        LaunchError::Consensus(error @ NodeError::RolledBack(_)) => rolled_back(&error.to_string()),
+        LaunchError::Consensus(error) => {
+            Failure::new(CANNOT_START, error, "run `calamus check DIR`")
+        }
+    }
 }
 
 const CANNOT_START: &str = "cannot start the consensus of this node";
