@@ -18,11 +18,11 @@ use crate::journal::{Journal, JournalMode, LogEnd, Scan, inspect};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 
-fn directory() -> &'static Path {
+pub(super) fn directory() -> &'static Path {
     Path::new("/journal")
 }
 
-fn create(disk: &SimDisk) -> Journal {
+pub(super) fn create(disk: &SimDisk) -> Journal {
     Journal::create(
         Arc::new(disk.clone()),
         directory(),
@@ -32,7 +32,7 @@ fn create(disk: &SimDisk) -> Journal {
     .expect("create")
 }
 
-fn open(disk: &SimDisk) -> (Journal, Scan) {
+pub(super) fn open(disk: &SimDisk) -> (Journal, Scan) {
     Journal::open(
         Arc::new(disk.clone()),
         directory(),
@@ -42,7 +42,7 @@ fn open(disk: &SimDisk) -> (Journal, Scan) {
 }
 
 /// Appends groups of frames of these lengths.
-fn append(journal: &Journal, groups: &[&[usize]]) {
+pub(super) fn append(journal: &Journal, groups: &[&[usize]]) {
     for lengths in groups {
         let term = journal.last().map_or(1, |last| last.term.0);
         let (callback, outcome) = done();
@@ -53,7 +53,7 @@ fn append(journal: &Journal, groups: &[&[usize]]) {
     }
 }
 
-fn place(position: JournalPosition) -> (PathBuf, u64) {
+pub(super) fn place(position: JournalPosition) -> (PathBuf, u64) {
     (
         segment_path(directory(), position.0 / SEGMENT_BYTES),
         position.0 % SEGMENT_BYTES,

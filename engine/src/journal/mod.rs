@@ -45,8 +45,8 @@
 //!
 //! Every block *attests* a position: everything before that position was durable when the block was
 //! written. Two kinds of block have no frames:
-//! - An *attest block* follows the last group when the journal is idle, with a copy in the segment
-//!   header. It is not synced, and the next group overwrites it.
+//! - An *attest block* goes into the segment header when the journal is idle, and is not synced. In
+//!   some cases another follows the last group, until the next group overwrites it: see `writer`.
 //! - A *truncation block* overwrites the bytes after the last retained frame, and raises the epoch.
 //!
 //! # Finding the end
@@ -88,8 +88,7 @@
 //!   the header and a torn group, the walk stops at the start of the segment. Either way the
 //!   truncation block goes into the previous segment, which makes the header's epoch obsolete.
 //! - *While writing an attest block.* Finding the end does not need this block; it only
-//!   distinguishes damage from an unfinished group. The group that later overwrites it attests the
-//!   same position.
+//!   distinguishes damage from an unfinished group. The next group attests the same position.
 //! - *While writing a truncation block.* The write is atomic. If it is lost, the old bytes are
 //!   intact and the callback has not run. Nothing is appended before it is durable.
 //! - *After a truncation, before the later segments are recycled.* Their headers and blocks have a
@@ -139,6 +138,8 @@ mod survey;
 mod walk;
 mod writer;
 
+#[cfg(test)]
+mod attest_test;
 #[cfg(test)]
 mod bad_sector_test;
 #[cfg(test)]

@@ -89,11 +89,10 @@ fn queued_appends_share_one_write_and_one_sync() {
     journal.close();
     let counts = counting.snapshot() - before;
     let attests = journal.stats().attests;
-    // An attest is written in two places.
-    assert_eq!(
-        (counts.journal.writes - 2 * attests, counts.journal.syncs),
-        (2, 2)
-    );
+    // An attest is one write if the journal became idle first, and two if it was closed first.
+    assert_eq!(attests, 1);
+    assert!((3..=4).contains(&counts.journal.writes), "{counts:?}");
+    assert_eq!(counts.journal.syncs, 2);
     assert_eq!((journal.stats().groups, journal.stats().syncs), (2, 2));
     assert_eq!(
         (counts.data, counts.meta, counts.vote, counts.other),

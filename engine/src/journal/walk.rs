@@ -293,14 +293,25 @@ impl Walker {
         ((self.segment, offset), (self.epoch, number))
     }
 
-    /// The highest attested position, counting an attest block at the end.
+    /// The highest attested position, counting attest blocks at the end and in the header.
     pub fn attested_at_end(&mut self) -> Result<JournalPosition, StorageError> {
-        match self.block_here()? {
-            Some(block) if block.kind == GroupKind::Attest && block.epoch == self.epoch => {
-                Ok(self.attested.max(block.attested))
+        let position = self.geometry.position(self.segment, SECOND_ATTEST_OFFSET);
+        let read = self
+            .headers
+            .bytes(SECOND_ATTEST_OFFSET, GROUP_BLOCK_BYTES as u64);
+        let in_header = match read {
+            // That hides only a witness.
+            Err(error) if error.is_unreadable() => None,
+            read => GroupBlock::decode(&read?, position),
+        };
+        let blocks = [in_header, self.block_here()?];
+        let mut attested = self.attested;
+        for block in blocks.into_iter().flatten() {
+            if block.kind == GroupKind::Attest && block.epoch == self.epoch {
+                attested = attested.max(block.attested);
             }
-            _ => Ok(self.attested),
         }
+        Ok(attested)
     }
 
     fn between_groups(&mut self) -> Result<(), StorageError> {

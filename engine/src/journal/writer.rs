@@ -18,16 +18,25 @@
 //! - Only bytes after the end of the journal are overwritten: stale bytes, or an attest block that
 //!   the group's block replaces.
 //!
-//! # Attesting twice
+//! # Attesting in the header
 //!
-//! An attest block usually shares a disk block with the last groups. If the disk lost that block,
-//! it would lose frames together with their only witness. So the segment header gets a copy, which
-//! is also updated after a truncation.
+//! An attest block at the end usually shares a disk block with the last groups. If the disk lost
+//! that block, it would lose frames together with their only witness. So an idle journal attests in
+//! the segment header, which is also updated after a truncation. That one write is enough:
+//! - *The last group rots or is lost.* The header is another disk block, and attests it.
+//! - *The header rots.* A bad header is damage by itself.
+//! - *The header reads as zeros*, so the segment looks unused. The block of its second group is then
+//!   the witness. Its first group attests only the previous segment, so that group also gets an
+//!   attest block at the end.
+//! - *A crash during the write.* Only one sector changes, since the rest of the header is rewritten
+//!   unchanged. The write is not synced: losing it is no worse than never having been idle.
 //!
-//! The copy counts as a witness only if its position, epoch and number fit. So a copy from before a
-//! truncation, or in a recycled file, is ignored. It is written after the attested frames are
-//! durable, and is not synced: losing it is no worse than never having been idle. The rest of its
-//! disk block is the header, rewritten unchanged.
+//! The last group thus has one witness, and damage to both looks like a torn group. If closing
+//! finds unattested groups, it writes both blocks.
+//!
+//! The block in the header is written after the attested frames are durable. It counts as a witness
+//! only if its position, epoch and number fit. So one from before a truncation, or in a recycled
+//! file, is ignored.
 
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
@@ -225,9 +234,12 @@ fn perform(shared: &Shared, writer: &mut SegmentWriter, work: Work) -> Result<()
 }
 
 fn attest(shared: &Shared, writer: &mut SegmentWriter) -> Result<(), StorageError> {
-    shared.state.lock().unattested = false;
+    let mut state = shared.state.lock();
+    state.unattested = false;
+    let is_closing = state.closing;
+    drop(state);
     if writer.can_attest() {
-        writer.attest()?;
+        writer.attest(is_closing)?;
         shared.state.lock().stats.attests += 1;
     }
     Ok(())
@@ -311,6 +323,8 @@ pub(super) struct SegmentWriter {
     pub must_truncate: bool,
     /// The bytes from the start of the current disk block to `offset`, if cached.
     tail: Option<Vec<u8>>,
+    /// The header of the current segment, if cached. It is intact, or it would undo a repair.
+    header_bytes: Option<Vec<u8>>,
     pub retrier: Arc<Retrier>,
     /// The group that must be finished before anything else.
     pub taken: Option<TakenGroup>,
@@ -376,6 +390,7 @@ impl SegmentWriter {
             last,
             must_truncate: false,
             tail: None,
+            header_bytes: None,
             retrier: Arc::default(),
             taken: None,
         }
@@ -400,7 +415,9 @@ impl SegmentWriter {
         let attested = self.durable();
         let (segment, before) = if fresh {
             let segment = self.begin_segment(shared, frames)?;
-            (Some(segment), self.header().encode().to_vec())
+            let header = self.header().encode().to_vec();
+            self.header_bytes = Some(header.clone());
+            (Some(segment), header)
         } else {
             (None, self.take_tail()?)
         };
@@ -544,6 +561,7 @@ impl SegmentWriter {
         self.segment = number;
         self.offset = SEGMENT_HEADER_BYTES;
         self.tail = None;
+        self.header_bytes = None;
         let file = self
             .retrier
             .retry(|| shared.disk.open(&path, OpenMode::Read))?;
@@ -558,26 +576,35 @@ impl SegmentWriter {
             && self.offset + UNIT_BYTES <= self.geometry.segment_bytes
     }
 
-    /// Writes an attest block at the end. It is not synced, because losing it loses no frame.
-    pub fn attest(&mut self) -> Result<(), StorageError> {
+    /// Attests all groups. Nothing is synced, because losing an attest block loses no frame.
+    fn attest(&mut self, is_closing: bool) -> Result<(), StorageError> {
         let position = self.durable();
-        let encoded = self.next_block(GroupKind::Attest, position).encode();
+        let is_in_header = match self.attest_in_header(position) {
+            Ok(()) => true,
+            // The scrub rebuilds the header.
+            Err(error) if error.is_unreadable() => false,
+            Err(error) => return Err(error),
+        };
+        let first_group = self.geometry.position(self.segment, SEGMENT_HEADER_BYTES);
+        let has_one_group = self.attested <= first_group;
+        if has_one_group || is_closing || !is_in_header {
+            self.attest_at_end(position)?;
+        }
+        self.attested = position;
+        Ok(())
+    }
+
+    fn attest_at_end(&mut self, end: JournalPosition) -> Result<(), StorageError> {
+        let encoded = self.next_block(GroupKind::Attest, end).encode();
         let before = self.take_tail()?;
         self.write(&self.blocks(&before, vec![&encoded], self.offset + UNIT_BYTES))?;
         self.tail = Some(before);
-        self.attested = position;
-        match self.attest_in_header(position) {
-            // As if this write were lost. The scrub rebuilds the header.
-            Err(error) if error.is_unreadable() => Ok(()),
-            attested => attested,
-        }
+        Ok(())
     }
 
-    /// Writes the attest block's copy into the segment header, without a sync.
-    pub fn attest_in_header(&self, attested: JournalPosition) -> Result<(), StorageError> {
+    fn attest_in_header(&mut self, attested: JournalPosition) -> Result<(), StorageError> {
         let position = self.geometry.position(self.segment, SECOND_ATTEST_OFFSET);
-        let mut header = vec![0; usize::try_from(SEGMENT_HEADER_BYTES).expect("a block")];
-        self.file.read_exact_at(&mut header, 0)?;
+        let mut header = self.stored_header()?;
         let at = usize::try_from(SECOND_ATTEST_OFFSET).expect("within a block");
         let block = GroupBlock {
             attested,
@@ -586,6 +613,23 @@ impl SegmentWriter {
         header[at..at + GROUP_BLOCK_BYTES].copy_from_slice(&block.encode());
         self.retrier
             .retry(|| self.file.write_at(&[IoSlice::new(&header)], 0))
+    }
+
+    /// The bytes of the current segment's header. Reads them unless they are cached.
+    fn stored_header(&mut self) -> Result<Vec<u8>, StorageError> {
+        if let Some(bytes) = &self.header_bytes {
+            return Ok(bytes.clone());
+        }
+        let mut bytes = vec![0; usize::try_from(SEGMENT_HEADER_BYTES).expect("a block")];
+        self.file.read_exact_at(&mut bytes, 0)?;
+        let before_attest = &bytes[..SECOND_ATTEST_OFFSET as usize];
+        if let Ok(header) = SegmentHeader::decode(&bytes)
+            && header.number == self.segment
+            && header.encode().starts_with(before_attest)
+        {
+            self.header_bytes = Some(bytes.clone());
+        }
+        Ok(bytes)
     }
 
     fn next_block(&self, kind: GroupKind, position: JournalPosition) -> GroupBlock {
@@ -713,6 +757,7 @@ impl SegmentWriter {
         self.last = target.last;
         self.must_truncate = false;
         self.tail = None;
+        self.header_bytes = None;
         // Excludes the block itself: without it, the journal ends at the same position.
         self.attest_in_header(position)?;
         Ok(Some(UNIT_BYTES))

@@ -125,10 +125,11 @@ fn remaining_damage(member: &Member) -> Option<String> {
     None
 }
 
-/// Syncs the last written block of each segment in which a power cut would bring back rot.
+/// Syncs the header and the last written block of each segment in which a power cut would bring back
+/// rot.
 ///
-/// An idle journal writes that block again from memory, for an attest block, and does not sync it. If
-/// the segment then ends, that write hides the block's rot from every read, so no scrub can repair it.
+/// An idle journal writes them again from memory, for an attest block, and does not sync them. If the
+/// segment then ends, that write hides their rot from every read, so no scrub can repair it.
 pub fn sync_hidden_rot(disk: &SimDisk) {
     let durable: Arc<dyn Disk> = Arc::new(disk.crash(CrashChoice::LoseAll));
     let Ok(report) = check_directory(&durable, directory(), &mut |_| {}) else {
@@ -143,9 +144,10 @@ pub fn sync_hidden_rot(disk: &SimDisk) {
             let mut bytes = vec![0; file.len().expect("the disk works") as usize];
             file.read_exact_at(&mut bytes, 0).expect("the disk works");
             let last = bytes.iter().rposition(|byte| *byte != 0).unwrap_or(0) as u64;
-            let start = last - last % BLOCK_BYTES;
-            disk.sync_range(id, &path, start..start + BLOCK_BYTES)
-                .expect("the disk works");
+            for start in [0, last - last % BLOCK_BYTES] {
+                disk.sync_range(id, &path, start..start + BLOCK_BYTES)
+                    .expect("the disk works");
+            }
         }
     }
 }

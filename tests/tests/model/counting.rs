@@ -269,7 +269,7 @@ fn frames_queued_during_a_sync_share_the_next_one() {
         groups as usize <= 2 * full + 1,
         "{groups} groups for {count} frames of {waiting} bytes"
     );
-    // An idle journal may add an attest, which is two writes without a sync.
+    // An idle journal may add an attest, which is one or two writes without a sync.
     assert!(
         counts.journal.writes >= groups && counts.journal.writes <= groups + 4,
         "{counts:?}"
