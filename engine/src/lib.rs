@@ -93,7 +93,7 @@
 //! | --- | --- |
 //! | crate `calamus-disk` | the [`Disk`] trait, real and simulated disks, ids, storage errors |
 //! | `small_file` | the files that a server or a replica keeps beside the engine's |
-//! | `pool` | threads that many engines share |
+//! | `pool` | the threads for background work |
 //! | [`space`] | free disk space and the reserve |
 //! | [`tree`] | the bytes of one state: pages, allocation bitmaps, B+trees |
 //! | [`journal`] | frames on disk, in order |

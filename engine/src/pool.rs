@@ -1,4 +1,4 @@
-//! An elastic pool of threads, on which many engines run their background work.
+//! An elastic pool of threads, on which engines run all their background work.
 //!
 //! A [`Task`] is a *step* that runs whenever it is woken, on one thread at a time. A task that is
 //! woken during its step runs again, so no wake-up is lost.
@@ -7,8 +7,11 @@
 //! another task. There are thus about as many workers as tasks that run at once. The worker that
 //! became idle last is used first, and the others end after [`LINGER`].
 //!
-//! One more thread, the *keeper*, starts the workers and watches the timers. It runs no step, and
-//! ends with the last task. No other lock is taken under the pool's.
+//! A [*resident*](Pool::resident) pool instead keeps one worker for each task. So its tasks never
+//! wait for a new thread, and run even while the system refuses threads.
+//!
+//! One more thread, the *keeper*, starts the workers and watches the timers. It runs no step. All
+//! threads end with the last task. No other lock is taken under the pool's.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -18,8 +21,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-/// How long an idle worker waits for a task.
-const LINGER: Duration = Duration::from_millis(500);
+/// How long an idle worker waits for a task. A write every few seconds thus starts no thread.
+const LINGER: Duration = Duration::from_millis(if cfg!(test) { 500 } else { 5000 });
 /// The pause after the system has refused a thread.
 const SPAWN_RETRY: Duration = Duration::from_millis(20);
 
@@ -32,6 +35,7 @@ pub(crate) struct Pool {
     state: Mutex<PoolState>,
     keeper_wake: Condvar,
     step_ended: Condvar,
+    is_resident: bool,
 }
 
 #[derive(Default)]
@@ -48,6 +52,17 @@ struct PoolState {
     has_keeper: bool,
 }
 
+impl PoolState {
+    fn workers(&self) -> usize {
+        self.running.len() + self.idle.len() + self.coming
+    }
+
+    /// The place in `idle` of the worker that waits on `wake`.
+    fn idle_place(&self, wake: &Arc<Condvar>) -> Option<usize> {
+        self.idle.iter().position(|idle| Arc::ptr_eq(idle, wake))
+    }
+}
+
 struct Entry {
     step: Arc<Step>,
     /// It is in `ready`, or goes there when its running step ends.
@@ -57,10 +72,23 @@ struct Entry {
 }
 
 impl Pool {
+    /// A pool for one engine, whose workers stay. It has no thread before its first task.
+    pub(crate) fn resident() -> Arc<Self> {
+        Arc::new(Self {
+            is_resident: true,
+            ..Self::default()
+        })
+    }
+
+    /// Whether many engines share this pool.
+    pub(crate) fn is_shared(&self) -> bool {
+        !self.is_resident
+    }
+
     /// Adds a task that runs `step` on `subject`. It does not keep `subject` alive.
     ///
     /// # Errors
-    /// If the system refuses the pool's first thread.
+    /// If the system refuses the keeper's thread, or that of a resident worker.
     pub(crate) fn add<T: Send + Sync + 'static>(
         self: &Arc<Self>,
         subject: &Arc<T>,
@@ -77,6 +105,10 @@ impl Pool {
             self.spawn("pool-keeper", Self::keep)?;
             state.has_keeper = true;
         }
+        if self.is_resident && state.workers() <= state.tasks.len() {
+            self.spawn("pool", Self::work)?;
+            state.coming += 1;
+        }
         state.last_id += 1;
         let id = state.last_id;
         state.tasks.insert(id, entry);
@@ -88,7 +120,7 @@ impl Pool {
     #[cfg(test)]
     pub(crate) fn threads(&self) -> usize {
         let state = self.state.lock();
-        state.running.len() + state.idle.len() + state.coming + usize::from(state.has_keeper)
+        state.workers() + usize::from(state.has_keeper)
     }
 
     fn spawn(self: &Arc<Self>, name: &str, body: fn(&Arc<Self>)) -> std::io::Result<()> {
@@ -142,6 +174,12 @@ impl Pool {
         }
         if state.tasks.is_empty() {
             self.keeper_wake.notify_one();
+        }
+        if state.tasks.is_empty() || self.is_resident {
+            // They stay in `idle`, and so end unless they are needed.
+            for worker in &state.idle {
+                worker.notify_one();
+            }
         }
     }
 
@@ -197,12 +235,22 @@ impl Pool {
                 self.run_step(&mut state, id);
             }
             state.idle.push(wake.clone());
-            wake.wait_for(&mut state, LINGER);
-            let unused = state.idle.iter().position(|idle| Arc::ptr_eq(idle, &wake));
-            if let Some(place) = unused {
+            self.rest(&mut state, &wake);
+            if let Some(place) = state.idle_place(&wake) {
                 state.idle.remove(place);
                 return;
             }
+        }
+    }
+
+    /// Waits until a task takes this worker out of `idle`, or the pool no longer needs it.
+    fn rest(&self, state: &mut MutexGuard<'_, PoolState>, wake: &Arc<Condvar>) {
+        if self.is_resident {
+            while state.idle_place(wake).is_some() && state.workers() <= state.tasks.len() {
+                wake.wait(state);
+            }
+        } else if !state.tasks.is_empty() {
+            wake.wait_for(state, LINGER);
         }
     }
 
@@ -243,8 +291,8 @@ impl Drop for Task {
     }
 }
 
-/// The task that does the work of a thread, in an engine that uses a pool. In any other engine it is
-/// empty, and its methods do nothing.
+/// The place for a task. In an engine without background work it stays empty, and its methods do
+/// nothing.
 #[derive(Default)]
 pub(crate) struct TaskSlot(OnceLock<Task>);
 
@@ -254,10 +302,6 @@ impl TaskSlot {
     pub(crate) fn set(&self, task: Task) {
         let was_empty = self.0.set(task).is_ok();
         assert!(was_empty, "a task is started once");
-    }
-
-    pub(crate) fn is_set(&self) -> bool {
-        self.0.get().is_some()
     }
 
     /// Makes the step start after this call.

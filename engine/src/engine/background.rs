@@ -1,10 +1,8 @@
-//! The engine's background threads, and the loop that runs checkpoints and purges when they are
-//! due. A guest has tasks on a pool instead of threads.
+//! The engine's background tasks, and the step that runs checkpoints and purges when they are due.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use calamus_disk::error::StorageError;
@@ -14,7 +12,7 @@ use parking_lot::{Condvar, Mutex};
 use super::checkpoint::Speed;
 use super::log::journal_distance;
 use super::{Core, scrub};
-use crate::pool::{Pool, TaskSlot};
+use crate::pool::TaskSlot;
 use crate::space::retry::Shortage;
 use crate::space::sizes::LEAST_CHECKPOINT_BYTES;
 use crate::store::Store;
@@ -22,11 +20,11 @@ use crate::store::Store;
 /// The delay before a checkpoint that ran out of space is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// How often the thread polls for events that do not wake it: space becomes free, or a blocking
+/// How often the task polls for events that do not wake it: space becomes free, or a blocking
 /// reader closes.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Wakes the checkpoint thread.
+/// Wakes the checkpoint task.
 #[derive(Default)]
 pub(crate) struct Bell {
     state: Mutex<BellState>,
@@ -36,7 +34,6 @@ pub(crate) struct Bell {
 
 #[derive(Default)]
 struct BellState {
-    rung: bool,
     stopped: bool,
     /// The number of callers that wait for a checkpoint to finish.
     awaiting: usize,
@@ -53,23 +50,12 @@ impl Drop for FullSpeedGuard<'_> {
 
 impl Bell {
     pub(super) fn ring(&self) {
-        self.state.lock().rung = true;
-        self.changed.notify_all();
         self.task.wake();
     }
 
     pub(super) fn stop(&self) {
         self.state.lock().stopped = true;
         self.changed.notify_all();
-    }
-
-    /// Waits until the bell rings or the timeout expires. Returns `false` if the thread must stop.
-    fn wait(&self, timeout: Duration) -> bool {
-        let mut state = self.state.lock();
-        self.changed
-            .wait_while_for(&mut state, |state| !state.rung && !state.stopped, timeout);
-        state.rung = false;
-        !state.stopped
     }
 
     /// Declares that the caller waits for the running checkpoint.
@@ -94,7 +80,7 @@ impl Bell {
         );
     }
 
-    /// Sleeps for `pause`, even if the bell rings. Returns `false` if the thread must stop.
+    /// Sleeps for `pause`, even if the bell rings. Returns `false` if the task must stop.
     fn pause(&self, pause: Duration) -> bool {
         let mut state = self.state.lock();
         self.changed
@@ -103,85 +89,46 @@ impl Bell {
     }
 }
 
-/// Joins the threads and closes the journal when the last engine handle is dropped.
-pub(super) struct BackgroundThreads {
+/// Ends the tasks and closes the journal when the last engine handle is dropped.
+pub(super) struct BackgroundTasks {
     core: Arc<Core>,
-    checkpoint: Option<JoinHandle<()>>,
-    scrub: Option<JoinHandle<()>>,
 }
 
-impl BackgroundThreads {
-    /// Starts the threads that the options enable.
+impl BackgroundTasks {
+    /// Starts the tasks that the options enable.
     pub(super) fn start(core: &Arc<Core>) -> Result<Self, StorageError> {
-        let spawn = |name: &str, run: fn(&Core)| {
-            let shared = core.clone();
-            let thread = std::thread::Builder::new()
-                .name(name.into())
-                .spawn(move || run(&shared));
-            thread
-                .map_err(|error| StorageError::io(&core.directory, 0, "start a thread for", &error))
-        };
-        // Created first, so that a failed spawn closes the journal.
-        let mut threads = Self {
-            core: core.clone(),
-            checkpoint: None,
-            scrub: None,
-        };
-        if !core.options.background {
-            return Ok(threads);
-        }
-        if let Some(pool) = core.pool() {
-            start_tasks(core, pool).map_err(|error| {
+        // Created first, so that a failure closes the journal.
+        let tasks = Self { core: core.clone() };
+        if core.options.background {
+            start_tasks(core).map_err(|error| {
                 StorageError::io(&core.directory, 0, "start a thread for", &error)
             })?;
-        } else {
-            threads.checkpoint = Some(spawn("checkpoint", run)?);
-            if core.options.scrub_bytes_per_second > 0 {
-                threads.scrub = Some(spawn("scrub", scrub::run)?);
-            }
         }
-        Ok(threads)
+        Ok(tasks)
     }
 }
 
-fn start_tasks(core: &Arc<Core>, pool: &Arc<Pool>) -> std::io::Result<()> {
-    core.scrub.task.set(pool.add(core, scrub::hurried_step)?);
-    core.bell.task.set(pool.add(core, step)?);
+fn start_tasks(core: &Arc<Core>) -> std::io::Result<()> {
+    core.bell.task.set(core.pool.add(core, step)?);
     core.bell.ring();
-    Ok(())
+    scrub::start(core)
 }
 
-impl Drop for BackgroundThreads {
+impl Drop for BackgroundTasks {
     fn drop(&mut self) {
         self.core.bell.stop();
-        join("checkpoint", self.checkpoint.take());
         self.core.bell.task.stop();
         // Readers may keep the store and its journal alive for much longer.
         self.core.store().journal.close();
         self.core.scrub.stop();
-        join("scrub", self.scrub.take());
+        // A running pass would keep the directory locked.
+        self.core.scrub.task.stop();
         self.core.leave_commons();
     }
 }
 
-fn join(name: &str, thread: Option<JoinHandle<()>>) {
-    let Some(thread) = thread else { return };
-    if thread.thread().id() == std::thread::current().id() {
-        return;
-    }
-    let ended = thread.join();
-    if ended.is_err() {
-        tracing::error!("the {name} thread panicked");
-    }
-}
-
-/// Runs until the engine closes or fails. After a failure, the engine rejects writers and reports
-/// it in its status.
-fn run(core: &Core) {
-    fail_on_panic(core, || checkpoint_when_due(core));
-}
-
-/// One round of [`run`], for a guest.
+/// The step of the checkpoint task. After a failure, the engine rejects writers and reports it in its
+/// status.
 fn step(core: &Core) -> Option<Duration> {
     let is_stopped = core.bell.state.lock().stopped;
     if is_stopped || core.failed.lock().is_some() {
@@ -189,7 +136,7 @@ fn step(core: &Core) -> Option<Duration> {
     }
     let mut polls = false;
     fail_on_panic(core, || {
-        polls = run_round(core, &mut false) && core.needs_polling();
+        polls = run_round(core) && core.needs_polling();
     });
     polls.then_some(POLL_INTERVAL)
 }
@@ -201,25 +148,16 @@ fn fail_on_panic(core: &Core, work: impl FnOnce()) {
             .or_else(|| panic.downcast_ref::<String>().cloned())
             .unwrap_or_default();
         core.fail(&StorageError::Poisoned(format!(
-            "the checkpoint thread panicked: {text}"
+            "a checkpoint panicked: {text}"
         )));
     }
 }
 
-fn checkpoint_when_due(core: &Core) {
+/// Tends the space, and runs a checkpoint if one is due. Returns `false` if the engine has closed or
+/// failed.
+fn run_round(core: &Core) -> bool {
     tend_space(core);
-    let mut short = false;
-    while core.bell.wait(core.longest_sleep()) {
-        if !run_round(core, &mut short) {
-            return;
-        }
-    }
-}
-
-/// Tends the space, and runs a checkpoint if one is due. `short` says whether a shortage is logged
-/// already. Returns `false` if the engine has closed or failed.
-fn run_round(core: &Core, short: &mut bool) -> bool {
-    tend_space(core);
+    let mut has_warned = false;
     while core.checkpoint_due(&core.store()) {
         let speed = if core.wants_room(&core.store()) {
             Speed::Full
@@ -228,10 +166,9 @@ fn run_round(core: &Core, short: &mut bool) -> bool {
         };
         match core.checkpoint_at(speed) {
             Ok(_) => {
-                if *short {
+                if has_warned {
                     tracing::warn!("there is space again: the checkpoint is finished");
                 }
-                *short = false;
                 break;
             }
             Err(error) if core.failed.lock().is_some() => {
@@ -241,13 +178,13 @@ fn run_round(core: &Core, short: &mut bool) -> bool {
             Err(error) => {
                 // Log only the first attempt. Damage is logged where it is found.
                 let is_shortage = Shortage::of(&error).is_some();
-                if is_shortage && !*short {
+                if is_shortage && !has_warned {
                     tracing::warn!(
                         %error,
                         "a checkpoint finds no space; retrying until space is free"
                     );
                 }
-                *short |= is_shortage;
+                has_warned |= is_shortage;
                 if !core.bell.pause(RETRY_DELAY) {
                     return false;
                 }
@@ -321,16 +258,7 @@ impl Core {
         journal_distance(store, checkpointed.next_index(), target) >= Some(distance)
     }
 
-    /// How long the thread may sleep if the bell does not ring.
-    fn longest_sleep(&self) -> Duration {
-        if self.needs_polling() {
-            POLL_INTERVAL
-        } else {
-            Duration::MAX
-        }
-    }
-
-    /// The thread polls while free space matters, and while a checkpoint would be due without
+    /// The task polls while free space matters, and while a checkpoint would be due without
     /// readers. Closing a reader must be cheap, so it does not ring the bell.
     fn needs_polling(&self) -> bool {
         let store = self.store();

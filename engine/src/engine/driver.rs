@@ -11,7 +11,7 @@ use crate::journal::Drainer;
 /// While this lives, [`Engine::append`] starts small writes itself, without waiting for them.
 ///
 /// Its owner must call [`Self::advance`] whenever the descriptor becomes readable, and so must
-/// not block on the callback of an append. Dropping it gives the work back to the journal's thread.
+/// not block on the callback of an append. Dropping it gives the work back to the writer task.
 pub struct JournalDriver {
     engine: Engine,
     queue: Arc<dyn WriteQueue>,

@@ -83,6 +83,7 @@ pub use purge::{Pin, PinError, PinInfo};
 pub use tail::{JournalTail, TailCloser, TailError, TailNext};
 
 use crate::engine::scrub::ScrubStatus;
+use crate::pool::Pool;
 use crate::space::retry::Shortage;
 use crate::space::sizes::Sizes;
 use crate::space::{Reserve, Space};
@@ -99,7 +100,7 @@ use crate::txn::ReadTxn;
 #[derive(Clone)]
 pub struct Engine {
     pub(crate) core: Arc<Core>,
-    _threads: Arc<background::BackgroundThreads>,
+    _tasks: Arc<background::BackgroundTasks>,
 }
 
 /// The file `node.meta`. Its value has a lock of its own, so that readers do not wait for a sync.
@@ -156,7 +157,7 @@ impl MetaGuard<'_> {
     }
 }
 
-/// The state that all handles and the background threads share.
+/// The state that all handles and the background tasks share.
 pub(crate) struct Core {
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) directory: PathBuf,
@@ -176,7 +177,7 @@ pub(crate) struct Core {
     /// Whether the last checkpoint ran out of space.
     checkpoint_found_no_space: AtomicBool,
     checkpoint_observers: Mutex<Vec<Box<dyn Fn() + Send + Sync>>>,
-    /// Bytes of frames applied since `apply` last woke the checkpoint thread.
+    /// Bytes of frames applied since `apply` last woke the checkpoint task.
     applied_bytes: AtomicU64,
     /// Whether a seed receiver is building a new generation.
     pub(crate) seeding: AtomicBool,
@@ -200,6 +201,8 @@ pub(crate) struct Core {
     /// The first permanent failure. Nothing is written to the data file after it.
     pub(crate) failed: Mutex<Option<StorageError>>,
     scrub: scrub::Scrub,
+    /// Runs the journal, the checkpoints and the scrub.
+    pub(crate) pool: Arc<Pool>,
     guest: Option<commons::Guest>,
     /// Set in a guest, and in a default engine from its first guest on.
     member: OnceLock<commons::Member>,
@@ -370,7 +373,7 @@ impl Engine {
         }
     }
 
-    /// Stops the background threads, flushes the journal's queue, and attests the end of the
+    /// Stops the background tasks, flushes the journal's queue, and attests the end of the
     /// journal.
     pub fn close(&self) {
         self.core.bell.stop();

@@ -11,7 +11,7 @@ use calamus_disk::ids::{DatabaseId, Digest, Generation, LogId, PageNumber, Timel
 use calamus_disk::{Disk, OpenMode, create_dir_durable};
 use parking_lot::Mutex;
 
-use super::background::BackgroundThreads;
+use super::background::BackgroundTasks;
 use super::commons::{Guest, Member};
 use super::log::{VOTE_SLOT_BYTES, Vote};
 use super::purge::Pins;
@@ -331,6 +331,7 @@ impl Engine {
             .collect();
 
         let counters = Arc::new(Counters::default());
+        let pool = guest.as_ref().map_or_else(Pool::resident, Guest::pool);
         let opened = open_store(
             &disk,
             directory,
@@ -338,7 +339,7 @@ impl Engine {
             &options,
             counters.clone(),
             lock.clone(),
-            guest.as_ref().map(Guest::pool),
+            &pool,
         )?;
         if matches!(opened.decision, Decision::Clean { .. }) {
             let page_count = opened.store.readers.newest().superblock.page_count;
@@ -387,6 +388,7 @@ impl Engine {
             reserve,
             failed: Mutex::default(),
             scrub: Scrub::default(),
+            pool,
             guest,
             member: OnceLock::new(),
             lock,
@@ -425,10 +427,10 @@ impl Engine {
         if !core.options.background {
             core.tend_space(&core.store())?;
         }
-        let threads = Arc::new(BackgroundThreads::start(&core)?);
+        let tasks = Arc::new(BackgroundTasks::start(&core)?);
         let engine = Self {
             core,
-            _threads: threads,
+            _tasks: tasks,
         };
         Ok((engine, report))
     }
@@ -539,7 +541,7 @@ pub(crate) fn open_store(
     options: &EngineOptions,
     counters: Arc<Counters>,
     lock: Arc<dyn Send + Sync>,
-    pool: Option<&Arc<Pool>>,
+    pool: &Arc<Pool>,
 ) -> Result<OpenedStore, OpenError> {
     let home = Paths::generation(directory, meta.generation);
     let journal_options = JournalOptions {

@@ -176,7 +176,7 @@ impl Engine {
         store.journal.note_committed(frame.log_id().index);
         self.core.report_write();
 
-        // Deciding whether a checkpoint is due takes locks, so wake its thread only eight times per
+        // Deciding whether a checkpoint is due takes locks, so wake its task only eight times per
         // interval.
         let Core {
             options,

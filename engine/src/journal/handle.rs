@@ -3,7 +3,6 @@
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use calamus_disk::Disk;
@@ -13,9 +12,9 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::format::{FRAME_HEADER_BYTES, Frame, LogEnd, MAX_PAYLOAD_BYTES, span};
-use crate::journal::pooled::{self, Signal};
 use crate::journal::state::{Done, InOrder, Job, JournalState, JournalStats};
-use crate::journal::writer::{self, SegmentWriter, Shared};
+use crate::journal::tasks::{self, Signal};
+use crate::journal::writer::{SegmentWriter, Shared};
 use crate::journal::{JournalMode, JournalOptions, reader, spare};
 use crate::pool::Pool;
 use crate::space::Reserve;
@@ -36,24 +35,27 @@ pub struct Journal {
 
 struct JournalOwner {
     shared: Arc<Shared>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    /// Held while a thread finishes the work, so that every other close waits for it.
+    finishing: Mutex<()>,
 }
 
 impl Journal {
-    /// Starts the threads of a journal that was just created or opened, or its tasks on `pool`.
+    /// Starts a journal that was just created or opened. In threaded mode, it runs on `pool`.
     pub(super) fn start(
         disk: Arc<dyn Disk>,
         directory: &Path,
         options: JournalOptions,
         state: JournalState,
         writer: SegmentWriter,
-        pool: Option<&Arc<Pool>>,
+        pool: &Arc<Pool>,
     ) -> Result<Self, StorageError> {
+        let has_tasks = options.mode == JournalMode::Threaded;
         let retrier = writer.retrier.clone();
         let shared = Arc::new(Shared {
             disk,
             directory: directory.to_path_buf(),
             options,
+            is_frugal: has_tasks && pool.is_shared(),
             geometry: writer.geometry,
             state: Mutex::new(state),
             writer: Mutex::new(writer),
@@ -64,35 +66,16 @@ impl Journal {
         });
         let owner = JournalOwner {
             shared,
-            threads: Mutex::default(),
+            finishing: Mutex::default(),
         };
         let journal = Self {
             inner: Arc::new(owner),
         };
-        if options.mode == JournalMode::Inline {
-            return Ok(journal);
-        }
-        if let Some(pool) = pool {
-            pooled::start(journal.shared(), pool)
+        if has_tasks {
+            tasks::start(journal.shared(), pool)
                 .map_err(|error| StorageError::io(directory, 0, "start a thread for", &error))?;
-        } else {
-            // On error, dropping `journal` stops the thread that already runs.
-            journal.spawn("journal", writer::run)?;
-            journal.spawn("journal-spare", writer::run_spares)?;
         }
         Ok(journal)
-    }
-
-    /// Starts a thread, which closing joins.
-    fn spawn(&self, name: &str, body: fn(&Shared)) -> Result<(), StorageError> {
-        let directory = self.shared().directory.as_path();
-        let shared = self.shared().clone();
-        let thread = std::thread::Builder::new()
-            .name(name.into())
-            .spawn(move || body(&shared))
-            .map_err(|error| StorageError::io(directory, 0, "start a thread for", &error))?;
-        self.inner.threads.lock().push(thread);
-        Ok(())
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {
@@ -106,7 +89,7 @@ impl Journal {
         Ok(())
     }
 
-    /// Drains the queue on this thread, or wakes the writer thread.
+    /// Drains the queue on this thread, or wakes the writer task.
     pub(crate) fn dispatch(&self, drainer: Drainer) {
         let shared = self.shared();
         if drainer == Drainer::Caller || shared.options.mode == JournalMode::Inline {
@@ -421,8 +404,8 @@ impl Journal {
         self.shared().state.lock().poisoned.clone()
     }
 
-    /// Drains the queue, attests the end and stops the threads. Later jobs are rejected. When
-    /// called from a callback, it does not wait for the threads.
+    /// Drains the queue, attests the end and stops the tasks. Later jobs are rejected. When
+    /// called from a callback, it does not wait for the queue.
     pub fn close(&self) {
         self.inner.close();
     }
@@ -435,7 +418,7 @@ impl JournalOwner {
         let within_callback = {
             let mut state = shared.state.lock();
             let is_open = !state.closing && state.poisoned.is_none();
-            if is_open && shared.options.mode == JournalMode::Inline {
+            if is_open {
                 state.attest();
             }
             state.closing = true;
@@ -443,37 +426,15 @@ impl JournalOwner {
         };
 
         shared.retrier.end();
-        shared.wake.notify_all();
         shared.spare_wake.notify_all();
         shared.progress.notify_all();
         if shared.options.mode == JournalMode::Inline {
             shared.drain();
-        }
-
-        if shared.is_pooled() {
-            // Within a callback, the running drain empties the queue.
-            if !within_callback {
-                let _one_at_a_time = self.threads.lock();
-                pooled::finish(shared);
-            }
-            return;
-        }
-
-        let mut threads = self.threads.lock();
-        let is_ours = threads
-            .iter()
-            .any(|thread| thread.thread().id() == this_thread);
-        if within_callback && !is_ours {
-            // Joining would deadlock: the writer thread waits for this callback. The draining
-            // thread holds a handle, and dropping the last handle joins the threads.
-            return;
-        }
-        let threads = std::mem::take(&mut *threads);
-        for thread in threads {
-            if thread.thread().id() != this_thread {
-                // A panic has already poisoned the journal and been reported.
-                drop(thread.join());
-            }
+        } else if within_callback {
+            tasks::stop_spares(shared);
+        } else {
+            let _finishing = self.finishing.lock();
+            tasks::finish(shared);
         }
     }
 }

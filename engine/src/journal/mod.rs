@@ -27,7 +27,7 @@
 //! | `queued` | does the same for small groups on a thread that must not wait |
 //! | `spare` | prepares and recycles segment files |
 //! | `room` | how much of a segment takes space on the disk |
-//! | `pooled` | runs the writer and the spares on shared threads |
+//! | `tasks` | runs the writer and the spares in the background |
 //! | `shrink` | returns the unused space of a closed journal |
 //! | `reader` | reads frames by index, and waits for new ones |
 //! | `open`, `walk` | create a journal, or find its end after a crash |
@@ -125,7 +125,6 @@
 pub mod format;
 mod handle;
 mod open;
-mod pooled;
 mod queued;
 mod reader;
 mod rebuild;
@@ -135,6 +134,7 @@ mod shrink;
 mod spare;
 mod state;
 mod survey;
+mod tasks;
 mod walk;
 mod writer;
 
@@ -193,8 +193,8 @@ pub use walk::JournalDamage;
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 #[non_exhaustive]
 pub enum JournalMode {
-    /// A writer thread, and a thread that prepares spare segments. A caller of [`Journal::sync`]
-    /// drains the queue itself if the writer thread is idle.
+    /// Background threads write, and prepare spare segments. A caller of [`Journal::sync`] drains
+    /// the queue itself if none of them is writing.
     #[default]
     Threaded,
     /// The calling thread, before the call returns. For deterministic tests. The end is attested

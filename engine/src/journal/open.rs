@@ -114,7 +114,7 @@ impl Journal {
             options.cache_bytes,
         );
         state.spares.rooms = rooms;
-        Self::start(disk, directory, options, state, writer, None)
+        Self::start(disk, directory, options, state, writer, &Pool::resident())
     }
 
     /// Opens the journal in `directory`: verifies every frame, finds the end and makes it durable
@@ -131,12 +131,12 @@ impl Journal {
         directory: &Path,
         options: JournalOptions,
     ) -> Result<(Self, Scan), StorageError> {
-        Self::open_on(None, disk, directory, options)
+        Self::open_on(&Pool::resident(), disk, directory, options)
     }
 
-    /// Like [`Self::open`]. With a pool, the journal has no threads of its own.
+    /// Like [`Self::open`], with the tasks on `pool`.
     pub(crate) fn open_on(
-        pool: Option<&Arc<Pool>>,
+        pool: &Arc<Pool>,
         disk: Arc<dyn Disk>,
         directory: &Path,
         options: JournalOptions,
@@ -224,7 +224,7 @@ impl Journal {
             mode: JournalMode::Inline,
             ..JournalOptions::default()
         };
-        Self::start(disk, directory, options, state, writer, None)
+        Self::start(disk, directory, options, state, writer, &Pool::resident())
     }
 }
 

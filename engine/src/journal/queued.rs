@@ -1,17 +1,17 @@
 //! Writes groups through a [`WriteQueue`], so that the appending thread hands nothing over.
 //!
 //! [`Journal::advance`] starts a group, and a later call finishes it. Neither waits for the disk.
-//! All that could wait stays with the writer thread: a new segment, a truncation, a vote, and a
+//! All that could wait stays with the writer task: a new segment, a truncation, a vote, and a
 //! group that the queue does not take or does not complete.
 //!
-//! The bytes, their order and the crashes are those of the writer thread: one group at a time, and
+//! The bytes, their order and the crashes are those of the writer task: one group at a time, and
 //! no callback before its sync.
 //!
 //! # No other job depends on the caller
 //!
 //! The caller may stop calling, or itself wait for a sync. So a started group belongs to the
 //! journal, and any thread that drains finishes it first. A thread that finds `advance` at work
-//! leaves a mark, and `advance` then wakes the writer thread.
+//! leaves a mark, and `advance` then wakes the writer task.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -31,7 +31,7 @@ pub(super) struct TakenGroup {
     fresh: bool,
     completions: Completions,
     began: Instant,
-    /// `None` if it is left to the writer thread.
+    /// `None` if it is left to the writer task.
     started: Option<(Arc<dyn WriteQueue>, GroupLayout)>,
 }
 
@@ -39,7 +39,7 @@ pub(super) struct TakenGroup {
 #[derive(PartialEq)]
 enum Next {
     Caller,
-    WriterThread,
+    WriterTask,
 }
 
 impl Journal {
@@ -60,7 +60,7 @@ impl Journal {
         // The caller does not come back to a journal that was replaced.
         let is_left = state.replaced || state.closing;
         drop(state);
-        if next == Next::WriterThread || is_wanted || is_left {
+        if next == Next::WriterTask || is_wanted || is_left {
             self.dispatch(Drainer::Thread);
         }
     }
@@ -69,7 +69,7 @@ impl Journal {
 fn advance(shared: &Shared, writer: &mut SegmentWriter, queue: &Arc<dyn WriteQueue>) -> Next {
     if let Some(group) = &writer.taken {
         match &group.started {
-            None => return Next::WriterThread,
+            None => return Next::WriterTask,
             Some((queue, _)) if !queue.has_ended() => return Next::Caller,
             Some(_) => {}
         }
@@ -77,7 +77,7 @@ fn advance(shared: &Shared, writer: &mut SegmentWriter, queue: &Arc<dyn WriteQue
     if let Some(mut group) = writer.taken.take() {
         let Some(outcome) = group.await_queue(shared, writer) else {
             writer.taken = Some(group);
-            return Next::WriterThread;
+            return Next::WriterTask;
         };
         group.end(shared, outcome);
     }
@@ -90,7 +90,7 @@ fn start_next(shared: &Shared, writer: &mut SegmentWriter, queue: &Arc<dyn Write
         return Next::Caller;
     }
     if !state.has_frames_next() || shared.acknowledges_before_sync() {
-        return Next::WriterThread;
+        return Next::WriterTask;
     }
     let taken = state.take(writer.offset, shared.options.max_group_bytes);
     drop(state);
@@ -105,7 +105,7 @@ fn start_next(shared: &Shared, writer: &mut SegmentWriter, queue: &Arc<dyn Write
         began: Instant::now(),
         started: None,
     };
-    let mut next = Next::WriterThread;
+    let mut next = Next::WriterTask;
     if !fresh && let Some(layout) = writer.start_group(&**queue, &group.frames) {
         group.started = Some((queue.clone(), layout));
         next = Next::Caller;

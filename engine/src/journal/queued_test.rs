@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::Receiver;
+use std::time::Duration;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::LogIndex;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::journal::format::{FIRST_SEGMENT, segment_path};
 use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
-use crate::journal::{Journal, JournalMode};
+use crate::journal::{Done, Journal, JournalMode};
 
 /// A queue for any disk. A write happens at its start, and its sync when it is finished.
 #[derive(Default)]
@@ -141,6 +142,41 @@ fn a_sync_a_truncation_and_closing_do_not_need_the_driver() {
         outcome.try_recv().unwrap().unwrap();
         assert_eq!(frames_after_power_cut(&sim), frames);
     }
+}
+
+#[test]
+fn the_queue_is_drained_after_a_callback_of_the_driver_has_closed_the_journal() {
+    // The writer task may take the group before the driver finishes it. Then the test begins again.
+    let is_proven = (0..10).any(|_| {
+        let sim = SimDisk::new(1);
+        let options = small(JournalMode::Threaded);
+        let journal =
+            Journal::create(Arc::new(sim.clone()), Path::new("/j"), EMPTY, options).unwrap();
+        let queue = Arc::new(TestQueue::default());
+        append(&journal, queue.clone(), 10).recv().unwrap().unwrap();
+        while journal.stats().attests == 0 || !journal.shared().state.lock().is_idle() {
+            std::thread::yield_now();
+        }
+
+        let (report, reported) = std::sync::mpsc::channel();
+        let (last_done, last) = done();
+        let closing = journal.clone();
+        let close: Done = Box::new(move |_| {
+            let frames = frames_after(end_of(&closing), 1, &[30]);
+            closing.queue_append(frames, last_done).unwrap();
+            closing.close();
+            report.send(std::thread::current().id()).unwrap();
+        });
+        let frames = frames_after(end_of(&journal), 1, &[20]);
+        journal.queue_append(frames, close).unwrap();
+        journal.advance(&(queue.clone() as _));
+        queue.end_write(&journal);
+
+        last.recv_timeout(Duration::from_secs(60)).unwrap().unwrap();
+        assert_eq!(frames_after_power_cut(&sim), 3);
+        reported.recv().unwrap() == std::thread::current().id()
+    });
+    assert!(is_proven, "the driver never ran the callback");
 }
 
 #[test]

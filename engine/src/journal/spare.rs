@@ -114,7 +114,7 @@ enum Task {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Runner {
     /// Closing the journal aborts its zeroing.
-    SpareThread,
+    Background,
     /// A caller in inline mode, who does not need the spare yet.
     Caller,
     /// The writer, which needs a spare now.
@@ -350,7 +350,7 @@ fn pace_zeroing(shared: &Shared, done: u64, runner: Runner) -> Zeroing {
         shared.spare_wake.wait_for(&mut state, PAUSE);
     }
 
-    if runner == Runner::SpareThread && state.closing {
+    if runner == Runner::Background && state.closing {
         Zeroing::Stop
     } else if state.spares.urgent {
         Zeroing::AllocateTheRest
@@ -441,7 +441,7 @@ pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
             }
             return Ok(spare);
         }
-        // The failure stays recorded during the wait, so that the spare thread does not retry
+        // The failure stays recorded during the wait, so that the spare task does not retry
         // early.
         if let Some(failure) = &state.spares.create_failure {
             let error = failure.error.clone();
@@ -459,9 +459,9 @@ pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
 
         state.ensure_running()?;
         state.spares.wanted = true;
-        // While closing, the spare thread may be gone: then the writer does its work.
-        let spare_thread_runs = state.spares.working || !state.closing;
-        if shared.options.mode == JournalMode::Threaded && spare_thread_runs {
+        // While closing, the spare task may be gone: then the writer does its work.
+        let spare_task_runs = state.spares.working || !state.closing;
+        if shared.options.mode == JournalMode::Threaded && spare_task_runs {
             state.spares.urgent = true;
             shared.spare_wake.notify_all();
             shared.spare_wake.wait(&mut state);
@@ -492,27 +492,21 @@ pub(super) fn housekeep_all(shared: &Shared) -> Result<(), StorageError> {
     }
 }
 
-/// The spare thread. While closing, it still retires purged segments but creates no spares. The
-/// next opening removes an unfinished spare.
-pub(super) fn run(shared: &Shared) {
+/// Retires the purged segments of a journal that is closing, until one fails.
+pub(super) fn retire_purged(shared: &Shared) {
     loop {
-        {
-            let mut state = shared.state.lock();
-            while !state.closing && !state.spares.has_task() {
-                shared.spare_wake.wait(&mut state);
-            }
-            let has_segment_to_retire = !state.spares.purged.is_empty() && state.spares.has_task();
-            if state.closing && !has_segment_to_retire {
-                return;
-            }
+        let state = shared.state.lock();
+        if !state.spares.may_retire() || state.spares.working {
+            return;
         }
+        drop(state);
         run_task(shared);
     }
 }
 
 /// Runs one task in the background, if one is due.
 pub(super) fn run_task(shared: &Shared) {
-    let Err(error) = housekeep(shared, Runner::SpareThread) else {
+    let Err(error) = housekeep(shared, Runner::Background) else {
         return;
     };
     // Retried every second, but logged only once.

@@ -542,18 +542,15 @@ impl JournalState {
         matches!(next, Some(Job::Append(frames)) if !frames.is_empty())
     }
 
-    /// Whether the journal is idle and has written no group since the counter was `groups`.
-    pub fn is_idle_since(&self, groups: u64) -> bool {
-        self.poisoned.is_none()
-            && self.drainer.is_none()
-            && !self.is_busy()
-            && self.stats.groups == groups
+    /// Whether the journal works, and has nothing to do.
+    pub fn is_idle(&self) -> bool {
+        self.poisoned.is_none() && self.drainer.is_none() && !self.is_busy()
     }
 
     /// Whether the journal is idle, and has finished its last job at least `time` ago.
     pub fn is_idle_for(&self, time: Duration) -> bool {
         let has_rested = self.last_progress.is_none_or(|last| last.elapsed() >= time);
-        has_rested && self.is_idle_since(self.stats.groups)
+        has_rested && self.is_idle()
     }
 
     /// Bytes of frames that are not durable yet.

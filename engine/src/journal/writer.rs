@@ -2,7 +2,7 @@
 //! the callbacks.
 //!
 //! One thread drains at a time, and it handles the jobs of all threads. Usually that is the writer
-//! thread. A caller that would wait anyway may drain instead, which saves two thread switches per
+//! task. A caller that would wait anyway may drain instead, which saves two thread switches per
 //! commit. A caller that must not wait can save them too: see `queued.rs`.
 //!
 //! The writer keeps `attested <= durable = end of the written groups`. Only attest blocks are not
@@ -41,7 +41,7 @@
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::JournalPosition;
@@ -53,29 +53,28 @@ use crate::journal::format::{
     SECOND_ATTEST_OFFSET, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_path,
     span,
 };
-use crate::journal::pooled::Signal;
 use crate::journal::queued::TakenGroup;
 use crate::journal::state::{
     Completions, JournalState, Segment, TruncationPoint, Work, Written, panicked,
 };
+use crate::journal::tasks::Signal;
 use crate::journal::{JournalOptions, spare};
 use crate::space::retry::Retrier;
 
-/// After this long without work, the writer thread attests the end.
-pub(super) const IDLE: Duration = Duration::from_millis(50);
-
-/// The data that the journal's handles and threads share.
+/// The data that the journal's handles and tasks share.
 pub(super) struct Shared {
     pub disk: Arc<dyn Disk>,
     pub directory: PathBuf,
     pub options: JournalOptions,
+    /// Whether it is one of many on its pool, and so saves memory and space at the cost of speed.
+    pub is_frugal: bool,
     pub geometry: Geometry,
     pub state: Mutex<JournalState>,
     /// Locked before `state`, never after it.
     pub writer: Mutex<SegmentWriter>,
-    /// The writer thread waits here for work.
+    /// Wakes the writer task, and a closing thread that waits for a drain.
     pub wake: Signal,
-    /// The spare thread waits here for work, and the writer for a spare.
+    /// Wakes the spare task, and a writer that waits for a spare.
     pub spare_wake: Signal,
     /// Tails wait here for committed, durable frames.
     pub progress: Condvar,
@@ -127,15 +126,15 @@ impl Shared {
         state.finish_group(frames, written, took);
         if !state.unattested {
             state.unattested = true;
-            // Starts the writer thread's idle timer.
+            // Starts the writer task's idle timer.
             self.wake.notify_one();
         }
         if state.waiting_tails > 0 {
             self.progress.notify_all();
         }
-        // Prepare the next segment before this one fills up. Many pooled journals close after a few
+        // Prepare the next segment before this one fills up. Many frugal journals close after a few
         // groups, so they wait until it is half full.
-        if !self.is_pooled() || state.end_offset >= state.spares.rooms.current / 2 {
+        if !self.is_frugal || state.end_offset >= state.spares.rooms.current / 2 {
             state.spares.want();
         }
         if state.spares.has_task() {
@@ -160,7 +159,7 @@ impl Shared {
             if !state.has_work() {
                 state.drainer = None;
                 if state.closing {
-                    // The writer thread waits for this before it attests the end.
+                    // The closing thread waits for this.
                     self.wake.notify_all();
                     self.progress.notify_all();
                 }
@@ -245,7 +244,7 @@ fn attest(shared: &Shared, writer: &mut SegmentWriter) -> Result<(), StorageErro
     Ok(())
 }
 
-/// Stops the journal if a journal thread or a draining caller panics, so that every callback still
+/// Stops the journal if one of its tasks or a draining caller panics, so that every callback still
 /// runs.
 pub(super) struct PoisonOnPanic<'a>(pub &'a Shared);
 
@@ -260,45 +259,6 @@ impl Drop for PoisonOnPanic<'_> {
     fn drop(&mut self) {
         self.0.poison(&panicked(), Completions::default());
     }
-}
-
-/// The writer thread: drains the queue, and attests the end when the journal is idle.
-pub(super) fn run(shared: &Shared) {
-    loop {
-        shared.drain();
-        let mut state = shared.state.lock();
-        let working = state.poisoned.is_none();
-        if working && state.is_busy() && state.drainer.is_none() {
-            continue;
-        }
-        let groups = state.stats.groups;
-        let caller_drains = working && state.drainer.is_some();
-        state.drain_wanted |= caller_drains;
-        if state.closing && !caller_drains {
-            if working && state.unattested {
-                state.attest();
-                drop(state);
-                shared.drain();
-            }
-            return;
-        }
-
-        if !working || !state.unattested {
-            shared.wake.wait(&mut state);
-            continue;
-        }
-        let waited = shared.wake.wait_for(&mut state, IDLE);
-        if waited.timed_out() && state.is_idle_since(groups) {
-            state.attest();
-        }
-    }
-}
-
-/// The thread that prepares spares.
-pub(super) fn run_spares(shared: &Shared) {
-    let guard = PoisonOnPanic(shared);
-    spare::run(shared);
-    guard.disarm();
 }
 
 static PADDING: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];

@@ -36,6 +36,7 @@ use crate::engine::checkpoint::write_pages;
 use crate::engine::{Engine, Paths, open_store};
 use crate::journal::{Frame, FrameKind, Payload};
 use crate::journal::{Journal, LogEnd};
+use crate::pool::Pool;
 use crate::replica::seed::{StateTracker, append_checked};
 use crate::store::meta::{NodeIdentity, NodeMeta};
 use crate::store::{AppliedState, Store};
@@ -131,7 +132,8 @@ pub(super) fn fork(
         segment_bytes,
     };
     let lock = destination.lock.clone();
-    let store = open_store(disk, directory, &meta, options, Arc::default(), lock, None)?.store;
+    let pool = Pool::resident();
+    let store = open_store(disk, directory, &meta, options, Arc::default(), lock, &pool)?.store;
     let store = Arc::new(store);
 
     let is_node = node.membership.is_some();

@@ -111,13 +111,20 @@ fn hung_guests_delay_no_other_and_idle_guests_have_no_threads() {
         });
     }
 
-    let pool = working.core.pool().unwrap().clone();
+    let pool = working.core.pool.clone();
     eventually("only the keeper", || pool.threads() == 1);
     drop(hung);
     working.close();
     eventually("no thread", || pool.threads() == 0);
     let (working, _) = commons.open(Path::new("/working")).unwrap();
     fill(&working, 50..51);
+
+    // The default's workers have rested for longer than those that have ended.
+    let resident = default.core.pool.clone();
+    let scrubs = default.core.options.scrub_bytes_per_second > 0;
+    assert_eq!(resident.threads(), 4 + usize::from(scrubs));
+    drop(default);
+    eventually("no resident thread", || resident.threads() == 0);
 }
 
 #[test]

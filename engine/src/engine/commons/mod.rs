@@ -1,6 +1,6 @@
 //! Lets many engines of one process share threads, memory and disk space.
 //!
-//! The *default* engine is opened as usual, and keeps its threads. The others are its *guests*. A
+//! The *default* engine is opened as usual, and keeps its own pool. The others are its *guests*. A
 //! guest's directory has the usual format, without a reserve.
 //!
 //! | module | job |
@@ -185,8 +185,8 @@ impl Means {
 }
 
 impl Guest {
-    pub(super) fn pool(&self) -> &Arc<Pool> {
-        &self.means.pool
+    pub(super) fn pool(&self) -> Arc<Pool> {
+        self.means.pool.clone()
     }
 
     /// Lowers the fitted sizes to those of a guest.
@@ -202,11 +202,6 @@ impl Guest {
 }
 
 impl Core {
-    /// The pool that does this engine's work, if it is a guest.
-    pub(crate) fn pool(&self) -> Option<&Arc<Pool>> {
-        self.guest.as_ref().map(Guest::pool)
-    }
-
     /// The last step of closing a guest: waits for its tasks, and ends its account.
     pub(super) fn leave_commons(&self) {
         let (Some(guest), Some(member)) = (&self.guest, self.member.get()) else {

@@ -82,6 +82,7 @@ mod sector_test;
 
 use std::cell::Cell;
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -138,7 +139,6 @@ pub struct ScrubStatus {
     pub expected_pass: Option<Duration>,
 }
 
-#[derive(PartialEq)]
 enum PassEnd {
     Over,
     Failed,
@@ -154,7 +154,7 @@ struct ScrubState {
     status: ScrubStatus,
 }
 
-/// The state shared by the scrub thread and callers.
+/// The state shared by the scrub task and callers.
 #[derive(Default)]
 pub(crate) struct Scrub {
     state: Mutex<ScrubState>,
@@ -163,7 +163,7 @@ pub(crate) struct Scrub {
     manual: Mutex<()>,
     /// Held while the scrub has a reader open.
     piece: Mutex<()>,
-    /// Runs the hurried passes of a guest.
+    /// Runs the background passes.
     pub(super) task: TaskSlot,
 }
 
@@ -231,7 +231,7 @@ impl Scrub {
             .wait_while_for(&mut self.state.lock(), undisturbed, pause);
     }
 
-    /// Returns `false` if the thread must stop.
+    /// Returns `false` if the scrub is stopped.
     fn wait_for_manual_passes(&self) -> bool {
         let mut state = self.state.lock();
         self.changed
@@ -303,25 +303,40 @@ impl Scrub {
     }
 }
 
-/// The main loop of the scrub thread.
-pub(super) fn run(core: &Core) {
-    let scrub = &core.scrub;
-    while scrub.wait_for_manual_passes() {
-        let passes = scrub.state.lock().status.passes;
-        let target = pace::target_after(passes, core.options.scrub_pass);
-        if scrub.recorded_pass(core, target) == PassEnd::Failed {
-            scrub.pause(RETRY_DELAY);
-        }
+/// Starts the scrub task, if the options enable it.
+pub(super) fn start(core: &Arc<Core>) -> std::io::Result<()> {
+    if core.options.scrub_bytes_per_second == 0 {
+        return Ok(());
     }
+    core.scrub.task.set(core.pool.add(core, step)?);
+    if repeats_passes(core) {
+        core.scrub.task.wake();
+    }
+    Ok(())
 }
 
-/// The step of a guest's scrub task.
-pub(super) fn hurried_step(core: &Core) -> Option<Duration> {
-    let is_hurried = core.scrub.state.lock().hurried;
-    if is_hurried {
-        core.scrub.single_pass(core);
+/// A guest may be closed most of the time, so its owner schedules its passes.
+fn repeats_passes(core: &Core) -> bool {
+    core.guest.is_none()
+}
+
+/// Runs one pass, if one is wanted.
+fn step(core: &Core) -> Option<Duration> {
+    let scrub = &core.scrub;
+    let is_wanted = repeats_passes(core) || scrub.state.lock().hurried;
+    if !is_wanted || !scrub.wait_for_manual_passes() {
+        return None;
     }
-    None
+    if !repeats_passes(core) {
+        scrub.recorded_pass(core, Duration::ZERO);
+        return None;
+    }
+    let passes = scrub.state.lock().status.passes;
+    let target = pace::target_after(passes, core.options.scrub_pass);
+    match scrub.recorded_pass(core, target) {
+        PassEnd::Over => Some(Duration::ZERO),
+        PassEnd::Failed => Some(RETRY_DELAY),
+    }
 }
 
 impl Engine {

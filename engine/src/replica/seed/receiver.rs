@@ -367,7 +367,7 @@ impl SeedReceiver {
             options,
             counters.clone(),
             lock.clone(),
-            self.core.pool(),
+            &self.core.pool,
         )?;
         verify(&*self.core.disk, &self.home, &opened.store, &self.progress)?;
         Ok(VerifiedSeed {
