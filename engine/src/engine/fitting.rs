@@ -82,7 +82,7 @@ impl Core {
 
     fn usage(&self, store: &Store) -> Usage {
         Usage {
-            free: self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX),
+            free: self.free_bytes().unwrap_or(u64::MAX),
             reserve: self.reserve.held(),
             journal: store.journal.allocated_bytes(),
             data: store.data_bytes(),

@@ -280,7 +280,8 @@ impl Engine {
         self.core.store().head.lock().view.superblock.timeline
     }
 
-    /// Measures the disk space.
+    /// Measures the disk space. While it is plentiful, engines that share the disk also share a
+    /// measurement for a tenth of a second.
     #[must_use]
     pub fn space(&self) -> Space {
         self.core.space(&self.core.store())

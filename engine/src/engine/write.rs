@@ -249,7 +249,8 @@ impl Engine {
     }
 
     /// Checks that the disk has space for a transaction with this footprint and a frame of at most
-    /// `bytes`. While space is plentiful, one measurement serves for up to a tenth of a second.
+    /// `bytes`. While space is plentiful, one measurement serves for up to a tenth of a second, or
+    /// twice as long among engines that share the disk.
     ///
     /// # Errors
     /// If space is short. The engine then starts a checkpoint, which may free some.
@@ -306,7 +307,7 @@ impl Core {
 
     /// Free bytes plus the reserve. A disk that cannot report its free space counts as unlimited.
     fn free_and_reserve(&self) -> u64 {
-        let free = self.disk.free_bytes(&self.directory).unwrap_or(u64::MAX);
+        let free = self.free_bytes().unwrap_or(u64::MAX);
         free.saturating_add(self.reserve.held())
     }
 
@@ -377,7 +378,7 @@ impl Core {
         let with_ordinary = self.needed(store, in_flight + self.ordinary_frame_bytes(store));
         let for_ordinary = with_ordinary.saturating_sub(needed_bytes);
         let space = Space {
-            free_bytes: self.disk.free_bytes(&self.directory).ok(),
+            free_bytes: self.free_bytes(),
             reserve_bytes: self.reserve.held(),
             reserve_wanted_bytes: self.reserve.wanted(),
             needed_bytes,

@@ -184,6 +184,25 @@ fn all_engines_count_the_same_space_and_use_one_reserve() {
 }
 
 #[test]
+fn a_measurement_is_shared_only_briefly_and_while_space_is_plentiful() {
+    let disk = SimDisk::new(6);
+    let (default, commons) = start(disk.clone(), "/", threaded());
+    let engine = guest(&commons, "/guest");
+    let free_bytes = |engine: &Engine| engine.space().free_bytes.unwrap();
+    eventually("a shared measurement", || {
+        disk.set_space_limit(Some(200 << 30));
+        free_bytes(&default);
+        disk.set_space_limit(Some(100 << 30));
+        free_bytes(&engine) > 100 << 30
+    });
+
+    disk.set_space_limit(Some(1 << 30));
+    eventually("a new measurement", || free_bytes(&engine) < 1 << 30);
+    disk.set_space_limit(Some(1 << 29));
+    assert!(free_bytes(&engine) < 1 << 29);
+}
+
+#[test]
 #[ignore = "long"]
 fn a_power_cut_while_shrinking_loses_nothing() {
     let directory = Path::new("/guest");

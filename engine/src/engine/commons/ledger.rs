@@ -16,10 +16,16 @@
 //! The space that the other engines need for their accepted writes counts as needed in each
 //! admission. Their files count as the node's data, so all derive the same reserve and marks. Only
 //! the default engine polls the disk, and it wakes the guests when the level changes.
+//!
+//! All engines share one measurement of the free space for [`PLENTY_LIFETIME`], but only if it
+//! exceeds the marks and all accepted writes by [`PLENTY_BYTES`]. So a nearly full disk is always
+//! measured. If another program fills the disk at once, admission notices that much later. The
+//! reserve and the retries cover those writes, and one that finds no space overrides the figure.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
@@ -33,6 +39,16 @@ use crate::store::Counters;
 const GRAINS_PER_LIMIT: usize = 4096;
 /// The default engine joins first.
 const DEFAULT_ID: u64 = 0;
+/// More than a node writes within [`PLENTY_LIFETIME`].
+const PLENTY_BYTES: u64 = 1 << 30;
+const PLENTY_LIFETIME: Duration = Duration::from_millis(100);
+
+/// A measurement that has found far more free space than the engines need.
+#[derive(Clone, Copy)]
+struct Plenty {
+    free_bytes: u64,
+    began: Instant,
+}
 
 /// What one or more engines take of the disk.
 #[derive(Clone, Copy, Default)]
@@ -67,6 +83,8 @@ pub(super) struct Ledger {
     disk: DiskUse,
     /// The default's last level, and whether it wanted room.
     space: (SpaceLevel, bool),
+    /// The last measurement of any engine, unless it found less.
+    plenty: Option<Plenty>,
 }
 
 impl Ledger {
@@ -173,13 +191,47 @@ impl Core {
         }
     }
 
-    /// Like [`Self::report_use`], after a write. A guest then looks at the disk soon.
+    /// Like [`Self::report_use`], after a write. Unless space is plentiful, the engine then looks
+    /// at the disk soon.
     #[inline]
     pub(crate) fn report_write(&self) {
         if let Some(member) = self.member.get() {
             self.report_as(member);
-            self.bell.task.wake_within(POLL_INTERVAL);
+            let has_plenty = member.means.ledger.lock().plenty.is_some();
+            if !has_plenty {
+                self.bell.task.wake_within(POLL_INTERVAL);
+            }
         }
+    }
+
+    /// The free space of the disk, if it can report that.
+    pub(in crate::engine) fn free_bytes(&self) -> Option<u64> {
+        match self.member.get() {
+            Some(member) if self.options.background => self.shared_free_bytes(&member.means.ledger),
+            _ => self.disk.free_bytes(&self.directory).ok(),
+        }
+    }
+
+    fn shared_free_bytes(&self, ledger: &Mutex<Ledger>) -> Option<u64> {
+        let last = ledger.lock().plenty;
+        if let Some(plenty) = last
+            && plenty.began.elapsed() < PLENTY_LIFETIME
+        {
+            return Some(plenty.free_bytes);
+        }
+
+        // The ledger is not locked meanwhile, because the disk may hang.
+        let began = Instant::now();
+        let free_bytes = self.disk.free_bytes(&self.directory).ok()?;
+        let sizes = self.sizes();
+        let above_marks = free_bytes
+            .saturating_sub(sizes.space.reserve_bytes)
+            .saturating_sub(sizes.space.high_bytes)
+            .saturating_sub(sizes.margin_bytes);
+        let mut ledger = ledger.lock();
+        let is_plenty = above_marks > ledger.disk.needed_bytes + PLENTY_BYTES;
+        ledger.plenty = is_plenty.then_some(Plenty { free_bytes, began });
+        Some(free_bytes)
     }
 
     fn report_as(&self, member: &Member) {
