@@ -180,6 +180,11 @@ pub trait Consensus: Send + Sync + 'static {
     fn sync_time(&self, _log_id: LogId) -> Option<std::time::Duration> {
         None
     }
+
+    /// Sleeps until the merger's next look for chores, for at most `period`.
+    fn chore_timer(&self, period: Duration) -> tokio::time::Sleep {
+        tokio::time::sleep(period)
+    }
 }
 
 /// The space level of a quorum, and the node that determines it.

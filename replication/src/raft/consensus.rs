@@ -111,6 +111,11 @@ impl Consensus for Core {
             .frame_limit(self.id, membership.membership().get_joint_config(), fresh)
     }
 
+    /// On the common tick, the chores of all databases cost one wake-up together.
+    fn chore_timer(&self, period: Duration) -> tokio::time::Sleep {
+        self.next_tick(period.max(Duration::from_millis(1)))
+    }
+
     fn quorum_space(&self) -> QuorumSpace {
         let membership = self.membership();
         let membership = membership.membership();

@@ -249,7 +249,7 @@ impl Worker {
         let interval = self.options.expiry_interval.min(CHORE_INTERVAL);
         let timer = self
             .chore_timer
-            .get_or_insert_with(|| Box::pin(sleep(interval)));
+            .get_or_insert_with(|| Box::pin(self.consensus.chore_timer(interval)));
         if timer.as_mut().poll(cx).is_pending() {
             let may_have_more = self.layers.poll_chores(cx);
             if !may_have_more {
