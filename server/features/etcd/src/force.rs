@@ -39,6 +39,7 @@ use calamus_engine::backup::{
 use calamus_engine::replica::Engine;
 use calamus_engine::{EngineOptions, small_file};
 use calamus_host::access::certificates;
+use calamus_host::catalog::on_disk::{self, StoredCopy};
 use calamus_host::config::{Endpoint, ServeConfig};
 use calamus_host::failure::Failure;
 use calamus_host::peer::Peers;
@@ -123,7 +124,8 @@ pub fn adopt_copy(config: &ServeConfig) -> Result<(), Failure> {
         && home::check(&*disk, dir, config.directory_was_moved).is_err();
     let listed = config.initial_cluster.as_ref();
     let lists_others = listed.is_some_and(|cluster| cluster.members.len() > 1);
-    if !is_copy || lists_others || !named_databases(&*disk, dir).is_empty() {
+    let has_named = on_disk::ids(&*disk, dir).is_ok_and(|ids| !ids.is_empty());
+    if !is_copy || lists_others || has_named {
         return Ok(());
     }
     certificates::load(config)?;
@@ -150,13 +152,6 @@ fn members_of(dir: &Path, survivor: &SurvivorReport) -> Result<Option<Vec<Member
     let decoded =
         membership::codec::decode(encoded).map_err(|error| cannot(dir, error, DAMAGED))?;
     Ok(Some(membership::members(&decoded)))
-}
-
-fn named_databases(disk: &dyn Disk, dir: &Path) -> Vec<String> {
-    let mut folders = disk.list_dir(&dir.join("databases")).unwrap_or_default();
-    // A folder such as `ID.damaged` never runs, and outlasts its database.
-    folders.retain(|name| !name.contains('.'));
-    folders
 }
 
 /// Turns the former peers away, and notes whether this start has the flag.
@@ -231,12 +226,14 @@ fn force(
         "this is now the only member of a new cluster; writes that only the others had are lost, \
          and the revision jumps so that watchers read again; remove --force-new-cluster"
     );
-    let named = named_databases(&**disk, dir);
-    if !named.is_empty() {
+    if let Ok(listing) = on_disk::list(disk, dir)
+        && !listing.copies.is_empty()
+    {
+        let named: Vec<_> = listing.copies.iter().map(StoredCopy::label).collect();
         warn!(
-            folders = named.join(", "),
+            databases = named.join(", "),
             "named databases are not recovered; keep the folder `databases` of every member, and \
-             see docs/operations/databases.md"
+             before others join, stop this one and run `calamus cluster recover --all-databases`"
         );
     }
     Ok(())
@@ -290,19 +287,6 @@ fn cannot(dir: &Path, why: impl Display, next: &str) -> Failure {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn folders_that_never_run_are_no_named_databases() {
-        let dir = tempfile::tempdir().unwrap();
-        let found = || named_databases(&RealDisk::new(), dir.path());
-        assert!(found().is_empty());
-
-        let databases = dir.path().join("databases");
-        for name in ["3f", "3f.damaged", "a8.damaged-2", "c1.deleted"] {
-            std::fs::create_dir_all(databases.join(name)).unwrap();
-        }
-        assert_eq!(found(), ["3f"]);
-    }
 
     #[test]
     fn the_stored_file_is_read() {

@@ -48,6 +48,9 @@ pub trait EntryRules {
     /// Whether the copy on `node` takes part in the group.
     fn runs_on(&self, node: &str) -> bool;
 
+    /// The fewest copies that may be able to commit.
+    fn smallest_quorum(&self) -> usize;
+
     /// Changes *dropping* to *dropped* if the copies that may still run are no quorum. A node
     /// that has left the cluster counts as stopped.
     fn complete_drop(&mut self, is_member: impl Fn(&str) -> bool);
@@ -99,6 +102,14 @@ impl EntryRules for Entry {
         is_live && holder.raft_id != 0 && holder.stage() != Stage::Removed
     }
 
+    fn smallest_quorum(&self) -> usize {
+        // During a move, the catalog does not know which holders vote.
+        if !self.is_settled {
+            return 1;
+        }
+        self.wanted().count() / 2 + 1
+    }
+
     fn complete_drop(&mut self, is_member: impl Fn(&str) -> bool) {
         let may_run = |holder: &&Holder| {
             holder.stage() != Stage::Removed
@@ -106,13 +117,7 @@ impl EntryRules for Entry {
                 && is_member(&holder.node)
         };
         let running = self.holders.iter().filter(may_run).count();
-        // During a move, the catalog does not know which holders vote.
-        let quorum = if self.is_settled {
-            self.wanted().count() / 2 + 1
-        } else {
-            1
-        };
-        if self.state() == State::Dropping && running < quorum {
+        if self.state() == State::Dropping && running < self.smallest_quorum() {
             self.set_state(State::Dropped);
             self.reserved = None;
         }

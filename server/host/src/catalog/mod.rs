@@ -11,11 +11,15 @@
 //! | `store` | reading and changing the tree |
 //! | `neighbours` | the other members, and whether they answer |
 //! | `draining` | moving the databases off a node before it leaves |
+//! | `on_disk` | the databases in the directory of a stopped node |
+//! | `recovery` | how a recovered or restored folder becomes its database |
 
 mod claims;
 mod draining;
 mod entry;
 mod neighbours;
+pub mod on_disk;
+pub mod recovery;
 mod store;
 
 use std::collections::{BTreeMap, HashMap};

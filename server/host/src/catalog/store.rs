@@ -145,6 +145,11 @@ impl Store {
     }
 }
 
+/// The catalog in a state of `default`.
+pub(super) fn read(state: &ReadTxn) -> Result<Catalog, TxnError> {
+    Ok(read_if_changed(state, &Catalog::default())?.unwrap_or_default())
+}
+
 fn read_if_changed(state: &ReadTxn, known: &Catalog) -> Result<Option<Catalog>, LayerError> {
     let changed = state.get(TREE, CHANGED.as_bytes())?;
     let version = changed.map_or(0, |entry| entry.version.0);

@@ -8,6 +8,7 @@
 //! | `ID/incarnation-N` | nothing: this copy runs in no incarnation before the Nth |
 //! | `ID/served-N` | nothing: this copy has run while the database was ready, after N drops |
 //! | `ID/catalog-T` | nothing: this copy was made, or has served, while `default` was on the timeline T |
+//! | `ID/recovered` | an [order](crate::catalog::recovery) to adopt these files, until the next start |
 //! | `ID.damaged/`, `ID.damaged-2/`, ... | the files that refills have set aside; no node deletes them |
 //! | `ID.deleted/` | the rest of an interrupted deletion |
 
@@ -21,17 +22,15 @@ use calamus_engine::replica::Engine;
 use calamus_engine::small_file;
 use serde::{Deserialize, Serialize};
 
+use crate::catalog::on_disk::{self, DAMAGED, PARENT};
 use crate::catalog::{Entry, Holder, State};
 use crate::startup::cluster_file::ClusterFile;
 
-/// The folder of all copies, in the node's directory.
-pub(super) const PARENT: &str = "databases";
 const NOTE: &str = "note";
 const DROPPED: &str = "dropped-";
 const INCARNATION: &str = "incarnation-";
 const SERVED: &str = "served-";
 const CATALOG: &str = "catalog-";
-const DAMAGED: &str = "damaged";
 const DELETED: &str = "deleted";
 /// The timeline of a catalog that has never gone back.
 const FIRST_TIMELINE: Timeline = Timeline(1);
@@ -217,14 +216,7 @@ impl Folder {
         if is_failed_refill || !self.exists()? {
             return self.delete();
         }
-        let mut aside = self.path.with_extension(DAMAGED);
-        let mut number = 1;
-        while self.disk.exists(&aside)? {
-            number += 1;
-            aside.set_extension(format!("{DAMAGED}-{number}"));
-        }
-        self.disk.rename(&self.path, &aside)?;
-        self.disk.sync_dir(self.parent())
+        on_disk::move_aside(&*self.disk, &self.path)
     }
 
     /// The rename comes first, so that a crash leaves no half of a database under its id.

@@ -174,7 +174,11 @@ impl Copies {
         let identity = with_folder(copy, |folder| Ok(folder.identity())).await?;
         if identity.is_some_and(|found| found.cluster_id != *cluster_id) {
             let path = copy.folder.path.display();
-            return Err(format!("{path} holds another database; move that folder away").into());
+            let text = format!(
+                "{path} holds another database, or a copy from before or after a recovery; see the \
+                 log, and move that folder away if the database works without it"
+            );
+            return Err(text.into());
         }
 
         let peers = self.peers_of(entry);

@@ -9,6 +9,7 @@
 //! | `copy` | the state of one copy, and the next job for it |
 //! | `jobs` | the task that does those jobs, one after the other |
 //! | `prepare` | makes the directory of a new or lost copy, and records it in the catalog |
+//! | `adopt` | makes a recovered or restored folder the only copy of its database |
 //! | `give_up` | sets aside or deletes files, but never the last copy |
 //! | `open`, `run` | open a copy, run it, and close it |
 //! | `settle` | on a group's leader: makes the members those of the catalog |
@@ -19,6 +20,7 @@
 //! | `shares` | keeps an overloaded database from taking all threads |
 //! | `leaders` | spreads the leaders |
 
+mod adopt;
 mod copy;
 mod exchange;
 mod folder;

@@ -13,8 +13,8 @@ use tracing::warn;
 
 use super::copy::{Files, LocalCopy, Phase};
 use super::jobs::blocking;
-use super::{BRIEFLY, Copies, TICK, folder};
-use crate::catalog::{Catalog, Entry, EntryRules};
+use super::{BRIEFLY, Copies, TICK};
+use crate::catalog::{Catalog, Entry, EntryRules, on_disk};
 use crate::process::huge_pages;
 
 /// How often a node looks for copies that are due for a scrub.
@@ -34,7 +34,7 @@ impl Copies {
             self.keep_leaders_even(),
             self.keep_sharing(),
             self.announce_address(),
-            self.report_strangers(),
+            self.review_folders(),
         )
         .0
     }
@@ -176,10 +176,16 @@ impl Copies {
         }
     }
 
+    /// A recovered folder is a stranger until it is adopted.
+    async fn review_folders(&self) {
+        self.adopt_recovered().await;
+        self.report_strangers().await;
+    }
+
     /// A catalog that was restored may lack a database, so its files are only reported.
     async fn report_strangers(&self) {
         let disk = self.disk.clone();
-        let parent = self.default.config.dir.join(folder::PARENT);
+        let parent = self.default.config.dir.join(on_disk::PARENT);
         let names = blocking(move || disk.list_dir(&parent))
             .await
             .unwrap_or_default();
