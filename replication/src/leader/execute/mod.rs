@@ -94,9 +94,24 @@ pub fn is_short(request: &TxnRequest) -> bool {
     steps(request) <= MOST && operations.all(touches_one_key)
 }
 
-/// Whether the branch that ran asked only for deletes and reads. An index may have written for them.
+/// A transaction that ends with the delete of this key in a system tree counts as a delete while the
+/// disk is nearly full. The node so marks the small writes that it needs to free space.
+///
+/// No client can write a system tree. An older leader sees the delete of a key that does not exist.
+pub const FREES_SPACE_KEY: &str = "frees-space";
+
+/// Whether the branch that ran asked only for deletes and reads, or has the mark
+/// [`FREES_SPACE_KEY`]. An index may have written for them.
 pub(super) fn only_deletes(request: &TxnRequest, guards_held: bool) -> bool {
-    branch(request, guards_held).iter().all(deletes_or_reads)
+    let operations = branch(request, guards_held);
+    operations.last().is_some_and(marks_freeing) || operations.iter().all(deletes_or_reads)
+}
+
+fn marks_freeing(operation: &Operation) -> bool {
+    let Some(Kind::Delete(delete)) = &operation.kind else {
+        return false;
+    };
+    delete.tree.starts_with('$') && delete.key == FREES_SPACE_KEY.as_bytes()
 }
 
 /// The operations that have run.

@@ -6,11 +6,16 @@
 //! | `draining/NODE` | microseconds since 1970, as a protobuf value | the removal of a node |
 //! | `changed` | empty | every change |
 //! | `claims` | empty | a change that gives a name or a route to an entry, or drains a node |
+//! | `frees-space` | none | a change that adds no holder deletes it, as a mark for the leader |
 //!
 //! A change is computed from a linearizable read, and is guarded by the version of its entry. One
 //! that gains a claim or a holder is also guarded by the version of `claims`. So no two databases
 //! get one name, and no copy goes to a node that has begun to leave. A change whose outcome was
 //! unknown may commit late, but only if nothing has changed its entry meanwhile.
+//!
+//! A leader that admits only deletes also admits a marked change, which adds no entry and no files.
+//! So a database can be dropped on a full disk. Marking only drops would not do: the planner repeats
+//! its first refused change for ever, and files must not be deleted while an undrop is refused.
 
 use std::sync::Arc;
 
@@ -22,6 +27,7 @@ use calamus_proto::v1::{Consistency, Delete, Guard, Operation, Put, TxnRequest, 
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::layer::LayerError;
+use calamus_replication::leader::execute::FREES_SPACE_KEY;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
@@ -192,6 +198,7 @@ fn transaction(catalog: &Catalog, change: Change) -> Result<Option<TxnRequest>, 
     };
     let mut guards = Vec::new();
     let mut operations = vec![put(CHANGED, Vec::new())];
+    let mut adds_holder = false;
     match change {
         Change::Nothing => return Ok(None),
         Change::Put(entry) => {
@@ -205,7 +212,8 @@ fn transaction(catalog: &Catalog, change: Change) -> Result<Option<TxnRequest>, 
                 .iter()
                 .any(|claim| catalog.owner_of(claim).is_none());
             let is_new = |holder: &Holder| before.holder(&holder.node).is_none();
-            if gains_claim || entry.holders.iter().any(is_new) {
+            adds_holder = entry.holders.iter().any(is_new);
+            if gains_claim || adds_holder {
                 guards.push(guard(CLAIMS, catalog.claims_version));
             }
             if gains_claim {
@@ -229,6 +237,9 @@ fn transaction(catalog: &Catalog, change: Change) -> Result<Option<TxnRequest>, 
                 until_micros.encode_to_vec(),
             ));
         }
+    }
+    if !adds_holder {
+        operations.push(delete(FREES_SPACE_KEY));
     }
     Ok(Some(TxnRequest {
         guards,
