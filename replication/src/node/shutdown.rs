@@ -72,6 +72,17 @@ impl Node {
         }
     }
 
+    /// Makes a member admit no more transactions and leave the consensus, without waiting for its
+    /// disk. [`Self::shutdown`] must still follow. It does nothing on a replica.
+    pub fn halt(&self) {
+        let Some(member) = self.member() else {
+            return;
+        };
+        member.merger.freeze(true);
+        let stop = &member.core.stop;
+        stop.set_with_cause(StopCause::ShutDown, SHUT_DOWN);
+    }
+
     /// Drops the files of `partial_seed`, writes the final checkpoint, and closes the engine.
     async fn close_engine(&self, partial_seed: impl Send + 'static) -> Result<(), NodeError> {
         let engine = self.engine().clone();
