@@ -1,9 +1,15 @@
-//! The tree `$relay`. It lists the stand-by nodes and the revoked names, but no other replica.
+//! The tree `$relay`. It lists the stand-by nodes and the revoked and allowed names of replicas.
 //!
 //! | key | value |
 //! | --- | --- |
 //! | `standby/NAME` | an encoded [`Standby`] |
 //! | `revoked/NAME` | empty |
+//! | `allowed/NAME` | empty |
+//!
+//! A replica's certificate is good for the whole cluster, but a replica gets all data of its
+//! database. So a named database with access control feeds only the certificates that it has
+//! allowed. The list travels in its log, so its replicas obey it too. The rule begins with version 5,
+//! because an older node cannot record a name. A revocation overrides it.
 
 use calamus_engine::ReadError;
 use calamus_engine::replica::Engine;
@@ -11,11 +17,27 @@ use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Delete, Operation, Put, Standby, TxnRequest};
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
+use calamus_replication::layer::LayerError;
+use calamus_replication::version::{self, Capability};
 use prost::Message;
 
 pub(crate) const TREE: &str = "$relay";
 const STANDBY: &str = "standby/";
 const REVOKED: &str = "revoked/";
+const ALLOWED: &str = "allowed/";
+
+/// Where the host stores the users and roles.
+const POLICY_TREE: &str = "$auth";
+const POLICY_KEY: &[u8] = b"policy";
+
+/// The fields of the host's policy that turn access control on.
+#[derive(Message)]
+struct Switches {
+    #[prost(bool, tag = "1")]
+    enabled: bool,
+    #[prost(bool, tag = "4")]
+    foreign_enabled: bool,
+}
 
 /// The most stand-by nodes that a cluster records.
 pub(crate) const MAX_STANDBYS: usize = 16;
@@ -75,6 +97,16 @@ pub fn revoked(engine: &Engine) -> Result<Vec<String>, ReadError> {
         .collect())
 }
 
+/// The replicas that a named database has allowed, and has not revoked since.
+///
+/// # Errors
+/// If the tree cannot be read.
+pub fn chosen(engine: &Engine) -> Result<Vec<String>, ReadError> {
+    let revoked = revoked(engine)?;
+    let names = list(engine, ALLOWED)?.into_iter().map(|(name, _)| name);
+    Ok(names.filter(|name| !revoked.contains(name)).collect())
+}
+
 /// Fails if the replica of this name is revoked, or if that cannot be known.
 pub(crate) fn check_allowed(engine: &Engine, name: &str) -> Result<(), String> {
     match engine
@@ -93,6 +125,47 @@ pub(crate) fn check_allowed(engine: &Engine, name: &str) -> Result<(), String> {
 /// Those of a transaction.
 pub async fn set_revoked(node: &Node, name: &str, is_revoked: bool) -> Result<(), TxnError> {
     write(node, format!("{REVOKED}{name}"), is_revoked.then(Vec::new)).await
+}
+
+/// Fails if a named database keeps its data from the replica's certificate of this name, or if that
+/// cannot be known.
+pub(crate) fn check_chosen(engine: &Engine, name: &str) -> Result<(), String> {
+    match is_chosen(engine, name) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(format!(
+            "this database has access control, and has not allowed the replica {name:?}; its admin \
+             can run `calamus replica allow {name} --database NAME`"
+        )),
+        Err(error) => {
+            let why = TxnError::from(error).message;
+            Err(format!("the allowed replicas cannot be read: {why}"))
+        }
+    }
+}
+
+fn is_chosen(engine: &Engine, name: &str) -> Result<bool, LayerError> {
+    let state = engine.read();
+    let key = format!("{ALLOWED}{name}");
+    if state.get(TREE, key.as_bytes())?.is_some() {
+        return Ok(true);
+    }
+    let Some(policy) = state.get(POLICY_TREE, POLICY_KEY)? else {
+        return Ok(true);
+    };
+    let switches = Switches::decode(&policy.value.to_vec()?[..])
+        .map_err(|error| LayerError::unreadable(POLICY_TREE, error))?;
+    if !switches.enabled && !switches.foreign_enabled {
+        return Ok(true);
+    }
+    Ok(!version::allows(&state, Capability::ChosenReplicas)?)
+}
+
+/// Lets the replica of this name follow a named database that has access control.
+///
+/// # Errors
+/// Those of a transaction.
+pub async fn choose(node: &Node, name: &str) -> Result<(), TxnError> {
+    write(node, format!("{ALLOWED}{name}"), Some(Vec::new())).await
 }
 
 pub(crate) async fn record_standby(node: &Node, standby: &Standby) -> Result<(), TxnError> {

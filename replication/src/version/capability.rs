@@ -42,6 +42,8 @@ pub enum Capability {
     RenameOfLeasedKeys,
     /// Taking a name or a route from a database while a member does not answer. It asks `default`.
     Incarnations,
+    /// A named database with access control feeds only the replicas that it has allowed.
+    ChosenReplicas,
 }
 
 impl Capability {
@@ -79,6 +81,7 @@ impl Capability {
             Self::RestoreOfVersion5 => (5, "restoring this backup beside `default`"),
             Self::RenameOfLeasedKeys => (5, "renaming a tree with leased keys"),
             Self::Incarnations => (5, "giving up a name or a route while a member is down"),
+            Self::ChosenReplicas => (5, "choosing the replicas of a database"),
         }
     }
 }

@@ -85,6 +85,7 @@ impl Tree {
         self.found.replicas.is_empty()
             && self.found.standbys.is_empty()
             && self.found.revoked.is_empty()
+            && self.found.allowed.is_empty()
     }
 
     /// Whether every replica is current, and no stand-by is missing.
@@ -241,6 +242,9 @@ impl Tree {
                 "{name} does not answer, so the replicas below it are not shown\n"
             ));
         }
+        if !self.found.allowed.is_empty() {
+            notes.push(format!("allowed: {}\n", self.found.allowed.join(", ")));
+        }
         if !self.found.revoked.is_empty() {
             notes.push(format!("revoked: {}\n", self.found.revoked.join(", ")));
         }
@@ -263,6 +267,7 @@ impl Tree {
             "standbys": self.found.standbys.iter().map(standby).collect::<Vec<_>>(),
             "silent_members": self.found.silent_members,
             "revoked": self.found.revoked,
+            "allowed": self.found.allowed,
         })
     }
 }

@@ -230,7 +230,7 @@ impl Seat {
 
     fn check_allowed(&self) -> Result<(), Status> {
         self.feeder
-            .check_allowed(&self.child.wish.name)
+            .check_allowed(&self.child.wish.name, self.must_be_chosen)
             .map_err(Status::permission_denied)
     }
 

@@ -66,6 +66,8 @@ pub(crate) struct Seat {
     feeder: Arc<Feeder>,
     number: u64,
     child: Arc<Child>,
+    /// Whether the child has a replica's certificate, and this is a named database.
+    pub must_be_chosen: bool,
 }
 
 impl Drop for Seat {
@@ -99,12 +101,17 @@ impl Feeder {
         })
     }
 
-    /// Fails if the replica of this name is revoked, or if that cannot be known.
-    pub fn check_allowed(&self, name: &str) -> Result<(), String> {
+    /// Fails if the replica of this name is revoked, if it must be chosen and is not, or if that
+    /// cannot be known.
+    pub fn check_allowed(&self, name: &str, must_be_chosen: bool) -> Result<(), String> {
         if let Some(engine) = self.default_engine.get() {
             registry::check_allowed(engine, name)?;
         }
-        registry::check_allowed(&self.engine, name)
+        registry::check_allowed(&self.engine, name)?;
+        if must_be_chosen {
+            registry::check_chosen(&self.engine, name)?;
+        }
+        Ok(())
     }
 
     pub fn standing(&self) -> Standing {
@@ -244,6 +251,7 @@ impl Feeder {
             feeder: self.clone(),
             number,
             child,
+            must_be_chosen: false,
         })
     }
 }

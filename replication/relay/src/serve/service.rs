@@ -46,20 +46,26 @@ impl Relay {
         }
     }
 
-    /// Refuses a revoked certificate. Returns its name, if it is a replica's.
+    /// Whether the caller needs the consent of a named database. Nodes hold its data anyway.
+    fn must_be_chosen<T>(&self, request: &Request<T>) -> bool {
+        let is_replica = request.extensions().get::<CertifiedReplica>().is_some();
+        is_replica && self.catalog_id().is_some()
+    }
+
+    /// Refuses a certificate that may not follow. Returns its name, if it is a replica's.
     fn check_caller<T>(&self, request: &Request<T>) -> Result<Option<String>, Status> {
         let Some(CertifiedReplica(name)) = request.extensions().get() else {
             return Ok(None);
         };
-        self.check_name(name)?;
+        self.check_name(name, self.must_be_chosen(request))?;
         Ok(Some(name.to_string()))
     }
 
-    fn check_name(&self, name: &str) -> Result<(), Status> {
+    fn check_name(&self, name: &str, must_be_chosen: bool) -> Result<(), Status> {
         calamus_replication::cluster::membership::check_name(name)
             .map_err(Status::invalid_argument)?;
         self.feeder
-            .check_allowed(name)
+            .check_allowed(name, must_be_chosen)
             .map_err(Status::permission_denied)
     }
 
@@ -94,7 +100,7 @@ impl Relay {
             let text = "only the database `default` has stand-by nodes; follow without --standby";
             return Err(Status::failed_precondition(text));
         }
-        self.check_name(&wish.name)
+        self.check_name(&wish.name, false)
     }
 
     /// Where a refused replica should ask next. A stand-by of a promotion that has lost may know
@@ -140,6 +146,7 @@ impl relay_server::Relay for Service {
     async fn follow(&self, request: Request<Streaming<Up>>) -> Reply<Self::FollowStream> {
         let Service(relay) = self;
         let certified = relay.check_caller(&request)?;
+        let must_be_chosen = relay.must_be_chosen(&request);
         let mut messages = request.into_inner();
         let Some(Up {
             kind: Some(up::Kind::Wish(mut wish)),
@@ -152,7 +159,8 @@ impl relay_server::Relay for Service {
         let is_standby = wish.is_standby;
         let (outlet, stream) = mpsc::channel(WAITING_MESSAGES);
         match relay.feeder.seat(wish, outlet.clone()) {
-            Ok(seat) => {
+            Ok(mut seat) => {
+                seat.must_be_chosen = must_be_chosen;
                 tokio::spawn(seat.feed(messages));
             }
             Err(mut refusal) => {
@@ -170,11 +178,12 @@ impl relay_server::Relay for Service {
     async fn seed(&self, request: Request<SeedRequest>) -> Reply<Self::SeedStream> {
         let relay = self.0.clone();
         let certified = relay.check_caller(&request)?;
+        let must_be_chosen = relay.must_be_chosen(&request);
         let saved_for = request.metadata().get(SAVED_FOR_METADATA);
         let saved_for = saved_for.and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
         let request = request.into_inner();
         let name = certified.unwrap_or_else(|| request.name.clone());
-        relay.check_name(&name)?;
+        relay.check_name(&name, must_be_chosen)?;
         relay.check_seed(&request, saved_for)?;
         let Ok(turn) = relay.seeds.clone().try_acquire_owned() else {
             return Err(Status::resource_exhausted("it is seeding other replicas"));
@@ -199,7 +208,7 @@ impl relay_server::Relay for Service {
         let (outlet, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             while let Some(chunk) = chunks.next().await {
-                let chunk = relay.check_name(&name).and(chunk);
+                let chunk = relay.check_name(&name, must_be_chosen).and(chunk);
                 if outlet.send_timeout(chunk, SEED_STALL_LIMIT).await.is_err() {
                     return;
                 }

@@ -50,7 +50,8 @@ pub enum ReplicaCommand {
     Resume(OneReplica),
     /// Stops all nodes from feeding the replica of this name, and from following it.
     Revoke(Named),
-    /// Undoes `revoke`.
+    /// Undoes `revoke`. With --database, it also lets the replica follow that database if it has
+    /// access control.
     Allow(Named),
 }
 

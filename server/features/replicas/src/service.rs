@@ -19,8 +19,8 @@ use calamus_proto::v1::register_request::Change;
 use calamus_proto::v1::replicas_server::Replicas;
 use calamus_proto::v1::{
     ChangeRoleRequest, ChangeRoleResponse, ExportLostRequest, ExportLostResponse, HoldRequest,
-    ListReplicasRequest, ListReplicasResponse, Member, RegisterRequest, RegisterResponse,
-    ReplicaStatus,
+    ListReplicasRequest, ListReplicasResponse, Member, Privilege, RegisterRequest,
+    RegisterResponse, ReplicaStatus,
 };
 use calamus_relay::registry;
 use calamus_relay::role::Directory;
@@ -159,6 +159,7 @@ impl ReplicasService {
         answer.members = node.members();
         answer.standbys = registry::standbys(node.engine()).map_err(unreadable)?;
         answer.revoked = registry::revoked(node.engine()).map_err(unreadable)?;
+        answer.allowed = registry::chosen(node.engine()).map_err(unreadable)?;
         let leadership = node.leadership().borrow().clone();
         answer.leader_address = match leadership {
             _ if !node.has_live_leader() => String::new(),
@@ -222,15 +223,7 @@ impl ReplicasService {
             Change::Revoke(name) => {
                 registry::set_revoked(node, &member_name(&name).map_err(invalid)?, true).await
             }
-            Change::Allow(name) => {
-                if !registry::revoked(node.engine())
-                    .map_err(unreadable)?
-                    .contains(&name)
-                {
-                    return Err(invalid("no replica of that name is revoked"));
-                }
-                registry::set_revoked(node, &name, false).await
-            }
+            Change::Allow(name) => self.allow(caller, &name).await,
             Change::ForgetStandby(name) => {
                 let standbys = registry::standbys(node.engine()).map_err(unreadable)?;
                 if !standbys.iter().any(|standby| standby.name == name) {
@@ -240,6 +233,29 @@ impl ReplicasService {
             }
             _ => Err(empty()),
         }
+    }
+
+    /// Undoes a revocation. A named database also records its consent, which gives away all of its
+    /// data, and so needs the right to back it up.
+    async fn allow(&self, caller: &Caller, name: &str) -> Result<(), TxnError> {
+        let node = &self.database.node;
+        let name = member_name(name).map_err(invalid)?;
+        let revoked = registry::revoked(node.engine()).map_err(unreadable)?;
+        let is_revoked = revoked.contains(&name);
+
+        if self.database.config.named.is_some() {
+            match caller.require(|rights| rights.has(Privilege::Backup)) {
+                Ok(()) => registry::choose(node, &name).await?,
+                Err(_) if is_revoked => {}
+                Err(denial) => return Err(denial),
+            }
+        } else if !is_revoked {
+            return Err(invalid("no replica of that name is revoked"));
+        }
+        if is_revoked {
+            registry::set_revoked(node, &name, false).await?;
+        }
+        Ok(())
     }
 }
 

@@ -12,7 +12,7 @@ use calamus_proto::v1::{
     DescribeVersionRequest, DescribeVersionResponse, OlderNode, StatusResponse, UpgradeRequest,
 };
 use calamus_replication::error::{Outcome, TxnError, reason};
-use calamus_replication::version::Version;
+use calamus_replication::version::{Capability, Version};
 use serde_json::{Value, json};
 use tonic::Status;
 
@@ -54,6 +54,12 @@ pub(super) async fn upgrade(client: &ClientArgs) -> Result<Exit, Failure> {
             done.previous, done.version
         )
     };
+    let choosing = Capability::ChosenReplicas.version();
+    let begins_to_choose = Version(done.previous) < choosing && Version(done.version) >= choosing;
+    if begins_to_choose && user_peers().credentials().dialer().is_secure() {
+        text += "a named database with access control now feeds a replica only after `calamus \
+                 replica allow REPLICA --database NAME`\n";
+    }
     for delay in delays {
         text += &format!("{delay}; it follows by itself later\n");
     }
