@@ -11,6 +11,7 @@ use futures::future::join_all;
 use rustix::process::Signal;
 use tempfile::TempDir;
 
+use crate::node::reports_serving;
 use crate::process::{clean_command, tail};
 use crate::proxy::{AtHeal, ProxyMesh};
 use crate::{Context, Error, LIMIT, Node, Result, Wait, compare, in_time, serve};
@@ -63,6 +64,8 @@ pub struct Cluster {
     links: Option<ProxyMesh>,
     controlled_disks: bool,
     pub(crate) dialer: Dialer,
+    /// The id of the named database in use.
+    pub(crate) database_id: Option<String>,
     /// Declared after `nodes`, so that the processes are gone before their files.
     home: TempDir,
 }
@@ -93,6 +96,7 @@ impl Cluster {
             links: None,
             controlled_disks: false,
             dialer: Dialer::default(),
+            database_id: None,
             home,
         };
         for _ in 0..cluster.plan.nodes {
@@ -410,7 +414,8 @@ impl Cluster {
     pub async fn ready(&mut self, node: usize) -> Result<()> {
         let what = format!("{} is ready", self.name(node));
         self.until(&what, async move |cluster| {
-            cluster.nodes[node].is_serving().await.then_some(())
+            let channel = cluster.nodes[node].channel_of_default();
+            reports_serving(channel).await.then_some(())
         })
         .await
     }
@@ -421,7 +426,7 @@ impl Cluster {
         let inside =
             |status: &NodeStatus| !matches!(status.role(), Role::Outside | Role::Unspecified);
         self.until(&what, async move |cluster| {
-            cluster.nodes[node].status().await.filter(inside)
+            cluster.nodes[node].status_of_default().await.filter(inside)
         })
         .await
     }
@@ -430,7 +435,8 @@ impl Cluster {
     pub async fn joined(&mut self, node: usize) -> Result<()> {
         let what = format!("{} votes", self.name(node));
         self.until(&what, async move |cluster| {
-            cluster.nodes[node].status().await?.voter.then_some(())
+            let status = cluster.nodes[node].status_of_default().await?;
+            status.voter.then_some(())
         })
         .await?;
         self.ready(node).await
@@ -445,6 +451,10 @@ impl Cluster {
             async move |cluster| {
                 let statuses = statuses_of(cluster.members()).await?;
                 if !are_healthy(&statuses) {
+                    return None;
+                }
+                // The next fault must not take the quorum of the catalog either.
+                if cluster.database().is_some() && !is_default_healthy(cluster.members()).await {
                     return None;
                 }
                 let serving = join_all(cluster.members().into_iter().map(Node::is_serving)).await;
@@ -462,6 +472,12 @@ impl Cluster {
 async fn statuses_of(nodes: Vec<&Node>) -> Option<Vec<NodeStatus>> {
     let statuses = join_all(nodes.into_iter().map(Node::status)).await;
     statuses.into_iter().collect()
+}
+
+async fn is_default_healthy(members: Vec<&Node>) -> bool {
+    let statuses = join_all(members.into_iter().map(Node::status_of_default)).await;
+    let statuses: Option<Vec<_>> = statuses.into_iter().collect();
+    statuses.is_some_and(|statuses| are_healthy(&statuses))
 }
 
 /// Verifying the cluster at the end of a run.
@@ -543,7 +559,8 @@ impl Cluster {
     pub async fn end(&mut self) -> Result<usize> {
         self.shut_down().await?;
         let program = self.plan.program.clone();
-        let directories = self.directories();
+        let copies = self.copies().into_iter();
+        let directories: Vec<_> = copies.map(|node| self.directory_of_copy(node)).collect();
         let compare =
             move || compare::clean_and_equal(&program, &directories).map(|()| directories.len());
         tokio::task::spawn_blocking(compare)

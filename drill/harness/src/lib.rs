@@ -13,6 +13,7 @@
 //! | [`serve`] | the command line of a node |
 //! | [`Node`] | one node: its address, files, process and disk faults |
 //! | [`Cluster`] | forms a cluster, kills and restarts its nodes, and verifies it at the end |
+//! | `databases` | turns a cluster to a named database |
 //! | [`secure`] | gives a cluster certificates and access control |
 //! | `replicas` | gives a cluster replicas and stand-by nodes |
 //! | [`etcd`] | an etcd cluster, for comparisons |
@@ -22,6 +23,7 @@
 
 mod cluster;
 pub mod compare;
+mod databases;
 mod error;
 pub mod etcd;
 mod node;

@@ -43,10 +43,14 @@ pub struct Node {
     directory: PathBuf,
     log: PathBuf,
     channel: Channel,
+    /// Present while `channel` goes to a named database.
+    channel_of_default: Option<Channel>,
     process: Option<Process>,
     controlled_disk: bool,
     pub(crate) retired: bool,
     pub(crate) is_replica: bool,
+    /// Whether it is a replica that is no stand-by.
+    pub(crate) has_one_database: bool,
     /// Extra flags for every later start.
     pub flags: Vec<String>,
     /// Extra environment variables for every later start.
@@ -66,11 +70,13 @@ impl Node {
             directory: home.join(name),
             log: home.join(format!("{name}.log")),
             channel: lazy_channel(&address, STATUS_TIMEOUT)?,
+            channel_of_default: None,
             address,
             process: None,
             controlled_disk: false,
             retired: false,
             is_replica: false,
+            has_one_database: false,
             flags: Vec::new(),
             environment: Vec::new(),
         })
@@ -103,7 +109,21 @@ impl Node {
 
     pub(crate) fn call_with(&mut self, dialer: &Dialer) -> Result<()> {
         self.channel = lazy_channel_with(dialer, &self.address, STATUS_TIMEOUT)?;
+        self.channel_of_default = None;
+        if dialer.database().is_some() && !self.has_one_database {
+            let dialer = dialer.clone().for_default_database();
+            let channel = lazy_channel_with(&dialer, &self.address, STATUS_TIMEOUT)?;
+            self.channel_of_default = Some(channel);
+        }
         Ok(())
+    }
+
+    /// As [`Node::channel`], but to `default` also while the cluster uses a named database.
+    pub fn channel_of_default(&self) -> Channel {
+        self.channel_of_default
+            .as_ref()
+            .unwrap_or(&self.channel)
+            .clone()
     }
 
     /// The node's process, from its start until it is killed or terminated.
@@ -274,15 +294,21 @@ impl Node {
     /// The node's own status, or `None` if it does not respond.
     pub async fn status(&self) -> Option<NodeStatus> {
         self.process()?;
-        node_status(self.channel(), STATUS_TIMEOUT).await
+        let status = node_status(self.channel(), STATUS_TIMEOUT).await?;
+        // A node without a working copy of a named database passes the call on.
+        let is_own = self.channel_of_default.is_none() || status.name == self.name;
+        is_own.then_some(status)
+    }
+
+    /// As [`Node::status`], but of `default` also while the cluster uses a named database.
+    pub async fn status_of_default(&self) -> Option<NodeStatus> {
+        self.process()?;
+        node_status(self.channel_of_default(), STATUS_TIMEOUT).await
     }
 
     /// Whether the node's health service reports SERVING.
     pub async fn is_serving(&self) -> bool {
-        let mut client = HealthClient::new(self.channel());
-        let response =
-            tokio::time::timeout(STATUS_TIMEOUT, client.check(HealthCheckRequest::default())).await;
-        matches!(response, Ok(Ok(health)) if health.get_ref().status() == ServingStatus::Serving)
+        reports_serving(self.channel()).await
     }
 
     /// Reads all entries of a tree from this node's own pages.
@@ -303,6 +329,13 @@ impl Node {
         }
         Ok(entries)
     }
+}
+
+pub(crate) async fn reports_serving(channel: Channel) -> bool {
+    let mut client = HealthClient::new(channel);
+    let response =
+        tokio::time::timeout(STATUS_TIMEOUT, client.check(HealthCheckRequest::default())).await;
+    matches!(response, Ok(Ok(health)) if health.get_ref().status() == ServingStatus::Serving)
 }
 
 /// Creates a channel that connects on first use.

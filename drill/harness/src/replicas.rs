@@ -36,6 +36,10 @@ impl Cluster {
     pub async fn add_replica(&mut self, name: &str, source: usize) -> Result<usize> {
         let mut node = Node::new(self.home(), name)?;
         node.set_replica(true);
+        node.has_one_database = true;
+        if let Some(database) = self.database() {
+            node.flags.push(format!("--replica-database={database}"));
+        }
         let node = self.adopt(node)?;
         self.follow(node, source, &[]).await?;
         Ok(node)

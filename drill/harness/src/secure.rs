@@ -84,13 +84,17 @@ impl Cluster {
         self.dialer.clone().into()
     }
 
-    /// Turns access control on, with the harness as the admin.
+    /// Turns access control on in `default` and in the database in use, with the harness as the admin.
     pub async fn enable_access_control(&self) -> Result<()> {
-        let cluster = self.client(Options::default()).await?.cluster();
-        cluster
-            .change_access(Change::Enable(UserChange::default()))
-            .await
-            .map(drop)
-            .context("cannot turn access control on")
+        let mut clients = vec![self.client_of_default(Options::default()).await?];
+        if self.database().is_some() {
+            clients.push(self.client(Options::default()).await?);
+        }
+        for client in clients {
+            let enable = Change::Enable(UserChange::default());
+            let changed = client.cluster().change_access(enable).await;
+            changed.context("cannot turn access control on")?;
+        }
+        Ok(())
     }
 }

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use calamus_harness::{Context, Result};
+use calamus_client::TxnError;
+use calamus_harness::{Context, Result, Wait};
 use rustix::process::Signal;
 
 use super::Stage;
@@ -73,16 +74,28 @@ pub(super) async fn replace(stage: &mut Stage) -> Result<()> {
     stage.watch_nodes();
     stage.repair(format!("{} joins", stage.cluster.name(new)));
     stage.cluster.joined(new).await?;
-    stage
-        .client
-        .cluster()
-        .remove(&old_name, "")
+    let admin = stage.admin.cluster();
+    after_draining(|| admin.remove(&old_name, ""))
         .await
         .context(format!("cannot remove {old_name}"))?;
     stage.cluster.forget(old)?;
     stage.watch_nodes();
     stage.note(format!("{old_name} is removed"));
     stage.wait_for_recovery(since).await
+}
+
+/// Repeats a request while the databases of the leaving node move. A timeout returns the last refusal.
+pub(super) async fn after_draining<T, F: Future<Output = Result<T, TxnError>>>(
+    ask: impl Fn() -> F,
+) -> Result<T, TxnError> {
+    let wait = Wait::until("the databases have moved").every_ms(100);
+    loop {
+        let answer = ask().await;
+        let is_draining = matches!(&answer, Err(error) if error.failure().reason == "draining");
+        if !is_draining || wait.pause().await.is_err() {
+            return answer;
+        }
+    }
 }
 
 /// Writes more than the journal retains, then wipes a follower, so that it must be seeded.

@@ -52,6 +52,8 @@ pub struct Extras {
     pub monitoring: Monitoring,
     /// How long the condition of a calm scenario lasts.
     pub calm_time: Duration,
+    /// Creates a database with this name, and runs the scenario on it in place of `default`.
+    pub database: Option<String>,
     /// Prolongs each partition until the status of some node meets this condition. A test awaits
     /// the effect of a planted bug with it.
     #[doc(hidden)]
@@ -64,6 +66,7 @@ impl Default for Extras {
             prepare: |_| Ok(()),
             monitoring: Monitoring::default(),
             calm_time: CALM_TIME,
+            database: None,
             cut_until: None,
         }
     }
@@ -173,6 +176,9 @@ async fn run_on_new_cluster(
         cluster.call_with(admin.dialer().clone().or_plain())?;
     }
     cluster.form().await?;
+    if let Some(name) = &extras.database {
+        cluster.use_database(name).await?;
+    }
     match topology.outside {
         Outside::Nothing => {}
         Outside::Replicas => lost_parent::add_replicas(&mut cluster).await?,
@@ -203,11 +209,16 @@ async fn run_on_new_cluster(
         load.renew_ended_sessions();
     }
     let client = cluster.client(load::client_options()).await?;
+    let admin = match cluster.database() {
+        Some(_) => cluster.client_of_default(load::client_options()).await?,
+        None => client.clone(),
+    };
     let mut stage = Stage {
         cluster,
         timeline: Arc::clone(&timeline),
         rng: SmallRng::seed_from_u64(settings.seed),
         client,
+        admin,
         poller: RolePoller::new(credentials),
         redundancy_us: Vec::new(),
         findings: Vec::new(),

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use calamus_client::{Client, Credentials, Options, WatchError, WatchFrom};
 use calamus_harness::secure::ADMIN;
 use calamus_harness::{Context, Error, Result, Wait};
+use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::change_access_request::Change;
 use calamus_proto::v1::{AccessRole, Grant, UserChange};
 use calamus_tls::files::AUTHORITIES;
@@ -140,6 +141,8 @@ async fn change_files<T>(
 }
 
 async fn connect(stage: &Stage, credentials: Credentials) -> Result<Client> {
+    let database = stage.cluster.database().unwrap_or(DEFAULT_DATABASE);
+    let credentials = credentials.for_database(database);
     Client::connect_as(stage.cluster.addresses(), Options::default(), credentials)
         .await
         .context("cannot connect")

@@ -27,12 +27,13 @@ pub(super) async fn script(stage: &mut Stage) -> Result<()> {
             ));
             let new = killed_while_it_joins(stage).await?;
             stage
-                .client
+                .admin
                 .cluster()
                 .promote(stage.cluster.name(new))
                 .await
                 .context("cannot promote the new node")?;
             votes(stage, new).await?;
+            stage.cluster.spread_database().await?;
             stage.wait_for_recovery(since).await?;
         }
         clients_know_all_members(stage).await?;
@@ -65,9 +66,12 @@ async fn clients_know_all_members(stage: &Stage) -> Result<()> {
         names.all(|name| known.iter().any(|node| node.name == name))
     };
     let wait = Wait::until("every client knows all members").every_ms(100);
-    while !knows_all(&stage.client) || !stage.load_clients.iter().all(knows_all) {
+    let idle_clients = [&stage.client, &stage.admin];
+    while !idle_clients.into_iter().all(knows_all) || !stage.load_clients.iter().all(knows_all) {
         // An idle client does not look for members.
-        let _ = stage.client.cluster().status(false).await;
+        for client in idle_clients {
+            let _ = client.cluster().status(false).await;
+        }
         wait.pause().await?;
     }
     Ok(())
@@ -113,8 +117,10 @@ async fn replace(stage: &mut Stage, old: usize) -> Result<()> {
         }),
         old_may_be_alive: stage.cluster.nodes()[old].process().is_some(),
     };
+    let admin = stage.admin.cluster();
     let done = async {
-        while !stage.client.cluster().replace(request.clone()).await?.done {
+        let ask = || admin.replace(request.clone());
+        while !changes::after_draining(ask).await?.done {
             tokio::time::sleep(POLL).await;
         }
         Ok::<(), TxnError>(())
@@ -134,6 +140,10 @@ async fn replace(stage: &mut Stage, old: usize) -> Result<()> {
 /// Waits until a new node votes, and records whether it was seeded or caught up from the log.
 async fn votes(stage: &mut Stage, new: usize) -> Result<()> {
     stage.cluster.joined(new).await?;
+    if stage.cluster.database().is_some() {
+        // The remark would describe `default`, which has no load.
+        return Ok(());
+    }
     let status = stage.cluster.admitted(new).await?;
     let name = stage.cluster.name(new).to_owned();
     stage.remark(match status.generation {
@@ -148,7 +158,8 @@ async fn remove_one(stage: &mut Stage) -> Result<()> {
     let node = stage.draw_follower().await?;
     let name = stage.cluster.name(node).to_owned();
     let since = stage.note(format!("{name} is removed"));
-    match stage.client.cluster().remove(&name, "").await {
+    let admin = stage.admin.cluster();
+    match changes::after_draining(|| admin.remove(&name, "")).await {
         Err(TxnError::Unknown(failure)) => {
             stage.remark(format!(
                 "the removal of {name} had an unknown outcome: {failure}"
@@ -168,7 +179,7 @@ async fn remove_one(stage: &mut Stage) -> Result<()> {
 /// Resolves an unknown outcome as an operator does: requests the removal for as long as the status
 /// lists the member.
 async fn finish_removal(stage: &Stage, name: &str) -> Result<()> {
-    let admin = stage.client.cluster();
+    let admin = stage.admin.cluster();
     let wait = Wait::until(format!("{name} is no longer a member")).every_ms(100);
     loop {
         if let Ok(status) = admin.status(true).await

@@ -30,8 +30,10 @@ pub struct Stage {
     pub timeline: Arc<Timeline>,
     /// The source of random choices.
     pub rng: SmallRng,
-    /// A client for administrative calls.
+    /// A client for administrative calls to the database under load.
     pub client: Client,
+    /// A client of `default`, which alone changes the members of the cluster.
+    pub(super) admin: Client,
     /// The clients of the load, while it runs.
     pub(super) load_clients: Vec<Client>,
     pub(super) poller: RolePoller,

@@ -40,7 +40,7 @@ impl RolePoller {
             .collect();
     }
 
-    async fn role(&self, channel: Channel) -> ReportedRole {
+    async fn role(&self, name: &str, channel: Channel) -> ReportedRole {
         let status = async {
             let request = self
                 .credentials
@@ -48,7 +48,10 @@ impl RolePoller {
                 .await
                 .ok()?;
             let response = ClusterClient::new(channel).status(request).await.ok()?;
-            response.into_inner().node
+            let status = response.into_inner().node?;
+            // A node without a working copy of a named database passes the call on.
+            let is_own = self.credentials.database().is_none() || status.name == name;
+            is_own.then_some(status)
         };
         let status = tokio::time::timeout(TIMEOUT, status).await.ok().flatten();
         ReportedRole::of(status.and_then(|status| status.role.try_into().ok()))
@@ -63,9 +66,10 @@ impl RolePoller {
             loop {
                 tick.tick().await;
                 let nodes = poller.nodes.lock().clone();
-                let polls = nodes
-                    .into_iter()
-                    .map(|(name, channel)| async { (name, poller.role(channel).await) });
+                let polls = nodes.into_iter().map(|(name, channel)| async {
+                    let role = poller.role(&name, channel).await;
+                    (name, role)
+                });
                 for (name, role) in futures::future::join_all(polls).await {
                     timeline.saw(&name, role);
                 }

@@ -92,6 +92,32 @@ fn the_clients_pause_while_an_idle_node_is_measured() {
 }
 
 #[test]
+#[ignore = "long"]
+fn a_drill_of_a_named_database_replaces_one_of_its_nodes() {
+    let home = tempfile::tempdir().unwrap();
+    let within = home.path().join("within");
+    std::fs::create_dir(&within).unwrap();
+    let mut arguments = vec![
+        "drill",
+        "--database=shop",
+        "--scenario=replace",
+        "--count=1",
+    ];
+    arguments.extend(["--rate=100", "--within", within.to_str().unwrap()]);
+    let log = home.path().join("drill.log");
+    let mut drill = Process::start(&arguments, &log);
+    wait_for("the database is created", || {
+        let cluster = std::fs::read_dir(&within).ok()?.next()?.ok()?.path();
+        std::fs::read_dir(cluster.join("n1/databases"))
+            .ok()?
+            .next()?
+            .ok()
+    });
+    let exit = drill.wait();
+    assert!(exit.success(), "{}", std::fs::read_to_string(log).unwrap());
+}
+
+#[test]
 fn a_scenario_that_etcd_cannot_run_is_not_compared() {
     let refused = run(&["drill", "--scenario", "seed", "--vs", "etcd"]);
     let text = stderr(&refused);

@@ -27,12 +27,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use crate::common::print;
 use crate::credentials::{CredentialFlags, user_peers};
 
+const DATABASE_HELP: &str =
+    "Drill this database in place of `default`. A scratch cluster creates it";
+
 /// Injects faults into a cluster under load and reports whether any write was lost. By default it
 /// runs the standard scenarios, each on a temporary three-node cluster on this machine. Exits with
 /// 0 if all verdicts are good, else with 4.
 #[derive(Debug, Args)]
 // As with --endpoints, no variable may choose what a drill disturbs.
-#[command(mut_arg("chosen_database", |flag| flag.env(None::<&str>).requires("endpoints")))]
+#[command(mut_arg("chosen_database", |flag| flag.env(None::<&str>).help(DATABASE_HELP)))]
 pub struct DrillArgs {
     /// Run this scenario instead of the standard list. Can be repeated.
     #[arg(long = "scenario", value_name = "NAME", value_parser = scenario::find)]
@@ -351,6 +354,7 @@ async fn run_all(args: &DrillArgs, program: PathBuf, seed: u64) -> Result<Vec<Ou
     extras.monitoring.targets = args.targets.clone();
     extras.monitoring.hold = Duration::from_secs(args.hold.into());
     extras.calm_time = Duration::from_secs(args.seconds);
+    extras.database = args.credentials.database().map(str::to_owned);
     if args.tls {
         extras.prepare = Cluster::secure;
     }
@@ -411,6 +415,9 @@ fn command(args: &DrillArgs, seed: u64) -> String {
     }
     if args.tls {
         text += " --tls";
+    }
+    if let Some(name) = args.credentials.database() {
+        text += &format!(" --database {name}");
     }
     if args.rate != 600 {
         text += &format!(" --rate {}", args.rate);
