@@ -141,11 +141,12 @@ impl Feature for EtcdFeature {
             config,
             ..
         } = &**database;
-        let is_on = if config.named.is_some() {
-            config.etcd.is_on_for_named()
-        } else {
+        // The flags give ports to one database, and the catalog routes to the others.
+        let is_on = if database.holds_catalog() {
             options::log_sockets(database);
             config.etcd.is_on()
+        } else {
+            config.etcd.is_on_for_named()
         };
         if !is_on {
             return Ok(());

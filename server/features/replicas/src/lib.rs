@@ -85,7 +85,7 @@ impl Feature for Replicas {
         running: &mut Running,
     ) -> Result<(), Failure> {
         if let Some(relay) = database.relay() {
-            if database.config.named.is_some()
+            if !database.holds_catalog()
                 && let Some(named) = database.host.named()
             {
                 relay.obey_revocations_of(named.store().node());

@@ -102,7 +102,6 @@ pub struct Access {
     changed: Arc<Notify>,
     sign_ins: SignIns,
     audit: Audit,
-    is_named: bool,
 }
 
 impl Access {
@@ -130,7 +129,6 @@ impl Access {
                 node.wall_clock().clone(),
             ),
             audit,
-            is_named: false,
         })
     }
 
@@ -155,7 +153,6 @@ impl Access {
                 node.wall_clock().clone(),
             ),
             audit: self.audit.for_database(name),
-            is_named: true,
         })
     }
 
@@ -247,8 +244,8 @@ impl Access {
     /// The background task that notices a new policy while no call does. Returns only if this node
     /// takes plain connections, and has joined just as access control was turned on.
     pub async fn keep_current(&self) -> Failure {
-        // Hundreds of named databases may be open, so an idle one does not poll.
-        let mut applied = self.is_named.then(|| self.node.applied());
+        // Hundreds of databases may be open, so an idle one does not poll.
+        let mut applied = self.node.applied();
         while self.tls.is_some() {
             // Reading the policy wakes the streams that wait for a change.
             let is_enabled = self.policy().is_ok_and(|policy| policy.is_enabled());
@@ -256,9 +253,7 @@ impl Access {
                 return certificates::must_require_tls();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            if let Some(applied) = &mut applied {
-                let _ = applied.changed().await;
-            }
+            let _ = applied.changed().await;
         }
         std::future::pending().await
     }

@@ -36,13 +36,14 @@ const _: () = assert!(LEASE.as_secs() + LEADER_DELAY.as_secs() < TURN_PATIENCE.a
 /// How long a database may stay closed after that, or after a failure.
 const PAUSE: Duration = Duration::from_secs(15 * 60);
 
-fn is_named(node: &Node) -> bool {
+/// As [`Database::may_close`], for a schedule, which also runs on a bare node.
+fn may_close(node: &Node) -> bool {
     node.dialer().database().is_some()
 }
 
 /// Marks a transaction as the schedule's own.
 pub(super) fn counted(node: &Node, mut request: TxnRequest) -> TxnRequest {
-    if is_named(node) {
+    if may_close(node) {
         let add = Add {
             tree: notes::TREE.to_owned(),
             key: OWN_TXNS.into(),
@@ -64,7 +65,7 @@ pub(super) struct Changes {
 
 /// The changes that this node has applied; `None` in the default database, or if unreadable.
 pub(super) fn changes(node: &Node) -> Option<Changes> {
-    if !is_named(node) {
+    if !may_close(node) {
         return None;
     }
     let snapshot = node.engine().read();
@@ -87,7 +88,7 @@ fn saved(engine: &Engine, target: &str) -> Option<Changes> {
 
 /// Whether a place whose backups end at `end_txn` lacks changes that count as saved in `target`.
 pub(super) fn is_outdated(node: &Node, target: &str, end_txn: u64) -> bool {
-    is_named(node) && saved(node.engine(), target).is_some_and(|saved| end_txn < saved.txn_id)
+    may_close(node) && saved(node.engine(), target).is_some_and(|saved| end_txn < saved.txn_id)
 }
 
 /// Notes that the run which has just ended holds `changes`, if it does. An increment omits what a

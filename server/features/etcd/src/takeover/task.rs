@@ -32,7 +32,8 @@ const PATIENCE: Duration = Duration::from_secs(5);
 /// Keeps clients out until the takeover of this cluster is done, and does this node's part of it.
 pub fn start(database: &Database, etcd: &Etcd, running: &mut Running) -> Result<(), Failure> {
     let Database { node, config, .. } = database;
-    if config.named.is_some() {
+    // A takeover founds the cluster, and so precedes every database that the catalog lists.
+    if !database.holds_catalog() {
         return Ok(());
     }
     let pending = config.extensions.get::<Pending>();
