@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use calamus_engine::replica::{Engine, LogIndex, Pin};
 use calamus_engine::space::SpaceLevel;
 use calamus_host::places::targets::{CurrentTargets, Targets};
+use calamus_replication::Node;
 use tracing::warn;
 
 use crate::share::{self, Share};
@@ -59,13 +60,14 @@ pub(crate) fn begin(engine: &Engine, targets: &Targets, max_bytes: u64) -> Vec<J
 /// node stops.
 pub(crate) async fn keep(
     mut holds: Vec<JournalHold>,
-    engine: &Engine,
+    node: &Node,
     mut targets: CurrentTargets,
     max_bytes: u64,
     share: Option<&Share>,
 ) -> Infallible {
     loop {
-        let advancing = futures::future::join_all(holds.into_iter().map(|hold| hold.keep(share)));
+        let advancing =
+            futures::future::join_all(holds.into_iter().map(|hold| hold.keep(node, share)));
         let mut advancing = std::pin::pin!(async {
             advancing.await;
             std::future::pending::<Infallible>().await
@@ -73,18 +75,18 @@ pub(crate) async fn keep(
         tokio::select! {
             never = &mut advancing => match never {},
             // The old pins still hold, so nothing is purged in between.
-            Ok(()) = targets.changed() => holds = begin(engine, &targets.borrow(), max_bytes),
+            Ok(()) = targets.changed() => holds = begin(node.engine(), &targets.borrow(), max_bytes),
         }
     }
 }
 
 impl JournalHold {
-    async fn keep(mut self, share: Option<&Share>) {
+    async fn keep(mut self, node: &Node, share: Option<&Share>) {
         let mut listed_at = LogIndex(0);
         loop {
             // A backup that completes after the listing includes this checkpoint.
             let checkpoint = self.engine.checkpointed().log_end().next_index();
-            let mut pause = CHECK_INTERVAL;
+            let mut pause = node.next_tick(CHECK_INTERVAL);
             if checkpoint != listed_at {
                 let targets = self.targets.clone();
                 let target = self.target.clone();
@@ -102,9 +104,10 @@ impl JournalHold {
                         .or_else(|| self.pin_from(checkpoint));
                 }
                 listed_at = checkpoint;
-                pause = (began.elapsed() * PAUSE_FACTOR).clamp(CHECK_INTERVAL, LONGEST_PAUSE);
+                let length = (began.elapsed() * PAUSE_FACTOR).clamp(CHECK_INTERVAL, LONGEST_PAUSE);
+                pause = tokio::time::sleep(length);
             }
-            self.watch_space_during(tokio::time::sleep(pause)).await;
+            self.watch_space_during(pause).await;
         }
     }
 

@@ -145,14 +145,7 @@ async fn keep_schedule(database: Arc<Database>, runs: Runs) -> Infallible {
 async fn keep_holds(database: Arc<Database>, holds: Vec<JournalHold>, runs: Runs) -> Infallible {
     let targets = database.targets.clone();
     let max_bytes = hold_bytes(&database.config);
-    hold::keep(
-        holds,
-        database.node.engine(),
-        targets,
-        max_bytes,
-        runs.share(),
-    )
-    .await
+    hold::keep(holds, &database.node, targets, max_bytes, runs.share()).await
 }
 
 fn hold_bytes(config: &ServeConfig) -> u64 {

@@ -141,8 +141,9 @@ pub(crate) async fn keep_current(
     care::clear_scratch(node, home);
     let mut tended = HashSet::new();
     let mut loops = FuturesUnordered::new();
+    let mut reloads = current.clone();
     loop {
-        let targets = current.borrow().clone();
+        let targets = reloads.borrow_and_update().clone();
         for (target, plan) in targets.scheduled() {
             if !tended.insert(target.clone()) {
                 continue;
@@ -157,7 +158,8 @@ pub(crate) async fn keep_current(
         }
         tokio::select! {
             Some(never) = loops.next() => return never,
-            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            Ok(()) = reloads.changed() => {}
+            else => return std::future::pending().await,
         }
     }
 }
