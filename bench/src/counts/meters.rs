@@ -77,7 +77,7 @@ async fn compile_preload(script: &Path) -> Result<()> {
 pub enum Meter {
     Native {
         pid: u32,
-        perf: tokio::process::Child,
+        perf: Box<Perf<2>>,
         copied: u64,
         written: u64,
     },
@@ -92,23 +92,10 @@ impl Meter {
             tell_callgrind(pid, "zero").await?;
             return Ok(Meter::Callgrind { pid });
         }
-        const HINT: &str = "cannot count system calls: install perf, and run this as root";
-        let events = PERF_EVENTS.map(|(_, event)| event).join(",");
-        // perf counts while its command runs, which is until its input is closed.
-        let mut perf = tokio::process::Command::new("perf")
-            .args(["stat", "-x,", "-e", &events, "-p", &pid.to_string()])
-            .args(["--", "sh", "-c", "echo; cat"])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .kill_on_drop(true)
-            .spawn()
-            .context(HINT)?;
-        let begun = perf.stdout.as_mut().expect("it is piped").read_u8().await;
-        begun.context(HINT)?;
+        let perf = Perf::start(pid, PERF_EVENTS.map(|(_, event)| event)).await?;
         Ok(Meter::Native {
             pid,
-            perf,
+            perf: Box::new(perf),
             copied: copied_bytes(pid)?,
             written: usage(pid)?.written_bytes,
         })
@@ -129,21 +116,53 @@ impl Meter {
                 copied,
                 written,
             } => {
-                let report = String::from_utf8(perf.wait_with_output().await?.stderr)?;
+                let of_events = perf.stop().await?;
                 let mut counts = vec![
                     (COPIED_BYTES, copied_bytes(pid)? - copied),
                     (WRITTEN_BYTES, usage(pid)?.written_bytes - written),
                 ];
-                for (name, event) in PERF_EVENTS {
-                    let count = count_in(&report, event);
-                    counts.push((
-                        name,
-                        count.with_context(|| format!("perf printed {report:?}"))?,
-                    ));
-                }
+                let names = PERF_EVENTS.map(|(name, _)| name);
+                counts.extend(names.into_iter().zip(of_events));
                 Ok(counts)
             }
         }
+    }
+}
+
+/// Counts events of the kernel in one process.
+pub struct Perf<const N: usize> {
+    child: tokio::process::Child,
+    events: [&'static str; N],
+}
+
+impl<const N: usize> Perf<N> {
+    pub async fn start(pid: u32, events: [&'static str; N]) -> Result<Self> {
+        const HINT: &str = "cannot count system calls: install perf, and run this as root";
+        let list = events.join(",");
+        // perf counts while its command runs, which is until its input is closed.
+        let mut child = tokio::process::Command::new("perf")
+            .args(["stat", "-x,", "-e", &list, "-p", &pid.to_string()])
+            .args(["--", "sh", "-c", "echo; cat"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()
+            .context(HINT)?;
+        let begun = child.stdout.as_mut().expect("it is piped").read_u8().await;
+        begun.context(HINT)?;
+        Ok(Perf { child, events })
+    }
+
+    /// Returns the count of each event.
+    pub async fn stop(self) -> Result<[u64; N]> {
+        let report = String::from_utf8(self.child.wait_with_output().await?.stderr)?;
+        let mut counts = [0; N];
+        for (count, event) in counts.iter_mut().zip(self.events) {
+            *count =
+                count_in(&report, event).with_context(|| format!("perf printed {report:?}"))?;
+        }
+        Ok(counts)
     }
 }
 

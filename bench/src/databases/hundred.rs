@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use tokio::time::sleep;
 
 use super::largest;
-use super::nodes::{NODES, Nodes};
+use super::nodes::{NODES, Nodes, pids};
 use super::options::DatabasesArgs;
 use super::store::Store;
 use super::writers::{Window, Writers, cut_all, print_sum, stop_and_verify};
@@ -21,6 +21,8 @@ use crate::report::{Mark, median, mib};
 
 const DATABASES: u64 = 100;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+/// After this time, the memory must stay level for as long again.
+const WARM_UP: Duration = Duration::from_secs(20 * 60);
 /// A database starves if it gets less than this part of the median rate.
 const LEAST_SHARE: f64 = 0.5;
 /// It also starves if it pauses for longer than the loss of a node may take.
@@ -79,16 +81,21 @@ async fn term(client: &Client) -> Result<u64> {
 }
 
 pub async fn steady(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> Result<()> {
+    let lone_rate = rate_of_lone_client(args, nodes).await?;
     let busy = Busy::start(args, nodes).await?;
     nodes.settled_leaders().await?;
     let first_terms = busy.sum_of_terms(nodes).await?;
     let mut elections = 0;
+    let mut warm_mib = None;
     cut_all(&busy.writers);
     let began = Instant::now();
     let length = Duration::from_secs(args.hundred_seconds);
     while let Some(left) = length.checked_sub(began.elapsed()) {
         sleep(left.min(PROGRESS_INTERVAL)).await;
         elections = busy.sum_of_terms(nodes).await?.abs_diff(first_terms);
+        if warm_mib.is_none() && began.elapsed() >= WARM_UP {
+            warm_mib = Some(total_anonymous_mib(nodes)?);
+        }
         println!(
             "{:>5.0?}: {elections} elections; {}",
             began.elapsed(),
@@ -96,12 +103,41 @@ pub async fn steady(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> R
         );
     }
     let windows = cut_all(&busy.writers);
-    print_sum("together", &windows);
+    let rate = print_sum("together", &windows).operations_a_second();
+    marks.add(Mark::at_least(
+        "rate against a lone client",
+        rate / lone_rate,
+        1.0,
+    ));
+    if let Some(warm_mib) = warm_mib
+        && length >= 2 * WARM_UP
+    {
+        let growth = total_anonymous_mib(nodes)? / warm_mib;
+        marks.add(Mark::at_most("memory against minute 20", growth, 1.05));
+    }
     marks.add_all(fairness(&windows));
     let what = format!("elections in {length:?}");
     marks.add(Mark::at_most(what, elections as f64, 0.0));
     marks.add(nodes.leaders().await?.evenness());
     busy.end(nodes).await
+}
+
+/// The puts a second of one caller in `default`.
+async fn rate_of_lone_client(args: &DatabasesArgs, nodes: &Nodes) -> Result<f64> {
+    let mut writers = Writers::new("default", Store::Calamus(nodes.admin.clone()));
+    writers.start(1);
+    sleep(args.round_length()).await;
+    let window = writers.cut();
+    stop_and_verify(&mut [writers]).await?;
+    Ok(print_sum("a lone client", &[window]).operations_a_second())
+}
+
+fn total_anonymous_mib(nodes: &Nodes) -> Result<f64> {
+    let mut bytes = 0;
+    for pid in pids(nodes.cluster.nodes())? {
+        bytes += rss_anon(pid)?;
+    }
+    Ok(mib(bytes))
 }
 
 async fn describe(nodes: &Nodes) -> Result<String> {

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! idle      what closed databases cost, and the time to create and to open one
+//! quiet     the system calls of open databases with few or no puts
 //! ten       ten busy databases against ten clusters of etcd
 //! hundred   a hundred busy databases, undisturbed and with a node killed
 //! overload  the latency of a database beside an overloaded one
@@ -18,6 +19,7 @@ mod idle;
 mod nodes;
 mod options;
 mod overload;
+mod quiet;
 mod store;
 mod ten;
 mod writers;
@@ -57,6 +59,12 @@ async fn run_case(
         Case::Create => {
             with_nodes(args, binary, Mode::Closing, async |nodes| {
                 idle::create_and_open(args, nodes, marks).await
+            })
+            .await
+        }
+        Case::Quiet => {
+            with_nodes(args, binary, Mode::Open, async |nodes| {
+                quiet::run(args, nodes, marks).await
             })
             .await
         }

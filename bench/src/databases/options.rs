@@ -14,6 +14,8 @@ pub enum Case {
     Idle,
     /// Creating a database, and the first write to a closed one
     Create,
+    /// System calls of open databases with few or no puts; needs perf and root
+    Quiet,
     /// Ten busy databases, through the Rust client
     Ten,
     /// Ten busy databases, through etcd's API
@@ -51,13 +53,13 @@ pub struct DatabasesArgs {
     /// The memory budget of each node. The default is the least that shrinks no other setting.
     #[arg(long, default_value_t = 2048)]
     pub(super) memory_mib: u32,
-    /// Seconds per round, and for which `idle` observes the nodes.
+    /// Seconds per round, and for which `idle` and `quiet` observe the nodes.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..=86_400))]
     pub(super) seconds: u64,
     /// Number of rounds, and of kills.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..=100))]
     pub(super) rounds: u64,
-    /// Seconds of `hundred`.
+    /// Seconds of `hundred`. From 2400 on, it also checks that the memory stays level.
     #[arg(long, default_value_t = 600, value_parser = value_parser!(u64).range(1..=86_400))]
     pub(super) hundred_seconds: u64,
     /// Callers of each database in `ten` and `ten-etcd-api`.
