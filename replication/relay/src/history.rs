@@ -21,6 +21,8 @@ use calamus_proto::relay::v1::{self as wire, History, Refusal};
 use calamus_replication::types::{plain_log_id_from_wire, plain_log_id_to_wire};
 use serde::{Deserialize, Serialize};
 
+const PARTED: &str = "it has another history";
+
 /// Where a forced promotion has left the earlier history. The default is that of no promotion.
 /// The fields are those of [`wire::Fork`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,7 +114,10 @@ pub(crate) fn has_stored_promotion(engine: &Engine) -> bool {
 }
 
 /// The promotions that `engine` has applied, oldest first.
-pub(crate) fn forks(engine: &Engine) -> Result<Vec<wire::Fork>, String> {
+///
+/// # Errors
+/// If they cannot be read.
+pub fn forks(engine: &Engine) -> Result<Vec<wire::Fork>, String> {
     let mut forks = Vec::new();
     for fork in engine.forks().map_err(|error| error.to_string())? {
         if let Some(promotion) = fork.promotion {
@@ -156,6 +161,11 @@ pub(crate) fn refusal(reason: Reason, why: impl Into<String>) -> Refusal {
     }
 }
 
+/// Whether a refusal of [`compare`] says that the two logs have parted at an unknown place.
+pub(crate) fn has_parted(refusal: &Refusal) -> bool {
+    refusal.reason() == Reason::Foreign && refusal.why.starts_with(PARTED)
+}
+
 /// Applies the table above to the applied part of the parent's log.
 pub(crate) fn compare(parent: &Engine, child: &History) -> Result<(), Refusal> {
     let cluster_id = parent.identity().cluster_id.to_string();
@@ -189,7 +199,7 @@ pub(crate) fn compare(parent: &Engine, child: &History) -> Result<(), Refusal> {
         let forks = forks(parent).map_err(|why| refusal(Reason::NotNow, why))?;
         let fork = forks.into_iter().find(|fork| fork.era > era(last));
         if fork.is_some_and(|fork| !may_precede(child, &fork)) {
-            let why = "it has another history: this replica has followed another promotion";
+            let why = format!("{PARTED}: this replica has followed another promotion");
             return Err(refusal(Reason::Foreign, why));
         }
         if fork.is_some_and(|fork| entries(last) > fork.shared_entries) {
@@ -203,7 +213,7 @@ pub(crate) fn compare(parent: &Engine, child: &History) -> Result<(), Refusal> {
     let has_other_timeline = own.is_some() && era(last) == era(own) && !may_be_on(child, timeline);
     if differs || has_other_timeline || (is_beyond && last < own) {
         let why = format!(
-            "it has another history: its log differs from this replica's within the first {} entries",
+            "{PARTED}: its log differs from this replica's within the first {} entries",
             entries(last)
         );
         return Err(refusal(Reason::Foreign, why));

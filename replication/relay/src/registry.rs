@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `standby/NAME` | an encoded [`Standby`] |
 //! | `revoked/NAME` | empty |
+//! | `promoted` | empty; its version is that of the last promotion that has orphaned the named databases |
 //! | `allowed/NAME` | empty |
 //!
 //! A replica's certificate is good for the whole cluster, but a replica gets all data of its
@@ -11,8 +12,8 @@
 //! allowed. The list travels in its log, so its replicas obey it too. The rule begins with version 5,
 //! because an older node cannot record a name. A revocation overrides it.
 
-use calamus_engine::ReadError;
 use calamus_engine::replica::Engine;
+use calamus_engine::{ReadError, ReadTxn};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Delete, Operation, Put, Standby, TxnRequest};
 use calamus_replication::Node;
@@ -22,6 +23,7 @@ use calamus_replication::version::{self, Capability};
 use prost::Message;
 
 pub(crate) const TREE: &str = "$relay";
+pub(crate) const PROMOTED: &str = "promoted";
 const STANDBY: &str = "standby/";
 const REVOKED: &str = "revoked/";
 const ALLOWED: &str = "allowed/";
@@ -41,6 +43,20 @@ struct Switches {
 
 /// The most stand-by nodes that a cluster records.
 pub(crate) const MAX_STANDBYS: usize = 16;
+
+/// Whether stand-by nodes follow the named databases. `default` is the engine of that database.
+pub fn covers_named_databases(default: &Engine) -> bool {
+    version::allows(&default.read(), Capability::StandbyDatabases).unwrap_or(false)
+}
+
+/// The txn id of the last promotion that has orphaned the named databases; 0 if there was none.
+///
+/// # Errors
+/// If the tree cannot be read.
+pub fn promoted_version(default: &ReadTxn) -> Result<u64, ReadError> {
+    let promoted = default.get(TREE, PROMOTED.as_bytes())?;
+    Ok(promoted.map_or(0, |entry| entry.version.0))
+}
 
 pub(crate) fn standby_key(name: &str) -> String {
     format!("{STANDBY}{name}")

@@ -44,6 +44,8 @@ pub enum Capability {
     Incarnations,
     /// A named database with access control feeds only the replicas that it has allowed.
     ChosenReplicas,
+    /// Named databases that a stand-by follows, and that a promotion takes over. It asks `default`.
+    StandbyDatabases,
 }
 
 impl Capability {
@@ -82,6 +84,7 @@ impl Capability {
             Self::RenameOfLeasedKeys => (5, "renaming a tree with leased keys"),
             Self::Incarnations => (5, "giving up a name or a route while a member is down"),
             Self::ChosenReplicas => (5, "choosing the replicas of a database"),
+            Self::StandbyDatabases => (5, "a stand-by for named databases"),
         }
     }
 }

@@ -46,6 +46,7 @@ impl Follower {
         let why = "its journal lacks some of them";
         let next = "keep this directory, and start the node in a new one";
         if self.is_standby() {
+            self.progress.lock().keeps_database = true;
             return Err(format!("{why}; {next}"));
         }
         if FailPoints::from_environment().is_set("relay.database_not_saved") {

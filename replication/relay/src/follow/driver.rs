@@ -391,6 +391,7 @@ impl Driver {
             return Ok(());
         }
         if self.parent.is_none() && reason == Reason::Foreign {
+            self.follower.progress.lock().keeps_database |= history::has_parted(&refusal);
             self.complain(format!("refused by {address}: {}", refusal.why));
         } else if self.parent.is_none() && !self.is_refused {
             self.follower

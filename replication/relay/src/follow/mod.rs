@@ -49,6 +49,7 @@ use crate::tree::{Address, Gossip, Standing};
 
 /// A replica lags if its data may be older than this.
 const LAG_LIMIT: Duration = Duration::from_secs(10);
+const FINISH_PAUSE: Duration = Duration::from_millis(5);
 const WAITING_COMMANDS: usize = 64;
 
 /// How a replica runs, besides what its directory remembers.
@@ -86,6 +87,8 @@ pub struct Progress {
     pub is_seeding: bool,
     pub received_bytes: u64,
     has_lost_txns: bool,
+    /// It cannot follow, and its database may be the last copy of some transactions.
+    pub keeps_database: bool,
 }
 
 /// A running replica.
@@ -309,6 +312,17 @@ impl Follower {
         agrees(&self.engine, &mark).then_some(())
     }
 
+    /// Stops it, and waits until its work on the disk has ended and all other handles are dropped.
+    /// The directory may then change its role.
+    pub async fn finish(self: Arc<Self>) {
+        self.stop().await;
+        let engine = Arc::downgrade(&self.engine);
+        drop(self);
+        while engine.strong_count() > 0 {
+            tokio::time::sleep(FINISH_PAUSE).await;
+        }
+    }
+
     /// Ends the task without waiting for it.
     pub(crate) fn abort(&self) -> Option<JoinHandle<()>> {
         let task = self.task.lock().take()?;
@@ -321,7 +335,7 @@ impl Follower {
 const ROLE_FILE_BYTES: u64 = 64 << 10;
 
 /// The part of a status that members and replicas share.
-pub(crate) fn status_of(engine: &Engine) -> ReplicaStatus {
+pub fn status_of(engine: &Engine) -> ReplicaStatus {
     let identity = engine.identity();
     let applied = engine.applied();
     let mut status = ReplicaStatus::default();

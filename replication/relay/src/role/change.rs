@@ -10,12 +10,15 @@
 //! A member that becomes a stand-by cuts its log after the applied entry. After a crash, that end
 //! may hold acknowledged writes. In a planned switch the voters have them. In every other case the
 //! node saves them first.
+//!
+//! The copy of a named database changes its role in the same way, between two of its openings.
 
 use calamus_engine::backup::Promotion;
 use calamus_engine::replica::{
     ApplyError, Engine, FailPoints, Frame, FrameKind, LogId, LogIndex, Payload, Term, Vote,
 };
 use calamus_engine::{BatchError, ReadError, StorageError, small_file};
+use calamus_proto::relay::v1 as wire;
 use calamus_proto::v1::Standby;
 use calamus_proto::{TERMS_PER_ERA, era_of};
 use calamus_replication::cluster::membership;
@@ -53,6 +56,42 @@ pub enum Change {
     },
 }
 
+impl Change {
+    /// How a former member stands by for a group that has these `forks` and this `timeline`. `None`
+    /// if the group does not descend from its history, so that only its whole database shows what
+    /// is lost. It blocks.
+    ///
+    /// A planned change saves nothing: the caller must know that the group has all of its writes.
+    pub fn stand_by_under(engine: &Engine, forks: &[wire::Fork], timeline: u64) -> Option<Change> {
+        let mut own = history::of(engine);
+        if history::has_stored_promotion(engine) {
+            own.timeline = history::stored_timeline(engine)?;
+        }
+        let era = history::era(engine.log_state().last);
+        let mut fork = None;
+        if own.timeline != timeline {
+            let missed = forks.iter().find(|fork| fork.era > era)?;
+            if !history::may_precede(&own, missed) {
+                return None;
+            }
+            fork = Some(Fork::from(*missed));
+        }
+        Some(Change::StandBy {
+            sources: Vec::new(),
+            is_planned: fork.is_none(),
+            fork,
+        })
+    }
+}
+
+/// What changes its role.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Subject {
+    Node,
+    /// The copy of a named database. The fence of `default` stops its former members too.
+    Copy,
+}
+
 /// Why a change is not complete. The next start tries again.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeError {
@@ -85,6 +124,33 @@ impl Directory {
     /// If the disk fails or is damaged.
     pub fn complete(
         &self,
+        change: Change,
+        engine: &Engine,
+        public: &PublicTrees,
+    ) -> Result<(), ChangeError> {
+        self.carry_out(Subject::Node, change, engine, public)
+    }
+
+    /// Records and carries out the change of a named database's copy. After a crash, call it again
+    /// with what [`Self::next_role`] returns. It blocks.
+    ///
+    /// # Errors
+    /// If the disk fails or is damaged.
+    pub fn change_copy(
+        &self,
+        change: Change,
+        engine: &Engine,
+        public: &PublicTrees,
+    ) -> Result<(), ChangeError> {
+        // A stand-by applies frames before they are durable, and the change relies on them.
+        engine.sync_journal()?;
+        self.set_next_role(&change)?;
+        self.carry_out(Subject::Copy, change, engine, public)
+    }
+
+    fn carry_out(
+        &self,
+        subject: Subject,
         change: Change,
         engine: &Engine,
         public: &PublicTrees,
@@ -128,7 +194,7 @@ impl Directory {
                     Some(promotion) => promotion,
                     None => self.fix_promotion(engine, ordered_at_micros)?,
                 };
-                promote(engine, promotion)?;
+                promote(subject, engine, promotion)?;
                 Role::Member
             }
         };
@@ -160,15 +226,22 @@ impl Directory {
 }
 
 /// Appends the first record of the new timeline, and then a membership of this node alone.
-fn promote(engine: &Engine, promotion: Promotion) -> Result<(), ChangeError> {
+fn promote(subject: Subject, engine: &Engine, promotion: Promotion) -> Result<(), ChangeError> {
     let term = Term(promotion.term);
     // A member's last entries may have been acknowledged without its knowledge, so they are kept.
     apply_whole_log(engine)?;
     if engine.log_state().last.is_none_or(|last| last.term < term) {
         let others = nodes_to_fence(engine)?;
+        let orphans_databases = registry::covers_named_databases(engine);
         let now = WallClock::system().micros();
         let record = engine.promotion_record(promotion, rand::random(), now, |batch| {
+            if subject == Subject::Copy {
+                return Ok(());
+            }
             batch.create_tree(registry::TREE)?;
+            if orphans_databases {
+                batch.put(registry::TREE, registry::PROMOTED.as_bytes(), b"")?;
+            }
             for other in &others {
                 batch.put(
                     registry::TREE,

@@ -29,7 +29,8 @@ use super::{ChangeError, Directory};
 use crate::disk_work::READ_BYTES;
 use crate::history::{self, Fork};
 
-const PREFIX: &str = "lost-";
+/// How the names of all these files begin.
+pub const PREFIX: &str = "lost-";
 const UNFINISHED: &str = "lost.new";
 
 impl Directory {

@@ -22,7 +22,9 @@ use calamus_tls::Dialer;
 use serde::{Deserialize, Serialize};
 
 pub use self::change::{Change, ChangeError};
+pub use self::lost::PREFIX as LOST_PREFIX;
 use crate::history::Fork;
+pub use crate::history::forks;
 use crate::links::Ids;
 
 /// The name of the file with the [`Role`].

@@ -70,7 +70,11 @@ pub(super) fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, Instant
         Leadership::Stopped { .. } => (0, 0),
     };
     let members = node.members();
-    let mut standbys = registry::standbys(node.engine()).unwrap_or_default();
+    let listing = match feeder.default_engine.get() {
+        Some(default) if registry::covers_named_databases(default) => default,
+        _ => node.engine(),
+    };
+    let mut standbys = registry::standbys(listing).unwrap_or_default();
     // Until it is fenced, such a node may still be the member of an earlier era.
     standbys.retain(|standby| !standby.must_be_fenced);
     let standby_addresses = standbys

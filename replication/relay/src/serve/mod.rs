@@ -117,7 +117,7 @@ impl Relay {
         self.follower.as_ref()
     }
 
-    /// A named database has no stand-by nodes, even if it was restored from one that lists some.
+    /// Only `default` lists and fences the stand-by nodes.
     fn is_of_named_database(&self) -> bool {
         self.node.dialer().database().is_some()
     }

@@ -80,11 +80,6 @@ impl Relay {
     }
 
     fn check_wish(&self, wish: &mut Wish, certified: Option<String>) -> Result<(), Status> {
-        if wish.is_standby && self.catalog_id().is_some() {
-            return Err(Status::failed_precondition(
-                "a stand-by follows only the default database",
-            ));
-        }
         if let Some(name) = certified {
             if wish.is_standby {
                 return Err(Status::permission_denied(
@@ -95,10 +90,6 @@ impl Relay {
         }
         if wish.feeds || wish.is_standby || !wish.address.is_empty() {
             check_address(&wish.address).map_err(Status::invalid_argument)?;
-        }
-        if wish.is_standby && self.is_of_named_database() {
-            let text = "only the database `default` has stand-by nodes; follow without --standby";
-            return Err(Status::failed_precondition(text));
         }
         self.check_name(&wish.name, false)
     }
