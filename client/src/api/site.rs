@@ -5,10 +5,11 @@
 //! of the membership, each of which Raft makes safe:
 //!
 //! 1. Each stand-by restarts as a node, and is added as a voter with the data that it has.
-//! 2. Leadership moves to the site.
-//! 3. Each old member gives up its vote, restarts as a stand-by, and is removed.
+//! 2. The named databases move to the site.
+//! 3. Leadership moves to the site.
+//! 4. Each old member gives up its vote, restarts as a stand-by, and is removed.
 //!
-//! A promotion makes the furthest node the only member, and then adds the others as in step 1.
+//! A promotion makes the furthest node the only member, and then takes steps 1 and 2.
 
 use std::time::Duration;
 
@@ -16,9 +17,10 @@ use calamus_proto::era_of;
 use calamus_proto::v1::change_role_request::Change;
 use calamus_proto::v1::replica_status::Kind;
 use calamus_proto::v1::replicas_client::ReplicasClient;
+use calamus_proto::v1::sites_client::SitesClient;
 use calamus_proto::v1::{
-    AddRequest, Aim, ChangeRoleRequest, ListReplicasRequest, Member, ObserveRequest,
-    PromoteRequest, RemoveRequest, ReplicaStatus, Standby, TransferRequest,
+    AddRequest, Aim, ChangeRoleRequest, GatherRequest, GatherResponse, ListReplicasRequest, Member,
+    ObserveRequest, PromoteRequest, RemoveRequest, ReplicaStatus, Standby, TransferRequest,
 };
 use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout};
@@ -34,6 +36,8 @@ const LOOK_LIMIT: Duration = Duration::from_secs(2);
 const CHANGE_LIMIT: Duration = Duration::from_secs(12);
 /// How long the checks before the first step wait for a node that is restarting or electing.
 const CHECK_PATIENCE: Duration = Duration::from_secs(8);
+/// The most databases that a step names.
+const NAMES_SHOWN: usize = 5;
 
 /// Why a switch or a promotion has not ended.
 #[derive(Debug, thiserror::Error)]
@@ -300,6 +304,9 @@ impl Site {
                 return Ok(Some(step));
             }
         }
+        if let Some(step) = self.gather(&nodes, &leader, !converts_old).await? {
+            return Ok(Some(step));
+        }
         if !nodes
             .iter()
             .any(|node| node.status.raft_id == leader.status.raft_id)
@@ -339,6 +346,43 @@ impl Site {
             return self.send_back(&nodes, &leader).await;
         }
         outcome
+    }
+
+    /// Asks the cluster to bring its named databases to the site, and describes those that are left.
+    async fn gather(
+        &self,
+        nodes: &[NodeView],
+        leader: &NodeView,
+        accepts_loss: bool,
+    ) -> Result<Option<String>, Obstacle> {
+        let mut request = GatherRequest::default();
+        request.nodes = nodes.iter().map(|node| node.status.name.clone()).collect();
+        request.accepts_loss = accepts_loss;
+        let send = |link: Connection| async move {
+            let mut client = SitesClient::new(link.channel());
+            match client.gather(link.request(request)).await {
+                // An older member that holds a database refuses to become a stand-by.
+                Err(status) if status.code() == Code::Unimplemented => {
+                    Ok(Response::new(GatherResponse::default()))
+                }
+                answer => answer,
+            }
+        };
+        let answer = self.call(&leader.asked_at, CHANGE_LIMIT, send).await?;
+
+        let mut names = answer.waiting;
+        let count = names.len();
+        if count == 0 {
+            return Ok(None);
+        }
+        if count > NAMES_SHOWN {
+            names.truncate(NAMES_SHOWN);
+            names.push("...".to_owned());
+        }
+        let names = names.join(", ");
+        Ok(Some(format!(
+            "the named databases move, with {count} left: {names}"
+        )))
     }
 
     /// An interrupted switch may have left a stand-by that waits to be added.
