@@ -93,7 +93,9 @@ pub use manifest::{BackupKind, FORMAT_VERSION, Manifest, Membership, Parent, Par
 pub use progress::{BackupProgress, Clock, OnProgress, Stage, SystemClock};
 pub use restore::fork::{ForkPoint, Promotion};
 pub use restore::survivor::{RecoverReport, SurvivorReport, examine, recover, recover_as};
-pub use restore::{NewNode, OnPiece, RestoreOptions, RestorePoint, RestoreReport, VerifyReport};
+pub use restore::{
+    BeforeCommit, NewNode, OnPiece, RestoreOptions, RestorePoint, RestoreReport, VerifyReport,
+};
 pub use store::{BackupStore, DirectoryStore, ObjectInfo, ObjectLock, ObjectWriter, StoreError};
 pub use writer::{BackupReport, WhyFull};
 

@@ -28,8 +28,8 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{ClusterId, RaftId, Timeline, TxnId};
 use serde::{Deserialize, Serialize};
 
-use super::NewNode;
 use super::build::Destination;
+use super::{BeforeCommit, NewNode};
 use crate::backup::error::RestoreError;
 use crate::backup::progress::Clock;
 use crate::engine::checkpoint::write_pages;
@@ -41,7 +41,7 @@ use crate::replica::seed::{StateTracker, append_checked};
 use crate::store::meta::{NodeIdentity, NodeMeta};
 use crate::store::{AppliedState, Store};
 use crate::tree::btree::ReadError;
-use crate::txn::{Batch, BatchError, Staged};
+use crate::txn::{Batch, BatchError, ReadTxn, Staged};
 
 /// Has one entry for each restore and promotion in the database's history. The key is the
 /// big-endian txn id of the record F.
@@ -76,6 +76,7 @@ pub(super) fn fork(
     node: NewNode<'_>,
     clock: &dyn Clock,
     wall_micros: u64,
+    before_commit: BeforeCommit<'_>,
 ) -> Result<(NodeMeta, Timeline), RestoreError> {
     let Destination {
         disk,
@@ -156,6 +157,11 @@ pub(super) fn fork(
         return Err(damage.into());
     }
     store.journal.close();
+
+    let forked = ReadTxn::open(Arc::new(store.clone()));
+    if before_commit(&forked).is_break() {
+        return Err(RestoreError::Stopped);
+    }
 
     let meta = NodeMeta {
         checkpoint: view.applied.clone(),

@@ -35,6 +35,7 @@ use crate::replica::seed::{SeedChunk, SeedManifest, SeedResume, StateTracker};
 use crate::store::AppliedState;
 use crate::store::meta::NodeIdentity;
 use crate::tree::page::PAGE_BYTES;
+use crate::txn::ReadTxn;
 
 /// The state to restore.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -128,6 +129,11 @@ impl VerifyReport {
 /// Receives the chunks of a seed stream. It stops the stream by returning [`ControlFlow::Break`].
 pub type OnPiece<'p> = &'p mut dyn FnMut(SeedChunk) -> ControlFlow<()>;
 
+/// Reads the verified state of a restore before its commit point, while the directory is locked.
+/// [`ControlFlow::Break`] stops the restore.
+#[doc(hidden)]
+pub type BeforeCommit<'b> = &'b mut dyn FnMut(&ReadTxn) -> ControlFlow<()>;
+
 /// The full backup of the oldest chain that a restore reads. `None` if it will find nothing to
 /// restore.
 fn oldest_needed(
@@ -165,6 +171,21 @@ impl Backups {
         options: &RestoreOptions,
         on_progress: OnProgress<'_>,
     ) -> Result<RestoreReport, RestoreError> {
+        let before_commit: BeforeCommit<'_> = &mut |_| ControlFlow::Continue(());
+        self.restore_with(disk, directory, node, options, before_commit, on_progress)
+    }
+
+    /// Like [`Self::restore`], with the same errors, but calls `before_commit`.
+    #[doc(hidden)]
+    pub fn restore_with(
+        &self,
+        disk: &Arc<dyn Disk>,
+        directory: &Path,
+        node: NewNode<'_>,
+        options: &RestoreOptions,
+        before_commit: BeforeCommit<'_>,
+        on_progress: OnProgress<'_>,
+    ) -> Result<RestoreReport, RestoreError> {
         let (catalog, _lock) =
             self.list_locked(|found| oldest_needed(found, options.point, options.upto.as_ref()))?;
         let target = RestoreTarget {
@@ -172,7 +193,7 @@ impl Backups {
             directory,
             node,
         };
-        self.restore_listed(&catalog, target, options, on_progress)
+        self.restore_listed(&catalog, target, options, before_commit, on_progress)
     }
 
     fn restore_listed(
@@ -180,6 +201,7 @@ impl Backups {
         catalog: &Catalog,
         target: RestoreTarget<'_>,
         options: &RestoreOptions,
+        before_commit: BeforeCommit<'_>,
         on_progress: OnProgress<'_>,
     ) -> Result<RestoreReport, RestoreError> {
         let upto = options.upto.as_ref();
@@ -237,6 +259,7 @@ impl Backups {
             target.node,
             &*self.clock,
             self.clock.wall_micros(),
+            before_commit,
         )?;
         destination.switch(&meta)?;
         Ok(RestoreReport {
@@ -346,6 +369,21 @@ impl Backups {
         options: &RestoreOptions,
         on_progress: OnProgress<'_>,
     ) -> Result<VerifyReport, RestoreError> {
+        let before_commit: BeforeCommit<'_> = &mut |_| ControlFlow::Continue(());
+        self.verify_deep_with(disk, scratch, options, before_commit, on_progress)
+    }
+
+    /// Like [`Self::verify_deep`], with the same errors, but calls `before_commit` for each chain
+    /// that it restores, oldest first.
+    #[doc(hidden)]
+    pub fn verify_deep_with(
+        &self,
+        disk: &Arc<dyn Disk>,
+        scratch: &Path,
+        options: &RestoreOptions,
+        before_commit: BeforeCommit<'_>,
+        on_progress: OnProgress<'_>,
+    ) -> Result<VerifyReport, RestoreError> {
         let (catalog, _lock) = self.list_locked(oldest_chain)?;
         let mut report = self.verify_listed(&catalog, &mut *on_progress)?;
         for chain in &catalog.chains {
@@ -373,7 +411,13 @@ impl Backups {
                 directory: scratch,
                 node,
             };
-            let restored = self.restore_listed(&catalog, target, &options, &mut *on_progress);
+            let restored = self.restore_listed(
+                &catalog,
+                target,
+                &options,
+                &mut *before_commit,
+                &mut *on_progress,
+            );
             let problem = match restored {
                 Ok(_) => {
                     let findings = check_directory(disk, scratch, &mut |_| {})?.findings;

@@ -10,6 +10,7 @@
 //! lacks. A committed entry is in the journal of at least one node of every quorum. So the survivor
 //! with the highest last term, and then the highest last index, has the most acknowledged writes.
 
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -227,7 +228,14 @@ pub fn recover_as(
 
     // The fork is not dated before the last recovered record.
     let wall_micros = clock.wall_micros().max(before.wall_time_micros);
-    let (meta, timeline) = fork(&destination, &restored, node, clock, wall_micros)?;
+    let (meta, timeline) = fork(
+        &destination,
+        &restored,
+        node,
+        clock,
+        wall_micros,
+        &mut |_| ControlFlow::Continue(()),
+    )?;
     destination.switch(&meta)?;
     let NodeMeta {
         identity,
