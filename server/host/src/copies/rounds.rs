@@ -23,7 +23,9 @@ const SCRUB_TICK: Duration = Duration::from_secs(5);
 impl Copies {
     /// The background task.
     pub(crate) async fn run(self: Arc<Self>) -> Infallible {
-        while self.store.applied().is_empty() {
+        // A restore may have emptied the catalog, and its folders must still be reported.
+        let has_folders = !self.folder_names().await.is_empty();
+        while !has_folders && self.store.applied().is_empty() {
             self.next_catalog(2 * TICK).await;
         }
         huge_pages::avoid();
@@ -182,13 +184,16 @@ impl Copies {
         self.report_strangers().await;
     }
 
-    /// A catalog that was restored may lack a database, so its files are only reported.
-    async fn report_strangers(&self) {
+    async fn folder_names(&self) -> Vec<String> {
         let disk = self.disk.clone();
         let parent = self.default.config.dir.join(on_disk::PARENT);
-        let names = blocking(move || disk.list_dir(&parent))
-            .await
-            .unwrap_or_default();
+        let names = blocking(move || disk.list_dir(&parent)).await;
+        names.unwrap_or_default()
+    }
+
+    /// A catalog that was restored may lack a database, so its files are only reported.
+    async fn report_strangers(&self) {
+        let names = self.folder_names().await;
         while self.catch_up().await.is_none() {
             tokio::time::sleep(TICK).await;
         }
