@@ -33,7 +33,7 @@ pub use self::claims::{begin_incarnation, loses_claim};
 pub use self::draining::{Departure, has_majority};
 pub use self::entry::{Claim, EntryRules};
 pub use self::neighbours::Neighbours;
-pub use self::store::{Change, Store, TREE};
+pub use self::store::{Change, Store, TREE, read};
 
 /// The deadline of a drop that keeps nothing. It has passed on every clock, and needs no timer.
 pub const AT_ONCE: u64 = 0;

@@ -151,8 +151,8 @@ impl Store {
     }
 }
 
-/// The catalog in a state of `default`.
-pub(super) fn read(state: &ReadTxn) -> Result<Catalog, TxnError> {
+/// The catalog in a state of `default`. It fails if the tree is damaged.
+pub fn read(state: &ReadTxn) -> Result<Catalog, TxnError> {
     Ok(read_if_changed(state, &Catalog::default())?.unwrap_or_default())
 }
 

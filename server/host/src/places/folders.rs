@@ -32,6 +32,17 @@ pub fn locate(place: &PlaceUrl, database: &str) -> Result<PlaceUrl, Failure> {
     Ok(place.for_database(&find(place, database)?))
 }
 
+/// The sorted folders of all named databases, also of dropped ones. It blocks.
+///
+/// # Errors
+/// If the location is unreadable.
+pub fn all(place: &PlaceUrl) -> Result<Vec<String>, Failure> {
+    let mut folders = place.database_folders()?;
+    folders.retain(|folder| parse(folder).is_some());
+    folders.sort();
+    Ok(folders)
+}
+
 /// The folder of the database `name`. It blocks.
 ///
 /// # Errors
@@ -40,9 +51,8 @@ pub fn find(place: &PlaceUrl, name: &str) -> Result<String, Failure> {
     let what = format!("cannot find the database's backups at {place}");
     check_database_name(name)
         .map_err(|why| Failure::new(&what, why, "give a name, or a folder NAME.ID"))?;
-    let mut folders = place.database_folders()?;
+    let mut folders = all(place)?;
     folders.retain(|folder| parse(folder).is_some_and(|(found, _)| found == name));
-    folders.sort();
     folders.truncate(MOST_SHOWN);
     match &folders[..] {
         [only] => Ok(only.clone()),
