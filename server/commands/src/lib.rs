@@ -14,6 +14,7 @@
 //! | [`drill`] | `calamus drill` |
 //! | [`pki`] | `calamus pki` |
 //! | [`offline`] | the commands that read a directory: `check`, `journal`, `page`, `salvage` |
+//! | [`databases`] | the list of named databases, as three commands show it |
 //! | [`replicas`] | the tree of replicas, as two commands show it |
 //! | [`session`] | runs the transaction of a command at most once |
 //! | [`data`] | the flags, the client and the failures of a command that reads or writes data |
@@ -39,6 +40,7 @@ pub mod common;
 pub mod credentials;
 pub mod ctrl_c;
 pub mod data;
+pub mod databases;
 pub mod dev;
 pub mod drill;
 pub mod input;

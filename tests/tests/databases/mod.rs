@@ -7,6 +7,7 @@ mod faults;
 mod lifecycle;
 mod moving;
 mod replicas;
+mod status;
 
 use calamus_client::Client;
 use calamus_tests::cluster::{Cluster, Setup};

@@ -34,6 +34,10 @@ export interface DatabaseCopy {
   isOpen: boolean;
   /** Why this copy does not work, or empty. */
   problem: string;
+  /** `ready`, `closed`, or why it does not serve. Empty from an older or silent node. */
+  state: string;
+  /** The index of the last entry in its journal. 0 unless it is open. */
+  lastIndex: bigint;
 }
 
 export interface DatabaseInfo extends Required<DatabaseSettings> {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use calamus_host::catalog::{AT_ONCE, CopyReport, Entry, Holder, Stage, State};
+use calamus_host::catalog::{AT_ONCE, CopyReport, Entry, Holder, Stage, State, copy_state};
 use calamus_host::database::{Database, NamedDatabases};
 use calamus_proto::copies::v1::ExchangeRequest;
 use calamus_proto::v1::{DatabaseCopy, DatabaseInfo, Member};
@@ -12,18 +12,6 @@ use futures::future::join_all;
 
 /// The time for a member that has missed its last exchange, so that a hung node delays calls little.
 const SILENT_MEMBER_LIMIT: Duration = Duration::from_millis(200);
-
-pub fn state_word(state: State) -> &'static str {
-    match state {
-        State::Creating => "creating",
-        State::Ready => "ready",
-        State::Dropping => "dropping",
-        State::Dropped => "dropped",
-        State::Deleting => "deleting",
-        State::Failed => "failed",
-        _ => "unknown",
-    }
-}
 
 /// Whether a copy still has to join or leave.
 pub fn is_moving(entry: &Entry) -> bool {
@@ -90,11 +78,15 @@ impl Survey {
             let reports = self.reports.get(&holder.node);
             if let Some(report) = reports.and_then(|reports| reports.get(&entry.id)) {
                 copy.is_open = report.is_open;
+                copy.state.clone_from(&report.state);
+                copy.last_index = report.last_index;
                 copy.problem.clone_from(&report.problem);
                 info.bytes = info.bytes.max(report.bytes);
                 if report.leads {
                     info.leader.clone_from(&holder.node);
                 }
+            } else if copy.is_reachable {
+                copy_state::NO_FILES.clone_into(&mut copy.state);
             }
             info.copies.push(copy);
         }

@@ -1,11 +1,12 @@
 //! What the metrics of `default` say about the other databases. A scrape opens none.
 
+use calamus_commands::databases::state_word;
 use calamus_host::catalog::{Catalog, CopyReport, State};
 use calamus_host::database::{Database, NamedDatabases, Report};
 use calamus_host::metrics::exposition::{Page, labels};
 use calamus_proto::v1::DatabaseQuota;
 
-use crate::info::{is_moving, state_word};
+use crate::info::is_moving;
 
 pub struct CatalogReport;
 

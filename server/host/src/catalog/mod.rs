@@ -10,11 +10,13 @@
 //! | `claims` | how an entry gives up its name or a route |
 //! | `store` | reading and changing the tree |
 //! | `neighbours` | the other members, and whether they answer |
+//! | `copy_state` | the words for the state of a copy |
 //! | `draining` | moving the databases off a node before it leaves |
 //! | `on_disk` | the databases in the directory of a stopped node |
 //! | `recovery` | how a recovered or restored folder becomes its database |
 
 mod claims;
+pub mod copy_state;
 mod draining;
 mod entry;
 mod neighbours;

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::folder::{Folder, Note};
-use crate::catalog::{CopyReport, Entry, EntryRules, Stage, State};
+use crate::catalog::{CopyReport, Entry, EntryRules, Stage, State, copy_state};
 use crate::database::Database;
 use crate::port::Stack;
 
@@ -52,6 +52,17 @@ pub(super) struct Open {
     pub is_ready: watch::Sender<bool>,
     /// Each call of a client holds a clone until its answer ends.
     pub calls: Arc<()>,
+}
+
+impl Open {
+    fn progress(&self) -> (String, u64) {
+        let status = self.database.node.status();
+        let last_index = status.last_log.map_or(0, |last| last.index);
+        if status.state == copy_state::READY && !*self.is_ready.borrow() {
+            return ("catching up".to_owned(), last_index);
+        }
+        (status.state, last_index)
+    }
 }
 
 /// What this node knows about the files of a copy.
@@ -198,6 +209,19 @@ impl LocalCopy {
         self.phase.borrow().clone()
     }
 
+    /// The state for operators, and the index of the last entry if the copy is open.
+    fn progress(&self, phase: &Phase) -> (String, u64) {
+        let has_files = self.facts.lock().files == Files::Present;
+        let state = match phase {
+            Phase::Open(open) => return open.progress(),
+            Phase::Opening => copy_state::OPENING,
+            Phase::Failed(_) => "failed",
+            Phase::Closing | Phase::Closed if has_files => copy_state::CLOSED,
+            Phase::Closing | Phase::Closed => copy_state::NO_FILES,
+        };
+        (state.to_owned(), 0)
+    }
+
     pub fn report(&self) -> CopyReport {
         let mut report = CopyReport {
             id: self.id.clone(),
@@ -205,6 +229,7 @@ impl LocalCopy {
             ..CopyReport::default()
         };
         let phase = self.phase.borrow().clone();
+        (report.state, report.last_index) = self.progress(&phase);
         match phase {
             Phase::Open(open) => {
                 report.is_open = true;

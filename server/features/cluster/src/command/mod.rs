@@ -8,6 +8,7 @@
 //! Some changes, such as a promotion, complete in the background after they commit. The command
 //! waits for them, and exits with code 4 on a timeout.
 
+mod databases;
 mod recover;
 pub(super) mod rows;
 pub(super) mod status;
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use calamus_client::{Client, Options, Outcome, TxnError};
 use calamus_commands::common::{ClientArgs, print, waits_for};
-use calamus_commands::credentials::{CredentialFlags, user_peers};
+use calamus_commands::credentials::{CredentialFlags, chosen_database, user_peers};
 use calamus_commands::table;
 use calamus_host::config::{Endpoint, JoinAs, PreferredSource};
 use calamus_host::failure::{Exit, Failure};
@@ -65,11 +66,14 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
     /// Shows the role, state, lag and free space of every node, and how many failures the cluster
-    /// tolerates.
+    /// tolerates. It also names each database that is not well.
     Status {
         /// Also show terms, log positions and sizes. Lines then exceed 80 characters.
         #[arg(long)]
         wide: bool,
+        /// Also list each named database.
+        #[arg(long)]
+        all_databases: bool,
         #[command(flatten)]
         client: ClientArgs,
     },
@@ -134,6 +138,9 @@ enum ClusterCommand {
     Wait {
         #[command(flatten)]
         until: wait::Conditions,
+        /// Also wait for the named databases. Closed ones stay closed.
+        #[arg(long)]
+        all_databases: bool,
         #[command(flatten)]
         timeout: WaitTime,
         #[command(flatten)]
@@ -177,7 +184,14 @@ pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
     args.credentials.apply()?;
     calamus_commands::common::block_on(async {
         match args.command {
-            ClusterCommand::Status { wide, client } => status::status(&client, wide).await,
+            ClusterCommand::Status {
+                wide,
+                all_databases,
+                client,
+            } => {
+                check_scope(all_databases)?;
+                status::status(&client, wide, all_databases).await
+            }
             ClusterCommand::Add {
                 address,
                 observer,
@@ -211,9 +225,13 @@ pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
             } => replace(&client, old, &address, old_may_be_alive, timeout).await,
             ClusterCommand::Wait {
                 until,
+                all_databases,
                 timeout,
                 client,
-            } => wait::wait(&client, &until, timeout).await,
+            } => {
+                check_scope(all_databases)?;
+                wait::wait(&client, &until, all_databases, timeout).await
+            }
             ClusterCommand::Remove {
                 name,
                 force,
@@ -224,6 +242,19 @@ pub fn run(args: ClusterArgs) -> Result<Exit, Failure> {
             ClusterCommand::Upgrade { client } => version::upgrade(&client).await,
         }
     })
+}
+
+fn check_scope(all_databases: bool) -> Result<(), Failure> {
+    if all_databases && chosen_database().is_some() {
+        let why = "--database or CALAMUS_DATABASE names one";
+        let failure = Failure::new(
+            "cannot cover all databases",
+            why,
+            "give only one of the two",
+        );
+        return Err(failure.with_exit(Exit::Usage));
+    }
+    Ok(())
 }
 
 /// Connects for a membership change. `what` becomes the first line of a failure.

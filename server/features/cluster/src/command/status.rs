@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use calamus_commands::common::{ClientArgs, print, waits_for};
 use calamus_commands::credentials::{CHECK_CREDENTIALS, user_peers};
+use calamus_commands::databases::as_table;
 use calamus_commands::replicas::Tree;
 use calamus_commands::table::role_word;
 use calamus_host::failure::{Exit, Failure};
@@ -17,6 +18,7 @@ use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
+use super::databases::{self, Listed};
 use super::{STATUS_TIMEOUT, rows, unreachable_advice, version};
 
 /// The delay before the next endpoint is also asked, while earlier endpoints have not responded.
@@ -28,7 +30,11 @@ pub(super) const NOTICE_DELAY: Duration = Duration::from_millis(1500);
 const REPLICAS_SHOWN: usize = 20;
 
 /// Fetches and prints the cluster status.
-pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Failure> {
+pub(super) async fn status(
+    client: &ClientArgs,
+    wide: bool,
+    all_databases: bool,
+) -> Result<Exit, Failure> {
     let (endpoint, mut found) = ask_any(client)
         .await
         .map_err(|error| failed(client, &error))?;
@@ -42,8 +48,18 @@ pub(super) async fn status(client: &ClientArgs, wide: bool) -> Result<Exit, Fail
             .filter(|node| node.raft_id != relay && !node.unreachable);
         futures::future::join_all(others.map(ask_version)).await;
     }
-    let versions = version::fetch(endpoint, &found).await;
-    let exit = show(client, found, versions.as_ref(), wide)?;
+    let (versions, listed) = futures::join!(
+        version::fetch(endpoint, &found),
+        databases::fetch(endpoint, &found)
+    );
+    let listed = (all_databases || databases::has_catalog(&found)).then_some(listed);
+    let exit = show(client, found, versions.as_ref(), listed.as_ref(), wide)?;
+    if all_databases
+        && !client.json
+        && let Some(Ok(all)) = &listed
+    {
+        print(format!("\n{}", as_table(all)), exit)?;
+    }
     if !client.json
         && let Ok(tree) = Tree::fetch(client).await
         && !tree.is_empty()
@@ -95,13 +111,7 @@ pub(super) fn refused(client: &ClientArgs, error: &Status) -> Failure {
     )
 }
 
-/// Fetches the status from any endpoint, and says so if that takes long.
-pub(super) async fn ask(client: &ClientArgs) -> Result<StatusResponse, Status> {
-    let (_, found) = ask_any(client).await?;
-    Ok(found)
-}
-
-/// As [`ask`], with the endpoint that has answered.
+/// Fetches the status from any endpoint, and says so if that takes long. Returns that endpoint too.
 pub(super) async fn ask_any(client: &ClientArgs) -> Result<(&str, StatusResponse), Status> {
     let first = first_answer(client, |address| async move {
         let found = user_peers().status(address, true, STATUS_TIMEOUT).await?;
@@ -194,6 +204,7 @@ fn show(
     client: &ClientArgs,
     found: StatusResponse,
     versions: Option<&DescribeVersionResponse>,
+    listed: Option<&Listed>,
     wide: bool,
 ) -> Result<Exit, Failure> {
     let asked = found.node.clone().unwrap_or_default();
@@ -220,6 +231,11 @@ fn show(
             .iter()
             .map(|backup| backup_json(backup, &asked))
             .collect();
+        let (databases, databases_error) = match listed {
+            Some(Ok(all)) => (Some(databases::to_json(all)), None),
+            Some(Err(error)) => (None, Some(error.message())),
+            None => (None, None),
+        };
         let all = json!({
             "cluster_id": asked.cluster_id,
             "database_id": asked.database_id,
@@ -229,6 +245,8 @@ fn show(
             "quorum": quorum,
             "nodes": nodes,
             "backups": backups,
+            "databases": databases,
+            "databases_error": databases_error,
         });
         return print(format!("{all:#}\n"), Exit::Done);
     }
@@ -252,6 +270,7 @@ fn show(
     text += &clock_lines(&members);
     text += &security_lines(&members);
     text += &backup_lines(&found, &asked);
+    text += &listed.map(databases::to_lines).unwrap_or_default();
     print(if wide { text } else { rows::fold(&text) }, Exit::Done)
 }
 

@@ -85,7 +85,7 @@ fn upgrade_failed(client: &ClientArgs, error: &Status) -> Failure {
 
 /// The address of a node that has the service `Versions`. The `endpoint` that has given the status
 /// comes first, because this machine may not reach the advertised addresses.
-fn versioned_node<'a>(endpoint: &'a str, found: &'a StatusResponse) -> Option<&'a str> {
+pub(super) fn versioned_node<'a>(endpoint: &'a str, found: &'a StatusResponse) -> Option<&'a str> {
     let has_service = |release: &str| Version::of_release(release) >= Version(5);
     if has_service(&found.node.as_ref()?.version) {
         return Some(endpoint);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use calamus_client::{Client, Options, ReadError, TxnError};
 use calamus_commands::common::{ClientArgs, block_on, print, waits_for};
 use calamus_commands::credentials::{CredentialFlags, act_as, database_name, user_peers};
+use calamus_commands::databases::{as_json, as_table};
 use calamus_commands::{question, table};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
@@ -201,13 +202,13 @@ async fn list(args: &ClientArgs, name: Option<&str>) -> Outcome {
     }
 
     let text = if args.json {
-        let all: Vec<_> = databases.iter().map(show::as_json).collect();
+        let all: Vec<_> = databases.iter().map(as_json).collect();
         format!("{}\n", json!({ "databases": all }))
     } else if name.is_some() {
         let all: Vec<_> = databases.iter().map(show::details).collect();
         all.join("\n")
     } else {
-        show::list(&databases)
+        as_table(&databases)
     };
     print(text, Exit::Done)
 }
@@ -309,7 +310,7 @@ impl<'a> Job<'a> {
     ) -> Outcome {
         let info = changed.map_err(|error| self.failed(&error))?;
         let text = if self.args.json {
-            format!("{}\n", show::as_json(&info))
+            format!("{}\n", as_json(&info))
         } else {
             as_text(&info)
         };

@@ -9,6 +9,7 @@ mod input;
 #[cfg(test)]
 mod rules_test;
 
+use calamus_commands::databases::state_word;
 use calamus_host::catalog::{
     AT_ONCE, Catalog, Claim, Entry, EntryRules, Stage, State, no_such_database,
 };
@@ -19,7 +20,6 @@ use calamus_proto::{DEFAULT_DATABASE, is_database_id};
 use calamus_replication::error::{TxnError, reason};
 
 pub use self::create::{create, draft};
-use crate::info::state_word;
 use crate::nodes::{Nodes, new_holder};
 
 pub const DEFAULT_KEEP_SECONDS: u64 = 24 * 3600;

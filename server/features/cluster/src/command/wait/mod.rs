@@ -1,5 +1,7 @@
 //! `calamus cluster wait`: polls the cluster status until a set of conditions holds.
 
+mod named;
+
 use std::time::Instant;
 
 use calamus_commands::common::{ClientArgs, print, waits_for};
@@ -8,8 +10,12 @@ use calamus_proto::v1::{Role, StatusResponse};
 use clap::Args;
 use serde_json::json;
 
-use super::status::{NOTICE_DELAY, ask, last_index, leader, refused};
+use self::named::NamedWait;
+use super::status::{NOTICE_DELAY, ask_any, last_index, leader, refused};
 use super::{POLL_INTERVAL, WaitTime};
+
+/// The most unmet conditions that a message names. JSON has all.
+const MISSING_SHOWN: usize = 10;
 
 /// The conditions to wait for. All must hold at the same time.
 #[derive(Clone, Debug, Default, PartialEq, Args)]
@@ -119,6 +125,7 @@ impl Conditions {
 pub(super) async fn wait(
     client: &ClientArgs,
     until: &Conditions,
+    all_databases: bool,
     timeout: WaitTime,
 ) -> Result<Exit, Failure> {
     let until = until.or_default();
@@ -126,9 +133,22 @@ pub(super) async fn wait(
     let mut target = None;
     let mut reported = Vec::new();
     let mut report_at = Instant::now() + NOTICE_DELAY;
+    let mut named = NamedWait::default();
+    let mut poll = async || {
+        let (endpoint, found) = ask_any(client).await?;
+        let missing = until.missing(&found, &mut target);
+        if !missing.is_empty() {
+            return Ok(missing);
+        }
+        if all_databases {
+            return named.poll(&until, endpoint, &found).await;
+        }
+        named::warn_of_omitted(endpoint, &found).await;
+        Ok::<_, tonic::Status>(Vec::new())
+    };
     loop {
-        let missing = match ask(client).await {
-            Ok(found) => until.missing(&found, &mut target),
+        let missing = match poll().await {
+            Ok(missing) => missing,
             Err(error) if calamus_host::peer::is_refusal(&error) => {
                 return Err(refused(client, &error));
             }
@@ -149,11 +169,14 @@ pub(super) async fn wait(
             client.tell(&json!({ "met": false, "missing": missing }));
             let what = format!("timed out after {} s", timeout.limit.as_secs_f64());
             let next = "`calamus cluster status` shows more";
-            return Err(Failure::new(what, missing.join("; "), next).with_exit(Exit::No));
+            return Err(
+                Failure::new(what, first_of(&missing, MISSING_SHOWN, "; "), next)
+                    .with_exit(Exit::No),
+            );
         }
         if Instant::now() >= report_at && missing != reported {
             waits_for(
-                missing.join("; "),
+                first_of(&missing, MISSING_SHOWN, "; "),
                 "start the nodes that are down; `calamus cluster status` shows more",
             );
             reported = missing;
@@ -161,6 +184,15 @@ pub(super) async fn wait(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Joins the first `most` texts, and counts the others.
+fn first_of(texts: &[String], most: usize, separator: &str) -> String {
+    if texts.len() <= most {
+        return texts.join(separator);
+    }
+    let shown = texts[..most].join(separator);
+    format!("{shown}{separator}and {} more", texts.len() - most)
 }
 
 #[cfg(test)]
