@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use calamus_host::database::{Database, Report};
+use calamus_host::database::{BackupState, Database, Report};
 use calamus_host::metrics::exposition::{Page, labels, unix};
 use calamus_host::peer::clock;
 use calamus_proto::v1::{NodeActivity, NodeStatus, StatusResponse};
@@ -87,6 +87,24 @@ impl Report for BackupReport {
 
     fn next_work(&self, database: &Database) -> Option<Duration> {
         rest::next_work(database, &self.runs)
+    }
+
+    fn backups(&self, database: &Database) -> Vec<BackupState> {
+        let engine = database.node.engine();
+        let targets = database.targets.borrow().clone();
+        let states = targets.scheduled().map(|(name, plan)| {
+            let record = record::local(engine, name);
+            let care = care::local(engine, name, &plan.care);
+            BackupState {
+                target: name.to_owned(),
+                is_saved: rest::is_saved(&database.node, name, &record),
+                success_micros: record.success_micros,
+                is_failing: record.failed_micros > 0,
+                is_test_failing: !care.test_error.is_empty(),
+                is_expiry_failing: !care.expiry_error.is_empty(),
+            }
+        });
+        states.collect()
     }
 
     fn add_to_activity(&self, activity: &mut NodeActivity) {

@@ -1,10 +1,13 @@
 //! What the metrics of `default` say about the other databases. A scrape opens none.
 
+use std::time::Duration;
+
 use calamus_commands::databases::state_word;
-use calamus_host::catalog::{Catalog, CopyReport, State};
-use calamus_host::database::{Database, NamedDatabases, Report};
-use calamus_host::metrics::exposition::{Page, labels};
-use calamus_proto::v1::DatabaseQuota;
+use calamus_host::catalog::{Catalog, CopyReport, Stage, State};
+use calamus_host::database::{BackupState, Database, NamedDatabases, Report};
+use calamus_host::metrics::exposition::{Number, Page, labels};
+use calamus_host::peer::clock;
+use calamus_proto::v1::{DatabaseQuota, NodeStatus};
 
 use crate::info::is_moving;
 
@@ -21,7 +24,9 @@ impl Report for CatalogReport {
         }
         add_counts(&catalog, page);
         add_copies(&catalog, &*named, page);
-        add_commits(&catalog, &*named, page);
+        add_spare_copies(&catalog, &*named, page);
+        add_open(&catalog, &*named, page);
+        add_backups(database, &catalog, &*named, page);
     }
 }
 
@@ -103,11 +108,146 @@ fn add_copies(catalog: &Catalog, named: &dyn NamedDatabases, page: &mut Page) {
     }
 }
 
-fn add_commits(catalog: &Catalog, named: &dyn NamedDatabases, page: &mut Page) {
-    let series = named.open_databases().into_iter().filter_map(|open| {
-        let label = label_of(catalog, &open.config.named.as_ref()?.id)?;
-        Some((label, open.node.merger_stats().committed))
+/// Every member reports every database, so that one without any live holder has a series too.
+fn add_spare_copies(catalog: &Catalog, named: &dyn NamedDatabases, page: &mut Page) {
+    let series = catalog.entries().filter_map(|entry| {
+        let label = label_of(catalog, &entry.id)?;
+        let holders = entry.holders.iter();
+        let copies =
+            holders.filter(|holder| holder.raft_id != 0 && holder.stage() != Stage::Removed);
+        let majority = copies.clone().count() / 2 + 1;
+        let live = copies.filter(|holder| named.neighbours().is_live(&holder.node));
+        Some((label, live.count().value() - majority.value()))
     });
-    let help = "The transactions that this node has committed as leader since the database opened.";
-    page.each("calamus_database_commits_total", help, series);
+    let help = "The copies on members that answer this node, less those that a quorum needs.";
+    page.each("calamus_database_spare_copies", help, series);
+}
+
+/// A figure of an open copy.
+type Figure = fn(&Database, &NodeStatus) -> f64;
+
+/// None is a histogram, because hundreds of databases may be open.
+const FIGURES: [(&str, &str, Figure); 9] = [
+    (
+        "calamus_database_commits_total",
+        "The transactions that this node has committed as leader since the database opened.",
+        |open, _| open.node.merger_stats().committed.value(),
+    ),
+    (
+        "calamus_database_batches_total",
+        "The batches that this node has replicated as leader since the database opened.",
+        |open, _| open.node.batch_times().replicated.read().count().value(),
+    ),
+    (
+        "calamus_database_batch_seconds_total",
+        "The time that a quorum took to commit these batches.",
+        |open, _| Duration::from_micros(open.node.batch_times().replicated.read().sum).value(),
+    ),
+    (
+        "calamus_database_lag_seconds",
+        "The largest lag of a copy that answers; 0 unless this node leads.",
+        |open, _| {
+            let lags = open.node.peer_lags();
+            let ages = lags.iter().filter(|lag| lag.answers).map(|lag| lag.age);
+            ages.max().unwrap_or_default().value()
+        },
+    ),
+    (
+        "calamus_database_journal_pending_seconds",
+        "How long the oldest unfinished write of this copy's journal has waited.",
+        |open, _| {
+            let age = open.node.engine().status().pending_sync_age;
+            age.unwrap_or_default().value()
+        },
+    ),
+    (
+        "calamus_database_damaged_parts",
+        "The damaged parts of this copy that are not repaired yet.",
+        |_, status| status.damaged.value(),
+    ),
+    (
+        "calamus_database_damage_found_total",
+        "The damaged parts that this copy has found since it opened.",
+        |_, status| status.damage_found.value(),
+    ),
+    (
+        "calamus_database_frozen",
+        "1 if an operator or a shutdown has frozen this copy's writes.",
+        |_, status| status.frozen.value(),
+    ),
+    (
+        "calamus_database_leader_changes_total",
+        "The leaders that this copy has seen after the first since it opened.",
+        |open, _| open.leaders_seen().saturating_sub(1).value(),
+    ),
+];
+
+fn add_open(catalog: &Catalog, named: &dyn NamedDatabases, page: &mut Page) {
+    let copies = named.open_databases().into_iter().filter_map(|open| {
+        let label = label_of(catalog, &open.config.named.as_ref()?.id)?;
+        Some((label, open.node.status(), open))
+    });
+    let copies: Vec<_> = copies.collect();
+    for (name, help, figure) in FIGURES {
+        let series = copies
+            .iter()
+            .map(|(label, status, open)| (label, figure(open, status)));
+        page.each(name, help, series);
+    }
+}
+
+type BackupFlag = fn(&BackupState) -> bool;
+
+const BACKUP_FLAGS: [(&str, &str, BackupFlag); 3] = [
+    (
+        "calamus_database_backup_failing",
+        "1 if the last scheduled backup of the database failed.",
+        |state| state.is_failing,
+    ),
+    (
+        "calamus_database_backup_expiry_failing",
+        "1 if old backups of the database could not be removed after the last one.",
+        |state| state.is_expiry_failing,
+    ),
+    (
+        "calamus_database_restore_test_failing",
+        "1 if the last test restore of the database failed.",
+        |state| state.is_test_failing,
+    ),
+];
+
+fn add_backups(default: &Database, catalog: &Catalog, named: &dyn NamedDatabases, page: &mut Page) {
+    let targets = default.targets.borrow().clone();
+    // A closed copy may remember a target that has lost its schedule since.
+    let is_scheduled =
+        |state: &BackupState| targets.scheduled().any(|(name, _)| *name == state.target);
+    let now_micros = default.node.wall_clock().micros();
+    let mut backups = Vec::new();
+    for (id, states) in named.backups() {
+        let Some(entry) = catalog
+            .get(&id)
+            .filter(|entry| entry.state() == State::Ready)
+        else {
+            continue;
+        };
+        for state in states.into_iter().filter(is_scheduled) {
+            let label = labels(&[("database", &entry.name), ("target", &state.target)]);
+            let since_micros = state.success_micros.unwrap_or(entry.created_micros);
+            let age = if state.is_saved {
+                Duration::ZERO
+            } else {
+                clock::age(since_micros, now_micros).unwrap_or_default()
+            };
+            backups.push((label, age, state));
+        }
+    }
+
+    let ages = backups.iter().map(|(label, age, _)| (label, *age));
+    let help =
+        "The age of the newest scheduled backup, or else of the database; 0 if all is saved.";
+    page.each("calamus_database_backup_age_seconds", help, ages);
+    for (name, help, flag) in BACKUP_FLAGS {
+        let series = backups.iter().map(|(label, _, state)| (label, flag(state)));
+        page.each(name, help, series);
+    }
 }

@@ -209,6 +209,15 @@ impl LocalCopy {
         self.phase.borrow().clone()
     }
 
+    /// Remembers the state of the backups, for the time in which the copy is closed.
+    pub fn note_backups(&self, database: &Database) {
+        let reports = database.reports().iter();
+        let backups = reports
+            .flat_map(|report| report.backups(database))
+            .collect();
+        self.facts.lock().note.backups = backups;
+    }
+
     /// The state for operators, and the index of the last entry if the copy is open.
     fn progress(&self, phase: &Phase) -> (String, u64) {
         let has_files = self.facts.lock().files == Files::Present;

@@ -24,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::on_disk::{self, DAMAGED, PARENT};
 use crate::catalog::{Entry, Holder, State};
+use crate::database::BackupState;
 use crate::startup::cluster_file::ClusterFile;
 
 const NOTE: &str = "note";
@@ -48,6 +49,8 @@ pub(super) struct Note {
     pub schedules: String,
     /// The members that lacked entries when this copy last led.
     pub lagging: Vec<String>,
+    /// For the metrics, because a database closes also while its backups fail.
+    pub backups: Vec<BackupState>,
 }
 
 #[derive(Clone)]
@@ -262,6 +265,23 @@ mod tests {
         let mut names = RealDisk::new().list_dir(dir).unwrap();
         names.sort();
         names
+    }
+
+    #[test]
+    fn a_stored_note_is_read_with_and_without_its_backups() {
+        let backups_in = |text| serde_json::from_str::<Note>(text).unwrap().backups;
+        assert_eq!(backups_in(r#"{"bytes":8192,"lagging":[]}"#), []);
+        let stored = r#"{"backups":[{"target":"near","is_saved":true,"success_micros":7,
+            "is_failing":true,"is_test_failing":true,"is_expiry_failing":true}]}"#;
+        let expected = BackupState {
+            target: "near".into(),
+            is_saved: true,
+            success_micros: Some(7),
+            is_failing: true,
+            is_test_failing: true,
+            is_expiry_failing: true,
+        };
+        assert_eq!(backups_in(stored), [expected]);
     }
 
     #[test]

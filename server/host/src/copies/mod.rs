@@ -57,7 +57,7 @@ pub(crate) use self::switch::Switch;
 use self::visits::Awake;
 use crate::catalog::{CopyReport, Entry, Neighbours, Store};
 use crate::config::overrides::CopyStep;
-use crate::database::{Database, NamedDatabases};
+use crate::database::{BackupState, Database, NamedDatabases};
 use crate::feature::Features;
 use crate::port::limits::Limits;
 
@@ -240,6 +240,17 @@ impl NamedDatabases for Copies {
 
     fn reports(&self) -> Vec<CopyReport> {
         self.all().iter().map(|copy| copy.report()).collect()
+    }
+
+    fn backups(&self) -> Vec<(String, Vec<BackupState>)> {
+        let noted = |copy: &Arc<LocalCopy>| {
+            if let Some(open) = copy.open() {
+                copy.note_backups(&open.database);
+            }
+            let backups = copy.facts.lock().note.backups.clone();
+            (copy.id.clone(), backups)
+        };
+        self.all().iter().map(noted).collect()
     }
 
     fn open_databases(&self) -> Vec<Arc<Database>> {

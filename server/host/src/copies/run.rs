@@ -244,6 +244,9 @@ impl Copies {
         } else {
             Some(Duration::ZERO)
         };
+        if is_sound {
+            copy.note_backups(database);
+        }
         let bytes = engine.used_bytes();
         copy.facts.lock().note.bytes = bytes;
         database.node.shutdown(false).await?;

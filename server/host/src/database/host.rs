@@ -6,7 +6,7 @@ use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::Database;
+use super::{BackupState, Database};
 use crate::access::ports::ClientPort;
 use crate::catalog::{CopyReport, Departure, Neighbours, Store};
 use crate::config::urls::Address;
@@ -40,6 +40,9 @@ pub trait NamedDatabases: Send + Sync {
 
     /// The state of each copy on this node. It opens none.
     fn reports(&self) -> Vec<CopyReport>;
+
+    /// What each copy on this node last knew of its backups, with the id of its database.
+    fn backups(&self) -> Vec<(String, Vec<BackupState>)>;
 
     /// The copies that are open on this node.
     fn open_databases(&self) -> Vec<Arc<Database>>;

@@ -39,7 +39,7 @@ pub use self::dialect::{Dialect, Grpc, Manners, Rewording};
 use self::events::Events;
 pub use self::host::{ForeignPort, Host, NamedDatabases};
 pub use self::preparation::Preparation;
-pub use self::report::Report;
+pub use self::report::{BackupState, Report};
 use crate::access::Access;
 use crate::access::calls::CallTable;
 use crate::config::{MonitoringConfig, ServeConfig};

@@ -3,9 +3,24 @@
 use std::time::Duration;
 
 use calamus_proto::v1::{NodeActivity, NodeStatus, StatusResponse};
+use serde::{Deserialize, Serialize};
 
 use super::Database;
 use crate::metrics::exposition::Page;
+
+/// The scheduled backups of a database to one target. A closed copy keeps this in its file `note`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupState {
+    pub target: String,
+    /// Whether the target holds all changes, so that the age of the backup does not matter.
+    pub is_saved: bool,
+    /// The time of the newest backup, in microseconds since 1970.
+    pub success_micros: Option<u64>,
+    pub is_failing: bool,
+    pub is_test_failing: bool,
+    pub is_expiry_failing: bool,
+}
 
 /// The figures of one feature. Each method has a default that adds nothing.
 ///
@@ -33,6 +48,11 @@ pub trait Report: Send + Sync + 'static {
     /// block.
     fn next_work(&self, _database: &Database) -> Option<Duration> {
         None
+    }
+
+    /// The state of each target that has a schedule. It must not block.
+    fn backups(&self, _database: &Database) -> Vec<BackupState> {
+        Vec::new()
     }
 
     /// The number of streams by which clients watch for changes.

@@ -148,6 +148,46 @@ fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
 
 #[test]
 #[ignore = "long"]
+fn the_metrics_show_the_backups_of_a_closed_database() {
+    // The first backup may precede the last step of a creation.
+    let bed = BackupBed::new("full_every = '3s'");
+    let mut node = bed.bootstrap("n1", &["--database-idle-s=1"]);
+    let wait_until_closed = |node: &Node, name: &str, is_saved: bool| {
+        let of_database = |metric| format!("calamus_database_{metric}{{database=\"{name}\"");
+        wait_for(
+            &format!("{name} is closed, and reports its backups"),
+            || {
+                let seen = scrape(node);
+                let open = *seen.get(&(of_database("open") + "}"))?;
+                let failing = *seen.get(&(of_database("backup_failing") + ",target=\"near\"}"))?;
+                let age = seen[&(of_database("backup_age_seconds") + ",target=\"near\"}")];
+                assert_eq!(seen[&(of_database("spare_copies") + "}")], 0.0);
+                let is_reported = [failing == 0.0, age == 0.0] == [is_saved; 2];
+                (open == 0.0 && is_reported).then_some(())
+            },
+        );
+    };
+    run_ok(&["database", "create", "saved", "--endpoints", &node.address]);
+    wait_until_closed(&node, "saved", true);
+
+    std::fs::rename(bed.dir("backups"), bed.dir("moved")).unwrap();
+    std::fs::write(bed.dir("backups"), "no folder").unwrap();
+    run_ok(&[
+        "database",
+        "create",
+        "unsaved",
+        "--endpoints",
+        &node.address,
+    ]);
+    wait_until_closed(&node, "unsaved", false);
+
+    node.process.end(Signal::TERM);
+    let node = Node::start(&bed.dir("n1"), &["--config", text(&bed.config)]);
+    wait_until_closed(&node, "unsaved", false);
+}
+
+#[test]
+#[ignore = "long"]
 fn a_lost_follower_shows_as_lag_and_a_lost_quorum_as_not_ready() {
     let bed = BackupBed::new("");
     let probes = free_address();
