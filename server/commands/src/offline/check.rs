@@ -11,7 +11,8 @@ use calamus_host::feature::{Features, Verified};
 use clap::Args;
 use serde_json::json;
 
-use super::{node_disk, open_advice, print_report, progress_bar};
+use super::all::{Outcome, Survey, Wording};
+use super::{node_disk, open_advice, progress_bar};
 use crate::table::{log_id_json, or_dash};
 
 /// Checks a stopped node's directory for damage.
@@ -24,6 +25,9 @@ pub struct CheckArgs {
     /// The directory of a node.
     #[arg(value_parser = calamus_host::config::node_dir::parser())]
     dir: PathBuf,
+    /// Also check each named database in DIR.
+    #[arg(long)]
+    all_databases: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -35,16 +39,39 @@ const FAULT_ADVICE: &str = "fault: the files are intact, so this is not disk dam
                             fault, and a refill does not help\n  \
                             next: keep a copy of this directory for a bug report, and do what the line says";
 
+const WORDING: Wording = Wording {
+    good_verdict: "clean",
+    bad_verdict: "NOT clean",
+    key: "clean",
+    bad: "damaged",
+    left_out: "not checked",
+};
+
 pub fn run(args: &CheckArgs, features: Features) -> Result<Exit, Failure> {
+    let check = |dir: &Path| check_one(dir, !args.json, features);
+    if !args.all_databases {
+        return check(&args.dir)?.print_alone(&args.dir, &WORDING, args.json);
+    }
     let what = format!("cannot check {}", args.dir.display());
-    let disk = node_disk(&args.dir, &what)?;
+    let survey = Survey::take(&args.dir, &what, |dir, _| check(dir))?;
+    let bad_exit = if survey.has_bad_outcome() {
+        Exit::No
+    } else {
+        Exit::Failed
+    };
+    survey.print(&WORDING, args.json, bad_exit)
+}
+
+fn check_one(dir: &Path, shows_progress: bool, features: Features) -> Result<Outcome, Failure> {
+    let what = format!("cannot check {}", dir.display());
+    let disk = node_disk(dir, &what)?;
     let report = check_directory(
         &disk,
-        &args.dir,
-        &mut progress_bar(!args.json, "walking trees", "checking pages"),
+        dir,
+        &mut progress_bar(shows_progress, "walking trees", "checking pages"),
     )
     .map_err(|error| Failure::new(&what, &error, open_advice(&error)))?;
-    let verified = verify(&disk, &args.dir, &report, features).map_err(|error| {
+    let verified = verify(&disk, dir, &report, features).map_err(|error| {
         let why = format!("its files are intact, but its indexes cannot be verified: {error}");
         Failure::new(
             &what,
@@ -52,12 +79,11 @@ pub fn run(args: &CheckArgs, features: Features) -> Result<Exit, Failure> {
             "keep the node stopped, and use the version of Calamus that wrote the directory",
         )
     })?;
-    let text = if args.json {
-        format!("{:#}", to_json(&report, &verified))
-    } else {
-        to_text(&report, &verified)
-    };
-    print_report(text, is_clean(&report, &verified))
+    Ok(Outcome {
+        text: to_text(&report, &verified),
+        json: to_json(&report, &verified),
+        is_good: is_clean(&report, &verified),
+    })
 }
 
 /// Lets each feature verify the last state that is known to be committed. Damaged files would prove
@@ -143,12 +169,6 @@ fn to_text(report: &DirectoryReport, verified: &[Verified]) -> String {
         }
     }
     lines.extend(verified_lines(verified));
-    let verdict = if is_clean(report, verified) {
-        "clean"
-    } else {
-        "NOT clean"
-    };
-    lines.push(verdict.to_owned());
     lines.join("\n")
 }
 

@@ -1,5 +1,6 @@
 //! Commands that read a node's directory directly and never modify it, and the helpers they share.
 
+mod all;
 pub mod check;
 pub mod journal;
 pub mod page;
@@ -18,12 +19,14 @@ use calamus_proto::DEFAULT_DATABASE;
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
+pub use self::all::{copy_json, labels};
 use crate::common::print;
 use crate::credentials::{DATABASE_VARIABLE, warn};
 
 const NAME_THE_DIRECTORY: &str = "this command reads the database in the given directory; a named \
                                   database is in DIR/databases/ID, and `calamus database list \
-                                  --json` shows its id";
+                                  --json` shows its id; `check` and `salvage` also take \
+                                  --all-databases";
 
 // Answers `--database` with what to do instead.
 #[derive(Clone, Debug, Args)]

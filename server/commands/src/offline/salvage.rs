@@ -3,14 +3,17 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use calamus_disk::{Disk, RealDisk, belongs_to_file_system, create_dir_durable};
 use calamus_engine::TreeKind;
 use calamus_engine::care::{Lost, SalvageError, SalvageReport, salvage_until};
+use calamus_host::catalog::on_disk::PARENT;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::{Features, state_of};
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::{node_disk, open_advice, print_report, progress_bar};
+use super::all::{Outcome, Survey, Wording};
+use super::{node_disk, open_advice, progress_bar};
 use crate::bytes::to_hex;
 use crate::interrupt;
 use crate::table;
@@ -27,6 +30,9 @@ pub struct SalvageArgs {
     dir: PathBuf,
     /// The directory for the new database. It must be empty or not exist.
     to: PathBuf,
+    /// Also copy each named database in DIR, to TO/databases/ID.
+    #[arg(long)]
+    all_databases: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -34,32 +40,114 @@ pub struct SalvageArgs {
     _database: super::NoDatabase,
 }
 
+const WORDING: Wording = Wording {
+    good_verdict: "everything was copied",
+    bad_verdict: "NOT everything was copied",
+    key: "complete",
+    bad: "incomplete",
+    left_out: "not copied",
+};
+
 pub fn run(args: &SalvageArgs, features: Features) -> Result<Exit, Failure> {
-    let what = format!("cannot salvage {}", args.dir.display());
-    let disk = node_disk(&args.dir, &what)?;
-    let bad_path = |error: std::io::Error| {
-        Failure::new(&what, error, "check the paths, and their permissions")
-    };
-    let from = args.dir.canonicalize().map_err(bad_path)?;
-    let to = absolute(&args.to).map_err(bad_path)?;
     let _interrupt = interrupt::guard(interrupt::GRACE, || {});
+    if args.all_databases {
+        return salvage_all(args, features);
+    }
+    let outcome = salvage_one(&args.dir, &args.to, !args.json, features)?;
+    outcome.print_alone(&args.dir, &WORDING, args.json)
+}
+
+/// Gives the result the layout of a node. Each database appears atomically, but the whole does not.
+fn salvage_all(args: &SalvageArgs, features: Features) -> Result<Exit, Failure> {
+    let disk = RealDisk::new();
+    let (from, to) = resolve(&args.dir, &args.to)?;
+    check_target(&disk, &from, &to).map_err(|error| explain(&args.dir, &error))?;
+
+    let parent = to.join(PARENT);
+    let salvage = |dir: &Path, id: Option<&str>| {
+        let Some(id) = id else {
+            return salvage_one(dir, &to, !args.json, features);
+        };
+        let target = parent.join(id);
+        let outcome = if interrupt::is_requested() {
+            Err(explain(dir, &SalvageError::Stopped))
+        } else {
+            create_dir_durable(&disk, &parent).map_err(|error| explain(dir, &error.into()))?;
+            salvage_one(dir, &target, !args.json, features)
+        };
+        if interrupt::is_requested() {
+            let next = format!("salvage this folder alone, to {}", target.display());
+            return outcome.map_err(|failure| failure.with_next(next));
+        }
+        outcome
+    };
+    let survey = Survey::take(&args.dir, &cannot_salvage(&args.dir), salvage)?;
+    let bad_exit = if survey.has_outcome() {
+        Exit::No
+    } else {
+        Exit::Failed
+    };
+    survey.print(&WORDING, args.json, bad_exit)
+}
+
+/// The engine would refuse such a target only for `default`, and write the other databases into it.
+fn check_target(disk: &dyn Disk, from: &Path, to: &Path) -> Result<(), SalvageError> {
+    if to.starts_with(from) {
+        return Err(SalvageError::Within(to.to_path_buf()));
+    }
+    let is_harmless = |name: &String| {
+        name == "lock" || name == "unfinished.salvage" || belongs_to_file_system(name)
+    };
+    if disk.exists(to)? && !disk.list_dir(to)?.iter().all(is_harmless) {
+        return Err(SalvageError::NotEmpty(to.to_path_buf()));
+    }
+    Ok(())
+}
+
+fn salvage_one(
+    dir: &Path,
+    to: &Path,
+    shows_progress: bool,
+    features: Features,
+) -> Result<Outcome, Failure> {
+    let disk = node_disk(dir, &cannot_salvage(dir))?;
+    let (from, to) = resolve(dir, to)?;
     let report = salvage_until(
         &disk,
         &from,
         &to,
-        &mut progress_bar(!args.json, "copying trees", "finding orphaned pages"),
+        &mut progress_bar(shows_progress, "copying trees", "finding orphaned pages"),
         interrupt::is_requested,
     )
-    .map_err(|error| Failure::new(what, &error, advice(&error)))?;
+    .map_err(|error| explain(dir, &error))?;
     let consequences = consequences(&report, features);
-    print_report(
-        if args.json {
-            format!("{:#}", to_json(&report, &consequences))
-        } else {
-            to_text(&report, &consequences)
-        },
-        report.is_complete(),
-    )
+    Ok(Outcome {
+        text: to_text(&report, &consequences),
+        json: to_json(&report, &consequences),
+        is_good: report.is_complete(),
+    })
+}
+
+fn cannot_salvage(dir: &Path) -> String {
+    format!("cannot salvage {}", dir.display())
+}
+
+fn explain(dir: &Path, error: &SalvageError) -> Failure {
+    Failure::new(cannot_salvage(dir), error, advice(error))
+}
+
+/// The real paths of the source and the target.
+fn resolve(dir: &Path, to: &Path) -> Result<(PathBuf, PathBuf), Failure> {
+    let bad_path = |error: std::io::Error| {
+        Failure::new(
+            cannot_salvage(dir),
+            error,
+            "check the paths, and their permissions",
+        )
+    };
+    let from = dir.canonicalize().map_err(bad_path)?;
+    let to = absolute(to).map_err(bad_path)?;
+    Ok((from, to))
 }
 
 /// Resolves symbolic links in a path that may not exist yet, so that salvage can detect a target
@@ -123,12 +211,6 @@ fn to_text(report: &SalvageReport, consequences: &BTreeSet<String>) -> String {
         ));
     }
     lines.extend(consequences.iter().map(|text| format!("CHECK {text}")));
-    let verdict = if report.is_complete() {
-        "everything was copied"
-    } else {
-        "NOT everything was copied"
-    };
-    lines.push(verdict.to_owned());
     lines.join("\n")
 }
 

@@ -77,7 +77,7 @@ static STATE: &[StateKind] = &[StateKind::new(
     "the named databases",
     OnDump::LeftOut("dump each with --database"),
     None,
-    "the catalog lacks some; salvage each from its folder in `databases`",
+    "the catalog lacks some; --all-databases also copies those that it does not list",
     OnRename::Unrelated,
     OnLostWrite::Internal,
 )];
