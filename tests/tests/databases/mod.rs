@@ -6,6 +6,7 @@ mod etcd;
 mod faults;
 mod lifecycle;
 mod moving;
+mod offline;
 mod replicas;
 mod status;
 

@@ -32,7 +32,7 @@ pub mod home;
 mod initial;
 pub mod join;
 pub mod listen;
-pub(crate) mod open_error;
+pub mod open_error;
 pub(crate) mod redundancy;
 pub mod refill;
 pub mod replica;

@@ -5,6 +5,18 @@
 //! and which command to run next. The operator passes all surviving directories on this machine,
 //! and the command picks the most complete one. For other machines, the operator runs the command
 //! there and compares the last log ids.
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `mod` | the command, and the recovery of `default` |
+//! | `one` | recovers one named database in its place |
+//! | `plan`, `all` | choose the best copy of each named database, and recover those |
+//! | `named` | what the reports say about the named databases |
+
+mod all;
+mod named;
+mod one;
+mod plan;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,16 +28,21 @@ use calamus_commands::interrupt;
 use calamus_commands::table::{self, log_id_json, or_dash};
 use calamus_commands::words::moment;
 use calamus_disk::{Disk, RealDisk};
-use calamus_engine::EngineOptions;
 use calamus_engine::backup::{
     RecoverReport, RestoreError, SurvivorReport, SystemClock, examine, recover,
 };
+use calamus_engine::{EngineOptions, OpenError};
+use calamus_host::catalog::on_disk;
 use calamus_host::config::node_dir;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::startup::refill;
 use calamus_replication::cluster::membership;
 use clap::Args;
 use serde_json::{Value, json};
+
+use self::all::Plan;
+use self::named::Named;
+use self::one::Owner;
 
 /// Creates a new single-node cluster from a stopped node's directory after the majority is
 /// permanently lost.
@@ -38,9 +55,13 @@ use serde_json::{Value, json};
 #[derive(Debug, Args)]
 pub(super) struct RecoverArgs {
     /// The directory of a surviving node. Repeat the flag to compare several; the most complete one
-    /// is used.
+    /// is used. DIR/databases/ID recovers that named database alone.
     #[arg(long, required = true, value_parser = node_dir::parser(), value_name = "DIR")]
     dir: Vec<PathBuf>,
+    /// Also recover each named database, from its most complete copy in these directories. Exit
+    /// code 4 after a recovery: a database is left out.
+    #[arg(long)]
+    all_databases: bool,
     /// Perform the recovery; confirm with the id of the old cluster. Acknowledged writes that exist
     /// only on the lost nodes are lost.
     #[arg(long, value_name = "CLUSTER_ID")]
@@ -50,16 +71,18 @@ pub(super) struct RecoverArgs {
     json: bool,
 }
 
-struct Survivor<'a> {
-    directory: &'a Path,
+/// The directory of a node, or the folder of a copy.
+#[derive(Clone)]
+struct Survivor {
+    directory: PathBuf,
     report: SurvivorReport,
 }
 
 pub(super) fn run(args: &RecoverArgs) -> Result<Exit, Failure> {
     if let Some(name) = chosen_database() {
         let why = format!("the database {name:?} is chosen, but only --dir says what to recover");
-        let next = "omit --database, and unset CALAMUS_DATABASE; `calamus restore --as NAME` \
-                    brings a named database back from its backups";
+        let next = "omit --database, and unset CALAMUS_DATABASE; add --all-databases, or give \
+                    --dir DIR/databases/ID for one named database";
         return Err(Failure::new("nothing was done", why, next).with_exit(Exit::Usage));
     }
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
@@ -67,30 +90,65 @@ pub(super) fn run(args: &RecoverArgs) -> Result<Exit, Failure> {
     for directory in &args.dir {
         let report = examine(&disk, directory)
             .map_err(|error| explain("cannot examine", directory, &error))?;
-        found.push(Survivor { directory, report });
+        found.push(Survivor {
+            directory: directory.clone(),
+            report,
+        });
     }
     let chosen = choose(&found)?;
     let cluster = chosen.report.identity.cluster_id.to_string();
-    match &args.i_accept_loss {
-        None => show(args, &found, chosen),
-        Some(typed) if *typed == cluster => run_recovery(args, &disk, chosen),
-        Some(typed) => Err(Failure::new(
+    if let Some(typed) = &args.i_accept_loss
+        && *typed != cluster
+    {
+        return Err(Failure::new(
             "nothing was done",
             format!(
                 "--i-accept-loss is `{typed}`, but {} is in cluster {cluster}",
                 chosen.directory.display()
             ),
             "run it without --i-accept-loss and read the report",
-        )),
+        ));
     }
+
+    let named = find_named(args, &disk, &found, chosen)?;
+    if args.i_accept_loss.is_none() {
+        return show(args, &found, chosen, &named);
+    }
+    run_recovery(args, &disk, chosen, named)
+}
+
+fn find_named(
+    args: &RecoverArgs,
+    disk: &Arc<dyn Disk>,
+    found: &[Survivor],
+    chosen: &Survivor,
+) -> Result<Named, Failure> {
+    if one::place_of(&**disk, &chosen.directory).is_some() {
+        if args.all_databases {
+            let why = format!("{} holds one named database", chosen.directory.display());
+            let next = "omit --all-databases, or give the directory of the node";
+            return Err(Failure::new("nothing was done", why, next).with_exit(Exit::Usage));
+        }
+        return Ok(Named::LeftOut(Vec::new()));
+    }
+    let mut nodes = vec![chosen];
+    nodes.extend(
+        found
+            .iter()
+            .filter(|node| node.directory != chosen.directory),
+    );
+    if args.all_databases {
+        return Plan::make(disk, &nodes).map(Named::Included);
+    }
+    Ok(Named::left_out(disk, &nodes))
 }
 
 /// Picks the most complete directory. All directories must belong to one cluster.
-fn choose<'f>(found: &'f [Survivor<'_>]) -> Result<&'f Survivor<'f>, Failure> {
+fn choose(found: &[Survivor]) -> Result<&Survivor, Failure> {
     let first = found.first().expect("the flag is required");
-    let cluster = |survivor: &Survivor<'_>| survivor.report.identity.cluster_id;
+    let cluster = |survivor: &Survivor| survivor.report.identity.cluster_id;
     if let Some(other) = found.iter().find(|other| cluster(other) != cluster(first)) {
-        let describe = |it: &Survivor<'_>| {
+        let describe = |it: &Survivor| {
             format!(
                 "{} belongs to cluster {}",
                 it.directory.display(),
@@ -124,6 +182,16 @@ fn explain(what: &str, directory: &Path, error: &RestoreError) -> Failure {
     Failure::new(format!("{what} {}", directory.display()), error, next)
 }
 
+fn lock_node(disk: &dyn Disk, dir: &Path) -> Result<Box<dyn Send + Sync>, Failure> {
+    on_disk::lock_node(disk, dir).map_err(|error| {
+        let error = match error {
+            OpenError::Locked(dir) => RestoreError::Locked(dir),
+            other => other.into(),
+        };
+        explain("cannot examine", dir, &error)
+    })
+}
+
 fn members(report: &SurvivorReport) -> Vec<String> {
     let membership = report
         .membership
@@ -142,19 +210,21 @@ fn members(report: &SurvivorReport) -> Vec<String> {
 /// Prints the recovery plan and the possible loss.
 fn show(
     args: &RecoverArgs,
-    found: &[Survivor<'_>],
-    chosen: &Survivor<'_>,
+    found: &[Survivor],
+    chosen: &Survivor,
+    named: &Named,
 ) -> Result<Exit, Failure> {
     let report = &chosen.report;
     let cluster = report.identity.cluster_id;
     if args.json {
-        let all = json!({
+        let mut all = json!({
             "cluster_id": cluster.to_string(),
             "chosen": chosen.directory.display().to_string(),
             "voters": members(report),
-            "directories": found.iter().map(json).collect::<Vec<_>>(),
+            "directories": found.iter().map(survivor_json).collect::<Vec<_>>(),
             "recovered": Value::Null,
         });
+        named.add_to(&mut all);
         return print(format!("{all}\n"), Exit::No);
     }
     let mut rows = table::new(&[
@@ -188,6 +258,8 @@ fn show(
     let directory = chosen.directory.display();
     let txn = report.last_txn;
     let time = moment(report.wall_time_micros);
+    let named = named.text();
+    let flags = flags_to_repeat(args, chosen);
     let text = format!(
         "cluster {cluster}, voters {voters}\n\
          {rows}\n\n\
@@ -198,14 +270,25 @@ fn show(
          {undecided}\n\
          Compare with surviving nodes on other machines: the highest last log id (term first) has \
          the most data.\n\
+         {named}\
          Nothing was changed. If the other nodes are permanently lost and will never restart on \
-         their old directories:\n\n  calamus cluster recover --dir {directory} --i-accept-loss \
-         {cluster}\n"
+         their old directories:\n\n  calamus cluster recover {flags} --i-accept-loss {cluster}\n"
     );
     print(text, Exit::No)
 }
 
-fn json(found: &Survivor<'_>) -> Value {
+fn flags_to_repeat(args: &RecoverArgs, chosen: &Survivor) -> String {
+    if !args.all_databases {
+        return format!("--dir {}", chosen.directory.display());
+    }
+    let mut flags = "--all-databases".to_owned();
+    for directory in &args.dir {
+        flags += &format!(" --dir {}", directory.display());
+    }
+    flags
+}
+
+fn survivor_json(found: &Survivor) -> Value {
     let report = &found.report;
     json!({
         "directory": found.directory.display().to_string(),
@@ -223,11 +306,40 @@ fn json(found: &Survivor<'_>) -> Value {
 fn run_recovery(
     args: &RecoverArgs,
     disk: &Arc<dyn Disk>,
-    chosen: &Survivor<'_>,
+    chosen: &Survivor,
+    mut named: Named,
 ) -> Result<Exit, Failure> {
-    let Survivor { directory, report } = chosen;
     let _interrupt = interrupt::guard(interrupt::GRACE, || {});
-    let bar = Bar::new(!args.json);
+    let owner = Owner::of(disk, &chosen.directory)?;
+    let shows_progress = !args.json;
+    let done = match (&owner, &mut named) {
+        (Some(owner), _) => owner.recover(disk, chosen, shows_progress)?,
+        (None, Named::Included(plan)) => plan.carry_out(disk, chosen, shows_progress)?,
+        (None, Named::LeftOut(_)) => recover_directory(disk, chosen, shows_progress)?,
+    };
+    let text = if args.json {
+        done_json(chosen, &done, &named)
+    } else if let Some(owner) = owner {
+        owner.done_text(&done)
+    } else {
+        done_text(&chosen.directory, &done, &named)
+    };
+    super::print_result(&text)?;
+    Ok(if named.has_loss() {
+        Exit::No
+    } else {
+        Exit::Done
+    })
+}
+
+/// Makes the database in a directory the `default` of a new cluster.
+fn recover_directory(
+    disk: &Arc<dyn Disk>,
+    chosen: &Survivor,
+    shows_progress: bool,
+) -> Result<RecoverReport, Failure> {
+    let Survivor { directory, report } = chosen;
+    let bar = Bar::new(shows_progress);
     let recovered = recover(
         disk,
         directory,
@@ -248,18 +360,13 @@ fn run_recovery(
         Failure::new(what, error, "remove that file before the node is started")
             .with_exit(Exit::Unknown)
     })?;
-    let text = if args.json {
-        done_json(chosen, &done)
-    } else {
-        done_text(directory, &done)
-    };
-    super::print_result(&text)
+    Ok(done)
 }
 
-fn done_json(chosen: &Survivor<'_>, done: &RecoverReport) -> String {
-    let all = json!({
+fn done_json(chosen: &Survivor, done: &RecoverReport, named: &Named) -> String {
+    let mut all = json!({
         "chosen": chosen.directory.display().to_string(),
-        "directories": [json(chosen)],
+        "directories": [survivor_json(chosen)],
         "recovered": {
             "name": done.identity.name,
             "cluster_id": done.identity.cluster_id.to_string(),
@@ -269,10 +376,11 @@ fn done_json(chosen: &Survivor<'_>, done: &RecoverReport) -> String {
             "last_txn": done.before.last_txn.0,
         },
     });
+    named.add_to(&mut all);
     format!("{all}\n")
 }
 
-fn done_text(directory: &Path, done: &RecoverReport) -> String {
+fn done_text(directory: &Path, done: &RecoverReport, named: &Named) -> String {
     let RecoverReport {
         identity,
         timeline,
@@ -281,14 +389,14 @@ fn done_text(directory: &Path, done: &RecoverReport) -> String {
         ..
     } = done;
     let directory = directory.display();
+    let named = named.text();
     format!(
         "{directory} is cluster {} now, with {} alone; timeline {timeline} (forked from \
          {forked_from}, after txn {})\n\
+         {named}\
          start it:          calamus serve --dir {directory}\n\
          let others join:   move their old directories away, then calamus serve --dir DIR --name \
-         NAME --listen HOST:PORT --join {}\n\
-         before that:       save any folder `databases` in them; named databases are not \
-         recovered, see docs/operations/databases.md\n",
+         NAME --listen HOST:PORT --join {}\n",
         identity.cluster_id, identity.name, before.last_txn, identity.advertise,
     )
 }
