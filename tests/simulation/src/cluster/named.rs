@@ -34,6 +34,8 @@ pub struct Register {
     /// The ids whose entries are gone.
     deleted: BTreeSet<String>,
     cluster_ids: BTreeMap<String, String>,
+    /// The cluster ids of groups that a recovery has ended. An entry has one until the adoption.
+    pub replaced_groups: BTreeSet<String>,
     /// By the cluster ids of the groups.
     ledgers: BTreeMap<String, Arc<Mutex<Ledger>>>,
     /// The last report of each copy, by its node and its id.
@@ -128,7 +130,11 @@ impl Register {
             "{label} is back after its deletion"
         );
         if let Some(founding) = &entry.founding {
-            self.has_cluster_id(&entry.id, &founding.cluster_id);
+            let awaits_adoption = self.replaced_groups.contains(&founding.cluster_id)
+                && (before.founding.is_none() || before.founding == entry.founding);
+            if !awaits_adoption {
+                self.has_cluster_id(&entry.id, &founding.cluster_id);
+            }
         }
         for holder in &entry.holders {
             let former_id = before
@@ -150,7 +156,7 @@ impl Register {
         }
     }
 
-    /// A database has one consensus group for ever, and shares it with no other.
+    /// A database has one consensus group until it is recovered, and shares it with no other.
     fn has_cluster_id(&mut self, id: &str, cluster_id: &str) {
         for (known_id, known_cluster_id) in &self.cluster_ids {
             require!(

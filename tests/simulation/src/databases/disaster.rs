@@ -20,6 +20,7 @@ use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 
 use super::operator::{Operator, announce};
+use super::recovery::recover_copies;
 use super::tenant::Tenant;
 use super::{PATIENCE, among_faults, entry_of, fail, heal, insist, settle};
 use crate::cluster::named::{self, catalog, holders_of};
@@ -210,19 +211,35 @@ pub async fn begin_again(first: &'static Member, others: &[&'static Member]) {
         state.view = None;
     }
     cluster().begin_timeline();
+    let mut recovered = Vec::new();
+    if !cluster().has_backup.load(Ordering::Relaxed) && rand::random() {
+        let recovering = tokio::task::spawn_blocking(|| recover_copies(first));
+        recovered = recovering.await.expect("a panic ends the run");
+    }
     let replaced = tokio::task::spawn_blocking(|| replace_default(first)).await;
     replaced.expect("a panic ends the run");
     first.state().has_joined = true;
     first.state().serves = true;
     for member in others {
         keep_only_copies(member);
+        for copy in &recovered {
+            copy.clear_place(member);
+        }
         member.state().has_joined = false;
         crate::operator::add_node(member);
+    }
+    if !recovered.is_empty() && rand::random() {
+        sleep(time_between(10.0, 1000.0)).await;
+        trace::note(format_args!("FAULT the power fails around the adoption"));
+        first.cut_power(Duration::ZERO);
     }
     wait_until("the new cluster has formed", PATIENCE, || {
         cluster().is_settled()
     })
     .await;
+    for copy in &recovered {
+        copy.require_service().await;
+    }
 }
 
 fn replace_default(member: &Member) {

@@ -11,6 +11,7 @@
 //! | --- | --- |
 //! | `operator` | creates, moves, drops and undrops, and moves a port |
 //! | `disaster` | a catalog that is restored or recovered, and a leader with faulty memory |
+//! | `recovery` | copies that are recovered with the catalog |
 //! | `isolation` | the faults of one database's folders |
 //! | `rollback` | a folder or a machine that returns to an earlier image |
 //! | `callers` | clients that know only a name or a port |
@@ -26,6 +27,7 @@ mod lag;
 mod lease;
 mod misled;
 mod operator;
+mod recovery;
 mod rollback;
 mod tenant;
 
