@@ -130,11 +130,16 @@ impl GroupFailover {
             return;
         };
         let mut fate = Fate::Unknown;
+        let _campaigning;
         if let Some(leader) = leader {
             let vote = RaftVote::new_committed(term.0, leader);
             fate = self.find_fate(&vote).await;
             if matches!(fate, Fate::Leads | Fate::Unknown) || self.core.role() != role {
                 return;
+            }
+            // A copy that doubts grants pre-votes. So its precedence must begin first.
+            if fate == Fate::Lost {
+                _campaigning = self.precedence.begin(vote);
             }
             self.set_doubt(Some(vote));
             self.lease.release(vote).await;
