@@ -6,12 +6,15 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_disk::ids::{ClusterId, RaftId};
 use calamus_engine::replica::FailPoints;
 use calamus_tls::Dialer;
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 
 use crate::groups::Group;
 use crate::leader::merger::MergerOptions;
+use crate::transport::connections::Connector;
+use crate::types;
 
 /// A group's heartbeat interval and election timeouts are this many times the configured ones. Many
 /// busy groups delay each other, and `election::group_failover` replaces a lost leader without them.
@@ -237,6 +240,20 @@ impl Reach {
     #[must_use]
     pub fn address<'a>(&'a self, name: &str, advertised: &'a str) -> &'a str {
         self.overrides.get(name).map_or(advertised, String::as_str)
+    }
+
+    /// Opens connections for the member `this` of `cluster`.
+    pub(crate) fn connector(
+        &self,
+        cluster: ClusterId,
+        this: RaftId,
+        connect_limit: Duration,
+    ) -> Connector {
+        Connector {
+            dialer: self.dialer.clone(),
+            connect_limit,
+            envelope: types::envelope(cluster, this, RaftId(0)),
+        }
     }
 
     /// Whether node `name` has an override.

@@ -104,8 +104,8 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
     }
 
     ask.extend(peers.address_book.all());
-    if let Some(route) = &peers.route {
-        ask.extend(route.group.node_addresses().into_values());
+    if let Some(group) = &peers.route.group {
+        ask.extend(group.node_addresses().into_values());
     }
     let configured = peers
         .address_book
@@ -184,7 +184,7 @@ async fn probe_all(peers: &Peers, own: &str, ask: &BTreeSet<String>) -> Vec<Met>
 }
 
 async fn probe(peers: &Peers, at: &str, addresses: Vec<String>) -> Option<Met> {
-    let mut client = peers.client_at(at, LIMIT).ok()?;
+    let mut client = peers.route.probing_client(at, LIMIT).ok()?;
     let request = wire::MeetRequest {
         envelope: peers.envelope(RaftId(0)),
         addresses,

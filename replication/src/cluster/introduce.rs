@@ -73,14 +73,14 @@ pub(crate) async fn introduce(
         .map_err(NodeError::Stopped)?;
     let membership = stored.membership().clone();
     peers.learn(&membership);
-    if let Some(route) = &peers.route {
-        discovery::adopt_moves(peers, &route.group);
+    if let Some(group) = &peers.route.group {
+        discovery::adopt_moves(peers, group);
     } else if peers.address_book.has_configured() {
         discovery::discover(peers, &engine.identity().advertise).await;
     }
 
     // A copy answers its peers while it opens. A lone voter could elect itself without clearance.
-    let must_finish = peers.route.is_some() || membership.voter_ids().count() <= 1;
+    let must_finish = peers.route.is_shared() || membership.voter_ids().count() <= 1;
     let mut checking = clear_or_stop(engine.clone(), core.clone(), membership).boxed();
     if must_finish {
         checking.await?;

@@ -6,7 +6,7 @@
 //! | file | role |
 //! | --- | --- |
 //! | `mod` | the registry, and what a group keeps while its copy is closed |
-//! | `route` | a group's calls on the connections of `transport::shared` |
+//! | `route` | a database's calls on a set of `transport::connections` |
 //! | `closed` | the answers of a copy that does not run, and what its next opening checks |
 //!
 //! Sharing changes only how a message travels. Each message still has the envelope of its own
@@ -29,7 +29,7 @@ use tonic::Status;
 use self::closed::{Closing, Location};
 use crate::promises::Promises;
 use crate::transport::CertifiedName;
-use crate::transport::shared::{Connector, SharedConnections};
+use crate::transport::connections::{Connections, Connector};
 
 /// What the groups need to know of their node's default database.
 pub(crate) trait DefaultDatabase: Send + Sync {
@@ -59,7 +59,7 @@ struct Shared {
     origin: Instant,
     default: Weak<dyn DefaultDatabase>,
     /// The open groups own the connections.
-    connections: Mutex<Weak<SharedConnections>>,
+    connections: Mutex<Weak<Connections>>,
     by_id: Mutex<BTreeMap<String, Weak<GroupState>>>,
     /// The names of the nodes for which no opening waits.
     silent: Mutex<BTreeSet<String>>,

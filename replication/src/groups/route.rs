@@ -1,7 +1,10 @@
-//! How a group's calls travel on the shared connections. A call names its group in the prefix of
-//! its path.
+//! How the calls of a database travel to its other nodes.
+//!
+//! The groups share their connections, and a call names its group in the prefix of its path. The
+//! default database has the same set of connections for itself, so no group delays the catalog.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
@@ -10,24 +13,40 @@ use tonic::Status;
 use tonic::transport::{Channel, Uri};
 
 use super::Group;
-use crate::transport::Lane;
-use crate::transport::shared::{NodeConnections, SharedConnections};
+use crate::transport::connections::{Connections, Connector, NodeConnections};
+use crate::transport::{self, Lane};
 
-/// One group's use of the shared connections. They close when the last route is dropped. An error
-/// says why an address is not usable.
-#[derive(Clone)]
+/// One database's use of a set of connections. They close when their last route is dropped. An
+/// error says why an address is not usable.
 pub(crate) struct Route {
-    pub(crate) group: Group,
-    connections: Arc<SharedConnections>,
+    pub(crate) group: Option<Group>,
+    connector: Connector,
+    connections: Arc<Connections>,
 }
 
 impl Route {
-    pub(crate) fn of(group: &Group) -> Self {
+    /// The route of `group`, or else one with new connections that `own` opens.
+    pub(crate) fn new(group: Option<&Group>, own: Connector) -> Self {
+        let Some(group) = group else {
+            return Self {
+                group: None,
+                connector: own,
+                connections: Arc::default(),
+            };
+        };
         let mut current = group.0.shared.connections.lock();
         let connections = current.upgrade().unwrap_or_default();
         *current = Arc::downgrade(&connections);
-        let group = group.clone();
-        Self { group, connections }
+        Self {
+            group: Some(group.clone()),
+            connector: group.0.shared.connector.clone(),
+            connections,
+        }
+    }
+
+    /// Whether other databases use the same connections.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.group.is_some()
     }
 
     pub(crate) fn client(&self, address: &str, lane: Lane) -> Result<RaftClient<Channel>, String> {
@@ -43,27 +62,57 @@ impl Route {
         self.client_on(self.connections_to(address)?.forwards.clone(), address)
     }
 
-    /// A client with a connection of its own, so that a seeding delays no other group's frames.
+    /// A client with a connection of its own, so that a seeding delays no frames.
     pub(crate) fn seeding_client(&self, address: &str) -> Result<RaftClient<Channel>, String> {
-        self.client_on(self.group.0.shared.connector.connect(address)?, address)
+        self.client_on(self.connector.connect_for_seeding(address)?, address)
     }
 
-    /// Sends a heartbeat together with those of the other groups. The caller limits the wait.
+    /// A client that finds out which node answers at `address`. It has a new connection with
+    /// `connect_limit`, unless the route is shared: hundreds of groups would each open one.
+    pub(crate) fn probing_client(
+        &self,
+        address: &str,
+        connect_limit: Duration,
+    ) -> Result<RaftClient<Channel>, String> {
+        if self.is_shared() {
+            return self.client(address, Lane::Control);
+        }
+        let endpoint = transport::endpoint(address, connect_limit)?;
+        self.client_on(self.connector.dialer.connect_lazy(endpoint), address)
+    }
+
+    /// Sends a heartbeat, together with those of the other groups. The caller limits the wait.
     pub(crate) async fn heartbeat(
         &self,
         address: &str,
         request: wire::AppendRequest,
     ) -> Result<wire::AppendResponse, Status> {
         let node = self.connections_to(address).map_err(Status::unavailable)?;
-        node.beats.send(self.group.id(), request).await
+        if let Some(group) = &self.group {
+            return node.beats.send(group.id(), request).await;
+        }
+        // An older release finds no default database in a `Beat`.
+        let mut client = transport::client_on(node.control.clone());
+        let response = client.heartbeat(request).await?;
+        Ok(response.into_inner())
+    }
+
+    /// Closes the connections to all other addresses, unless another database may need them.
+    pub(crate) fn keep_only(&self, addresses: &[String]) {
+        if !self.is_shared() {
+            self.connections.keep_only(addresses);
+        }
     }
 
     fn connections_to(&self, address: &str) -> Result<Arc<NodeConnections>, String> {
-        self.connections.to(address, &self.group.0.shared.connector)
+        self.connections.to(address, &self.connector)
     }
 
     fn client_on(&self, channel: Channel, address: &str) -> Result<RaftClient<Channel>, String> {
-        let origin = format!("http://{address}{DATABASE_PATH_PREFIX}{}", self.group.id());
+        let Some(group) = &self.group else {
+            return Ok(transport::client_on(channel));
+        };
+        let origin = format!("http://{address}{DATABASE_PATH_PREFIX}{}", group.id());
         let origin = Uri::try_from(origin).map_err(|error| error.to_string())?;
         Ok(RaftClient::with_origin(channel, origin)
             .max_decoding_message_size(MAX_MESSAGE_BYTES)

@@ -36,7 +36,7 @@ use crate::groups::closed::is_closed;
 use crate::groups::route::Route;
 use crate::leader::merger::Merger;
 use crate::options::Reach;
-use crate::transport::{self, client_on, for_many_calls, never_sent};
+use crate::transport::never_sent;
 use crate::types;
 
 /// Sends transactions to the leader over a dedicated connection, so that they do not queue after
@@ -140,11 +140,10 @@ impl Forwarding {
     }
 
     fn connect(&self, address: &str) -> Result<RaftClient<Channel>, String> {
-        if let Some(group) = &self.reach.group {
-            return Route::of(group).forwarding_client(address);
-        }
-        let endpoint = for_many_calls(transport::endpoint(address, self.connect_limit)?);
-        Ok(client_on(self.reach.dialer.connect_lazy(endpoint)))
+        let own = self
+            .reach
+            .connector(self.cluster, self.this, self.connect_limit);
+        Route::new(self.reach.group.as_ref(), own).forwarding_client(address)
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::sync::Weak;
 
-use calamus_disk::ids::RaftId;
 use calamus_engine::replica::Engine;
 use tokio::time::Instant;
 
@@ -12,8 +11,6 @@ use crate::consensus::Leadership;
 use crate::groups::Groups;
 use crate::options::NodeConfig;
 use crate::raft::peers::Peers;
-use crate::transport::shared::Connector;
-use crate::types;
 
 impl Node {
     /// Elects a leader at once after an opening. Each copy passes its own `rank`, and rank 0 tries
@@ -70,10 +67,7 @@ pub(super) fn groups_beside(
     peers: Weak<Peers>,
 ) -> Groups {
     let identity = engine.identity();
-    let connector = Connector {
-        dialer: config.reach.dialer.clone(),
-        connect_limit: config.connect_limit,
-        envelope: types::envelope(identity.cluster_id, identity.raft_id, RaftId(0)),
-    };
+    let (cluster, this) = (identity.cluster_id, identity.raft_id);
+    let connector = config.reach.connector(cluster, this, config.connect_limit);
     Groups::new(connector, origin, peers)
 }

@@ -44,7 +44,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::budget::Budget;
 use super::conflict_hints::ConflictHints;
-use super::peers::Peers;
+use super::peers::{PeerError, Peers};
 use super::snapshot::SeedHolds;
 use super::space::level_of;
 use super::state_machine::Ticket;
@@ -205,16 +205,12 @@ impl Peer {
     ) -> Result<wire::AppendResponse, RpcError> {
         let peers = &self.shared.peers;
         let limit = self.shared.config.answer_limit;
-        if let Some(route) = &peers.route
-            && let Some(address) = peers.way_to(self.target)
-        {
-            let call = route
-                .heartbeat(&address, request)
-                .map_ok(tonic::Response::new);
-            return self.limited(RPCTypes::AppendEntries, limit, call).await;
-        }
-        let mut client = self.client(Lane::Control)?;
-        let call = client.heartbeat(request);
+        let Some(address) = peers.way_to(self.target) else {
+            let error = PeerError::Unknown(self.target);
+            return Err(RPCError::Unreachable(Unreachable::new(&error)));
+        };
+        let call = peers.route.heartbeat(&address, request);
+        let call = call.map_ok(tonic::Response::new);
         self.limited(RPCTypes::AppendEntries, limit, call).await
     }
 
@@ -398,7 +394,7 @@ impl Peer {
         let limit = self.shared.config.connect_limit + self.shared.config.answer_limit;
         let call = client.append(ReceiverStream::new(receiver));
         let opening = self.limited(RPCTypes::AppendEntries, limit, call);
-        let (pump, responses) = if self.shared.peers.route.is_some() {
+        let (pump, responses) = if self.shared.peers.route.is_shared() {
             // A copy that is opening reads nothing; see `transport::streams`.
             let responses = opening.await?;
             (start_pump(), responses)

@@ -89,7 +89,7 @@ struct Line {
 /// Pings the other members for ever.
 pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
     let mut interval = PING_INTERVAL;
-    if peers.route.is_some() {
+    if peers.route.is_shared() {
         // The other copies are still opening.
         tokio::time::sleep(PING_INTERVAL).await;
         interval = GROUP_PING_INTERVAL;
@@ -139,7 +139,7 @@ async fn round_trip(peers: &Peers, peer: RaftId, line: Option<Line>) -> Option<(
     let mut line = match line {
         Some(line) if line.address == address => line,
         _ => {
-            let mut client = peers.client_at(&address, PING_LIMIT).ok()?;
+            let mut client = peers.route.probing_client(&address, PING_LIMIT).ok()?;
             // The first ping includes the handshakes, so it is not timed.
             ping(peers, peer, &mut client).await?;
             Line { address, client }

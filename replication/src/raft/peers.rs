@@ -35,7 +35,7 @@ use crate::options::Reach;
 use crate::promises::Promises;
 use crate::timings::Timings;
 pub use crate::transport::Lane;
-use crate::transport::{client_on, connect, never_sent};
+use crate::transport::{client_on, endpoint, never_sent};
 use crate::types::{self, Membership, NodeInfo, RaftVote};
 
 /// How long a group waits after a probe that could not connect. Many groups probe a dead node.
@@ -69,10 +69,8 @@ struct Connection {
 pub struct Peers {
     cluster: ClusterId,
     this: RaftId,
-    connect_limit: Duration,
     reach: Reach,
-    /// The shared connections, if this node is in a group.
-    pub(crate) route: Option<Route>,
+    pub(crate) route: Route,
     /// Set when the consensus stops.
     pub(crate) stop: StopReason,
     addresses: Mutex<HashMap<RaftId, String>>,
@@ -96,12 +94,11 @@ impl Peers {
     #[must_use]
     pub fn new(cluster: ClusterId, this: RaftId, connect_limit: Duration, reach: Reach) -> Self {
         let group = reach.group.as_ref();
-        let route = group.map(Route::of);
+        let route = Route::new(group, reach.connector(cluster, this, connect_limit));
         let promises = group.map(|group| group.promises(cluster, this));
         Self {
             cluster,
             this,
-            connect_limit,
             address_book: AddressBook::new(reach.members_at.clone()),
             reach,
             route,
@@ -185,6 +182,10 @@ impl Peers {
             .nodes()
             .map(|(id, node)| (RaftId(*id), node.clone()))
             .collect();
+        let ways = membership
+            .nodes()
+            .filter_map(|(id, _)| self.way_to(RaftId(*id)));
+        self.route.keep_only(&ways.collect::<Vec<_>>());
         let mut connections = self.connections.lock();
         connections.retain(|(id, _), _| !gone.contains(id));
     }
@@ -267,11 +268,7 @@ impl Peers {
             address: address.clone(),
             why,
         };
-        let client = match &self.route {
-            Some(route) => route.client(&address, lane),
-            None => connect(&self.reach.dialer, &address, lane, self.connect_limit).map(client_on),
-        };
-        let client = client.map_err(bad_address)?;
+        let client = self.route.client(&address, lane).map_err(bad_address)?;
         let questions = Arc::new(Questions::new(client.clone()));
         let connection = Connection {
             address,
@@ -280,26 +277,6 @@ impl Peers {
         };
         let entry = connections.entry((id, lane)).insert_entry(connection);
         Ok(take(entry.get()))
-    }
-
-    /// Returns a client for small calls to `address`. Outside a group, it has a new connection.
-    pub(crate) fn client_at(
-        &self,
-        address: &str,
-        connect_limit: Duration,
-    ) -> Result<RaftClient<Channel>, String> {
-        if let Some(route) = &self.route {
-            return route.client(address, Lane::Control);
-        }
-        connect(&self.reach.dialer, address, Lane::Data, connect_limit).map(client_on)
-    }
-
-    /// Returns a client with a new connection to the seed source at `address`.
-    pub(crate) fn seeding_client(&self, address: &str) -> Result<RaftClient<Channel>, String> {
-        match &self.route {
-            Some(route) => route.seeding_client(address),
-            None => self.client_at(address, self.connect_limit),
-        }
     }
 
     /// The name of the member with this id, if it is known and is not `name`.
@@ -317,12 +294,13 @@ impl Peers {
 /// # Errors
 /// If the address is invalid.
 pub fn client_at(address: &str, connect_limit: Duration) -> Result<RaftClient<Channel>, String> {
-    connect(&Dialer::default(), address, Lane::Data, connect_limit).map(client_on)
+    let endpoint = endpoint(address, connect_limit)?;
+    Ok(client_on(Dialer::default().connect_lazy(endpoint)))
 }
 
 impl Probe for Peers {
     async fn accepts_leader(&self, id: RaftId, vote: RaftVote) -> Option<bool> {
-        let is_in_group = self.route.is_some();
+        let is_in_group = self.route.is_shared();
         // A closed copy leads nothing. Saying so ends the task that repeats the probe.
         if is_in_group && self.stop.cause().is_some() {
             return Some(false);

@@ -3,12 +3,12 @@
 //! | file | role |
 //! | --- | --- |
 //! | `mod` | the lanes, and the settings of a connection |
-//! | `shared` | the connections that many databases share |
+//! | `connections` | the connections to each node, which many databases may share |
 //! | `beats` | the heartbeats of those databases, in one stream to each node |
 //! | `streams` | keeps a stalled or stopped database from holding what others need |
 
 pub(crate) mod beats;
-pub(crate) mod shared;
+pub(crate) mod connections;
 pub(crate) mod streams;
 
 use std::error::Error;
@@ -17,14 +17,10 @@ use std::time::Duration;
 
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1::raft_client::RaftClient;
-use calamus_tls::Dialer;
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{ConnectError, Status};
 
-/// HTTP/2 windows of a data connection, in bytes: a frame of 16 MiB must not wait for window
-/// updates in the middle.
-const DATA_WINDOW_BYTES: u32 = 8 << 20;
 /// HTTP/2 window size, in bytes. It keeps a 16 MiB transaction from waiting for many window
 /// updates.
 const WINDOW_BYTES: u32 = 4 << 20;
@@ -48,7 +44,8 @@ pub enum Lane {
 #[derive(Clone, Debug)]
 pub struct CertifiedName(pub Arc<str>);
 
-/// The settings that all connections between nodes have in common.
+/// The settings of every connection between nodes. An unread or cancelled response does not affect
+/// the other calls.
 pub(crate) fn endpoint(address: &str, connect_limit: Duration) -> Result<Endpoint, String> {
     let endpoint =
         Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
@@ -57,41 +54,17 @@ pub(crate) fn endpoint(address: &str, connect_limit: Duration) -> Result<Endpoin
     Ok(endpoint
         .connect_timeout(connect_limit)
         .tcp_nodelay(true)
+        .initial_stream_window_size(WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .http2_keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE)
         .http2_max_local_error_reset_streams(usize::MAX))
-}
-
-pub(crate) fn connect(
-    dialer: &Dialer,
-    address: &str,
-    lane: Lane,
-    limit: Duration,
-) -> Result<Channel, String> {
-    let endpoint = endpoint(address, limit)?
-        // Detects a dead machine. Request timeouts detect it sooner while a request is in flight.
-        .http2_keep_alive_interval(Duration::from_secs(5))
-        .keep_alive_timeout(Duration::from_secs(5));
-    let endpoint = match lane {
-        Lane::Control => endpoint,
-        Lane::Data => endpoint
-            .initial_stream_window_size(DATA_WINDOW_BYTES)
-            .initial_connection_window_size(DATA_WINDOW_BYTES * 2),
-    };
-    Ok(dialer.connect_lazy(endpoint))
 }
 
 pub(crate) fn client_on(channel: Channel) -> RaftClient<Channel> {
     RaftClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
-}
-
-/// The settings of a connection on which an unread or cancelled response must not affect the others.
-pub(crate) fn for_many_calls(endpoint: Endpoint) -> Endpoint {
-    endpoint
-        .initial_stream_window_size(WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
 }
 
 /// Whether connecting failed, which proves that the request was never sent.

@@ -71,7 +71,7 @@ pub(super) async fn is_alive_except_at(
 }
 
 async fn is_there(peers: &Peers, id: RaftId, address: &str) -> bool {
-    let Ok(mut client) = peers.client_at(address, PROBE_LIMIT) else {
+    let Ok(mut client) = peers.route.probing_client(address, PROBE_LIMIT) else {
         return false;
     };
     // Any other node rejects the envelope. The content of the response is irrelevant.

@@ -418,6 +418,7 @@ impl Job {
         let mut client = self
             .core
             .peers
+            .route
             .seeding_client(address)
             .map_err(SeedingError::Unusable)?;
         let request = wire::SeedRequest {

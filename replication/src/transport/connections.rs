@@ -1,5 +1,5 @@
-//! The connections that many databases share: at most three to each node, and none while no such
-//! database is open.
+//! A set of connections: at most three to each node. The default database has one set. All named
+//! databases share another, which exists only while one of them is open.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,9 +11,13 @@ use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use super::beats::Beats;
-use super::{client_on, for_many_calls};
+use super::{client_on, endpoint};
 
-/// Opens the shared connections of one node.
+/// The HTTP/2 window of a seeding's stream, in bytes. It limits the rate on a long link.
+const SEEDING_WINDOW_BYTES: u32 = 8 << 20;
+
+/// Opens the connections of one node.
+#[derive(Clone)]
 pub(crate) struct Connector {
     pub dialer: Dialer,
     pub connect_limit: Duration,
@@ -24,8 +28,15 @@ pub(crate) struct Connector {
 impl Connector {
     /// A new connection, which connects on first use. An error says why the address is not usable.
     pub(crate) fn connect(&self, address: &str) -> Result<Channel, String> {
-        let endpoint = super::endpoint(address, self.connect_limit)?;
-        Ok(self.dialer.connect_lazy(for_many_calls(endpoint)))
+        let endpoint = endpoint(address, self.connect_limit)?;
+        Ok(self.dialer.connect_lazy(endpoint))
+    }
+
+    /// Like [`Self::connect`], for one large response.
+    pub(crate) fn connect_for_seeding(&self, address: &str) -> Result<Channel, String> {
+        let endpoint = endpoint(address, self.connect_limit)?;
+        let endpoint = endpoint.initial_stream_window_size(SEEDING_WINDOW_BYTES);
+        Ok(self.dialer.connect_lazy(endpoint))
     }
 }
 
@@ -39,9 +50,9 @@ pub(crate) struct NodeConnections {
 
 /// The connections to each address. They close when this is dropped.
 #[derive(Default)]
-pub(crate) struct SharedConnections(Mutex<BTreeMap<String, Arc<NodeConnections>>>);
+pub(crate) struct Connections(Mutex<BTreeMap<String, Arc<NodeConnections>>>);
 
-impl SharedConnections {
+impl Connections {
     pub(crate) fn to(
         &self,
         address: &str,
@@ -60,5 +71,11 @@ impl SharedConnections {
         });
         by_address.insert(address.to_owned(), Arc::clone(&connections));
         Ok(connections)
+    }
+
+    /// Forgets the connections to all other addresses. Each closes with its last client.
+    pub(crate) fn keep_only(&self, addresses: &[String]) {
+        let mut by_address = self.0.lock();
+        by_address.retain(|address, _| addresses.contains(address));
     }
 }
