@@ -8,12 +8,12 @@
 //! | --- | --- |
 //! | [`node`] | the `Node` handle: start and stop, reads, forwarding, the gRPC service for peers |
 //! | [`cluster`] | members and their copies: membership, discovery, seeding, repair, trimming |
-//! | `election` | all that decides who leads: pulses, failover, transfers, the confirmation of a leader |
+//! | `election` | all that decides who leads: suspicions, failover, transfers, the confirmation of a leader |
 //! | [`raft`] | the binding to openraft: core, log store, state machine, network client |
 //! | `openraft_gaps` | workarounds for features that openraft lacks |
 //! | [`options`] | `NodeConfig`, and the openraft configuration derived from it |
 //! | [`groups`] | what the named databases of a node share, and what each keeps while it is closed |
-//! | `transport` | the connections between nodes, and their sharing |
+//! | `transport` | the connections between nodes, their sharing, and the pulses |
 //! | `promises` | the votes and acknowledgements of peers, which reveal a rolled-back directory |
 //! | [`leader`] | transaction execution: merger, guards and operations, sessions, leases; independent of openraft |
 //! | [`version`] | the version of a database, which says what all its nodes support |

@@ -21,6 +21,7 @@ use super::{leadership, watchdog};
 use crate::consensus::Leadership;
 use crate::options::NodeConfig;
 use crate::raft::core::Core;
+use crate::transport::pulse::NodePulses;
 use crate::types::{self, RaftVote};
 
 /// One member's part in deciding who leads. Each task gets only the parts that it uses.
@@ -53,10 +54,14 @@ impl Election {
     }
 
     /// `doubted` comes from [`Self::first_doubt`].
-    pub(crate) fn new(core: &Core, doubted: watch::Sender<Option<RaftVote>>) -> Self {
+    pub(crate) fn new(
+        core: &Core,
+        doubted: watch::Sender<Option<RaftVote>>,
+        node_pulses: Arc<NodePulses>,
+    ) -> Self {
         let lease = Arc::new(Lease::new(core.clone()));
         let leader_contact = LeaderContact::default();
-        let pulses = Arc::new(Pulses::new(&core.config));
+        let pulses = Arc::new(Pulses::new(node_pulses));
         let failed_terms = Arc::default();
         let failover = if core.is_in_group() {
             let failover = GroupFailover::new(
@@ -108,15 +113,18 @@ impl Election {
         if !self.core.config.fast_failover {
             return tasks;
         }
-        match &self.failover {
-            FailoverKind::Group(failover) => tasks.push(Arc::clone(failover).run().boxed()),
-            FailoverKind::Default(failover) => {
-                let pulses = Arc::clone(&self.pulses);
-                let leader_contact = self.leader_contact.clone();
-                tasks.push(Arc::clone(failover).run().boxed());
-                tasks.push(pulse::send_while_leading(core()).boxed());
-                tasks.push(pulse::watch_leader(core(), pulses, leader_contact).boxed());
-            }
+        let failover = match &self.failover {
+            FailoverKind::Group(failover) => Arc::clone(failover).run().boxed(),
+            FailoverKind::Default(failover) => Arc::clone(failover).run().boxed(),
+        };
+        tasks.push(failover.in_current_span().boxed());
+        let node_pulses = || Arc::clone(&self.pulses.of_nodes);
+        let pulses = Arc::clone(&self.pulses);
+        tasks.push(pulse::send_while_leading(core(), node_pulses()).boxed());
+        tasks.push(pulse::watch_leader(core(), pulses, self.leader_contact.clone()).boxed());
+        // The pulses arrive at the database that never closes.
+        if !self.core.is_in_group() {
+            tasks.push(pulse::watch_nodes(core(), node_pulses()).boxed());
         }
         tasks
     }

@@ -1,7 +1,7 @@
 //! What the consensus groups of one node share. Each named database is such a group.
 //!
 //! A node belongs to a group if its [`Reach`](crate::options::Reach) says so. The default
-//! database is in no group: it keeps its own connections, pulses and timeouts.
+//! database is in no group: it keeps its own connections and timeouts. The pulses serve all.
 //!
 //! | file | role |
 //! | --- | --- |
@@ -30,6 +30,7 @@ use self::closed::{Closing, Location};
 use crate::promises::Promises;
 use crate::transport::CertifiedName;
 use crate::transport::connections::{Connections, Connector};
+use crate::transport::pulse::NodePulses;
 
 /// What the groups need to know of their node's default database.
 pub(crate) trait DefaultDatabase: Send + Sync {
@@ -55,6 +56,7 @@ pub struct Groups(Arc<Shared>);
 
 struct Shared {
     connector: Connector,
+    pulses: Arc<NodePulses>,
     /// All timers count from here, so that the groups wake up together.
     origin: Instant,
     default: Weak<dyn DefaultDatabase>,
@@ -68,11 +70,13 @@ struct Shared {
 impl Groups {
     pub(crate) fn new(
         connector: Connector,
+        pulses: Arc<NodePulses>,
         origin: Instant,
         default: Weak<dyn DefaultDatabase>,
     ) -> Self {
         Self(Arc::new(Shared {
             connector,
+            pulses,
             origin,
             default,
             connections: Mutex::default(),
@@ -86,6 +90,10 @@ impl Groups {
     #[must_use]
     pub fn group(&self, id: &str) -> Group {
         self.register(id, Arc::default())
+    }
+
+    pub(crate) fn pulses(&self) -> &Arc<NodePulses> {
+        &self.0.pulses
     }
 
     /// The group with this id. A new one gets `memory`.
@@ -144,6 +152,10 @@ impl Group {
 
     pub(crate) fn id(&self) -> &str {
         &self.0.id
+    }
+
+    pub(crate) fn pulses(&self) -> &Arc<NodePulses> {
+        &self.0.shared.pulses
     }
 
     pub(crate) fn timer_origin(&self) -> Instant {

@@ -1,6 +1,6 @@
 //! What the node of a named database needs to open and to close; see [`crate::groups`].
 
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use calamus_engine::replica::Engine;
 use tokio::time::Instant;
@@ -11,6 +11,7 @@ use crate::consensus::Leadership;
 use crate::groups::Groups;
 use crate::options::NodeConfig;
 use crate::raft::peers::Peers;
+use crate::transport::pulse::{NodePulses, Times};
 
 impl Node {
     /// Elects a leader at once after an opening. Each copy passes its own `rank`, and rank 0 tries
@@ -69,5 +70,7 @@ pub(super) fn groups_beside(
     let identity = engine.identity();
     let (cluster, this) = (identity.cluster_id, identity.raft_id);
     let connector = config.reach.connector(cluster, this, config.connect_limit);
-    Groups::new(connector, origin, peers)
+    let times = Times::new(&config.election_timeout, config.answer_limit);
+    let pulses = NodePulses::new(identity.name, connector.clone(), times);
+    Groups::new(connector, Arc::new(pulses), origin, peers)
 }

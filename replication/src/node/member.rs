@@ -74,7 +74,10 @@ impl Member {
         let core = Core::start(engine, config.clone(), leadership, doubted.subscribe())
             .await
             .map_err(NodeError::Stopped)?;
-        let election = Arc::new(Election::new(&core, doubted));
+        let groups = groups_beside(engine, config, core.started, Arc::downgrade(&core.peers));
+        let group = config.reach.group.as_ref();
+        let node_pulses = Arc::clone(group.map_or(groups.pulses(), Group::pulses));
+        let election = Arc::new(Election::new(&core, doubted, node_pulses));
         let late_answers = introduce(engine, &core).await?;
         election.enable(engine.vote().map(to_raft_vote)).await;
 
@@ -109,7 +112,7 @@ impl Member {
         let member = Self {
             engine: engine.clone(),
             reads: Reads::start(engine.clone(), consensus, known_committed),
-            groups: groups_beside(engine, config, core.started, Arc::downgrade(&core.peers)),
+            groups,
             core,
             election,
             merger,

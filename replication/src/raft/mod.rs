@@ -19,7 +19,6 @@
 //! | `questions` | probes and read indexes, on streams that stay open |
 //! | `space` | the free space that peers have reported |
 //! | `clearance` | keeps a starting node out of the consensus until its directory is checked |
-//! | `quorum` | what holds for a majority of the voters |
 //! | `lost_writes` | stops a follower whose leader lacks entries that it has applied |
 //! | `vote_saves`, `links` | the latency of saving a vote, and the traffic with each peer |
 //!
@@ -28,7 +27,7 @@
 //! - There are two connections per peer, so that a vote never queues after megabytes of frames. The
 //!   *control* lane carries heartbeats, votes, read indexes and leadership transfers. The *data*
 //!   lane carries appends and seeding. A leader has a third connection to each voter, for
-//!   `election::pulse`.
+//!   `transport::pulse`.
 //! - Every message names its cluster, sender and recipient, and the receiver rejects a mismatch. A
 //!   message for a wiped node, or for an address that another cluster has reused, therefore never
 //!   reaches openraft.
@@ -53,7 +52,6 @@ pub(crate) mod lost_writes;
 pub mod peers;
 mod purge;
 pub(crate) mod questions;
-pub(crate) mod quorum;
 mod read_index;
 pub(crate) mod rounds;
 pub(crate) mod snapshot;

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::core::Core;
 use crate::consensus::LeaderInfo;
-use crate::types::{StoredMembership, TypeConfig, to_log_id};
+use crate::types::{RaftVote, StoredMembership, TypeConfig, to_log_id};
 
 /// The role that openraft's metrics report. An elected leader is not necessarily confirmed yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,6 +85,11 @@ impl Core {
             address,
             term,
         })
+    }
+
+    /// This node's vote.
+    pub(crate) fn vote(&self) -> RaftVote {
+        self.raft.server_metrics().borrow_watched().vote
     }
 
     /// The term of this node's vote.

@@ -237,7 +237,7 @@ fn close_and_compare(hosts: &[Host], group: usize) {
 fn groups_share_connections_and_outlive_a_hung_copy_and_a_killed_node() {
     let mut hosts = start(GROUPS);
     let accepted = hosts[2].accepted.load(Ordering::Relaxed);
-    assert!(accepted <= 3, "{accepted} connections");
+    assert!(accepted <= 4, "{accepted} connections");
 
     let follower = &hosts[2];
     let stopping = follower.port.default.shutdown(false);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use calamus_disk::ids::RaftId;
+use calamus_disk::ids::{ClusterId, RaftId};
 use calamus_harness::ports::free_address;
 use calamus_harness::proxy::{AtHeal, Fault, ProxyMesh};
 use calamus_kernel::simulated;
@@ -15,7 +15,9 @@ use tonic::Code;
 
 use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
 use super::support::CLUSTER;
+use crate::groups::Groups;
 use crate::options::{NodeConfig, Reach};
+use crate::transport::CertifiedName;
 use crate::types;
 
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
@@ -202,6 +204,35 @@ fn only_a_leader_of_this_cluster_may_send_pulses() {
     for (to, node_id, committed) in [(102, 77, true), (101, 78, true), (101, 77, false)] {
         assert_eq!(send(to, node_id, committed), Err(Code::FailedPrecondition));
     }
+}
+
+#[simulated]
+fn a_pulse_without_a_vote_must_name_its_own_node_and_this_cluster() {
+    let root = tempfile::tempdir().expect("a temporary directory");
+    let node = TestNode::create(root.path(), "n1", 101, &NodeConfig::default());
+    let send = |cluster, name: &str| {
+        let mut pulse = wire::PulseRequest::default();
+        pulse.envelope = Some(types::envelope(cluster, RaftId(77), RaftId(0)));
+        pulse.node = name.to_owned();
+        let mut request = tonic::Request::new(tokio_stream::once(pulse));
+        request.extensions_mut().insert(CertifiedName("n2".into()));
+        node.on(async {
+            let mut client = RaftClient::new(node.node().raft_server());
+            let answers = client.pulse(request).await;
+            let mut answers = answers.expect("the stream opens").into_inner();
+            answers.message().await.err().map(|status| status.code())
+        })
+    };
+    assert_eq!(
+        send(ClusterId(CLUSTER.0 ^ 1), "n2"),
+        Some(Code::FailedPrecondition)
+    );
+    assert_eq!(send(CLUSTER, ""), Some(Code::FailedPrecondition));
+    assert_eq!(send(CLUSTER, "n3"), Some(Code::PermissionDenied));
+    let verdicts = Groups::of(node.node()).pulses().verdicts();
+    assert!(verdicts.borrow().is_empty());
+    assert_eq!(send(CLUSTER, "n2"), None);
+    assert!(verdicts.borrow().contains_key("n2"));
 }
 
 /// A follower gets one heartbeat in each round trip.

@@ -1,14 +1,16 @@
-//! The connections between nodes. They know addresses, and nothing of votes, logs or members.
+//! The connections between nodes. They know names and addresses, and never touch a consensus.
 //!
 //! | file | role |
 //! | --- | --- |
 //! | `mod` | the lanes, and the settings of a connection |
 //! | `connections` | the connections to each node, which many databases may share |
 //! | `beats` | the heartbeats of those databases, in one stream to each node |
+//! | `pulse` | shows which nodes run and hear each other, for all databases |
 //! | `streams` | keeps a stalled or stopped database from holding what others need |
 
 pub(crate) mod beats;
 pub(crate) mod connections;
+pub(crate) mod pulse;
 pub(crate) mod streams;
 
 use std::error::Error;
@@ -31,7 +33,7 @@ const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// resume a connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
-/// One of the two connections to a peer. A leader's pulses have a third.
+/// One of the two connections to a peer. Forwarded transactions and pulses have their own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Lane {
     /// Heartbeats, votes, read indexes, hand-overs: small and urgent.

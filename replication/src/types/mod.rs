@@ -11,6 +11,7 @@
 
 pub mod codec;
 pub(crate) mod members;
+pub(crate) mod quorum;
 mod runtime;
 mod watch;
 

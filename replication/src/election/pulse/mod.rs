@@ -1,18 +1,16 @@
 //! Notices a leader that is frozen, cut off or deaf, long before its lease ends. A *deaf* leader
 //! sends, but receives nothing.
 //!
-//! A leader sends each other voter a *pulse* every 50 ms, and the voter answers it. A pulse says
-//! how long no quorum has answered. It has a thread and a connection of its own, and touches
-//! neither a disk nor openraft, so a busy leader and slow syncs do not delay it.
-//!
-//! A follower *suspects* its leader if nothing arrives from it for the *limit*, or if its pulses
-//! say that it has heard no quorum for that long. `election::failover` then asks the other voters,
-//! and starts an election if a quorum suspects the same leader.
+//! A pulse says that a *node* runs, and which nodes it hears; see `transport::pulse`. Each database
+//! draws its own conclusion, for its own leader and voters. A voter *suspects* its leader if nothing
+//! arrives from it for the *limit*, or if its pulses say that it has heard no quorum for that long.
+//! `election::failover` then asks the other voters, and starts an election if a quorum suspects the
+//! same leader.
 //!
 //! | file | role |
 //! | --- | --- |
-//! | `send` | the leader's thread |
-//! | `detector` | the follower's judgement and its limit, without clocks or tasks |
+//! | `lead` | has pulses sent while this node leads |
+//! | `followed` | what the verdict on a node means for one database, without clocks or tasks |
 //!
 //! # Safety
 //!
@@ -23,90 +21,78 @@
 //!
 //! # No needless elections
 //!
-//! - A follower counts only the time in which it ran. When it resumes, it may read old reports of its
-//!   own silence, so a report counts only for the time since the pulses became steady.
-//! - Appends and heartbeats count as signs of life, in case only the pulses' connection breaks.
-//! - The limit grows with recent gaps between pulses, and with the round trip.
-//! - A leader that sends no pulses, as an older release, is never suspected. A follower that knows
-//!   no pulses counts as answering, and agrees only if connections are refused.
+//! | case | what holds |
+//! | --- | --- |
+//! | one link is bad | a suspicion drops no lease until a quorum of that database agrees |
+//! | only the pulses' connection breaks | the database's own appends and heartbeats count as signs of life |
+//! | the follower was paused | it counts only the time in which it ran, and a report only for the time since the pulses became steady |
+//! | the network or the node is slow | the limit for that node grows with recent gaps, and with the round trip |
+//! | leader A hears B, but not C and D | it is deaf in a database on A, C and D, and not in one on A, B and C |
+//! | a node's last copy closes | its pulses continue for a while, so the followers close without a suspicion |
+//! | it leads again | its pulses have a new epoch, so the pause is no gap; the silence before them does not count |
+//! | the leader is an older release | its pulses end when it hands the default database over, so they count only there |
+//! | a voter is an older release | it refuses a pulse without a vote, and then counts as answering; it agrees by its own, slower signs |
+//! | a pulse names another node | the certificate's name refuses it |
 //!
-//! A leader that stalls as a whole for longer than the limit is replaced. If it turns out to have
-//! been away only briefly, the limit rises for many minutes.
+//! A node that stalls as a whole for longer than the limit is replaced in all that it leads. If it
+//! turns out to have been away only briefly, its limit rises for many minutes.
 //!
-//! openraft's timers remain for all other cases, such as a leader whose consensus hangs while its
-//! pulses continue.
+//! The question to the leader and openraft's timers remain for all other cases, such as a copy that
+//! hangs or closes while the pulses of its node continue.
 
-mod detector;
-mod send;
+mod followed;
+mod lead;
 
 #[cfg(test)]
-mod detector_test;
+mod followed_test;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use calamus_proto::raft::v1 as wire;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
-use tokio::time::Instant;
+use tokio::sync::watch;
 
-use self::detector::{Detector, Pulse};
-pub(crate) use self::send::send_while_leading;
+use self::followed::{Followed, Voters};
+pub(crate) use self::lead::send_while_leading;
 use super::leader_contact::LeaderContact;
-use crate::options::NodeConfig;
 use crate::raft::core::Core;
+use crate::transport::pulse::{NodePulses, Verdict};
 use crate::types::RaftVote;
 
-/// The pulses in one minimum election timeout.
-const PULSES_PER_TIMEOUT: u32 = 10;
-/// Shorter intervals would take ordinary delays of the scheduler for failures.
-const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The time between two pulses.
-fn interval(config: &NodeConfig) -> Duration {
-    (config.election_timeout.start / PULSES_PER_TIMEOUT).max(SHORTEST_INTERVAL)
-}
-
-/// What a follower knows from its leader's pulses.
+/// What a follower knows from the pulses of its leader's node.
 pub(crate) struct Pulses {
-    detector: Mutex<Detector>,
-    /// Wakes [`watch_leader`] when it has no leader to watch.
-    arrived: Notify,
+    pub(super) of_nodes: Arc<NodePulses>,
+    followed: Mutex<Followed>,
     /// The vote of the suspected leader.
     suspected: watch::Sender<Option<RaftVote>>,
     suspicions_begun: AtomicU64,
 }
 
 impl Pulses {
-    pub(crate) fn new(config: &NodeConfig) -> Self {
-        let detector = Detector::new(interval(config), config.election_timeout.end);
+    pub(crate) fn new(of_nodes: Arc<NodePulses>) -> Self {
         Self {
-            detector: Mutex::new(detector),
-            arrived: Notify::new(),
+            of_nodes,
+            followed: Mutex::default(),
             suspected: watch::Sender::new(None),
             suspicions_begun: AtomicU64::new(0),
         }
     }
 
-    /// Records a pulse from the leader of `vote`.
-    pub(crate) fn receive(&self, vote: RaftVote, request: &wire::PulseRequest) {
-        let micros = |micros: u32| Duration::from_micros(micros.into());
-        let pulse = Pulse {
-            vote,
-            unanswered_for: request.unanswered_micros.map(micros),
-            round_trip: micros(request.round_trip_micros),
-        };
-        self.update(|detector, now| detector.receive(pulse, now));
-        self.arrived.notify_one();
-    }
-
-    /// Changes the detector, and publishes its judgement.
-    fn update<T>(&self, change: impl FnOnce(&mut Detector, Instant) -> T) -> T {
-        let mut detector = self.detector.lock();
-        let now = Instant::now();
-        let result = change(&mut detector, now);
-        let suspected = detector.suspected(now);
+    /// Judges the leader, whose last append or heartbeat is `no_contact_for` old. Returns whether
+    /// the result depends on that time.
+    fn judge(
+        &self,
+        core: &Core,
+        verdicts: &BTreeMap<String, Verdict>,
+        no_contact_for: Duration,
+    ) -> bool {
+        let voters = Voters::of(core);
+        let mut followed = self.followed.lock();
+        followed.judge(core.vote(), &voters, verdicts);
+        let has_contact = no_contact_for < self.of_nodes.limit(&followed.node);
+        let suspected = followed.suspected(has_contact);
         let has_changed = self.suspected.send_if_modified(|published| {
             let before = std::mem::replace(published, suspected);
             before != suspected
@@ -114,7 +100,7 @@ impl Pulses {
         if has_changed && suspected.is_some() {
             self.suspicions_begun.fetch_add(1, Ordering::Relaxed);
         }
-        result
+        followed.is_silent
     }
 
     /// Whether this node suspects the leader of `vote`.
@@ -124,7 +110,7 @@ impl Pulses {
 
     /// Whether pulses arrive from the leader of `vote`, and this node does not suspect it.
     pub(crate) fn trusts(&self, vote: &RaftVote) -> bool {
-        let is_watched = self.detector.lock().watches(vote);
+        let is_watched = self.followed.lock().watches(vote);
         is_watched && !self.suspects(vote)
     }
 
@@ -140,39 +126,62 @@ impl Pulses {
 
     /// Records that a quorum has lost the leader of `vote`.
     pub(crate) fn give_up(&self, vote: &RaftVote) {
-        self.detector.lock().give_up(vote);
+        let mut followed = self.followed.lock();
+        if followed.watches(vote) {
+            followed.give_up();
+            self.of_nodes.give_up(&followed.node);
+        }
     }
 
     /// Whether to refuse the messages of the leader of `vote`, because a quorum has given it up and
     /// it is still deaf. Each of them would abort this node's pre-vote.
     pub(crate) fn refuses(&self, vote: &RaftVote) -> bool {
-        self.suspects(vote) && self.detector.lock().refuses(vote, Instant::now())
+        self.followed.lock().refuses(vote)
     }
 
     /// The leader's longest round trip to a voter, as last reported. It is zero without a report.
     pub(crate) fn round_trip(&self) -> Duration {
-        self.detector.lock().round_trip()
+        self.of_nodes.round_trip(&self.followed.lock().node)
     }
 
     /// The silence after which this node suspects its leader.
     pub(crate) fn limit(&self) -> Duration {
-        self.detector.lock().limit(Instant::now())
+        self.of_nodes.limit(&self.followed.lock().node)
     }
 }
 
-/// Measures the leader's silence. Runs until the core stops.
+/// Keeps the suspicion of one database up to date. It needs a timer only while the leader's pulses
+/// are missing. Runs until the core stops.
 pub(crate) async fn watch_leader(core: Core, pulses: Arc<Pulses>, leader_contact: LeaderContact) {
+    let step = pulses.of_nodes.times.interval / 2;
+    let mut verdicts = pulses.of_nodes.verdicts();
+    let mut seen = core.watch();
     let watching = async {
         loop {
-            let silent_for = leader_contact.silent_for();
-            let has_leader = pulses.update(|detector, now| detector.look(silent_for, now));
-            if has_leader {
-                let step = pulses.detector.lock().step();
-                core.next_tick(step).await;
-            } else {
-                pulses.arrived.notified().await;
+            // A copy, because a detector publishes under the lock that judging takes.
+            let current = verdicts.borrow_and_update().clone();
+            let needs_timer = pulses.judge(&core, &current, leader_contact.silent_for());
+            tokio::select! {
+                _ = verdicts.changed() => {}
+                more = core.changed(&mut seen) => if !more { return },
+                () = core.next_tick(step), if needs_timer => {}
             }
         }
     };
     core.runs_after(watching).await;
+}
+
+/// Measures the silence of the other nodes, for all databases. Runs until the core stops whose
+/// service takes the pulses.
+pub(crate) async fn watch_nodes(core: Core, pulses: Arc<NodePulses>) {
+    let watching = async {
+        loop {
+            match pulses.look() {
+                Some(step) => core.next_tick(step).await,
+                None => pulses.arrival().await,
+            }
+        }
+    };
+    core.runs_after(watching).await;
+    pulses.forget_all();
 }

@@ -12,7 +12,6 @@ use super::MemberService;
 use crate::groups::{OpenCopy, closed};
 use crate::transport::CertifiedName;
 use crate::transport::beats::{MAX_WAITING, batches};
-use crate::types;
 
 /// One answer for each heartbeat. Only a message from a wrong node ends the stream.
 pub(super) fn answers(
@@ -24,7 +23,7 @@ pub(super) fn answers(
     let caller = name.clone();
     let messages = request.into_inner().map(move |message| {
         let message = message?;
-        check_sender(&default, caller.as_ref(), message.envelope)?;
+        default.check_node(caller.as_ref(), message.envelope)?;
         let heartbeats = futures::stream::iter(message.heartbeats);
         Ok::<_, Status>(heartbeats.map(Ok::<_, Status>))
     });
@@ -42,21 +41,6 @@ pub(super) fn answers(
         Ok(response)
     });
     responses.boxed()
-}
-
-fn check_sender(
-    default: &MemberService,
-    name: Option<&CertifiedName>,
-    envelope: Option<wire::Envelope>,
-) -> Result<(), Status> {
-    default.check_name(name, envelope.as_ref())?;
-    let peers = &default.core.peers;
-    let envelope = envelope.map(|envelope| wire::Envelope {
-        to: peers.this().0,
-        ..envelope
-    });
-    types::check_envelope(envelope.as_ref(), peers.cluster(), peers.this())?;
-    Ok(())
 }
 
 fn to_wire(number: u64, result: Result<wire::AppendResponse, Status>) -> wire::GroupAnswer {

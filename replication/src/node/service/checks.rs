@@ -13,6 +13,14 @@ use crate::types::{self, RaftVote};
 /// How far a term may be above this node's own.
 const MAX_TERMS_AHEAD: u64 = 1 << 32;
 
+/// The refusal of a caller whose certificate has `name`, and that claims to be `other`.
+pub(super) fn wrong_certificate(name: &str, other: &str) -> Status {
+    Status::permission_denied(format!(
+        "the certificate of the node {name:?} does not speak for the node {other:?}; give each \
+         node its own files"
+    ))
+}
+
 impl MemberService {
     /// Checks the envelope and returns the sender.
     pub(super) fn check(&self, envelope: Option<&wire::Envelope>) -> Result<RaftId, Status> {
@@ -47,10 +55,22 @@ impl MemberService {
         let Some(other) = self.core.peers.name_other_than(RaftId(envelope.from), name) else {
             return Ok(());
         };
-        Err(Status::permission_denied(format!(
-            "the certificate of the node {name:?} does not speak for the node {other:?}; give \
-             each node its own files"
-        )))
+        Err(wrong_certificate(name, &other))
+    }
+
+    /// Checks a message that is for this node, whatever its raft id is. Returns the sender.
+    pub(super) fn check_node(
+        &self,
+        name: Option<&CertifiedName>,
+        envelope: Option<wire::Envelope>,
+    ) -> Result<RaftId, Status> {
+        self.check_name(name, envelope.as_ref())?;
+        let peers = &self.core.peers;
+        let envelope = envelope.map(|envelope| wire::Envelope {
+            to: peers.this().0,
+            ..envelope
+        });
+        types::check_envelope(envelope.as_ref(), peers.cluster(), peers.this())
     }
 
     /// Decodes a vote and rejects an implausibly high term. Terms grow one at a time, and adopting

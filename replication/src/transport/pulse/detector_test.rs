@@ -5,17 +5,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::detector::{Detector, Pulse};
-use crate::types::RaftVote;
 
 const INTERVAL_MS: u64 = 50;
 const STEP_MS: u64 = 25;
 
 fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
-}
-
-fn vote(term: u64) -> RaftVote {
-    RaftVote::new_committed(term, 100 + term)
 }
 
 struct Follower {
@@ -25,7 +20,7 @@ struct Follower {
 }
 
 impl Follower {
-    /// A follower that has had steady pulses in term 1, the last one just now.
+    /// A follower that has had steady pulses in epoch 1, the last one just now.
     fn new() -> Self {
         let mut follower = Self {
             detector: Detector::new(millis(INTERVAL_MS), millis(1000)),
@@ -36,10 +31,12 @@ impl Follower {
         follower
     }
 
-    fn pulse(&mut self, term: u64, unanswered_ms: Option<u64>) {
+    fn pulse(&mut self, epoch: u64, unanswered_ms: u64) {
         let pulse = Pulse {
-            vote: vote(term),
-            unanswered_for: unanswered_ms.map(millis),
+            epoch,
+            is_older: false,
+            default_vote: None,
+            unanswered: [("n2".to_owned(), millis(unanswered_ms))].into(),
             round_trip: self.round_trip,
         };
         self.detector.receive(pulse, self.now);
@@ -55,19 +52,20 @@ impl Follower {
     /// Looks again only after `ms`.
     fn pause(&mut self, ms: u64) {
         self.now += millis(ms);
-        self.detector.look(Duration::MAX, self.now);
+        self.detector.look(self.now);
     }
 
-    fn follow(&mut self, term: u64, ms: u64) {
+    fn follow(&mut self, epoch: u64, ms: u64) {
         for _ in 0..ms / INTERVAL_MS {
             self.run(INTERVAL_MS);
-            self.pulse(term, Some(INTERVAL_MS));
+            self.pulse(epoch, INTERVAL_MS);
             assert!(!self.suspects());
         }
     }
 
     fn suspects(&self) -> bool {
-        self.detector.suspected(self.now).is_some()
+        let verdict = self.detector.verdict(self.now);
+        verdict.is_some_and(|verdict| verdict.is_silent || verdict.unheard["n2"])
     }
 
     fn limit_ms(&self) -> u128 {
@@ -81,8 +79,8 @@ fn a_silent_leader_is_suspected_until_its_next_pulse() {
     follower.run(200);
     assert!(!follower.suspects());
     follower.run(25);
-    assert_eq!(follower.detector.suspected(follower.now), Some(vote(1)));
-    follower.pulse(1, Some(50));
+    assert!(follower.suspects());
+    follower.pulse(1, 50);
     assert!(!follower.suspects());
 }
 
@@ -95,14 +93,14 @@ fn a_leader_that_sends_no_pulses_is_never_suspected() {
 }
 
 #[test]
-fn heartbeats_replace_pulses_until_the_leader_is_no_longer_watched() {
+fn a_node_that_stays_silent_is_no_longer_watched() {
     let mut follower = Follower::new();
     for step in 1..=100 {
         follower.now += millis(STEP_MS);
-        let is_watched = follower.detector.look(millis(100), follower.now);
+        let is_watched = follower.detector.look(follower.now);
         assert_eq!(is_watched, step * STEP_MS <= 2000);
-        assert!(!follower.suspects());
     }
+    assert!(!follower.suspects());
 }
 
 #[test]
@@ -116,22 +114,15 @@ fn a_pause_of_the_follower_is_not_the_leaders_silence() {
 }
 
 #[test]
-fn a_deaf_leader_is_refused_only_while_it_is_given_up_and_deaf() {
+fn a_node_is_unheard_from_the_limit_until_its_next_answer() {
     let mut follower = Follower::new();
     for unanswered_ms in [100, 150, 200, 250] {
         assert!(!follower.suspects());
         follower.run(INTERVAL_MS);
-        follower.pulse(1, Some(unanswered_ms));
+        follower.pulse(1, unanswered_ms);
     }
-    let refuses = |follower: &Follower| follower.detector.refuses(&vote(1), follower.now);
-    assert!(follower.suspects() && !refuses(&follower));
-    follower.detector.give_up(&vote(1));
-    follower.run(INTERVAL_MS);
-    follower.pulse(1, Some(300));
-    assert!(refuses(&follower));
-    assert!(!follower.detector.refuses(&vote(2), follower.now));
+    assert!(follower.suspects());
     follower.follow(1, INTERVAL_MS);
-    assert!(!refuses(&follower));
 }
 
 #[test]
@@ -139,7 +130,7 @@ fn reports_that_waited_for_a_paused_follower_raise_no_suspicion() {
     let mut follower = Follower::new();
     follower.pause(1500);
     for pulse in 1..=30 {
-        follower.pulse(1, Some(pulse * INTERVAL_MS));
+        follower.pulse(1, pulse * INTERVAL_MS);
         assert!(!follower.suspects());
     }
     follower.follow(1, INTERVAL_MS);
@@ -150,7 +141,7 @@ fn reports_that_waited_for_a_paused_follower_raise_no_suspicion() {
 fn the_limit_follows_gaps_and_the_round_trip() {
     let mut follower = Follower::new();
     follower.run(300);
-    follower.pulse(1, Some(50));
+    follower.pulse(1, 50);
     assert_eq!(follower.limit_ms(), 600);
     follower.follow(1, 30_000);
     assert_eq!(follower.limit_ms(), 300);
@@ -166,18 +157,30 @@ fn a_replaced_leader_raises_the_limit_for_long_only_if_it_returns_soon() {
     for (away_ms, limit_ms) in [(400, 400), (1500, 225)] {
         let mut follower = Follower::new();
         follower.run(300);
-        follower.follow(2, away_ms - 300);
-        follower.pulse(1, Some(50));
-        follower.follow(2, 600_000);
+        follower.detector.give_up();
+        follower.run(away_ms - 300);
+        follower.pulse(1, 50);
+        follower.follow(1, 600_000);
         assert_eq!(follower.limit_ms(), limit_ms);
     }
 }
 
 #[test]
-fn a_late_pulse_of_a_replaced_deaf_leader_does_not_raise_the_limit() {
+fn a_late_pulse_of_a_replaced_deaf_leader_does_not_raise_the_limit_for_long() {
     let mut follower = Follower::new();
-    follower.follow(2, 200);
-    follower.pulse(1, Some(450));
+    follower.detector.give_up();
+    follower.run(200);
+    follower.pulse(1, 450);
+    follower.follow(1, 90_000);
+    assert_eq!(follower.limit_ms(), 225);
+}
+
+#[test]
+fn the_time_between_two_epochs_is_no_gap() {
+    let mut follower = Follower::new();
+    follower.run(600);
+    follower.detector.give_up();
+    follower.follow(2, INTERVAL_MS);
     assert_eq!(follower.limit_ms(), 225);
 }
 
