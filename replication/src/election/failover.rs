@@ -28,11 +28,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::RaftId;
-use calamus_proto::raft::v1 as wire;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use tokio::time::Instant;
 
+use super::agreement::{VoteState, ask, give_up, quorum_lost, vote_state};
 use super::candidacy::{Candidacy, ELECTION_PAUSE, Limits};
 use super::failed_terms::FailedTerms;
 use super::leader_contact::LeaderContact;
@@ -40,8 +38,7 @@ use super::lease::Lease;
 use super::precedence::Precedence;
 use super::pulse::Pulses;
 use crate::raft::core::Core;
-use crate::transport::Lane;
-use crate::types::{self, RaftVote};
+use crate::types::RaftVote;
 
 /// A dying listener may still accept: one refusal is not enough.
 const CONNECT_ATTEMPTS: usize = 3;
@@ -50,13 +47,6 @@ const CONNECT_LIMIT: Duration = Duration::from_millis(50);
 /// How long a listener may outlive its connections.
 const GONE_ROUNDS: usize = 10;
 const GONE_PAUSE: Duration = Duration::from_millis(10);
-/// How long the other voters may take to notice the loss.
-const ASK_ROUNDS: usize = 20;
-const ASK_PAUSE: Duration = Duration::from_millis(10);
-/// The timeout of that question on a short link.
-const ASK_LIMIT: Duration = Duration::from_millis(100);
-/// The question may need a new connection, whose handshakes take two round trips more.
-const ASK_ROUND_TRIPS: u32 = 3;
 /// The delay between two ranks on a short link, long enough for a pre-vote round.
 const STAGGER: Duration = Duration::from_millis(15);
 const ELECTION_ROUNDS: usize = 8;
@@ -104,19 +94,11 @@ impl Failover {
         }
 
         if vote.committed {
-            let is_lost = self
-                .confirm_loss(vote, &voters, began, has_stream_ended)
-                .await;
+            let is_lost = self.confirm_loss(vote, began, has_stream_ended).await;
             if !is_lost {
                 return;
             }
-            let limit_ms = self.pulses.limit().as_millis();
-            tracing::info!(
-                leader,
-                limit_ms,
-                "a quorum has lost the leader: electing at once"
-            );
-            self.pulses.give_up(&vote);
+            give_up(&self.pulses, &vote);
         } else {
             // Another node is campaigning, but loses if its log is shorter than this node's. Give
             // it time, then campaign too.
@@ -143,13 +125,7 @@ impl Failover {
 
     /// Whether this node and a quorum have lost the leader of `vote`, which this node has missed
     /// since `began`. If that leader says that it was deposed, this only drops its lease.
-    async fn confirm_loss(
-        &self,
-        vote: RaftVote,
-        voters: &[u64],
-        began: Instant,
-        has_stream_ended: bool,
-    ) -> bool {
+    async fn confirm_loss(&self, vote: RaftVote, began: Instant, has_stream_ended: bool) -> bool {
         let Some(address) = leader_address(&self.core, &vote) else {
             return false;
         };
@@ -157,13 +133,14 @@ impl Failover {
         let rounds = if has_stream_ended { GONE_ROUNDS } else { 1 };
         if !self.is_gone(&address, &vote, rounds).await {
             let is_silent = !self.leader_contact.seen_since(began) && has_same_vote();
-            if is_silent && self.ask(RaftId(vote.leader_id.voted_for), &vote).await {
+            let leader = RaftId(vote.leader_id.voted_for);
+            if is_silent && ask(&self.core, &self.pulses, leader, &vote).await {
                 // The nodes of the later term campaign already. After a restart, the timers decide.
                 self.lease.release(vote).await;
             }
             return false;
         }
-        if !self.quorum_lost(&vote, voters).await {
+        if !quorum_lost(&self.core, &self.pulses, &vote).await {
             return false;
         }
         // The leader was only slow, or only the path to its listener is broken.
@@ -186,57 +163,6 @@ impl Failover {
             tokio::time::sleep(GONE_PAUSE).await;
         }
         false
-    }
-
-    /// Whether this node and enough others have lost the leader of `vote`.
-    async fn quorum_lost(&self, vote: &RaftVote, voters: &[u64]) -> bool {
-        let id = self.core.metrics().id;
-        let others: Vec<u64> = voters
-            .iter()
-            .copied()
-            .filter(|other| *other != id && *other != vote.leader_id.voted_for)
-            .collect();
-        for _ in 0..ASK_ROUNDS {
-            // Do not give up during another node's campaign: if its log is shorter, no leader would
-            // be elected.
-            match vote_state(&self.core, vote) {
-                VoteState::Same => {}
-                VoteState::Electing => return true,
-                VoteState::Led => return false,
-            }
-            let mut answers: FuturesUnordered<_> = others
-                .iter()
-                .map(|other| self.ask(RaftId(*other), vote))
-                .collect();
-            let mut lost = 1;
-            // A voter that is down must not delay the quorum of the others.
-            while let Some(has_lost) = answers.next().await {
-                lost += usize::from(has_lost);
-                if lost > voters.len() / 2 {
-                    break;
-                }
-            }
-            if lost > voters.len() / 2 {
-                return true;
-            }
-            tokio::time::sleep(ASK_PAUSE).await;
-        }
-        false
-    }
-
-    /// Asks `other` whether it has lost the leader of `vote`. It answers with [`Self::also_lost`].
-    async fn ask(&self, other: RaftId, vote: &RaftVote) -> bool {
-        let peers = &self.core.peers;
-        let Ok(mut client) = peers.client(other, Lane::Control) else {
-            return false;
-        };
-        let request = wire::LeaderLostRequest {
-            envelope: peers.envelope(other),
-            vote: Some(types::vote_to_wire(vote)),
-        };
-        let limit = ASK_LIMIT + self.pulses.round_trip() * ASK_ROUND_TRIPS;
-        let answer = tokio::time::timeout(limit, client.leader_lost(request)).await;
-        matches!(answer, Ok(Ok(answer)) if answer.get_ref().lost)
     }
 
     /// Campaigns until there is a leader or the attempts are used up. The leader of `vote` was lost
@@ -308,11 +234,10 @@ impl Failover {
 
     /// Whether this node suspects the leader of `vote`, or its `address` refuses connections.
     async fn is_suspected_or_refuses(&self, address: &str, vote: &RaftVote) -> bool {
-        let mut suspicions = self.pulses.suspicions();
         // Connecting to a lost machine takes until the timeout.
         tokio::select! {
             biased;
-            _ = suspicions.wait_for(|suspected| *suspected == Some(*vote)) => true,
+            () = self.pulses.suspicion_of(vote) => true,
             is_refused = refused(&self.core, address) => is_refused,
         }
     }
@@ -343,22 +268,4 @@ async fn refused(core: &Core, address: &str) -> bool {
         }
     }
     true
-}
-
-/// How the current vote compares with the vote for the suspected leader.
-enum VoteState {
-    Same,
-    /// Another node is campaigning, so the nodes that granted its pre-vote have lost the leader
-    /// too.
-    Electing,
-    /// There is a leader.
-    Led,
-}
-
-fn vote_state(core: &Core, vote: &RaftVote) -> VoteState {
-    match core.metrics().vote {
-        current if current == *vote => VoteState::Same,
-        current if current.committed => VoteState::Led,
-        _ => VoteState::Electing,
-    }
 }

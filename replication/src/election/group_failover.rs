@@ -1,5 +1,5 @@
 //! Elects at once after an opening, or when the leader is lost. In a group, this takes the place of
-//! `election::failover` and its pulses.
+//! `election::failover`.
 //!
 //! A copy *doubts* a leader that it knows only from its stored vote, or that it has lost. It then
 //! reports no leader, so calls wait for the next one. Any append or heartbeat of that leader ends
@@ -13,6 +13,9 @@
 //! - If it has reopened or was deposed, if connecting fails, or if no answer comes in an election
 //!   timeout, the follower campaigns.
 //! - If the connection breaks, the follower asks a few more times, and then campaigns.
+//!
+//! A follower that suspects its leader by the pulses asks the other voters meanwhile. If a quorum
+//! agrees, it campaigns without waiting for the leader's answer.
 //!
 //! # Safety
 //!
@@ -29,10 +32,12 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
+use super::agreement::{give_up, suspected_by_quorum};
 use super::candidacy::{CANDIDACY_LIMIT, SAVES_PER_ELECTION};
 use super::leader_contact::LeaderContact;
 use super::lease::Lease;
 use super::precedence::Precedence;
+use super::pulse::Pulses;
 use crate::groups::closed::is_closed;
 use crate::raft::core::Core;
 use crate::raft::view::RaftRole;
@@ -61,6 +66,7 @@ pub(super) struct GroupFailover {
     core: Core,
     lease: Arc<Lease>,
     leader_contact: LeaderContact,
+    pulses: Arc<Pulses>,
     pub precedence: Precedence,
     /// The vote with which the copy has opened. A leader never resumes that term.
     stored: Option<RaftVote>,
@@ -75,6 +81,7 @@ impl GroupFailover {
         core: Core,
         lease: Arc<Lease>,
         leader_contact: LeaderContact,
+        pulses: Arc<Pulses>,
         doubted: watch::Sender<Option<RaftVote>>,
     ) -> Self {
         let stored = *doubted.borrow();
@@ -82,6 +89,7 @@ impl GroupFailover {
             core,
             lease,
             leader_contact,
+            pulses,
             precedence: Precedence::default(),
             stored,
             doubted,
@@ -92,15 +100,18 @@ impl GroupFailover {
     /// Replaces a lost leader. Runs until the core stops.
     pub(super) async fn run(self: Arc<Self>) {
         let interval = self.core.config.heartbeat_interval;
+        let mut suspicions = self.pulses.suspicions();
         let watching = async {
             loop {
                 let has_stream_ended = tokio::select! {
                     biased;
                     () = self.leader_contact.disconnected() => true,
+                    _ = suspicions.changed() => false,
                     () = self.core.next_tick(interval) => false,
                 };
                 let is_silent = self.leader_contact.silent_for() > interval * SILENT_HEARTBEATS;
-                if has_stream_ended || is_silent {
+                let is_suspected = suspicions.borrow_and_update().is_some();
+                if has_stream_ended || is_silent || is_suspected {
                     self.replace_if_lost().await;
                 }
             }
@@ -162,7 +173,23 @@ impl GroupFailover {
         self.while_leaderless(campaigning).await;
     }
 
+    /// Asks the leader and the other voters at the same time, because a frozen leader never answers.
     async fn find_fate(&self, vote: &RaftVote) -> Fate {
+        let mut seen = self.core.watch();
+        let replaced =
+            async { while self.core.vote() == *vote && self.core.changed(&mut seen).await {} };
+        tokio::select! {
+            biased;
+            () = replaced => Fate::Unknown,
+            () = suspected_by_quorum(&self.core, &self.pulses, vote) => {
+                give_up(&self.pulses, vote);
+                Fate::Lost
+            }
+            fate = self.keep_asking_leader(vote) => fate,
+        }
+    }
+
+    async fn keep_asking_leader(&self, vote: &RaftVote) -> Fate {
         let began = Instant::now();
         for round in 1..=ASK_ROUNDS {
             let fate = self
@@ -290,7 +317,7 @@ impl GroupFailover {
     /// leads, it contacts the follower at once.
     pub(super) async fn answer_lost(&self, follower: RaftId, vote: &RaftVote) -> bool {
         if vote.leader_id.voted_for != self.core.peers.this().0 {
-            return self.doubts(vote);
+            return self.doubts(vote) || self.pulses.suspects(vote);
         }
         if self.stored == Some(*vote) || self.core.term().0 > vote.leader_id.term {
             return true;

@@ -68,6 +68,7 @@ impl Election {
                 core.clone(),
                 Arc::clone(&lease),
                 leader_contact.clone(),
+                Arc::clone(&pulses),
                 doubted,
             );
             FailoverKind::Group(Arc::new(failover))

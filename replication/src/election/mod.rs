@@ -15,10 +15,10 @@
 //!
 //! | the leader | who notices, and how | what follows | files |
 //! | --- | --- | --- | --- |
-//! | is frozen or cut off | a follower gets no pulse for 225 ms or more | it asks the other voters; if a quorum agrees, they drop their leases and campaign | `pulse`, `failover` |
+//! | is frozen or cut off | a follower gets no pulse from its node for 225 ms or more | it asks the other voters; if a quorum agrees, they drop their leases and campaign | `pulse`, `agreement`, `failover` |
 //! | was killed | a follower's stream ends, and connections are refused | the same | `failover` |
 //! | sends, but receives nothing | its pulses say that no quorum answers | the same, and the followers refuse its messages | `pulse`, `failover` |
-//! | is missed by only a minority | the other voters do not agree | it stays | `failover` |
+//! | is missed by only a minority | the other voters do not agree | it stays | `agreement` |
 //! | returns before it is replaced | its followers hear it again | their campaigns end, and they refuse pre-votes | `failover` |
 //! | was deposed by a candidate that cannot win, or has restarted | a follower hears nothing, and asks it | the follower drops its lease | `failover` |
 //! | of a named database is lost or closed | a follower's stream ends, or two heartbeats are missing; it asks the leader | unless that still leads, the follower drops its lease and campaigns | `group_failover` |
@@ -49,6 +49,7 @@
 //! 4. **A new leader misses no commit.** Its log has them all. Until it has committed an entry of
 //!    its own, reads wait for the end of that log (`raft::read_index`).
 
+mod agreement;
 mod candidacy;
 mod failed_terms;
 mod failover;

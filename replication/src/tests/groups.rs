@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use calamus_disk::ids::{ClusterId, RaftId};
 use calamus_disk::{Disk, LosingDisk, RealDisk};
 use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_harness::ports::free_address;
+use calamus_harness::proxy::{AtHeal, ProxyMesh};
 use calamus_kernel::simulated;
 use calamus_proto::DATABASE_PATH_PREFIX;
 use calamus_proto::raft::v1 as wire;
@@ -35,6 +36,7 @@ use crate::test_requests::{put, txn};
 use crate::{Node, NodeConfig, types};
 
 const GROUPS: usize = 4;
+const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 
 /// Routes by the prefix of the path, as the server's port does.
 #[derive(Clone)]
@@ -70,6 +72,7 @@ impl Service<http::Request<Body>> for Port {
 
 struct Host {
     identity: NodeIdentity,
+    reach: Reach,
     port: Port,
     accepted: Arc<AtomicUsize>,
     disks: Vec<LosingDisk>,
@@ -78,10 +81,9 @@ struct Host {
 }
 
 impl Host {
-    fn start(raft_id: u64) -> Self {
+    fn start(raft_id: u64, address: &str, reach: Reach) -> Self {
         let root = tempfile::tempdir().unwrap();
-        let address = free_address().unwrap();
-        let identity = support::identity(raft_id, &format!("n{raft_id}"), &address);
+        let identity = support::identity(raft_id, &format!("n{raft_id}"), address);
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
         let directory = root.path().join("default");
@@ -99,7 +101,7 @@ impl Host {
 
         let accepted = Arc::new(AtomicUsize::new(0));
         let count = Arc::clone(&accepted);
-        let listener = runtime.block_on(TcpListener::bind(&address)).unwrap();
+        let listener = runtime.block_on(TcpListener::bind(address)).unwrap();
         let incoming = TcpListenerStream::new(listener).map(move |socket| {
             count.fetch_add(1, Ordering::Relaxed);
             socket.and_then(|socket| socket.set_nodelay(true).map(|()| socket))
@@ -107,6 +109,7 @@ impl Host {
         runtime.spawn(Server::builder().serve_with_incoming(port.clone(), incoming));
         Self {
             identity,
+            reach,
             port,
             accepted,
             disks: (0..GROUPS).map(|_| LosingDisk::new()).collect(),
@@ -137,7 +140,7 @@ impl Host {
         let config = NodeConfig {
             election_timeout: TIMEOUT..TIMEOUT * 2,
             answer_limit: TIMEOUT * 2,
-            reach: Reach::default().in_group(self.port.groups[group].clone()),
+            reach: self.reach.clone().in_group(self.port.groups[group].clone()),
             ..NodeConfig::default()
         };
         let node = self.runtime.block_on(Node::start(engine, config)).unwrap();
@@ -180,7 +183,42 @@ fn until(what: &str, holds: impl Fn() -> bool) {
 
 /// Three hosts, of which the first leads `groups` groups.
 fn start(groups: usize) -> Vec<Host> {
-    let hosts: Vec<Host> = (1..=3).map(Host::start).collect();
+    let start = |raft_id| Host::start(raft_id, &free_address().unwrap(), Reach::default());
+    form_groups((1..=3).map(start).collect(), groups)
+}
+
+/// Like [`start`], with proxies between the hosts. Every follower has had pulses.
+fn start_proxied(runtime: &Runtime) -> (Vec<Host>, ProxyMesh) {
+    let addresses = NAMES.map(|_| free_address().unwrap());
+    let targets = [0, 1, 2].map(|index| (NAMES[index], addresses[index].as_str()));
+    let mesh = runtime.block_on(ProxyMesh::start(&targets, AtHeal::Deliver));
+    let mesh = mesh.unwrap();
+    let hosts = (1..).zip(targets).map(|(raft_id, (name, address))| {
+        let others = NAMES.into_iter().filter(|other| *other != name);
+        let routes = others.map(|to| (to.to_owned(), mesh.address(name, to).to_string()));
+        Host::start(raft_id, address, Reach::new(routes.collect()))
+    });
+    let hosts = form_groups(hosts.collect(), GROUPS);
+    for host in &hosts[1..] {
+        for node in (0..GROUPS).map(|group| host.node(group)) {
+            let pulses = &node.parts().election.pulses;
+            until("it has pulses", || pulses.trusts(&node.core().vote()));
+        }
+    }
+    (hosts, mesh)
+}
+
+/// Expects each group to write without the first host, long before a question to it times out.
+fn expect_failover(hosts: &[Host]) {
+    for group in 0..GROUPS {
+        until("another host leads", || {
+            hosts[1..].iter().any(|host| host.node(group).leads())
+        });
+        hosts[1].write(group, "after the cut");
+    }
+}
+
+fn form_groups(hosts: Vec<Host>, groups: usize) -> Vec<Host> {
     let runtime = &hosts[0].runtime;
     for group in 0..groups {
         for (rank, host) in hosts.iter().enumerate() {
@@ -261,6 +299,50 @@ fn groups_share_connections_and_outlive_a_hung_copy_and_a_killed_node() {
         hosts[group % 2].write(group, "after the kill");
         close_and_compare(&hosts, group);
     }
+}
+
+#[simulated]
+fn a_node_that_is_cut_off_is_replaced_in_all_groups() {
+    let runtime = Runtime::new().unwrap();
+    let (hosts, mesh) = start_proxied(&runtime);
+    runtime.block_on(mesh.isolate("n1")).unwrap();
+    expect_failover(&hosts);
+}
+
+#[simulated]
+fn a_deaf_node_is_replaced_in_all_groups() {
+    let runtime = Runtime::new().unwrap();
+    let (hosts, mesh) = start_proxied(&runtime);
+    for from in ["n2", "n3"] {
+        runtime.block_on(mesh.cut_one_way(from, "n1")).unwrap();
+    }
+    expect_failover(&hosts);
+}
+
+#[simulated]
+fn one_bad_link_costs_no_group_its_leader() {
+    let runtime = Runtime::new().unwrap();
+    let (hosts, mesh) = start_proxied(&runtime);
+    let vote = hosts[0].node(0).core().vote();
+    runtime.block_on(mesh.cut("n1", "n2")).unwrap();
+    std::thread::sleep(Duration::from_secs(3));
+    for node in (0..GROUPS).map(|group| hosts[1].node(group)) {
+        assert!(node.leader_suspicions() > 0);
+        assert_eq!(node.core().vote(), vote);
+        assert!(node.core().leader().is_some(), "it has given its leader up");
+    }
+}
+
+#[simulated]
+fn the_pulses_end_after_the_last_copy_has_closed_and_resume_with_the_next() {
+    let hosts = start(1);
+    let verdicts = hosts[2].port.groups[0].pulses().verdicts();
+    until("pulses arrive", || !verdicts.borrow().is_empty());
+    close_and_compare(&hosts, 0);
+    until("they have ended", || verdicts.borrow().is_empty());
+    hosts[0].open(0, 0);
+    hosts[1].open(0, 1);
+    until("they arrive again", || !verdicts.borrow().is_empty());
 }
 
 #[simulated]

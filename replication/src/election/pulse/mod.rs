@@ -119,6 +119,13 @@ impl Pulses {
         self.suspected.subscribe()
     }
 
+    /// Waits until this node suspects the leader of `vote`.
+    pub(crate) async fn suspicion_of(&self, vote: &RaftVote) {
+        let mut suspicions = self.suspicions();
+        // This holds the sender, so the wait cannot fail.
+        let _ = suspicions.wait_for(|one| *one == Some(*vote)).await;
+    }
+
     /// How often this node has begun to suspect a leader.
     pub(crate) fn suspicions_begun(&self) -> u64 {
         self.suspicions_begun.load(Ordering::Relaxed)
