@@ -15,7 +15,8 @@
 //! | `settle` | on a group's leader: makes the members those of the catalog |
 //! | `folder` | the files |
 //! | `exchange` | tells the other nodes which databases shall be open |
-//! | `rounds` | follows the catalog, and scrubs the copies |
+//! | `rounds` | follows the catalog |
+//! | `scrub` | scrubs one copy after the other |
 //! | `visits` | repeats failed jobs, and opens closed copies that have work |
 //! | `shares` | keeps an overloaded database from taking all threads |
 //! | `leaders` | spreads the leaders |
@@ -33,6 +34,7 @@ mod open;
 mod prepare;
 mod rounds;
 mod run;
+mod scrub;
 mod settle;
 mod shares;
 mod switch;

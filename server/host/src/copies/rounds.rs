@@ -1,4 +1,4 @@
-//! The node's rounds: it follows the catalog, and scrubs its copies one at a time. While the
+//! The node's rounds: it follows the catalog, and runs the tasks that all copies share. While the
 //! catalog is empty, it only looks at one key each second.
 
 use std::collections::BTreeMap;
@@ -11,14 +11,10 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use tracing::warn;
 
-use super::copy::{Files, LocalCopy, Phase};
 use super::jobs::blocking;
 use super::{BRIEFLY, Copies, TICK};
 use crate::catalog::{Catalog, Entry, EntryRules, on_disk};
 use crate::process::huge_pages;
-
-/// How often a node looks for copies that are due for a scrub.
-const SCRUB_TICK: Duration = Duration::from_secs(5);
 
 impl Copies {
     /// The background task.
@@ -97,56 +93,6 @@ impl Copies {
         self.by_id.lock().retain(|id, copy| {
             Arc::strong_count(copy) > 1 || catalog.get(id).as_ref().is_some_and(is_here)
         });
-    }
-
-    /// Scrubs one copy at a time, so that all together read at the node's rate.
-    async fn keep_scrubbing(self: &Arc<Self>) {
-        let config = &self.default.config;
-        let pass_micros = u64::from(config.scrub_pass_s) * 1_000_000;
-        if config.scrub_mib_s == 0 {
-            return;
-        }
-        loop {
-            self.default.node.next_tick(SCRUB_TICK).await;
-            for copy in self.all() {
-                let is_due = {
-                    let facts = copy.facts.lock();
-                    facts.files == Files::Present
-                        && self.now_micros().abs_diff(facts.note.scrubbed_micros) > pass_micros
-                };
-                if is_due
-                    && self
-                        .entry_of(&copy)
-                        .is_some_and(|entry| entry.runs_on(&self.this.name))
-                {
-                    self.scrub(&copy).await;
-                    self.default.node.next_tick(TICK).await;
-                }
-            }
-        }
-    }
-
-    async fn scrub(self: &Arc<Self>, copy: &Arc<LocalCopy>) {
-        self.wish(copy, BRIEFLY);
-        let Phase::Open(open) = copy
-            .phase_within(BRIEFLY, |phase| matches!(phase, Phase::Open(_)))
-            .await
-        else {
-            return;
-        };
-        let engine = open.database.node.engine().clone();
-        let mut pass = tokio::task::spawn_blocking(move || engine.scrub_once());
-        loop {
-            let has_ended = tokio::time::timeout(TICK, &mut pass).await.is_ok();
-            if !copy.open().is_some_and(|now| Arc::ptr_eq(&now, &open)) {
-                return;
-            }
-            if has_ended {
-                copy.facts.lock().note.scrubbed_micros = self.now_micros();
-                return;
-            }
-            self.wish(copy, BRIEFLY);
-        }
     }
 
     /// Records this node's address in each entry that has another. The group's leader takes it
