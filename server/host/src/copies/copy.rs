@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::drops::Brake;
 use super::folder::{Folder, Note};
 use crate::catalog::{CopyReport, Entry, EntryRules, Stage, State, copy_state};
 use crate::database::Database;
@@ -26,6 +27,7 @@ pub(super) struct LocalCopy {
     /// Only the copy's task changes it.
     pub phase: watch::Sender<Phase>,
     pub facts: Mutex<Facts>,
+    pub brake: Brake,
 }
 
 /// What a request finds.
@@ -186,6 +188,7 @@ impl LocalCopy {
             group,
             phase: watch::Sender::new(Phase::Closed),
             facts: Mutex::default(),
+            brake: Brake::default(),
         }
     }
 

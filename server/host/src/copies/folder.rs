@@ -10,6 +10,7 @@
 //! | `ID/catalog-T` | nothing: this copy was made, or has served, while `default` was on the timeline T |
 //! | `ID/recovered` | an [order](crate::catalog::recovery) to adopt these files, until the next start |
 //! | `ID.damaged/`, `ID.damaged-2/`, ... | the files that refills have set aside; no node deletes them |
+//! | `ID.dropped/dropped-N` | as `ID/dropped-N`, if `ID/` has hung or failed at that drop |
 //! | `ID.deleted/` | the rest of an interrupted deletion |
 
 use std::path::{Path, PathBuf};
@@ -32,6 +33,7 @@ const DROPPED: &str = "dropped-";
 const INCARNATION: &str = "incarnation-";
 const SERVED: &str = "served-";
 const CATALOG: &str = "catalog-";
+const DROPS_BESIDE: &str = "dropped";
 const DELETED: &str = "deleted";
 /// The timeline of a catalog that has never gone back.
 const FIRST_TIMELINE: Timeline = Timeline(1);
@@ -94,7 +96,16 @@ impl Folder {
 
     /// The last drop that this copy has confirmed; 0 if none.
     pub fn confirmed_drops(&self) -> Result<u64, StorageError> {
-        Ok(self.highest_record(DROPPED)?.unwrap_or(0))
+        let inside = self.highest_record(DROPPED)?;
+        let beside = self.drops_beside().highest_record(DROPPED)?;
+        Ok(inside.max(beside).unwrap_or(0))
+    }
+
+    fn drops_beside(&self) -> Folder {
+        Folder {
+            disk: self.disk.clone(),
+            path: self.path.with_extension(DROPS_BESIDE),
+        }
     }
 
     /// What follows `prefix` in the names of the files.
@@ -157,6 +168,19 @@ impl Folder {
 
     /// After this, the copy does not run by a catalog that knows fewer drops.
     pub fn record_drop(&self, drops: u64) -> Result<(), StorageError> {
+        let recorded = self.record_drop_inside(drops);
+        recorded.or_else(|_| self.record_drop_beside(drops))
+    }
+
+    /// As [`Self::record_drop`], without touching the folder.
+    pub fn record_drop_beside(&self, drops: u64) -> Result<(), StorageError> {
+        let beside = self.drops_beside();
+        self.disk.create_dir_all(&beside.path)?;
+        beside.record_drop_inside(drops)?;
+        self.disk.sync_dir(self.parent())
+    }
+
+    fn record_drop_inside(&self, drops: u64) -> Result<(), StorageError> {
         if !self.disk.exists(&self.path)? {
             return Ok(());
         }
@@ -233,10 +257,12 @@ impl Folder {
             self.disk.rename(&self.path, &deleted)?;
         }
         self.remove(&deleted)?;
+        self.remove(&self.drops_beside().path)?;
         self.disk.sync_dir(self.parent())
     }
 
-    /// Removes a renamed folder. The process that renamed it may have died before its sync.
+    /// Removes a folder once the rename of the copy is durable. The process that renamed it may have
+    /// died before its sync.
     fn remove(&self, directory: &Path) -> Result<(), StorageError> {
         if !self.disk.exists(directory)? {
             return Ok(());
@@ -312,6 +338,23 @@ mod tests {
             std::fs::remove_file(folder.path.join(record)).unwrap();
         }
         assert_eq!([ORIGINAL, RESTORED].map(is_kept), [false, true]);
+    }
+
+    #[test]
+    fn a_drop_beside_the_folder_counts_until_the_deletion() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = folder_in(dir.path());
+        std::fs::create_dir_all(&folder.path).unwrap();
+        folder.record_drop(1).unwrap();
+        folder.record_drop_beside(2).unwrap();
+        assert_eq!(names_in(&folder.path), ["dropped-1"]);
+        assert_eq!(names_in(&folder.parent().join("id.dropped")), ["dropped-2"]);
+        assert_eq!(folder.confirmed_drops().unwrap(), 2);
+        folder.record_drop(3).unwrap();
+        assert_eq!(folder.confirmed_drops().unwrap(), 3);
+
+        folder.delete().unwrap();
+        assert!(names_in(folder.parent()).is_empty());
     }
 
     #[test]

@@ -15,7 +15,7 @@ use tracing::{Instrument, error_span, info, warn};
 use super::Copies;
 use super::copy::{Facts, Files, Job, LocalCopy, Phase};
 use super::folder::Note;
-use crate::catalog::{Entry, EntryRules, Holder, Stage, State};
+use crate::catalog::{Entry, State};
 use crate::config::overrides::CopyStep;
 
 /// The pause after a failed job doubles from the first to the longest.
@@ -23,8 +23,6 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(16);
 /// Work that takes longer lets the next begin.
 const LONGEST_TURN: Duration = Duration::from_secs(1);
-/// The space for the record of a drop, which must succeed on a full disk.
-const DROP_BYTES: u64 = 64 << 10;
 
 /// Why a job has failed.
 pub(super) type Problem = Box<dyn std::error::Error + Send + Sync>;
@@ -101,7 +99,12 @@ impl Copies {
             };
             let doing = doing.instrument(error_span!("copy", database = entry.name));
             let began = Instant::now();
-            let ended = AssertUnwindSafe(doing).catch_unwind().await;
+            let ended = tokio::select! {
+                biased;
+                ended = AssertUnwindSafe(doing).catch_unwind() => ended,
+                never = self.confirm_drops_if_hung(&copy).boxed() => match never {},
+            };
+            copy.brake.release();
             let ended = ended.unwrap_or_else(|_| Err("its task has panicked; see the log".into()));
             if ended.is_ok() || began.elapsed() > LONGEST_PAUSE {
                 copy.facts.lock().failures = 0;
@@ -175,40 +178,12 @@ impl Copies {
         Ok(())
     }
 
-    /// The copy has stopped, because jobs do not overlap. The record keeps it stopped after a
-    /// restart with an older catalog.
-    async fn confirm_drop(&self, copy: &LocalCopy, drops: u64) -> Result<(), Problem> {
-        let folder = copy.folder.clone();
-        let default = self.default.node.engine().clone();
-        blocking(move || {
-            default.keep_free(DROP_BYTES);
-            folder.record_drop(drops)
-        })
-        .await?;
-        self.passed(CopyStep::DropRecorded);
-
-        let confirm = |entry: &mut Entry| {
-            if let Some(holder) = entry.holder_mut(&self.this.name) {
-                holder.confirmed_drops = holder.confirmed_drops.max(drops);
-            }
-            // A holder that has not confirmed may still lead. The planner waits for its lease.
-            let may_run = |holder: &Holder| {
-                holder.stage() != Stage::Removed && holder.confirmed_drops < entry.drops
-            };
-            if !entry.holders.iter().any(may_run) {
-                entry.complete_drop(|_| true);
-            }
-        };
-        self.store.amend(&copy.id, confirm).await?;
-        self.passed(CopyStep::DropConfirmed);
-        Ok(())
-    }
-
     /// The holder goes last, so the catalog asks again after a crash.
     async fn delete(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Result<(), Problem> {
         let Some(entry) = self.confirmed(copy, Job::Delete).await? else {
             return Ok(());
         };
+        self.free_space_for_drop().await?;
         self.delete_files(copy, &entry).await?;
         copy.facts.lock().files = Files::Unknown;
         self.passed(CopyStep::Deleted);

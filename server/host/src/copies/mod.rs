@@ -10,6 +10,7 @@
 //! | `jobs` | the task that does those jobs, one after the other |
 //! | `prepare` | makes the directory of a new or lost copy, and records it in the catalog |
 //! | `adopt` | makes a recovered or restored folder the only copy of its database |
+//! | `drops` | confirms a drop, even if the files hang |
 //! | `give_up` | sets aside or deletes files, but never the last copy |
 //! | `open`, `run` | open a copy, run it, and close it |
 //! | `settle` | on a group's leader: makes the members those of the catalog |
@@ -23,6 +24,7 @@
 
 mod adopt;
 mod copy;
+mod drops;
 mod exchange;
 mod folder;
 mod forward;

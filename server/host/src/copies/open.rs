@@ -66,7 +66,7 @@ impl Copies {
             }
         };
         if copy.folder.confirmed_drops()? > entry.drops {
-            return Err("it was dropped, and this node's catalog does not know that; if the catalog was restored from a backup, remove the files `dropped-*` in its folder".into());
+            return Err("it was dropped, and this node's catalog does not know that; if the catalog was restored from a backup, remove the files `dropped-*` in its folder, and any folder `ID.dropped` beside it".into());
         }
 
         if engine.identity().advertise != self.this.advertise {
@@ -140,9 +140,11 @@ impl Copies {
         let launched = launch.start(&mut features, access_of).await;
         let launched = launched.map_err(|error| note_failed_launch(copy, error))?;
         let node = launched.database.node.clone();
+        copy.brake.attach(&node);
         set_quota(&node, entry);
 
         let running = self.start_features(launched, entry, features).await;
+        let running = copy.brake.check().and(running);
         if running.is_err() {
             node.shutdown(false).await?;
         }

@@ -146,7 +146,7 @@ impl Copies {
         let catalog = self.store.applied();
         for folder in names {
             if catalog
-                .get(&folder)
+                .get(folder.trim_end_matches(".dropped"))
                 .is_none_or(|entry| entry.holder(&self.this.name).is_none())
             {
                 warn!(

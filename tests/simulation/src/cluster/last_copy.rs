@@ -73,7 +73,7 @@ pub(super) fn before_loss(member: &Member, path: &Path) {
     let name = path.file_name().expect("it has a parent").to_string_lossy();
     match name.split_once('.') {
         None => check_copy(member, &name),
-        Some((_, "deleted")) => {}
+        Some((_, "deleted" | "dropped")) => {}
         Some(_) => trace::fail(format!(
             "{} deletes {name}, which it has set aside",
             member.name

@@ -192,7 +192,9 @@ pub(super) async fn report_catalog(member: &'static Member, default: Arc<Databas
 pub fn check_folders(member: &Member, disk: &SimDisk) {
     let catalog = catalog();
     for folder in disk.list_dir(&directory().join(FOLDER)).unwrap_or_default() {
-        let id = folder.trim_end_matches(".deleted");
+        let id = folder
+            .trim_end_matches(".deleted")
+            .trim_end_matches(".dropped");
         if folder.contains(".damaged") || cluster().register.lock().inherited.contains(id) {
             continue;
         }

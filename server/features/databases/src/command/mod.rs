@@ -14,7 +14,7 @@ use calamus_commands::{question, table};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
 use calamus_proto::v1::{
-    ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo, EtcdRoutes,
+    ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo, DatabaseState, EtcdRoutes,
 };
 use calamus_proto::{DEFAULT_DATABASE, is_database_id};
 use clap::{Args, Subcommand, value_parser};
@@ -233,7 +233,31 @@ async fn drop_database(target: &Target, keep: Option<Duration>, is_confirmed: bo
             return Err(Failure::new(job.what, "the answer was not `y`", ""));
         }
     }
-    job.report(client.drop_database(&info.id, keep).await, show::summary)
+    let dropped = client.drop_database(&info.id, keep).await;
+    let Err(failure) = job.report(dropped, show::summary) else {
+        return Ok(Exit::Done);
+    };
+    match way_past_silent_holders(&client, &info.id).await {
+        Some(next) => Err(failure.with_next(next)),
+        None => Err(failure),
+    }
+}
+
+/// The advice for a drop that waits for whole nodes. Those may be cut off, and still commit.
+async fn way_past_silent_holders(client: &Client, id: &str) -> Option<String> {
+    let asked = tokio::time::timeout(NOTICE_DELAY, client.database_info(id)).await;
+    let info = asked.ok()?.ok()?;
+    let silent = info.copies.iter().filter(|copy| !copy.is_reachable);
+    let silent: Vec<_> = silent.map(|copy| copy.node.as_str()).collect();
+    if info.state() != DatabaseState::Dropping || silent.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "the name stays taken without an answer from {}; start those nodes, or stop them for good \
+         and run `calamus cluster remove NAME --force {}`",
+        silent.join(", "),
+        client.topology().cluster_id
+    ))
 }
 
 async fn undrop(target: &Target, new_name: Option<&str>) -> Outcome {
