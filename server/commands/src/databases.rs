@@ -161,6 +161,7 @@ pub fn as_json(info: &DatabaseInfo) -> Value {
         "wanted_copies": info.wanted_copies,
         "copies": info.copies.iter().map(copy).collect::<Vec<_>>(),
         "leader": non_empty(&info.leader),
+        "access_control": info.access_control,
         "bytes": info.bytes,
         "max_bytes": non_zero(quota.max_bytes),
         "max_writes_per_second": non_zero(quota.max_writes_per_second),

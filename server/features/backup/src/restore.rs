@@ -65,6 +65,15 @@ pub struct RestoreArgs {
         conflicts_with = "from"
     )]
     target: Option<String>,
+    /// With --as: the first user, instead of the caller. A named database's backup that has access
+    /// control keeps its users, and gets no further one.
+    #[arg(
+        long,
+        value_name = "USER",
+        requires = "new_name",
+        conflicts_with = "from"
+    )]
+    admin: Option<String>,
     /// Restore only up to this transaction.
     #[arg(long, value_name = "N", conflicts_with = "to_time")]
     to_txn: Option<u64>,
@@ -128,6 +137,7 @@ async fn into_cluster(args: &RestoreArgs, name: &str, target: &str) -> Result<Ex
     let mut request = CreateDatabaseRequest::default();
     request.name = name.to_owned();
     request.source = Some(source);
+    request.admin = args.admin.clone().unwrap_or_default();
 
     // `--database` names the backups, while the call goes to the catalog.
     args.credentials.apply()?;
@@ -154,7 +164,12 @@ async fn into_cluster(args: &RestoreArgs, name: &str, target: &str) -> Result<Ex
             "cluster_id": created.cluster_id,
         }))
     } else {
-        format!("restored {original} as {name}; use it with --database {name}\n")
+        let mut text = format!("restored {original} as {name}; use it with --database {name}\n");
+        if original != DEFAULT_DATABASE && created.access_control == Some(true) {
+            text += "note: if the backup had access control, only its users have rights here; a \
+                     node's certificate can add one\n";
+        }
+        text
     };
     print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
 }

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use calamus_host::catalog::{AT_ONCE, CopyReport, Entry, Holder, Stage, State, copy_state};
+use calamus_host::catalog::{
+    AT_ONCE, CopyReport, Entry, EntryRules, Holder, Stage, State, copy_state,
+};
 use calamus_host::database::{Database, NamedDatabases};
 use calamus_proto::copies::v1::ExchangeRequest;
 use calamus_proto::v1::{DatabaseCopy, DatabaseInfo, Member};
@@ -70,6 +72,7 @@ impl Survey {
 
     pub fn describe(&self, entry: &Entry) -> DatabaseInfo {
         let mut info = without_copies(entry);
+        info.access_control = self.access_control(entry);
         for holder in &entry.holders {
             if holder.stage() == Stage::Removed {
                 continue;
@@ -91,6 +94,24 @@ impl Survey {
             info.copies.push(copy);
         }
         info
+    }
+
+    /// Whether a database checks its callers. Without a leader, one copy's word shows that it does,
+    /// but only a majority shows that it does not, because a copy may lag.
+    pub fn access_control(&self, entry: &Entry) -> Option<bool> {
+        let report_of = |holder: &Holder| self.reports.get(&holder.node)?.get(&entry.id);
+        let mut words = Vec::new();
+        for report in entry.wanted().filter_map(report_of) {
+            if report.leads && report.access_control.is_some() {
+                return report.access_control;
+            }
+            words.extend(report.access_control);
+        }
+        if words.contains(&true) {
+            return Some(true);
+        }
+        let is_majority = words.len() > entry.wanted().count() / 2;
+        is_majority.then_some(false)
     }
 
     fn copy_of(&self, holder: &Holder) -> DatabaseCopy {

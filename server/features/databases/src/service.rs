@@ -11,14 +11,16 @@ use calamus_host::catalog::{
     Catalog, Change, Entry, EntryRules, State, begin_incarnation, loses_claim,
 };
 use calamus_host::database::{Database, NamedDatabases};
+use calamus_host::places::folders;
 use calamus_host::service::{Reply, reply};
 use calamus_host::version::Upkeep;
+use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::copies::v1::ExchangeRequest;
 use calamus_proto::v1::databases_server::Databases;
 use calamus_proto::v1::{
-    ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo, DropDatabaseRequest,
-    ListDatabasesRequest, ListDatabasesResponse, MoveDatabaseRequest, Privilege,
-    UndropDatabaseRequest,
+    ConfigureDatabaseRequest, CreateDatabaseRequest, DatabaseInfo, DatabaseSource,
+    DropDatabaseRequest, ListDatabasesRequest, ListDatabasesResponse, MoveDatabaseRequest,
+    Privilege, UndropDatabaseRequest,
 };
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::version::{self, Capability};
@@ -80,7 +82,7 @@ impl DatabasesService {
         let caller = Caller::of(&request);
         let mut request = self.permit(request).await?;
         if let Some(source) = &request.source {
-            // The first user of the new database can read all that was backed up.
+            // If the backup gets a first user, that one can read all of it.
             caller.require(|rights| rights.has(Privilege::Backup))?;
             self.check_target(&source.target)?;
         }
@@ -89,6 +91,9 @@ impl DatabasesService {
         }
         let mut draft = rules::draft(&request)?;
         draft.first_policy = first_policy(&self.database.access, &caller, &request.admin)?.into();
+        if let Some(source) = &mut draft.source {
+            draft.needs_own_users = self.is_kept_from(&caller, source).await?;
+        }
 
         let node = &self.database.node;
         Upkeep::Default(node).refresh().await;
@@ -189,6 +194,34 @@ impl DatabasesService {
             Ok(_) => Ok(()),
             Err(error) => Err(TxnError::invalid(reason::NO_SUCH_TARGET, error.to_string())),
         }
+    }
+
+    /// Whether the data of `source` may be only for its own users by now. It resolves the source, so
+    /// that the restore reads the database that was judged.
+    async fn is_kept_from(
+        &self,
+        caller: &Caller,
+        source: &mut DatabaseSource,
+    ) -> Result<bool, TxnError> {
+        let access = &self.database.access;
+        if source.database == DEFAULT_DATABASE || caller.is_node() || access.allows_plain() {
+            return Ok(false);
+        }
+        let named = self.named()?;
+        let catalog = named.store().current().await?;
+        if let Ok(folder) = rules::folder_of(&catalog, &source.database) {
+            source.database = folder;
+        }
+        if let Some((_, id)) = folders::parse(&source.database)
+            && let Some(entry) = catalog.get(id)
+        {
+            let survey = self.ask_about(&*named, &[&**entry]).await;
+            if let Some(is_on) = survey.access_control(entry) {
+                return Ok(is_on);
+            }
+        }
+        let policy = access.policy()?;
+        Ok(access.is_on(&policy))
     }
 
     fn now(&self) -> u64 {

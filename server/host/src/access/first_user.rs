@@ -3,6 +3,11 @@
 //!
 //! Only the caller's own verifier is copied. Whoever holds a verifier can guess its password at
 //! leisure, and the admin of a database gets all of its verifiers with a backup.
+//!
+//! A restore needs rights only in `default`, and those must not reach another database's data. So
+//! the backup of a named database gets no first user if it has access control. If it has none, but
+//! its database has by now, the creation fails. The entry keeps its source until it is ready, so the
+//! same decision follows each crash, before any client is served.
 
 use calamus_proto::v1::{Consistency, UserChange};
 use calamus_replication::Node;
@@ -69,6 +74,14 @@ pub async fn install(node: &Node, first_policy: &[u8]) -> Result<(), TxnError> {
             return Ok(());
         }
     }
+}
+
+/// Whether a restored database has brought its own access control.
+///
+/// # Errors
+/// If the policy cannot be read.
+pub async fn has_own_users(node: &Node) -> Result<bool, TxnError> {
+    Ok(newest_policy(node).await?.guards_foreign_api())
 }
 
 async fn newest_policy(node: &Node) -> Result<Policy, TxnError> {

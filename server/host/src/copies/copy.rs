@@ -234,6 +234,19 @@ impl LocalCopy {
         (state.to_owned(), 0)
     }
 
+    /// Notes whether the database checks its callers, once `open` has caught up.
+    pub fn note_access_control(&self, open: &Open) {
+        if !*open.is_ready.borrow() {
+            return;
+        }
+        let access = &open.database.access;
+        if access.allows_plain() {
+            self.facts.lock().note.access_control = Some(false);
+        } else if let Ok(policy) = access.policy() {
+            self.facts.lock().note.access_control = Some(access.is_on(&policy));
+        }
+    }
+
     pub fn report(&self) -> CopyReport {
         let mut report = CopyReport {
             id: self.id.clone(),
@@ -245,6 +258,7 @@ impl LocalCopy {
         match phase {
             Phase::Open(open) => {
                 report.is_open = true;
+                self.note_access_control(&open);
                 report.leads = open.database.node.leads();
                 report.bytes = open.database.node.engine().used_bytes();
             }
@@ -252,6 +266,7 @@ impl LocalCopy {
             Phase::Opening | Phase::Closing => report.is_open = true,
             Phase::Closed => {}
         }
+        report.access_control = self.facts.lock().note.access_control;
         report
     }
 }

@@ -51,6 +51,8 @@ pub(super) struct Note {
     pub schedules: String,
     /// The members that lacked entries when this copy last led.
     pub lagging: Vec<String>,
+    /// Whether the database checked its callers when this copy was last current.
+    pub access_control: Option<bool>,
     /// For the metrics, because a database closes also while its backups fail.
     pub backups: Vec<BackupState>,
 }
@@ -338,6 +340,13 @@ mod tests {
             std::fs::remove_file(folder.path.join(record)).unwrap();
         }
         assert_eq!([ORIGINAL, RESTORED].map(is_kept), [false, true]);
+    }
+
+    #[test]
+    fn an_earlier_note_leaves_access_control_unknown() {
+        let read = |text| serde_json::from_str::<Note>(text).unwrap().access_control;
+        assert_eq!(read(r#"{"bytes":8192}"#), None);
+        assert_eq!(read(r#"{"access_control":true}"#), Some(true));
     }
 
     #[test]

@@ -53,6 +53,9 @@ impl Copies {
         let ended = serving.catch_unwind().await;
         let ended =
             ended.unwrap_or_else(|_| Err("one of its tasks has panicked; see the log".into()));
+        if ended.is_ok() {
+            copy.note_access_control(&running.open);
+        }
         join_all(running.last_work).await;
         let database = &running.open.database;
         if self.stop.borrow().is_some_and(|stop| stop.hand_over) {
@@ -160,6 +163,7 @@ impl Copies {
         let mut has_served = false;
         let mut written = copy.facts.lock().note.clone();
         loop {
+            copy.note_access_control(open);
             let Some(entry) = self.entry_of(copy) else {
                 return;
             };
@@ -198,8 +202,9 @@ impl Copies {
                 record_service(copy, entry.drops, self.catalog_timeline()).await;
                 continue;
             }
-            let is_outdated =
-                written.due_micros != 0 || written.scrubbed_micros != note.scrubbed_micros;
+            let is_outdated = written.due_micros != 0
+                || written.scrubbed_micros != note.scrubbed_micros
+                || written.access_control != note.access_control;
             if is_outdated && *open.is_ready.borrow() {
                 written = note;
                 write_note(copy).await;

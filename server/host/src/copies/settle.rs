@@ -7,6 +7,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::{AddRequest, Aim, Consistency, Member, RemoveRequest, TransferRequest};
 use calamus_replication::Node;
 use rand::seq::IteratorRandom;
@@ -75,6 +76,7 @@ fn report(entry: &mut Entry, seen: &Entry) {
     entry.is_settled = true;
     entry.first_policy.clear();
     entry.source = None;
+    entry.needs_own_users = false;
 }
 
 impl Copies {
@@ -126,10 +128,27 @@ impl Copies {
             .is_some_and(|entry| entry.state() == State::Creating)
         {
             node.begin_named_database().await?;
-            first_user::install(node, &entry.first_policy).await?;
+            self.give_users(node, entry).await?;
             self.passed(CopyStep::Begun);
         }
         Ok(())
+    }
+
+    /// [`first_user`] argues these rules.
+    async fn give_users(&self, node: &Node, entry: &Entry) -> Result<(), Problem> {
+        let source = entry.source.as_ref();
+        let is_of_named = source.is_some_and(|source| source.database != DEFAULT_DATABASE);
+        if is_of_named && first_user::has_own_users(node).await? {
+            return Ok(());
+        }
+        if entry.needs_own_users {
+            let why = "this backup has no access control, and its database may have it by now; \
+                       restore a later time, or repeat this with a node's certificate and --admin USER";
+            let fail = |entry: &mut Entry| entry.fail(why.to_owned(), self.now_micros());
+            self.store.amend(&entry.id, fail).await?;
+            return Err(why.into());
+        }
+        Ok(first_user::install(node, &entry.first_policy).await?)
     }
 
     async fn advance(&self, node: &Node, applied: &Entry) -> Result<(), Problem> {

@@ -28,6 +28,9 @@ pub fn details(info: &DatabaseInfo) -> String {
     let ports: Vec<_> = routes.ports.iter().map(u32::to_string).collect();
     let pinned = if info.is_pinned { ", pinned" } else { "" };
     let kept_until = non_zero(info.delete_at_micros).map(moment);
+    let access_control = info
+        .access_control
+        .map(|is_on| if is_on { "on" } else { "off" });
     let mut facts = vec![
         ("database", info.name.clone()),
         ("id", info.id.clone()),
@@ -39,6 +42,7 @@ pub fn details(info: &DatabaseInfo) -> String {
         ("copies", format!("{}{pinned}", info.wanted_copies)),
         ("nodes", nodes(info)),
         ("leader", or_dash(non_empty(&info.leader))),
+        ("access control", or_dash(access_control)),
         ("size", table::bytes(info.bytes)),
         ("max size", or_dash(max_bytes)),
         ("max writes", or_dash(non_zero(quota.max_writes_per_second))),

@@ -108,7 +108,7 @@ fn check_room(catalog: &Catalog) -> Result<(), TxnError> {
 
 /// The folder of a database's backups. A name that the catalog cannot resolve stays, and the restore
 /// looks it up in the target.
-fn folder_of(catalog: &Catalog, database: &str) -> Result<String, TxnError> {
+pub fn folder_of(catalog: &Catalog, database: &str) -> Result<String, TxnError> {
     let was_ready = |entry: &Entry| entry.state() == State::Ready || entry.drops > 0;
     match find(catalog, database) {
         Ok(entry) if was_ready(entry) => Ok(entry.backup_folder()),

@@ -19,7 +19,7 @@ use calamus_proto::v1::{
 use calamus_proto::{DEFAULT_DATABASE, is_database_id};
 use calamus_replication::error::{TxnError, reason};
 
-pub use self::create::{create, draft};
+pub use self::create::{create, draft, folder_of};
 use crate::nodes::{Nodes, new_holder};
 
 pub const DEFAULT_KEEP_SECONDS: u64 = 24 * 3600;
