@@ -442,11 +442,7 @@ impl State {
             Who::Replica(_) => return Err(only_follows()),
             _ if self.access.ports.hides_etcd => return Ok(Some((&UNKNOWN.0, &UNKNOWN.1))),
             Who::Anonymous if self.may_be_anonymous(policy) => return Ok(None),
-            Who::Anonymous => {
-                let text = "this call needs a certificate or a token: pass --certs with a user's \
-                     directory, or --user";
-                return Err(TxnError::invalid(reason::NOT_SIGNED_IN, text));
-            }
+            Who::Anonymous => return Err(not_signed_in()),
             Who::Certificate(_) if !self.access.is_on(policy) => return Ok(None),
             Who::Certificate(name) => policy.user(name).ok_or_else(|| unknown_user(name))?,
             Who::Token(token) => policy.holder_of(token).ok_or_else(bad_token)?,
@@ -478,6 +474,12 @@ impl State {
             reason,
         });
     }
+}
+
+pub(crate) fn not_signed_in() -> TxnError {
+    let text =
+        "this call needs a certificate or a token: pass --certs with a user's directory, or --user";
+    TxnError::invalid(reason::NOT_SIGNED_IN, text)
 }
 
 fn unknown_user(name: &str) -> TxnError {

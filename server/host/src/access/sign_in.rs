@@ -10,12 +10,15 @@ use calamus_disk::ids::ClusterId;
 use calamus_proto::v1::{SignInRequest, SignInResponse};
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::leader::merger::WallClock;
+use hyper::HeaderMap;
 use parking_lot::Mutex;
 
 use super::Access;
+use super::caller::foreign_token_of;
 use super::hashers::{Hashers, Issued, Turn};
 use super::password::{Claims, PASSWORD_BYTES, Verifier};
 use super::policy::Policy;
+use super::proof::Proof;
 use super::throttle::{Attempt, Throttle};
 
 /// The most checked tokens that are remembered. A check costs as much as a put.
@@ -264,6 +267,24 @@ impl Access {
                 (Verifier::of(&password), foreign_hash(&password))
             })
             .await
+    }
+
+    /// Whether a caller without a certificate has signed in here, or does not need to. A token's
+    /// expiry does not count, because a foreign API may prolong it.
+    pub(crate) fn knows(&self, proof: &Proof, headers: &HeaderMap) -> bool {
+        let Ok(policy) = self.policy() else {
+            return false;
+        };
+        if matches!(proof, Proof::Client { .. }) && !policy.guards_foreign_api() {
+            return true;
+        }
+        let Some(given) = foreign_token_of(headers) else {
+            return false;
+        };
+        // A scheme in another case is still there.
+        let text = given.rsplit(|byte| *byte == b' ').next().unwrap_or(given);
+        let token = self.token(&[b"Bearer ", text].concat());
+        token.is_ok_and(|token| policy.holder_of(&token).is_some())
     }
 
     /// Checks the signature in the value of an `authorization` header. The caller checks the expiry

@@ -7,7 +7,7 @@ use calamus_engine::replica::NodeIdentity;
 use calamus_replication::error::TxnError;
 use calamus_replication::groups::Group;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::drops::Brake;
@@ -118,6 +118,8 @@ pub(super) struct Facts {
     pub last_visit: Option<(Instant, Arc<Entry>)>,
     /// The visits in a row after which its members were still not in order.
     pub futile_visits: u32,
+    /// Dropping it frees the permit of its [trial](super::strangers).
+    pub trial: Option<oneshot::Sender<()>>,
 }
 
 impl Facts {

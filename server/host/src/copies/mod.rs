@@ -5,6 +5,7 @@
 //! | file | job |
 //! | --- | --- |
 //! | `switch`, `forward` | give each request to its database, here or on another node |
+//! | `strangers` | keeps callers who have not signed in from opening databases |
 //! | `incarnations` | keeps an old catalog from serving a name or a route that has moved |
 //! | `copy` | the state of one copy, and the next job for it |
 //! | `jobs` | the task that does those jobs, one after the other |
@@ -39,6 +40,7 @@ mod run;
 mod scrub;
 mod settle;
 mod shares;
+mod strangers;
 mod switch;
 mod visits;
 
@@ -96,6 +98,7 @@ pub(crate) struct Copies {
     has_entries: AtomicBool,
     /// One permit for each copy that may be open.
     places: Semaphore,
+    trials: Arc<Semaphore>,
     openings: Turns,
     inspections: Turns,
     chores: Turns,
@@ -127,6 +130,7 @@ impl Copies {
             awake: Awake::default(),
             has_entries: AtomicBool::new(false),
             places: Semaphore::new(default.config.databases.open_databases as usize),
+            trials: strangers::trials_for(default.config.databases.open_databases),
             openings: Turns::new(8),
             inspections: Turns::new(2),
             chores: Turns::new(4),

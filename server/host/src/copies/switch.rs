@@ -8,6 +8,7 @@
 //!
 //! A request that has chosen a database never reaches another. Clients choose by name. The copies
 //! of one database choose by id, and their calls open nothing, or no database would ever close.
+//! `strangers` says which clients open one.
 //!
 //! The applied catalog decides, and it may be old. `incarnations` argues why that is safe.
 
@@ -30,9 +31,10 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::Copies;
-use super::copy::{Open, Phase};
+use super::copy::{LocalCopy, Open, Phase};
 use super::folder::Folder;
 use super::incarnations::{database_of, group_id};
+use super::strangers::Credit;
 use crate::access::Caller;
 use crate::access::caller::Who;
 use crate::access::proof::Proof;
@@ -62,6 +64,8 @@ pub(crate) struct Switch {
 }
 
 struct Rules {
+    /// It answers the requests that need nothing of their closed database.
+    root: Stack,
     /// `default`, unless this is the replica of another database.
     root_name: String,
     root_cluster: String,
@@ -80,6 +84,7 @@ impl Switch {
     pub fn new(root: Stack, copies: Option<Arc<Copies>>) -> Switch {
         let followed = root.database.config.replica.replica_database.as_deref();
         let rules = Rules {
+            root: root.clone(),
             root_name: followed.unwrap_or(DEFAULT_DATABASE).to_owned(),
             root_cluster: root
                 .database
@@ -119,7 +124,7 @@ impl Service<Request<Body>> for Switch {
             content_type.is_some_and(|given| given.as_bytes().starts_with(b"application/grpc"));
         let answer = async move {
             let copies = rules.copies.as_ref().ok_or_else(|| rules.only_root())?;
-            copies.answer(choice?, request).await
+            copies.answer(choice?, request, &rules.root).await
         };
         let response =
             answer.map(move |answer| Ok(answer.unwrap_or_else(|error| refusal(&error, is_call))));
@@ -201,7 +206,12 @@ impl Rules {
 }
 
 impl Copies {
-    async fn answer(self: &Arc<Self>, choice: Choice, request: Request<Body>) -> Answer {
+    async fn answer(
+        self: &Arc<Self>,
+        choice: Choice,
+        request: Request<Body>,
+        root: &Stack,
+    ) -> Answer {
         let connection = origin_of(&request).0.clone();
         let origin = connection.origin.get().expect("the handshake is over");
         let _in_flight = InFlight::begin(&connection);
@@ -229,7 +239,26 @@ impl Copies {
             return Ok(hand_to(&open, origin, request).await);
         }
 
-        let open = match (self.open_for_client(&entry).await, &choice) {
+        let credit = self.credit_of(&origin.proof, &request);
+        let copy = self.copy_for_clients(&entry);
+        if let Ok(copy) = &copy {
+            match credit {
+                Credit::Trusted => self.wish(copy, self.idle_time()),
+                Credit::Unchecked => {
+                    self.begin_trial(copy, &origin.proof, request.headers())
+                        .await?
+                }
+                Credit::Nothing if has_opened_or_failed(&copy.phase.borrow()) => {}
+                Credit::Nothing => {
+                    return self.answer_stranger(&entry, origin, request, root).await;
+                }
+            }
+        }
+        let opened = match &copy {
+            Ok(copy) => wait_until_open(copy, &entry).await,
+            Err(error) => Err(error.clone()),
+        };
+        let open = match (opened, &choice) {
             (Ok(open), _) => open,
             (Err(error), Choice::Client(lookup))
                 if !origin.entrance.is_forwarded && !self.is_stopping() =>
@@ -245,13 +274,30 @@ impl Copies {
             }
         }
 
-        // It needs no identity, so it must not hold a place for ever.
-        if request.uri().path().starts_with("/grpc.health.") {
+        let is_known = credit == Credit::Trusted
+            || self.keep_open_if_known(&copy?, &open, &origin.proof, request.headers());
+        // A health check needs no identity, so it must not hold a place for ever.
+        if !is_known || request.uri().path().starts_with("/grpc.health.") {
             return Ok(hand_to(&open, origin, request).await);
         }
         let call = open.calls.clone();
         let response = hand_to(&open, origin, request).await;
         Ok(response.map(|body| body.holding(call)))
+    }
+
+    /// Answers a caller without credentials while its database is closed.
+    async fn answer_stranger(
+        &self,
+        entry: &Entry,
+        origin: &Origin,
+        request: Request<Body>,
+        root: &Stack,
+    ) -> Answer {
+        if !self.needs_no_database(origin, request.uri().path()) {
+            return Err(self.refuse_stranger(entry, origin, request.uri().path()));
+        }
+        let Ok(response) = root.clone().call(request).await;
+        Ok(response)
     }
 
     /// A caller whom no database would let in opens none, and learns no name.
@@ -272,37 +318,14 @@ impl Copies {
         }
     }
 
-    async fn open_for_client(self: &Arc<Self>, entry: &Entry) -> Result<Arc<Open>, TxnError> {
+    fn copy_for_clients(&self, entry: &Entry) -> Result<Arc<LocalCopy>, TxnError> {
         if self.is_stopping() {
             return Err(shutting_down());
         }
         if !entry.runs_on(&self.this.name) {
             return Err(not_open(&entry.name));
         }
-        let copy = self.copy_of(entry);
-        self.wish(&copy, self.idle_time());
-        let is_final = |phase: &Phase| matches!(phase, Phase::Open(_) | Phase::Failed(_));
-        let open = match copy.phase_within(OPEN_LIMIT, is_final).await {
-            Phase::Open(open) => open,
-            Phase::Failed(error) => return Err(error),
-            Phase::Closed | Phase::Opening | Phase::Closing => return Err(not_open(&entry.name)),
-        };
-        // The call has waited, and `entry` may list a claim that this incarnation lacks.
-        if open.incarnation > entry.incarnation {
-            return Err(not_open(&entry.name));
-        }
-        if !*open.is_ready.borrow() {
-            let mut readiness = open.is_ready.subscribe();
-            let ready = readiness.wait_for(|is_ready| *is_ready);
-            let is_ready = tokio::time::timeout_at(open.since + LEADER_LIMIT, ready)
-                .await
-                .is_ok();
-            // A copy that still joins has no data to show.
-            if !is_ready && open.database.node.own_entry().is_none() {
-                return Err(not_open(&entry.name));
-            }
-        }
-        Ok(open)
+        Ok(self.copy_of(entry))
     }
 
     async fn answer_raft(
@@ -349,6 +372,34 @@ impl Copies {
         }
         Ok(closed.answer_closed(request).await.map(ResponseBody::from))
     }
+}
+
+fn has_opened_or_failed(phase: &Phase) -> bool {
+    matches!(phase, Phase::Open(_) | Phase::Failed(_))
+}
+
+async fn wait_until_open(copy: &LocalCopy, entry: &Entry) -> Result<Arc<Open>, TxnError> {
+    let open = match copy.phase_within(OPEN_LIMIT, has_opened_or_failed).await {
+        Phase::Open(open) => open,
+        Phase::Failed(error) => return Err(error),
+        Phase::Closed | Phase::Opening | Phase::Closing => return Err(not_open(&entry.name)),
+    };
+    // The call has waited, and `entry` may list a claim that this incarnation lacks.
+    if open.incarnation > entry.incarnation {
+        return Err(not_open(&entry.name));
+    }
+    if !*open.is_ready.borrow() {
+        let mut readiness = open.is_ready.subscribe();
+        let ready = readiness.wait_for(|is_ready| *is_ready);
+        let is_ready = tokio::time::timeout_at(open.since + LEADER_LIMIT, ready)
+            .await
+            .is_ok();
+        // A copy that still joins has no data to show.
+        if !is_ready && open.database.node.own_entry().is_none() {
+            return Err(not_open(&entry.name));
+        }
+    }
+    Ok(open)
 }
 
 /// Whether this is the first request of its connection that asks for the nodes of a database.
