@@ -16,6 +16,7 @@
 //! | [`offline`] | the commands that read a directory: `check`, `journal`, `page`, `salvage` |
 //! | [`databases`] | the list of named databases, as three commands show it |
 //! | [`replicas`] | the tree of replicas, as two commands show it |
+//! | [`unguarded`] | the warning about databases without access control |
 //! | [`session`] | runs the transaction of a command at most once |
 //! | [`data`] | the flags, the client and the failures of a command that reads or writes data |
 //! | [`kept`] | the connection that a shell keeps between its commands |
@@ -55,5 +56,6 @@ pub mod session;
 pub mod shell;
 pub mod spreadsheet;
 pub mod table;
+pub mod unguarded;
 pub mod unreachable;
 pub mod words;

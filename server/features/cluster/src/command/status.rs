@@ -8,11 +8,12 @@ use calamus_commands::credentials::{CHECK_CREDENTIALS, user_peers};
 use calamus_commands::databases::as_table;
 use calamus_commands::replicas::Tree;
 use calamus_commands::table::role_word;
+use calamus_commands::unguarded;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::{self, clock};
 use calamus_proto::v1::{
-    Aim, BackupCare, DescribeVersionResponse, NodeStatus, Position, Quorum, Role, ScheduledBackup,
-    Security, StatusResponse, security,
+    Aim, BackupCare, DatabaseInfo, DescribeVersionResponse, NodeStatus, Position, Quorum, Role,
+    ScheduledBackup, Security, StatusResponse, security,
 };
 use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
 use serde_json::{Value, json};
@@ -269,6 +270,9 @@ fn show(
     text += &versions.map(version::to_line).unwrap_or_default();
     text += &clock_lines(&members);
     text += &security_lines(&members);
+    if let Some(Ok(all)) = listed {
+        text += &unguarded_lines(&members, all);
+    }
     text += &backup_lines(&found, &asked);
     text += &listed.map(databases::to_lines).unwrap_or_default();
     print(if wide { text } else { rows::fold(&text) }, Exit::Done)
@@ -324,6 +328,16 @@ fn clock_lines(members: &[NodeStatus]) -> String {
         ))
     };
     members.iter().filter_map(line).collect()
+}
+
+/// The named databases that lack the access control of `default`.
+fn unguarded_lines(members: &[NodeStatus], all: &[DatabaseInfo]) -> String {
+    let mut reported = members.iter().filter_map(|node| node.security.as_ref());
+    if !reported.any(|one| one.access_control) {
+        return String::new();
+    }
+    let warnings = unguarded::warnings(all).into_iter();
+    warnings.map(|warning| warning + "\n").collect()
 }
 
 /// The state of access control if any node has TLS, and a line for each open port and each expiring

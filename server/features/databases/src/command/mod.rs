@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use calamus_client::{Client, Options, ReadError, TxnError};
 use calamus_commands::common::{ClientArgs, block_on, print, waits_for};
-use calamus_commands::credentials::{CredentialFlags, act_as, database_name, user_peers};
+use calamus_commands::credentials::{CredentialFlags, act_as, database_name, user_peers, warn};
 use calamus_commands::databases::{as_json, as_table};
-use calamus_commands::{question, table};
+use calamus_commands::{question, table, unguarded};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
 use calamus_proto::v1::{
@@ -201,6 +201,7 @@ async fn list(args: &ClientArgs, name: Option<&str>) -> Outcome {
         }
     }
 
+    warn_of_unguarded(&client, &databases).await;
     let text = if args.json {
         let all: Vec<_> = databases.iter().map(as_json).collect();
         format!("{}\n", json!({ "databases": all }))
@@ -264,7 +265,24 @@ async fn undrop(target: &Target, new_name: Option<&str>) -> Outcome {
     let job = Job::new(&target.client, "bring back", &target.name);
     let client = job.connect().await?;
     let returned = client.undrop_database(&target.name, new_name).await;
+    if let Ok(info) = &returned {
+        warn_of_unguarded(&client, std::slice::from_ref(info)).await;
+    }
     job.report(returned, show::summary)
+}
+
+/// It is silent while `default` has no access control either.
+async fn warn_of_unguarded(client: &Client, databases: &[DatabaseInfo]) {
+    let warnings = unguarded::warnings(databases);
+    if warnings.is_empty() || !user_peers().credentials().dialer().is_secure() {
+        return;
+    }
+    let caller = client.cluster().who_am_i().await;
+    if caller.is_ok_and(|caller| caller.enabled) {
+        for warning in warnings {
+            warn(&warning);
+        }
+    }
 }
 
 async fn move_database(target: &Target, nodes: &[String]) -> Outcome {

@@ -1,9 +1,10 @@
 //! `calamus auth`, `calamus user` and `calamus role`: access control.
 
+mod enable;
 mod role;
 mod user;
 
-use calamus_client::{Client, Options, Outcome, ReadError};
+use calamus_client::{Client, Cluster, Options, Outcome, ReadError};
 use calamus_commands::credentials::{act_as, user_peers};
 use calamus_proto::v1::auth_client::AuthClient;
 use calamus_proto::v1::change_access_request::Change;
@@ -11,7 +12,7 @@ use calamus_proto::v1::{
     DisableAccess, ListAccessResponse, NewPassword, SignInRequest, UserChange,
 };
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde_json::{Value, json};
 
 pub use self::role::{RoleArgs, run as run_role};
 pub use self::user::{UserArgs, run as run_user};
@@ -33,10 +34,15 @@ pub struct AuthArgs {
 #[derive(Debug, Subcommand)]
 enum AuthCommand {
     /// Turns access control on, and makes its first admin. From then on, only users have rights.
+    ///
+    /// Each database has its own users. The command names the databases that stay open.
     Enable {
         /// The first admin. By default, the name in your certificate.
         #[arg(default_value = "", hide_default_value = true)]
         name: String,
+        /// Also turn it on, with the same admin, in each named database that does not have it.
+        #[arg(long)]
+        all_databases: bool,
         #[command(flatten)]
         password: NewPasswordFlags,
         #[command(flatten)]
@@ -59,6 +65,7 @@ pub fn run(args: AuthArgs) -> Result<Exit, Failure> {
     match args.command {
         AuthCommand::Enable {
             name,
+            all_databases,
             password,
             client,
         } => {
@@ -67,7 +74,7 @@ pub fn run(args: AuthArgs) -> Result<Exit, Failure> {
                 password: new_password(&password)?,
                 ..UserChange::default()
             };
-            block_on(commit(&client, Change::Enable(first)))
+            block_on(enable::run(&client, first, all_databases))
         }
         AuthCommand::Disable(client) => {
             block_on(commit(&client, Change::Disable(DisableAccess {})))
@@ -108,12 +115,26 @@ fn note_if_off(listed: &ListAccessResponse) -> &'static str {
 
 async fn commit(client: &ClientArgs, change: Change) -> Result<Exit, Failure> {
     let cluster = connect(client).await?.cluster();
-    let enables = matches!(change, Change::Enable(_));
-    let what = if enables {
-        "turn access control on".to_owned()
-    } else {
-        describe(&change)
-    };
+    let what = describe(&change);
+    let document = send(client, &cluster, change, &what).await?;
+    if client.json {
+        return print_done(format!("{document}\n"));
+    }
+    print_done(format!("done: {what}\n"))
+}
+
+/// If stdout fails, the exit code must not claim that nothing has changed.
+fn print_done(text: String) -> Result<Exit, Failure> {
+    print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
+}
+
+/// Commits a change, and returns its result for `--json`.
+async fn send(
+    client: &ClientArgs,
+    cluster: &Cluster,
+    change: Change,
+    what: &str,
+) -> Result<Value, Failure> {
     let done = cluster.change_access(change).await.map_err(|error| {
         let failure = error.failure();
         let unknown = error.outcome() == Outcome::Unknown;
@@ -134,19 +155,11 @@ async fn commit(client: &ClientArgs, change: Change) -> Result<Exit, Failure> {
         ));
     }
 
-    let mut text = format!("done: {what}\n");
-    if client.json {
-        let document = json!({
-            "outcome": "committed",
-            "txn_id": done.txn_id,
-            "unconfirmed": done.unconfirmed,
-        });
-        text = format!("{document}\n");
-    } else if enables && let Ok(listed) = cluster.access().await {
-        // Users may have been added while access control was off.
-        text += &user::table(&listed);
-    }
-    print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
+    Ok(json!({
+        "outcome": "committed",
+        "txn_id": done.txn_id,
+        "unconfirmed": done.unconfirmed,
+    }))
 }
 
 async fn who_am_i(client: &ClientArgs) -> Result<Exit, Failure> {
