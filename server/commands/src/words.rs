@@ -30,6 +30,17 @@ pub fn parse_moment(text: &str) -> Result<u64, String> {
         .map_err(|_| "the time must not be before 1970".to_owned())
 }
 
+/// The first few names, and the number of the others.
+#[must_use]
+pub fn names(names: &[String]) -> String {
+    const MOST: usize = 10;
+    if names.len() <= MOST {
+        return names.join(", ");
+    }
+    let shown = names[..MOST].join(", ");
+    format!("{shown} and {} more", names.len() - MOST)
+}
+
 /// Maps an unset protocol string to JSON `null`.
 pub fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)

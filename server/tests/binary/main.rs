@@ -2,6 +2,7 @@
 //! each program costs a link.
 
 mod backup;
+mod backup_databases;
 mod backups_alone;
 mod bad_input;
 mod bucket;

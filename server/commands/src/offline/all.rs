@@ -13,9 +13,6 @@ use super::{node_disk, open_advice, print_report};
 use crate::common::print;
 use crate::credentials::warn;
 
-/// The most databases that a line about those left out names.
-const MAX_LABELS: usize = 10;
-
 /// The result of a command for one database.
 pub(super) struct Outcome {
     /// Without the verdict.
@@ -48,16 +45,8 @@ impl Wording {
 
 /// The first few of these databases, for a message.
 pub fn labels(copies: &[StoredCopy]) -> String {
-    let first: Vec<_> = copies
-        .iter()
-        .take(MAX_LABELS)
-        .map(StoredCopy::label)
-        .collect();
-    let mut text = first.join(", ");
-    if copies.len() > MAX_LABELS {
-        text += &format!(" and {} more", copies.len() - MAX_LABELS);
-    }
-    text
+    let labels: Vec<_> = copies.iter().map(StoredCopy::label).collect();
+    crate::words::names(&labels)
 }
 
 /// How JSON names a copy.

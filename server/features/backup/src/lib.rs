@@ -10,15 +10,19 @@
 //! | `share` | limits what all named databases of a node do at once |
 //! | `report` | the metrics, and the backups' part of the status |
 //! | `command`, `restore` | the commands |
+//! | `restore_all` | restores the named databases together with `default` |
+//! | `coverage` | names the databases of a backed-up catalog that a command has not covered |
 //!
 //! [`calamus_host::places`] opens the directories and buckets. [`calamus_engine::backup`] describes
 //! the backups themselves, and why a restore is correct.
 
 mod command;
+mod coverage;
 mod hold;
 mod listings;
 mod report;
 mod restore;
+mod restore_all;
 pub mod runs;
 pub mod schedule;
 mod seed_stream;
@@ -122,7 +126,12 @@ impl Feature for Backups {
     ) -> Result<(), Failure> {
         let Database { node, targets, .. } = &**database;
         let runs = self.runs.unwrap_or_else(|| Runs::of(database));
-        let service = BackupService::new(node.clone(), targets.clone(), runs.clone());
+        let service = BackupService::new(
+            node.clone(),
+            database.host.clone(),
+            targets.clone(),
+            runs.clone(),
+        );
         running.serve(BackupServer::new(service).max_encoding_message_size(MAX_MESSAGE_BYTES));
         running.report(BackupReport { runs: runs.clone() });
         if !node.is_replica() {

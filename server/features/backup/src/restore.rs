@@ -7,6 +7,7 @@
 //! the switch. After a crash in between, the node reports the problem at startup, and the restore
 //! can be repeated.
 
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -20,7 +21,8 @@ use calamus_engine::backup::{
     BackupId, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, RestoreReport,
     StoreError,
 };
-use calamus_engine::{Disk, RealDisk, TxnId};
+use calamus_engine::{Disk, ReadTxn, RealDisk, TxnId};
+use calamus_host::catalog::Catalog;
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::names::node_name;
@@ -30,9 +32,11 @@ use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::{CreateDatabaseRequest, DatabaseSource};
 use calamus_replication::cluster::membership;
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::command;
+use crate::command::{self, Part, Scope};
+use crate::coverage;
+use crate::restore_all::{self, RestoreAll};
 
 /// Restores a backup into a directory, as the first node of a new cluster. Start it with
 /// `calamus serve --dir DIR`; other nodes can then join. Existing data is untouched until the
@@ -89,6 +93,10 @@ pub struct RestoreArgs {
     /// undone.
     #[arg(long)]
     replace: bool,
+    /// Also restore every named database. If the report says that some are missing, the exit code
+    /// is 4, and the directory is usable without them. --backup then names a backup of `default`.
+    #[arg(long, conflicts_with_all = ["new_name", "to_txn", "replace"])]
+    all_databases: bool,
     /// The new node's name.
     #[arg(long, default_value = "n1", value_parser = node_name, value_name = "NAME")]
     name: String,
@@ -174,9 +182,7 @@ async fn into_cluster(args: &RestoreArgs, name: &str, target: &str) -> Result<Ex
     print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
 }
 
-fn into_directory(args: &RestoreArgs, from: &PlaceUrl, to: &Path) -> Result<Exit, Failure> {
-    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let backups = command::open(from, args.credentials.database(), &args.key)?;
+fn options(args: &RestoreArgs) -> RestoreOptions {
     let mut options = RestoreOptions::default();
     options.point = match (args.to_txn, args.to_time) {
         (Some(txn_id), _) => RestorePoint::Txn(TxnId(txn_id)),
@@ -185,6 +191,14 @@ fn into_directory(args: &RestoreArgs, from: &PlaceUrl, to: &Path) -> Result<Exit
     };
     options.upto.clone_from(&args.backup);
     options.replace = args.replace;
+    options
+}
+
+fn into_directory(args: &RestoreArgs, from: &PlaceUrl, to: &Path) -> Result<Exit, Failure> {
+    let scope = Scope::of(args.all_databases, args.credentials.database())?;
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
+    let backups = command::open(from, args.credentials.database(), &args.key)?;
+    let options = options(args);
     let node = NewNode {
         name: &args.name,
         listen: args.listen.as_str(),
@@ -194,27 +208,85 @@ fn into_directory(args: &RestoreArgs, from: &PlaceUrl, to: &Path) -> Result<Exit
     // Only the restore itself knows whether its files may be removed, so there is no last resort.
     let _interrupt = interrupt::guard(interrupt::GRACE, || {});
     let bar = Bar::new(!args.client.json);
-    let restored = backups.restore(&disk, to, node, &options, &mut |at| bar.show(at));
+    let all = RestoreAll {
+        disk: &disk,
+        from,
+        key: &args.key,
+        to,
+        node,
+        to_time: args.to_time,
+        bar: &bar,
+    };
+
+    let mut catalog = Catalog::default();
+    let mut fates = Ok(Vec::new());
+    let mut before_commit = |state: &ReadTxn| {
+        let found = coverage::read_catalog(state);
+        if scope == Scope::All {
+            fates = found.and_then(|found| all.run(&found, &backups, args.backup.as_ref()));
+        } else {
+            // Neither a warning nor a leftover is a reason to stop.
+            catalog = found.unwrap_or_default();
+            let _ = restore_all::remove_unfinished(&*disk, to);
+        }
+        if fates.is_err() {
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    };
+    let restored = backups.restore_with(&disk, to, node, &options, &mut before_commit, &mut |at| {
+        bar.show(at)
+    });
     drop(bar);
-    let report = restored.map_err(|error| explain(from, to, &error))?;
-    refill::abandon(&*disk, to).map_err(|error| {
+    let fates = fates?;
+    let report = restored.map_err(|error| match scope {
+        Scope::All => explain_for_all(from, to, &error),
+        _ => explain(from, to, &error),
+    })?;
+    abandon_first_start(&*disk, to)?;
+
+    let mut part = Part {
+        text: text(&report),
+        json: json(to, &report),
+        is_negative: false,
+    };
+    if scope == Scope::All {
+        restore_all::report(&fates, &mut part);
+    } else {
+        coverage::warn_of_unlisted(&catalog, &*disk, to);
+    }
+    if scope == Scope::Default {
+        coverage::warn_of_unrestored(&catalog, from);
+    }
+    part.text += &format!("start it: calamus serve --dir {}\n", to.display());
+    // The restore has succeeded even if stdout fails.
+    part.print(args.client.json)
+        .map_err(|failure| failure.with_exit(Exit::Unknown))
+}
+
+fn abandon_first_start(disk: &dyn Disk, to: &Path) -> Result<(), Failure> {
+    refill::abandon(disk, to).map_err(|error| {
         let what = format!(
             "{} is restored, but still contains `first-start` or `setting-aside`",
             to.display()
         );
         Failure::new(what, error, "remove that file before the node is started")
             .with_exit(Exit::Unknown)
-    })?;
-    // The restore has succeeded even if stdout fails.
-    let text = if args.client.json {
-        json(to, &report)
-    } else {
-        text(to, &report)
-    };
-    print(text, Exit::Done).map_err(|failure| failure.with_exit(Exit::Unknown))
+    })
 }
 
-fn explain(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Failure {
+/// As [`explain`], without the advice of `--replace`, which `--all-databases` excludes.
+fn explain_for_all(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Failure {
+    let failure = explain(from, to, error);
+    if matches!(error, RestoreError::NotEmpty { .. }) {
+        return failure.with_next(
+            "choose an empty directory; keep this one, which may be newer than the backups",
+        );
+    }
+    failure
+}
+
+pub fn explain(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Failure {
     let what = format!("cannot restore the backups at {from} to {}", to.display());
     let (next, exit) = match error {
         RestoreError::NoBackup
@@ -244,7 +316,7 @@ fn explain(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Failure {
     Failure::new(what, error, next).with_exit(exit)
 }
 
-fn text(to: &Path, report: &RestoreReport) -> String {
+fn text(report: &RestoreReport) -> String {
     let identity = &report.identity;
     let at = report
         .restored
@@ -260,7 +332,7 @@ fn text(to: &Path, report: &RestoreReport) -> String {
     format!(
         "restored {} backups: txn {} at {at}, of {}, digest {:032x}\n\
          node {}, cluster {}, timeline {} (forked from {})\n\
-         {notes}start it: calamus serve --dir {}\n",
+         {notes}",
         report.backups.len(),
         report.restored.txn_id,
         moment(report.restored.wall_time_micros),
@@ -269,11 +341,10 @@ fn text(to: &Path, report: &RestoreReport) -> String {
         identity.cluster_id,
         report.timeline,
         report.forked_from,
-        to.display()
     )
 }
 
-fn json(to: &Path, report: &RestoreReport) -> String {
+fn json(to: &Path, report: &RestoreReport) -> Value {
     let identity = &report.identity;
     let restored = &report.restored;
     let set_back_after: Vec<_> = report
@@ -281,7 +352,7 @@ fn json(to: &Path, report: &RestoreReport) -> String {
         .iter()
         .map(|txn| txn.0)
         .collect();
-    words::document(&json!({
+    json!({
         "directory": to.display().to_string(),
         "name": identity.name,
         "cluster_id": identity.cluster_id.to_string(),
@@ -294,5 +365,5 @@ fn json(to: &Path, report: &RestoreReport) -> String {
         "digest": format!("{:032x}", restored.digest),
         "clock_set_back_after": set_back_after,
         "log_id": restored.log_id().map(|at| json!({ "term": at.term.0, "index": at.index.0 })),
-    }))
+    })
 }

@@ -5,9 +5,12 @@
 //! its client disconnects, so no forgotten run keeps going. An interrupted full backup resumes with
 //! the next run.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use calamus_commands::words;
 use calamus_host::access::Caller;
+use calamus_host::database::Host;
 use calamus_host::peer::clock;
 use calamus_host::places::describe;
 use calamus_host::places::slots::Work;
@@ -22,13 +25,19 @@ use calamus_proto::v1::{
 use calamus_replication::Node;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status};
 use tracing::{info, warn};
 
+use crate::coverage;
 use crate::listings::Listings;
 use crate::runs::{Run, Runs, work};
 use crate::seed_stream::{self, SeedStream};
 use crate::share::Slot;
+
+/// In a response of `default`: the named databases, which the call does not cover, as text for a
+/// warning. It reveals nothing, since the caller may stream the whole catalog.
+pub const OTHERS_METADATA: &str = "calamus-other-databases";
 
 /// The capacity of the channel to a client.
 const EVENTS: usize = 16;
@@ -42,6 +51,7 @@ const STATUS_PATIENCE: Duration = Duration::from_secs(4);
 /// The `Backup` service of one node.
 pub struct BackupService {
     node: Node,
+    host: Arc<Host>,
     targets: CurrentTargets,
     runs: Runs,
     listings: Listings,
@@ -49,13 +59,35 @@ pub struct BackupService {
 
 impl BackupService {
     /// Creates the service for `node`.
-    pub fn new(node: Node, targets: CurrentTargets, runs: Runs) -> BackupService {
+    pub fn new(node: Node, host: Arc<Host>, targets: CurrentTargets, runs: Runs) -> BackupService {
         BackupService {
             node,
+            host,
             targets,
             listings: Listings::new(runs.share().map(|share| share.slots.clone())),
             runs,
         }
+    }
+
+    fn respond<T>(&self, message: T) -> Response<T> {
+        let mut response = Response::new(message);
+        if let Some(others) = self.other_databases() {
+            response.metadata_mut().insert(OTHERS_METADATA, others);
+        }
+        response
+    }
+
+    /// The value of [`OTHERS_METADATA`], if this database holds a catalog that lists any.
+    fn other_databases(&self) -> Option<AsciiMetadataValue> {
+        if self.node.dialer().database().is_some() {
+            return None;
+        }
+        let catalog = self.host.named()?.store().refresh().ok()?;
+        let names = coverage::names_of(&coverage::ready(&catalog));
+        if names.is_empty() {
+            return None;
+        }
+        words::names(&names).parse().ok()
     }
 
     /// In a named database, takes one of the node's slots for a run.
@@ -138,7 +170,7 @@ impl Backup for BackupService {
             serve_run(run, &node, &targets, &request, &sender);
             drop(slot);
         });
-        Ok(Response::new(ReceiverStream::new(receiver)))
+        Ok(self.respond(ReceiverStream::new(receiver)))
     }
 
     async fn list(
@@ -153,7 +185,7 @@ impl Backup for BackupService {
             .list(&targets, &target)
             .await
             .map_err(|error| of_run_error(&error))?;
-        Ok(Response::new(describe::catalog(&catalog)))
+        Ok(self.respond(describe::catalog(&catalog)))
     }
 
     async fn status(
@@ -167,7 +199,7 @@ impl Backup for BackupService {
         let targets = futures::future::join_all(statuses).await;
         let running = self.runs.now();
         let last = self.runs.last();
-        Ok(Response::new(BackupStatusResponse {
+        Ok(self.respond(BackupStatusResponse {
             node: self.node.engine().identity().name,
             targets,
             running,

@@ -3,6 +3,7 @@
 //! `list` can also ask a node, for operators who have no access to the location.
 
 use std::io::{Write, stderr};
+use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,20 +15,25 @@ use calamus_commands::{interrupt, table, words};
 use calamus_engine::backup::{
     BackupId, ChainError, ExpireReport, Keep, RestoreError, RestoreOptions, VerifyReport,
 };
-use calamus_engine::{Disk, RealDisk};
+use calamus_engine::{Disk, ReadTxn, RealDisk};
+use calamus_host::catalog::Catalog;
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::clock;
-use calamus_host::places::describe;
 use calamus_host::places::keys::{Key, KeySource};
 use calamus_host::places::targets::PlaceUrl;
+use calamus_host::places::{describe, folders};
 use calamus_host::scratch::ScratchDir;
+use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::{ListBackupsRequest, ListBackupsResponse};
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::run::{CHECK_STATUS, connect};
+use super::all::{AllFlag, Part, Scope, in_location, warn_of_folders};
+use super::remote::{Remote, in_cluster};
+use super::run::CHECK_STATUS;
 use super::{CHECK_PLACE, DatabaseFlag, KeyFlags, advice, open, with_folders};
+use crate::coverage;
 
 /// Options of `backup list`.
 #[derive(Debug, Args)]
@@ -47,6 +53,8 @@ pub struct ListArgs {
     /// The target, by its name in the node's configuration.
     #[arg(long, value_name = "NAME", requires = "node")]
     target: Option<String>,
+    #[command(flatten)]
+    all: AllFlag,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -58,40 +66,66 @@ pub struct ListArgs {
 
 /// Runs `backup list`.
 pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
-    let found = match (&args.at, &args.node, &args.target) {
-        (Some(at), ..) => {
-            let backups = open(at, args.credentials.database(), &args.key)?;
-            let catalog = backups.list().map_err(|error| unreadable(at, &error))?;
-            describe::catalog(&catalog)
-        }
-        (None, Some(node), Some(target)) => {
-            args.credentials.apply()?;
-            of_target(node, target)?
-        }
-        _ => unreachable!("clap requires --at, or --node with --target"),
-    };
-    let text = if args.json {
-        words::document(&words::list_json(&found))
-    } else {
-        words::list(&found)
-    };
-    let is_empty =
-        found.chains.is_empty() && found.leftovers.is_empty() && found.problems.is_empty();
-    if is_empty && let Some(at) = &args.at {
-        warn_of_no_backup(at);
+    let chosen = args.credentials.database();
+    if let Some(at) = &args.at {
+        let work = |database: &str| list_at(at, database, &args.key);
+        return run_at(at, &args.all, chosen, args.json, work);
     }
-    print(
-        text,
-        if found.problems.is_empty() && !is_empty {
-            Exit::Done
-        } else {
-            Exit::No
-        },
-    )
+    let (Some(node), Some(target)) = (&args.node, &args.target) else {
+        unreachable!("clap requires --at, or --node with --target");
+    };
+    let scope = args.all.scope(chosen)?;
+    args.credentials.apply()?;
+    if scope == Scope::All {
+        return in_cluster(node, args.json, |remote| of_target(remote, target))?.print();
+    }
+    of_target(&Remote::chosen(node), target)?.print(args.json)
+}
+
+/// Runs `work` for the chosen database of a location, or for all, and prints the result.
+fn run_at(
+    at: &PlaceUrl,
+    all: &AllFlag,
+    chosen: Option<&str>,
+    json: bool,
+    mut work: impl FnMut(&str) -> Result<Part, Failure>,
+) -> Result<Exit, Failure> {
+    let scope = all.scope(chosen)?;
+    if scope == Scope::All {
+        return in_location(at, json, work)?.print();
+    }
+    let part = work(chosen.unwrap_or(DEFAULT_DATABASE))?;
+    if scope == Scope::Default {
+        warn_of_folders(at);
+    }
+    part.print(json)
+}
+
+fn list_at(at: &PlaceUrl, database: &str, key: &KeyFlags) -> Result<Part, Failure> {
+    let backups = open(at, Some(database), key)?;
+    let catalog = backups.list().map_err(|error| unreadable(at, &error))?;
+    let found = describe::catalog(&catalog);
+    if is_empty(&found) {
+        warn_of_no_backup(at, database);
+    }
+    Ok(list_part(&found))
+}
+
+fn is_empty(found: &ListBackupsResponse) -> bool {
+    found.chains.is_empty() && found.leftovers.is_empty() && found.problems.is_empty()
+}
+
+fn list_part(found: &ListBackupsResponse) -> Part {
+    Part {
+        text: words::list(found),
+        json: words::list_json(found),
+        is_negative: is_empty(found) || !found.problems.is_empty(),
+    }
 }
 
 /// Says why a location may have no backup.
-fn warn_of_no_backup(at: &PlaceUrl) {
+fn warn_of_no_backup(at: &PlaceUrl, database: &str) {
+    let at = folders::locate(at, database).unwrap_or_else(|_| at.clone());
     let is_missing = at.directory().is_some_and(|directory| !directory.is_dir());
     let why = if is_missing {
         "there is no such directory"
@@ -104,18 +138,19 @@ fn warn_of_no_backup(at: &PlaceUrl) {
     ));
 }
 
-fn of_target(address: &Endpoint, target: &str) -> Result<ListBackupsResponse, Failure> {
+fn of_target(remote: &Remote<'_>, target: &str) -> Result<Part, Failure> {
     let request = ListBackupsRequest {
         target: target.to_owned(),
     };
     let found = block_on(async {
-        let (mut client, request) = connect(address, request).await?;
+        let (mut client, request) = remote.connect(request).await?;
         client.list(request).await
     });
-    found.map(tonic::Response::into_inner).map_err(|error| {
-        let what = format!("cannot list the backups of {address} in `{target}`");
+    let response = found.map_err(|error| {
+        let what = format!("cannot list the backups of {} in `{target}`", remote.node);
         Failure::new(what, error.message(), CHECK_STATUS)
-    })
+    })?;
+    Ok(list_part(&remote.receive(response)))
 }
 
 fn unreadable(at: &PlaceUrl, error: &ChainError) -> Failure {
@@ -134,6 +169,8 @@ pub struct VerifyArgs {
     at: PlaceUrl,
     #[command(flatten)]
     of: DatabaseFlag,
+    #[command(flatten)]
+    all: AllFlag,
     /// Also restore each chain and check the result. Needs free space for one restored database.
     #[arg(long)]
     deep: bool,
@@ -150,7 +187,35 @@ pub struct VerifyArgs {
 
 /// Runs `backup verify`.
 pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
-    let backups = open(&args.at, args.of.database.as_deref(), &args.key)?;
+    let VerifyArgs { at, all, .. } = args;
+    let chosen = args.of.database.as_deref();
+    let mut catalog = Ok(Catalog::default());
+    let work = |database: &str| verify_one(args, database, &mut catalog);
+    if all.scope(chosen)? != Scope::All {
+        let exit = run_at(at, all, chosen, args.json, work)?;
+        coverage::warn_of_missing_backups(&catalog.unwrap_or_default(), at);
+        return Ok(exit);
+    }
+
+    let mut summary = in_location(at, args.json, work)?;
+    for name in coverage::without_backup(&catalog?, at)? {
+        let mut part = verify_part(args, &VerifyReport::default());
+        part.text = "it has NO backup here; run `calamus backup full --all-databases`\n".into();
+        summary.add(&name, || Ok(part))?;
+    }
+    if !args.deep {
+        warn("only --deep finds a database that has no backup at all");
+    }
+    summary.print()
+}
+
+/// With `--deep`, the newest sound chain of `default` leaves its catalog in `catalog`.
+fn verify_one(
+    args: &VerifyArgs,
+    database: &str,
+    catalog: &mut Result<Catalog, Failure>,
+) -> Result<Part, Failure> {
+    let backups = open(&args.at, Some(database), &args.key)?;
     let bar = Bar::new(!args.json);
     let failed = |error: RestoreError| {
         if matches!(error, RestoreError::Stopped) {
@@ -180,8 +245,15 @@ pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let directory = scratch.work_path();
         let _interrupt = interrupt::guard(interrupt::GRACE, scratch.remover());
+        let mut keep_catalog = |state: &ReadTxn| {
+            if database == DEFAULT_DATABASE {
+                *catalog = coverage::read_catalog(state);
+            }
+            ControlFlow::Continue(())
+        };
+        let options = RestoreOptions::default();
         backups
-            .verify_deep(&disk, &directory, &RestoreOptions::default(), &mut |at| {
+            .verify_deep_with(&disk, &directory, &options, &mut keep_catalog, &mut |at| {
                 bar.show(at)
             })
             .map_err(failed)?
@@ -191,21 +263,17 @@ pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
     };
     drop(bar);
     if report.backups == 0 && report.problems.is_empty() {
-        warn_of_no_backup(&args.at);
+        warn_of_no_backup(&args.at, database);
     }
-    let text = if args.json {
-        verify_json(args, &report)
-    } else {
-        verify_text(args, &report)
-    };
-    print(
-        text,
-        if report.is_sound() {
-            Exit::Done
-        } else {
-            Exit::No
-        },
-    )
+    Ok(verify_part(args, &report))
+}
+
+fn verify_part(args: &VerifyArgs, report: &VerifyReport) -> Part {
+    Part {
+        text: verify_text(args, report),
+        json: verify_json(args, report),
+        is_negative: !report.is_sound(),
+    }
 }
 
 fn verify_text(args: &VerifyArgs, report: &VerifyReport) -> String {
@@ -233,17 +301,17 @@ fn verify_text(args: &VerifyArgs, report: &VerifyReport) -> String {
     lines.join("\n") + "\n"
 }
 
-fn verify_json(args: &VerifyArgs, report: &VerifyReport) -> String {
+fn verify_json(args: &VerifyArgs, report: &VerifyReport) -> Value {
     let problems = report.problems.iter();
     let problems = problems
         .map(|problem| words::problem_json(problem.id.as_str(), &problem.object, &problem.what));
-    words::document(&json!({
+    json!({
         "sound": report.is_sound(),
         "deep": args.deep,
         "backups": report.backups,
         "stored_bytes": report.stored_bytes,
         "problems": problems.collect::<Vec<_>>(),
-    }))
+    })
 }
 
 /// Options of `backup expire`.
@@ -260,6 +328,8 @@ pub struct ExpireArgs {
     at: PlaceUrl,
     #[command(flatten)]
     of: DatabaseFlag,
+    #[command(flatten)]
+    all: AllFlag,
     /// Keep the newest N chains. With --keep-days, a chain is removed if it exceeds either limit.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     keep_chains: Option<u32>,
@@ -278,12 +348,18 @@ pub struct ExpireArgs {
 
 /// Runs `backup expire`.
 pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
+    let chosen = args.of.database.as_deref();
+    let work = |database: &str| expire_one(args, database);
+    run_at(&args.at, &args.all, chosen, args.json, work)
+}
+
+fn expire_one(args: &ExpireArgs, database: &str) -> Result<Part, Failure> {
     let mut keep = Keep::default();
     keep.chains = args.keep_chains.map(|chains| chains as usize);
     keep.age = args
         .keep_days
         .map(|days| Duration::from_secs(u64::from(days) * 86_400));
-    let backups = open(&args.at, args.of.database.as_deref(), &args.key)?;
+    let backups = open(&args.at, Some(database), &args.key)?;
     if let Some(kept) = keep.age {
         let chains = backups
             .list()
@@ -307,21 +383,13 @@ pub fn expire(args: &ExpireArgs) -> Result<Exit, Failure> {
         .expire(keep, args.dry_run)
         .map_err(|error| unreadable(&args.at, &error))?;
     if report.kept.is_empty() {
-        warn_of_no_backup(&args.at);
+        warn_of_no_backup(&args.at, database);
     }
-    let text = if args.json {
-        expire_json(args, &report)
-    } else {
-        expire_text(args, &report)
-    };
-    print(
-        text,
-        if report.kept.is_empty() {
-            Exit::No
-        } else {
-            Exit::Done
-        },
-    )
+    Ok(Part {
+        text: expire_text(args, &report),
+        json: expire_json(args, &report),
+        is_negative: report.kept.is_empty(),
+    })
 }
 
 /// The longest gap between these times (microseconds since 1970), in days, if it exceeds both
@@ -360,15 +428,15 @@ fn expire_text(args: &ExpireArgs, report: &ExpireReport) -> String {
     text
 }
 
-fn expire_json(args: &ExpireArgs, report: &ExpireReport) -> String {
+fn expire_json(args: &ExpireArgs, report: &ExpireReport) -> Value {
     let ids = |ids: &[BackupId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>();
-    words::document(&json!({
+    json!({
         "dry_run": args.dry_run,
         "removed": ids(&report.removed),
         "removed_bytes": report.bytes,
         "kept_chains": ids(&report.kept),
         "being_read": report.being_read.as_ref().map(BackupId::as_str),
-    }))
+    })
 }
 
 /// Runs `backup key`.

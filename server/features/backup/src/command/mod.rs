@@ -4,14 +4,18 @@
 //! | --- | --- |
 //! | `run` | `full`, `incremental`, `follow` and `status`, which call a node |
 //! | `manage` | `list`, `verify`, `expire` and `key`, which need no node |
-//! | `bar`, `words` | progress, tables and JSON, shared with `calamus restore` |
+//! | `remote` | calls a node, in one database or in each |
+//! | `all` | `--all-databases`, and the warning without it |
 //!
 //! As with `calamus check`, exit code 4 means that damage was found, or no backup at all.
 
+mod all;
 mod manage;
+mod remote;
 mod run;
 
 use std::path::PathBuf;
+use std::sync::Once;
 
 use calamus_commands::credentials::{DATABASE_VARIABLE, database_name, warn};
 use calamus_engine::backup::{BackupOptions, Backups, ChainError, StoreError};
@@ -22,6 +26,8 @@ use calamus_host::places::targets::PlaceUrl;
 use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::RunKind;
 use clap::{Arg, Args, Subcommand};
+
+pub use self::all::{Part, Scope};
 
 /// Takes and manages backups. `calamus restore` creates a new cluster from a backup.
 #[derive(Debug, Args)]
@@ -123,7 +129,8 @@ pub fn open(place: &PlaceUrl, database: Option<&str>, key: &KeyFlags) -> Result<
     place.key = KeySource::of(key.key_file.clone(), key.key_command.clone())
         .map_err(|next| Failure::new("two keys are named", "", next).with_exit(Exit::Usage))?;
     if let Some(warning) = place.key.as_ref().and_then(KeySource::exposure) {
-        warn(&warning);
+        static WARNED: Once = Once::new();
+        WARNED.call_once(|| warn(&warning));
     }
     Ok(Backups::new(place.open()?, BackupOptions::default()))
 }

@@ -4,27 +4,33 @@
 //! interrupted full backup resumes with the next run, and a continuous backup saves the frames that
 //! it has read.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use calamus_commands::bar::Bar;
-use calamus_commands::common::{block_on, print, stdout_failed, write};
-use calamus_commands::credentials::{CredentialFlags, user_peers};
+use calamus_commands::common::{block_on, stdout_failed, write};
+use calamus_commands::credentials::{CredentialFlags, warn};
 use calamus_commands::table;
 use calamus_commands::words::{self, non_empty};
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
-use calamus_proto::MAX_MESSAGE_BYTES;
-use calamus_proto::v1::backup_client::BackupClient;
+use calamus_host::places::slots::Work;
+use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::{
     BackupDone, BackupRun, BackupStatusRequest, BackupStatusResponse, RunBackupRequest, RunKind,
 };
 use clap::Args;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use tonic::Status;
-use tonic::transport::Channel;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+use super::all::{AllFlag, Part, Scope, report_failure};
+use super::remote::{Remote, in_cluster, named_databases};
+
+/// How often `follow --all-databases` looks for databases that it does not follow.
+const LIST_INTERVAL: Duration = Duration::from_secs(10);
 /// Generous, because the node reads every manifest of every target.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -41,6 +47,8 @@ pub struct NodeArgs {
     /// Print JSON.
     #[arg(long)]
     json: bool,
+    #[command(flatten)]
+    all: AllFlag,
     #[command(flatten)]
     credentials: CredentialFlags,
 }
@@ -73,53 +81,41 @@ pub struct FollowArgs {
     pub every: u32,
 }
 
-/// Connects to a node's `Backup` service, and wraps `message` for it.
-pub async fn connect<T>(
-    address: &Endpoint,
-    message: T,
-) -> Result<(BackupClient<Channel>, tonic::Request<T>), Status> {
-    let channel = user_peers()
-        .channel(address.as_str(), CONNECT_TIMEOUT)
-        .await?;
-    let request = user_peers()
-        .credentials()
-        .request(&channel, message)
-        .await?;
-    Ok((
-        BackupClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES),
-        request,
-    ))
-}
-
 /// Runs `backup status`.
 pub fn status(args: &NodeArgs) -> Result<Exit, Failure> {
+    let scope = args.all.scope(args.credentials.database())?;
     args.credentials.apply()?;
-    let what = format!("cannot get the backup status of {}", args.node);
+    if scope == Scope::All {
+        return in_cluster(&args.node, args.json, status_of)?.print();
+    }
+    status_of(&Remote::chosen(&args.node))?.print(args.json)
+}
+
+fn status_of(remote: &Remote<'_>) -> Result<Part, Failure> {
+    let what = format!("cannot get the backup status of {}", remote.node);
     let response = block_on(async {
-        let (mut client, request) = connect(&args.node, BackupStatusRequest {}).await?;
+        let (mut client, request) = remote.connect(BackupStatusRequest {}).await?;
         let response = tokio::time::timeout(STATUS_TIMEOUT, client.status(request)).await;
         response.unwrap_or_else(|_| Err(Status::deadline_exceeded("the node does not respond")))
     });
-    let found = response
-        .map_err(|error| Failure::new(what, error.message(), ""))?
-        .into_inner();
-    print(
-        if args.json {
-            words::document(&status_json(&found))
-        } else {
-            status_text(&found)
-        },
-        Exit::Done,
-    )
+    let response = response.map_err(|error| Failure::new(what, error.message(), ""))?;
+    let found = remote.receive(response);
+    Ok(Part {
+        text: status_text(&found),
+        json: status_json(&found),
+        is_negative: false,
+    })
 }
 
-/// Starts a run on the node, and shows its events until it ends.
+/// Runs `backup full`, `incremental` or `follow`.
 pub fn run(args: &RunArgs, kind: RunKind, every_ms: u32) -> Result<Exit, Failure> {
     let NodeArgs {
         ref node,
         json,
+        ref all,
         ref credentials,
     } = args.node;
+    let scope = all.scope(credentials.database())?;
     credentials.apply()?;
     let request = RunBackupRequest {
         target: args.target.clone(),
@@ -127,39 +123,123 @@ pub fn run(args: &RunArgs, kind: RunKind, every_ms: u32) -> Result<Exit, Failure
         bytes_per_second: args.limit_mib_s.map_or(0, |mib| u64::from(mib) << 20),
         every_ms,
     };
-    let failed = |error: Status| {
-        if json {
-            let _ = write(format!("{}\n", json!({ "error": error.message() })).as_bytes());
-        }
-        Failure::new(
-            format!("cannot back up {node} to `{}`", args.target),
-            error.message(),
-            CHECK_STATUS,
-        )
+    if scope != Scope::All {
+        return block_on(show_run(&Remote::chosen(node), &request, json));
+    }
+    if kind == RunKind::Follow {
+        return block_on(follow_all(node, &request, json));
+    }
+
+    let summary = in_cluster(node, json, |remote| {
+        block_on(show_run(remote, &request, json))?;
+        Ok(Part::default())
+    })?;
+    // The runs have printed their lines of JSON.
+    if json {
+        return Ok(summary.exit());
+    }
+    summary.print()
+}
+
+/// Follows all databases at once, until the run of `default` ends.
+async fn follow_all(
+    node: &Endpoint,
+    request: &RunBackupRequest,
+    json: bool,
+) -> Result<Exit, Failure> {
+    let mut listed = named_databases(node).await?;
+    let limit = Work::Requested.limit();
+    if listed.len() > limit {
+        return Err(Failure::new(
+            format!("cannot follow {} named databases", listed.len()),
+            format!("a node follows at most {limit} to one target"),
+            "set `incremental_every` in the target, which covers all databases",
+        ));
+    }
+    listed.push(DEFAULT_DATABASE.to_owned());
+
+    let follow = |name: String| async move {
+        let ended = show_run(&Remote::one_of_all(node, &name), request, json).await;
+        (name, ended)
     };
-    block_on(async {
-        let (mut client, request) = connect(node, request).await.map_err(failed)?;
-        let mut events = client.run(request).await.map_err(failed)?.into_inner();
-        let bar = Bar::new(!json);
-        while let Some(message) = events.message().await.map_err(failed)? {
-            match message.event {
-                Some(Event::Progress(at)) => bar.update(&at),
-                Some(Event::Done(done)) if json => emit(format!("{}\n", done_json(&done)))?,
-                Some(Event::Done(done)) => emit(done_text(&done))?,
-                Some(Event::Saved(saved)) if json => {
-                    emit(format!("{}\n", json!({ "saved_txn": saved.txn_id })))?
-                }
-                Some(Event::Saved(saved)) => {
-                    bar.set_message(format!("archived up to txn {}", saved.txn_id))
-                }
-                Some(Event::Trouble(trouble)) => {
-                    bar.line(&format!("calamus: retrying: {}", trouble.message))
-                }
-                None => {}
+    let list_later = || async move {
+        tokio::time::sleep(LIST_INTERVAL).await;
+        named_databases(node).await
+    };
+    let mut listing = Box::pin(list_later());
+    let mut followed = BTreeSet::new();
+    let mut runs = FuturesUnordered::new();
+    loop {
+        for name in listed.drain(..) {
+            if followed.insert(name.clone()) {
+                runs.push(follow(name));
             }
         }
-        Ok(Exit::Done)
-    })
+        tokio::select! {
+            Some((name, ended)) = runs.next() => {
+                if name == DEFAULT_DATABASE {
+                    return ended;
+                }
+                if let Err(failure) = ended {
+                    report_failure(&name, &failure);
+                }
+                followed.remove(&name);
+            }
+            found = &mut listing => {
+                listing.set(list_later());
+                match found {
+                    Ok(names) => listed = names,
+                    Err(Failure { what, why, .. }) => warn(&format!("{what}: {why}; retrying")),
+                }
+            }
+        }
+    }
+}
+
+/// Starts a run on the node, and shows its events until it ends.
+async fn show_run(
+    remote: &Remote<'_>,
+    request: &RunBackupRequest,
+    json: bool,
+) -> Result<Exit, Failure> {
+    let emit_json = |mut line: Value| {
+        if let Some(name) = remote.label {
+            line["database"] = name.into();
+        }
+        emit(format!("{line}\n"))
+    };
+    let failed = |error: Status| {
+        if json {
+            let _ = emit_json(json!({ "error": error.message() }));
+        }
+        let what = format!("cannot back up {} to `{}`", remote.node, request.target);
+        Failure::new(what, error.message(), CHECK_STATUS)
+    };
+    // Runs that share the terminal name their database, and draw no bar.
+    let prefix = match remote.label {
+        Some(name) if request.kind() == RunKind::Follow => format!("{name}: "),
+        _ => String::new(),
+    };
+
+    let (mut client, call) = remote.connect(request.clone()).await.map_err(failed)?;
+    let mut events = remote.receive(client.run(call).await.map_err(failed)?);
+    let bar = Bar::new(!json && prefix.is_empty());
+    while let Some(message) = events.message().await.map_err(failed)? {
+        match message.event {
+            Some(Event::Progress(at)) => bar.update(&at),
+            Some(Event::Done(done)) if json => emit_json(done_json(&done))?,
+            Some(Event::Done(done)) => emit(format!("{prefix}{}", done_text(&done)))?,
+            Some(Event::Saved(saved)) if json => emit_json(json!({ "saved_txn": saved.txn_id }))?,
+            Some(Event::Saved(saved)) => {
+                bar.set_message(format!("archived up to txn {}", saved.txn_id))
+            }
+            Some(Event::Trouble(trouble)) => {
+                bar.line(&format!("calamus: {prefix}retrying: {}", trouble.message))
+            }
+            None => {}
+        }
+    }
+    Ok(Exit::Done)
 }
 
 fn emit(text: String) -> Result<(), Failure> {
