@@ -313,3 +313,102 @@ tests:
     promql_expr_test:
       - *calm
       - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseNearQuota"}', value: 1}]}
+  - name: a closed database loses all its nodes, and another has a leader that this node cannot reach
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_spare_copies{job="calamus", instance="n1", database="shop"}', values: '0x9 -1x20'}
+      - {series: 'calamus_database_spare_copies{job="calamus", instance="n1", database="blog"}', values: '-1x30'}
+      - {series: 'calamus_database_is_leader{job="calamus", instance="n2", database="blog"}', values: '1x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseNoQuorum"}', value: 1}]}
+  - name: a copy breaks that its database cannot spare
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_spare_copies{job="calamus", instance="n1", database="shop"}', values: '0x30'}
+      - {series: 'calamus_database_problem{job="calamus", instance="n1", database="shop"}', values: '0x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="CalamusDatabaseNoQuorum"}', value: 1}
+          - {labels: '{alertname="CalamusDatabaseCopyBroken"}', value: 1}
+  - name: a sync of a database hangs
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_journal_pending_seconds{job="calamus", instance="n1", database="shop"}', values: '0x9 60+60x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseDiskHangs"}', value: 1}]}
+  - name: a database keeps changing its leader
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_leader_changes_total{job="calamus", instance="n1", database="shop"}', values: '0x9 1+1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseFrequentElections"}', value: 1}]}
+  - name: a copy lags
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_lag_seconds{job="calamus", instance="n1", database="shop"}', values: '1x9 30x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseLagging"}', value: 1}]}
+  - name: the commits of a database become slow
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_batches_total{job="calamus", instance="n1", database="shop"}', values: '0+100x30'}
+      - {series: 'calamus_database_batch_seconds_total{job="calamus", instance="n1", database="shop"}', values: '0+1x9 39+30x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseSlowWrites"}', value: 1}]}
+  - name: a frozen copy begins to lead
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_frozen{job="calamus", instance="n1", database="shop"}', values: '1x30'}
+      - {series: 'calamus_database_is_leader{job="calamus", instance="n1", database="shop"}', values: '0x9 1x20'}
+      - {series: 'calamus_database_is_leader{job="calamus", instance="n2", database="shop"}', values: '1x9 0x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseWritesFrozen"}', value: 1}]}
+  - name: a copy opens, and has repaired damage before its first scrape
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_damage_found_total{job="calamus", instance="n1", database="shop"}', values: '_x10 1x80'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusDatabaseDamage"}', value: 1}]}
+      - {eval_time: 80m, expr: *firing, exp_samples: []}
+  - name: the backups of a database fail, and a broken copy remembers that all is saved
+    interval: 1m
+    input_series:
+      - {series: 'calamus_ready{job="calamus", instance="n1"}', values: '1x30'}
+      - {series: 'calamus_backup_interval_seconds{job="calamus", instance="n1", target="cold"}', values: '60x30'}
+      - {series: 'calamus_database_backup_age_seconds{job="calamus", instance="n1", database="shop", target="cold"}', values: '0x9 60+60x20'}
+      - {series: 'calamus_database_backup_failing{job="calamus", instance="n1", database="shop", target="cold"}', values: '0x9 1x20'}
+      - {series: 'calamus_ready{job="calamus", instance="n2"}', values: '1x30'}
+      - {series: 'calamus_backup_interval_seconds{job="calamus", instance="n2", target="cold"}', values: '60x30'}
+      - {series: 'calamus_database_backup_age_seconds{job="calamus", instance="n2", database="shop", target="cold"}', values: '0x30'}
+      - {series: 'calamus_database_problem{job="calamus", instance="n2", database="shop"}', values: '0x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="CalamusDatabaseBackupFailing"}', value: 1}
+          - {labels: '{alertname="CalamusDatabaseBackupTooOld"}', value: 1}
+          - {labels: '{alertname="CalamusDatabaseCopyBroken"}', value: 1}
+  - name: a backup of a database is damaged
+    interval: 1m
+    input_series:
+      - {series: 'calamus_ready{job="calamus", instance="n1"}', values: '1x30'}
+      - {series: 'calamus_database_restore_test_failing{job="calamus", instance="n1", database="shop", target="cold"}', values: '0x9 1x20'}
+      - {series: 'calamus_database_backup_expiry_failing{job="calamus", instance="n1", database="shop", target="cold"}', values: '0x9 1x20'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: *firing
+        exp_samples:
+          - {labels: '{alertname="CalamusDatabaseRestoreTestFailed"}', value: 1}
+          - {labels: '{alertname="CalamusDatabaseBackupsNotExpiring"}', value: 1}

@@ -206,3 +206,97 @@ groups:
         annotations:
           summary: "The database {{ $labels.database }} of {{ $labels.job }} uses {{ $value | humanizePercentage }} of its quota."
           runbook: docs/operations/alerts.md#calamusdatabasenearquota
+      - alert: CalamusDatabaseNoQuorum
+        expr: >-
+          (max by (job, database) (calamus_database_spare_copies) - sum by (job, database) (calamus_database_problem)
+          or max by (job, database) (calamus_database_spare_copies)) < 0
+          unless max by (job, database) (calamus_database_is_leader) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The database {{ $labels.database }} of {{ $labels.job }} has too few working copies."
+          runbook: docs/operations/alerts.md#calamusdatabasenoquorum
+      - alert: CalamusDatabaseDiskHangs
+        expr: calamus_database_journal_pending_seconds > 5
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "A write or sync of the database {{ $labels.database }} on {{ $labels.instance }} hangs."
+          runbook: docs/operations/alerts.md#calamusdatabasediskhangs
+      - alert: CalamusDatabaseFrequentElections
+        expr: max by (job, database) (increase(calamus_database_leader_changes_total[15m])) > 4
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The database {{ $labels.database }} of {{ $labels.job }} keeps changing its leader."
+          runbook: docs/operations/alerts.md#calamusdatabasefrequentelections
+      - alert: CalamusDatabaseLagging
+        expr: calamus_database_lag_seconds > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A copy of the database {{ $labels.database }} answers, but lags by {{ $value | humanizeDuration }}."
+          runbook: docs/operations/alerts.md#calamusdatabaselagging
+      - alert: CalamusDatabaseSlowWrites
+        expr: >-
+          sum by (job, database) (rate(calamus_database_batch_seconds_total[2m]))
+          / sum by (job, database) (rate(calamus_database_batches_total[2m])) > 0.25
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The commits of the database {{ $labels.database }} take {{ $value | humanizeDuration }} on average."
+          runbook: docs/operations/alerts.md#calamusdatabaseslowwrites
+      - alert: CalamusDatabaseWritesFrozen
+        expr: calamus_database_frozen == 1 and calamus_database_is_leader == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The leader {{ $labels.instance }} of the database {{ $labels.database }} is frozen, and refuses all writes."
+          runbook: docs/operations/alerts.md#calamusdatabasewritesfrozen
+      - alert: CalamusDatabaseDamage
+        # `increase` would miss a counter whose first sample is 1.
+        expr: >-
+          calamus_database_damaged_parts > 0 or (max_over_time(calamus_database_damage_found_total[60m]) > 0
+          unless calamus_database_damage_found_total == calamus_database_damage_found_total offset 60m)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The disk of {{ $labels.instance }} has changed stored bytes of the database {{ $labels.database }}."
+          runbook: docs/operations/alerts.md#calamusdatabasedamage
+      - alert: CalamusDatabaseBackupTooOld
+        expr: >-
+          min by (job, database, target) (calamus_database_backup_age_seconds
+          / on (job, instance, target) group_left calamus_backup_interval_seconds
+          and on (job, instance) calamus_ready == 1 unless on (job, instance, database) calamus_database_problem == 1) > 2
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest backup of the database {{ $labels.database }} in {{ $labels.target }} is older than two intervals."
+          runbook: docs/operations/alerts.md#calamusdatabasebackuptooold
+      - alert: CalamusDatabaseBackupFailing
+        expr: >-
+          max by (job, database, target) (calamus_database_backup_failing
+          and on (job, instance) calamus_ready == 1 unless on (job, instance, database) calamus_database_problem == 1) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Scheduled backups of the database {{ $labels.database }} to {{ $labels.target }} fail."
+          runbook: docs/operations/alerts.md#calamusdatabasebackupfailing
+      - alert: CalamusDatabaseRestoreTestFailed
+        expr: >-
+          max by (job, database, target) (calamus_database_restore_test_failing
+          and on (job, instance) calamus_ready == 1 unless on (job, instance, database) calamus_database_problem == 1) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The newest backup of the database {{ $labels.database }} in {{ $labels.target }} could not be restored."
+          runbook: docs/operations/alerts.md#calamusdatabaserestoretestfailed
+      - alert: CalamusDatabaseBackupsNotExpiring
+        expr: >-
+          max by (job, database, target) (calamus_database_backup_expiry_failing
+          and on (job, instance) calamus_ready == 1 unless on (job, instance, database) calamus_database_problem == 1) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Old backups of the database {{ $labels.database }} in {{ $labels.target }} are not removed."
+          runbook: docs/operations/alerts.md#calamusdatabasebackupsnotexpiring

@@ -9,6 +9,7 @@ import subprocess
 import time
 import urllib.request
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 from rig import MONITORING, Rig, fetch, wait_for
 
@@ -16,10 +17,10 @@ from rig import MONITORING, Rig, fetch, wait_for
 Fault = Callable[[Rig], Iterator[None]]
 
 
-def drill(scenario: str, hold: int = 12, rounds: int = 1) -> Fault:
+def drill(scenario: str, hold: int = 12, rounds: int = 1, database: str = "default") -> Fault:
     def run(rig: Rig) -> Iterator[None]:
         flags = ["--targets", str(rig.targets), "--hold", str(hold), "--count", str(rounds), "--rate", "200"]
-        rig.calamus("drill", "--scenario", scenario, *flags)
+        rig.calamus("drill", "--scenario", scenario, "--database", database, *flags)
         yield
 
     return run
@@ -39,10 +40,17 @@ def call(address: str, method: str, message: bytes = b"") -> None:
     fetch(urllib.request.Request(f"http://{address}/calamus.v1.{method}", body, headers)).read()
 
 
-def load(rig: Rig, address: str, documents: int, batch: int) -> None:
+def load(rig: Rig, address: str, documents: int, batch: int, database: str = "default") -> None:
     lines = (json.dumps({"id": number, "text": os.urandom(5000).hex()}) for number in range(documents))
     (rig.home / "documents").write_text("\n".join(lines))
-    rig.calamus("load", "documents", "--tree", "t", "--key", "id", "--batch", str(batch), "--endpoints", address)
+    place = ["--database", database, "--endpoints", address]
+    rig.calamus("load", "documents", "--tree", "t", "--key", "id", "--batch", str(batch), *place)
+
+
+def damage(path: Path, offset: int) -> None:
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(b"damage")
 
 
 def configure(rig: Rig, url: str, schedule: str) -> None:
@@ -85,9 +93,7 @@ def calls_without_tls(rig: Rig) -> Iterator[None]:
 def flipped_byte(rig: Rig) -> None:
     load(rig, rig.node("--checkpoint-mib", "1", "--scrub-pass-s", "1"), 300, 10)
     wait_for("a checkpoint", lambda: rig.query("calamus_checkpoints_total > 0"))
-    with (rig.home / "n1/g1/data").open("r+b") as data:
-        data.seek(20 * 8192 + 4000)
-        data.write(b"damage")
+    damage(rig.home / "n1/g1/data", 20 * 8192 + 4000)
 
 
 def unwritable_target(rig: Rig) -> None:
@@ -95,13 +101,14 @@ def unwritable_target(rig: Rig) -> None:
 
 
 def damaged_backup(rig: Rig) -> None:
-    address = with_backups(rig, "b", "")
-    load(rig, address, 100, 10)
+    damage_backup_of(rig, with_backups(rig, "b", ""), "default")
+
+
+def damage_backup_of(rig: Rig, address: str, database: str) -> None:
+    load(rig, address, 100, 10, database)
     for _ in range(2):
-        rig.calamus("backup", "full", "--target", "cold", "--node", address)
-    with max((rig.home / "b").glob("*/part-000001")).open("r+b") as part:
-        part.seek(1000)
-        part.write(b"damage")
+        rig.calamus("backup", "full", "--target", "cold", "--node", address, "--database", database)
+    damage(max((rig.home / "b").rglob("part-000001")), 1000)
     configure(rig, "b", 'incremental_every = "1day"\nkeep_chains = 1\ntest_every = "1day"')
     os.kill(int((rig.home / "n1/pid").read_text()), signal.SIGHUP)
 
@@ -165,6 +172,9 @@ def broken_copy(rig: Rig) -> None:
     wait_for("the database closes", lambda: closed in fetch(f"http://{address}/metrics").read())
     next((rig.home / "n1/databases").glob("*/node.meta")).write_text("damage")
     rig.testbed.start("put", rig.binary, "put", "t", "k", "v", "--database", "shop", "--endpoints", address)
+    # While the copy opens, it has a series that vanishes again.
+    broken = b'calamus_database_problem{database="shop"} 1'
+    wait_for("the opening fails", lambda: broken in fetch(f"http://{address}/metrics").read())
     rig.scrape(address)
 
 
@@ -188,6 +198,58 @@ def full_database(rig: Rig) -> None:
         put = ["put", "t", str(number), "v" * 50_000, "--database", "shop", "--endpoints", address]
         if not rig.succeeds(*put):
             break
+
+
+def with_shop(rig: Rig, *flags: str, env: dict[str, str] | None = None) -> str:
+    """Starts a node with the database `shop`. It stays open, so that none of its series vanishes."""
+    address = rig.node("--database-idle-s", "600", *flags, env=env)
+    rig.calamus("database", "create", "shop", "--endpoints", address)
+    rig.calamus("put", "t", "k", "v", "--database", "shop", "--endpoints", address)
+    return address
+
+
+def shop_has(address: str, metric: str) -> bool:
+    """Whether a series on the database's own page is above zero."""
+    page = fetch(f"http://{address}/databases/shop/metrics").read().decode()
+    return any(line.startswith(metric) and float(line.split()[-1]) > 0 for line in page.splitlines())
+
+
+def slow_database(rig: Rig) -> Iterator[None]:
+    address = with_shop(rig, env={"CALAMUS_DISK_CONTROL": "faults"})
+    (rig.home / "faults").write_text("sync_delay_ms 300\n")
+    while True:
+        rig.calamus("put", "t", "k", str(time.time()), "--database", "shop", "--endpoints", address)
+        yield
+
+
+def frozen_database(rig: Rig) -> None:
+    call(f"{with_shop(rig)}/databases/shop", "Cluster/Freeze", b"\x08\x01")
+
+
+def slow_copy(rig: Rig) -> None:
+    address = with_shop(rig, "--checkpoint-mib", "8", "--retention-mib", "0", "--seed-mib-s", "1")
+    load(rig, address, 15_000, 100, "shop")
+    wait_for("the journal is purged", lambda: shop_has(address, 'calamus_log_index{position="purged"}'))
+    rig.unscraped_node("n2", "--join", address)
+
+
+def damaged_copy(rig: Rig) -> None:
+    address = with_shop(rig, "--checkpoint-mib", "1", "--scrub-pass-s", "1")
+    load(rig, address, 300, 10, "shop")
+    wait_for("a checkpoint", lambda: shop_has(address, "calamus_checkpoints_total"))
+    damage(next((rig.home / "n1/databases").glob("*/g1/data")), 20 * 8192 + 4000)
+
+
+def unsaved_database(rig: Rig) -> None:
+    configure(rig, "b", 'full_every = "5s"')
+    (rig.home / "b").mkdir()
+    (rig.home / "b/databases").write_text("no folder")
+    with_shop(rig, "--config", "node.toml")
+
+
+def damaged_database_backup(rig: Rig) -> None:
+    configure(rig, "b", "")
+    damage_backup_of(rig, with_shop(rig, "--config", "node.toml"), "shop")
 
 
 FAULTS: dict[str, tuple[Fault, str]] = {
@@ -222,7 +284,15 @@ FAULTS: dict[str, tuple[Fault, str]] = {
     "revoked-replica": (lasting(revoked_replica), "ReplicaLagging"),
     "killed-standby": (lasting(killed_standby), "StandbyMissing"),
     "forced-promotion": (lasting(forced_promotion), "OldMemberNotFenced"),
-    "broken-copy": (lasting(broken_copy), "DatabaseCopyBroken"),
-    "database-no-quorum": (database_without_quorum, "DatabaseWithoutLeader"),
+    "broken-copy": (lasting(broken_copy), "DatabaseCopyBroken DatabaseNoQuorum"),
+    "database-no-quorum": (database_without_quorum, "DatabaseWithoutLeader DatabaseNoQuorum"),
     "full-database": (lasting(full_database), "DatabaseNearQuota"),
+    "database-hung-disk": (drill("hung-disk", database="shop"), "DatabaseDiskHangs"),
+    "database-transfer": (drill("transfer", hold=7, rounds=8, database="shop"), "DatabaseFrequentElections"),
+    "slow-database": (slow_database, "DatabaseSlowWrites"),
+    "frozen-database": (lasting(frozen_database), "DatabaseWritesFrozen"),
+    "slow-copy": (lasting(slow_copy), "DatabaseLagging"),
+    "damaged-copy": (lasting(damaged_copy), "DatabaseDamage"),
+    "unsaved-database": (lasting(unsaved_database), "DatabaseBackupFailing DatabaseBackupTooOld"),
+    "database-bad-backup": (lasting(damaged_database_backup), "DatabaseRestoreTestFailed DatabaseBackupsNotExpiring"),
 }

@@ -41,7 +41,7 @@ class Rig:
         self.binary, self.home, self.stack = binary, home, stack
         self.targets, self.scraped = home / "targets.json", list[str]()
         self.targets.write_text("[]")
-        (home / "rules.yml").write_text(re.sub(r"""(\[|:|for"?: "?)(\d+)m\b""", r"\1\2s", rules))
+        (home / "rules.yml").write_text(re.sub(r"""(\[|:|offset |for"?: "?)(\d+)m\b""", r"\1\2s", rules))
         scrapes = {**job, "file_sd_configs": [{"files": [str(self.targets)]}]}
         intervals = {"scrape_interval": "500ms", "evaluation_interval": "500ms"}
         config = {"global": intervals, "rule_files": ["rules.yml"], "scrape_configs": [scrapes]}
