@@ -8,8 +8,8 @@
 //! | `scenarios` | tests of whole nodes, with chosen faults |
 //! | `search` | runs many seeds, each in a process |
 //! | `run` | the phases of one run |
-//! | `databases` | the operator, the clients and the checks of a run with `--databases` |
 //! | `sites` | the replicas and the stand-by site of a run with `--replicas` |
+//! | `databases` | the operator, the clients and the checks of a run with `--databases` |
 //! | `load` | the clients, and the promises that they check |
 //! | `operator` | changes of membership, upgrades, backups and restores |
 //! | `repairs` | waits until no rot is left |
@@ -51,7 +51,7 @@ const DEFAULT_LOG: &str = "info,openraft=error";
 const SEED_WITH_LAYERS: u64 = 10;
 
 /// The fail points that the simulation is known to find.
-const PLANTED_BUGS: [&str; 31] = [
+const PLANTED_BUGS: [&str; 32] = [
     "acknowledge_before_sync",
     "vote_not_synced",
     "enable_leader_restore",
@@ -83,6 +83,7 @@ const PLANTED_BUGS: [&str; 31] = [
     "relay.database_not_saved",
     "routes.forwarder_trusted",
     "routes.incarnations_mix",
+    "sites.converted_without_saving",
 ];
 
 /// Simulates a cluster with faults, once for each seed, and checks its promises.
@@ -119,7 +120,8 @@ struct Arguments {
     #[arg(long, conflicts_with = "voters")]
     replicas: bool,
     /// Create, move and drop named databases on four or five nodes, with power cuts after their steps.
-    #[arg(long, conflicts_with_all = ["voters", "replicas", "layers"])]
+    /// With --replicas, the sites have named databases instead.
+    #[arg(long, conflicts_with_all = ["voters", "layers"])]
     databases: bool,
     /// Use indexes, text, counters and series in each run. By default, every tenth seed does.
     #[arg(long)]

@@ -71,18 +71,20 @@ async fn direct(seed: u64, given: Given, planted: String) {
     }
     if given.has_replicas {
         plan = plan.with_replicas();
-    }
-    if given.has_databases {
+        plan.has_databases = given.has_databases;
+    } else if given.has_databases {
         plan = plan.with_databases();
         plan.takes_backups = databases::takes_backups(seed);
         if databases::loses_copies(seed) {
             plan.faults.retain(|kind| *kind != Kind::Rot);
         }
     }
-    let rolls_back = if given.has_databases {
+    let rolls_back = if given.has_replicas {
+        false
+    } else if given.has_databases {
         databases::rolls_back(seed)
     } else {
-        !given.has_replicas && seed.is_multiple_of(SEED_WITH_ROLLBACK)
+        seed.is_multiple_of(SEED_WITH_ROLLBACK)
     };
     if rolls_back {
         plan = plan.with_rollback();
@@ -90,8 +92,9 @@ async fn direct(seed: u64, given: Given, planted: String) {
     trace::note(format_args!("{plan:?}"));
     Cluster::found(plan, planted).await;
     if given.has_replicas {
-        sites::run().await;
-        return stop_and_compare().await;
+        Box::pin(sites::run(seed)).await;
+        stop_and_compare().await;
+        return sites::databases::compare_copies();
     }
     if given.has_databases {
         Box::pin(databases::run(seed)).await;

@@ -88,6 +88,10 @@ fn check_copy(member: &Member, id: &str) {
     let path = named::folder_of(id);
     let own = Snapshot::of(member, &path);
     let mut peers = cluster().members();
+    // A site without power still has its disks.
+    if cluster().plan.has_replicas {
+        peers = cluster().machines.iter().collect();
+    }
     peers.retain(|peer| peer.name != member.name);
     let others: Vec<_> = peers.iter().map(|peer| Snapshot::of(peer, &path)).collect();
 

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::ledger::Ledger;
 use super::probe::{POLL, report_entries};
-use super::{Member, cluster, directory};
+use super::{Member, cluster, directory, roles};
 use crate::kernel;
 use crate::trace::{self, require};
 
@@ -26,18 +26,22 @@ pub const ETCD_PORT: u32 = 2401;
 /// The folder of all copies, in a node's directory.
 pub const FOLDER: &str = "databases";
 
+/// The cluster id of a group, with the era and the timeline of its last promotion.
+type History = (String, Option<(u64, u64)>);
+
 /// All that is known about named databases. Ids are those of the catalog.
 #[derive(Default)]
 pub struct Register {
     /// The newest that any node has applied.
     catalog: Arc<Catalog>,
+    /// In a run with sites, the timeline of `default` from which that catalog is.
+    timeline: Option<u64>,
     /// The ids whose entries are gone.
     deleted: BTreeSet<String>,
     cluster_ids: BTreeMap<String, String>,
     /// The cluster ids of groups that a recovery has ended. An entry has one until the adoption.
     pub replaced_groups: BTreeSet<String>,
-    /// By the cluster ids of the groups.
-    ledgers: BTreeMap<String, Arc<Mutex<Ledger>>>,
+    ledgers: BTreeMap<History, Arc<Mutex<Ledger>>>,
     /// The last report of each copy, by its node and its id.
     copies: BTreeMap<(String, String), String>,
     /// The id of the database whose folders get faults. Only its copies may need a refill.
@@ -85,6 +89,16 @@ impl Register {
     pub(super) fn is_given_up(&self, id: &str) -> bool {
         let entry = self.catalog.get(id);
         entry.is_some_and(|entry| entry.state() == State::Deleting) && !self.stranded.contains(id)
+    }
+
+    /// Whether the catalogs of a member on this timeline count. Versions of two timelines cannot be
+    /// compared, so the register follows the leader of the latest term.
+    fn follows(&mut self, timeline: u64, leads: bool) -> bool {
+        if leads && self.timeline != Some(timeline) {
+            self.timeline = Some(timeline);
+            self.go_back();
+        }
+        self.timeline == Some(timeline)
     }
 
     fn take_catalog(&mut self, catalog: Arc<Catalog>) {
@@ -171,19 +185,36 @@ impl Register {
 
 /// The probe's task in `default`.
 pub(super) async fn report_catalog(member: &'static Member, default: Arc<Database>) -> Infallible {
+    if default.node.is_replica() {
+        return std::future::pending().await;
+    }
     let named = default.host.named().expect("a member has a catalog");
     let mut catalogs = named.store().subscribe();
     loop {
         let reports = named.reports();
         member.state().copies = reports;
         let applied = named.store().applied();
-        cluster().register.lock().take_catalog(applied);
-        let disk = member.state().disk.clone();
-        check_folders(member, &disk);
+        if cluster().plan.has_replicas {
+            take_catalog_of_site(member, &default.node, applied);
+        } else {
+            cluster().register.lock().take_catalog(applied);
+            let disk = member.state().disk.clone();
+            check_folders(member, &disk);
+        }
         tokio::select! {
             _ = catalogs.changed() => {}
             () = default.node.next_tick(POLL) => {}
         }
+    }
+}
+
+fn take_catalog_of_site(member: &Member, default: &Node, applied: Arc<Catalog>) {
+    let leader = cluster().leader();
+    let leads = leader.is_some_and(|leader| leader.name == member.name);
+    let timeline = default.engine().timeline().0;
+    let mut register = cluster().register.lock();
+    if register.follows(timeline, leads) {
+        register.take_catalog(applied);
     }
 }
 
@@ -212,19 +243,27 @@ pub fn check_folders(member: &Member, disk: &SimDisk) {
 pub(super) async fn report_copy(member: &'static Member, named: Named, node: Node) -> Infallible {
     let who = format!("{} on {}", label(&named.name, &named.id), member.name);
     let cluster_id = node.engine().identity().cluster_id.to_string();
-    let ledger = {
+    {
         let mut register = cluster().register.lock();
         require!(
             !register.deleted.contains(&named.id),
             "{who} opens after its deletion"
         );
         register.has_cluster_id(&named.id, &cluster_id);
-        register.ledgers.entry(cluster_id).or_default().clone()
-    };
+    }
 
     let mut leadership = node.leadership();
     let mut unreported = LogIndex(0);
     loop {
+        let history = (cluster_id.clone(), roles::promotion_of(node.engine()));
+        let ledger = Arc::clone(
+            cluster()
+                .register
+                .lock()
+                .ledgers
+                .entry(history)
+                .or_default(),
+        );
         let leads = leadership.borrow_and_update().leading();
         if let Some(term) = leads {
             ledger.lock().leads(&who, term);
@@ -295,6 +334,9 @@ fn describe_entry(entry: &Entry) -> String {
     );
     if let Some(routes) = &entry.etcd {
         let _ = write!(text, ", ports {:?}", routes.ports);
+    }
+    if let Some(takeover) = &entry.takeover {
+        let _ = write!(text, ", orphaned with the heir {:?}", takeover.heir);
     }
     if entry.reserved.is_some() {
         let _ = write!(text, ", entering incarnation {}", entry.incarnation);

@@ -39,14 +39,18 @@ impl Member {
     }
 }
 
+/// The era and the timeline of the last forced promotion that `engine` has applied.
+pub(super) fn promotion_of(engine: &Engine) -> Option<(u64, u64)> {
+    let era = era_of(engine.applied().log_id.unwrap_or_default().term.0);
+    (era > 0).then(|| (era, engine.timeline().0))
+}
+
 /// The ledger of the history that `engine` has applied. Each forced promotion has its own, because
 /// two rivals use the same terms and indexes.
 pub(super) fn ledger_of(engine: &Engine) -> &'static Mutex<Ledger> {
-    let era = era_of(engine.applied().log_id.unwrap_or_default().term.0);
-    if era == 0 {
+    let Some(history) = promotion_of(engine) else {
         return &cluster().ledger;
-    }
-    let history = (era, engine.timeline().0);
+    };
     let mut ledgers = LEDGERS.lock();
     ledgers
         .entry(history)

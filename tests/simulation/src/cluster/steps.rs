@@ -28,6 +28,12 @@ pub fn aim(seed: u64) {
     }
 }
 
+/// Aims a power cut at the first heir that has promoted its copy, and has not listed it yet.
+pub fn aim_at_heir() {
+    let step = CopyStep::TakenOver;
+    AIMS.lock().push(Aim { step, passes: 0 });
+}
+
 /// How often most runs pass a step at least.
 fn usual_times(step: CopyStep) -> u32 {
     match step {

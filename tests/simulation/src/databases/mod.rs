@@ -44,8 +44,8 @@ use tokio::time::{sleep, timeout};
 
 use self::disaster::Disaster;
 use self::isolation::FolderFault;
-use self::operator::Operator;
-use self::tenant::Tenant;
+pub use self::operator::Operator;
+pub use self::tenant::Tenant;
 use crate::cluster::named::{self, catalog, folder_of, holders_of};
 use crate::cluster::{Member, cluster, steps, wait_until};
 use crate::faults::Faults;
@@ -54,7 +54,7 @@ use crate::repairs;
 use crate::trace::{self, require};
 
 /// How long anything may take. It outlasts all faults, and the pauses of a copy that has failed.
-const PATIENCE: Duration = Duration::from_secs(45);
+pub const PATIENCE: Duration = Duration::from_secs(45);
 /// One power cut may keep a node from the step of another, so one database may be too few.
 const FURTHER_DATABASES: usize = 3;
 
@@ -150,11 +150,17 @@ pub async fn run(seed: u64) {
         tenant.commit_within(PATIENCE).await;
         tenant.check_history();
     }
-    // The last reports may be from before these writes have opened the copies.
+    let ids: Vec<&str> = tenants.iter().map(|tenant| tenant.id.as_str()).collect();
+    wait_until_at_rest(&ids).await;
+}
+
+/// Waits until the holders of these databases have closed them, and have no work left.
+pub async fn wait_until_at_rest(ids: &[&str]) {
+    // The last reports may be from before the last writes have opened the copies.
     sleep(Duration::from_secs(1)).await;
-    let is_at_rest = |tenant: &Tenant| is_closed(&tenant.id) && !opens_again(&tenant.id);
+    let is_at_rest = |id: &&str| is_closed(id) && !opens_again(id);
     wait_until("all copies are sound, and stay closed", PATIENCE, || {
-        tenants.iter().all(is_at_rest)
+        ids.iter().all(is_at_rest)
     })
     .await;
 }
@@ -220,7 +226,7 @@ async fn reach_missed_steps(operator: &Operator, tenants: &[Tenant]) {
 }
 
 /// Repeats `attempt` until it succeeds. If that takes longer than `limit`, the run fails.
-async fn insist<T, E: Display>(
+pub async fn insist<T, E: Display>(
     what: &str,
     limit: Duration,
     mut attempt: impl AsyncFnMut() -> Result<T, E>,
@@ -245,12 +251,12 @@ async fn insist<T, E: Display>(
 }
 
 /// Fails the run, and describes all nodes and copies.
-fn fail(violation: impl Display) -> ! {
+pub fn fail(violation: impl Display) -> ! {
     trace::fail(format!("{violation}{}", cluster().describe()))
 }
 
 /// The entry of a database that the operator has not deleted.
-fn entry_of(id: &str) -> Arc<Entry> {
+pub fn entry_of(id: &str) -> Arc<Entry> {
     let entry = catalog().get(id).cloned();
     entry.unwrap_or_else(|| fail(format!("the catalog has lost the database {id}")))
 }
@@ -310,17 +316,22 @@ pub fn compare_copies() {
         named::check_folders(member, &durable);
     }
     for entry in catalog().entries() {
-        let holders = holders_of(entry);
-        let first = checked_data(holders[0], &entry.id);
-        for other in &holders[1..] {
-            if checked_data(other, &entry.id) != first {
-                fail(format!(
-                    "the copies of {} on {} and {} differ",
-                    entry.name, holders[0].name, other.name
-                ));
-            }
-            trace::count("pairs of equal copies", 1);
+        compare_copies_of(entry);
+    }
+}
+
+/// The stopped holders of a database must have sound and equal copies.
+pub fn compare_copies_of(entry: &Entry) {
+    let holders = holders_of(entry);
+    let first = checked_data(holders[0], &entry.id);
+    for other in &holders[1..] {
+        if checked_data(other, &entry.id) != first {
+            fail(format!(
+                "the copies of {} on {} and {} differ",
+                entry.name, holders[0].name, other.name
+            ));
         }
+        trace::count("pairs of equal copies", 1);
     }
 }
 

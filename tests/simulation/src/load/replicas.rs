@@ -57,19 +57,25 @@ pub async fn write_to(addresses: Vec<String>) {
 }
 
 async fn write_once(client: &Client) -> Result<(), String> {
+    let write = put(client).await?;
+    ACKNOWLEDGED.lock().push(write);
+    Ok(())
+}
+
+/// Writes a key that no database has had.
+pub async fn put(client: &Client) -> Result<Acknowledged, String> {
     let key = format!("write {}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
     let put = Txn::new().then(Op::put(TREE, &key, "")).idempotent();
     let done = client.txn(put).await.map_err(|error| error.to_string())?;
-    ACKNOWLEDGED.lock().push(Acknowledged {
+    Ok(Acknowledged {
         key,
         at: kernel::now(),
         txn_id: done.txn_id,
         timeline: done.timeline,
-    });
-    Ok(())
+    })
 }
 
-fn channel_to(node: &Member) -> Channel {
+pub fn channel_to(node: &Member) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{}", node.address()));
     endpoint.expect("an address").connect_lazy()
 }
@@ -163,6 +169,12 @@ fn check_age(point: &ReadPoint, began: Duration, age: Duration) {
 
 /// The acknowledged writes that the cluster lacks.
 pub async fn missing_writes(client: &Client) -> Vec<Acknowledged> {
+    let writes = ACKNOWLEDGED.lock().clone();
+    missing_among(client, writes).await
+}
+
+/// Those of `writes` that the client's database lacks.
+pub async fn missing_among(client: &Client, mut writes: Vec<Acknowledged>) -> Vec<Acknowledged> {
     let scan = async {
         client
             .scan(TREE, ScanOptions::default())
@@ -174,7 +186,6 @@ pub async fn missing_writes(client: &Client) -> Vec<Acknowledged> {
         .await
         .unwrap_or_else(|error| trace::fail(format!("the writes cannot be read: {error}")));
     let present: BTreeSet<_> = entries.into_iter().map(|entry| entry.key).collect();
-    let mut missing = ACKNOWLEDGED.lock().clone();
-    missing.retain(|write| !present.contains(write.key.as_bytes()));
-    missing
+    writes.retain(|write| !present.contains(write.key.as_bytes()));
+    writes
 }

@@ -5,6 +5,7 @@
 mod disk;
 mod elections;
 mod etcd;
+mod heirs;
 mod last_copy;
 mod leases;
 mod reads;

@@ -25,10 +25,11 @@ use crate::sites::{Nodes, addresses, rescue, start_replicas};
 
 /// Starts the members, and returns them with the free machines.
 async fn start_members(planted: &str) -> (Nodes, Nodes) {
-    let plan = Plan {
-        has_replicas: true,
-        ..Plan::calm()
-    };
+    start_members_with(Plan::calm(), planted).await
+}
+
+pub(super) async fn start_members_with(mut plan: Plan, planted: &str) -> (Nodes, Nodes) {
+    plan.has_replicas = true;
     start_with(plan, planted).await;
     // The operator then sets no traps.
     IS_DONE.store(true, Ordering::Relaxed);
@@ -36,7 +37,7 @@ async fn start_members(planted: &str) -> (Nodes, Nodes) {
 }
 
 /// Starts stand-by nodes, and waits until each lists `count` of them.
-async fn add_standbys(nodes: Nodes, members: Nodes, count: usize) {
+pub(super) async fn add_standbys(nodes: Nodes, members: Nodes, count: usize) {
     start_replicas(nodes, &addresses(members), "--standby");
     for node in nodes {
         until("it knows the stand-by nodes", async || {

@@ -4,11 +4,15 @@
 //! | file | job |
 //! | --- | --- |
 //! | `story` | what happens to the sites, and in which order |
+//! | `databases` | with `--databases`: their clients, and what must become of their writes |
+//! | `copies` | what one node reports of a named database |
 //! | `operator` | the commands `standby switch` and `standby promote` |
 //! | `outages` | partitions and power cuts of whole sites |
 //! | `rescue` | finds lost writes in the directories, as the manual says |
 //! | `settle` | waits until each node follows one history, or keeps its database |
 
+pub mod copies;
+pub mod databases;
 pub mod operator;
 pub mod outages;
 pub mod rescue;
@@ -23,9 +27,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use self::databases::Databases;
 use self::settle::settle;
 use self::story::Story;
-use crate::cluster::{Member, cluster};
+use crate::cluster::{Member, cluster, steps};
 use crate::faults::Faults;
 use crate::load::{self, Loads, replicas};
 use crate::operator::IS_DONE;
@@ -110,12 +115,23 @@ impl Layout {
     }
 }
 
-pub async fn run() {
+pub async fn run(seed: u64) {
     let story = Story::draw();
     let layout = Layout::draw(story);
+    let mut databases = None;
+    if cluster().plan.has_databases {
+        databases = Some(Box::pin(Databases::create(story)).await);
+    }
     layout.start();
-    settle().await;
+    let outcome = settle().await;
     sleep(SPREAD).await;
+    if let Some(databases) = &mut databases {
+        Box::pin(databases.begin(layout, &outcome)).await;
+        steps::aim(seed);
+        if rand::random() {
+            steps::aim_at_heir();
+        }
+    }
     trace::note(format_args!("PHASE {story:?}"));
     trace::count(&format!("story {story:?}"), 1);
 
@@ -134,7 +150,12 @@ pub async fn run() {
     }
     sleep(SPREAD / 4).await;
 
-    tell_among_faults(story, layout).await;
+    let telling = Box::pin(tell_among_faults(story, layout));
+    match &databases {
+        Some(databases) => Box::pin(databases.accompany(telling)).await,
+        None => telling.await,
+    }
+    steps::disarm();
     if story.promotions() == 2 {
         story::complete_the_winner(layout).await;
     }
@@ -151,6 +172,9 @@ pub async fn run() {
     rescue::check(&outcome, &missing);
     let last_read = |node| replicas::read_last(node, outcome.timeline, !outcome.is_stranded(node));
     join_all(cluster().members().into_iter().map(last_read)).await;
+    if let Some(databases) = databases {
+        Box::pin(databases.end(&outcome)).await;
+    }
 }
 
 async fn tell_among_faults(story: Story, layout: Layout) {

@@ -43,6 +43,10 @@ async fn repeat(nodes: Nodes, command: impl AsyncFn(&Site) -> Result<(), SiteErr
             Credentials::default(),
             Duration::from_secs(10),
         );
+        if site.size() == 0 {
+            trace::count("sites whose nodes all keep their databases", 1);
+            return;
+        }
         let limit = if IS_DONE.load(Ordering::Relaxed) {
             STEP_LIMIT
         } else {
@@ -63,18 +67,12 @@ pub async fn switch(to: Nodes) {
 
 /// A repeated command promotes a member again if it finds the site without a leader.
 pub async fn promote(nodes: Nodes) {
-    repeat(nodes, async |site| {
-        if site.size() == 0 {
-            trace::count("sites whose nodes all keep their databases", 1);
-            return Ok(());
+    repeat(nodes, async |site| match site.plan_promotion().await {
+        Err(SiteError::Refused(why)) if why.contains("has followed a promotion already") => {
+            trace::count("promotions that were refused for another", 1);
+            Ok(())
         }
-        match site.plan_promotion().await {
-            Err(SiteError::Refused(why)) if why.contains("has followed a promotion already") => {
-                trace::count("promotions that were refused for another", 1);
-                Ok(())
-            }
-            plan => site.promote(&plan?, &endanger).await,
-        }
+        plan => site.promote(&plan?, &endanger).await,
     })
     .await;
 }

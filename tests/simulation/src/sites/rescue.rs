@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
+use std::path::Path;
 use std::sync::Arc;
 
 use calamus_disk::{Disk, OpenMode, SimDisk};
@@ -21,8 +22,8 @@ use crate::cluster::{Member, cluster, directory};
 use crate::load::replicas::{Acknowledged, TREE};
 use crate::trace::{self, require};
 
-type Keys = BTreeSet<String>;
-type Found = Result<Keys, Box<dyn std::error::Error>>;
+pub type Keys = BTreeSet<String>;
+pub type Found = Result<Keys, Box<dyn std::error::Error>>;
 
 /// Requires each of the `missing` writes on a member or a stand-by. A plain replica must also keep
 /// those that it has had, because the other sites might never have returned.
@@ -92,9 +93,15 @@ fn saved_keys(directory: &Directory) -> Found {
         let file = directory.disk.open(&path, OpenMode::Read)?;
         let mut text = vec![0; file.len()? as usize];
         file.read_exact_at(&mut text, 0)?;
-        for line in Deserializer::from_slice(&text).into_iter::<Value>() {
-            keys.extend(line?["key"].as_str().map(str::to_owned));
-        }
+        keys.extend(keys_in_lines(&text)?);
+    }
+    Ok(keys)
+}
+
+pub fn keys_in_lines(text: &[u8]) -> Found {
+    let mut keys = Keys::new();
+    for line in Deserializer::from_slice(text).into_iter::<Value>() {
+        keys.extend(line?["key"].as_str().map(str::to_owned));
     }
     Ok(keys)
 }
@@ -108,7 +115,7 @@ fn options() -> EngineOptions {
 }
 
 /// As `calamus cluster recover` does.
-fn recovered_keys(Directory { disk, path }: &Directory) -> Found {
+pub fn recovered_keys(Directory { disk, path }: &Directory) -> Found {
     let report = examine(disk, path)?;
     let mut go_on = |_| ControlFlow::Continue(());
     let clock = SystemClock::default();
@@ -121,7 +128,7 @@ fn recovered_keys(Directory { disk, path }: &Directory) -> Found {
         &clock,
         &mut go_on,
     )?;
-    keys_in_database(disk.clone())
+    keys_in_database(disk.clone(), path)
 }
 
 /// As `calamus restore` does.
@@ -143,11 +150,11 @@ fn restored_keys(store: DirectoryStore) -> Found {
     let mut go_on = |_| ControlFlow::Continue(());
     backups.restore(&disk, directory(), node, &restoring, &mut go_on)?;
     trace::count("saved databases that were restored", 1);
-    keys_in_database(disk)
+    keys_in_database(disk, directory())
 }
 
-fn keys_in_database(disk: Arc<dyn Disk>) -> Found {
-    let (engine, _) = Engine::open(disk, directory(), options())?;
+fn keys_in_database(disk: Arc<dyn Disk>, path: &Path) -> Found {
+    let (engine, _) = Engine::open(disk, path, options())?;
     let snapshot = engine.read();
     let mut keys = Keys::new();
     let Some(mut cursor) = snapshot.cursor(TREE)? else {

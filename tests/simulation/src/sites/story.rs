@@ -8,7 +8,7 @@ use super::operator::{promote, switch};
 use super::outages::{Partition, power_off, power_on};
 use super::settle::wait_for_one_history;
 use super::{Layout, Nodes, addresses};
-use crate::cluster::{Member, wait_until};
+use crate::cluster::{Member, cluster, wait_until};
 use crate::load::replicas;
 use crate::plan::{one_of, time_between};
 use crate::trace;
@@ -23,10 +23,17 @@ pub enum Story {
     SuccessivePromotions,
     /// The second site hears nothing of the first one's promotion.
     RivalPromotions,
+    /// The old site returns after a promotion, and the operator switches back to it.
+    PromotionAndBack,
+    /// `default` may keep its quorum, while a named database does not.
+    LossDuringSwitch,
 }
 
 impl Story {
     pub fn draw() -> Story {
+        if cluster().plan.has_databases && rand::random_bool(0.4) {
+            return one_of(&[Story::PromotionAndBack, Story::LossDuringSwitch]);
+        }
         one_of(&[
             Story::OnlyFaults,
             Story::Switch,
@@ -42,15 +49,19 @@ impl Story {
     pub fn promotions(self) -> usize {
         match self {
             Story::OnlyFaults | Story::Switch | Story::SwitchAndBack => 0,
-            Story::Promotion => 1,
+            Story::Promotion | Story::PromotionAndBack | Story::LossDuringSwitch => 1,
             Story::SuccessivePromotions | Story::RivalPromotions => 2,
         }
     }
 
     pub(super) async fn tell(self, layout: Layout) {
         sleep(time_between(300.0, 3000.0)).await;
+        if self == Story::LossDuringSwitch {
+            let _ = timeout(time_between(500.0, 6000.0), switch(layout.first)).await;
+        }
         if self.promotions() > 0 {
-            return self.lose_sites(layout).await;
+            self.lose_sites(layout).await;
+            return self.switch_after_loss(layout).await;
         }
         let switches = async {
             if self != Story::OnlyFaults {
@@ -69,6 +80,17 @@ impl Story {
             }
         };
         tokio::join!(switches, outage);
+    }
+
+    async fn switch_after_loss(self, layout: Layout) {
+        let site = match self {
+            Story::PromotionAndBack => layout.old,
+            Story::LossDuringSwitch => layout.first,
+            _ => return,
+        };
+        // Until they are fenced, the old members would report that no switch is needed.
+        wait_for_one_history().await;
+        switch(site).await;
     }
 
     /// A site that is cut off loses its power, or keeps taking writes.
