@@ -489,8 +489,16 @@ impl Cluster {
     /// If the wait fails or the digests differ.
     pub async fn equal_states(&mut self) -> Result<(u64, String)> {
         let converged = self.until("all nodes have applied the same entries", async |cluster| {
-            let statuses = statuses_of(cluster.copies()).await?;
+            let copies = cluster.copies().into_iter();
+            let (standbys, serving): (Vec<_>, Vec<_>) =
+                copies.partition(|node| cluster.has_standby_copy(node));
+            let statuses = statuses_of(serving).await?;
             let index = statuses.first()?.applied?.index;
+            for node in standbys {
+                if cluster.progress_of(node).await?.last_log?.index != index {
+                    return None;
+                }
+            }
             let mut positions = statuses
                 .iter()
                 .flat_map(|node| [node.applied, node.last_log]);

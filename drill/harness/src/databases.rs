@@ -31,6 +31,11 @@ impl Cluster {
         self.dialer.database()
     }
 
+    /// The id of the database in use; `None` for `default`.
+    pub fn database_id(&self) -> Option<&str> {
+        self.database_id.as_deref()
+    }
+
     /// As [`Cluster::client`], but always for `default`.
     pub async fn client_of_default(&self, options: Options) -> Result<Client> {
         let credentials = self.credentials().for_database(DEFAULT_DATABASE);

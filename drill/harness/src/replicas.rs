@@ -2,7 +2,8 @@
 //! for voters leave them out, and the comparison at the end includes them.
 
 use calamus_proto::v1::replicas_client::ReplicasClient;
-use calamus_proto::v1::{ListReplicasRequest, ReplicaStatus};
+use calamus_proto::v1::sites_client::SitesClient;
+use calamus_proto::v1::{DescribeSiteRequest, ListReplicasRequest, ReplicaStatus};
 
 use crate::node::STATUS_TIMEOUT;
 use crate::{Cluster, Node, Result, Wait, serve};
@@ -21,10 +22,20 @@ impl Node {
     /// The node's place in the tree of replicas, or `None` if it does not respond.
     pub async fn replica_status(&self) -> Option<ReplicaStatus> {
         self.process()?;
-        let mut client = ReplicasClient::new(self.channel());
+        let mut client = ReplicasClient::new(self.channel_of_default());
         let call = client.list(ListReplicasRequest::default());
         let response = tokio::time::timeout(STATUS_TIMEOUT, call).await;
         response.ok()?.ok()?.into_inner().node
+    }
+
+    /// How far a stand-by is in the named database with this id. `None` if it has no copy, or does
+    /// not respond.
+    pub async fn standby_copy(&self, id: &str) -> Option<ReplicaStatus> {
+        let mut client = SitesClient::new(self.channel_of_default());
+        let call = client.describe(DescribeSiteRequest::default());
+        let response = tokio::time::timeout(STATUS_TIMEOUT, call).await;
+        let mut databases = response.ok()?.ok()?.into_inner().databases.into_iter();
+        databases.find(|database| database.id == id)?.copy
     }
 }
 
@@ -72,6 +83,35 @@ impl Cluster {
         (0..nodes.len())
             .filter(|&node| nodes[node].belongs() && nodes[node].is_replica)
             .collect()
+    }
+
+    /// Whether a node is a stand-by, and a named database is in use. It then passes all calls on.
+    pub(crate) fn has_standby_copy(&self, node: &Node) -> bool {
+        self.database_id.is_some() && node.is_replica && !node.has_one_database
+    }
+
+    /// How far a replica or a stand-by is in the database in use.
+    pub(crate) async fn progress_of(&self, node: &Node) -> Option<ReplicaStatus> {
+        match &self.database_id {
+            Some(id) if self.has_standby_copy(node) => node.standby_copy(id).await,
+            _ => node.replica_status().await,
+        }
+    }
+
+    /// Waits until a replica is current, and has applied a transaction of the database in use.
+    pub async fn replica_applies(&mut self, node: usize, timeline: u64, txn_id: u64) -> Result<()> {
+        let wait = Wait::until(format!("{} has caught up", self.name(node)));
+        let has_it = |status: ReplicaStatus| {
+            status.is_current && status.timeline == timeline && status.applied_txn >= txn_id
+        };
+        loop {
+            self.check_running()?;
+            let replica = &self.nodes()[node];
+            if self.progress_of(replica).await.is_some_and(has_it) {
+                return Ok(());
+            }
+            wait.pause().await.map_err(|error| replica.error(error))?;
+        }
     }
 
     /// Waits until a replica's status meets a condition, which `what` describes.

@@ -8,8 +8,10 @@ use calamus_proto::v1::UserChange;
 use calamus_proto::v1::change_access_request::Change;
 use calamus_tls::Dialer;
 use calamus_tls::pki::{Authority, in_days};
+use tonic::transport::Channel;
 
-use crate::{Cluster, Context, Result};
+use crate::node::{STATUS_TIMEOUT, lazy_channel_with};
+use crate::{Cluster, Context, Node, Result};
 
 /// The user as whom the harness calls.
 pub const ADMIN: &str = "admin";
@@ -77,6 +79,16 @@ impl Cluster {
         }
         self.dialer = dialer;
         Ok(())
+    }
+
+    /// A connection to `default` on a node. With TLS, it presents that node's own certificate.
+    pub fn channel_as_node(&self, node: &Node) -> Result<Channel> {
+        if !self.dialer.is_secure() {
+            return Ok(node.channel_of_default());
+        }
+        let credentials = Credentials::from_dir(self.certs().join(node.name()));
+        let credentials = credentials.context("cannot read a certificate")?;
+        lazy_channel_with(credentials.dialer(), node.address(), STATUS_TIMEOUT)
     }
 
     /// The credentials of the harness.

@@ -11,14 +11,16 @@ use bytes::Bytes;
 use calamus_client::site::Site;
 use calamus_client::{Client, Txn};
 use calamus_harness::{Cluster, Context, LIMIT, Node, Result, Wait, in_time};
-use calamus_proto::STANDBYS_METADATA;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::replica_status::Kind;
 use calamus_proto::v1::replicas_client::ReplicasClient;
-use calamus_proto::v1::{Consistency, ExportLostRequest, StatusRequest};
+use calamus_proto::v1::sites_client::SitesClient;
+use calamus_proto::v1::{Consistency, ExportLostOfRequest, ExportLostRequest, StatusRequest};
+use calamus_proto::{DEFAULT_DATABASE, STANDBYS_METADATA};
 use rustix::process::Signal;
 use serde_json::Value;
 use tonic::Status;
+use tonic::transport::Channel;
 
 use super::Stage;
 use super::stage::CLIENTS;
@@ -136,7 +138,8 @@ async fn promote(stage: &mut Stage, nodes: &[usize]) -> Result<()> {
         addresses.push(stage.cluster.nodes()[node].address().to_owned());
     }
     stage.repair("the stand-by site is promoted");
-    let site = Site::new(addresses, stage.cluster.credentials(), LIMIT);
+    let credentials = stage.cluster.credentials().for_database(DEFAULT_DATABASE);
+    let site = Site::new(addresses, credentials, LIMIT);
     let plan = site.plan_promotion().await;
     let plan = plan.context("cannot plan the promotion")?;
     let promoted = site.promote(&plan, &|_| ()).await;
@@ -173,7 +176,13 @@ async fn account_for(stage: &mut Stage, acknowledged: &Writes, old_site: &[usize
     let mut exported = Writes::new();
     for &node in old_site {
         let node = &stage.cluster.nodes()[node];
-        let lines = export(node).await.map_err(|error| node.error(error))?;
+        // No user of `default` may read the lines of a named database.
+        let channel = match stage.cluster.database() {
+            Some(_) => stage.cluster.channel_as_node(node)?,
+            None => node.channel(),
+        };
+        let lines = export(channel, stage.cluster.database_id()).await;
+        let lines = lines.map_err(|error| node.error(error))?;
         exported.extend(writes_in(&lines)?);
     }
     match count_lost(acknowledged, &kept, &exported) {
@@ -210,10 +219,15 @@ async fn kept_writes(cluster: &mut Cluster) -> Result<Writes> {
         .collect())
 }
 
-async fn export(node: &Node) -> Result<Vec<u8>, Status> {
-    let mut client = ReplicasClient::new(node.channel());
-    let call = client.export_lost(ExportLostRequest::default());
-    let mut chunks = in_time(call).await?.into_inner();
+async fn export(channel: Channel, database_id: Option<&str>) -> Result<Vec<u8>, Status> {
+    let response = if let Some(id) = database_id {
+        let mut request = ExportLostOfRequest::default();
+        request.id = id.to_owned();
+        in_time(SitesClient::new(channel).export_lost_of(request)).await?
+    } else {
+        in_time(ReplicasClient::new(channel).export_lost(ExportLostRequest::default())).await?
+    };
+    let mut chunks = response.into_inner();
     let mut lines = Vec::new();
     while let Some(chunk) = in_time(chunks.message()).await? {
         lines.extend_from_slice(&chunk.text);

@@ -114,13 +114,11 @@ impl Stage {
         let now = self.timeline.now_us().to_string();
         let marker = Txn::new().put(MARKERS, "now", now).idempotent();
         let committed = self.client.txn(marker).await;
-        let txn_id = committed.context("cannot write a marker")?.txn_id;
+        let committed = committed.context("cannot write a marker")?;
         for node in self.cluster.replicas() {
             if self.cluster.nodes()[node].process().is_some() {
                 self.cluster
-                    .replica_until(node, "has caught up", |status| {
-                        status.is_current && status.applied_txn >= txn_id
-                    })
+                    .replica_applies(node, committed.timeline, committed.txn_id)
                     .await?;
             }
         }
