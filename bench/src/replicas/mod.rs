@@ -9,6 +9,7 @@
 //!
 //! fleet        a cluster with replica processes
 //! load         puts at a fixed rate, and readers that wait for them
+//! named        the named databases of a switch
 //! ```
 
 mod costs;
@@ -16,6 +17,7 @@ mod faults;
 mod fleet;
 mod lag;
 mod load;
+mod named;
 mod simulation;
 mod switch;
 
@@ -84,6 +86,9 @@ pub struct ReplicasArgs {
     /// Nodes of each site in `switch`.
     #[arg(long, default_value_t = 3)]
     site_nodes: usize,
+    /// Named databases in `switch`. Each has a writer with up to two puts a second.
+    #[arg(long, default_value_t = 0)]
+    databases: usize,
     #[command(flatten)]
     common: Common,
 }

@@ -13,10 +13,12 @@ use calamus_client::{Client, Credentials, Options, Txn};
 use calamus_harness::compare::data_file;
 use calamus_harness::{LIMIT, Node};
 use calamus_proto::v1::Consistency;
+use futures::TryStreamExt;
 use futures::future::try_join_all;
 use tokio::time::sleep;
 
 use super::fleet::{Fleet, wait_for_txn};
+use super::named::Named;
 use super::{ReplicasArgs, Setup};
 use crate::calamus::{TREE, fill};
 use crate::report::Mark;
@@ -30,6 +32,8 @@ const LEAST_MIB_A_SECOND: u64 = 10;
 const WRITTEN: &str = "written";
 const WRITERS: usize = 4;
 const WRITER_PAUSE: Duration = Duration::from_millis(4);
+/// With this pause, a hundred databases do not overload a small machine.
+const NAMED_WRITER_PAUSE: Duration = Duration::from_millis(500);
 /// The writers run for this long before, between and after the switches.
 const CALM: Duration = Duration::from_secs(2);
 
@@ -50,24 +54,61 @@ pub async fn run(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
     fill(&fleet.calamus.client, &preload).await?;
     fleet.patience += Duration::from_secs(args.data_mib / LEAST_MIB_A_SECOND);
     fleet.resize(args.site_nodes, &["--standby"]).await?;
+    let mut databases = Vec::new();
+    for number in 0..args.databases {
+        databases.push(Named::create(&fleet, &format!("db{number}")).await?);
+    }
+    catch_up(&fleet, &databases).await?;
     let before = generations(&fleet)?;
 
     let tree = fleet.calamus.client.tree(TREE);
     let preloaded = tree.count(..).await?;
     println!("{preloaded} keys are preloaded");
-    let writes = switch_under_load(&fleet).await?;
+    let (writes, named_writes) = switch_under_load(&fleet, &databases).await?;
     let lost = count_lost(&fleet, &writes).await?;
     ensure!(
         tree.count(..).await? == preloaded,
         "preloaded keys are lost"
     );
     let seeded = generations(&fleet)?.difference(&before).count();
-    let longest = writes.iter().map(|writer| writer.longest).max();
-    let pause = longest.unwrap_or_default().as_secs_f64();
+    let pause = longest_seconds(&writes);
     let case = format!("switch and back at {} MiB", args.data_mib);
-    Ok(vec![
+    let mut marks = vec![
         Mark::at_most(format!("{case}, lost puts"), lost as f64, 0.0),
         Mark::at_most(format!("{case}, seeded nodes"), seeded as f64, 0.0),
+        Mark::at_most(format!("{case}, longest write in seconds"), pause, 5.0),
+    ];
+    if !databases.is_empty() {
+        catch_up(&fleet, &databases).await?;
+        marks.extend(marks_of_named(&databases, &named_writes).await?);
+    }
+    Ok(marks)
+}
+
+async fn catch_up(fleet: &Fleet, databases: &[Named]) -> Result<()> {
+    for database in databases {
+        database.catch_up(fleet).await?;
+    }
+    Ok(())
+}
+
+fn longest_seconds(writes: &[Writes]) -> f64 {
+    let longest = writes.iter().map(|writer| writer.longest).max();
+    longest.unwrap_or_default().as_secs_f64()
+}
+
+async fn marks_of_named(databases: &[Named], writes: &[Writes]) -> Result<[Mark; 2]> {
+    let mut lost = 0;
+    for (database, writer) in databases.iter().zip(writes) {
+        let entries = database.client.tree(WRITTEN).scan(..).await?;
+        let found: BTreeSet<Bytes> = entries.map_ok(|entry| entry.key).try_collect().await?;
+        let acknowledged = writer.acknowledged.iter();
+        lost += acknowledged.filter(|key| !found.contains(*key)).count();
+    }
+    let pause = longest_seconds(writes);
+    let case = format!("switch and back of {} databases", databases.len());
+    Ok([
+        Mark::at_most(format!("{case}, lost puts"), lost as f64, 0.0),
         Mark::at_most(format!("{case}, longest write in seconds"), pause, 5.0),
     ])
 }
@@ -82,11 +123,18 @@ fn generations(fleet: &Fleet) -> Result<BTreeSet<(PathBuf, u64)>> {
     fleet.nodes().map(identify).collect()
 }
 
+/// Returns the writes to `default`, and those to each named database.
 /// The writers' client is given only the first site, and has to follow by itself.
-async fn switch_under_load(fleet: &Fleet) -> Result<Vec<Writes>> {
+async fn switch_under_load(
+    fleet: &Fleet,
+    databases: &[Named],
+) -> Result<(Vec<Writes>, Vec<Writes>)> {
     let client = fleet.calamus.cluster.client(Options::default()).await?;
     let has_ended = Cell::new(false);
-    let writers = (0..WRITERS).map(|writer| write(&client, writer, &has_ended));
+    let writers = (0..WRITERS).map(|writer| write(&client, writer, WRITER_PAUSE, &has_ended));
+    let named_writers = databases
+        .iter()
+        .map(|database| write(&database.client, 0, NAMED_WRITER_PAUSE, &has_ended));
     let switches = async {
         for site in [&fleet.replicas, fleet.members()] {
             sleep(CALM).await;
@@ -96,8 +144,9 @@ async fn switch_under_load(fleet: &Fleet) -> Result<Vec<Writes>> {
         has_ended.set(true);
         Ok(())
     };
-    let (writes, ()) = tokio::try_join!(try_join_all(writers), switches)?;
-    Ok(writes)
+    let (writes, named_writes, ()) =
+        tokio::try_join!(try_join_all(writers), try_join_all(named_writers), switches)?;
+    Ok((writes, named_writes))
 }
 
 async fn switch_to(nodes: &[Node]) -> Result<()> {
@@ -113,7 +162,12 @@ async fn switch_to(nodes: &[Node]) -> Result<()> {
 }
 
 /// The time of a put includes the client's retries.
-async fn write(client: &Client, writer: usize, has_ended: &Cell<bool>) -> Result<Writes> {
+async fn write(
+    client: &Client,
+    writer: usize,
+    pause: Duration,
+    has_ended: &Cell<bool>,
+) -> Result<Writes> {
     let prefix = format!("{writer}/");
     let values = values(PUTS.value_bytes);
     let mut writes = Writes::default();
@@ -126,7 +180,7 @@ async fn write(client: &Client, writer: usize, has_ended: &Cell<bool>) -> Result
         client.txn(txn.idempotent().deadline(LIMIT)).await?;
         writes.longest = writes.longest.max(began.elapsed());
         writes.acknowledged.push(key);
-        sleep(WRITER_PAUSE).await;
+        sleep(pause).await;
     }
     Ok(writes)
 }
