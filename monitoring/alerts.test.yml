@@ -277,6 +277,13 @@ tests:
     promql_expr_test:
       - *calm
       - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusStandbyMissing"}', value: 1}]}
+  - name: a stand-by copies a new database, and later cannot follow it
+    interval: 1m
+    input_series:
+      - {series: 'calamus_standby_databases_behind{job="calamus", instance="s1"}', values: '0 1 1 0x6 1x20'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusStandbyDatabasesBehind"}', value: 1}]}
   - name: a stand-by is promoted, and the old members stay away
     interval: 1m
     input_series:

@@ -178,6 +178,13 @@ groups:
         annotations:
           summary: "No member feeds {{ $value }} of the stand-by nodes of {{ $labels.job }}."
           runbook: docs/operations/alerts.md#calamusstandbymissing
+      - alert: CalamusStandbyDatabasesBehind
+        expr: calamus_standby_databases_behind > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The stand-by {{ $labels.instance }} is behind in {{ $value }} of the named databases."
+          runbook: docs/operations/alerts.md#calamusstandbydatabasesbehind
       - alert: CalamusOldMemberNotFenced
         expr: max by (job) (calamus_standbys_unfenced and calamus_is_leader == 1) > 0
         for: 5m

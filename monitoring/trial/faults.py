@@ -137,7 +137,7 @@ def wrong_clock(rig: Rig) -> None:
 
 
 def healthy_replicas(rig: Rig) -> None:
-    address = rig.node()
+    address = with_shop(rig)
     rig.node("--replica-of", address, name="r1")
     rig.node("--replica-of", address, "--delay", "1h", name="r2")
     rig.node("--replica-of", address, "--standby", name="s1")
@@ -155,6 +155,15 @@ def killed_standby(rig: Rig) -> None:
     rig.unscraped_node("s1", "--replica-of", rig.node(), "--standby")
     wait_for("the stand-by is recorded", lambda: rig.query("calamus_standbys == 1"))
     rig.testbed.kill("s1")
+
+
+def standby_without_database(rig: Rig) -> None:
+    address = rig.node("--database-idle-s", "600")
+    rig.node("--replica-of", address, "--standby", name="s1")
+    wait_for("the stand-by is recorded", lambda: rig.query("calamus_standbys == 1"))
+    (rig.home / "s1/databases").write_text("a file in place of the folder")
+    rig.calamus("database", "create", "shop", "--endpoints", address)
+    rig.calamus("put", "t", "k", "v", "--database", "shop", "--endpoints", address)
 
 
 def forced_promotion(rig: Rig) -> None:
@@ -283,6 +292,7 @@ FAULTS: dict[str, tuple[Fault, str]] = {
     "healthy-replicas": (lasting(healthy_replicas), ""),
     "revoked-replica": (lasting(revoked_replica), "ReplicaLagging"),
     "killed-standby": (lasting(killed_standby), "StandbyMissing"),
+    "standby-behind": (lasting(standby_without_database), "StandbyDatabasesBehind"),
     "forced-promotion": (lasting(forced_promotion), "OldMemberNotFenced"),
     "broken-copy": (lasting(broken_copy), "DatabaseCopyBroken DatabaseNoQuorum"),
     "database-no-quorum": (database_without_quorum, "DatabaseWithoutLeader DatabaseNoQuorum"),
