@@ -3,13 +3,14 @@
 
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use calamus_client::{Client, Txn, TxnError, range};
 use calamus_engine::EngineOptions;
 use calamus_harness::DiskFault;
 use calamus_proto::v1::NodeStatus;
 use calamus_tests::acknowledged::{Ledger, Load, value, values};
-use calamus_tests::cluster::Cluster;
+use calamus_tests::cluster::{Cluster, request_for};
 use calamus_tests::wait::{LIMIT, share, until};
 
 use super::{CLIENTS, LOAD_LIMIT, setup};
@@ -278,4 +279,48 @@ async fn all_three() {
         .await;
     }
     cluster.close(&ledger).await;
+}
+
+/// With all disks full, no database is created, but one is dropped, brought back and deleted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn a_database_is_dropped() {
+    let mut cluster = begin(96, 16, 32).await;
+    let client = cluster.client().await;
+    let big = cluster.create("big").await;
+    for node in 0..cluster.len() {
+        fill(&cluster, node);
+    }
+    for node in 0..cluster.len() {
+        let status = short(&mut cluster, node).await;
+        assert_eq!(status.space_level, "deletes only", "{status:?}");
+    }
+    refused(&client, &mut Ledger::default(), &mut 0).await;
+    let creation = client.create_database(request_for("more")).await;
+    assert_eq!(creation.unwrap_err().failure().reason, "disk_full");
+    for (tree, reason) in [("$databases", "system_tree"), (SCRATCH, "disk_full")] {
+        let marked = Txn::new()
+            .put(SCRATCH, "k", "v")
+            .delete(tree, "frees-space");
+        assert_eq!(
+            client.txn(marked).await.unwrap_err().failure().reason,
+            reason
+        );
+    }
+
+    client.drop_database("big", None).await.unwrap();
+    client.undrop_database("big", None).await.unwrap();
+    client
+        .drop_database("big", Some(Duration::ZERO))
+        .await
+        .unwrap();
+    until("the database is deleted", LIMIT, async || {
+        client.databases().await.ok()?.is_empty().then_some(())
+    })
+    .await;
+    for node in 0..cluster.len() {
+        assert!(!cluster.folder(node, &big).exists());
+        free(&cluster, node);
+    }
+    cluster.close_with_databases().await;
 }

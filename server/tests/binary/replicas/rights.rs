@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use tonic::{Code, Status};
 
 use super::{Bed, attempt, ok, refused, words};
-use crate::common::{LIMIT, Node, calamus, stdout, wait_for};
+use crate::common::{LIMIT, Node, calamus, content, stdout, wait_for};
 
 const PASSWORD: &str = "open sesame, please";
 
@@ -256,4 +256,56 @@ fn a_user_can_promote_a_member_that_has_started_without_a_quorum() {
         n1.address
     ));
     ok(&format!("put t k v --endpoints {} {admin}", n1.address));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_database_with_access_control_feeds_only_the_replicas_that_it_allows() {
+    let guarded = Guarded::start();
+    let Guarded { bed, n1, certs } = &guarded;
+    let in_hr = |command: &str, node: &Node| {
+        let address = &node.address;
+        format!("{command} --database hr --certs {certs}/ann --endpoints {address}")
+    };
+    let shows = |command: &str, node: &Node, text: &str| {
+        let line = in_hr(command, node);
+        wait_for(text, || {
+            stdout(&attempt(&line)).contains(text).then_some(())
+        });
+    };
+    ok(&guarded.as_admin("database create hr --admin ann", n1));
+    ok(&in_hr("auth disable", n1));
+    let r1 = guarded.replica("r1", n1, "--replica-database hr");
+    shows("replica status", &r1, "following");
+    ok(&in_hr("auth enable", n1));
+    shows("replica status", &r1, "has not allowed");
+
+    // Neither the admin of `default` nor the right to the membership is enough.
+    let allow = guarded.as_admin("replica allow r1 --database hr", n1);
+    refused(&allow, "not a user");
+    ok(&in_hr("role grant ops --membership", n1));
+    ok(&in_hr("user add admin --role ops", n1));
+    refused(&allow, "may not");
+    ok(&in_hr("replica allow r1", n1));
+    shows("replica status", n1, "allowed: r1");
+    shows("replica status", &r1, "allowed: r1");
+
+    let serve = format!(
+        "serve --dir {} --name r2 --listen 127.0.0.1:0 --certs {certs}/r2 --replica-database hr",
+        bed.dir("r2").display()
+    );
+    for parent in [n1, &r1] {
+        refused(
+            &format!("{serve} --replica-of {}", parent.address),
+            "has not allowed",
+        );
+    }
+
+    // The key is a stored format.
+    let Guarded { bed, mut n1, .. } = guarded;
+    n1.process.stop(Signal::TERM);
+    let key = b"allowed/r1";
+    let has_key = |bytes: &[u8]| bytes.windows(key.len()).any(|found| found == key);
+    let files = content(&bed.dir("n1").join("databases"));
+    assert!(files.iter().any(|(_, bytes)| has_key(bytes)));
 }

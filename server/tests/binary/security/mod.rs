@@ -3,6 +3,7 @@
 mod answers;
 mod backups;
 mod commands;
+mod databases;
 mod etcd;
 mod etcd_flags;
 mod files;

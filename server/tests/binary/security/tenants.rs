@@ -35,7 +35,7 @@ const ONLY_FOR_DEFAULT: [&str; 10] = [
 /// The database that gives a token, and the one that it is shown to.
 const PAIRS: [(&str, &str); 3] = [("a", "b"), ("b", "default"), ("default", "a")];
 
-fn channel(secure: &Secure, credentials: &Credentials, database: &str) -> Channel {
+pub(super) fn channel(secure: &Secure, credentials: &Credentials, database: &str) -> Channel {
     secure.channel(0, &credentials.clone().for_database(database))
 }
 
@@ -43,14 +43,14 @@ fn refers_to_default(status: &Status) -> bool {
     status.message().contains("default")
 }
 
-async fn create(creator: &Client, name: &str, admin: &str) {
+pub(super) async fn create(creator: &Client, name: &str, admin: &str) {
     let mut request = v1::CreateDatabaseRequest::default();
     request.name = name.to_owned();
     request.admin = admin.to_owned();
     creator.create_database(request).await.unwrap();
 }
 
-async fn sign_in(secure: &Secure, database: &str, user: &str) -> Result<String, Status> {
+pub(super) async fn sign_in(secure: &Secure, database: &str, user: &str) -> Result<String, Status> {
     let mut auth = AuthClient::new(channel(secure, &secure.anonymous(), database));
     let request = v1::SignInRequest {
         user: user.to_owned(),

@@ -6,6 +6,7 @@ mod disk;
 mod elections;
 mod etcd;
 mod heirs;
+mod hung_copies;
 mod last_copy;
 mod leases;
 mod reads;
