@@ -81,6 +81,8 @@ pub struct Script {
     pub statuses: usize,
     /// How long a status call takes.
     pub status_delay: Duration,
+    /// How much longer it takes with the list of members.
+    pub members_delay: Duration,
     /// Whether a status call can wait for an election. That of an older release cannot.
     pub holds_statuses: bool,
     pub status: NodeStatus,
@@ -478,7 +480,11 @@ impl Cluster for Service {
         let delay = {
             let mut script = self.script.lock().unwrap();
             script.statuses += 1;
-            script.status_delay
+            if request.get_ref().all_nodes {
+                script.status_delay + script.members_delay
+            } else {
+                script.status_delay
+            }
         };
         if !delay.is_zero() {
             tokio::time::sleep(delay).await;

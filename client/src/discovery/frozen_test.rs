@@ -68,6 +68,27 @@ async fn a_write_is_not_sent_to_a_leader_that_has_never_answered() {
 }
 
 #[simulated]
+async fn a_new_client_notices_an_election_while_it_waits_for_the_members() {
+    for given in [0..3, 1..2] {
+        let fakes = cluster(3);
+        for fake in &fakes {
+            let mut script = fake.script.lock().unwrap();
+            script.members_delay = MINUTE;
+            script.holds_statuses = true;
+        }
+        delay_statuses(&fakes[0], MINUTE);
+        let election = async {
+            tokio::time::sleep(Duration::from_millis(270)).await;
+            elect_without_the_first(&fakes);
+        };
+        let (client, ()) = tokio::join!(connect(&fakes[given]), election);
+        assert_eq!(client.discovery().elections.term(), 2);
+        assert_eq!(client.txn(put()).await.unwrap().attempts, 1);
+        assert_eq!(fakes[1].txns(), 1);
+    }
+}
+
+#[simulated]
 async fn a_write_at_a_replaced_leader_is_unknown_at_once_and_is_not_repeated() {
     let fakes = cluster(3);
     let client = connect(&fakes).await;

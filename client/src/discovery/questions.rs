@@ -165,8 +165,10 @@ impl Discovery {
 
     fn nodes_without_held_question(&self) -> Vec<String> {
         let mut addresses = self.routing().addresses_to_ask();
+        let leader = self.routing().topology.leader.clone();
+        let is_led_elsewhere = leader.is_some_and(|leader| !addresses.contains(&leader));
         // A single node has no successor.
-        if addresses.len() < 2 {
+        if addresses.len() < 2 && !is_led_elsewhere {
             return Vec::new();
         }
         let has_none = |node: &mut AskedNode| node.held.since().is_none();

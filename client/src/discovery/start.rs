@@ -7,16 +7,17 @@ use calamus_proto::check_database_name;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rand::SeedableRng;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::discovery::connect_error::ConnectError;
 use crate::discovery::elections::Elections;
 use crate::discovery::failed_probes::FailedProbes;
+use crate::discovery::frozen::LOOK_AFTER;
 use crate::discovery::questions::Questions;
 use crate::discovery::routing::{Avoided, Routing};
 use crate::discovery::topology::{Topology, TopologyError};
 use crate::discovery::waiting::Diagnostics;
-use crate::discovery::{Discovery, PROBE_TIMEOUT};
+use crate::discovery::{Discovery, MEMBERS_GRACE, PROBE_TIMEOUT};
 use crate::model::options::Options;
 use crate::transport::connections::Pool;
 use crate::transport::credentials::Credentials;
@@ -77,9 +78,10 @@ impl Discovery {
         let begun = Instant::now();
         let mut rng = rand::rngs::SmallRng::from_os_rng();
         for failures in 1.. {
+            let asked_at = Instant::now();
             let failed = match self.survey().await {
                 Some(silent) => silent,
-                None => self.refresh().await,
+                None => self.first_refresh(asked_at).await,
             };
             if self.routing().confirmed {
                 let _ = timeout(SEEDS_GRACE, self.look_for_upgraded_member()).await;
@@ -100,6 +102,58 @@ impl Discovery {
             sleep(wait).await;
         }
         unreachable!("the loop only ends by returning")
+    }
+
+    /// As [`Self::refresh`], but stops waiting if the cluster works without a silent node, which
+    /// delays the member list. The client has been asking since `asked_at`.
+    async fn first_refresh(self: &Arc<Self>, asked_at: Instant) -> FailedProbes {
+        // A topology file needs the member list.
+        if self.file.is_some() {
+            return self.refresh().await;
+        }
+        tokio::select! {
+            biased;
+            failed = self.refresh() => return failed,
+            () = self.elected_meanwhile(asked_at) => {}
+            () = self.only_others_are_silent(asked_at) => {}
+        }
+        if self.routing().members_asked_at.is_none() {
+            let discovery = self.clone();
+            tokio::spawn(async move { discovery.refresh().await });
+        }
+        FailedProbes::default()
+    }
+
+    /// Resolves if the leader has answered within the time for the member list, and one of the given
+    /// addresses has not.
+    async fn only_others_are_silent(&self, asked_at: Instant) {
+        sleep_until(asked_at + MEMBERS_GRACE).await;
+        let has_answered = |address: &String| {
+            self.questions
+                .with_node(address, |node| node.round_trip.is_some())
+        };
+        let seeds = self.routing().seeds.clone();
+        let has_leader = self.topology().leader.as_ref().is_some_and(has_answered);
+        if !has_leader || seeds.iter().all(has_answered) {
+            std::future::pending().await
+        }
+    }
+
+    /// Resolves if a leader is elected during a slow start. The first call would otherwise go to the
+    /// leader that was replaced.
+    async fn elected_meanwhile(self: &Arc<Self>, asked_at: Instant) {
+        sleep_until(asked_at + LOOK_AFTER).await;
+        let has_answer = self.routing().confirmed;
+        if !has_answer {
+            // The first leader that a node names is no news.
+            self.elections.later_than(0).await;
+        }
+        // If the election comes later, the first call need not ask again.
+        if let Some(leader) = self.topology().leader {
+            self.ask_unless_asked_within(&leader, LOOK_AFTER);
+        }
+        self.later_leader(self.elections.term(), Instant::now())
+            .await;
     }
 
     /// Probes all given addresses, if there are several, and avoids the unhealthy nodes. Returns
