@@ -1,15 +1,15 @@
-//! A hundred busy databases: whether all get their share, and how soon all recover from a killed
+//! A hundred busy databases: whether all get their share, and how soon all recover from a lost
 //! node.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use calamus_client::Client;
-use calamus_harness::{Wait, caught_up};
-use calamus_proto::v1::NodeStatus;
+use calamus_harness::Wait;
 use futures::future::try_join_all;
 use tokio::time::sleep;
 
+use super::fault::Fault;
 use super::largest;
 use super::nodes::{NODES, Nodes, pids};
 use super::options::DatabasesArgs;
@@ -25,8 +25,10 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 const WARM_UP: Duration = Duration::from_secs(20 * 60);
 /// A database starves if it gets less than this part of the median rate.
 const LEAST_SHARE: f64 = 0.5;
-/// It also starves if it pauses for longer than the loss of a node may take.
+/// It also starves if it pauses for longer than this.
 const MAX_PAUSE_SECONDS: f64 = 2.0;
+/// After the loss of a node, all databases write again within this time.
+const MAX_FAILOVER_SECONDS: f64 = 1.0;
 
 /// Databases under load.
 struct Busy {
@@ -169,7 +171,12 @@ fn fairness(windows: &[Window]) -> Vec<Mark> {
     ]
 }
 
-pub async fn kill(args: &DatabasesArgs, nodes: &mut Nodes, marks: &mut Marks) -> Result<()> {
+pub async fn lose_node(
+    args: &DatabasesArgs,
+    nodes: &mut Nodes,
+    fault: Fault,
+    marks: &mut Marks,
+) -> Result<()> {
     let busy = Busy::start(args, nodes).await?;
     // The first victim also leads the catalog.
     let first_victim = nodes.cluster.leader().await?;
@@ -177,23 +184,28 @@ pub async fn kill(args: &DatabasesArgs, nodes: &mut Nodes, marks: &mut Marks) ->
     for round in 0..args.rounds as usize {
         let victim = (first_victim + round) % NODES;
         nodes.settled_leaders().await?;
-        seconds.push(kill_and_time(nodes, victim, &busy.writers).await?);
-        nodes.cluster.restart(victim)?;
-        nodes.cluster.redundant().await?;
-        nodes
-            .wait_for_copies(&busy.names, "have caught up", have_caught_up)
-            .await?;
+        let terms = busy.sum_of_terms(nodes).await?;
+        seconds.push(time_failover(nodes, fault, victim, &busy.writers).await?);
+        // More elections than the victim has led databases are split votes or wrong suspicions.
+        let elections = busy.sum_of_terms(nodes).await?.abs_diff(terms);
+        println!("that took {elections} elections");
+        fault.end(nodes, victim, &busy.names).await?;
     }
     let what = "seconds until all write again";
-    marks.add(Mark::at_most(what, largest(seconds), MAX_PAUSE_SECONDS));
+    marks.add(Mark::at_most(what, largest(seconds), MAX_FAILOVER_SECONDS));
     busy.end(nodes).await
 }
 
 /// Returns the seconds from the signal until each database has acknowledged a put in which the
 /// victim can have had no part.
-async fn kill_and_time(nodes: &mut Nodes, victim: usize, all: &[Writers]) -> Result<f64> {
-    let killed = Instant::now();
-    nodes.cluster.kill(victim);
+async fn time_failover(
+    nodes: &mut Nodes,
+    fault: Fault,
+    victim: usize,
+    all: &[Writers],
+) -> Result<f64> {
+    let began = Instant::now();
+    fault.begin(&mut nodes.cluster, victim).await?;
     cut_all(all);
     let wait = Wait::until("all databases write again").every_ms(100);
     let mut seconds = Vec::new();
@@ -204,19 +216,15 @@ async fn kill_and_time(nodes: &mut Nodes, victim: usize, all: &[Writers]) -> Res
             }
             wait.pause().await?;
         };
-        seconds.push((answered - killed).as_secs_f64());
+        seconds.push((answered - began).as_secs_f64());
     }
     let slowest = largest(seconds.iter().copied());
     println!(
-        "{} was killed: half of the databases wrote again after {:.2} s, all after {slowest:.2} s",
+        "{} was {}: half of the databases wrote again after {:.2} s, all after {slowest:.2} s",
         nodes.cluster.name(victim),
+        fault.participle(),
         median(seconds)
     );
     print_sum("meanwhile", &cut_all(all));
     Ok(slowest)
-}
-
-fn have_caught_up(copies: &[NodeStatus]) -> bool {
-    let applied = |copy: &NodeStatus| copy.applied.map_or(0, |position| position.index);
-    caught_up(copies.iter().map(applied))
 }

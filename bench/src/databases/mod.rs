@@ -5,15 +5,19 @@
 //! idle      what closed databases cost, and the time to create and to open one
 //! quiet     the system calls of open databases with few or no puts
 //! ten       ten busy databases against ten clusters of etcd
-//! hundred   a hundred busy databases, undisturbed and with a node killed
+//! hundred   a hundred busy databases, undisturbed and with a node killed or frozen
+//! command   `calamus put` under a leader that has just been lost
 //! overload  the latency of a database beside an overloaded one
 //!
 //! nodes     the cluster, its databases and their leaders
+//! fault     the ways to lose a node
 //! writers   the load on one database, and its verification
 //! store     a database behind either API
 //! options   the flags
 //! ```
 
+mod command;
+mod fault;
 mod hundred;
 mod idle;
 mod nodes;
@@ -31,6 +35,7 @@ use anyhow::Result;
 use crate::calamus;
 use crate::cases::{Marks, run_cases};
 use crate::layers::instructions::{self, Setup, Variant};
+use fault::Fault;
 use nodes::{Mode, with_nodes};
 use options::Case;
 pub use options::DatabasesArgs;
@@ -78,7 +83,25 @@ async fn run_case(
         }
         Case::Kill => {
             with_nodes(args, binary, Mode::Open, async |nodes| {
-                hundred::kill(args, nodes, marks).await
+                hundred::lose_node(args, nodes, Fault::Kill, marks).await
+            })
+            .await
+        }
+        Case::Freeze => {
+            with_nodes(args, binary, Mode::Open, async |nodes| {
+                hundred::lose_node(args, nodes, Fault::Freeze, marks).await
+            })
+            .await
+        }
+        Case::FrozenPut => {
+            with_nodes(args, binary, Mode::Open, async |nodes| {
+                command::run(args, binary, nodes, Fault::Freeze, marks).await
+            })
+            .await
+        }
+        Case::CutOffPut => {
+            with_nodes(args, binary, Mode::Proxied, async |nodes| {
+                command::run(args, binary, nodes, Fault::CutOff, marks).await
             })
             .await
         }

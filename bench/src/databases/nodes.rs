@@ -32,6 +32,8 @@ pub enum Mode {
     Open,
     /// As `Open`, and each node has a port of etcd's API for each of ten databases.
     OpenToEtcd,
+    /// As `Open`, with proxies between the nodes.
+    Proxied,
 }
 
 pub struct Nodes {
@@ -66,6 +68,7 @@ impl Nodes {
     async fn start(args: &DatabasesArgs, binary: &Path, dir: &Path, mode: Mode) -> Result<Nodes> {
         let mut plan = calamus::plan(binary, dir);
         plan.nodes = NODES;
+        plan.proxied = mode == Mode::Proxied;
         plan.flags.push(format!("--memory-mib={}", args.memory_mib));
         // Beyond half of this limit, a node would close databases early.
         let open_limit = args.scale.of(256).clamp(256, 10_000);

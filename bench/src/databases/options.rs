@@ -24,6 +24,12 @@ pub enum Case {
     Hundred,
     /// A node killed under a hundred busy databases
     Kill,
+    /// A node frozen under a hundred busy databases
+    Freeze,
+    /// The command `calamus put` under a frozen leader, of `default` and of a named database
+    FrozenPut,
+    /// The same under a leader that is cut off from its peers, but not from the command
+    CutOffPut,
     /// A database beside an overloaded one
     Overload,
     /// Instructions for a put on a cluster with one database, under Valgrind
@@ -56,7 +62,7 @@ pub struct DatabasesArgs {
     /// Seconds per round, and for which `idle` and `quiet` observe the nodes.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..=86_400))]
     pub(super) seconds: u64,
-    /// Number of rounds, and of kills.
+    /// Number of rounds, and of faults.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..=100))]
     pub(super) rounds: u64,
     /// Seconds of `hundred`. From 2400 on, it also checks that the memory stays level.
@@ -65,7 +71,7 @@ pub struct DatabasesArgs {
     /// Callers of each database in `ten` and `ten-etcd-api`.
     #[arg(long, default_value_t = 16, value_parser = value_parser!(u16).range(1..))]
     pub(super) ten_clients: u16,
-    /// Callers of each database in `hundred` and `kill`.
+    /// Callers of each database in `hundred`, `kill` and `freeze`.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
     pub(super) hundred_clients: u16,
     /// Callers of the overloaded database.
