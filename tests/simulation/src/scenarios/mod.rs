@@ -5,6 +5,7 @@
 mod disk;
 mod elections;
 mod etcd;
+mod failover;
 mod heirs;
 mod hung_copies;
 mod last_copy;
