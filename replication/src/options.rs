@@ -17,7 +17,7 @@ use crate::transport::connections::Connector;
 use crate::types;
 
 /// A group's heartbeat interval and election timeouts are this many times the configured ones. Many
-/// busy groups delay each other, and `election::group_failover` replaces a lost leader without them.
+/// busy groups delay each other, and `election::failover` replaces a lost leader without them.
 pub const GROUP_TIME_FACTOR: u32 = 3;
 /// A group's limit of unacknowledged frames. A stalled follower keeps that much in memory.
 const GROUP_UNACKNOWLEDGED_BYTES: usize = 2 << 20;

@@ -68,6 +68,13 @@ impl Limits {
         }
         Some(Self { own, other })
     }
+
+    pub(super) fn at_least(self, least: Duration) -> Self {
+        Self {
+            own: self.own.max(least),
+            other: self.other.max(least),
+        }
+    }
 }
 
 /// The vote of the current attempt, and when it was first observed.

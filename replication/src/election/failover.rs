@@ -7,9 +7,8 @@
 //! each voter drops its lease and campaigns with a pre-vote, staggered by rank. A leader that
 //! refuses connections but keeps sending is not lost, and one that returns ends the campaign.
 //!
-//! The time for an answer and the stagger grow with the round trip that the pulses report.
-//! `election::precedence` decides between two voters that campaign at once, and
-//! `election::candidacy` gives slow disks their time.
+//! Every database runs this task. If its copies close, `election::doubts` asks the leader itself in
+//! place of the test for refused connections.
 //!
 //! openraft cannot take up a dropped lease again. If the leader returns before it is replaced, its
 //! followers therefore refuse pre-votes themselves while they hear it: see
@@ -28,10 +27,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::RaftId;
-use tokio::time::Instant;
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::agreement::{VoteState, ask, give_up, quorum_lost, vote_state};
-use super::candidacy::{Candidacy, ELECTION_PAUSE, Limits};
+use super::campaign::Pace;
+use super::candidacy::ELECTION_PAUSE;
+use super::doubts::{self, Doubts, Fate};
 use super::failed_terms::FailedTerms;
 use super::leader_contact::LeaderContact;
 use super::lease::Lease;
@@ -47,11 +48,12 @@ const CONNECT_LIMIT: Duration = Duration::from_millis(50);
 /// How long a listener may outlive its connections.
 const GONE_ROUNDS: usize = 10;
 const GONE_PAUSE: Duration = Duration::from_millis(10);
-/// The delay between two ranks on a short link, long enough for a pre-vote round.
-const STAGGER: Duration = Duration::from_millis(15);
-const ELECTION_ROUNDS: usize = 8;
+/// A leader is checked after this many heartbeat intervals without a message.
+const SILENT_HEARTBEATS: u32 = 3;
+/// The copies of an idle database close within this time of each other.
+const CLOSING_GRACE: Duration = Duration::from_millis(300);
 
-/// The task that replaces a lost leader of the default database.
+/// The task that replaces a lost leader.
 pub(super) struct Failover {
     pub core: Core,
     pub lease: Arc<Lease>,
@@ -59,68 +61,151 @@ pub(super) struct Failover {
     pub pulses: Arc<Pulses>,
     pub failed_terms: Arc<FailedTerms>,
     pub precedence: Precedence,
+    /// `None` in the database that never closes.
+    pub doubts: Option<Doubts>,
+    /// Held while this node seeks a leader, after a loss or an opening.
+    pub seeking: tokio::sync::Mutex<()>,
 }
 
 impl Failover {
     /// Runs until the core stops. Silence also triggers a check, because the stream may have broken
     /// before the leader died, or the first candidate may have lost.
     pub(super) async fn run(self: Arc<Self>) {
-        let silence = self.core.config.heartbeat_interval * 3;
         let mut suspicions = self.pulses.suspicions();
-        loop {
-            let ended = tokio::select! {
-                () = self.leader_contact.disconnected() => true,
-                _ = suspicions.changed() => false,
-                () = tokio::time::sleep(silence) => false,
-                () = self.core.stopped() => return,
-            };
-            let is_suspected = suspicions.borrow_and_update().is_some();
-            if ended || is_suspected || self.leader_contact.silent_for() > silence {
-                self.replace_leader(ended).await;
+        let watching = async {
+            loop {
+                let (look, silence) = self.next_look();
+                let has_stream_ended = tokio::select! {
+                    biased;
+                    () = self.leader_contact.disconnected() => true,
+                    _ = suspicions.changed() => false,
+                    () = look => false,
+                };
+                let is_suspected = suspicions.borrow_and_update().is_some();
+                if has_stream_ended || is_suspected || self.leader_contact.silent_for() > silence {
+                    self.replace_leader(has_stream_ended).await;
+                }
             }
+        };
+        self.core.runs_after(watching).await;
+    }
+
+    /// The pause before the next look at the leader, and the silence that then calls for a check.
+    /// The groups of a node wake up together.
+    fn next_look(&self) -> (Sleep, Duration) {
+        let interval = self.core.config.heartbeat_interval;
+        if self.core.is_in_group() {
+            return (
+                self.core.next_tick(interval),
+                interval * doubts::SILENT_HEARTBEATS,
+            );
+        }
+        let silence = interval * SILENT_HEARTBEATS;
+        (sleep(silence), silence)
+    }
+
+    /// If this copy has opened, campaigns until a leader is known or the core stops.
+    pub(super) async fn after_opening(&self, rank: usize) {
+        let Some(doubts) = &self.doubts else { return };
+        let campaigning = async {
+            doubts.wait_for_stored_leader().await;
+            let _alone = self.seeking.lock().await;
+            // These ranks do not follow the raft ids, so an earlier precedence would undo them.
+            self.wait_for_rank(rank, Pace::OPENING).await;
+            let vote = self.core.vote();
+            let precedence = self.precedence.begin(vote);
+            self.campaign(&vote, Instant::now(), precedence, Pace::OPENING)
+                .await;
+        };
+        doubts.while_leaderless(campaigning).await;
+    }
+
+    /// Confirms the loss, drops the lease, waits for its rank, and campaigns.
+    async fn replace_leader(&self, has_stream_ended: bool) {
+        let Ok(_alone) = self.seeking.try_lock() else {
+            return;
+        };
+        let began = Instant::now();
+        let vote = self.core.vote();
+        let fate = self.find_fate(vote, began, has_stream_ended).await;
+        if matches!(fate, Fate::Leads | Fate::Unknown) {
+            return;
+        }
+        if fate == Fate::Closed {
+            self.drop_leader(vote).await;
+            self.while_leaderless(sleep(CLOSING_GRACE)).await;
+        }
+        // Without the lease, this node grants pre-votes. So its precedence must begin first.
+        let precedence = self.precedence.begin(vote);
+        if fate == Fate::Lost {
+            self.drop_leader(vote).await;
+        }
+
+        let pace = if self.core.is_in_group() {
+            Pace::AMONG_MANY
+        } else {
+            Pace::ALONE
+        };
+        let campaigning = async {
+            self.wait_for_rank(self.rank_after(&vote), pace).await;
+            self.campaign(&vote, began, precedence, pace).await;
+        };
+        self.while_leaderless(campaigning).await;
+    }
+
+    /// What has become of the leader of `vote`, which this node has missed since `began`.
+    async fn find_fate(&self, vote: RaftVote, began: Instant, has_stream_ended: bool) -> Fate {
+        if let Some(doubts) = &self.doubts {
+            return doubts.find_fate(&vote).await;
+        }
+        let this = self.core.peers.this().0;
+        let is_voter = self.core.membership().voter_ids().any(|id| id == this);
+        let leads = vote.committed && vote.leader_id.voted_for == this;
+        if self.core.was_removed() || !is_voter || leads {
+            return Fate::Unknown;
+        }
+        if !vote.committed {
+            // Another node is campaigning, but loses if its log is shorter than this node's. Give
+            // it time, then campaign too.
+            sleep(ELECTION_PAUSE).await;
+            return Fate::Vacant;
+        }
+        if !self.confirm_loss(vote, began, has_stream_ended).await {
+            return Fate::Unknown;
+        }
+        give_up(&self.pulses, &vote);
+        Fate::Lost
+    }
+
+    /// Lets this node vote for a successor of the leader of `vote`.
+    async fn drop_leader(&self, vote: RaftVote) {
+        if let Some(doubts) = &self.doubts {
+            doubts.set_doubt(Some(vote));
+        }
+        self.lease.release(vote).await;
+    }
+
+    /// This node's place among the voters, without the node of `vote`.
+    fn rank_after(&self, vote: &RaftVote) -> usize {
+        let mut ranks: Vec<u64> = self.core.membership().voter_ids().collect();
+        ranks.retain(|id| *id != vote.leader_id.voted_for);
+        ranks.sort_unstable();
+        let this = self.core.peers.this().0;
+        ranks.iter().position(|id| *id == this).unwrap_or(0)
+    }
+
+    /// Runs `work`. A copy that doubts has long pauses, so it stops as soon as it knows a leader.
+    async fn while_leaderless(&self, work: impl Future<Output = ()>) {
+        match &self.doubts {
+            Some(doubts) => doubts.while_leaderless(work).await,
+            None => work.await,
         }
     }
 
-    /// Confirms the loss with a quorum, drops the lease, waits for its rank, and campaigns.
-    async fn replace_leader(&self, has_stream_ended: bool) {
-        let began = Instant::now();
-        let metrics = self.core.metrics();
-        let vote = metrics.vote;
-        let leader = vote.leader_id.voted_for;
-        let voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
-        let leads = vote.committed && leader == metrics.id;
-        if self.core.was_removed() || !voters.contains(&metrics.id) || leads {
-            return;
-        }
-
-        if vote.committed {
-            let is_lost = self.confirm_loss(vote, began, has_stream_ended).await;
-            if !is_lost {
-                return;
-            }
-            give_up(&self.pulses, &vote);
-        } else {
-            // Another node is campaigning, but loses if its log is shorter than this node's. Give
-            // it time, then campaign too.
-            tokio::time::sleep(ELECTION_PAUSE).await;
-        }
-
-        // Without the lease, this node grants pre-votes. So its precedence must begin first.
-        let _campaigning = self.precedence.begin(vote);
-        if vote.committed {
-            let is_running = self.lease.release(vote).await;
-            if !is_running {
-                return;
-            }
-        }
-
-        let mut ranks: Vec<u64> = voters.into_iter().filter(|id| *id != leader).collect();
-        ranks.sort_unstable();
-        let rank = ranks.iter().position(|id| *id == metrics.id).unwrap_or(0);
-        let steps = u32::try_from(rank).unwrap_or(u32::MAX).min(8);
-        let stagger = STAGGER + self.pulses.round_trip();
-        tokio::time::sleep(stagger * steps).await;
-        self.campaign(&vote, began).await;
+    pub(super) fn is_doubted(&self, vote: &RaftVote) -> bool {
+        self.doubts
+            .as_ref()
+            .is_some_and(|doubts| doubts.doubts(vote))
     }
 
     /// Whether this node and a quorum have lost the leader of `vote`, which this node has missed
@@ -160,50 +245,18 @@ impl Failover {
             if self.is_suspected_or_refuses(address, vote).await {
                 return true;
             }
-            tokio::time::sleep(GONE_PAUSE).await;
+            sleep(GONE_PAUSE).await;
         }
         false
-    }
-
-    /// Campaigns until there is a leader or the attempts are used up. The leader of `vote` was lost
-    /// at `lost_at`.
-    async fn campaign(&self, vote: &RaftVote, lost_at: Instant) {
-        let mut candidacy = Candidacy::default();
-        let mut attempts = 0;
-        while attempts < ELECTION_ROUNDS {
-            match vote_state(&self.core, vote) {
-                VoteState::Led => return,
-                VoteState::Same if vote.committed && self.is_back(vote, lost_at) => return,
-                VoteState::Same | VoteState::Electing => {}
-            }
-            // Read the limit before the vote. If a save finishes in between, the metrics already
-            // show its vote.
-            let limits = Limits::new(
-                &self.core.config.election_timeout,
-                &self.core.vote_saves,
-                self.failed_terms.count(),
-            );
-            let metrics = self.core.metrics();
-            if candidacy.may_campaign(&metrics.vote, metrics.id, Instant::now(), limits) {
-                attempts += 1;
-                if self.core.raft.trigger().elect(true).await.is_err() {
-                    return;
-                }
-            }
-            // Jitter keeps two candidates from colliding again.
-            let round_trip = self.pulses.round_trip();
-            let jitter = rand::random_range(Duration::ZERO..STAGGER + round_trip);
-            tokio::select! {
-                () = tokio::time::sleep(ELECTION_PAUSE + round_trip + jitter) => {}
-                () = self.precedence.rival_refused() => {}
-            }
-        }
     }
 
     /// Whether this node follows the leader of `vote` and has lost it. Either it suspects that
     /// leader, or it cannot connect to it and receives nothing from it while trying. The leader of
     /// `vote` itself says whether it was deposed or has restarted.
-    pub(super) async fn also_lost(&self, vote: &RaftVote) -> bool {
+    pub(super) async fn also_lost(&self, asker: RaftId, vote: &RaftVote) -> bool {
+        if let Some(doubts) = &self.doubts {
+            return doubts.answer_lost(asker, vote).await;
+        }
         let metrics = self.core.metrics();
         if vote.leader_id.voted_for == metrics.id {
             let has_restarted = metrics.vote == *vote && !metrics.state.is_leader();
@@ -226,6 +279,9 @@ impl Failover {
     /// Without this protection, one voter with a bad link could depose that leader for the rest of
     /// its term.
     pub(super) fn protects_leader(&self, vote: &RaftVote) -> bool {
+        if let Some(doubts) = &self.doubts {
+            return doubts.protects_leader(vote);
+        }
         let lease = self.core.config.election_timeout.end;
         // A leader whose consensus hangs may still send pulses.
         let has_contact = self.leader_contact.silent_for() < lease;
@@ -243,7 +299,7 @@ impl Failover {
     }
 
     /// Whether the leader of `vote` has sent a message after `since`, and is not suspected.
-    fn is_back(&self, vote: &RaftVote, since: Instant) -> bool {
+    pub(super) fn is_back(&self, vote: &RaftVote, since: Instant) -> bool {
         self.leader_contact.seen_since(since) && !self.pulses.suspects(vote)
     }
 }
@@ -260,7 +316,7 @@ async fn refused(core: &Core, address: &str) -> bool {
     let dialer = &core.config.reach.dialer;
     for attempt in 0..CONNECT_ATTEMPTS {
         if attempt > 0 {
-            tokio::time::sleep(CONNECT_PAUSE).await;
+            sleep(CONNECT_PAUSE).await;
         }
         let tried = tokio::time::timeout(CONNECT_LIMIT, dialer.is_refused_at(address)).await;
         if tried != Ok(true) {

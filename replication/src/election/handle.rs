@@ -10,9 +10,9 @@ use tokio::sync::watch;
 use tonic::Status;
 use tracing::Instrument;
 
+use super::doubts::Doubts;
 use super::failed_terms::{self, FailedTerms};
 use super::failover::Failover;
-use super::group_failover::GroupFailover;
 use super::leader_contact::LeaderContact;
 use super::lease::Lease;
 use super::precedence::Precedence;
@@ -31,13 +31,7 @@ pub(crate) struct Election {
     pub leader_contact: LeaderContact,
     pub pulses: Arc<Pulses>,
     failed_terms: Arc<FailedTerms>,
-    failover: FailoverKind,
-}
-
-/// The task that replaces a lost leader, by the kind of database.
-enum FailoverKind {
-    Default(Arc<Failover>),
-    Group(Arc<GroupFailover>),
+    failover: Arc<Failover>,
 }
 
 impl Election {
@@ -63,25 +57,24 @@ impl Election {
         let leader_contact = LeaderContact::default();
         let pulses = Arc::new(Pulses::new(node_pulses));
         let failed_terms = Arc::default();
-        let failover = if core.is_in_group() {
-            let failover = GroupFailover::new(
+        let new_doubts = || {
+            Doubts::new(
                 core.clone(),
-                Arc::clone(&lease),
                 leader_contact.clone(),
                 Arc::clone(&pulses),
                 doubted,
-            );
-            FailoverKind::Group(Arc::new(failover))
-        } else {
-            FailoverKind::Default(Arc::new(Failover {
-                core: core.clone(),
-                lease: Arc::clone(&lease),
-                leader_contact: leader_contact.clone(),
-                pulses: Arc::clone(&pulses),
-                failed_terms: Arc::clone(&failed_terms),
-                precedence: Precedence::default(),
-            }))
+            )
         };
+        let failover = Arc::new(Failover {
+            core: core.clone(),
+            lease: Arc::clone(&lease),
+            leader_contact: leader_contact.clone(),
+            pulses: Arc::clone(&pulses),
+            failed_terms: Arc::clone(&failed_terms),
+            precedence: Precedence::default(),
+            doubts: core.is_in_group().then(new_doubts),
+            seeking: tokio::sync::Mutex::default(),
+        });
         Self {
             core: core.clone(),
             lease,
@@ -114,11 +107,7 @@ impl Election {
         if !self.core.config.fast_failover {
             return tasks;
         }
-        let failover = match &self.failover {
-            FailoverKind::Group(failover) => Arc::clone(failover).run().boxed(),
-            FailoverKind::Default(failover) => Arc::clone(failover).run().boxed(),
-        };
-        tasks.push(failover.in_current_span().boxed());
+        tasks.push(Arc::clone(&self.failover).run().in_current_span().boxed());
         let node_pulses = || Arc::clone(&self.pulses.of_nodes);
         let pulses = Arc::clone(&self.pulses);
         tasks.push(pulse::send_while_leading(core(), node_pulses()).boxed());
@@ -132,9 +121,7 @@ impl Election {
 
     /// In a group, campaigns until a leader is known or the core stops. Rank 0 tries first.
     pub(crate) async fn after_opening(&self, rank: usize) {
-        if let FailoverKind::Group(failover) = &self.failover {
-            failover.after_opening(rank).await;
-        }
+        self.failover.after_opening(rank).await;
     }
 
     /// Records an append or a heartbeat from the leader of `vote`.
@@ -148,18 +135,15 @@ impl Election {
             ));
         }
         self.leader_contact.touch();
-        if let FailoverKind::Group(failover) = &self.failover {
-            failover.hear(vote);
+        if let Some(doubts) = &self.failover.doubts {
+            doubts.hear(vote);
         }
         Ok(())
     }
 
     /// Tells `asker` whether this node has lost the leader of `vote` too.
     pub(crate) async fn answer_lost(&self, asker: RaftId, vote: &RaftVote) -> bool {
-        match &self.failover {
-            FailoverKind::Default(failover) => failover.also_lost(vote).await,
-            FailoverKind::Group(failover) => failover.answer_lost(asker, vote).await,
-        }
+        self.failover.also_lost(asker, vote).await
     }
 
     /// Drops the lease before a pre-vote for `candidacy`, if it protects no leader. A leader that
@@ -168,11 +152,7 @@ impl Election {
         let vote = self.core.metrics().vote;
         let has_resigned = candidacy.leader_id.voted_for == vote.leader_id.voted_for
             && candidacy.leader_id.term > vote.leader_id.term;
-        let is_doubted = match &self.failover {
-            FailoverKind::Default(_) => false,
-            FailoverKind::Group(failover) => failover.doubts(&vote),
-        };
-        if vote.committed && (has_resigned || is_doubted) {
+        if vote.committed && (has_resigned || self.failover.is_doubted(&vote)) {
             self.lease.release(vote).await;
         }
     }
@@ -181,21 +161,14 @@ impl Election {
     /// the rival's log ends where this node's does.
     pub(crate) fn refuses_pre_vote(&self, rival: u64, has_same_log: bool) -> bool {
         let vote = self.core.metrics().vote;
-        let protects_leader = match &self.failover {
-            FailoverKind::Default(failover) => failover.protects_leader(&vote),
-            FailoverKind::Group(failover) => failover.protects_leader(&vote),
-        };
-        if protects_leader && rival != vote.leader_id.voted_for {
+        if self.failover.protects_leader(&vote) && rival != vote.leader_id.voted_for {
             return true;
         }
         has_same_log && self.precedence().refuses(self.core.peers.this().0, rival)
     }
 
     pub(crate) fn precedence(&self) -> &Precedence {
-        match &self.failover {
-            FailoverKind::Default(failover) => &failover.precedence,
-            FailoverKind::Group(failover) => &failover.precedence,
-        }
+        &self.failover.precedence
     }
 
     /// Why the elections keep failing and what to do, if they do.

@@ -21,14 +21,14 @@
 //! | is missed by only a minority | the other voters do not agree | it stays | `agreement` |
 //! | returns before it is replaced | its followers hear it again | their campaigns end, and they refuse pre-votes | `failover` |
 //! | was deposed by a candidate that cannot win, or has restarted | a follower hears nothing, and asks it | the follower drops its lease | `failover` |
-//! | of a named database is lost or closed | a follower's stream ends, or two heartbeats are missing; it asks the leader | unless that still leads, the follower drops its lease and campaigns | `group_failover` |
-//! | is known only from a stored vote | a node that starts or opens | the lease holds until a row above or the next one applies; a named database campaigns at once, unless that node still leads | `startup`, `group_failover` |
+//! | of a named database is lost or closed | a follower's stream ends, or two heartbeats are missing; it asks the leader | unless that still leads, the follower drops its lease and campaigns | `doubts` |
+//! | is known only from a stored vote | a node that starts or opens | the lease holds until a row above or the next one applies; a named database campaigns at once, unless that node still leads | `startup`, `doubts` |
 //! | campaigns again, as after a lost transfer | a follower gets its pre-vote | the follower drops its lease | `handle` |
 //! | has no quorum, and is not replaced | the leader, after 2 E | it falls silent, so that the leases end | `leadership` |
 //! | is silent, and no row above applies | a follower's timer, after 1.5 to 2 E | the follower campaigns | openraft |
 //! | has a hung, failed, full or damaged disk | the leader polls its engine | it hands over; a failed disk, or one that stays hung, stops it | `watchdog`, `transfer` |
 //! | shuts down, or is told to hand over | the leader | a voter that answers and lags little campaigns at once | `transfer` |
-//! | has two rival successors | each gets the other's pre-vote | the longer log goes first, or else the lower raft id; an attempt gets time for its syncs | `precedence`, `candidacy` |
+//! | has two rival successors | each gets the other's pre-vote | the longer log goes first, or else the lower raft id; an attempt gets time for its syncs | `campaign`, `precedence`, `candidacy` |
 //! | is newly elected | the leader | it takes transactions once a quorum has confirmed it, and all earlier commits are applied | `leadership` |
 //! | never lasts until a commit | each node counts the terms | the log and the status say why | `failed_terms` |
 //!
@@ -50,10 +50,11 @@
 //!    its own, reads wait for the end of that log (`raft::read_index`).
 
 mod agreement;
+mod campaign;
 mod candidacy;
+mod doubts;
 mod failed_terms;
 mod failover;
-mod group_failover;
 mod handle;
 pub(crate) mod leader_contact;
 mod leadership;

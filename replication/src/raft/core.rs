@@ -61,7 +61,7 @@ pub struct CoreState {
     pub(crate) recheck_leadership: Arc<Notify>,
     /// The confirmed leadership, published by `election::leadership`.
     pub(super) leadership: watch::Receiver<Leadership>,
-    /// The vote of a leader that is not to be reported, published by `election::group_failover`.
+    /// The vote of a leader that is not to be reported, published by `election::doubts`.
     pub(super) doubted: watch::Receiver<Option<RaftVote>>,
     pub(crate) config: NodeConfig,
     /// The common origin of [`Core::ticks`].

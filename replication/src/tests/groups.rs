@@ -1,5 +1,5 @@
 //! Several groups on three hosts. The default databases never get a leader, and openraft's timers
-//! outlast each test, so every election here is one of `election::group_failover`.
+//! outlast each test, so every election here is one of `election::failover`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,5 +1,5 @@
-//! Elects at once after an opening, or when the leader is lost. In a group, this takes the place of
-//! `election::failover`.
+//! What `election::failover` needs in a database whose copies close. There, a node that runs and
+//! accepts connections is no sign of a leader, and neither is a stored vote.
 //!
 //! A copy *doubts* a leader that it knows only from its stored vote, or that it has lost. It then
 //! reports no leader, so calls wait for the next one. Any append or heartbeat of that leader ends
@@ -8,8 +8,7 @@
 //! When the leader's stream ends or its heartbeats stop, a follower asks that leader:
 //!
 //! - If it leads, the follower waits, and openraft's timers remain.
-//! - If its copy is closed, the follower campaigns after [`CLOSING_GRACE`], as it may be about to
-//!   close too.
+//! - If its copy is closed, the follower campaigns a little later, as it may be about to close too.
 //! - If it has reopened or was deposed, if connecting fails, or if no answer comes in an election
 //!   timeout, the follower campaigns.
 //! - If the connection breaks, the follower asks a few more times, and then campaigns.
@@ -21,7 +20,7 @@
 //!
 //! A doubt drops a lease and starts pre-votes. No read relies on a lease, and Raft's voting rules
 //! are unchanged. A voter that hears its leader refuses pre-votes, so a leader stays unless a quorum
-//! doubts it. A campaign keeps no state, and may be cancelled at any point.
+//! doubts it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use super::agreement::{give_up, suspected_by_quorum};
-use super::candidacy::{CANDIDACY_LIMIT, SAVES_PER_ELECTION};
 use super::leader_contact::LeaderContact;
-use super::lease::Lease;
-use super::precedence::Precedence;
 use super::pulse::Pulses;
 use crate::groups::closed::is_closed;
 use crate::raft::core::Core;
@@ -44,42 +40,28 @@ use crate::raft::view::RaftRole;
 use crate::transport::{Lane, never_sent};
 use crate::types::{self, RaftVote};
 
-/// The delay between two ranks.
-const STAGGER: Duration = Duration::from_millis(50);
-const LAST_RANK: u32 = 8;
-/// The first pause between pre-votes after an opening, while the peers may still be closed.
-const OPENING_PAUSE: Duration = Duration::from_millis(10);
-/// The same after a loss. It is longer because many groups lose their leader at once.
-const FAILOVER_PAUSE: Duration = Duration::from_millis(80);
 /// How long an opening copy waits for its last leader to say that it still leads.
 const OPENING_ASK_LIMIT: Duration = Duration::from_millis(40);
-/// The copies of an idle database close within this time of each other.
-const CLOSING_GRACE: Duration = Duration::from_millis(300);
 /// A leader is asked after this many heartbeat intervals without a message.
-const SILENT_HEARTBEATS: u32 = 2;
+pub(super) const SILENT_HEARTBEATS: u32 = 2;
 /// A dying process may still accept connections, and then break them.
 const ASK_ROUNDS: u32 = 6;
 const ASK_PAUSE: Duration = Duration::from_millis(10);
 
-/// The task that replaces a lost leader of a named database.
-pub(super) struct GroupFailover {
+/// The doubt of one copy.
+pub(super) struct Doubts {
     core: Core,
-    lease: Arc<Lease>,
     leader_contact: LeaderContact,
     pulses: Arc<Pulses>,
-    pub precedence: Precedence,
     /// The vote with which the copy has opened. A leader never resumes that term.
     stored: Option<RaftVote>,
     doubted: watch::Sender<Option<RaftVote>>,
-    /// Held during a campaign.
-    campaigning: tokio::sync::Mutex<()>,
 }
 
-impl GroupFailover {
+impl Doubts {
     /// `doubted` holds the stored vote.
     pub(super) fn new(
         core: Core,
-        lease: Arc<Lease>,
         leader_contact: LeaderContact,
         pulses: Arc<Pulses>,
         doubted: watch::Sender<Option<RaftVote>>,
@@ -87,94 +69,40 @@ impl GroupFailover {
         let stored = *doubted.borrow();
         Self {
             core,
-            lease,
             leader_contact,
             pulses,
-            precedence: Precedence::default(),
             stored,
             doubted,
-            campaigning: tokio::sync::Mutex::default(),
         }
     }
 
-    /// Replaces a lost leader. Runs until the core stops.
-    pub(super) async fn run(self: Arc<Self>) {
-        let interval = self.core.config.heartbeat_interval;
-        let mut suspicions = self.pulses.suspicions();
-        let watching = async {
-            loop {
-                let has_stream_ended = tokio::select! {
-                    biased;
-                    () = self.leader_contact.disconnected() => true,
-                    _ = suspicions.changed() => false,
-                    () = self.core.next_tick(interval) => false,
-                };
-                let is_silent = self.leader_contact.silent_for() > interval * SILENT_HEARTBEATS;
-                let is_suspected = suspicions.borrow_and_update().is_some();
-                if has_stream_ended || is_silent || is_suspected {
-                    self.replace_if_lost().await;
-                }
-            }
-        };
-        self.core.runs_after(watching).await;
-    }
-
-    /// Campaigns until a leader is known or the core stops.
-    pub(super) async fn after_opening(&self, rank: usize) {
-        let campaigning = async {
-            let this = self.core.peers.this().0;
-            if let Some(vote) = self.stored
-                && vote.committed
-                && vote.leader_id.voted_for != this
-                && self.ask_leader(&vote, OPENING_ASK_LIMIT).await == Fate::Leads
-            {
-                sleep(self.core.config.heartbeat_interval * SILENT_HEARTBEATS).await;
-            }
-            self.campaign(rank, OPENING_PAUSE).await;
-        };
-        self.while_leaderless(campaigning).await;
-    }
-
-    async fn replace_if_lost(&self) {
-        let role = self.core.role();
-        let RaftRole::Following { term, leader } = role else {
-            return;
-        };
-        let mut fate = Fate::Unknown;
-        let _campaigning;
-        if let Some(leader) = leader {
-            let vote = RaftVote::new_committed(term.0, leader);
-            fate = self.find_fate(&vote).await;
-            if matches!(fate, Fate::Leads | Fate::Unknown) || self.core.role() != role {
-                return;
-            }
-            // A copy that doubts grants pre-votes. So its precedence must begin first.
-            if fate == Fate::Lost {
-                _campaigning = self.precedence.begin(vote);
-            }
-            self.set_doubt(Some(vote));
-            self.lease.release(vote).await;
+    /// If the leader of the stored vote still leads, waits for the time of its next heartbeats.
+    pub(super) async fn wait_for_stored_leader(&self) {
+        if let Some(vote) = self.stored
+            && vote.committed
+            && vote.leader_id.voted_for != self.core.peers.this().0
+            && self.ask_leader(&vote, OPENING_ASK_LIMIT).await == Fate::Leads
+        {
+            sleep(self.core.config.heartbeat_interval * SILENT_HEARTBEATS).await;
         }
+    }
 
-        let this = self.core.peers.this().0;
-        let goes_first = |id: &u64| *id < this && Some(*id) != leader;
-        let rank = self
-            .core
-            .membership()
-            .voter_ids()
-            .filter(goes_first)
-            .count();
-        let campaigning = async {
-            if fate == Fate::Closed {
-                sleep(CLOSING_GRACE).await;
-            }
-            self.campaign(rank, FAILOVER_PAUSE).await;
-        };
-        self.while_leaderless(campaigning).await;
+    /// Whether the term of `vote` began before this copy opened. No campaign waits for its candidate.
+    pub(super) fn is_from_before_opening(&self, vote: &RaftVote) -> bool {
+        vote.leader_id.term <= self.stored.map_or(0, |stored| stored.leader_id.term)
+    }
+
+    /// What has become of the leader of `vote`, which is this copy's vote.
+    pub(super) async fn find_fate(&self, vote: &RaftVote) -> Fate {
+        match self.core.role() {
+            RaftRole::Following { leader: None, .. } => Fate::Vacant,
+            RaftRole::Following { .. } => self.ask_all(vote).await,
+            RaftRole::Elected { .. } | RaftRole::Stopped { .. } => Fate::Unknown,
+        }
     }
 
     /// Asks the leader and the other voters at the same time, because a frozen leader never answers.
-    async fn find_fate(&self, vote: &RaftVote) -> Fate {
+    async fn ask_all(&self, vote: &RaftVote) -> Fate {
         let mut seen = self.core.watch();
         let replaced =
             async { while self.core.vote() == *vote && self.core.changed(&mut seen).await {} };
@@ -230,7 +158,7 @@ impl GroupFailover {
     }
 
     /// Runs `work` until a leader is known or the core stops.
-    async fn while_leaderless(&self, work: impl Future<Output = ()>) {
+    pub(super) async fn while_leaderless(&self, work: impl Future<Output = ()>) {
         let mut seen = self.core.watch();
         let mut doubts = self.doubted.subscribe();
         let mut work = Box::pin(work);
@@ -245,50 +173,6 @@ impl GroupFailover {
         }
     }
 
-    /// Starts pre-votes at growing intervals, until the core stops. Any candidate gets time to
-    /// finish.
-    async fn campaign(&self, rank: usize, mut pause: Duration) {
-        let _alone = self.campaigning.lock().await;
-        let head_start = STAGGER * u32::try_from(rank).unwrap_or(LAST_RANK).min(LAST_RANK);
-        sleep(head_start).await;
-
-        let election = &self.core.config.election_timeout;
-        let began = Instant::now();
-        let mut precedence = Some(self.precedence.begin(self.core.metrics().vote));
-        let mut awaited_term = self.stored.map_or(0, |vote| vote.leader_id.term);
-        let mut patience = CANDIDACY_LIMIT;
-        loop {
-            // A copy that cannot win must not hold back its rivals for ever.
-            drop(precedence.take_if(|_| began.elapsed() > election.start));
-            // The metrics do not show a vote that is being saved.
-            let Some(vote) = current_vote(&self.core).await else {
-                return;
-            };
-            if !vote.committed && vote.leader_id.term > awaited_term {
-                awaited_term = vote.leader_id.term;
-                let for_syncs = self
-                    .core
-                    .vote_saves
-                    .longest()
-                    .saturating_mul(SAVES_PER_ELECTION);
-                patience = patience.max(for_syncs).min(election.end);
-                sleep(patience + head_start).await;
-                patience *= 2;
-                continue;
-            }
-            // The lease for a stored vote has been kept until now.
-            if vote.committed && self.doubts(&vote) {
-                self.lease.release(vote).await;
-            }
-            // openraft ignores this on a leader, on a learner, and under a lease.
-            if !self.core.was_removed() && self.core.raft.trigger().elect(true).await.is_err() {
-                return;
-            }
-            let _ = timeout(pause, self.precedence.rival_refused()).await;
-            pause = (pause + pause / 4).min(election.start);
-        }
-    }
-
     pub(super) fn doubts(&self, vote: &RaftVote) -> bool {
         *self.doubted.borrow() == Some(*vote)
     }
@@ -300,7 +184,7 @@ impl GroupFailover {
         }
     }
 
-    fn set_doubt(&self, vote: Option<RaftVote>) {
+    pub(super) fn set_doubt(&self, vote: Option<RaftVote>) {
         self.doubted.send_replace(vote);
         self.core.recheck_leadership.notify_one();
     }
@@ -332,17 +216,11 @@ impl GroupFailover {
 
 /// What has become of a leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+pub(super) enum Fate {
     Leads,
     Closed,
     Lost,
+    /// This node knows no leader that it could lose.
+    Vacant,
     Unknown,
-}
-
-/// The vote in openraft's state; `None` if the core has stopped.
-async fn current_vote(core: &Core) -> Option<RaftVote> {
-    let raft = core.raft.clone();
-    // In a task, because openraft logs an error if its caller is cancelled.
-    let reading = async move { raft.with_raft_state(|state| *state.vote_ref()).await };
-    tokio::spawn(reading).await.ok()?.ok()
 }
