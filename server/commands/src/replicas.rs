@@ -7,8 +7,13 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::list_replicas_request::Scope;
 use calamus_proto::v1::replica_status::Kind;
 use calamus_proto::v1::replicas_client::ReplicasClient;
-use calamus_proto::v1::{ListReplicasRequest, ListReplicasResponse, ReplicaStatus, Standby};
+use calamus_proto::v1::sites_client::SitesClient;
+use calamus_proto::v1::{
+    DatabaseState, DescribeSiteRequest, ListReplicasRequest, ListReplicasResponse, ReplicaStatus,
+    SiteDatabase, Standby,
+};
 use futures::StreamExt;
+use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 use tonic::Status;
@@ -21,6 +26,8 @@ use crate::table;
 const LIST_LIMIT: Duration = Duration::from_secs(4);
 /// No replica is deeper, whatever it says.
 const MOST_INDENTS: u32 = 12;
+/// The most databases that a line names.
+const NAMES_SHOWN: usize = 5;
 
 /// Calls `Replicas.List` on one node.
 ///
@@ -43,10 +50,78 @@ pub async fn list(
     peers.call_on(address, limit, request, send).await
 }
 
+/// Calls `Sites.Describe` on one node, as the user of this command.
+///
+/// # Errors
+/// If the node refuses, or does not answer. A release before 0.2.0 gives `UNIMPLEMENTED`.
+pub async fn describe_site(address: &str) -> Result<Vec<SiteDatabase>, Status> {
+    let send = |channel, request| async {
+        SitesClient::new(channel)
+            .max_decoding_message_size(MAX_MESSAGE_BYTES)
+            .describe(request)
+            .await
+    };
+    let request = DescribeSiteRequest::default();
+    let answer = user_peers()
+        .call_on(address, LIST_LIMIT, request, send)
+        .await?;
+    Ok(answer.databases)
+}
+
+/// What one stand-by has of the named databases.
+struct Coverage {
+    standby: String,
+    /// The number of ready databases, and the names of those without a current copy.
+    databases: usize,
+    behind: Vec<String>,
+    has_losses: bool,
+}
+
+impl Coverage {
+    fn of(standby: &str, mut databases: Vec<SiteDatabase>) -> Coverage {
+        let has_losses = databases
+            .iter()
+            .any(|one| one.has_lost_txns || !one.kept_folders.is_empty());
+        databases.retain(|one| one.state() == DatabaseState::Ready);
+        let count = databases.len();
+        databases.retain(|one| !one.copy.as_ref().is_some_and(|copy| copy.is_current));
+        Coverage {
+            standby: standby.to_owned(),
+            databases: count,
+            behind: databases.into_iter().map(|one| one.name).collect(),
+            has_losses,
+        }
+    }
+
+    fn to_text(&self) -> String {
+        let name = escape(self.standby.as_bytes());
+        let mut text = String::new();
+        if self.databases > 0 {
+            let current = self.databases - self.behind.len();
+            text += &format!("{name} has {current} of {} named databases", self.databases);
+            if !self.behind.is_empty() {
+                let shown = &self.behind[..self.behind.len().min(NAMES_SHOWN)];
+                text += &format!("; behind: {}", shown.join(", "));
+            }
+            if self.behind.len() > NAMES_SHOWN {
+                text += ", ...";
+            }
+            text += "\n";
+        }
+        if self.has_losses {
+            text += &format!(
+                "{name} keeps what named databases have lost; see `calamus standby lost --all-databases`\n"
+            );
+        }
+        text
+    }
+}
+
 /// What one node knows of the replicas.
 pub struct Tree {
     asked: ReplicaStatus,
     found: ListReplicasResponse,
+    coverage: Vec<Coverage>,
 }
 
 impl Tree {
@@ -78,7 +153,34 @@ impl Tree {
         if asked.kind() != Kind::Member {
             found.replicas.insert(0, asked.clone());
         }
-        Ok(Tree { asked, found })
+        Ok(Tree {
+            asked,
+            found,
+            coverage: Vec::new(),
+        })
+    }
+
+    /// Adds what the stand-by nodes have of the named databases, as far as they answer.
+    pub async fn ask_standbys(&mut self) {
+        if user_peers().credentials().database().is_some() {
+            return;
+        }
+        let mut standbys = self.found.replicas.clone();
+        // Only a node can have been recorded, so no replica chooses where the credentials go.
+        let is_recorded =
+            |address: &str| self.found.standbys.iter().any(|one| one.address == address);
+        standbys.retain(|replica| replica.kind() == Kind::Standby && is_recorded(&replica.address));
+        let answers = join_all(
+            standbys
+                .iter()
+                .map(|standby| describe_site(&standby.address)),
+        )
+        .await;
+        for (standby, answer) in standbys.iter().zip(answers) {
+            if let Ok(databases) = answer {
+                self.coverage.push(Coverage::of(&standby.name, databases));
+            }
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -237,6 +339,7 @@ impl Tree {
                 "{name} has saved changes that a promotion has lost; see `calamus standby lost`\n"
             ));
         }
+        notes.extend(self.coverage.iter().map(Coverage::to_text));
         for name in &self.found.silent_members {
             notes.push(format!(
                 "{name} does not answer, so the replicas below it are not shown\n"
@@ -254,11 +357,14 @@ impl Tree {
     pub fn to_json(&self) -> Value {
         let missing = self.missing();
         let standby = |standby: &Standby| {
+            let coverage = self.coverage.iter().find(|one| one.standby == standby.name);
             json!({
                 "name": standby.name,
                 "address": standby.address,
                 "must_be_fenced": standby.must_be_fenced,
                 "is_missing": missing.contains(&standby),
+                "databases": coverage.map(|coverage| coverage.databases),
+                "databases_behind": coverage.map(|coverage| &coverage.behind),
             })
         };
         json!({

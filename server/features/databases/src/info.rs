@@ -66,6 +66,10 @@ impl Survey {
         survey
     }
 
+    pub fn into_reports(self) -> BTreeMap<String, BTreeMap<String, CopyReport>> {
+        self.reports
+    }
+
     pub fn has_answer_of(&self, node: &str) -> bool {
         self.reports.contains_key(node)
     }

@@ -8,6 +8,7 @@
 //! | `command` | `calamus database` |
 //! | `dumps` | the dump and the load of a whole database, also of `default` |
 //! | `service` | checks the caller, commits a change, and waits for its effect |
+//! | `sites`, `gathering` | bring all databases to one site, in a switch or a promotion |
 //! | `rules` | what each request makes of the catalog |
 //! | `planner` | what the cluster changes by itself: moves, and the end of drops |
 //! | `deadlines` | keeps a jump of the wall clock from ending a drop or a creation |
@@ -20,6 +21,7 @@ mod command;
 mod deadlines;
 mod drops;
 mod dumps;
+mod gathering;
 mod info;
 mod metrics;
 mod nodes;
@@ -28,12 +30,13 @@ mod planner;
 mod planner_test;
 mod rules;
 mod service;
+mod sites;
 #[cfg(test)]
 mod test_cluster;
 
 use std::sync::Arc;
 
-use calamus_host::access::calls::Need::Right;
+use calamus_host::access::calls::Need::{self, Right};
 use calamus_host::access::calls::{Call, FLAT, Shape, call};
 use calamus_host::console_page;
 use calamus_host::database::Database;
@@ -44,6 +47,7 @@ use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::Privilege::{Backup, Membership, Status, Users};
 use calamus_proto::v1::database_dumps_server::DatabaseDumpsServer;
 use calamus_proto::v1::databases_server::DatabasesServer;
+use calamus_proto::v1::sites_server::SitesServer;
 use calamus_replication::layer::{OnDump, OnLostWrite, OnRename, StateKind};
 use clap::{ArgMatches, Command, Subcommand};
 use tokio::sync::Mutex;
@@ -63,6 +67,17 @@ static CALLS: &[Call] = &[
     change("/calamus.v1.Databases/Undrop"),
     change("/calamus.v1.Databases/Move"),
     change("/calamus.v1.Databases/Configure").shaped(&CONFIGURE),
+    call("/calamus.v1.Sites/Describe", Right(Status))
+        .only_for_default()
+        .for_new_nodes()
+        .for_disasters(),
+    change("/calamus.v1.Sites/Gather"),
+    // No right in `default` may read the data of another database.
+    call("/calamus.v1.Sites/ExportLostOf", Need::Node)
+        .only_for_default()
+        .for_disasters()
+        .stream()
+        .audited(),
     call("/calamus.v1.DatabaseDumps/DumpDatabase", Right(Backup))
         .stream()
         .reads()
@@ -152,6 +167,8 @@ impl Feature for Databases {
             .max_decoding_message_size(REQUEST_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
         running.serve(server);
+        let sites = SitesServer::new(sites::SitesService(database.clone()));
+        running.serve(sites.max_decoding_message_size(REQUEST_BYTES));
         running.report(metrics::CatalogReport);
         running.run(planner::run(database.clone()));
         Ok(())

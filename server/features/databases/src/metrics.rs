@@ -22,6 +22,15 @@ impl Report for CatalogReport {
         if catalog.version() == 0 {
             return;
         }
+        if database.node.is_replica() {
+            let help = "The named databases of which this stand-by has no current copy.";
+            page.one(
+                "calamus_standby_databases_behind",
+                help,
+                named.behind_on_standby(),
+            );
+            return;
+        }
         add_counts(&catalog, page);
         add_copies(&catalog, &*named, page);
         add_spare_copies(&catalog, &*named, page);

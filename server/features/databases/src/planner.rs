@@ -188,7 +188,8 @@ fn creation_failure(
 fn next_move(catalog: &Catalog, nodes: &Nodes, now: u64) -> Option<Entry> {
     let ready = || {
         let entries = catalog.entries();
-        entries.filter(|entry| entry.state() == State::Ready)
+        // An empty copy must not become the first holder of an orphan.
+        entries.filter(|entry| entry.state() == State::Ready && entry.takeover.is_none())
     };
     let moves = ready()
         .filter(|entry| is_under_way(entry, nodes, now))

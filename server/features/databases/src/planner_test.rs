@@ -1,4 +1,4 @@
-use calamus_host::catalog::{Stage, State};
+use calamus_host::catalog::{EntryRules, Stage, State};
 
 use crate::deadlines::CREATION_MICROS;
 use crate::planner::{BALANCING_MOVES, RECENT_MICROS};
@@ -115,4 +115,11 @@ fn a_drop_ends_without_former_members_and_not_before_its_time() {
     cluster.entry(&id).holders.clear();
     cluster.plan();
     assert!(cluster.entries.is_empty());
+}
+
+#[test]
+fn an_orphan_gets_no_empty_copy() {
+    let mut cluster = with_databases("abc", 1);
+    cluster.entries.values_mut().for_each(EntryRules::orphan);
+    assert_eq!(cluster.plan(), 0);
 }

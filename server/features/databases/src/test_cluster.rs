@@ -117,7 +117,9 @@ impl TestCluster {
                 Change::Nothing => return changes,
                 Change::Put(entry) => self.entries.insert(entry.id.clone(), *entry),
                 Change::Remove(id) => self.entries.remove(&id),
-                Change::Drain { .. } => unreachable!("this catalog has no marks"),
+                Change::Drain { .. } | Change::StandBy { .. } => {
+                    unreachable!("this catalog has no marks")
+                }
             };
         }
         panic!("the planner never rests");

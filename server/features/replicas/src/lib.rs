@@ -5,10 +5,14 @@
 //! | `service` | the service `Replicas` |
 //! | `metrics` | what a node feeds, and how a replica follows |
 //! | `replica_command`, `standby_command` | `calamus replica` and `calamus standby` |
+//! | `lost_command` | `calamus standby lost` |
+//! | `site_databases` | what these commands say about the named databases |
 
+mod lost_command;
 mod metrics;
 mod replica_command;
 mod service;
+mod site_databases;
 mod standby_command;
 
 use std::sync::Arc;

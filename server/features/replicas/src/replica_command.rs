@@ -124,9 +124,10 @@ fn change_failed(what: &str, status: &Status) -> Failure {
 
 async fn status(cluster: &ClusterArgs) -> Outcome {
     cluster.credentials.apply()?;
-    let tree = replicas::Tree::fetch(&cluster.client)
+    let mut tree = replicas::Tree::fetch(&cluster.client)
         .await
         .map_err(|status| failed("cannot list the replicas", &status))?;
+    tree.ask_standbys().await;
     let exit = if tree.is_well() { Exit::Done } else { Exit::No };
     if cluster.client.json {
         return print(document(&tree.to_json()), exit);

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_commands::replicas::list;
-use calamus_engine::StorageError;
-use calamus_engine::replica::OpenMode;
 use calamus_host::access::Caller;
 use calamus_host::catalog::{Entry, EntryRules, Stage, State};
 use calamus_host::database::Database;
 use calamus_host::names::member_name;
 use calamus_host::peer::Peers;
+use calamus_host::service::lost::{self, LostLines};
 use calamus_host::service::{Reply, reply};
 use calamus_host::status::{of_node_error, of_txn_error};
 use calamus_proto::v1::change_role_request::Change as RoleChange;
@@ -18,27 +17,20 @@ use calamus_proto::v1::list_replicas_request::Scope;
 use calamus_proto::v1::register_request::Change;
 use calamus_proto::v1::replicas_server::Replicas;
 use calamus_proto::v1::{
-    ChangeRoleRequest, ChangeRoleResponse, ExportLostRequest, ExportLostResponse, HoldRequest,
-    ListReplicasRequest, ListReplicasResponse, Member, Privilege, RegisterRequest,
-    RegisterResponse, ReplicaStatus,
+    ChangeRoleRequest, ChangeRoleResponse, ExportLostRequest, HoldRequest, ListReplicasRequest,
+    ListReplicasResponse, Member, Privilege, RegisterRequest, RegisterResponse, ReplicaStatus,
 };
 use calamus_relay::registry;
-use calamus_relay::role::Directory;
 use calamus_relay::serve::Relay;
 use calamus_replication::cluster::membership::is_unstarted;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::{Leadership, NodeError};
 use futures::future::join_all;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 /// How long a node waits for its subtree, and for another member with its subtree.
 const SURVEY_LIMIT: Duration = Duration::from_secs(1);
 const MEMBER_LIMIT: Duration = Duration::from_millis(1300);
-const CHUNK_BYTES: u64 = 256 << 10;
-
-type Chunk = Result<ExportLostResponse, Status>;
 
 pub struct ReplicasService {
     pub database: Arc<Database>,
@@ -66,7 +58,7 @@ fn unreadable(error: impl ToString) -> TxnError {
 
 #[calamus_proto::service]
 impl Replicas for ReplicasService {
-    type ExportLostStream = ReceiverStream<Chunk>;
+    type ExportLostStream = LostLines;
 
     async fn list(&self, request: Request<ListReplicasRequest>) -> Reply<ListReplicasResponse> {
         reply(self.describe(request.get_ref().scope()).await)
@@ -95,7 +87,7 @@ impl Replicas for ReplicasService {
     async fn change_role(&self, request: Request<ChangeRoleRequest>) -> Reply<ChangeRoleResponse> {
         let (_, request) = described(request);
         let wanted = request.change.ok_or_else(|| of_txn_error(&empty()))?;
-        if matches!(wanted, RoleChange::StandBy(_)) {
+        if matches!(wanted, RoleChange::StandBy(_)) && !self.database.node.is_replica() {
             self.check_holds_no_database()
                 .map_err(|error| of_txn_error(&error))?;
         }
@@ -108,18 +100,12 @@ impl Replicas for ReplicasService {
 
     async fn export_lost(&self, _: Request<ExportLostRequest>) -> Reply<Self::ExportLostStream> {
         let directory = self.relay.directory.clone();
-        let (chunks, stream) = mpsc::channel(1);
-        tokio::task::spawn_blocking(move || {
-            if let Err(error) = send_lost(&directory, &chunks) {
-                let _ = chunks.blocking_send(Err(of_txn_error(&unreadable(error))));
-            }
-        });
-        Ok(Response::new(ReceiverStream::new(stream)))
+        Ok(Response::new(lost::stream(vec![directory])))
     }
 }
 
 impl ReplicasService {
-    /// A stand-by runs no named database, so the copies of this member would stop.
+    /// A stand-by is in no group, so the copies of this member would stop.
     fn check_holds_no_database(&self) -> Result<(), TxnError> {
         let Some(named) = self.database.host.named() else {
             return Ok(());
@@ -138,7 +124,7 @@ impl ReplicasService {
             return Ok(());
         };
         let text = format!(
-            "a stand-by covers only the default database, and {} has a copy of {:?}; nothing was \
+            "a stand-by votes in no database, and {} has a copy of {:?}; nothing was \
              changed; move that copy first, or drop the database with `--keep 0`",
             this.name, held.name
         );
@@ -257,26 +243,4 @@ impl ReplicasService {
         }
         Ok(())
     }
-}
-
-fn send_lost(directory: &Directory, chunks: &mpsc::Sender<Chunk>) -> Result<(), StorageError> {
-    let files = directory.lost_files()?;
-    if files.is_empty() && directory.has_lost_txns() {
-        let text = "the journal no longer held them, so they are only in `lost-*.backup` in the node's directory; read that with `calamus restore`";
-        let _ = chunks.blocking_send(Err(Status::failed_precondition(text)));
-    }
-    for path in files {
-        let file = directory.disk.open(&path, OpenMode::Read)?;
-        let length = file.len()?;
-        for offset in (0..length).step_by(CHUNK_BYTES as usize) {
-            let mut text = vec![0; CHUNK_BYTES.min(length - offset) as usize];
-            file.read_exact_at(&mut text, offset)?;
-            let mut chunk = ExportLostResponse::default();
-            chunk.text = text.into();
-            if chunks.blocking_send(Ok(chunk)).is_err() {
-                return Ok(());
-            }
-        }
-    }
-    Ok(())
 }

@@ -4,8 +4,11 @@
 //! planner then moves the node's copies. The removal proceeds once a catalog that has the mark shows
 //! no live database there. The mark expires, so a removal that was given up leaves nothing behind.
 
+use std::sync::Arc;
+
 use calamus_proto::copies::v1::ExchangeRequest;
 use calamus_proto::v1::{AddRequest, Member};
+use calamus_relay::registry::covers_named_databases;
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use futures::future::join_all;
@@ -32,6 +35,46 @@ impl Catalog {
     /// The nodes that are marked as draining, even if the mark has expired.
     pub fn marked_nodes(&self) -> impl Iterator<Item = &str> {
         self.draining.keys().map(String::as_str)
+    }
+}
+
+impl Store {
+    /// Drains each member outside `site`, and none inside. That also turns around a switch of sites
+    /// that was interrupted. It returns a catalog with these marks.
+    ///
+    /// # Errors
+    /// As [`Self::change`].
+    pub async fn drain_all_but(&self, site: &[String]) -> Result<Arc<Catalog>, TxnError> {
+        let now = self.node().wall_clock().micros();
+        let until_micros = now + DRAIN_MICROS;
+        let keeps_files = covers_named_databases(self.node().engine());
+        let mut members = self.node().members();
+        members.sort_by_key(|member| !site.contains(&member.name));
+        let change_of = |catalog: &Catalog, node: String| {
+            if site.contains(&node) {
+                let is_draining = catalog.is_draining(&node, now);
+                return is_draining.then_some(Change::Drain {
+                    node,
+                    until_micros: 0,
+                });
+            }
+            if catalog.is_draining(&node, until_micros - RENEWAL_MICROS) {
+                return None;
+            }
+            if keeps_files {
+                return Some(Change::StandBy { node, until_micros });
+            }
+            Some(Change::Drain { node, until_micros })
+        };
+        for member in members {
+            if change_of(&self.applied(), member.name.clone()).is_some() {
+                let decide = |catalog: &Catalog| {
+                    Ok(change_of(catalog, member.name.clone()).unwrap_or(Change::Nothing))
+                };
+                self.change(decide).await?;
+            }
+        }
+        Ok(self.applied())
     }
 }
 

@@ -9,7 +9,7 @@
 use std::fmt;
 
 use super::claims::name_and_routes;
-use super::{Entry, Holder, Stage, State};
+use super::{Entry, Holder, Stage, State, Takeover};
 
 /// Something by which callers find a database. At most one entry has it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -57,6 +57,9 @@ pub trait EntryRules {
 
     /// Gives up a creation. The entry stays for a while, so that its creator learns why.
     fn fail(&mut self, why: String, now_micros: u64);
+
+    /// Takes all holders away, until an heir continues the database from its copy.
+    fn orphan(&mut self);
 
     /// The folder of its backups, below `databases/` in each target.
     fn backup_folder(&self) -> String;
@@ -131,6 +134,15 @@ impl EntryRules for Entry {
         }
     }
 
+    fn orphan(&mut self) {
+        self.holders.clear();
+        self.is_settled = false;
+        self.takeover = Some(Takeover::default());
+        self.was_taken_over = true;
+        let why = "a stand-by was promoted during its creation";
+        self.fail(why.to_owned(), self.created_micros);
+    }
+
     fn backup_folder(&self) -> String {
         format!("{}.{}", self.name, self.id)
     }
@@ -154,6 +166,18 @@ mod tests {
         };
         entry.complete_drop(|_| true);
         entry
+    }
+
+    #[test]
+    fn the_stored_form_of_an_orphan_stays() {
+        let stored = b"\xaa\x01\x06\x0a\x02s1\x10\x07\xb0\x01\x01";
+        let entry: Entry = prost::Message::decode(&stored[..]).unwrap();
+        let order = Takeover {
+            heir: "s1".to_owned(),
+            ordered_at_micros: 7,
+        };
+        assert_eq!(entry.takeover, Some(order));
+        assert!(entry.was_taken_over);
     }
 
     #[test]

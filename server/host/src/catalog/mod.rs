@@ -24,10 +24,10 @@ pub mod on_disk;
 pub mod recovery;
 mod store;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
-pub use calamus_proto::copies::v1::{CopyReport, Entry, Founding, Holder, Stage};
+pub use calamus_proto::copies::v1::{CopyReport, Entry, Founding, Holder, Stage, Takeover};
 pub use calamus_proto::v1::DatabaseState as State;
 use calamus_replication::error::{TxnError, reason};
 
@@ -47,6 +47,8 @@ pub struct Catalog {
     version: u64,
     /// The txn id of the last change that gave a claim to an entry, or began to drain a node.
     claims_version: u64,
+    /// The txn id of the last promotion, which has orphaned all entries before it; 0 if none.
+    promoted_version: u64,
     /// Each entry by its id, with the txn id that wrote it.
     entries: BTreeMap<String, (u64, Arc<Entry>)>,
     claims: HashMap<Claim, Arc<Entry>>,
@@ -54,6 +56,8 @@ pub struct Catalog {
     reserved: HashMap<Claim, Arc<Entry>>,
     /// Until when each node gives up its copies, in microseconds since 1970.
     draining: BTreeMap<String, u64>,
+    /// Those of them that will be stand-by nodes.
+    standing_by: BTreeSet<String>,
 }
 
 impl FromIterator<Entry> for Catalog {
@@ -93,7 +97,8 @@ impl Catalog {
 
     /// The entries that were written after `version`, or all if the catalog has gone back.
     pub(crate) fn changed_since(&self, version: u64) -> impl Iterator<Item = &Arc<Entry>> {
-        let since = if self.version < version { 0 } else { version };
+        let have_all_changed = self.version < version || version < self.promoted_version;
+        let since = if have_all_changed { 0 } else { version };
         let changed = self
             .entries
             .values()
@@ -115,6 +120,11 @@ impl Catalog {
         self.draining
             .get(node)
             .is_some_and(|until| now_micros < *until)
+    }
+
+    /// Whether a switch of sites drains `node`, which then keeps its files as stand-by copies.
+    pub fn shall_stand_by(&self, node: &str) -> bool {
+        self.standing_by.contains(node)
     }
 
     /// Fails if another database has or reserves the name of `entry`, or one of its routes.

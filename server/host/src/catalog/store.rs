@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | `entry/ID` | an [`Entry`] | a change of that database |
 //! | `draining/NODE` | microseconds since 1970, as a protobuf value | the removal of a node |
+//! | `standing-by/NODE` | empty | a switch of sites, beside `draining/NODE` |
 //! | `changed` | empty | every change |
 //! | `claims` | empty | a change that gives a name or a route to an entry, or drains a node |
 //! | `frees-space` | none | a change that adds no holder deletes it, as a mark for the leader |
@@ -16,6 +17,9 @@
 //! A leader that admits only deletes also admits a marked change, which adds no entry and no files.
 //! So a database can be dropped on a full disk. Marking only drops would not do: the planner repeats
 //! its first refused change for ever, and files must not be deleted while an undrop is refused.
+//!
+//! The record of a promotion cannot hold all entries. So it writes one key of `$relay`, and each entry
+//! with a lower version is read as an orphan. Its next change stores it in that form.
 
 use std::sync::Arc;
 
@@ -24,6 +28,7 @@ use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::version_compare::Operator;
 use calamus_proto::v1::{Consistency, Delete, Guard, Operation, Put, TxnRequest, VersionCompare};
+use calamus_relay::registry;
 use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::layer::LayerError;
@@ -37,6 +42,7 @@ use super::{Catalog, Entry, EntryRules, Holder};
 pub const TREE: &str = "$databases";
 const ENTRY: &str = "entry/";
 const DRAINING: &str = "draining/";
+const STANDING_BY: &str = "standing-by/";
 const CHANGED: &str = "changed";
 const CLAIMS: &str = "claims";
 
@@ -53,6 +59,11 @@ pub enum Change {
     Remove(String),
     /// Drains a node until a time in microseconds since 1970. The time 0 ends that.
     Drain {
+        node: String,
+        until_micros: u64,
+    },
+    /// As `Drain`, for a node that keeps its files as stand-by copies.
+    StandBy {
         node: String,
         until_micros: u64,
     },
@@ -158,7 +169,12 @@ pub fn read(state: &ReadTxn) -> Result<Catalog, TxnError> {
 
 fn read_if_changed(state: &ReadTxn, known: &Catalog) -> Result<Option<Catalog>, LayerError> {
     let changed = state.get(TREE, CHANGED.as_bytes())?;
-    let version = changed.map_or(0, |entry| entry.version.0);
+    let mut version = changed.map_or(0, |entry| entry.version.0);
+    let mut promoted_version = 0;
+    if version != 0 {
+        promoted_version = registry::promoted_version(state)?;
+        version = version.max(promoted_version);
+    }
     if version == known.version {
         return Ok(None);
     }
@@ -166,6 +182,7 @@ fn read_if_changed(state: &ReadTxn, known: &Catalog) -> Result<Option<Catalog>, 
     let unreadable = |error| LayerError::unreadable(TREE, error);
     let mut catalog = Catalog {
         version,
+        promoted_version,
         ..Catalog::default()
     };
     let Some(mut stored) = state.prefix(TREE, b"")? else {
@@ -175,14 +192,27 @@ fn read_if_changed(state: &ReadTxn, known: &Catalog) -> Result<Option<Catalog>, 
         let key = String::from_utf8_lossy(stored.key());
         let version = stored.version().0;
         if let Some(id) = key.strip_prefix(ENTRY) {
-            let entry = match known.entries.get(id) {
+            let reusable = known
+                .entries
+                .get(id)
+                .filter(|_| known.promoted_version == promoted_version);
+            let entry = match reusable {
                 Some((known_version, entry)) if *known_version == version => entry.clone(),
-                _ => Arc::new(Entry::decode(&stored.value().to_vec()?[..]).map_err(unreadable)?),
+                _ => {
+                    let mut entry =
+                        Entry::decode(&stored.value().to_vec()?[..]).map_err(unreadable)?;
+                    if version < promoted_version {
+                        entry.orphan();
+                    }
+                    Arc::new(entry)
+                }
             };
             catalog.insert(version, entry);
         } else if let Some(node) = key.strip_prefix(DRAINING) {
             let until = u64::decode(&stored.value().to_vec()?[..]).map_err(unreadable)?;
             catalog.draining.insert(node.to_owned(), until);
+        } else if let Some(node) = key.strip_prefix(STANDING_BY) {
+            catalog.standing_by.insert(node.to_owned());
         } else if key == CLAIMS {
             catalog.claims_version = version;
         }
@@ -226,16 +256,13 @@ fn transaction(catalog: &Catalog, change: Change) -> Result<Option<TxnRequest>, 
             guards.push(entry_guard(&id));
             operations.push(delete(&format!("{ENTRY}{id}")));
         }
-        Change::Drain {
-            node,
-            until_micros: 0,
-        } => operations.push(delete(&format!("{DRAINING}{node}"))),
         Change::Drain { node, until_micros } => {
-            operations.push(put(CLAIMS, Vec::new()));
-            operations.push(put(
-                &format!("{DRAINING}{node}"),
-                until_micros.encode_to_vec(),
-            ));
+            operations.extend(drain(&node, until_micros));
+            operations.push(delete(&format!("{STANDING_BY}{node}")));
+        }
+        Change::StandBy { node, until_micros } => {
+            operations.extend(drain(&node, until_micros));
+            operations.push(put(&format!("{STANDING_BY}{node}"), Vec::new()));
         }
     }
     if !adds_holder {
@@ -246,6 +273,17 @@ fn transaction(catalog: &Catalog, change: Change) -> Result<Option<TxnRequest>, 
         operations,
         ..TxnRequest::default()
     }))
+}
+
+fn drain(node: &str, until_micros: u64) -> Vec<Operation> {
+    let key = format!("{DRAINING}{node}");
+    if until_micros == 0 {
+        return vec![delete(&key)];
+    }
+    vec![
+        put(CLAIMS, Vec::new()),
+        put(&key, until_micros.encode_to_vec()),
+    ]
 }
 
 fn guard(key: &str, version: u64) -> Guard {

@@ -29,6 +29,8 @@ pub enum CopyStep {
     DropRecorded,
     DropConfirmed,
     Deleted,
+    /// Only a promotion leads here, so it is not in [`Self::ALL`].
+    TakenOver,
 }
 
 impl CopyStep {

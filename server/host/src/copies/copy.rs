@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use super::drops::Brake;
 use super::folder::{Folder, Note};
+use super::site::Outsider;
 use crate::catalog::{CopyReport, Entry, EntryRules, Stage, State, copy_state};
 use crate::database::Database;
 use crate::port::Stack;
@@ -101,6 +102,11 @@ pub(super) enum Job {
     Run,
     ConfirmDrop,
     Delete,
+    Measure,
+    Follow,
+    TakeOver,
+    /// Deletes the stand-by copy of a deleted database.
+    Forget,
 }
 
 #[derive(Default)]
@@ -108,6 +114,7 @@ pub(super) struct Facts {
     pub has_task: bool,
     pub files: Files,
     pub note: Note,
+    pub outsider: Outsider,
     /// Until when this node needs the database, and until when any node does.
     wished_here: Option<Instant>,
     wished_anywhere: Option<Instant>,
@@ -152,6 +159,10 @@ impl Facts {
 
     /// What the node `this` must do next to follow `entry`.
     pub fn next_job(&self, entry: &Entry, this: &NodeIdentity) -> Option<Job> {
+        let outside = self.outsider_job(entry, &this.name);
+        if outside.is_some() || self.outsider.is_on_standby {
+            return outside;
+        }
         let holder = entry.holder(&this.name)?;
         if entry.state() == State::Deleting {
             return Some(Job::Delete);

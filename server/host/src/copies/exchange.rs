@@ -11,6 +11,7 @@ use calamus_proto::copies::v1::{ExchangeRequest, ExchangeResponse, Wish};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+use super::site::Listener;
 use super::{Copies, TICK};
 use crate::catalog::{Catalog, EntryRules};
 
@@ -29,19 +30,23 @@ impl Copies {
         let node = &self.default.node;
         let mut news = self.news.subscribe();
         let mut unanswered_since = None;
+        let mut listener = Listener::default();
         while let Some(member) = node
             .members()
             .into_iter()
             .find(|member| member.raft_id == raft_id)
         {
             let catalog = self.store.applied();
-            let request = ExchangeRequest {
+            let mut request = ExchangeRequest {
                 catalog_version: catalog.version(),
                 wishes: self.wishes_for(&member.name, &catalog),
                 ..ExchangeRequest::default()
             };
             unanswered_since.get_or_insert_with(Instant::now);
-            let has_answered = self.neighbours.exchange(&member, request).await.is_ok();
+            self.ask_for_outsiders(&mut listener, &mut request);
+            let answer = self.neighbours.exchange(&member, request).await.ok();
+            self.hear_for_outsiders(&mut listener, &member.name, answer.as_ref());
+            let has_answered = answer.is_some();
             if has_answered {
                 unanswered_since = None;
             }
@@ -78,7 +83,7 @@ impl Copies {
         let catalog = self.store.applied();
         for wish in wishes {
             if let Some(entry) = catalog.get(&wish.id)
-                && entry.holder(&self.this.name).is_some()
+                && self.is_holder(entry)
             {
                 let copy = self.copy_of(entry);
                 copy.facts
@@ -120,11 +125,17 @@ impl copies_server::Copies for Service {
         };
         for copy in copies.awake.copies() {
             response.leaders += u32::from(copy.leads());
+            if request.describe_awake && !request.describe && copy.open().is_some() {
+                response.copies.push(copies.report_for_sites(&copy, false));
+            }
         }
         if request.describe {
             for copy in copies.all() {
                 if request.describe_ids.is_empty() || request.describe_ids.contains(&copy.id) {
-                    response.copies.push(copy.report());
+                    let with_forks = !request.describe_ids.is_empty();
+                    response
+                        .copies
+                        .push(copies.report_for_sites(&copy, with_forks));
                 }
             }
         }

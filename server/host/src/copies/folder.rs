@@ -9,6 +9,9 @@
 //! | `ID/served-N` | nothing: this copy has run while the database was ready, after N drops |
 //! | `ID/catalog-T` | nothing: this copy was made, or has served, while `default` was on the timeline T |
 //! | `ID/recovered` | an [order](crate::catalog::recovery) to adopt these files, until the next start |
+//! | `ID/role`, `ID/next-role`, `ID/lost-*` | as in `DIR` itself, once the copy has stood by or taken over |
+//! | `ID.lost/` | the files `lost-*` of former copies; no node deletes them |
+//! | `ID.kept/`, `ID.kept-2/`, ... | whole copies that may hold what a promotion has lost; no node deletes them |
 //! | `ID.damaged/`, `ID.damaged-2/`, ... | the files that refills have set aside; no node deletes them |
 //! | `ID.dropped/dropped-N` | as `ID/dropped-N`, if `ID/` has hung or failed at that drop |
 //! | `ID.deleted/` | the rest of an interrupted deletion |
@@ -21,6 +24,7 @@ use calamus_disk::ids::Timeline;
 use calamus_disk::{Disk, FailPoints, OpenMode};
 use calamus_engine::replica::Engine;
 use calamus_engine::small_file;
+use calamus_relay::role::{Directory, LOST_PREFIX, Memory, ROLE_FILE, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::on_disk::{self, DAMAGED, PARENT};
@@ -34,6 +38,8 @@ const INCARNATION: &str = "incarnation-";
 const SERVED: &str = "served-";
 const CATALOG: &str = "catalog-";
 const DROPS_BESIDE: &str = "dropped";
+const LOST: &str = "lost";
+pub(super) const KEPT: &str = "kept";
 const DELETED: &str = "deleted";
 /// The timeline of a catalog that has never gone back.
 const FIRST_TIMELINE: Timeline = Timeline(1);
@@ -51,6 +57,12 @@ pub(super) struct Note {
     pub schedules: String,
     /// The members that lacked entries when this copy last led.
     pub lagging: Vec<String>,
+    /// The name of its database, in case a promotion loses the entry.
+    pub name: String,
+    /// Its last transaction as a holder. The timeline is 0 if that is unknown.
+    pub timeline: u64,
+    pub applied_txn: u64,
+    pub applied_at_micros: u64,
     /// Whether the database checked its callers when this copy was last current.
     pub access_control: Option<bool>,
     /// For the metrics, because a database closes also while its backups fail.
@@ -69,6 +81,11 @@ impl Folder {
             disk,
             path: node_dir.join(PARENT).join(id),
         }
+    }
+
+    /// Any folder in `DIR/databases`.
+    pub fn at(disk: Arc<dyn Disk>, path: PathBuf) -> Folder {
+        Folder { disk, path }
     }
 
     fn parent(&self) -> &Path {
@@ -190,7 +207,7 @@ impl Folder {
     }
 
     /// Whether this copy has served after so many drops.
-    fn has_served_after(&self, drops: u64) -> Result<bool, StorageError> {
+    pub fn has_served_after(&self, drops: u64) -> Result<bool, StorageError> {
         Ok(self.highest_record(SERVED)? >= Some(drops))
     }
 
@@ -245,6 +262,7 @@ impl Folder {
         if is_failed_refill || !self.exists()? {
             return self.delete();
         }
+        self.move_lost_out()?;
         on_disk::move_aside(&*self.disk, &self.path)
     }
 
@@ -255,6 +273,7 @@ impl Folder {
         }
         let deleted = self.path.with_extension(DELETED);
         if self.exists()? {
+            self.move_lost_out()?;
             self.remove(&deleted)?;
             self.disk.rename(&self.path, &deleted)?;
         }
@@ -273,6 +292,106 @@ impl Folder {
             self.disk.sync_dir(self.parent())?;
         }
         self.disk.remove_dir_all(directory)
+    }
+}
+
+/// The files of a copy that stands by, or that a promotion has superseded.
+impl Folder {
+    pub fn directory(&self) -> Directory {
+        Directory {
+            disk: self.disk.clone(),
+            path: self.path.clone(),
+        }
+    }
+
+    pub fn lost_directory(&self) -> Directory {
+        Directory {
+            disk: self.disk.clone(),
+            path: self.path.with_extension(LOST),
+        }
+    }
+
+    pub fn has_role(&self) -> Result<bool, StorageError> {
+        if !self.exists()? {
+            return Ok(false);
+        }
+        let has_role = self.disk.exists(&self.path.join(ROLE_FILE))?;
+        Ok(has_role || self.directory().next_role()?.is_some())
+    }
+
+    /// `None` unless this is a stand-by copy. A recovery ends that role with the cluster id.
+    pub fn standby_memory(&self) -> Result<Option<Memory>, StorageError> {
+        if !self.exists()? {
+            return Ok(None);
+        }
+        let Some(Role::Replica(memory)) = self.directory().role()? else {
+            return Ok(None);
+        };
+        let is_own = self
+            .identity()
+            .is_none_or(|found| found.cluster_id == memory.cluster_id);
+        Ok(is_own.then_some(memory))
+    }
+
+    /// Whether this is a stand-by copy that was made or current under the catalog of that timeline.
+    pub fn stands_by_under(&self, catalog: Timeline) -> Result<bool, StorageError> {
+        let has_record = self.records(CATALOG)?.contains(&catalog.to_string());
+        Ok(has_record && self.standby_memory()?.is_some())
+    }
+
+    /// The role precedes the database, so that no opening takes the files for a member's.
+    pub fn begin_standby(&self, cluster_id: String) -> Result<(), StorageError> {
+        calamus_disk::create_dir_durable(&*self.disk, &self.path)?;
+        let memory = Memory {
+            cluster_id,
+            is_standby: true,
+            ..Memory::default()
+        };
+        self.directory().set_role(&Role::Replica(memory))
+    }
+
+    /// Makes a member's of a stand-by copy whose log is empty.
+    pub fn end_standby(&self) -> Result<(), StorageError> {
+        if self.standby_memory()?.is_none() {
+            return Ok(());
+        }
+        self.directory().set_role(&Role::Member)
+    }
+
+    /// Moves the files to the first free one of `ID.kept`, `ID.kept-2`, ..., and returns that.
+    pub fn keep_whole(&self) -> Result<PathBuf, StorageError> {
+        self.move_lost_out()?;
+        let mut kept = self.path.with_extension(KEPT);
+        let mut number = 1;
+        while self.disk.exists(&kept)? {
+            number += 1;
+            kept.set_extension(format!("{KEPT}-{number}"));
+        }
+        self.disk.rename(&self.path, &kept)?;
+        self.disk.sync_dir(self.parent())?;
+        Ok(kept)
+    }
+
+    /// Moves the files `lost-*` to where they outlast the folder.
+    fn move_lost_out(&self) -> Result<(), StorageError> {
+        let lost = self.lost_directory().path;
+        for rest in self.records(LOST_PREFIX)? {
+            calamus_disk::create_dir_durable(&*self.disk, &lost)?;
+            let name = format!("{LOST_PREFIX}{rest}");
+            let mut target = lost.join(&name);
+            let mut number = 1;
+            while self.disk.exists(&target)? {
+                number += 1;
+                target = lost.join(format!("{LOST_PREFIX}{number}-{rest}"));
+            }
+            self.disk.rename(&self.path.join(name), &target)?;
+        }
+        // An earlier process may have died between its last rename and these syncs.
+        if self.disk.exists(&lost)? {
+            self.disk.sync_dir(&lost)?;
+            self.disk.sync_dir(&self.path)?;
+        }
+        Ok(())
     }
 }
 
@@ -380,6 +499,40 @@ mod tests {
         std::fs::create_dir_all(&folder.path).unwrap();
         folder.delete().unwrap();
         assert_eq!(names_in(folder.parent()), ["id.damaged", "id.damaged-2"]);
+    }
+
+    #[test]
+    fn lost_transactions_outlast_their_folder() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = folder_in(dir.path());
+        let fill = || {
+            folder.begin_standby("c".to_owned()).unwrap();
+            std::fs::write(folder.path.join("lost-7.jsonl"), "{}\n").unwrap();
+        };
+        fill();
+        folder.delete().unwrap();
+        fill();
+        folder.set_aside().unwrap();
+        for _ in 0..2 {
+            fill();
+            folder.keep_whole().unwrap();
+        }
+        assert_eq!(
+            names_in(folder.parent()),
+            ["id.damaged", "id.kept", "id.kept-2", "id.lost"]
+        );
+        assert_eq!(folder.lost_directory().lost_files().unwrap().len(), 4);
+    }
+
+    #[test]
+    fn the_stored_position_stays_readable() {
+        let stored = r#"{"name":"shop","timeline":2,"applied_txn":3,"applied_at_micros":4}"#;
+        let note: Note = serde_json::from_str(stored).unwrap();
+        assert_eq!(note.name, "shop");
+        assert_eq!(
+            [note.timeline, note.applied_txn, note.applied_at_micros],
+            [2, 3, 4]
+        );
     }
 
     #[test]

@@ -10,8 +10,10 @@
 //! | a new copy | lag, and leave no space for a seed | they are deleted once they are redundant |
 //! | a new copy | any other, listed or not | they are set aside once they are redundant |
 //! | a deletion | may be newer than the catalog | they stay |
+//! | a deletion in a switch of sites | any other | they stand by once they are redundant |
 //! | a deletion after a move | any other | they are deleted once they are redundant |
 //! | a deletion after a drop | any other | they are deleted |
+//! | nothing: it lacks the database | have stood by under this catalog | they are deleted |
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +37,7 @@ const QUESTIONS: u32 = 9;
 const PAUSE_STEP: Duration = Duration::from_millis(50);
 const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 
-async fn with_folder<T: Send + 'static>(
+pub(super) async fn with_folder<T: Send + 'static>(
     copy: &LocalCopy,
     work: impl FnOnce(&Folder) -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, Problem> {
@@ -61,7 +63,10 @@ impl Copies {
         }
 
         let is_outdated = matches!(copy.facts.lock().files, Files::Outdated(_));
-        if may_have_run && !is_outdated {
+        let may_be_superseded = entry.was_taken_over && !is_listed;
+        if may_have_run && may_be_superseded && with_folder(copy, Folder::exists).await? {
+            with_folder(copy, Folder::keep_whole).await?;
+        } else if may_have_run && !is_outdated {
             with_folder(copy, Folder::set_aside).await?;
         } else {
             with_folder(copy, Folder::delete).await?;
@@ -140,6 +145,11 @@ impl Copies {
         entry: &Arc<Entry>,
     ) -> Result<(), Problem> {
         let holder = entry.holder(&self.this.name).expect("it has a job").clone();
+        let has_moved = entry.state() != State::Deleting;
+        if has_moved && entry.was_taken_over && holder.raft_id == 0 {
+            // The files have never joined this group, and must first save what it has lost.
+            return Ok(());
+        }
         let asking = entry.clone();
         let catalog = self.catalog_timeline();
         let is_newer = move |folder: &Folder| folder.is_newer_than(&asking, &holder, catalog);
@@ -150,9 +160,12 @@ impl Copies {
             );
             return Ok(());
         }
-        let has_moved = entry.state() != State::Deleting;
         if has_moved && with_folder(copy, Folder::exists).await? {
             self.check_redundant(copy, entry).await?;
+            let shall_stand_by = self.store.applied().shall_stand_by(&self.this.name);
+            if shall_stand_by && self.stand_down(copy, entry).await? {
+                return Ok(());
+            }
         }
         with_folder(copy, Folder::delete).await?;
         if with_folder(copy, Folder::has_files_aside).await? {
@@ -161,6 +174,50 @@ impl Copies {
                 "the files of earlier refills stay; remove them if their data is not needed"
             );
         }
+        Ok(())
+    }
+
+    /// Moves away the files of a copy that cannot follow its group, which must work without them.
+    pub(super) async fn keep_whole(&self, copy: &LocalCopy, entry: &Entry) -> Result<(), Problem> {
+        let is_damaged = copy.facts.lock().files.defect().is_some();
+        if is_damaged && !entry.was_taken_over {
+            self.check_space(copy).await?;
+            with_folder(copy, Folder::set_aside).await?;
+            warn!("this node replaces its damaged stand-by copy");
+        } else {
+            let kept = with_folder(copy, Folder::keep_whole).await?;
+            warn!(
+                folder = %kept.display(),
+                "this copy may hold transactions that its database has lost, so it is kept whole; see \
+                 `calamus standby lost --all-databases`"
+            );
+        }
+        copy.facts.lock().files = Files::Unknown;
+        Ok(())
+    }
+
+    /// Deletes a stand-by copy if its database was deleted. If the catalog has changed its timeline
+    /// since the copy was last current, it may only have lost the entry, and the files stay.
+    pub(super) async fn forget(&self, copy: &LocalCopy) -> Result<(), Problem> {
+        let timeline = self.catalog_timeline();
+        let catalog = self.store.current().await?;
+        let is_deleted = catalog
+            .get(&copy.id)
+            .is_none_or(|entry| entry.state() == State::Deleting);
+        if !is_deleted || timeline != self.catalog_timeline() {
+            return Ok(());
+        }
+        if !with_folder(copy, move |folder| folder.stands_by_under(timeline)).await? {
+            copy.facts.lock().outsider.is_kept = true;
+            return Ok(());
+        }
+        self.delete_standby_copy(copy).await
+    }
+
+    pub(super) async fn delete_standby_copy(&self, copy: &LocalCopy) -> Result<(), Problem> {
+        with_folder(copy, Folder::delete).await?;
+        copy.facts.lock().files = Files::Unknown;
+        tracing::info!(folder = copy.id, "this node has deleted its stand-by copy");
         Ok(())
     }
 
@@ -180,7 +237,16 @@ impl Copies {
             );
             return Err(text.into());
         }
+        self.check_group_works(copy, entry).await
+    }
 
+    /// As [`Self::check_redundant`], but it proves nothing about files of another history.
+    pub(super) async fn check_group_works(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Entry,
+    ) -> Result<(), Problem> {
+        let cluster_id = &entry.founding.as_ref().ok_or("it has no group")?.cluster_id;
         let peers = self.peers_of(entry);
         let addresses = self.other_addresses(entry);
         let mut redundancy = Redundancy::in_cluster(cluster_id);

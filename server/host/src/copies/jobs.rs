@@ -4,6 +4,7 @@
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use calamus_replication::error::{TxnError, reason};
@@ -65,13 +66,13 @@ impl Copies {
     }
 
     fn due_job(&self, copy: &LocalCopy, facts: &Facts) -> Option<(Job, Arc<Entry>)> {
-        let entry = self.entry_of(copy)?;
+        let entry = self.entry_of(copy).unwrap_or_default();
         let job = facts.next_job(&entry, &self.this)?;
         // Running and preparing may fail in turn, so they share their pause.
-        let is_ending = matches!(job, Job::ConfirmDrop | Job::Delete);
+        let shares_pause = matches!(job, Job::Inspect | Job::Prepare | Job::Run);
         let must_wait = facts
             .retry
-            .is_some_and(|(failed, at)| (failed == job || !is_ending) && Instant::now() < at);
+            .is_some_and(|(failed, at)| (failed == job || shares_pause) && Instant::now() < at);
         if must_wait || self.is_stopping() {
             return None;
         }
@@ -83,6 +84,9 @@ impl Copies {
         let mut facts = copy.facts.lock();
         let job = self.due_job(copy, &facts);
         facts.has_task = job.is_some();
+        if let Some((Job::Measure, _)) = job {
+            self.has_outsiders.store(true, Ordering::Relaxed);
+        }
         job
     }
 
@@ -96,6 +100,10 @@ impl Copies {
                 Job::Run => self.run_copy(&copy, &entry).boxed(),
                 Job::ConfirmDrop => self.confirm_drop(&copy, entry.drops).boxed(),
                 Job::Delete => self.chores.take(self.delete(&copy)).boxed(),
+                Job::Measure => self.openings.take(self.measure(&copy, &entry)).boxed(),
+                Job::Follow => self.follow(&copy).boxed(),
+                Job::TakeOver => self.chores.take(self.take_over(&copy)).boxed(),
+                Job::Forget => self.chores.take(self.forget(&copy)).boxed(),
             };
             let doing = doing.instrument(error_span!("copy", database = entry.name));
             let began = Instant::now();
@@ -106,6 +114,16 @@ impl Copies {
             };
             copy.brake.release();
             let ended = ended.unwrap_or_else(|_| Err("its task has panicked; see the log".into()));
+            if matches!(job, Job::Prepare | Job::Run | Job::Delete) {
+                copy.facts.lock().outsider.measure = None;
+            }
+            // A measurement between two tries of another job does not end that job's failure.
+            let last_failed = copy.facts.lock().retry.map(|(failed, _)| failed);
+            let is_interlude =
+                job == Job::Measure && last_failed.is_some_and(|failed| failed != job);
+            if ended.is_ok() && is_interlude {
+                continue;
+            }
             if ended.is_ok() || began.elapsed() > LONGEST_PAUSE {
                 copy.facts.lock().failures = 0;
             }
@@ -159,13 +177,17 @@ impl Copies {
 
     async fn inspect(&self, copy: &LocalCopy) -> Result<(), Problem> {
         let folder = copy.folder.clone();
-        let look = move || {
-            folder
-                .has_database()
-                .map(|exists| (exists, folder.read_note()))
+        let look = move || -> Result<_, Problem> {
+            Ok((
+                folder.has_database()?,
+                folder.has_role()?,
+                folder.read_note(),
+            ))
         };
-        let (exists, note) = blocking(look).await?;
+        let (exists, has_role, note) = blocking(look).await?;
         let mut facts = copy.facts.lock();
+        facts.outsider.has_role = has_role;
+        facts.outsider.measure = None;
         facts.files = if exists {
             Files::Present
         } else {

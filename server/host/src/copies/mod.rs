@@ -15,6 +15,7 @@
 //! | `give_up` | sets aside or deletes files, but never the last copy |
 //! | `open`, `run` | open a copy, run it, and close it |
 //! | `settle` | on a group's leader: makes the members those of the catalog |
+//! | `site` | the copies of a stand-by, and how they take over |
 //! | `folder` | the files |
 //! | `exchange` | tells the other nodes which databases shall be open |
 //! | `rounds` | follows the catalog |
@@ -40,6 +41,7 @@ mod run;
 mod scrub;
 mod settle;
 mod shares;
+mod site;
 mod strangers;
 mod switch;
 mod visits;
@@ -50,18 +52,22 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use calamus_disk::Disk;
+use calamus_disk::error::StorageError;
 use calamus_disk::ids::Timeline;
 use calamus_engine::replica::{Commons, NodeIdentity};
+use calamus_proto::v1::SiteDatabase;
+use calamus_relay::role::Directory;
 use calamus_replication::groups::Groups;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
 
 use self::copy::LocalCopy;
 use self::folder::Folder;
 use self::jobs::Turns;
 pub(crate) use self::switch::Switch;
 use self::visits::Awake;
-use crate::catalog::{CopyReport, Entry, Neighbours, Store};
+use crate::catalog::{Catalog, CopyReport, Entry, EntryRules, Neighbours, Store};
 use crate::config::overrides::CopyStep;
 use crate::database::{BackupState, Database, NamedDatabases};
 use crate::feature::Features;
@@ -80,7 +86,7 @@ struct Stop {
     hand_over: bool,
 }
 
-/// All copies on one member, and what they share.
+/// All copies on one member or stand-by, and what they share.
 pub(crate) struct Copies {
     default: Arc<Database>,
     /// The identity of this node in `default`.
@@ -102,6 +108,11 @@ pub(crate) struct Copies {
     openings: Turns,
     inspections: Turns,
     chores: Turns,
+    /// Whether this node may have copies that are outside their groups.
+    has_outsiders: AtomicBool,
+    /// One permit for each stand-by copy that may open its holders.
+    catch_ups: Semaphore,
+    next_standby_scrub: Mutex<Instant>,
     /// Makes the next exchange begin at once.
     news: watch::Sender<()>,
     stop: watch::Sender<Option<Stop>>,
@@ -134,6 +145,9 @@ impl Copies {
             openings: Turns::new(8),
             inspections: Turns::new(2),
             chores: Turns::new(4),
+            has_outsiders: AtomicBool::new(node.is_replica()),
+            catch_ups: Semaphore::new(8),
+            next_standby_scrub: Mutex::new(Instant::now()),
             news: watch::Sender::default(),
             stop: watch::Sender::default(),
         });
@@ -162,20 +176,49 @@ impl Copies {
         self.stop.borrow().is_some()
     }
 
-    /// The copy of an entry that lists this node.
+    /// A stand-by holds no copy, even if its catalog is one of its time as a member.
+    fn is_standby(&self) -> bool {
+        self.default.node.is_replica()
+    }
+
+    /// Whether the copy on this node takes part in the group of `entry`.
+    fn runs(&self, entry: &Entry) -> bool {
+        !self.is_standby() && entry.runs_on(&self.this.name)
+    }
+
+    fn is_holder(&self, entry: &Entry) -> bool {
+        !self.is_standby() && entry.holder(&self.this.name).is_some()
+    }
+
+    /// Whether this node has a job for `entry` even if it has no files.
+    fn has_use_for(&self, entry: &Entry) -> bool {
+        self.is_standby() || self.is_holder(entry) || entry.takeover.is_some()
+    }
+
     fn copy_of(&self, entry: &Entry) -> Arc<LocalCopy> {
+        self.copy_with_id(&entry.id)
+    }
+
+    fn copy_with_id(&self, id: &str) -> Arc<LocalCopy> {
         let mut by_id = self.by_id.lock();
-        if let Some(copy) = by_id.get(&entry.id) {
+        if let Some(copy) = by_id.get(id) {
             return copy.clone();
         }
-        let folder = Folder::new(self.disk.clone(), &self.default.config.dir, &entry.id);
-        let copy = Arc::new(LocalCopy::new(
-            &entry.id,
-            folder,
-            self.groups.group(&entry.id),
-        ));
-        by_id.insert(entry.id.clone(), copy.clone());
+        let folder = Folder::new(self.disk.clone(), &self.default.config.dir, id);
+        let copy = Arc::new(LocalCopy::new(id, folder, self.groups.group(id)));
+        copy.facts.lock().outsider.is_on_standby = self.is_standby();
+        by_id.insert(id.to_owned(), copy.clone());
         copy
+    }
+
+    /// The copies whose entries list this node.
+    fn held(&self) -> Vec<Arc<LocalCopy>> {
+        let mut copies = self.all();
+        copies.retain(|copy| {
+            self.entry_of(copy)
+                .is_some_and(|entry| self.is_holder(&entry))
+        });
+        copies
     }
 
     fn all(&self) -> Vec<Arc<LocalCopy>> {
@@ -247,7 +290,7 @@ impl NamedDatabases for Copies {
     }
 
     fn reports(&self) -> Vec<CopyReport> {
-        self.all().iter().map(|copy| copy.report()).collect()
+        self.held().iter().map(|copy| copy.report()).collect()
     }
 
     fn backups(&self) -> Vec<(String, Vec<BackupState>)> {
@@ -258,7 +301,19 @@ impl NamedDatabases for Copies {
             let backups = copy.facts.lock().note.backups.clone();
             (copy.id.clone(), backups)
         };
-        self.all().iter().map(noted).collect()
+        self.held().iter().map(noted).collect()
+    }
+
+    fn describe_site(&self, catalog: &Catalog) -> Result<Vec<SiteDatabase>, StorageError> {
+        self.describe_all(catalog)
+    }
+
+    fn lost_places(&self, id: &str) -> Vec<Directory> {
+        self.places_of_lost(id)
+    }
+
+    fn behind_on_standby(&self) -> usize {
+        self.count_behind()
     }
 
     fn open_databases(&self) -> Vec<Arc<Database>> {

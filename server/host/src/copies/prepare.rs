@@ -80,7 +80,11 @@ impl Copies {
         };
         let folder = copy.folder.clone();
         let catalog = self.catalog_timeline();
-        blocking(move || folder.record_creation(catalog)).await?;
+        blocking(move || {
+            folder.end_standby()?;
+            folder.record_creation(catalog)
+        })
+        .await?;
         self.passed(CopyStep::DirectoryMade);
 
         self.store
@@ -166,7 +170,7 @@ impl Copies {
         .map_err(|failure| format!("{}: {}; {}", failure.what, failure.why, failure.next))
     }
 
-    async fn create(
+    pub(super) async fn create(
         &self,
         copy: &LocalCopy,
         cluster_id: ClusterId,
@@ -185,7 +189,7 @@ impl Copies {
 }
 
 /// Records a directory in its entry. The first one founds the group, and all others must be of it.
-fn list(entry: &mut Entry, this: &NodeIdentity, ids: &Founding) {
+pub(super) fn list(entry: &mut Entry, this: &NodeIdentity, ids: &Founding) {
     let is_live = matches!(entry.state(), State::Creating | State::Ready);
     let is_news = entry
         .wanted()

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use calamus_proto::is_database_id;
 use tokio::task::{AbortHandle, JoinSet};
 
 use tracing::warn;
 
+use super::copy::{Files, Job};
 use super::jobs::blocking;
 use super::{BRIEFLY, Copies, TICK};
 use crate::catalog::{Catalog, Entry, EntryRules, on_disk};
@@ -20,8 +22,13 @@ impl Copies {
     /// The background task.
     pub(crate) async fn run(self: Arc<Self>) -> Infallible {
         // A restore may have emptied the catalog, and its folders must still be reported.
-        let has_folders = !self.folder_names().await.is_empty();
-        while !has_folders && self.store.applied().is_empty() {
+        let folders = self.folder_names().await;
+        for name in &folders {
+            if is_database_id(name) {
+                self.tend(&self.copy_with_id(name));
+            }
+        }
+        while folders.is_empty() && self.store.applied().is_empty() {
             self.next_catalog(2 * TICK).await;
         }
         huge_pages::avoid();
@@ -79,19 +86,38 @@ impl Copies {
         self.has_entries
             .store(!catalog.is_empty(), Ordering::Relaxed);
         self.news.send_replace(());
-        let is_here = |entry: &&Arc<Entry>| entry.holder(&self.this.name).is_some();
-        for entry in catalog.changed_since(seen).filter(is_here) {
+        for entry in catalog.changed_since(seen) {
+            let is_known = self.by_id.lock().contains_key(&entry.id);
+            if !is_known && !self.has_use_for(entry) {
+                continue;
+            }
             let copy = self.copy_of(entry);
+            // The new entry may name other holders to follow.
+            copy.facts
+                .lock()
+                .retry
+                .take_if(|(failed, _)| *failed == Job::Follow);
             // An operator waits for the release, which takes a leader.
-            if entry.reserved.is_some() {
+            if entry.reserved.is_some() && self.is_holder(entry) {
                 self.wish(&copy, BRIEFLY);
             }
             self.tend(&copy);
             self.awake.add(&copy);
         }
+        for copy in self.all() {
+            if catalog.get(&copy.id).is_none() {
+                self.tend(&copy);
+            }
+        }
         // A copy that anything still holds must stay, or its id could get a second task.
         self.by_id.lock().retain(|id, copy| {
-            Arc::strong_count(copy) > 1 || catalog.get(id).as_ref().is_some_and(is_here)
+            if Arc::strong_count(copy) > 1
+                || catalog.get(id).is_some_and(|entry| self.has_use_for(entry))
+            {
+                return true;
+            }
+            let facts = copy.facts.lock();
+            facts.files != Files::Unlisted || facts.outsider.has_role
         });
     }
 
@@ -100,8 +126,7 @@ impl Copies {
     async fn announce_address(&self) {
         let is_outdated = |entry: &Entry| {
             let own = entry.wanted().find(|holder| holder.node == self.this.name);
-            entry.runs_on(&self.this.name)
-                && own.is_some_and(|own| own.address != self.this.advertise)
+            self.runs(entry) && own.is_some_and(|own| own.address != self.this.advertise)
         };
         let announce = |entry: &mut Entry| {
             if is_outdated(entry)
@@ -126,6 +151,9 @@ impl Copies {
 
     /// A recovered folder is a stranger until it is adopted.
     async fn review_folders(&self) {
+        if self.is_standby() {
+            return;
+        }
         self.adopt_recovered().await;
         self.report_strangers().await;
     }
@@ -145,6 +173,16 @@ impl Copies {
         }
         let catalog = self.store.applied();
         for folder in names {
+            let copy = self.by_id.lock().get(&folder).cloned();
+            if let (Some(copy), Some(entry)) = (copy, catalog.get(&folder))
+                && copy
+                    .facts
+                    .lock()
+                    .outsider
+                    .applies_to(entry, &self.this.name)
+            {
+                continue;
+            }
             if catalog
                 .get(folder.trim_end_matches(".dropped"))
                 .is_none_or(|entry| entry.holder(&self.this.name).is_none())

@@ -177,6 +177,7 @@ impl Copies {
             }
             previous = entry.clone();
             set_quota(node, &entry);
+            note_position(copy, node);
             let before = std::mem::replace(&mut applied, node.engine().applied().log_id);
             let is_catching_up = applied != before && !*open.is_ready.borrow();
             let closes_soon = copy.facts.lock().time_left() < GRACE + BRIEFLY;
@@ -194,6 +195,7 @@ impl Copies {
                     return;
                 }
                 facts.note.due_micros = 0;
+                facts.note.name.clone_from(&entry.name);
                 (facts.time_left(), facts.note.clone())
             };
             // The first call after an opening should not wait behind these syncs.
@@ -203,6 +205,7 @@ impl Copies {
                 continue;
             }
             let is_outdated = written.due_micros != 0
+                || written.name != note.name
                 || written.scrubbed_micros != note.scrubbed_micros
                 || written.access_control != note.access_control;
             if is_outdated && *open.is_ready.borrow() {
@@ -256,6 +259,7 @@ impl Copies {
         copy.facts.lock().note.bytes = bytes;
         database.node.shutdown(false).await?;
         self.passed(CopyStep::Stopped);
+        note_position(copy, &database.node);
 
         blocking(move || engine.shrink_closed()).await?;
         {
@@ -280,6 +284,16 @@ fn next_work(database: &Database) -> Option<Duration> {
         .iter()
         .filter_map(|report| report.next_work(database));
     of_features.chain(database.node.next_work()).min()
+}
+
+/// A stand-by compares its copy with this, and so need not open the database.
+fn note_position(copy: &LocalCopy, node: &Node) {
+    let applied = node.engine().applied();
+    let timeline = node.engine().timeline();
+    let note = &mut copy.facts.lock().note;
+    note.timeline = timeline.0;
+    note.applied_txn = applied.txn_id.0;
+    note.applied_at_micros = applied.wall_time_micros;
 }
 
 async fn record_service(copy: &LocalCopy, drops: u64, catalog: Timeline) {

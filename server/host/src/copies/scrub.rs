@@ -14,7 +14,6 @@ use tracing::warn;
 
 use super::copy::{Files, LocalCopy, Phase};
 use super::{BRIEFLY, Copies, TICK};
-use crate::catalog::EntryRules;
 
 /// How often a node looks for copies that are due for a scrub.
 const SCRUB_TICK: Duration = Duration::from_secs(5);
@@ -52,7 +51,7 @@ impl Copies {
         let pass_micros = u64::from(self.default.config.scrub_pass_s) * 1_000_000;
         let facts = copy.facts.lock();
         let age_micros = self.now_micros().abs_diff(facts.note.scrubbed_micros);
-        facts.files == Files::Present && age_micros > pass_micros && entry.runs_on(&self.this.name)
+        facts.files == Files::Present && age_micros > pass_micros && self.runs(&entry)
     }
 
     /// Returns when the pass has ended. The next copy's turn begins when `turn` is dropped.

@@ -38,7 +38,7 @@ use super::strangers::Credit;
 use crate::access::Caller;
 use crate::access::caller::Who;
 use crate::access::proof::Proof;
-use crate::catalog::{Catalog, Claim, Entry, EntryRules, State, no_such_database};
+use crate::catalog::{Catalog, Claim, Entry, State, no_such_database};
 use crate::port::admission::{PUBLIC_SERVICES, Port, origin_of};
 use crate::port::connections::InFlight;
 use crate::port::drain::shutting_down;
@@ -69,7 +69,7 @@ struct Rules {
     /// `default`, unless this is the replica of another database.
     root_name: String,
     root_cluster: String,
-    /// `None` on a replica.
+    /// `None` on a plain replica.
     copies: Option<Arc<Copies>>,
 }
 
@@ -322,7 +322,7 @@ impl Copies {
         if self.is_stopping() {
             return Err(shutting_down());
         }
-        if !entry.runs_on(&self.this.name) {
+        if !self.runs(entry) {
             return Err(not_open(&entry.name));
         }
         Ok(self.copy_of(entry))
@@ -445,6 +445,15 @@ fn find(catalog: &Catalog, choice: &Choice, origin: &Origin) -> Result<Arc<Entry
     }
     if entry.state() != State::Ready {
         return Err(no_such_database(&entry.name));
+    }
+    if entry.takeover.is_some() {
+        let text = format!(
+            "the database {:?} has no copy in service since a stand-by was promoted; nothing was \
+             changed; run `calamus standby promote` of this release again, switch back to a site \
+             that has it, or drop and restore it",
+            entry.name
+        );
+        return Err(TxnError::not_committed(reason::RECOVERING, text));
     }
 
     // Another database's client must not get in by way of the own port.

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use super::copy::{Facts, Files, LocalCopy};
 use super::{BRIEFLY, Copies, TICK};
-use crate::catalog::{Entry, EntryRules, State};
+use crate::catalog::{Entry, State};
 
 /// How many closed copies are opened for their own work in one tick.
 const VISITS_PER_TICK: usize = 4;
@@ -128,7 +128,7 @@ impl Copies {
             return Need::Watching;
         }
         let is_active = !facts.time_left().is_zero() || facts.next_job(entry, &self.this).is_some();
-        if facts.files != Files::Present || !entry.runs_on(&self.this.name) {
+        if facts.files != Files::Present || !self.runs(entry) {
             if is_active {
                 return Need::Watching;
             }

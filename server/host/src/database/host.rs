@@ -2,13 +2,16 @@
 
 use std::sync::{Arc, OnceLock, Weak};
 
+use calamus_disk::error::StorageError;
+use calamus_proto::v1::SiteDatabase;
+use calamus_relay::role::Directory;
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{BackupState, Database};
 use crate::access::ports::ClientPort;
-use crate::catalog::{CopyReport, Departure, Neighbours, Store};
+use crate::catalog::{Catalog, CopyReport, Departure, Neighbours, Store};
 use crate::config::urls::Address;
 use crate::metrics::memory::Memory;
 use crate::places::slots::Slots;
@@ -32,7 +35,7 @@ pub struct Host {
     pub(crate) named: OnceLock<Weak<dyn NamedDatabases>>,
 }
 
-/// The databases besides `default`, as one member sees them.
+/// The databases besides `default`, as one member or stand-by sees them.
 pub trait NamedDatabases: Send + Sync {
     fn store(&self) -> &Store;
 
@@ -43,6 +46,18 @@ pub trait NamedDatabases: Send + Sync {
 
     /// What each copy on this node last knew of its backups, with the id of its database.
     fn backups(&self) -> Vec<(String, Vec<BackupState>)>;
+
+    /// What this node has of each database, for a switch of sites or a promotion. It blocks.
+    ///
+    /// # Errors
+    /// If the folders cannot be read.
+    fn describe_site(&self, catalog: &Catalog) -> Result<Vec<SiteDatabase>, StorageError>;
+
+    /// The directories that may hold lost transactions of the database with the valid id `id`.
+    fn lost_places(&self, id: &str) -> Vec<Directory>;
+
+    /// On a stand-by, the number of ready databases of which it has no current copy.
+    fn behind_on_standby(&self) -> usize;
 
     /// The copies that are open on this node.
     fn open_databases(&self) -> Vec<Arc<Database>>;
@@ -63,8 +78,8 @@ impl Default for Host {
 }
 
 impl Host {
-    /// The databases besides `default`. A replica has none, nor has a program that embeds only the
-    /// services.
+    /// The databases besides `default`. A plain replica has none, nor has a program that embeds only
+    /// the services.
     pub fn named(&self) -> Option<Arc<dyn NamedDatabases>> {
         self.named.get()?.upgrade()
     }
@@ -78,7 +93,7 @@ impl Host {
         let Some(named) = self.named() else {
             return Ok(());
         };
-        if node.dialer().database().is_some() {
+        if node.dialer().database().is_some() || node.is_replica() {
             return Ok(());
         }
         departure

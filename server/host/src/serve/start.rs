@@ -58,7 +58,7 @@ pub(super) struct Prepared {
 /// A node that takes calls.
 pub(super) struct Started {
     pub servers: Servers,
-    /// `None` on a replica.
+    /// `None` on a plain replica.
     pub copies: Option<Arc<Copies>>,
     /// The task of each port.
     pub serving: Vec<JoinHandle<()>>,
@@ -194,7 +194,7 @@ impl Prepared {
             database.seeding.at_start(&node, given)?;
         }
         reload::apply_at_start(&database);
-        let copies = (!node.is_replica())
+        let copies = (!database.config.replica.is_plain())
             .then(|| Copies::new(&database, self.program, disk.clone(), limits.clone()));
         let mut assembled = Assembled::start(&database, self.features).await?;
         if let Some(copies) = &copies {

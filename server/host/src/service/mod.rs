@@ -11,6 +11,7 @@
 //!    committed.
 
 pub mod layers;
+pub mod lost;
 pub mod memory;
 pub mod owners;
 pub mod read_pool;

@@ -188,7 +188,7 @@ fn with_flags(config: &ServeConfig, mut memory: Memory) -> Result<Memory, Failur
         })?;
     if memory.is_standby && memory.database.is_some() {
         return Err(misfit(
-            "a stand-by covers only the default database",
+            "a stand-by covers all databases",
             "omit --standby, or --replica-database",
         ));
     }
@@ -274,9 +274,6 @@ pub(super) async fn open(
     disk: Arc<dyn Disk>,
     memory: &Memory,
 ) -> Result<Opened, Failure> {
-    if memory.is_standby {
-        tracing::info!("a stand-by covers only the default database");
-    }
     let exists = Engine::exists(&*disk, &config.dir).map_err(|error| damaged(config, error))?;
     if !exists && memory.was_current {
         return Err(damaged(config, "its node.meta is gone"));

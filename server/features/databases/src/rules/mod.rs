@@ -139,7 +139,7 @@ pub fn undrop(
     let has_copy = entry.holders.iter().any(|holder| {
         holder.raft_id != 0 && holder.stage() != Stage::Removed && nodes.is_member(&holder.node)
     });
-    if !has_copy {
+    if !has_copy && entry.takeover.is_none() {
         let next = "all its nodes have left the cluster, so restore it from its backups";
         return Err(wrong_state(&entry, next));
     }
@@ -162,6 +162,10 @@ pub fn move_database(
     let before = find(catalog, &request.database)?;
     if before.state() != State::Ready {
         return Err(wrong_state(before, "only a ready one can move"));
+    }
+    if before.takeover.is_some() {
+        let next = "a promotion has left it without a copy in service, so it cannot move";
+        return Err(wrong_state(before, next));
     }
     let mut entry = before.clone();
     entry.is_pinned = !request.nodes.is_empty();

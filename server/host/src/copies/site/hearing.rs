@@ -1,0 +1,166 @@
+//! Learns from the exchanges with the holders when a stand-by copy must follow.
+//!
+//! Each answer names the open databases, and now and then it describes all. A copy follows while a
+//! holder is open, and opens the holders only if it needs them. So an idle database closes on both
+//! sites.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use calamus_proto::copies::v1::{ExchangeRequest, ExchangeResponse};
+use calamus_relay::registry::covers_named_databases;
+use tokio::time::Instant;
+
+use super::Outsider;
+use crate::catalog::{Catalog, CopyReport, Entry, EntryRules};
+use crate::copies::copy::Facts;
+use crate::copies::{BRIEFLY, Copies};
+
+/// How often a member is asked about its closed copies too.
+const SURVEY_PERIOD: Duration = Duration::from_secs(10);
+/// How soon it is asked again while a copy has not been compared with its holders.
+const HURRIED_PERIOD: Duration = Duration::from_secs(1);
+/// A member keeps a stand-by copy for this long, because a switch may be about to need it.
+const SPARE_TIME: Duration = Duration::from_secs(600);
+/// The time for a copy to begin or to renew its turn to be scrubbed.
+const SCRUB_TURN: Duration = Duration::from_secs(5);
+
+/// What the exchange with one member remembers.
+#[derive(Default)]
+pub struct Listener {
+    surveyed_at: Option<Instant>,
+    /// The version of the catalog with which a survey last covered every copy.
+    covered_version: Option<u64>,
+    is_surveying: bool,
+}
+
+impl Copies {
+    /// Adds to `request` what the stand-by copies of this node need to know.
+    pub(in crate::copies) fn ask_for_outsiders(
+        &self,
+        listener: &mut Listener,
+        request: &mut ExchangeRequest,
+    ) {
+        let follows = self.has_outsiders.load(Ordering::Relaxed)
+            && covers_named_databases(self.default.node.engine());
+        let is_covered = listener.covered_version == Some(request.catalog_version);
+        let period = if is_covered {
+            SURVEY_PERIOD
+        } else {
+            HURRIED_PERIOD
+        };
+        let is_due = listener.surveyed_at.is_none_or(|at| at.elapsed() >= period);
+        listener.is_surveying = follows && is_due;
+        request.describe |= listener.is_surveying;
+        request.describe_awake = follows;
+    }
+
+    /// Takes the answer of the member `node`, if it has given one.
+    pub(in crate::copies) fn hear_for_outsiders(
+        self: &Arc<Self>,
+        listener: &mut Listener,
+        node: &str,
+        answer: Option<&ExchangeResponse>,
+    ) {
+        let Some(answer) = answer else {
+            *listener = Listener::default();
+            return;
+        };
+        let catalog = self.store.applied();
+        let mut are_all_known = true;
+        for report in &answer.copies {
+            are_all_known &= self.hear_holder(&catalog, node, report);
+        }
+        if listener.is_surveying {
+            listener.surveyed_at = Some(Instant::now());
+            listener.covered_version = are_all_known.then(|| catalog.version());
+        }
+    }
+
+    /// Returns `false` if the report has come before this node has measured its copy.
+    fn hear_holder(self: &Arc<Self>, catalog: &Catalog, node: &str, report: &CopyReport) -> bool {
+        let Some(entry) = catalog.get(&report.id).filter(|entry| entry.runs_on(node)) else {
+            return true;
+        };
+        let Some(copy) = self.by_id.lock().get(&entry.id).cloned() else {
+            return !self.is_standby();
+        };
+        let mut facts = copy.facts.lock();
+        if !facts.outsider.follows(entry, &self.this.name) {
+            return facts.outsider.measure.is_some()
+                || !facts.outsider.applies_to(entry, &self.this.name);
+        }
+        if report.is_open {
+            facts.hear_wish(BRIEFLY);
+        }
+        compare(&mut facts.outsider, entry, node, report);
+        self.note_chores(&mut facts, catalog, entry);
+        drop(facts);
+        self.awake.add(&copy);
+        self.tend(&copy);
+        true
+    }
+
+    /// Notes whether the copy is due for a scrub, or for its deletion.
+    fn note_chores(&self, facts: &mut Facts, catalog: &Catalog, entry: &Entry) {
+        let config = &self.default.config;
+        let pass_micros = u64::from(config.scrub_pass_s) * 1_000_000;
+        let is_due = self.now_micros().abs_diff(facts.note.scrubbed_micros) > pass_micros;
+        let has_turn = *self.next_standby_scrub.lock() <= Instant::now();
+        let outsider = &mut facts.outsider;
+        if config.scrub_mib_s != 0 && is_due && has_turn && !outsider.needs_scrub {
+            outsider.needs_scrub = true;
+            self.delay_next_scrub();
+        }
+
+        let is_complete =
+            entry.is_settled && entry.wanted().count() >= entry.wanted_copies as usize;
+        let is_spare = !self.is_standby() && is_complete && catalog.marked_nodes().next().is_none();
+        if is_spare {
+            outsider.spare_since.get_or_insert_with(Instant::now);
+        } else {
+            outsider.spare_since = None;
+        }
+        outsider.is_needless = outsider
+            .spare_since
+            .is_some_and(|since| since.elapsed() > SPARE_TIME);
+    }
+
+    /// One stand-by copy is scrubbed at a time, so that all together read at the node's rate.
+    pub(super) fn delay_next_scrub(&self) {
+        *self.next_standby_scrub.lock() = Instant::now() + SCRUB_TURN;
+    }
+}
+
+/// Compares a copy with that of the holder `node`.
+fn compare(outsider: &mut Outsider, entry: &Entry, node: &str, report: &CopyReport) {
+    let stands_by = outsider
+        .measure
+        .as_ref()
+        .is_some_and(|measure| measure.stands_by);
+    let Some(own) = outsider.status().filter(|_| stands_by) else {
+        outsider.is_behind = true;
+        return;
+    };
+    let Some(theirs) = report.status.as_ref().filter(|_| report.problem.is_empty()) else {
+        return;
+    };
+    if theirs.timeline != outsider.newest.0 || theirs.applied_txn > outsider.newest.1 {
+        outsider.newest = (theirs.timeline, theirs.applied_txn);
+    }
+    if theirs.timeline != own.timeline || theirs.applied_txn > own.applied_txn {
+        // A follower of an open database is always a little behind.
+        outsider.is_behind |= !report.is_open || outsider.follower.strong_count() == 0;
+        return;
+    }
+
+    outsider
+        .level_with
+        .retain(|holder, _| entry.runs_on(holder));
+    outsider.level_with.insert(node.to_owned(), Instant::now());
+    let mut moments: Vec<Instant> = outsider.level_with.values().copied().collect();
+    moments.sort_unstable();
+    let of_majority = moments.into_iter().nth_back(entry.wanted().count() / 2);
+    outsider.current_at = outsider.current_at.max(of_majority);
+}
