@@ -53,16 +53,12 @@ fn a_planted_bug_is_found_and_the_printed_command_repeats_it() {
     assert!(repeated.contains(" VIOLATION: "), "{repeated}");
 }
 
+/// Eight seeds usually suffice. What a seed meets depends on the order of its threads, which any
+/// change to the code may alter, so the test goes on while an event is missing.
 #[test]
 #[ignore = "long"]
-fn eight_seeds_crash_after_every_step_of_a_copy_and_have_every_theme() {
-    let (has_passed, search) = simulate(&["--databases", "--count=8"]);
-    assert!(has_passed, "{search}");
-    for step in CopyStep::ALL {
-        let line = format!("power cuts after the step {step:?}\n");
-        assert!(search.contains(&line), "no {line}{search}");
-    }
-    for event in [
+fn the_first_seeds_crash_after_every_step_of_a_copy_and_have_every_theme() {
+    let events = [
         "runs with a full database",
         "runs with a hung database",
         "runs with a damaged database",
@@ -71,9 +67,20 @@ fn eight_seeds_crash_after_every_step_of_a_copy_and_have_every_theme() {
         "copies given up beside one that is as new",
         "calls to a dropped database",
         "pairs of equal copies",
-    ] {
-        assert!(search.contains(event), "no {event}\n{search}");
+    ];
+    let mut missing = Vec::from(events.map(str::to_owned));
+    for step in CopyStep::ALL {
+        missing.push(format!("power cuts after the step {step:?}\n"));
     }
+    for seed in 1..=26 {
+        let (has_passed, run) = simulate(&["--databases", &format!("--seed={seed}")]);
+        assert!(has_passed, "{run}");
+        missing.retain(|event| !run.contains(event));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("no seed has {missing:?}");
 }
 
 /// Searches until a seed finds `bug`, and returns the violation. That seed must pass without the bug.
