@@ -95,15 +95,13 @@ impl Catalog {
         self.entries.values().map(|(_, entry)| entry)
     }
 
-    /// The entries that were written after `version`, or all if the catalog has gone back.
-    pub(crate) fn changed_since(&self, version: u64) -> impl Iterator<Item = &Arc<Entry>> {
-        let have_all_changed = self.version < version || version < self.promoted_version;
-        let since = if have_all_changed { 0 } else { version };
-        let changed = self
-            .entries
-            .values()
-            .filter(move |(written, _)| *written > since);
-        changed.map(|(_, entry)| entry)
+    /// The entries that were read again since `earlier`. Their versions do not show that, because a
+    /// stand-by that follows a promotion may use txn ids again.
+    pub(crate) fn changed_since(&self, earlier: &Catalog) -> impl Iterator<Item = &Arc<Entry>> {
+        self.entries().filter(move |entry| {
+            let known = earlier.get(&entry.id);
+            known.is_none_or(|known| !Arc::ptr_eq(known, entry))
+        })
     }
 
     pub fn get(&self, id: &str) -> Option<&Arc<Entry>> {
@@ -165,4 +163,33 @@ pub fn no_such_database(name: &str) -> TxnError {
          databases, also those whose drop can be undone"
     );
     TxnError::invalid(reason::NO_SUCH_DATABASE, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_is_new_even_with_a_txn_id_that_a_promotion_has_lost() {
+        let entry = |id: &str| {
+            Arc::new(Entry {
+                id: id.to_owned(),
+                ..Entry::default()
+            })
+        };
+        let unchanged = entry("unchanged");
+        let mut lost = Catalog {
+            version: 9,
+            ..Catalog::default()
+        };
+        lost.insert(1, unchanged.clone());
+        let mut promoted = Catalog {
+            version: 10,
+            ..Catalog::default()
+        };
+        promoted.insert(1, unchanged);
+        promoted.insert(8, entry("new"));
+        let changed: Vec<_> = promoted.changed_since(&lost).collect();
+        assert_eq!(changed, [&entry("new")]);
+    }
 }

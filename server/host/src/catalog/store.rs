@@ -175,7 +175,7 @@ fn read_if_changed(state: &ReadTxn, known: &Catalog) -> Result<Option<Catalog>, 
         promoted_version = registry::promoted_version(state)?;
         version = version.max(promoted_version);
     }
-    if version == known.version {
+    if version == known.version && promoted_version == known.promoted_version {
         return Ok(None);
     }
 

@@ -57,12 +57,12 @@ impl Copies {
     async fn follow_catalog(self: &Arc<Self>) -> Infallible {
         let mut tasks = JoinSet::new();
         let mut exchanges: BTreeMap<u64, AbortHandle> = BTreeMap::new();
-        let mut version = 0;
+        let mut seen = Arc::new(Catalog::default());
         loop {
             let catalog = self.store.applied();
-            if catalog.version() != version {
-                self.take_up(&catalog, version);
-                version = catalog.version();
+            if !Arc::ptr_eq(&catalog, &seen) {
+                self.take_up(&catalog, &seen);
+                seen = catalog.clone();
             }
 
             while tasks.try_join_next().is_some() {}
@@ -75,14 +75,14 @@ impl Copies {
                     exchanges.entry(member.raft_id).or_insert_with(begin);
                 }
             }
-            if self.store.applied().version() == version {
+            if Arc::ptr_eq(&self.store.applied(), &seen) {
                 self.next_catalog(TICK).await;
             }
         }
     }
 
-    /// Looks at the entries that have changed since the version `seen`.
-    fn take_up(self: &Arc<Self>, catalog: &Catalog, seen: u64) {
+    /// Looks at the entries that have changed since `seen`.
+    fn take_up(self: &Arc<Self>, catalog: &Catalog, seen: &Catalog) {
         self.has_entries
             .store(!catalog.is_empty(), Ordering::Relaxed);
         self.news.send_replace(());

@@ -157,6 +157,11 @@ impl Copies {
         }
         let catalog = self.store.current().await?;
         let entry = catalog.get(&applied.id).ok_or("its entry is gone")?;
+        // The holders of a group that has succeeded this one must not get its log.
+        let own = node.engine().identity().raft_id.0;
+        if !entry.holders.iter().any(|holder| holder.raft_id == own) {
+            return Err("its entry no longer lists this copy".into());
+        }
         node.read(Consistency::Linearizable).await?;
         let mut members = node.members();
         // Dead members leave first, so that the quorum never depends on them.

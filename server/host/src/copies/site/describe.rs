@@ -133,6 +133,8 @@ impl Copies {
             facts.outsider.applies_to(entry, &self.this.name) && facts.outsider.measure.is_none();
         database.is_pending =
             (facts.files == Files::Unknown || is_unmeasured) && facts.failures == 0;
+        // A database can be promoted without `default`, and the folder's records do not show that.
+        database.is_unsaved = facts.outsider.has_missed_promotion(entry, &self.this.name);
         drop(facts);
         if covers_named_databases(self.default.node.engine()) {
             database.copy = self.report_for_sites(&copy, false).status;

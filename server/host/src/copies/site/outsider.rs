@@ -77,6 +77,13 @@ impl Outsider {
         !self.is_on_standby && entry.wanted().any(|holder| holder.node == this)
     }
 
+    /// Whether the holders of `entry` have reported another timeline than that of this copy.
+    pub fn has_missed_promotion(&self, entry: &Entry, this: &str) -> bool {
+        let (reported, _) = self.newest;
+        let differs = self.status().is_some_and(|own| own.timeline != reported);
+        reported != 0 && differs && self.follows(entry, this)
+    }
+
     pub fn status(&self) -> Option<ReplicaStatus> {
         let measure = self.measure.as_ref()?;
         let mut status = measure.status.clone()?;
@@ -189,6 +196,21 @@ mod tests {
         assert_eq!(job(&facts, &entry), None, "a former member's files stay");
         facts.outsider.has_role = true;
         assert_eq!(job(&facts, &entry), Some(Job::Forget));
+    }
+
+    #[test]
+    fn a_copy_on_another_timeline_than_its_holders_is_not_saved_yet() {
+        let mut outsider = wished_copy().outsider;
+        outsider.is_on_standby = true;
+        let own = outsider.measure.as_mut().unwrap().status.as_mut().unwrap();
+        own.timeline = 1;
+        for (reported, has_missed) in [(0, false), (1, false), (77, true)] {
+            outsider.newest = (reported, 5);
+            assert_eq!(
+                outsider.has_missed_promotion(&held_here(7), "s1"),
+                has_missed
+            );
+        }
     }
 
     #[test]
