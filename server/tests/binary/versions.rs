@@ -230,3 +230,21 @@ fn a_stored_directory_of_version_5_opens_and_a_salvage_keeps_its_version() {
         assert_eq!(ok(&node, "get birds heron").trim(), "grey");
     }
 }
+
+#[test]
+#[ignore = "long"]
+fn a_standby_follows_the_named_databases_from_version_5_on() {
+    let bed = Bed::new();
+    let mut n1 = bed.create("n1", OLD, "--bootstrap").when_ready();
+    ok(&n1, "database create shop");
+    bed.upgrade("n1", &mut n1);
+    let flags = format!("--standby --replica-of {}", n1.address);
+    let s1 = bed.create("s1", NEW, &flags).when_ready();
+    let report = || crate::common::stdout(&run(&["standby", "promote", "--to", &s1.address]));
+    assert!(report().contains("shop: no node of --to has a copy"));
+
+    ok(&n1, "cluster upgrade");
+    wait_for("the stand-by has the database", || {
+        report().contains("shop: s1 has everything").then_some(())
+    });
+}

@@ -10,7 +10,8 @@ use calamus_proto::v1::change_role_request::Change;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::replicas_client::ReplicasClient;
-use calamus_proto::v1::{ChangeRoleRequest, GetRequest, Operation, Put, TxnRequest};
+use calamus_proto::v1::sites_client::SitesClient;
+use calamus_proto::v1::{ChangeRoleRequest, GatherRequest, GetRequest, Operation, Put, TxnRequest};
 use calamus_relay::{Replica, ReplicaError, ReplicaOptions};
 use calamus_tests::cluster::Cluster;
 use calamus_tests::wait::{LIMIT, until};
@@ -115,7 +116,7 @@ async fn a_replica_follows_one_database_and_passes_its_writes_on() {
     is_refused(
         &cluster,
         &format!("{serve} {first} shop --standby"),
-        "only the default",
+        "covers all databases",
     )
     .await;
     is_refused(
@@ -164,7 +165,13 @@ async fn a_replica_follows_one_database_and_passes_its_writes_on() {
         "standby switch --fewer-voters --to {}",
         cluster.address(standby)
     );
-    is_refused(&cluster, &switch, "would stay behind").await;
+    let mut sites = SitesClient::new(cluster.nodes()[0].channel());
+    for (nodes, why) in [(vec![], "has no node"), (vec!["b1".to_owned()], "no voter")] {
+        let mut request = GatherRequest::default();
+        request.nodes = nodes;
+        let refusal = sites.gather(request).await.unwrap_err();
+        assert!(refusal.message().contains(why), "{refusal}");
+    }
     cluster
         .client()
         .await

@@ -1,5 +1,6 @@
 //! Replicas and stand-by nodes, as real processes.
 
+mod databases;
 mod delayed;
 mod embedded;
 mod following;

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::common::{LIMIT, Node, stdout, voters, wait_for};
 
-fn addresses(nodes: &[&Node]) -> String {
+pub(super) fn addresses(nodes: &[&Node]) -> String {
     nodes
         .iter()
         .map(|node| node.address.as_str())
@@ -39,7 +39,7 @@ async fn last_index(node: &Node) -> u64 {
     listed.into_inner().node.unwrap().last_log.unwrap().index
 }
 
-fn wait_for_standbys(member: &Node, count: usize) {
+pub(super) fn wait_for_standbys(member: &Node, count: usize) {
     wait_for("the stand-by nodes are recorded and fed", || {
         let standbys = tree(member)?["standbys"].as_array()?.clone();
         let is_well =
