@@ -6,6 +6,7 @@ use std::sync::Arc;
 use calamus_disk::Disk;
 use calamus_disk::ids::Timeline;
 use calamus_engine::replica::NodeIdentity;
+use calamus_engine::small_file;
 use calamus_replication::error::TxnError;
 use tracing::{debug, info, warn};
 
@@ -150,7 +151,15 @@ impl Copies {
             tokio::time::sleep(TICK).await;
         }
         let disk = Arc::clone(&self.disk);
-        blocking(move || Order::remove(&*disk, &path)).await
+        let has_switched = !candidate.order.replaces.contains(&candidate.ids.cluster_id);
+        blocking(move || {
+            // A change of role that the old files have left unfinished is void.
+            if has_switched {
+                small_file::remove(&*disk, &path, "next-role")?;
+            }
+            Order::remove(&*disk, &path)
+        })
+        .await
     }
 
     async fn decide_adoption(&self, id: &str, candidate: &Candidate) -> Result<(), TxnError> {

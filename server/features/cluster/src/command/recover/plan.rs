@@ -134,7 +134,9 @@ fn choose(
     let raft_id = best.report.identity.raft_id.0;
     let has_voted = entry.is_settled && entry.wanted().any(|holder| holder.raft_id == raft_id);
     if !has_voted && !is_salvaged(&best.report) {
-        notes.push("the database was moving, or has left this copy, so the copy may be old".into());
+        notes.push(
+            "this copy was moving or outside its group; its data and users may be old".into(),
+        );
     }
     Fate::Planned(best)
 }
