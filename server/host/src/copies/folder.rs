@@ -28,6 +28,7 @@ use calamus_relay::role::{Directory, LOST_PREFIX, Memory, ROLE_FILE, Role};
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::on_disk::{self, DAMAGED, PARENT};
+use crate::catalog::recovery::Order;
 use crate::catalog::{Entry, Holder, State};
 use crate::database::BackupState;
 use crate::startup::cluster_file::ClusterFile;
@@ -103,6 +104,11 @@ impl Folder {
 
     pub fn has_database(&self) -> Result<bool, StorageError> {
         Engine::exists(&*self.disk, &self.path)
+    }
+
+    /// Whether the node has still to adopt or refuse these files.
+    pub fn has_order(&self) -> Result<bool, StorageError> {
+        Ok(Order::read(&*self.disk, &self.path)?.is_some())
     }
 
     pub fn read_note(&self) -> Option<Note> {

@@ -230,6 +230,12 @@ impl Copies {
         let cluster_id = &entry.founding.as_ref().ok_or("it has no group")?.cluster_id;
         let identity = with_folder(copy, |folder| Ok(folder.identity())).await?;
         if identity.is_some_and(|found| found.cluster_id != *cluster_id) {
+            let has_order = with_folder(copy, Folder::has_order).await?;
+            let newest = self.entry_of(copy);
+            let is_just_adopted = newest.is_some_and(|newest| newest.founding != entry.founding);
+            if has_order || is_just_adopted {
+                return Err("it was recovered or restored, and waits for its adoption".into());
+            }
             let path = copy.folder.path.display();
             let text = format!(
                 "{path} holds another database, or a copy from before or after a recovery; see the \
