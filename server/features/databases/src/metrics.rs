@@ -22,13 +22,15 @@ impl Report for CatalogReport {
         if catalog.version() == 0 {
             return;
         }
-        if database.node.is_replica() {
-            let help = "The named databases of which this stand-by has no current copy.";
-            page.one(
-                "calamus_standby_databases_behind",
-                help,
-                named.behind_on_standby(),
-            );
+        let is_standby = database.node.is_replica();
+        let behind = if is_standby {
+            named.behind_on_standby()
+        } else {
+            0
+        };
+        let help = "The named databases of which this stand-by has no current copy; 0 on a member.";
+        page.one("calamus_standby_databases_behind", help, behind);
+        if is_standby {
             return;
         }
         add_counts(&catalog, page);
