@@ -29,6 +29,8 @@ use crate::version::Upkeep;
 
 /// How long an opening waits for an election, a move, a repair or a lagging member.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
+/// How long a move to another site keeps its database open.
+const SITE_CHANGE_MICROS: u64 = 60_000_000;
 /// A copy probes its quorum this many times less often than `default`.
 const HEALTH_FACTOR: u32 = 4;
 
@@ -236,8 +238,19 @@ impl Copies {
             is_electing || can_catch_up || !entry.is_settled || status.damaged > 0;
         entry.state() == State::Creating
             || status.seeding.is_some()
+            || self.is_changing_site(entry)
             || (waits_for_others && open.since.elapsed() < SETTLE_TIME)
             || next_work(&open.database) == Some(Duration::ZERO)
+    }
+
+    /// Whether a switch or a promotion is moving the database. All its holders change, which can
+    /// outlast [`SETTLE_TIME`], and each closing would add an election.
+    fn is_changing_site(&self, entry: &Entry) -> bool {
+        let catalog = self.store.applied();
+        let mut holders = entry.holders.iter();
+        let is_switching = holders.any(|holder| catalog.shall_stand_by(&holder.node));
+        let is_recent = self.now_micros().abs_diff(entry.moved_micros) < SITE_CHANGE_MICROS;
+        !entry.is_settled && is_recent && (is_switching || entry.was_taken_over)
     }
 
     async fn close(
