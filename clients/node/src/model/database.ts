@@ -60,6 +60,8 @@ export interface DatabaseInfo extends Required<DatabaseSettings> {
   deleteAt?: Date;
   /** Why it could not be created, or empty. */
   failure: string;
+  /** Whether it checks its callers. Absent if too few copies know that. */
+  accessControl?: boolean;
 }
 
 export function toDatabaseInfo(message: pb.DatabaseInfo): DatabaseInfo {
