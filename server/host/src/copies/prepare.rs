@@ -6,6 +6,7 @@
 //! | the directory | the catalog | decision |
 //! | --- | --- | --- |
 //! | has the listed raft id | | it is the copy |
+//! | has served | has no founding | the creation fails, and the files stay |
 //! | opens, or has never run | has no founding | it founds the group, after a creation or a restore |
 //! | has an empty log | has its cluster id | it joins |
 //! | is missing | lists no raft id | a new one joins |
@@ -18,6 +19,7 @@ use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_proto::v1::DatabaseSource;
 
 use super::copy::{Files, Job, LocalCopy};
+use super::give_up::with_folder;
 use super::jobs::{Problem, blocking};
 use super::{BRIEFLY, Copies};
 use crate::catalog::{Entry, EntryRules, Founding, State};
@@ -59,6 +61,9 @@ impl Copies {
             return Ok(());
         };
         let holder = entry.holder(&self.this.name).expect("it has a job");
+        if entry.founding.is_none() {
+            self.check_never_served(copy).await?;
+        }
         let found = self.find(copy).await?;
         let ids = match (found, &entry.founding) {
             (Some(found), _) if found.ids.raft_id == holder.raft_id => found.ids,
@@ -94,6 +99,22 @@ impl Copies {
         self.passed(CopyStep::Listed);
         self.wish(copy, BRIEFLY);
         Ok(())
+    }
+
+    /// Fails the creation if its folder is that of a database that the catalog has lost. The creator
+    /// chooses the id, and would otherwise become the admin of that data.
+    async fn check_never_served(&self, copy: &LocalCopy) -> Result<(), Problem> {
+        if !with_folder(copy, |folder| folder.has_served_after(0)).await? {
+            return Ok(());
+        }
+        let why = format!(
+            "{} keeps the files of an earlier database with this id; create it with another id, or \
+             see \"A folder without an entry\" in docs/operations/databases.md",
+            self.this.name
+        );
+        let fail = |entry: &mut Entry| entry.fail(why.clone(), self.now_micros());
+        self.store.amend(&copy.id, fail).await?;
+        Err(why.into())
     }
 
     /// `None` if there is no directory that can serve.
