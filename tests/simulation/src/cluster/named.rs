@@ -61,6 +61,13 @@ pub fn catalog() -> Arc<Catalog> {
     cluster().register.lock().catalog.clone()
 }
 
+/// Allows one creation with the id of a deleted database.
+#[cfg(test)]
+pub fn expect_reuse_of(id: &str) {
+    let was_deleted = cluster().register.lock().deleted.remove(id);
+    assert!(was_deleted, "the catalog still has {id}");
+}
+
 /// The directory of a copy.
 pub fn folder_of(id: &str) -> PathBuf {
     directory().join(FOLDER).join(id)

@@ -100,6 +100,21 @@ async fn a_restored_catalog_and_its_drop_leave_the_last_copy_in_place() {
     assert_keeps(n4, raft_id).await;
     disaster::drop_all().await;
     assert_eq!(raft_id_on(n4), Some(raft_id));
+
+    // A creation that takes the id neither gets the files nor deletes them.
+    crate::cluster::named::expect_reuse_of(ID);
+    let mut request = CreateDatabaseRequest::default();
+    request.name = "other".to_owned();
+    request.id = ID.to_owned();
+    request.nodes = vec!["n4".to_owned()];
+    let admin = connect("default").await;
+    let refusal = admin.create_database(request).await.unwrap_err();
+    assert!(
+        refusal.to_string().contains("earlier database"),
+        "{refusal}"
+    );
+    disaster::drop_all().await;
+    assert_eq!(raft_id_on(n4), Some(raft_id));
 }
 
 #[simulated]
