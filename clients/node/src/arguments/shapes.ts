@@ -191,6 +191,7 @@ const changedInfo = shape<DatabaseInfo & CallOptions>({
   createdAt: converted,
   deleteAt: converted,
   failure: text,
+  accessControl: text,
 });
 
 /** A `DatabaseInfo` is a `DatabaseSettings`, so `{ ...info, maxBytes }` is valid. */
