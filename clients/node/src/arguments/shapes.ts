@@ -191,7 +191,7 @@ const changedInfo = shape<DatabaseInfo & CallOptions>({
   createdAt: converted,
   deleteAt: converted,
   failure: text,
-  accessControl: text,
+  accessControl: flag,
 });
 
 /** A `DatabaseInfo` is a `DatabaseSettings`, so `{ ...info, maxBytes }` is valid. */
