@@ -73,6 +73,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     generator(&descriptors)
         .skip_debug(SECRETS)
+        // It was released with these traits, which prost omits if a field repeats a message.
+        .type_attribute(".calamus.raft.v1.PulseRequest", "#[derive(Eq, Hash)]")
         .compile_fds(descriptors)?;
 
     for (file, call, request) in ADDED_CALLS {
