@@ -277,7 +277,7 @@ impl Site {
         let mut last_step = String::new();
         loop {
             let next = || async {
-                match self.step(converts_old).await? {
+                match self.step(converts_old, &last_step).await? {
                     Some(step) if step == last_step => {
                         wait(format!("this step does not end: {step}"))
                     }
@@ -296,7 +296,7 @@ impl Site {
     }
 
     /// Takes the next step and describes it, if one is left.
-    async fn step(&self, converts_old: bool) -> Result<Option<String>, Obstacle> {
+    async fn step(&self, converts_old: bool, last_step: &str) -> Result<Option<String>, Obstacle> {
         let nodes = self.look().await?;
         let leader = self.leader(&nodes).await?;
         for node in &nodes {
@@ -305,6 +305,14 @@ impl Site {
             }
         }
         if let Some(step) = self.gather(&nodes, &leader, !converts_old).await? {
+            // The cluster works on this step by itself, so its repetition shows no fault.
+            if step == last_step {
+                return wait(format!(
+                    "{step}; none has arrived within the time limit, but the moves continue; a \
+                     large database needs a longer limit, and `calamus database list NAME` shows \
+                     whether a copy has a problem"
+                ));
+            }
             return Ok(Some(step));
         }
         if !nodes

@@ -57,7 +57,7 @@ pub struct SiteArgs {
     /// Go ahead although --to names fewer than three nodes, and more are at hand.
     #[arg(long)]
     fewer_voters: bool,
-    /// Time limit of each step.
+    /// Time limit of each step. It begins again whenever a named database arrives.
     #[arg(long, default_value_t = 60.0, value_parser = seconds, value_name = "SECONDS")]
     timeout: f64,
     #[command(flatten)]
@@ -125,7 +125,7 @@ fn explain(what: &str, error: SiteError) -> Failure {
             "check --to, your credentials and `calamus replica status`",
         ),
         SiteError::Unfinished(why) => {
-            let next = "mend that, and run the same command again; `calamus cluster status` shows how far it is";
+            let next = "mend any fault, and run the same command again; `calamus cluster status` shows how far it is";
             Failure::new(format!("{what} is not complete"), why, next).with_exit(Exit::Unknown)
         }
     }
