@@ -192,10 +192,11 @@ fn read_if_changed(state: &ReadTxn, known: &Catalog) -> Result<Option<Catalog>, 
         let key = String::from_utf8_lossy(stored.key());
         let version = stored.version().0;
         if let Some(id) = key.strip_prefix(ENTRY) {
-            let reusable = known
-                .entries
-                .get(id)
-                .filter(|_| known.promoted_version == promoted_version);
+            let reusable = if known.promoted_version == promoted_version {
+                known.entries.get(id)
+            } else {
+                None
+            };
             let entry = match reusable {
                 Some((known_version, entry)) if *known_version == version => entry.clone(),
                 _ => {

@@ -74,7 +74,11 @@ impl Copies {
         }
         if listener.is_surveying {
             listener.surveyed_at = Some(Instant::now());
-            listener.covered_version = are_all_known.then(|| catalog.version());
+            listener.covered_version = if are_all_known {
+                Some(catalog.version())
+            } else {
+                None
+            };
         }
     }
 
@@ -139,11 +143,18 @@ fn compare(outsider: &mut Outsider, entry: &Entry, node: &str, report: &CopyRepo
         .measure
         .as_ref()
         .is_some_and(|measure| measure.stands_by);
-    let Some(own) = outsider.status().filter(|_| stands_by) else {
+    if !stands_by {
+        outsider.is_behind = true;
+        return;
+    }
+    let Some(own) = outsider.status() else {
         outsider.is_behind = true;
         return;
     };
-    let Some(theirs) = report.status.as_ref().filter(|_| report.problem.is_empty()) else {
+    if !report.problem.is_empty() {
+        return;
+    }
+    let Some(theirs) = &report.status else {
         return;
     };
     if theirs.timeline != outsider.newest.0 || theirs.applied_txn > outsider.newest.1 {
