@@ -320,3 +320,73 @@ fn delete(key: &str) -> Operation {
         kind: Some(Kind::Delete(delete)),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use calamus_engine::{Batch, Database};
+
+    use super::*;
+
+    fn store(database: &Database, tree: &str, key: &str, value: &[u8]) {
+        let work = |batch: &mut Batch| {
+            batch.create_tree(tree)?;
+            batch.put(tree, key.as_bytes(), value)
+        };
+        database.write(work).unwrap();
+    }
+
+    #[test]
+    fn the_stored_mark_of_a_promotion_orphans_only_the_entries_before_it() {
+        let temp = tempfile::tempdir().unwrap();
+        let database = Database::open(temp.path()).unwrap();
+        let add = |id: &str| {
+            let entry = Entry {
+                id: id.to_owned(),
+                ..Entry::default()
+            };
+            let key = format!("entry/{id}");
+            store(&database, "$databases", &key, &entry.encode_to_vec());
+            store(&database, "$databases", "changed", b"");
+        };
+        let is_orphan = |catalog: &Catalog, id: &str| catalog.get(id).unwrap().takeover.is_some();
+        add("early");
+        let before = read(&database.read()).unwrap();
+        assert!(!is_orphan(&before, "early"));
+
+        store(&database, "$relay", "promoted", b"");
+        let promoted = read_if_changed(&database.read(), &before).unwrap().unwrap();
+        assert!(is_orphan(&promoted, "early"));
+
+        add("late");
+        let after = read(&database.read()).unwrap();
+        assert!(is_orphan(&after, "early"));
+        assert!(!is_orphan(&after, "late"));
+    }
+
+    #[test]
+    fn golden_records_of_a_node_that_shall_stand_by() {
+        let records: [(&str, &[u8]); 3] = [
+            ("changed", b""),
+            ("draining/n1", b"\x08\xac\x02"),
+            ("standing-by/n1", b""),
+        ];
+        let change = Change::StandBy {
+            node: "n1".to_owned(),
+            until_micros: 300,
+        };
+        let written = transaction(&Catalog::default(), change).unwrap().unwrap();
+        let temp = tempfile::tempdir().unwrap();
+        let database = Database::open(temp.path()).unwrap();
+        for (key, value) in records {
+            let expected = put(key, value.to_vec());
+            assert!(written.operations.contains(&expected), "{key}");
+            store(&database, "$databases", key, value);
+        }
+
+        let catalog = read(&database.read()).unwrap();
+        assert!(catalog.shall_stand_by("n1"));
+        assert!(!catalog.shall_stand_by("n2"));
+        assert!(catalog.is_draining("n1", 299));
+        assert!(!catalog.is_draining("n1", 300));
+    }
+}
