@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use calamus_engine::replica::Engine;
 use tokio::sync::oneshot;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
@@ -19,6 +20,36 @@ use super::{BRIEFLY, Copies, TICK};
 const SCRUB_TICK: Duration = Duration::from_secs(5);
 /// A pass that reads nothing for this long lets the next begin.
 const STALL_LIMIT: Duration = Duration::from_secs(10);
+
+/// One pass over a copy, on a thread of its own.
+pub(super) struct Pass {
+    pub task: JoinHandle<()>,
+    engine: Engine,
+    progress: Option<(u64, u64)>,
+    progressed_at: Instant,
+}
+
+impl Pass {
+    pub fn begin(engine: &Engine) -> Pass {
+        let scrubbed = engine.clone();
+        Pass {
+            task: tokio::task::spawn_blocking(move || scrubbed.scrub_once()),
+            engine: engine.clone(),
+            progress: None,
+            progressed_at: Instant::now(),
+        }
+    }
+
+    /// Whether these calls have seen no progress for [`STALL_LIMIT`].
+    pub fn has_stalled(&mut self) -> bool {
+        let running = self.engine.scrub_status().running;
+        if running != self.progress {
+            self.progress = running;
+            self.progressed_at = Instant::now();
+        }
+        self.progressed_at.elapsed() > STALL_LIMIT
+    }
+}
 
 impl Copies {
     pub(super) async fn keep_scrubbing(self: &Arc<Self>) {
@@ -61,27 +92,18 @@ impl Copies {
         let Phase::Open(open) = copy.phase_within(BRIEFLY, is_open).await else {
             return;
         };
-        let engine = open.database.node.engine();
-        let scrubbed = engine.clone();
-        let mut pass = tokio::task::spawn_blocking(move || scrubbed.scrub_once());
+        let mut pass = Pass::begin(open.database.node.engine());
         let is_still_open = || copy.open().is_some_and(|now| Arc::ptr_eq(&now, &open));
 
         let mut turn = Some(turn);
-        let mut progress = None;
-        let mut progressed_at = Instant::now();
-        while timeout(TICK, &mut pass).await.is_err() {
+        while timeout(TICK, &mut pass.task).await.is_err() {
             if !is_still_open() {
                 drop(turn);
-                let _ = pass.await;
+                let _ = pass.task.await;
                 return;
             }
             self.wish(&copy, BRIEFLY);
-            let running = engine.scrub_status().running;
-            if running != progress {
-                progress = running;
-                progressed_at = Instant::now();
-            }
-            if progressed_at.elapsed() > STALL_LIMIT && turn.take().is_some() {
+            if pass.has_stalled() && turn.take().is_some() {
                 let entry = self.entry_of(&copy).unwrap_or_default();
                 warn!(
                     database = entry.name,

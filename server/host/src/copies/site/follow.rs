@@ -15,7 +15,6 @@ use calamus_relay::role::{Change, Memory};
 use calamus_replication::Leadership;
 use calamus_replication::node::Upstream;
 use tokio::sync::SemaphorePermit;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use super::files::Opened;
@@ -27,6 +26,7 @@ use crate::copies::folder::Folder;
 use crate::copies::give_up::with_folder;
 use crate::copies::jobs::{Problem, blocking};
 use crate::copies::prepare::list;
+use crate::copies::scrub::Pass;
 use crate::copies::{BRIEFLY, Copies, TICK};
 
 /// The pause between two looks at a follower that has not been current yet.
@@ -58,7 +58,7 @@ struct Stay<'a> {
     catalog: Timeline,
     /// While it has this, it keeps the holders open.
     turn: Option<SemaphorePermit<'a>>,
-    scrub: Option<JoinHandle<()>>,
+    scrub: Option<Pass>,
     began: Instant,
     was_current: bool,
 }
@@ -206,7 +206,7 @@ impl Copies {
         };
         let closed = blocking(close).await;
         if let Some(scrub) = scrub {
-            scrub.await?;
+            scrub.task.await?;
         }
         let end = end?;
         closed.map(|()| end)
@@ -291,18 +291,19 @@ impl Copies {
 
     /// Begins or ends a scrub. The follower replaces a copy in which that finds damage.
     async fn scrub_standby_copy(&self, stay: &mut Stay<'_>) -> Result<(), Problem> {
-        let is_due = std::mem::take(&mut stay.copy.facts.lock().outsider.needs_scrub);
-        if is_due && stay.scrub.is_none() {
-            let engine = stay.engine.clone();
-            stay.scrub = Some(tokio::task::spawn_blocking(move || engine.scrub_once()));
-        }
-        if stay.scrub.is_some() {
-            self.delay_next_scrub();
-        }
-        if stay.scrub.take_if(|scrub| scrub.is_finished()).is_none() {
+        if !stay.copy.facts.lock().outsider.needs_scrub {
             return Ok(());
         }
+        let pass = stay.scrub.get_or_insert_with(|| Pass::begin(&stay.engine));
+        if !pass.has_stalled() {
+            self.delay_next_scrub();
+        }
+        if !pass.task.is_finished() {
+            return Ok(());
+        }
+        stay.scrub = None;
         stay.copy.facts.lock().note.scrubbed_micros = self.now_micros();
+        stay.copy.facts.lock().outsider.needs_scrub = false;
         let note = stay.copy.facts.lock().note.clone();
         with_folder(stay.copy, move |folder| folder.write_note(&note)).await
     }

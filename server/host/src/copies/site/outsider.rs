@@ -35,6 +35,7 @@ pub struct Outsider {
     pub follower: Weak<Follower>,
     /// A holder has reported more than this copy has.
     pub is_behind: bool,
+    /// It stays set until the pass ends, so that a hung pass takes no further turn.
     pub needs_scrub: bool,
     /// Since when this member has had no use for the copy.
     pub spare_since: Option<Instant>,
