@@ -138,7 +138,8 @@ impl Conditions {
     /// What a database lacks, whether it is open or closed.
     fn missing_at_rest(&self, info: &DatabaseInfo) -> Vec<String> {
         let mut missing = Vec::new();
-        if self.leader && lacks_quorum(info) {
+        // A database that a promotion has left without copies has none that could be late.
+        if (self.leader || self.ready) && lacks_quorum(info) {
             missing.push("no quorum".to_owned());
         }
         // A copy that joins does not vote before the move ends.
@@ -224,6 +225,18 @@ mod tests {
             let missing = until.missing_in(&shop(leader, states), &mut Progress::default());
             assert_eq!(missing.join("; "), expected, "{until:?} {states:?}");
         }
+    }
+
+    #[test]
+    fn a_database_without_copies_is_not_ready() {
+        let ready = Conditions {
+            ready: true,
+            ..Conditions::default()
+        };
+        let mut orphan = shop("", [CLOSED; 3]);
+        orphan.copies.clear();
+        let missing = ready.missing_in(&orphan, &mut Progress::default());
+        assert_eq!(missing, ["no quorum"]);
     }
 
     #[test]
