@@ -150,6 +150,7 @@ fn a_restored_cluster_has_each_database_or_reports_its_loss() {
         .unwrap();
     fs::write(part, bytes.iter().map(|byte| !byte).collect::<Vec<_>>()).unwrap();
     let before = info(&old, "shop");
+    let young = folder(&bed, &old, "young");
     drop(old);
 
     assert_eq!(
@@ -173,6 +174,16 @@ fn a_restored_cluster_has_each_database_or_reports_its_loss() {
     let newest = format!("{} --name r1", restore("r1"));
     assert_eq!(
         each(4, &newest, "outcome"),
+        format!("{common} young=not_restored")
+    );
+    // Damage hides the age of these backups, and must not make their database pass for dropped.
+    for (path, bytes) in content(&young) {
+        if text(&path).contains("/manifest") {
+            fs::write(path, &bytes[..bytes.len() / 2]).unwrap();
+        }
+    }
+    assert_eq!(
+        each(4, &restore("undated"), "outcome"),
         format!("{common} young=not_restored")
     );
     assert_eq!(fs::read_dir(bed.dir("r1/databases")).unwrap().count(), 2);

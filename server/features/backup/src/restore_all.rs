@@ -188,17 +188,22 @@ impl RestoreAll<'_> {
         if self.to_time.is_some() {
             return Outcome::LeftOut;
         }
-        let backups = command::open(self.from, Some(folder), self.key);
-        let until = backups.and_then(|backups| {
-            complete_until(&backups, None).map_err(|error| self.failure(error))
-        });
-        match until {
+        match self.end_of(folder) {
             Ok(micros) if micros <= catalog_micros => Outcome::LeftOut,
             Ok(_) => Outcome::Unlisted("its backups are newer than the catalog".to_owned()),
-            Err(failure) => {
-                Outcome::Unlisted(format!("its backups are unreadable: {}", failure.why))
-            }
+            Err(why) => Outcome::Unlisted(format!("its backups are unreadable: {why}")),
         }
+    }
+
+    /// As [`complete_until`], for a folder. It fails on damage, which may hide a later backup.
+    fn end_of(&self, folder: &str) -> Result<u64, String> {
+        let opened = command::open(self.from, Some(folder), self.key);
+        let backups = opened.map_err(|failure| failure.why)?;
+        let listed = backups.list().map_err(|error| error.to_string())?;
+        if let Some(problem) = listed.problems.first() {
+            return Err(format!("{}: {}", problem.object, problem.what));
+        }
+        complete_until(&backups, None).map_err(|error| error.to_string())
     }
 }
 
