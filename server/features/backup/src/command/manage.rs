@@ -198,7 +198,12 @@ pub fn verify(args: &VerifyArgs) -> Result<Exit, Failure> {
     }
 
     let mut summary = in_location(at, args.json, work)?;
-    for name in coverage::without_backup(&catalog?, at)? {
+    let mut missing = Vec::new();
+    match catalog.and_then(|catalog| coverage::without_backup(&catalog, at)) {
+        Ok(names) => missing = names,
+        Err(failure) => summary.add("*", || Err(failure))?,
+    }
+    for name in missing {
         let mut part = verify_part(args, &VerifyReport::default());
         part.text = "it has NO backup here; run `calamus backup full --all-databases`\n".into();
         summary.add(&name, || Ok(part))?;
