@@ -88,7 +88,17 @@ fn label(database: &SiteDatabase) -> &str {
 }
 
 async fn name_those_left_out(address: &str) {
-    let mut databases = describe_site(address).await.unwrap_or_default();
+    let mut databases = match describe_site(address).await {
+        Ok(databases) => databases,
+        Err(status) if status.code() == Code::Unimplemented => return,
+        Err(status) => {
+            let why = status.message();
+            complain(&format!(
+                "calamus: other databases, if any, are not checked: {why}"
+            ));
+            return;
+        }
+    };
     databases.retain(|one| one.has_lost_txns || one.is_unsaved || !one.kept_folders.is_empty());
     if databases.is_empty() {
         return;
@@ -123,11 +133,25 @@ impl Printer<'_> {
         turn_to_default();
         let databases = read_site(self.args.address.as_str(), CONNECT_LIMIT).await;
         let databases = databases.map_err(|status| named_failed(&status))?;
-        self.print_root().await?;
-        for database in &databases {
-            self.print_named(database).await?;
+
+        // An unreadable file of one database must not hide the losses of the others.
+        let mut failures = Vec::new();
+        if let Err(failure) = self.print_root().await {
+            failures.push((DEFAULT_DATABASE, failure));
         }
-        Ok(())
+        for database in &databases {
+            if let Err(failure) = self.print_named(database).await {
+                failures.push((label(database), failure));
+            }
+        }
+        let Some((_, first)) = failures.first() else {
+            return Ok(());
+        };
+        let names: Vec<&str> = failures.iter().map(|(name, _)| *name).collect();
+        Err(Failure {
+            what: format!("{CANNOT_EXPORT} of {}", names.join(", ")),
+            ..first.clone()
+        })
     }
 
     async fn print_chosen(&mut self, name: &str) -> Result<(), Failure> {

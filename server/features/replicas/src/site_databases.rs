@@ -244,23 +244,41 @@ fn loss_of(
     )
 }
 
+/// The databases that are orphaned, or have a holder that is no member. It asks the leader, because
+/// another node's catalog may lag.
+async fn left_behind(site: &[String]) -> Result<Vec<SiteDatabase>, Status> {
+    for address in site {
+        let Ok(view) = look_at(address).await else {
+            continue;
+        };
+        if view
+            .node
+            .is_none_or(|node| node.address != view.leader_address)
+        {
+            continue;
+        }
+        let is_member = |holder: &String| view.members.iter().any(|member| member.name == *holder);
+        let mut databases = describe_site(address).await?;
+        databases
+            .retain(|database| database.is_orphaned || !database.holders.iter().all(is_member));
+        return Ok(databases);
+    }
+    Err(Status::unavailable("no leader answers"))
+}
+
 /// Names the databases that do not serve after a switch or a promotion; empty if all do.
 pub async fn describe_missing(site: &[String]) -> String {
-    let mut databases = Vec::new();
-    for address in site {
-        // The catalog of any other node may lag.
-        if let Ok(view) = look_at(address).await
-            && view
-                .node
-                .is_some_and(|node| node.address == view.leader_address)
-        {
-            databases = describe_site(address).await.unwrap_or_default();
-            let is_member =
-                |holder: &String| view.members.iter().any(|member| member.name == *holder);
-            databases
-                .retain(|database| database.is_orphaned || !database.holders.iter().all(is_member));
+    let mut databases = match left_behind(site).await {
+        Ok(databases) => databases,
+        Err(status) if status.code() == Code::Unimplemented => Vec::new(),
+        Err(status) => {
+            return format!(
+                "The named databases, if any, are not checked: {}. `calamus cluster status` shows \
+                 whether all serve.\n",
+                status.message()
+            );
         }
-    }
+    };
     databases.retain(|database| database.state() == DatabaseState::Ready);
     if databases.is_empty() {
         return String::new();

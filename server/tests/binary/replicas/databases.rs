@@ -200,6 +200,12 @@ fn after_a_promotion_each_write_of_a_named_database_is_kept_or_reported() {
     let ask = format!("standby lost {}", a1.address);
     assert!(stderr(&attempt(&ask)).contains("add --all-databases"));
     assert!(ok(&format!("{ask} --database shop")).contains(r#""key":"lost""#));
+    let unreadable = bed.dir("a1").join("lost-0.jsonl");
+    std::os::unix::fs::symlink("nowhere", &unreadable).unwrap();
+    let partial = attempt(&format!("{ask} --all-databases"));
+    assert_eq!(partial.status.code(), Some(1), "{partial:?}");
+    assert!(stdout(&partial).contains(r#""key":"lost""#), "{partial:?}");
+    std::fs::remove_file(unreadable).unwrap();
 
     ok(&format!(
         "standby switch --fewer-voters --to {}",
