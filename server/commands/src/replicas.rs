@@ -16,7 +16,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::bytes::escape;
 use crate::common::ClientArgs;
@@ -26,8 +26,6 @@ use crate::table;
 const LIST_LIMIT: Duration = Duration::from_secs(4);
 /// No replica is deeper, whatever it says.
 const MOST_INDENTS: u32 = 12;
-/// The most databases that a line names.
-const NAMES_SHOWN: usize = 5;
 
 /// Calls `Replicas.List` on one node.
 ///
@@ -100,11 +98,7 @@ impl Coverage {
             let current = self.databases - self.behind.len();
             text += &format!("{name} has {current} of {} named databases", self.databases);
             if !self.behind.is_empty() {
-                let shown = &self.behind[..self.behind.len().min(NAMES_SHOWN)];
-                text += &format!("; behind: {}", shown.join(", "));
-            }
-            if self.behind.len() > NAMES_SHOWN {
-                text += ", ...";
+                text += &format!("; behind: {}", crate::words::names(&self.behind));
             }
             text += "\n";
         }
@@ -122,6 +116,8 @@ pub struct Tree {
     asked: ReplicaStatus,
     found: ListReplicasResponse,
     coverage: Vec<Coverage>,
+    /// The stand-by nodes that have not told their coverage, each with the reason.
+    unchecked: Vec<(String, Status)>,
 }
 
 impl Tree {
@@ -157,6 +153,7 @@ impl Tree {
             asked,
             found,
             coverage: Vec::new(),
+            unchecked: Vec::new(),
         })
     }
 
@@ -177,10 +174,16 @@ impl Tree {
         )
         .await;
         for (standby, answer) in standbys.iter().zip(answers) {
-            if let Ok(databases) = answer {
-                self.coverage.push(Coverage::of(&standby.name, databases));
+            match answer {
+                Ok(databases) => self.coverage.push(Coverage::of(&standby.name, databases)),
+                Err(status) => self.unchecked.push((standby.name.clone(), status)),
             }
         }
+    }
+
+    /// After [`Self::ask_standbys`]: whether each has a current copy of every named database.
+    pub fn covers_all_databases(&self) -> bool {
+        self.unchecked.is_empty() && self.coverage.iter().all(|one| one.behind.is_empty())
     }
 
     pub fn is_empty(&self) -> bool {
@@ -340,6 +343,14 @@ impl Tree {
             ));
         }
         notes.extend(self.coverage.iter().map(Coverage::to_text));
+        for (name, status) in &self.unchecked {
+            let why = match status.code() {
+                Code::Unimplemented => "it runs an older release, which follows none",
+                _ => status.message(),
+            };
+            let note = format!("{name} does not report on named databases: {why}");
+            notes.push(format!("{}\n", escape(note.as_bytes())));
+        }
         for name in &self.found.silent_members {
             notes.push(format!(
                 "{name} does not answer, so the replicas below it are not shown\n"

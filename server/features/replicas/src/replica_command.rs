@@ -29,7 +29,13 @@ pub enum ReplicaCommand {
     /// is missing.
     ///
     /// If only a replica answers, it shows itself and the replicas below it.
-    Status(ClusterArgs),
+    Status {
+        /// Also exit with 4 unless each stand-by has a current copy of every named database.
+        #[arg(long)]
+        all_databases: bool,
+        #[command(flatten)]
+        cluster: ClusterArgs,
+    },
     /// Stops a delayed replica from applying transactions. It still stores them.
     Pause(OneReplica),
     /// Lets a delayed replica apply the transactions up to a moment, and pauses it there.
@@ -86,7 +92,10 @@ pub struct Named {
 
 pub async fn run(command: ReplicaCommand) -> Outcome {
     match command {
-        ReplicaCommand::Status(cluster) => status(&cluster).await,
+        ReplicaCommand::Status {
+            all_databases,
+            cluster,
+        } => status(&cluster, all_databases).await,
         ReplicaCommand::Pause(replica) => hold(&replica, Action::Paused(true)).await,
         ReplicaCommand::Resume(replica) => hold(&replica, Action::Paused(false)).await,
         ReplicaCommand::Advance {
@@ -122,13 +131,23 @@ fn change_failed(what: &str, status: &Status) -> Failure {
     failed(what, status)
 }
 
-async fn status(cluster: &ClusterArgs) -> Outcome {
+async fn status(cluster: &ClusterArgs, all_databases: bool) -> Outcome {
+    if all_databases && let Some(name) = cluster.credentials.database() {
+        let why = format!("--database or CALAMUS_DATABASE chooses {name}");
+        let both = Failure::new("cannot use --all-databases", why, "omit one of the two");
+        return Err(both.with_exit(Exit::Usage));
+    }
     cluster.credentials.apply()?;
     let mut tree = replicas::Tree::fetch(&cluster.client)
         .await
         .map_err(|status| failed("cannot list the replicas", &status))?;
     tree.ask_standbys().await;
-    let exit = if tree.is_well() { Exit::Done } else { Exit::No };
+    let lacks_database = all_databases && !tree.covers_all_databases();
+    let exit = if tree.is_well() && !lacks_database {
+        Exit::Done
+    } else {
+        Exit::No
+    };
     if cluster.client.json {
         return print(document(&tree.to_json()), exit);
     }

@@ -131,6 +131,11 @@ fn a_switch_moves_all_databases_and_copies_none() {
         (standby["databases"] == 2 && standby["databases_behind"].as_array()?.is_empty())
             .then_some(())
     });
+    let status = format!("replica status --all-databases --endpoints {}", a1.address);
+    wait_for("the status says so", || {
+        attempt(&status).status.success().then_some(())
+    });
+    assert!(on(&a1, "cluster status").contains("of 2 named databases"));
     assert!(has(&b1, "quiet", "missed"));
     for witness in witnesses {
         assert!(witness.exists(), "{} was replaced", witness.display());
@@ -197,6 +202,12 @@ fn after_a_promotion_each_write_of_a_named_database_is_kept_or_reported() {
         assert!(kept.iter().all(|id| paths.concat().contains(*id)));
     };
     check_report(&[&bare, &late]);
+    let status = format!("replica status --endpoints {}", b1.address);
+    wait_for("`default` is covered", || {
+        attempt(&status).status.success().then_some(())
+    });
+    let of_all = attempt(&format!("{status} --all-databases"));
+    assert_eq!(of_all.status.code(), Some(4), "{of_all:?}");
     let ask = format!("standby lost {}", a1.address);
     assert!(stderr(&attempt(&ask)).contains("add --all-databases"));
     assert!(ok(&format!("{ask} --database shop")).contains(r#""key":"lost""#));

@@ -62,9 +62,12 @@ pub(super) async fn status(
         print(format!("\n{}", as_table(all)), exit)?;
     }
     if !client.json
-        && let Ok(tree) = Tree::fetch(client).await
+        && let Ok(mut tree) = Tree::fetch(client).await
         && !tree.is_empty()
     {
+        if matches!(&listed, Some(Ok(all)) if !all.is_empty()) {
+            tree.ask_standbys().await;
+        }
         return print(format!("\n{}", tree.to_text(REPLICAS_SHOWN)), exit);
     }
     Ok(exit)
