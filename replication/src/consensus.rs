@@ -175,6 +175,13 @@ pub trait Consensus: Send + Sync + 'static {
         u64::MAX
     }
 
+    /// Whether enough other nodes for a quorum can store a change of the catalog, as last known.
+    /// Does not access the disk.
+    #[doc(hidden)]
+    fn quorum_takes_catalog_change(&self) -> bool {
+        true
+    }
+
     /// How long a recent entry took to become durable on this node, if it has. Only for the log of
     /// slow writes.
     fn sync_time(&self, _log_id: LogId) -> Option<std::time::Duration> {
@@ -186,6 +193,13 @@ pub trait Consensus: Send + Sync + 'static {
         tokio::time::sleep(period)
     }
 }
+
+/// The tree of `default` that lists the named databases.
+#[doc(hidden)]
+pub const CATALOG_TREE: &str = "$databases";
+
+/// The largest record with which a full node changes that tree, in bytes.
+pub(crate) const CATALOG_RECORD_BYTES: usize = 128 << 10;
 
 /// The space level of a quorum, and the node that determines it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

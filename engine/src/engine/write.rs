@@ -27,7 +27,10 @@ use crate::txn::{Batch, BatchError};
 
 /// Space kept for the consensus layer's own entries, which skip admission. Each has a few hundred
 /// bytes. A journal with small segments keeps less.
-const CONSENSUS_BYTES: u64 = 1 << 20;
+fn consensus_bytes(store: &Store) -> u64 {
+    const MOST_BYTES: u64 = 1 << 20;
+    MOST_BYTES.min(store.journal.next_room_bytes() / 16)
+}
 
 /// How long a [`SpaceBudget`] is valid.
 const BUDGET_LIFETIME: Duration = Duration::from_millis(100);
@@ -230,6 +233,19 @@ impl Engine {
         has_room
     }
 
+    /// Whether `bytes` of frames can become durable now, even if their checkpoint must wait for
+    /// space. Use it only for the few writes that free space elsewhere.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_journal_room_for(&self, bytes: u64) -> bool {
+        let store = self.core.store();
+        if store.journal.waits_for() == Some(Shortage::Space) {
+            return false;
+        }
+        let segment_bytes = store.journal.space_needed(bytes + consensus_bytes(&store));
+        segment_bytes == 0 || self.core.can_store(&store, bytes)
+    }
+
     /// The size of the largest frame that may be made now, in bytes, unless the level rejects it.
     /// It is less than the largest frame of the format only on a small disk. `in_flight` is as for
     /// [`Self::short_of_space`]. Call that first: it notices a disk that has just become small.
@@ -314,7 +330,7 @@ impl Core {
     /// An upper bound on the space that all accepted writes and `bytes` of new frames still need.
     fn needed(&self, store: &Store, bytes: u64) -> u64 {
         let checkpointed = self.meta.checkpoint_id();
-        let bytes = bytes + CONSENSUS_BYTES.min(store.journal.next_room_bytes() / 16);
+        let bytes = bytes + consensus_bytes(store);
         let own = store.journal.space_needed(bytes) + store.journal.bytes_after(checkpointed);
         own + bytes + self.use_of_others().needed_bytes
     }

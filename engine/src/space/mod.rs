@@ -47,6 +47,9 @@
 //! Another process may use up the free space after the check. If the reserve is exhausted too, an
 //! admitted frame has no space after all. The journal and the checkpointer then wait and retry. The
 //! frame is not acknowledged until it is written.
+//!
+//! A node also lets the drop of a named database use the rest of the journal's segments, which are
+//! allocated already. Only the checkpoint of those frames may have to wait, until the drop ends.
 
 pub(crate) mod retry;
 pub(crate) mod sizes;

@@ -16,7 +16,9 @@ use tokio::sync::{oneshot, watch};
 
 use super::core::Core;
 use super::view::RaftRole;
-use crate::consensus::{Consensus, Leadership, Proposed, QuorumSpace, ReadIndexError};
+use crate::consensus::{
+    CATALOG_RECORD_BYTES, Consensus, Leadership, Proposed, QuorumSpace, ReadIndexError,
+};
 use crate::types::{ApplyOutcome, CommittedLeaderId, Proposal, Responder, WriteResult, to_log_id};
 
 /// How long a read waits for its read index to be applied.
@@ -109,6 +111,14 @@ impl Consensus for Core {
         self.peers
             .spaces
             .frame_limit(self.id, membership.membership().get_joint_config(), fresh)
+    }
+
+    fn quorum_takes_catalog_change(&self) -> bool {
+        let membership = self.membership();
+        let voter_sets = membership.membership().get_joint_config();
+        let fresh = self.config.election_timeout.end * 2;
+        let available = self.peers.spaces.quorum_bytes(self.id, voter_sets, fresh);
+        available >= CATALOG_RECORD_BYTES as u64
     }
 
     /// On the common tick, the chores of all databases cost one wake-up together.

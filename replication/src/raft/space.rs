@@ -18,6 +18,20 @@
 //! (`node::service`). If the frame does not fit, the follower closes the stream with an error, and
 //! the leader retries as for an unreachable peer. A later rejection is impossible, because a
 //! journal error would stop the node.
+//!
+//! # A drop on a full disk
+//!
+//! The drop of a named database frees space, but first needs a few changes of the catalog. A full
+//! node takes such a record if it fits in the journal's segments, which are allocated ahead and
+//! which no other database can use. That needs no free space and no reserve.
+//!
+//! - The record is acknowledged after its sync on a quorum, as any other. Its checkpoint may wait
+//!   for space. The journal keeps the frame until then, and a start replays it.
+//! - The consensus keeps its part of the journal, so the nodes can still elect a leader.
+//! - A full follower reports the size of such a record as available if it would take one, and else
+//!   nothing. So the leader refuses a change that could not commit.
+//! - An older follower reports its available bytes, and takes the record only if its checkpoint fits
+//!   too. An older leader refuses all changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -96,6 +110,17 @@ impl Spaces {
         voter_sets: &[BTreeSet<u64>],
         fresh: Duration,
     ) -> u64 {
+        let available = self.quorum_bytes(this, voter_sets, fresh);
+        (available / SPACE_PER_FRAME_BYTE).max(LEAST_ORDINARY_FRAME_BYTES)
+    }
+
+    /// The bytes that are available on each peer in the best quorum of each of `voter_sets`.
+    pub(crate) fn quorum_bytes(
+        &self,
+        this: u64,
+        voter_sets: &[BTreeSet<u64>],
+        fresh: Duration,
+    ) -> u64 {
         let available = |id: &u64| {
             if *id == this {
                 return Some(u64::MAX);
@@ -108,12 +133,11 @@ impl Spaces {
             answered.sort_unstable_by_key(|bytes| std::cmp::Reverse(*bytes));
             answered.get(voters.len() / 2).copied()
         };
-        let least = voter_sets
+        voter_sets
             .iter()
             .filter_map(of_set)
             .min()
-            .unwrap_or(u64::MAX);
-        (least / SPACE_PER_FRAME_BYTE).max(LEAST_ORDINARY_FRAME_BYTES)
+            .unwrap_or(u64::MAX)
     }
 
     fn record_at(&self, id: u64, level: SpaceLevel, at: Instant) {

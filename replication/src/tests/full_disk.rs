@@ -8,9 +8,10 @@ use calamus_kernel::simulated;
 use calamus_proto::v1::{Consistency, TxnResponse};
 
 use super::cluster::{TREE, TestCluster, TestNode, retry};
-use crate::consensus::{Consensus, Leadership};
+use crate::consensus::{CATALOG_TREE, Consensus, Leadership};
 use crate::error::{Outcome, TxnError, reason};
-use crate::test_requests::{delete, txn};
+use crate::leader::execute::FREES_SPACE_KEY;
+use crate::test_requests::{delete, put, txn};
 
 static VALUE: [u8; 60_000] = [b'v'; 60_000];
 
@@ -236,5 +237,53 @@ fn a_leader_whose_quorum_needs_a_full_disk_for_silent_voters_hands_over() {
     for index in silent {
         cluster.nodes[index].restart();
     }
+    cluster.close();
+}
+
+/// Changes of the catalog fill the journals of the followers, which have no other space.
+#[simulated]
+#[ignore = "long"]
+fn a_full_quorum_changes_the_catalog_until_its_journals_are_full() {
+    let cluster = TestCluster::start(3);
+    cluster.write("before", b"x");
+    let leader = cluster.leader();
+    let full = [1, 2].map(|step| &cluster.nodes[(cluster.leader_index() + step) % 3]);
+    let take_all_space = || {
+        for node in full {
+            node.disk.set_space_limit(Some(0));
+            node.engine().keep_free(u64::MAX);
+            node.disk.set_space_limit(Some(0));
+        }
+    };
+    retry("the leader knows that they are full", || {
+        take_all_space();
+        (leader.node().core().quorum_space().level == SpaceLevel::Full).then_some(())
+    });
+    let change = |number: usize, value_bytes: usize| {
+        let entry = put(CATALOG_TREE, &number.to_string(), &"v".repeat(value_bytes));
+        let mark = delete(CATALOG_TREE, FREES_SPACE_KEY);
+        leader.on(leader.node().system_txn(txn(vec![entry, mark])))
+    };
+    let unmarked = delete_key(&cluster, "before").unwrap_err();
+    assert_eq!(unmarked.reason, reason::DISK_FULL);
+    let too_large = change(0, 200_000).unwrap_err();
+    assert_eq!(too_large.reason, reason::DISK_FULL);
+
+    let mut changes = 0;
+    let refusal = loop {
+        take_all_space();
+        match change(changes, 60_000) {
+            Ok(_) => changes += 1,
+            Err(error) => break error,
+        }
+    };
+    assert!(changes > 0, "{refusal}");
+    assert_eq!(refusal.reason, reason::DISK_FULL, "{refusal}");
+    for node in full {
+        assert_takes_part(node);
+        node.disk.set_space_limit(None);
+    }
+    cluster.write("after", &VALUE);
+    cluster.assert_equal();
     cluster.close();
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use calamus_client::{Client, Txn, TxnError, range};
 use calamus_engine::EngineOptions;
 use calamus_harness::DiskFault;
-use calamus_proto::v1::NodeStatus;
+use calamus_proto::v1::{DatabaseState, NodeStatus};
 use calamus_tests::acknowledged::{Ledger, Load, value, values};
 use calamus_tests::cluster::{Cluster, request_for};
 use calamus_tests::wait::{LIMIT, share, until};
@@ -323,4 +323,76 @@ async fn a_database_is_dropped() {
         free(&cluster, node);
     }
     cluster.close_with_databases().await;
+}
+
+/// No node has a free byte or a reserve. A drop outlasts a crash of all, and lets writes resume.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "long"]
+async fn a_database_is_dropped_without_any_space() {
+    let setup = setup()
+        .flag("--reserve-mib", 0)
+        .flag("--database-idle-s", 1);
+    let mut cluster = Cluster::start_with(setup, |cluster| {
+        cluster.control_disks().expect("control files")
+    })
+    .await;
+    let big = cluster.create("big").await;
+    let writer = cluster.client_of("big").await;
+    for key in 0..12 {
+        let put = Txn::new().put(SCRATCH, key.to_string(), vec![b'v'; 900_000]);
+        writer.txn(put.idempotent()).await.unwrap();
+    }
+    drop(writer);
+    cluster.converged(&big).await;
+    cluster.all_closed().await;
+
+    let client = cluster.client().await;
+    let put = || client.txn(Txn::new().put(SCRATCH, "k", "v").idempotent());
+    take_all_space(&cluster).await;
+    assert_eq!(put().await.unwrap_err().failure().reason, "disk_full");
+    client.drop_database("big", None).await.unwrap();
+    cluster.kill_all().await;
+    for node in 0..cluster.len() {
+        cluster.restart(node);
+    }
+    cluster.voters().await;
+    take_all_space(&cluster).await;
+    assert_eq!(
+        client.databases().await.unwrap()[0].state(),
+        DatabaseState::Dropped
+    );
+
+    client
+        .drop_database(&big.id, Some(Duration::ZERO))
+        .await
+        .unwrap();
+    until("the database is deleted", LIMIT, async || {
+        client.databases().await.ok()?.is_empty().then_some(())
+    })
+    .await;
+    until("writes resume", LIMIT, async || put().await.ok()).await;
+    cluster.close_with_databases().await;
+}
+
+/// Fills all disks, and also takes the space that the nodes then release.
+async fn take_all_space(cluster: &Cluster) {
+    // A node applies only a limit that differs from the last one.
+    let mut bytes = 0;
+    until("all nodes are full", LIMIT, async || {
+        bytes += 1;
+        let mut are_full = true;
+        for node in 0..cluster.len() {
+            let fault = DiskFault {
+                space_limit: Some(bytes),
+                ..DiskFault::default()
+            };
+            cluster.nodes()[node]
+                .set_disk(fault)
+                .expect("a control file");
+            let status = cluster.status(node).await?;
+            are_full &= status.space_level == "full" && status.free_disk_bytes <= bytes;
+        }
+        are_full.then_some(())
+    })
+    .await;
 }

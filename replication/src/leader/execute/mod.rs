@@ -44,6 +44,7 @@ use self::range::KeyRange;
 use self::text::{key_text, kind_name};
 use self::validate::{MAX_SCAN_ENTRIES, NUMBER_BYTES};
 use super::layers::Hosted;
+use crate::consensus::CATALOG_TREE;
 use crate::error::{TxnError, reason};
 use crate::layer::erased::Setting;
 use crate::version::{self, Capability};
@@ -94,8 +95,8 @@ pub fn is_short(request: &TxnRequest) -> bool {
     steps(request) <= MOST && operations.all(touches_one_key)
 }
 
-/// A transaction that ends with the delete of this key in a system tree counts as a delete while the
-/// disk is nearly full. The node so marks the small writes that it needs to free space.
+/// A transaction that ends with the delete of this key in the catalog is admitted even if the
+/// disk is full. The node so marks the small writes that it needs to free space.
 ///
 /// No client can write a system tree. An older leader sees the delete of a key that does not exist.
 pub const FREES_SPACE_KEY: &str = "frees-space";
@@ -103,15 +104,16 @@ pub const FREES_SPACE_KEY: &str = "frees-space";
 /// Whether the branch that ran asked only for deletes and reads, or has the mark
 /// [`FREES_SPACE_KEY`]. An index may have written for them.
 pub(super) fn only_deletes(request: &TxnRequest, guards_held: bool) -> bool {
-    let operations = branch(request, guards_held);
-    operations.last().is_some_and(marks_freeing) || operations.iter().all(deletes_or_reads)
+    is_marked(request, guards_held) || branch(request, guards_held).iter().all(deletes_or_reads)
 }
 
-fn marks_freeing(operation: &Operation) -> bool {
-    let Some(Kind::Delete(delete)) = &operation.kind else {
+/// Whether the branch that ran has the mark [`FREES_SPACE_KEY`].
+pub(super) fn is_marked(request: &TxnRequest, guards_held: bool) -> bool {
+    let last = branch(request, guards_held).last();
+    let Some(Kind::Delete(delete)) = last.and_then(|operation| operation.kind.as_ref()) else {
         return false;
     };
-    delete.tree.starts_with('$') && delete.key == FREES_SPACE_KEY.as_bytes()
+    delete.tree == CATALOG_TREE && delete.key == FREES_SPACE_KEY.as_bytes()
 }
 
 /// The operations that have run.

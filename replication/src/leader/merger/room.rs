@@ -7,6 +7,7 @@
 use calamus_engine::txn::{Batch, BatchError};
 
 use super::worker::Worker;
+use crate::consensus::CATALOG_RECORD_BYTES;
 use crate::error::{TxnError, reason};
 use crate::leader::execute::batch_fault;
 
@@ -19,6 +20,13 @@ impl Worker {
         let room = usize::try_from(own.min(quorum)).unwrap_or(usize::MAX);
         self.largest_record_bytes = batch.record_limit();
         batch.lower_record_limit(room);
+    }
+
+    /// Whether this node and a quorum can store a change of the catalog, although one is full.
+    pub(super) fn has_room_for_catalog_change(&self) -> bool {
+        let bytes = self.chain.bytes() + CATALOG_RECORD_BYTES;
+        self.engine.has_journal_room_for(bytes as u64)
+            && self.consensus.quorum_takes_catalog_change()
     }
 
     /// Whether the next batch may begin before the batches in flight are applied. On a crowded disk

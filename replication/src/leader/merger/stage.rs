@@ -19,7 +19,7 @@ use super::chain::{BatchNumber, Held, InFlight};
 use super::times::Moments;
 use super::worker::Worker;
 use super::{Answer, Reply, Waiting, other_term};
-use crate::consensus::MANY_PAGES;
+use crate::consensus::{CATALOG_RECORD_BYTES, MANY_PAGES};
 use crate::error::{TxnError, reason};
 use crate::leader::execute::{self, Limits, RunError, batch_fault, batch_run_error};
 use crate::leader::sessions::{self, Permit, SessionTxn, Verdict};
@@ -349,9 +349,13 @@ impl Worker {
         if let Some(shortage) = &self.shortage
             && let Err(error) = shortage.admit(footprint)
         {
-            batch.rollback_txn();
-            self.counters.refused_for_space.add(1);
-            return self.refuse(waiting, permit.as_ref(), error, answers);
+            let is_marked = execute::is_marked(&waiting.request, executed.guards_held);
+            if !is_marked || !self.has_room_for_catalog_change() {
+                batch.rollback_txn();
+                self.counters.refused_for_space.add(1);
+                return self.refuse(waiting, permit.as_ref(), error, answers);
+            }
+            batch.lower_record_limit(CATALOG_RECORD_BYTES);
         }
         if changes
             && self.quota.is_set()

@@ -5,6 +5,7 @@ use std::task::Poll;
 
 use calamus_disk::ids::Term;
 use calamus_engine::journal::{Frame, FrameKind};
+use calamus_engine::replica::{Record, Space, SpaceLevel};
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::append_response;
 use futures::stream::{self, BoxStream};
@@ -14,6 +15,7 @@ use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{CertifiedName, ChainCheck, MemberService, ResponseStream, RpcResult, fatal};
+use crate::consensus::{CATALOG_RECORD_BYTES, CATALOG_TREE};
 use crate::election::leader_contact::Connected;
 use crate::raft::budget::Budget;
 use crate::raft::lost_writes;
@@ -99,6 +101,15 @@ impl Requests {
     }
 }
 
+/// Whether the frame holds a small record that changes the catalog.
+fn changes_catalog(frame: &Frame) -> bool {
+    let bytes = frame.payload().bytes();
+    if bytes.len() > CATALOG_RECORD_BYTES {
+        return false;
+    }
+    Record::decode(bytes).is_ok_and(|record| record.trees.iter().any(|tree| tree == CATALOG_TREE))
+}
+
 impl MemberService {
     /// Answers a leader's append stream.
     pub(super) fn append(
@@ -182,10 +193,13 @@ impl MemberService {
         let mut fits = 0;
         for entry in &request.entries {
             bytes += record_bytes(entry);
-            if record_bytes(entry) > 0 && !self.engine.has_room_for(bytes) {
+            if record_bytes(entry) > 0 && !self.has_room_up_to(entry, bytes) {
                 break;
             }
             fits += 1;
+        }
+        if fits == request.entries.len() {
+            return None;
         }
         request.entries.truncate(fits);
         let last = request
@@ -201,6 +215,26 @@ impl MemberService {
             space.reserve_bytes,
             space.needed_bytes
         )))
+    }
+
+    /// Whether this node takes `bytes` of frames that end with `last`.
+    fn has_room_up_to(&self, last: &Entry, bytes: u64) -> bool {
+        if self.engine.has_room_for(bytes) {
+            return true;
+        }
+        last.frame.as_ref().is_some_and(changes_catalog) && self.engine.has_journal_room_for(bytes)
+    }
+
+    /// The bytes that this node reports as available; `raft/space.rs` has the rule.
+    fn available_bytes(&self, space: &Space) -> u64 {
+        if space.level != SpaceLevel::Full {
+            return space.room_bytes();
+        }
+        let record_bytes = CATALOG_RECORD_BYTES as u64;
+        if self.engine.has_journal_room_for(record_bytes) {
+            return record_bytes;
+        }
+        0
     }
 
     pub(crate) async fn answer_heartbeat(
@@ -262,7 +296,7 @@ impl MemberService {
         let space = self.core.peers.spaces.own();
         let response = wire::AppendResponse {
             result: Some(result),
-            free_disk_bytes: space.room_bytes(),
+            free_disk_bytes: self.available_bytes(&space),
             space_level: number_of(space.level),
         };
         self.core.peers.links.answered_append(&response);

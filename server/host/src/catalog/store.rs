@@ -14,7 +14,7 @@
 //! get one name, and no copy goes to a node that has begun to leave. A change whose outcome was
 //! unknown may commit late, but only if nothing has changed its entry meanwhile.
 //!
-//! A leader that admits only deletes also admits a marked change, which adds no entry and no files.
+//! A leader that is short of space still admits a marked change, which adds no entry and no files.
 //! So a database can be dropped on a full disk. Marking only drops would not do: the planner repeats
 //! its first refused change for ever, and files must not be deleted while an undrop is refused.
 //!
@@ -39,7 +39,7 @@ use tokio::sync::watch;
 
 use super::{Catalog, Entry, EntryRules, Holder};
 
-pub const TREE: &str = "$databases";
+pub const TREE: &str = calamus_replication::consensus::CATALOG_TREE;
 const ENTRY: &str = "entry/";
 const DRAINING: &str = "draining/";
 const STANDING_BY: &str = "standing-by/";
