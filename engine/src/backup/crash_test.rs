@@ -1,6 +1,7 @@
 //! A power cut during a backup, an expiry or a restore leaves the old state or the new state, never
 //! a mixture.
 
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -10,10 +11,12 @@ use super::rig_test::{
     BackupWorkload, TestClock, engine_options, from_environment, ignore_progress, new_engine, node,
     open_backups, restore_options, trees_of,
 };
-use super::{Backups, Keep, RestoreOptions};
+use super::{Backups, Keep, RestoreError, RestoreOptions};
 use crate::care::check_directory;
 use crate::engine::Engine;
 use crate::engine::rig_test::check;
+use crate::small_file;
+use crate::txn::ReadTxn;
 
 /// The crash images to try at one crash point.
 pub(super) fn choices(number: u64) -> impl Iterator<Item = CrashChoice> {
@@ -278,5 +281,59 @@ fn a_restore_leaves_the_old_database_or_the_new_one() {
         println!(
             "backup: crash in a restore into {directory}: {images} images are the old or the new"
         );
+    }
+}
+
+#[test]
+fn a_restore_commits_only_after_the_work_of_its_caller() {
+    let time = TestClock::default();
+    let source = as_disk(&SimDisk::new(1));
+    let mut workload = BackupWorkload::new(new_engine(&source, 9), 11);
+    workload.change(3, &time);
+    let backups = open_backups(&source, "/backups", &time);
+    backups
+        .full(&workload.engine, &mut ignore_progress)
+        .unwrap();
+    let path = Path::new("/new");
+    let root = Path::new("/");
+    let restore = |disk: &SimDisk, verdict: ControlFlow<()>| {
+        let mut work = |state: &ReadTxn| {
+            let seen = state.txn_id().0;
+            match small_file::write_json(disk, root, "seen", &seen) {
+                Ok(()) => verdict,
+                Err(_) => ControlFlow::Break(()),
+            }
+        };
+        let options = restore_options();
+        backups.restore_with(
+            &as_disk(disk),
+            path,
+            node(),
+            &options,
+            &mut work,
+            &mut ignore_progress,
+        )
+    };
+    let seen_on =
+        |disk: &SimDisk| -> Option<u64> { small_file::read_json(disk, root, "seen").unwrap() };
+    let check_image = |image: SimDisk, what: &str| {
+        if !Engine::exists(&image, path).unwrap() {
+            restore(&image, ControlFlow::Continue(())).expect(what);
+        }
+        let (engine, _) = Engine::open(as_disk(&image), path, engine_options()).expect(what);
+        assert!(trees_of(&engine) == workload.now().trees, "{what}");
+        assert_eq!(seen_on(&image), Some(engine.applied().txn_id.0), "{what}");
+    };
+    let act = |disk: SimDisk| restore(&disk, ControlFlow::Continue(())).is_ok();
+    at_every_moment(&SimDisk::new(2), act, check_image);
+
+    let disk = SimDisk::new(3);
+    let stopped = restore(&disk, ControlFlow::Break(()));
+    assert!(matches!(stopped, Err(RestoreError::Stopped)));
+    for choice in choices(0) {
+        let image = disk.crash(choice);
+        assert!(seen_on(&image).is_some());
+        assert!(!Engine::exists(&image, path).unwrap(), "{choice:?}");
+        check_image(image, "after a stop");
     }
 }
