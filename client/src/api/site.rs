@@ -304,15 +304,10 @@ impl Site {
                 return Ok(Some(step));
             }
         }
-        if let Some(step) = self.gather(&nodes, &leader, !converts_old).await? {
-            // The cluster works on this step by itself, so its repetition shows no fault.
-            if step == last_step {
-                return wait(format!(
-                    "{step}; none has arrived within the time limit, but the moves continue; a \
-                     large database needs a longer limit, and `calamus database list NAME` shows \
-                     whether a copy has a problem"
-                ));
-            }
+        if let Some(step) = self
+            .gather(&nodes, &leader, !converts_old, last_step)
+            .await?
+        {
             return Ok(Some(step));
         }
         if !nodes
@@ -362,6 +357,7 @@ impl Site {
         nodes: &[NodeView],
         leader: &NodeView,
         accepts_loss: bool,
+        last_step: &str,
     ) -> Result<Option<String>, Obstacle> {
         let mut request = GatherRequest::default();
         request.nodes = nodes.iter().map(|node| node.status.name.clone()).collect();
@@ -388,9 +384,19 @@ impl Site {
             names.push("...".to_owned());
         }
         let names = names.join(", ");
-        Ok(Some(format!(
-            "the named databases move, with {count} left: {names}"
-        )))
+        let step = format!("the named databases move, with {count} left: {names}");
+        if step == last_step && !answer.obstacle.is_empty() {
+            return wait(answer.obstacle);
+        }
+        // The cluster works on this step by itself, so its repetition shows no fault.
+        if step == last_step {
+            return wait(format!(
+                "{step}; none has arrived within the time limit, but the moves continue; a \
+                 large database needs a longer limit, and `calamus database list NAME` shows \
+                 whether a copy has a problem"
+            ));
+        }
+        Ok(Some(step))
     }
 
     /// An interrupted switch may have left a stand-by that waits to be added.

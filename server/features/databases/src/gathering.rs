@@ -2,7 +2,8 @@
 //!
 //! A switch only drains the other members, so it consists of ordinary moves. A promotion has
 //! orphaned the entries, and each needs an *heir*: the node of the site with the longest log. It is
-//! chosen once every node of the site has measured its copy, which no longer changes.
+//! chosen once every node of the site has measured its copy, which no longer changes. A copy that
+//! cannot be measured may be the longest, so only the operator may leave its node out.
 //!
 //! If a site is lost during a switch, `default` may keep its quorum while a database does not. No
 //! record of a promotion exists then, so that entry is orphaned here. Its former holders are still
@@ -23,6 +24,8 @@ const ELECTION_MICROS: u64 = 20_000_000;
 pub enum Progress {
     Arrived,
     Waiting,
+    /// It waits for the copy on one node. The text says why, and what to do if that lasts.
+    HeldUp(String),
     WithoutCopy,
     /// It continues once this entry is stored.
     Needs(Box<Entry>),
@@ -105,15 +108,30 @@ impl Gathering<'_> {
         !has_leader && !may_elect
     }
 
+    fn report_of(&self, node: &str, entry: &Entry) -> Option<&CopyReport> {
+        self.reports.get(node)?.get(&entry.id)
+    }
+
+    fn held_up_by(&self, node: &str, entry: &Entry) -> Progress {
+        let why = match self.report_of(node, entry) {
+            Some(report) if !report.problem.is_empty() => report.problem.as_str(),
+            Some(_) => "the node still works on the files, or its disk hangs",
+            None => "the leader has no report of it",
+        };
+        Progress::HeldUp(format!(
+            "{} waits for the copy in databases/{} on {node}, which may be the newest: {why}; to \
+             continue without the writes that only this copy has, run `calamus standby switch \
+             --fewer-voters`, and leave {node} out of --to",
+            entry.name, entry.id
+        ))
+    }
+
     fn find_heir(&mut self, entry: &Entry, takeover: &Takeover) -> Progress {
         let mut candidates = Vec::new();
         for node in self.nodes {
-            let report = self
-                .reports
-                .get(node)
-                .and_then(|reports| reports.get(&entry.id));
+            let report = self.report_of(node, entry);
             let Some(report) = report.filter(|report| report.is_measured) else {
-                return Progress::Waiting;
+                return self.held_up_by(node, entry);
             };
             if let Some(status) = &report.status {
                 let last = status.last_log.unwrap_or_default();
@@ -124,7 +142,7 @@ impl Gathering<'_> {
         if candidates.iter().any(|(node, _)| *node == takeover.heir) {
             // The heir of a dropped database acts only after an undrop.
             if entry.state() == State::Ready {
-                return Progress::Waiting;
+                return self.held_up_by(&takeover.heir, entry);
             }
             return Progress::Arrived;
         }
@@ -191,12 +209,19 @@ mod tests {
         gathering.progress_of(entry)
     }
 
+    fn assert_held_up(progress: &Progress, node: &str) {
+        let Progress::HeldUp(text) = progress else {
+            panic!("{progress:?}");
+        };
+        assert!(text.contains(&format!("leave {node} out")), "{text}");
+    }
+
     #[test]
     fn the_heir_has_the_longest_log_of_all_nodes() {
         let mut orphan = held_by(&["n1"]);
         orphan.orphan();
         let early = [measured(Some((1, 9))), CopyReport::default()];
-        assert_eq!(progress(&orphan, true, early), Progress::Waiting);
+        assert_held_up(&progress(&orphan, true, early), "s2");
         assert_eq!(
             progress(&orphan, true, [None, None].map(measured)),
             Progress::WithoutCopy
@@ -206,7 +231,7 @@ mod tests {
             let Progress::Needs(ordered) = progress(&orphan, true, reports.clone()) else {
                 panic!("no heir for {logs:?}");
             };
-            assert_eq!(progress(&ordered, true, reports), Progress::Waiting);
+            assert_held_up(&progress(&ordered, true, reports), heir);
             assert_eq!(ordered.takeover.unwrap().heir, heir);
         }
     }

@@ -147,6 +147,12 @@ impl SitesService {
                 Progress::Arrived => {}
                 Progress::WithoutCopy => response.without_copy.push(entry.name.clone()),
                 Progress::Waiting => response.waiting.push(entry.name.clone()),
+                Progress::HeldUp(obstacle) => {
+                    response.waiting.push(entry.name.clone());
+                    if response.obstacle.is_empty() {
+                        response.obstacle = obstacle;
+                    }
+                }
                 Progress::Needs(changed) => {
                     response.waiting.push(entry.name.clone());
                     changes.push((entry.clone(), *changed));

@@ -230,3 +230,38 @@ fn after_a_promotion_each_write_of_a_named_database_is_kept_or_reported() {
     });
     check_report(&[&late]);
 }
+
+#[test]
+#[ignore = "long"]
+fn a_promotion_names_a_copy_that_cannot_be_read_and_can_continue_without_it() {
+    let bed = Bed::new();
+    let mut a1 = bed.bootstrap("a1", "");
+    let [mut b1, b2] = ["b1", "b2"].map(|name| bed.replica(name, &a1, "--standby"));
+    wait_for_standbys(&a1, 2);
+    let shop = create(&a1, "shop", "");
+    wait_until_level(&b1, 1);
+    wait_until_level(&b2, 1);
+    a1.process.end(Signal::KILL);
+    b1.process.stop(Signal::TERM);
+    let lock = folder(&bed, "b1", &shop).join("lock");
+    std::fs::remove_file(&lock).unwrap();
+    // A link to itself cannot be opened, even by root.
+    std::os::unix::fs::symlink("lock", &lock).unwrap();
+    let b1 = bed.restart("b1", "");
+
+    let both = addresses(&[&b1, &b2]);
+    let promote = format!("standby promote --yes --timeout 2 --to {both}");
+    wait_for("the promotion names its obstacle", || {
+        let output = attempt(&promote);
+        assert!(!output.status.success(), "{output:?}");
+        let message = stderr(&output);
+        (message.contains("leave b1 out of --to") && message.contains("/lock")).then_some(())
+    });
+    ok(&format!(
+        "standby switch --fewer-voters --to {}",
+        b2.address
+    ));
+    assert!(has(&b2, "shop", "first"));
+    put(&b2, "shop", "afterwards");
+    assert!(lock.is_symlink());
+}
