@@ -230,24 +230,37 @@ async fn a_recovered_folder_replaces_a_majority_only_if_recovered_during_its_dro
     cluster.json("database undrop shop").await;
     assert_eq!(value_of(&cluster, "shop").await, "later");
 
+    until("the refused folder is replaced", LIMIT, async || {
+        folder.with_extension("kept").exists().then_some(())
+    })
+    .await;
+    cluster.converged(&shop).await;
+    cluster.settled("shop").await;
+
+    // The recovery loses this write, but the other nodes keep it.
+    cluster.terminate(0, Signal::TERM).await;
+    put(&cluster.client_of("shop").await, "lost").await;
     cluster.json("database drop shop --yes").await;
+    cluster.restart(0);
     cluster.equal_states().await;
-    let id = mistake["recovered"]["cluster_id"].as_str().unwrap();
+    let id = &shop.cluster_id;
     let again = format!("cluster recover {} --i-accept-loss {id}", dir(&folder));
     assert!(says(&cluster, &again, 1).await.contains("stop the node"));
     cluster.terminate(0, Signal::TERM).await;
     says(&cluster, &again, 0).await;
     cluster.restart(0);
     decided(&folder).await;
-    for node in [1, 2] {
-        let aside = cluster.home().join(format!("aside-{node}"));
-        fs::rename(cluster.folder(node, &shop), aside).unwrap();
-    }
     cluster.json("database undrop shop").await;
-    assert_eq!(value_of(&cluster, "shop").await, "shop");
+    assert_eq!(value_of(&cluster, "shop").await, "later");
     until("shop has three copies", LIMIT, async || {
         (cluster.settled("shop").await.copies.len() == 3).then_some(())
     })
     .await;
+    let mistaken_id = mistake["recovered"]["cluster_id"].as_str().unwrap();
+    for (node, id) in [(0, mistaken_id), (1, id.as_str()), (2, id.as_str())] {
+        let kept = dir(&cluster.folder(node, &shop).with_extension("kept"));
+        let found = report(&cluster, &format!("cluster recover {kept}"), 4).await;
+        assert_eq!(found["cluster_id"], id);
+    }
     cluster.close_with_databases().await;
 }

@@ -16,7 +16,7 @@
 //! | after the order, before the switch | the old copy runs, by 2 |
 //! | after the switch, before the adoption | the next start adopts |
 //! | after the adoption, before the order's removal | nothing changes again, by 1 |
-//! | a refill or a move comes first | it does not displace files of another cluster id |
+//! | a refill or a move comes first | it does not displace files that have an order |
 //! | a folder of a sound database is recovered by mistake | it is refused, by 3 |
 //! | then a drop, a promotion or a restore, before the node starts | it is refused: that is not its occasion |
 //! | any of those, or a loss of nodes, after the refusal | there is no order any more |

@@ -186,9 +186,9 @@ impl Copies {
                 database = entry.name,
                 folder = id,
                 why,
-                "the recovered copy is refused; if the database works, move the folder away; \
-                 otherwise follow \"A lost majority\" in docs/operations/databases.md, and recover \
-                 the folder again"
+                "the recovered copy is refused; if the database works, this node keeps the folder \
+                 beside a new copy; otherwise follow \"A lost majority\" in \
+                 docs/operations/databases.md, and recover the folder again"
             );
         } else if !candidate.order.replaces.contains(own_cluster) {
             info!(

@@ -11,7 +11,7 @@
 //! | `ID/recovered` | an [order](crate::catalog::recovery) to adopt these files, until the next start |
 //! | `ID/role`, `ID/next-role`, `ID/lost-*` | as in `DIR` itself, once the copy has stood by or taken over |
 //! | `ID.lost/` | the files `lost-*` of former copies; no node deletes them |
-//! | `ID.kept/`, `ID.kept-2/`, ... | whole copies that may hold what a promotion has lost; no node deletes them |
+//! | `ID.kept/`, `ID.kept-2/`, ... | whole copies that may hold what a promotion or a recovery has lost; no node deletes them |
 //! | `ID.damaged/`, `ID.damaged-2/`, ... | the files that refills have set aside; no node deletes them |
 //! | `ID.dropped/dropped-N` | as `ID/dropped-N`, if `ID/` has hung or failed at that drop |
 //! | `ID.deleted/` | the rest of an interrupted deletion |

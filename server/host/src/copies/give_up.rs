@@ -7,6 +7,7 @@
 //! | the catalog asks for | the files | decision |
 //! | --- | --- | --- |
 //! | a new copy | have never run | they are deleted |
+//! | a new copy, or a deletion after a move | have another cluster id | they are kept whole once the group works |
 //! | a new copy | lag, and leave no space for a seed | they are deleted once they are redundant |
 //! | a new copy | any other, listed or not | they are set aside once they are redundant |
 //! | a deletion | may be newer than the catalog | they stay |
@@ -14,6 +15,11 @@
 //! | a deletion after a move | any other | they are deleted once they are redundant |
 //! | a deletion after a drop | any other | they are deleted |
 //! | nothing: it lacks the database | have stood by under this catalog | they are deleted |
+//!
+//! A recovery leaves the other survivors with files of the former cluster id. No group can show that
+//! those are redundant, so one rename makes them `ID.kept`, which no node deletes. A crash leaves them
+//! whole under one of the two names. They stay in place while they await their adoption, and while the
+//! listed group has no quorum, because the operator may then recover them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,7 +103,7 @@ impl Copies {
         }
         let checks = async {
             self.check_space(copy).await?;
-            self.check_redundant(copy, entry).await
+            self.make_dispensable(copy, entry).await
         };
         if let Err(problem) = checks.await {
             // The disk may work again, or an operator may mend the files.
@@ -161,7 +167,7 @@ impl Copies {
             return Ok(());
         }
         if has_moved && with_folder(copy, Folder::exists).await? {
-            self.check_redundant(copy, entry).await?;
+            self.make_dispensable(copy, entry).await?;
             let shall_stand_by = self.store.applied().shall_stand_by(&self.this.name);
             if shall_stand_by && self.stand_down(copy, entry).await? {
                 return Ok(());
@@ -222,7 +228,8 @@ impl Copies {
     }
 
     /// Opens the other copies, and fails unless they soon show that they have all writes of this one.
-    async fn check_redundant(
+    /// Files of another cluster id move to `ID.kept` then, so that the caller finds none.
+    async fn make_dispensable(
         self: &Arc<Self>,
         copy: &Arc<LocalCopy>,
         entry: &Entry,
@@ -236,17 +243,30 @@ impl Copies {
             if has_order || is_just_adopted {
                 return Err("it was recovered or restored, and waits for its adoption".into());
             }
-            let path = copy.folder.path.display();
-            let text = format!(
-                "{path} holds another database, or a copy from before or after a recovery; see the \
-                 log, and move that folder away if the database works without it"
-            );
-            return Err(text.into());
+            return self.keep_other_history(copy, entry).await;
         }
         self.check_group_works(copy, entry).await
     }
 
-    /// As [`Self::check_redundant`], but it proves nothing about files of another history.
+    async fn keep_other_history(
+        self: &Arc<Self>,
+        copy: &Arc<LocalCopy>,
+        entry: &Entry,
+    ) -> Result<(), Problem> {
+        let what = "it is a copy from before or after a recovery";
+        if let Err(problem) = self.check_group_works(copy, entry).await {
+            return Err(format!("{what}, and {problem}").into());
+        }
+        let kept = with_folder(copy, Folder::keep_whole).await?;
+        warn!(
+            folder = %kept.display(),
+            "this folder is kept, because {what}; remove it if its data is not needed"
+        );
+        Ok(())
+    }
+
+    /// As [`Self::make_dispensable`], but it leaves files of another history in their place, and
+    /// proves nothing about them.
     pub(super) async fn check_group_works(
         self: &Arc<Self>,
         copy: &Arc<LocalCopy>,

@@ -222,9 +222,6 @@ pub async fn begin_again(first: &'static Member, others: &[&'static Member]) {
     first.state().serves = true;
     for member in others {
         keep_only_copies(member);
-        for copy in &recovered {
-            copy.clear_place(member);
-        }
         member.state().has_joined = false;
         crate::operator::add_node(member);
     }

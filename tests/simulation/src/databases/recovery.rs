@@ -12,7 +12,7 @@ use calamus_host::catalog::{State, on_disk};
 
 use super::operator::announce;
 use super::{PATIENCE, entry_of, fail, insist};
-use crate::cluster::named::{FOLDER, catalog, folder_of};
+use crate::cluster::named::catalog;
 use crate::cluster::{Member, cluster, directory, wait_until};
 use crate::trace;
 
@@ -68,17 +68,6 @@ pub(super) fn recover_copies(member: &Member) -> Vec<Recovered> {
 }
 
 impl Recovered {
-    /// The operator takes the old group's folder off a node that is about to join.
-    pub fn clear_place(&self, member: &Member) {
-        let disk = member.state().disk.clone();
-        let folder = folder_of(&self.id);
-        if disk.exists(&folder).expect("the disk works") {
-            disk.remove_dir_all(&folder).expect("the disk works");
-            disk.sync_dir(&directory().join(FOLDER))
-                .expect("the disk works");
-        }
-    }
-
     /// Fails the run unless the copy is adopted, and takes a write if it is not dropped.
     pub async fn require_service(&self) {
         wait_until("the recovered copy is adopted", PATIENCE, || {
