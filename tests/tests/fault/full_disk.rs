@@ -353,6 +353,7 @@ async fn a_database_is_dropped_without_any_space() {
     client.drop_database("big", None).await.unwrap();
     cluster.kill_all().await;
     for node in 0..cluster.len() {
+        cluster.set_environment(node, &[("CALAMUS_DISK_SPACE_LIMIT", "0")]);
         cluster.restart(node);
     }
     cluster.voters().await;

@@ -263,7 +263,15 @@ const EXPOSED: &str = "this node listens beyond loopback and takes connections w
 
 fn write_pid(disk: &dyn Disk, config: &ServeConfig) -> Result<(), Failure> {
     let line = format!("{}\n", std::process::id());
-    small_file::write(disk, &config.dir, PID_FILE, line.as_bytes()).map_err(|error| {
+    let mut written = small_file::write(disk, &config.dir, PID_FILE, line.as_bytes());
+    // Only a running node can drop a database, and so free space.
+    if let Err(error) = &written
+        && error.wants_space()
+    {
+        warn!(%error, "the disk is full, so this node runs without the file `pid`");
+        written = small_file::remove(disk, &config.dir, PID_FILE);
+    }
+    written.map_err(|error| {
         Failure::new(
             "cannot write the file `pid`",
             error,
