@@ -111,7 +111,11 @@ impl Followed {
     /// still arrive.
     pub(super) fn suspected(&self, has_contact: bool) -> Option<RaftVote> {
         let is_missed = self.is_silent && !has_contact;
-        self.vote.filter(|_| is_missed || self.is_deaf)
+        if is_missed || self.is_deaf {
+            self.vote
+        } else {
+            None
+        }
     }
 
     pub(super) fn watches(&self, vote: &RaftVote) -> bool {
