@@ -118,8 +118,8 @@ impl Failover {
             &core.config.election_timeout,
             &core.vote_saves,
             self.failed_terms.count(),
+            pace.patience,
         );
-        let limits = limits.map(|limits| limits.at_least(pace.patience));
         let is_due = candidacy.may_campaign(&vote, core.peers.this().0, Instant::now(), limits);
         let is_old = self
             .doubts

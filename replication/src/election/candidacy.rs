@@ -13,9 +13,9 @@
 //! A node that has voted for another candidate, or has learned of one, waits for that attempt in
 //! the same way. The candidate needs another sync before it can tell the voters that it leads. A
 //! voter that campaigned in that gap would depose it before its first entry spreads, and two nodes
-//! can do that to each other for ever, if a third with a shorter log grants their pre-votes. This
-//! wait has no minimum, so that fast disks keep their fast failover. It doubles with each term that
-//! fails, because the candidate's disk may be slower than this node's.
+//! can do that to each other for ever, if a third with a shorter log grants their pre-votes. The
+//! minimum of this wait is the campaign's *patience*. From the second failed term on, the wait
+//! doubles with each, because the candidate's disk may be slower than this node's.
 //!
 //! No attempt starts while this node saves a vote. The core is blocked then, so the new attempt
 //! would wait in its queue and abort the current one right after the save. With three nodes and
@@ -52,14 +52,15 @@ impl Limits {
         election: &Range<Duration>,
         saves: &VoteSaves,
         failed_terms: u32,
+        patience: Duration,
     ) -> Option<Self> {
         let for_syncs = saves.longest().saturating_mul(SAVES_PER_ELECTION);
         // One failed term is an ordinary collision.
-        let doublings = 2_u32.saturating_pow(failed_terms);
         let backoff = if failed_terms > 1 {
-            ELECTION_PAUSE.saturating_mul(doublings)
+            let factor = 2_u32.saturating_pow(failed_terms - 1);
+            patience.max(ELECTION_PAUSE * 2).saturating_mul(factor)
         } else {
-            Duration::ZERO
+            patience
         };
         let other = for_syncs.max(backoff).min(election.end);
         let own = election.start.min(CANDIDACY_LIMIT).max(other);
@@ -67,13 +68,6 @@ impl Limits {
             return None;
         }
         Some(Self { own, other })
-    }
-
-    pub(super) fn at_least(self, least: Duration) -> Self {
-        Self {
-            own: self.own.max(least),
-            other: self.other.max(least),
-        }
     }
 }
 
@@ -156,9 +150,14 @@ mod tests {
         let limit = |election: Range<u64>, save| {
             let saves = VoteSaves::default();
             saves.note(millis(save));
-            Limits::new(&(millis(election.start)..millis(election.end)), &saves, 0)
-                .expect("no save is in progress")
-                .own
+            Limits::new(
+                &(millis(election.start)..millis(election.end)),
+                &saves,
+                0,
+                Duration::ZERO,
+            )
+            .expect("no save is in progress")
+            .own
         };
         assert_eq!(limit(500..1000, 1), millis(500));
         assert_eq!(limit(500..1000, 125), millis(500));
@@ -187,7 +186,12 @@ mod tests {
             let mut candidacy = Candidacy::default();
             let start = Instant::now();
             saves.note(millis(save));
-            let limits = Limits::new(&(millis(500)..millis(1000)), &saves, failed_terms);
+            let limits = Limits::new(
+                &(millis(500)..millis(1000)),
+                &saves,
+                failed_terms,
+                Duration::ZERO,
+            );
             (0..)
                 .find(|after| {
                     candidacy.may_campaign(&vote(5, 3), 7, start + millis(*after), limits)
@@ -203,6 +207,17 @@ mod tests {
     }
 
     #[test]
+    fn patience_does_not_postpone_the_backoff() {
+        let election = Duration::from_millis(1500)..Duration::from_millis(3000);
+        let saves = VoteSaves::default();
+        for (failed_terms, millis) in [(0, 500), (1, 500), (2, 1000), (3, 2000), (40, 3000)] {
+            let limits = Limits::new(&election, &saves, failed_terms, CANDIDACY_LIMIT).unwrap();
+            assert_eq!(limits.own.as_millis(), millis);
+            assert_eq!(limits.other.as_millis(), millis);
+        }
+    }
+
+    #[test]
     fn no_attempt_starts_while_a_vote_is_saved() {
         let saves = VoteSaves::default();
         let election = Duration::from_millis(500)..Duration::from_millis(1000);
@@ -210,7 +225,12 @@ mod tests {
         let start = Instant::now();
         let hour = Duration::from_secs(3600);
         let mut may = |vote: &RaftVote, now| {
-            candidacy.may_campaign(vote, 7, now, Limits::new(&election, &saves, 0))
+            candidacy.may_campaign(
+                vote,
+                7,
+                now,
+                Limits::new(&election, &saves, 0, Duration::ZERO),
+            )
         };
         assert!(may(&vote(4, 3), start), "a vote for another node");
         let saving = saves.begin();
