@@ -42,7 +42,7 @@ pub(super) fn give_up(pulses: &Pulses, vote: &RaftVote) {
 }
 
 /// Whether this node and enough others have lost the leader of `vote`.
-pub(super) async fn quorum_lost(core: &Core, pulses: &Pulses, vote: &RaftVote) -> bool {
+async fn quorum_lost(core: &Core, pulses: &Pulses, vote: &RaftVote) -> bool {
     let voters: Vec<u64> = core.membership().voter_ids().collect();
     let id = core.peers.this().0;
     let others: Vec<u64> = voters
@@ -79,7 +79,7 @@ pub(super) async fn quorum_lost(core: &Core, pulses: &Pulses, vote: &RaftVote) -
 }
 
 /// Asks `other` whether it has lost the leader of `vote`.
-pub(super) async fn ask(core: &Core, pulses: &Pulses, other: RaftId, vote: &RaftVote) -> bool {
+async fn ask(core: &Core, pulses: &Pulses, other: RaftId, vote: &RaftVote) -> bool {
     let peers = &core.peers;
     let Ok(mut client) = peers.client(other, Lane::Control) else {
         return false;

@@ -30,25 +30,21 @@ pub(super) struct Pace {
     jitter: Duration,
     /// The least time that any candidate gets to finish.
     patience: Duration,
-    /// Whether the campaign continues after its attempts, with growing pauses.
-    persists: bool,
 }
 
 impl Pace {
     /// For a database with connections of its own.
-    pub(super) const ALONE: Self = Self {
+    const ALONE: Self = Self {
         stagger: Duration::from_millis(15),
         pause: ELECTION_PAUSE,
         jitter: Duration::from_millis(15),
         patience: Duration::ZERO,
-        persists: false,
     };
     /// For one of many databases that lose their leader at once, and delay each other.
-    pub(super) const AMONG_MANY: Self = Self {
+    const AMONG_MANY: Self = Self {
         stagger: Duration::from_millis(50),
         pause: Duration::from_millis(80),
         patience: CANDIDACY_LIMIT,
-        persists: true,
         ..Self::ALONE
     };
     /// For a copy that has opened, while its peers may still be closed.
@@ -57,6 +53,14 @@ impl Pace {
         jitter: Duration::ZERO,
         ..Self::AMONG_MANY
     };
+
+    /// The catalog's database goes first, and its votes queue behind no others.
+    pub(super) fn after_loss(core: &Core) -> Self {
+        if core.peers.route.is_shared() {
+            return Self::AMONG_MANY;
+        }
+        Self::ALONE
+    }
 }
 
 impl Failover {
@@ -66,7 +70,7 @@ impl Failover {
         sleep((pace.stagger + self.pulses.round_trip()) * steps).await;
     }
 
-    /// Campaigns until there is a leader or the attempts are used up. This node has had no leader
+    /// Campaigns until there is a leader, with growing pauses. This node has had no leader
     /// since `lost_at`, when it had `vote`.
     pub(super) async fn campaign(
         &self,
@@ -80,17 +84,16 @@ impl Failover {
         let mut candidacy = Candidacy::default();
         let mut attempts = 0;
         let mut pause = pace.pause;
-        while (pace.persists || attempts < ATTEMPTS) && !self.has_leader(vote, lost_at) {
+        while !self.has_leader(vote, lost_at) {
             if attempts >= ATTEMPTS && lost_at.elapsed() > election_timeout {
                 drop(precedence.take());
             }
-            if self.try_attempt(&mut candidacy, pace).await {
-                attempts += 1;
-            }
+            let has_tried = self.try_attempt(&mut candidacy, pace).await;
             let round_trip = self.pulses.round_trip();
             let jitter = rand::random_range(Duration::ZERO..=pace.jitter + round_trip);
             let _ = timeout(pause + round_trip + jitter, self.precedence.rival_refused()).await;
-            if pace.persists {
+            if has_tried {
+                attempts += 1;
                 pause = (pause + pause / 4).min(election_timeout);
             }
         }
@@ -98,7 +101,7 @@ impl Failover {
 
     /// Whether another leader is elected, or that of `vote` has returned since `lost_at`.
     fn has_leader(&self, vote: &RaftVote, lost_at: Instant) -> bool {
-        if self.is_doubted(&self.core.vote()) {
+        if self.doubts.doubts(&self.core.vote()) {
             return false;
         }
         match vote_state(&self.core, vote) {
@@ -121,15 +124,12 @@ impl Failover {
             pace.patience,
         );
         let is_due = candidacy.may_campaign(&vote, core.peers.this().0, Instant::now(), limits);
-        let is_old = self
-            .doubts
-            .as_ref()
-            .is_some_and(|doubts| doubts.is_from_before_opening(&vote));
+        let is_old = self.doubts.is_from_before_opening(&vote);
         if !is_due && !is_old {
             return false;
         }
         // The lease for a stored vote has been kept until now.
-        if vote.committed && self.is_doubted(&vote) {
+        if vote.committed && self.doubts.doubts(&vote) {
             self.lease.release(vote).await;
         }
         if !core.was_removed() {

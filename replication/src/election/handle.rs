@@ -35,8 +35,10 @@ pub(crate) struct Election {
 }
 
 impl Election {
-    /// The channel that tells the core which leader not to report. A copy in a group begins by
-    /// doubting the leader of its stored vote. Call this before the core starts.
+    /// The channel that tells the core which leader is doubted. Call this before the core starts.
+    ///
+    /// The copies of a database close together, so one that opens doubts the leader of its stored
+    /// vote. Nodes restart one at a time, so the catalog's database keeps its lease.
     pub(crate) fn first_doubt(
         engine: &Engine,
         config: &NodeConfig,
@@ -57,14 +59,6 @@ impl Election {
         let leader_contact = LeaderContact::default();
         let pulses = Arc::new(Pulses::new(node_pulses));
         let failed_terms = Arc::default();
-        let new_doubts = || {
-            Doubts::new(
-                core.clone(),
-                leader_contact.clone(),
-                Arc::clone(&pulses),
-                doubted,
-            )
-        };
         let failover = Arc::new(Failover {
             core: core.clone(),
             lease: Arc::clone(&lease),
@@ -72,7 +66,8 @@ impl Election {
             pulses: Arc::clone(&pulses),
             failed_terms: Arc::clone(&failed_terms),
             precedence: Precedence::default(),
-            doubts: core.is_in_group().then(new_doubts),
+            doubts: Doubts::new(core.clone(), doubted),
+            finding: tokio::sync::Mutex::default(),
             seeking: tokio::sync::Mutex::default(),
         });
         Self {
@@ -113,7 +108,7 @@ impl Election {
         tasks.push(pulse::send_while_leading(core(), node_pulses()).boxed());
         tasks.push(pulse::watch_leader(core(), pulses, self.leader_contact.clone()).boxed());
         // The pulses arrive at the database that never closes.
-        if !self.core.is_in_group() {
+        if !self.core.may_close() {
             tasks.push(pulse::watch_nodes(core(), node_pulses()).boxed());
         }
         tasks
@@ -129,30 +124,31 @@ impl Election {
     /// # Errors
     /// If that leader is deaf, and a quorum has given it up.
     pub(crate) fn hear_leader(&self, vote: &RaftVote) -> Result<(), Status> {
-        if self.pulses.refuses(vote) {
-            return Err(Status::unavailable(
-                "the sender hears no quorum, so the voters elect another leader",
-            ));
+        if self.doubts().doubts(vote) {
+            if self.pulses.refuses(vote) {
+                return Err(Status::unavailable(
+                    "the sender hears no quorum, so the voters elect another leader",
+                ));
+            }
+            self.doubts().end(vote);
         }
         self.leader_contact.touch();
-        if let Some(doubts) = &self.failover.doubts {
-            doubts.hear(vote);
-        }
         Ok(())
     }
 
     /// Tells `asker` whether this node has lost the leader of `vote` too.
     pub(crate) async fn answer_lost(&self, asker: RaftId, vote: &RaftVote) -> bool {
-        self.failover.also_lost(asker, vote).await
+        self.failover.answer_lost(asker, vote).await
     }
 
     /// Drops the lease before a pre-vote for `candidacy`, if it protects no leader. A leader that
     /// asks for a later term has restarted, was deposed, or has failed to hand over.
     pub(crate) async fn before_pre_vote(&self, candidacy: &RaftVote) {
+        self.failover.wait_for_finding().await;
         let vote = self.core.metrics().vote;
         let has_resigned = candidacy.leader_id.voted_for == vote.leader_id.voted_for
             && candidacy.leader_id.term > vote.leader_id.term;
-        if vote.committed && (has_resigned || self.failover.is_doubted(&vote)) {
+        if vote.committed && (has_resigned || self.doubts().doubts(&vote)) {
             self.lease.release(vote).await;
         }
     }
@@ -165,6 +161,10 @@ impl Election {
             return true;
         }
         has_same_log && self.precedence().refuses(self.core.peers.this().0, rival)
+    }
+
+    pub(crate) fn doubts(&self) -> &Doubts {
+        &self.failover.doubts
     }
 
     pub(crate) fn precedence(&self) -> &Precedence {

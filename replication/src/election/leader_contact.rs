@@ -12,7 +12,6 @@ use tokio::time::Instant;
 pub struct LeaderContact {
     closed: Arc<Notify>,
     last_seen: Arc<Mutex<Instant>>,
-    accepted_heartbeat: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Default for LeaderContact {
@@ -20,7 +19,6 @@ impl Default for LeaderContact {
         Self {
             closed: Arc::default(),
             last_seen: Arc::new(Mutex::new(Instant::now())),
-            accepted_heartbeat: Arc::default(),
         }
     }
 }
@@ -44,16 +42,6 @@ impl LeaderContact {
     /// Records a message from a leader.
     pub(crate) fn touch(&self) {
         *self.last_seen.lock() = Instant::now();
-    }
-
-    /// Records that the core has accepted the vote of a heartbeat that arrived at `arrived`.
-    pub(crate) fn accept_heartbeat(&self, arrived: Instant) {
-        *self.accepted_heartbeat.lock() = Some(arrived);
-    }
-
-    /// The age of that heartbeat. Unlike [`Self::silent_for`], it ignores deposed leaders.
-    pub(crate) fn accepted_heartbeat_age(&self) -> Option<Duration> {
-        self.accepted_heartbeat.lock().map(|at| at.elapsed())
     }
 
     /// The time since the last message from a leader.

@@ -16,12 +16,10 @@
 //! | the leader | who notices, and how | what follows | files |
 //! | --- | --- | --- | --- |
 //! | is frozen or cut off | a follower gets no pulse from its node for 225 ms or more | it asks the other voters; if a quorum agrees, they drop their leases and campaign | `pulse`, `agreement`, `failover` |
-//! | was killed | a follower's stream ends, and connections are refused | the same | `failover` |
-//! | sends, but receives nothing | its pulses say that no quorum answers | the same, and the followers refuse its messages | `pulse`, `failover` |
-//! | is missed by only a minority | the other voters do not agree | it stays | `agreement` |
-//! | returns before it is replaced | its followers hear it again | their campaigns end, and they refuse pre-votes | `failover` |
-//! | was deposed by a candidate that cannot win, or has restarted | a follower hears nothing, and asks it | the follower drops its lease | `failover` |
-//! | of a named database is lost or closed | a follower's stream ends, or two heartbeats are missing; it asks the leader | unless that still leads, the follower drops its lease and campaigns | `doubts` |
+//! | sends, but receives nothing | its pulses say that no quorum answers | the same, and the followers refuse its messages | `pulse`, `handle` |
+//! | was killed, was deposed by a candidate that cannot win, has restarted, or has closed | a follower's stream ends, or two heartbeats are missing; it asks the leader | unless that still leads, the follower drops its lease and campaigns | `fate`, `failover` |
+//! | is missed by only a minority | the other voters do not agree, and refuse pre-votes | it stays | `agreement`, `doubts` |
+//! | returns before it is replaced | its followers hear it again | their campaigns end, and they refuse pre-votes | `doubts` |
 //! | is known only from a stored vote | a node that starts or opens | the lease holds until a row above or the next one applies; a named database campaigns at once, unless that node still leads | `startup`, `doubts` |
 //! | campaigns again, as after a lost transfer | a follower gets its pre-vote | the follower drops its lease | `handle` |
 //! | has no quorum, and is not replaced | the leader, after 2 E | it falls silent, so that the leases end | `leadership` |
@@ -55,6 +53,7 @@ mod candidacy;
 mod doubts;
 mod failed_terms;
 mod failover;
+mod fate;
 mod handle;
 pub(crate) mod leader_contact;
 mod leadership;

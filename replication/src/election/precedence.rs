@@ -8,20 +8,16 @@
 //! log. That rival would vote for this node, so this node tries again at once.
 //!
 //! A refused pre-vote is the same as a lost one, so this is safe. A node that cannot win delays a
-//! rival only during its campaign, which has few attempts and is followed by a pause.
+//! rival only during the first attempts of its campaign.
 
-use parking_lot::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use tokio::sync::Notify;
-
-use crate::types::RaftVote;
 
 /// Whether this node campaigns without waiting for its timer.
 #[derive(Default)]
 pub(crate) struct Precedence {
-    /// The vote that this node had when its campaign began.
-    against: Mutex<Option<RaftVote>>,
-    /// The same for the last campaign that has ended.
-    ended_against: Mutex<Option<RaftVote>>,
+    is_campaigning: AtomicBool,
     rival_refused: Notify,
 }
 
@@ -30,30 +26,20 @@ pub(crate) struct Campaigning<'a>(&'a Precedence);
 
 impl Drop for Campaigning<'_> {
     fn drop(&mut self) {
-        let mut against = self.0.against.lock();
-        *self.0.ended_against.lock() = against.take();
+        self.0.is_campaigning.store(false, Ordering::Release);
     }
 }
 
 impl Precedence {
-    /// Records a campaign to replace `vote`.
-    pub(crate) fn begin(&self, vote: RaftVote) -> Campaigning<'_> {
-        *self.against.lock() = Some(vote);
+    /// Records a campaign.
+    pub(crate) fn begin(&self) -> Campaigning<'_> {
+        self.is_campaigning.store(true, Ordering::Release);
         Campaigning(self)
-    }
-
-    pub(crate) fn campaigns_against(&self, vote: &RaftVote) -> bool {
-        *self.against.lock() == Some(*vote)
-    }
-
-    /// Whether this node has campaigned against `vote`, and has stopped.
-    pub(crate) fn has_withdrawn_from(&self, vote: &RaftVote) -> bool {
-        !self.campaigns_against(vote) && *self.ended_against.lock() == Some(*vote)
     }
 
     /// Whether node `this` refuses the pre-vote of `rival`, whose log is as long as its own.
     pub(crate) fn refuses(&self, this: u64, rival: u64) -> bool {
-        let refuses = this < rival && self.against.lock().is_some();
+        let refuses = this < rival && self.is_campaigning.load(Ordering::Acquire);
         if refuses {
             self.rival_refused.notify_one();
         }

@@ -61,7 +61,7 @@ pub struct CoreState {
     pub(crate) recheck_leadership: Arc<Notify>,
     /// The confirmed leadership, published by `election::leadership`.
     pub(super) leadership: watch::Receiver<Leadership>,
-    /// The vote of a leader that is not to be reported, published by `election::doubts`.
+    /// The vote of a doubted leader, published by `election::doubts`.
     pub(super) doubted: watch::Receiver<Option<RaftVote>>,
     pub(crate) config: NodeConfig,
     /// The common origin of [`Core::ticks`].
@@ -153,8 +153,9 @@ impl Core {
         })))
     }
 
-    /// Whether this is a copy of a named database; see [`crate::groups`].
-    pub(crate) fn is_in_group(&self) -> bool {
+    /// Whether this copy opens and closes while its node runs. Only the catalog's database does not;
+    /// see [`crate::groups`].
+    pub(crate) fn may_close(&self) -> bool {
         self.config.reach.group.is_some()
     }
 

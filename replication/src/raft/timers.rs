@@ -15,9 +15,10 @@ impl Core {
         ticks
     }
 
-    /// The period for a background task. In a group, none wakes up more often than the heartbeats.
+    /// The period for a background task. In a group, none wakes up more often than the heartbeats,
+    /// because a node may have hundreds.
     pub(crate) fn coarse(&self, period: Duration) -> Duration {
-        if self.is_in_group() {
+        if self.peers.route.is_shared() {
             return period.max(self.config.heartbeat_interval);
         }
         period

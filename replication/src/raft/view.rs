@@ -48,7 +48,9 @@ impl Core {
         if own && server.state == ServerState::Leader {
             return RaftRole::Elected { term };
         }
-        if *self.doubted.borrow() == Some(server.vote) {
+        // The calls of a copy that opens must wait for a leader that is open too. The catalog's
+        // database still names a doubted leader, because a client may reach what this node cannot.
+        if self.may_close() && *self.doubted.borrow() == Some(server.vote) {
             return RaftRole::Following { term, leader: None };
         }
         RaftRole::Following {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, RaftId};
 use calamus_harness::ports::free_address;
-use calamus_harness::proxy::{AtHeal, Fault, ProxyMesh};
+use calamus_harness::proxy::{AtHeal, Connections, Fault, ProxyMesh};
 use calamus_kernel::simulated;
 use calamus_proto::raft::v1 as wire;
 use calamus_proto::raft::v1::raft_client::RaftClient;
@@ -79,6 +79,13 @@ impl Proxied {
         }
     }
 
+    /// Breaks the connections that node `from` has opened to node `to`, and refuses new ones.
+    fn refuse(&self, from: usize, to: usize) {
+        let fault = Fault::cut(Connections::Refuse);
+        let refused = self.mesh.proxy(NAMES[from], NAMES[to]).set(fault);
+        self.runtime.block_on(refused).expect("the proxy runs");
+    }
+
     /// Waits until both followers have a pulse that reports a round trip above `least`. Returns the
     /// leader.
     fn wait_for_pulses(&self, least: Duration) -> usize {
@@ -140,6 +147,42 @@ fn a_deaf_leader_is_replaced_over_long_links() {
     proxied.close_after_failover(leader);
 }
 
+/// The leader tells its followers that it leads, but none of its own calls arrives.
+#[simulated]
+fn a_leader_that_answers_but_cannot_call_is_replaced() {
+    let proxied = Proxied::start();
+    let leader = proxied.wait_for_pulses(Duration::ZERO);
+    for step in [1, 2] {
+        proxied.refuse(leader, (leader + step) % 3);
+    }
+    proxied.close_after_failover(leader);
+}
+
+#[simulated]
+fn followers_that_lose_the_leader_in_turn_change_no_term() {
+    let proxied = Proxied::start();
+    let leader = proxied.wait_for_pulses(Duration::ZERO);
+    let nodes = &proxied.cluster.nodes;
+    let vote = nodes[leader].node().core().vote();
+    for follower in [1, 2].map(|step| (leader + step) % 3) {
+        let member = nodes[follower].node().parts();
+        let doubts = || member.election.doubts().doubts(&vote);
+        proxied.refuse(follower, leader);
+        proxied.refuse(leader, follower);
+        retry("it doubts the leader", || doubts().then_some(()));
+        // Simulated time for its campaign.
+        std::thread::sleep(Duration::from_secs(2));
+        assert!(member.core.leader().is_some(), "clients get no hint");
+        let healed = proxied.runtime.block_on(proxied.mesh.heal());
+        healed.expect("the proxies listen");
+        assert_eq!(member.core.vote(), vote);
+        retry("it follows again", || {
+            (!doubts() && member.election.pulses.trusts(&vote)).then_some(())
+        });
+    }
+    proxied.cluster.close();
+}
+
 #[simulated]
 fn a_leader_that_returns_in_time_is_protected_again() {
     let proxied = Proxied::start();
@@ -168,10 +211,9 @@ fn a_leader_that_returns_in_time_is_protected_again() {
         })
     };
 
-    let campaigning = voter.node().parts().election.precedence().begin(vote);
     assert!(voter.on(voter.node().parts().election.lease.release(vote)));
     assert!(grants_pre_vote());
-    drop(campaigning);
+    voter.node().parts().election.doubts().begin(vote);
     retry("the voter protects its leader", || {
         (!grants_pre_vote()).then_some(())
     });

@@ -101,8 +101,7 @@ fn a_campaigning_node_refuses_the_pre_vote_only_of_an_equal_rival_with_a_higher_
             response.into_inner().granted
         })
     };
-    let lost = types::RaftVote::new_committed(1, 77);
-    let campaigning = node.node().parts().election.precedence().begin(lost);
+    let campaigning = node.node().parts().election.precedence().begin();
     assert!(!grants(VOTER + 1, None));
     assert!(grants(VOTER - 1, None));
     assert!(grants(VOTER + 1, Some(wire::LogId { term: 1, index: 1 })));

@@ -237,7 +237,7 @@ impl Looks {
     /// Waits for the next look. A group looks often while a change is due, because the creation of
     /// a database waits for it, and otherwise not at all.
     async fn next(&mut self, core: &Core) {
-        if !core.is_in_group() {
+        if !core.may_close() {
             self.tick.tick().await;
             return;
         }

@@ -148,8 +148,8 @@ pub(crate) fn watch(core: Core) -> impl Future<Output = ()> + Send {
             let has_left = was_member && !is_member;
             if has_left || as_of.is_some_and(|as_of| core.believes_removal(as_of)) {
                 let is_news = core.leave();
-                // In a group, this is an ordinary move.
-                if is_news && !core.is_in_group() {
+                // Only a removal from the catalog's database ends the node. Any other is a move.
+                if is_news && !core.may_close() {
                     tracing::error!("{}", text(core.peers.this()));
                 }
             }

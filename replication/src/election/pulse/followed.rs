@@ -16,7 +16,8 @@ pub(super) struct Voters {
     pub sets: Vec<BTreeSet<u64>>,
     /// The names of all members.
     pub names: BTreeMap<u64, String>,
-    /// Whether this is the default database, whose vote the pulses carry.
+    /// Whether this is the default database, the only one for which an older release sends and
+    /// takes pulses.
     pub is_default: bool,
 }
 
@@ -28,7 +29,7 @@ impl Voters {
             this: core.peers.this().0,
             sets: membership.membership().get_joint_config().clone(),
             names: nodes.map(|(id, node)| (*id, node.name.clone())).collect(),
-            is_default: !core.is_in_group(),
+            is_default: !core.may_close(),
         }
     }
 
@@ -96,7 +97,7 @@ impl Followed {
             };
             return;
         };
-        let speaks_for_leader = if voters.is_default {
+        let speaks_for_leader = if verdict.is_older {
             verdict.default_vote == Some(vote)
         } else {
             !verdict.is_silent

@@ -91,16 +91,17 @@ fn the_pulses_of_an_older_release_count_only_for_the_default_database() {
     }
 }
 
+/// The question to the leader finds one that has resigned.
 #[test]
-fn pulses_for_other_databases_do_not_hide_the_end_of_the_default_leader() {
+fn the_pulses_of_a_node_count_alike_for_all_its_databases() {
     let resigned = Verdict {
         default_vote: None,
         ..missing(&[])
     };
-    let verdicts = [missing(&[]), resigned];
-    assert!(suspects(&default_database(), &verdicts));
-    assert!(!suspects(&default_database(), &verdicts[1..]));
-    assert!(!suspects(&named(&[[1, 2, 3]]), &verdicts));
+    for voters in [default_database(), named(&[[1, 2, 3]])] {
+        assert!(!suspects(&voters, &[missing(&[]), resigned.clone()]));
+        assert!(suspects(&voters, &[resigned.clone(), silent()]));
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@
 //! A pulse says that a *node* runs, and which nodes it hears; see `transport::pulse`. Each database
 //! draws its own conclusion, for its own leader and voters. A voter *suspects* its leader if nothing
 //! arrives from it for the *limit*, or if its pulses say that it has heard no quorum for that long.
-//! `election::failover` then asks the other voters, and starts an election if a quorum suspects the
+//! `election::fate` then asks the other voters, and starts an election if a quorum suspects the
 //! same leader.
 //!
 //! | file | role |
@@ -109,6 +109,7 @@ impl Pulses {
     }
 
     /// Whether pulses arrive from the leader of `vote`, and this node does not suspect it.
+    #[cfg(test)]
     pub(crate) fn trusts(&self, vote: &RaftVote) -> bool {
         let is_watched = self.followed.lock().watches(vote);
         is_watched && !self.suspects(vote)

@@ -41,7 +41,8 @@ impl Requests {
     fn new(service: Arc<MemberService>, call: Request<Streaming<wire::AppendRequest>>) -> Self {
         let limit_bytes = service.core.config.unacknowledged_bytes;
         let sender = call.extensions().get().cloned();
-        let messages = if service.core.is_in_group() {
+        // Reading ahead costs each append a change of task, and only a shared connection needs it.
+        let messages = if service.core.peers.route.is_shared() {
             streams::read_ahead(call.into_inner(), limit_bytes)
         } else {
             call.into_inner().boxed()
@@ -131,7 +132,9 @@ impl MemberService {
         // The refusal, if any, follows the answers to all valid requests.
         let refused = stream::poll_fn(move |_| Poll::Ready(refusal.lock().take().map(Err)));
         let answers = accepted.chain(refused);
-        if self.core.is_in_group() {
+        // The stream would keep a closed copy's engine. That of the catalog ends with the port, so
+        // its answers are spared this check.
+        if self.core.may_close() {
             let core = self.core.clone();
             let stopped = async move { core.stopped().await };
             return Ok(Response::new(answers.take_until(stopped).boxed()));
@@ -265,7 +268,6 @@ impl MemberService {
             .map_err(fatal)?;
         if !matches!(result, Err(AppendError::HigherVote(_))) {
             self.wait_while_sync_hangs().await?;
-            self.election.leader_contact.accept_heartbeat(now);
             let applied = *self.core.applied.borrow();
             self.freshness
                 .record(committed.as_ref().map(types::to_log_id), applied, now);

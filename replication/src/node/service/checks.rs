@@ -34,10 +34,10 @@ impl MemberService {
             .map_err(|refusal| removal::of_former_peer(peers, envelope).unwrap_or(refusal))
     }
 
-    /// In a group, a copy counts as closed as soon as its consensus has stopped. A starting node is
-    /// open once its directory is checked.
+    /// A copy counts as closed as soon as its consensus has stopped, because its port stays open. The
+    /// catalog's database stops with the port. A starting node is open once its directory is checked.
     pub(super) fn check_is_open(&self) -> Result<(), Status> {
-        if self.core.is_in_group() && self.core.stop_cause().is_some() {
+        if self.core.may_close() && self.core.stop_cause().is_some() {
             return Err(closed::status());
         }
         self.core.peers.clearance.check()

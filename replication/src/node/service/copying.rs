@@ -40,7 +40,7 @@ impl MemberService {
         let pace = Arc::clone(&self.seed_pace);
         let chunks =
             seeding::source::stream(self.engine.clone(), &self.core, pace, message).await?;
-        if self.core.is_in_group() {
+        if self.core.may_close() {
             let core = self.core.clone();
             let stopped = async move { core.stopped().await };
             let chunks = streams::until_stopped(stopped, chunks);

@@ -52,7 +52,7 @@ pub(crate) struct Times {
     /// The time between two pulses.
     pub interval: Duration,
     /// A longer gap is an outage, and says nothing about ordinary delays.
-    longest_gap: Duration,
+    pub longest_gap: Duration,
     answer_limit: Duration,
 }
 
