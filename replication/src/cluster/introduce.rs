@@ -73,6 +73,7 @@ pub(crate) async fn introduce(
         .map_err(NodeError::Stopped)?;
     let membership = stored.membership().clone();
     peers.learn(&membership);
+    // The catalog's database finds the nodes for all others.
     if let Some(group) = &peers.route.group {
         discovery::adopt_moves(peers, group);
     } else if peers.address_book.has_configured() {

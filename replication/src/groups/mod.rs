@@ -3,6 +3,10 @@
 //! A node belongs to a group if its [`Reach`](crate::options::Reach) says so. The default
 //! database is in no group: it keeps its own connections and timeouts. The pulses serve all.
 //!
+//! It holds the catalog, which every other database needs. So it never closes (`Core::may_close`),
+//! and it waits behind no other on a connection (`Route::is_shared`). Code tells it from a group only
+//! for these two reasons, for the node's own affairs, and for the peers of an older release.
+//!
 //! | file | role |
 //! | --- | --- |
 //! | `mod` | the registry, and what a group keeps while its copy is closed |

@@ -399,6 +399,7 @@ impl Peer {
             let responses = opening.await?;
             (start_pump(), responses)
         } else {
+            // This saves a round trip, and unread frames delay no other database.
             (start_pump(), opening.await?)
         };
         let target = self.target;

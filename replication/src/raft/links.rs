@@ -28,8 +28,6 @@ use super::peers::Peers;
 
 /// The pause between two rounds of pings.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// The same in a group, of which a node may have hundreds.
-const GROUP_PING_INTERVAL: Duration = Duration::from_secs(10);
 /// A ping without an answer has failed after this time.
 const PING_LIMIT: Duration = Duration::from_secs(3);
 
@@ -88,16 +86,10 @@ struct Line {
 
 /// Pings the other members for ever.
 pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
-    let mut interval = PING_INTERVAL;
-    if peers.route.is_shared() {
-        // The other copies are still opening.
-        tokio::time::sleep(PING_INTERVAL).await;
-        interval = GROUP_PING_INTERVAL;
-    }
     let mut lines = BTreeMap::new();
     loop {
         lines = ping_round(peers, lines).await;
-        tokio::time::sleep(interval).await;
+        tokio::time::sleep(PING_INTERVAL).await;
     }
 }
 

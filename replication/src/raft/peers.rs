@@ -300,9 +300,8 @@ pub fn client_at(address: &str, connect_limit: Duration) -> Result<RaftClient<Ch
 
 impl Probe for Peers {
     async fn accepts_leader(&self, id: RaftId, vote: RaftVote) -> Option<bool> {
-        let is_in_group = self.route.is_shared();
-        // A closed copy leads nothing. Saying so ends the task that repeats the probe.
-        if is_in_group && self.stop.cause().is_some() {
+        // A stopped consensus leads nothing. Saying so ends the task that repeats the probe.
+        if self.stop.cause().is_some() {
             return Some(false);
         }
         if self.silence.is_active() {
@@ -311,7 +310,7 @@ impl Probe for Peers {
         let questions = self.questions(id).ok()?;
         let probe = questions.probe(self.envelope(id), types::vote_to_wire(&vote));
         let answer = probe.await;
-        if is_in_group && answer.as_ref().is_err_and(never_sent) {
+        if self.route.is_shared() && answer.as_ref().is_err_and(never_sent) {
             tokio::time::sleep(GROUP_RECONNECT_PAUSE).await;
         }
         let answer = answer.ok()?;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use calamus_disk::ids::RaftId;
 use calamus_proto::v1::{AddRequest, PromoteRequest, ReplaceRequest};
-use tokio::time::Interval;
 
 use super::leaving::{answers, dead_voters_to_remove, removal_of};
 use super::{
@@ -20,9 +19,9 @@ use crate::raft::core::Core;
 use crate::raft::view::ServerWatch;
 use crate::types::{Aim, Membership, NodeInfo};
 
-/// How often the leader checks for learners to promote.
+/// The longest pause between two looks at a learner that is to vote.
 pub(crate) const PROMOTION_TICK: Duration = Duration::from_millis(100);
-/// In a group, the pause after a change of the membership. It grows to [`PROMOTION_TICK`].
+/// The pause after a change of the membership. It grows to [`PROMOTION_TICK`].
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
 
 /// Sets a member's aim to voter. The promotion follows once it has caught up.
@@ -228,19 +227,14 @@ async fn add_replacement(
 
 /// When to look for learners to promote.
 struct Looks {
-    tick: Interval,
     seen: ServerWatch,
     pause: Duration,
 }
 
 impl Looks {
-    /// Waits for the next look. A group looks often while a change is due, because the creation of
-    /// a database waits for it, and otherwise not at all.
+    /// Waits for the next look. A leader looks often while a change is due, because the creation
+    /// of a database waits for it, and otherwise not at all.
     async fn next(&mut self, core: &Core) {
-        if !core.may_close() {
-            self.tick.tick().await;
-            return;
-        }
         let is_due = core.is_elected() && is_unfinished(core.membership().membership());
         self.pause = tokio::select! {
             biased;
@@ -262,7 +256,6 @@ fn is_unfinished(membership: &Membership) -> bool {
 /// stops.
 pub(crate) async fn promote_learners(core: Core, lock: ChangeLock) {
     let mut looks = Looks {
-        tick: core.ticks(PROMOTION_TICK),
         seen: core.watch(),
         pause: FIRST_PAUSE,
     };

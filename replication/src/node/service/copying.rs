@@ -40,13 +40,9 @@ impl MemberService {
         let pace = Arc::clone(&self.seed_pace);
         let chunks =
             seeding::source::stream(self.engine.clone(), &self.core, pace, message).await?;
-        if self.core.may_close() {
-            let core = self.core.clone();
-            let stopped = async move { core.stopped().await };
-            let chunks = streams::until_stopped(stopped, chunks);
-            return Ok(Response::new(chunks));
-        }
-        Ok(Response::new(chunks))
+        let core = self.core.clone();
+        let stopped = async move { core.stopped().await };
+        Ok(Response::new(streams::until_stopped(stopped, chunks)))
     }
 
     pub(super) async fn fetch_page(

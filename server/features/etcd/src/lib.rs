@@ -172,6 +172,7 @@ impl Feature for EtcdFeature {
             tokens: tokens.clone(),
             etcd: etcd.clone(),
             access: access.clone(),
+            // These flags speak of the ports of the catalog's database.
             web: if is_named {
                 WebRules::default()
             } else {
@@ -187,15 +188,17 @@ impl Feature for EtcdFeature {
         running.run(async move { tokens.keep_stored().await });
         takeover::start(database, &etcd, running)?;
         running.run(keep_current(etcd.clone()));
-        if config.initial_cluster.is_some() && !is_named {
-            running.run(ready::announce(database.clone(), etcd.clone()));
-        }
+        // The catalog decides a named database's URLs and members. Only its own database stands
+        // for the process and the cluster.
         if is_named {
             running.run(routes::keep_published(database.clone(), etcd));
-        } else {
-            running.run(ping_members(node.clone()));
-            member_rules::start(database, running);
+            return Ok(());
         }
+        if config.initial_cluster.is_some() {
+            running.run(ready::announce(database.clone(), etcd));
+        }
+        running.run(ping_members(node.clone()));
+        member_rules::start(database, running);
         Ok(())
     }
 }

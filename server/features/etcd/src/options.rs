@@ -23,13 +23,15 @@ pub fn options_of(database: &Database, flags: &EtcdConfig) -> Options {
     }
     options.progress_interval = Duration::from_millis(flags.etcd_progress_ms.into());
     options.election_timeout = database.config.election_timeout().start;
-    if database.config.named.is_some() {
+    // Replication lengthens the timers of such a database.
+    if database.may_close() {
         options.election_timeout *= calamus_replication::options::GROUP_TIME_FACTOR;
     }
     options.scheme = own_scheme.name(database.config.ports.peers_use_unix_sockets);
     options.scratch.clone_from(&database.config.dir);
     let config = &database.config;
-    options.is_named = config.named.is_some() || config.replica.replica_database.is_some();
+    // The flags configure the catalog's database. The catalog has the others' routes and quotas.
+    options.is_named = !database.holds_catalog() || config.replica.replica_database.is_some();
     if !options.is_named {
         options.quota_bytes = flags.etcd_quota_bytes;
     }
