@@ -100,6 +100,13 @@ async fn all_databases_are_checked_and_salvaged_and_the_result_serves() {
     invert_meta(&home);
     invert_meta(&cluster.folder(0, &shop));
 
+    let folder = cluster.folder(0, &shop);
+    let aside = folder.with_extension("damaged");
+    fs::rename(&folder, &aside).unwrap();
+    let text = says(&cluster, &check_all, 1).await;
+    assert!(text.ends_with("\nnot checked: shop\nNOT clean\n"), "{text}");
+    fs::rename(&aside, &folder).unwrap();
+
     let old = home.with_extension("old");
     fs::rename(&home, &old).unwrap();
     let salvage = |to: &Path| format!("salvage {} {} --all-databases", old.display(), to.display());

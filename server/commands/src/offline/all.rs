@@ -4,7 +4,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use calamus_disk::{Disk, RealDisk};
+use calamus_engine::backup::examine;
 use calamus_host::catalog::on_disk::{self, StoredCopy};
+use calamus_host::catalog::{Catalog, EntryRules, Holder, State};
 use calamus_host::failure::{Exit, Failure};
 use calamus_proto::DEFAULT_DATABASE;
 use serde_json::{Value, json};
@@ -73,6 +75,36 @@ fn copies_in(dir: &Path) -> Vec<StoredCopy> {
     }
 }
 
+/// The copies that the catalog expects in `dir`, and that are not among those `found`. It locks `dir`.
+fn missing_copies(
+    disk: &Arc<dyn Disk>,
+    dir: &Path,
+    catalog: &Catalog,
+    found: &[StoredCopy],
+) -> Vec<StoredCopy> {
+    let mut absent: Vec<_> = catalog.entries().collect();
+    absent.retain(|entry| entry.state() == State::Ready);
+    absent.retain(|entry| found.iter().all(|copy| copy.id != entry.id));
+    if absent.is_empty() {
+        return Vec::new();
+    }
+    let name = match examine(disk, dir) {
+        Ok(node) => node.identity.name,
+        Err(error) => {
+            warn(&format!(
+                "cannot tell whether a named database is missing: {error}"
+            ));
+            return Vec::new();
+        }
+    };
+    let is_here = |holder: &Holder| holder.node == name && holder.raft_id != 0;
+    absent.retain(|entry| entry.wanted().any(is_here));
+    absent
+        .iter()
+        .map(|entry| StoredCopy::at(dir, &entry.id, catalog))
+        .collect()
+}
+
 impl Outcome {
     /// Prints the report of the database in `dir`, and names the others there.
     pub fn print_alone(
@@ -104,6 +136,17 @@ struct Part {
     directory: String,
     json: Value,
     result: Result<Outcome, Failure>,
+}
+
+impl Part {
+    fn of(copy: &StoredCopy, result: Result<Outcome, Failure>) -> Part {
+        Part {
+            label: copy.label(),
+            directory: copy.path.display().to_string(),
+            json: copy_json(copy),
+            result,
+        }
+    }
 }
 
 /// The results of a command for all databases of a directory, `default` first.
@@ -146,12 +189,19 @@ impl Survey {
                 Ok(_) => work(&copy.path, Some(&copy.id)),
                 Err(failure) => Err(failure.clone()),
             };
-            parts.push(Part {
-                label: copy.label(),
-                directory: copy.path.display().to_string(),
-                json: copy_json(copy),
-                result,
-            });
+            parts.push(Part::of(copy, result));
+        }
+        drop(lock);
+
+        if let Ok(catalog) = &listing.catalog {
+            let missing = Failure::new(
+                "its folder is missing",
+                "the catalog lists a copy on this node",
+                "look in `databases` for a folder that was set aside, or use another node's copy or a backup",
+            );
+            for copy in missing_copies(&disk, dir, catalog, &listing.copies) {
+                parts.push(Part::of(&copy, Err(missing.clone())));
+            }
         }
         let catalog_problem = listing.catalog.err();
         Ok(Survey {
