@@ -60,11 +60,11 @@ use calamus_relay::role::Directory;
 use calamus_replication::groups::Groups;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
-use tokio::time::Instant;
 
 use self::copy::LocalCopy;
 use self::folder::Folder;
 use self::jobs::Turns;
+use self::site::ScrubTurns;
 pub(crate) use self::switch::Switch;
 use self::visits::Awake;
 use crate::catalog::{Catalog, CopyReport, Entry, EntryRules, Neighbours, Store};
@@ -112,7 +112,7 @@ pub(crate) struct Copies {
     has_outsiders: AtomicBool,
     /// One permit for each stand-by copy that may open its holders.
     catch_ups: Semaphore,
-    next_standby_scrub: Mutex<Instant>,
+    standby_scrubs: Mutex<ScrubTurns>,
     /// Makes the next exchange begin at once.
     news: watch::Sender<()>,
     stop: watch::Sender<Option<Stop>>,
@@ -147,7 +147,7 @@ impl Copies {
             chores: Turns::new(4),
             has_outsiders: AtomicBool::new(node.is_replica()),
             catch_ups: Semaphore::new(8),
-            next_standby_scrub: Mutex::new(Instant::now()),
+            standby_scrubs: Mutex::default(),
             news: watch::Sender::default(),
             stop: watch::Sender::default(),
         });

@@ -296,7 +296,7 @@ impl Copies {
         }
         let pass = stay.scrub.get_or_insert_with(|| Pass::begin(&stay.engine));
         if !pass.has_stalled() {
-            self.delay_next_scrub();
+            self.standby_scrubs.lock().renew(Instant::now());
         }
         if !pass.task.is_finished() {
             return Ok(());

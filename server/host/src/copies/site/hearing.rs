@@ -23,8 +23,6 @@ const SURVEY_PERIOD: Duration = Duration::from_secs(10);
 const HURRIED_PERIOD: Duration = Duration::from_secs(1);
 /// A member keeps a stand-by copy for this long, because a switch may be about to need it.
 const SPARE_TIME: Duration = Duration::from_secs(600);
-/// The time for a copy to begin or to renew its turn to be scrubbed.
-const SCRUB_TURN: Duration = Duration::from_secs(5);
 
 /// What the exchange with one member remembers.
 #[derive(Default)]
@@ -110,12 +108,12 @@ impl Copies {
     fn note_chores(&self, facts: &mut Facts, catalog: &Catalog, entry: &Entry) {
         let config = &self.default.config;
         let pass_micros = u64::from(config.scrub_pass_s) * 1_000_000;
-        let is_due = self.now_micros().abs_diff(facts.note.scrubbed_micros) > pass_micros;
-        let has_turn = *self.next_standby_scrub.lock() <= Instant::now();
+        let scrubbed_micros = facts.note.scrubbed_micros;
+        let is_due = self.now_micros().abs_diff(scrubbed_micros) > pass_micros;
         let outsider = &mut facts.outsider;
-        if config.scrub_mib_s != 0 && is_due && has_turn && !outsider.needs_scrub {
-            outsider.needs_scrub = true;
-            self.delay_next_scrub();
+        if config.scrub_mib_s != 0 && is_due && !outsider.needs_scrub {
+            let mut turns = self.standby_scrubs.lock();
+            outsider.needs_scrub = turns.ask(scrubbed_micros, Instant::now());
         }
 
         let is_complete =
@@ -129,11 +127,6 @@ impl Copies {
         outsider.is_needless = outsider
             .spare_since
             .is_some_and(|since| since.elapsed() > SPARE_TIME);
-    }
-
-    /// One stand-by copy is scrubbed at a time, so that all together read at the node's rate.
-    pub(super) fn delay_next_scrub(&self) {
-        *self.next_standby_scrub.lock() = Instant::now() + SCRUB_TURN;
     }
 }
 
