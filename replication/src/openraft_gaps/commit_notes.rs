@@ -5,6 +5,10 @@
 //! to a single client's 570 us. The note is therefore held briefly, and dropped if another request
 //! arrives.
 //!
+//! On a saturated node, the next entries take much longer to arrive, and the notes would saturate it
+//! further. Its timers run out late, so it holds a note for a multiple of that lateness. A slow disk
+//! or a long link makes no timer late, and so delays no note.
+//!
 //! Dropping it is safe. openraft credits a response to all requests up to its log id, and the later
 //! request does not end earlier. Reads and watches on the follower wait for the note. A read
 //! index request releases it at once ([`CommitNotes::wanted`]).
@@ -29,6 +33,11 @@ const HOLD: Duration = Duration::from_millis(1);
 /// The same if entries have replaced the last note in time. The timer then rarely runs out, and
 /// only the last entry of a burst waits this long.
 const BUSY_HOLD: Duration = Duration::from_millis(4);
+/// A timer that runs out this late has waited for the processor.
+const LEAST_LATENESS: Duration = Duration::from_millis(2);
+/// About so many tasks pass on an answer and the client's next write. Each waits as the timer did.
+const TASKS_BETWEEN_WRITES: u32 = 16;
+const LONGEST_EXTENSION: Duration = Duration::from_millis(100);
 
 /// One signal per peer, which releases a held note.
 #[derive(Clone, Default)]
@@ -41,6 +50,7 @@ impl CommitNotes {
             wanted: self.of(peer),
             timer: Box::pin(sleep(HOLD)),
             hold: HOLD,
+            last_lateness: Duration::ZERO,
         }
     }
 
@@ -61,6 +71,8 @@ pub(crate) struct Holder {
     timer: Pin<Box<Sleep>>,
     /// How long the next note is held.
     hold: Duration,
+    /// How late the timer was when it last ran out.
+    last_lateness: Duration,
 }
 
 impl Holder {
@@ -79,6 +91,7 @@ impl Holder {
         }
         let began = Instant::now();
         self.timer.as_mut().reset(began + self.hold);
+        let mut is_extended = false;
         while request.entries.is_empty() {
             tokio::select! {
                 biased;
@@ -87,12 +100,30 @@ impl Holder {
                     None => break,
                 },
                 () = self.wanted.notified() => break,
-                () = &mut self.timer => break,
+                () = &mut self.timer => {
+                    if is_extended || !self.extend_if_saturated() {
+                        break;
+                    }
+                    is_extended = true;
+                }
             }
         }
         let is_busy = !request.entries.is_empty() && began.elapsed() < HOLD;
         self.hold = if is_busy { BUSY_HOLD } else { HOLD };
         Some(request)
+    }
+
+    /// Restarts the timer, which has run out, if it was late twice in a row. Returns whether it did.
+    fn extend_if_saturated(&mut self) -> bool {
+        let now = Instant::now();
+        let lateness = now - self.timer.deadline();
+        let before = std::mem::replace(&mut self.last_lateness, lateness);
+        if lateness.min(before) < LEAST_LATENESS {
+            return false;
+        }
+        let extension = LONGEST_EXTENSION.min(lateness * TASKS_BETWEEN_WRITES);
+        self.timer.as_mut().reset(now + extension);
+        true
     }
 }
 
@@ -123,6 +154,23 @@ mod tests {
                 .collect(),
             leader_commit: Some(log_id(commit)),
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_note_is_held_longer_only_while_the_timers_are_late() {
+        let (sender, mut input) = mpsc::unbounded();
+        let mut holder = CommitNotes::default().holder(RaftId(1));
+        let mut extensions_ms = Vec::new();
+        for lateness_ms in [0, 3, 3, 50, 1, 50] {
+            sender.unbounded_send(append_request(0, 5)).expect("open");
+            let mut held = std::pin::pin!(holder.next_request(&mut input));
+            assert!(held.as_mut().now_or_never().is_none());
+            tokio::time::advance(HOLD + Duration::from_millis(lateness_ms)).await;
+            let polled_at = Instant::now();
+            held.await.expect("open");
+            extensions_ms.push(polled_at.elapsed().as_millis());
+        }
+        assert_eq!(extensions_ms, [0, 0, 48, 100, 0, 0]);
     }
 
     #[tokio::test]
