@@ -18,6 +18,8 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -28,11 +30,33 @@ use crate::discovery::{Discovery, PROBE_TIMEOUT};
 /// How long a call runs before the client looks for a new leader. The nodes need longer than this
 /// to replace a silent one.
 pub(crate) const LOOK_AFTER: Duration = Duration::from_millis(150);
+/// The most that [`Patience`] makes of it. The nodes need about this long if they are busy.
+const LONGEST_LOOK_AFTER: Duration = Duration::from_millis(350);
 /// A node that works knows of a term this soon after the client knows its leader. The node has had
 /// the whole election to hear of it.
 const NEWS_DELAY: Duration = Duration::from_millis(20);
 /// A node that works reports its status within this time and two round trips.
 const STATUS_LIMIT: Duration = Duration::from_millis(150);
+
+/// When an attempt counts as slow. If all attempts of all clients did so on a saturated cluster, their
+/// questions would make it slower still.
+#[derive(Debug, Default)]
+pub(crate) struct Patience {
+    last_attempt_ms: AtomicU64,
+}
+
+impl Patience {
+    /// Records the time of an attempt that has succeeded.
+    pub fn note_success(&self, took: Duration) {
+        self.last_attempt_ms.store(took.as_millis() as u64, Relaxed);
+    }
+
+    /// How long the next attempt runs before the client asks the nodes.
+    pub fn limit(&self) -> Duration {
+        let last_attempt = Duration::from_millis(self.last_attempt_ms.load(Relaxed));
+        (3 * last_attempt).clamp(LOOK_AFTER, LONGEST_LOOK_AFTER)
+    }
+}
 
 impl Discovery {
     /// Resolves when the cluster has gone on without the node at `address`, in a later term than

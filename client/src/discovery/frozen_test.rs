@@ -320,3 +320,13 @@ async fn a_retry_learns_the_members_that_have_joined() {
     let knows_all = until("it knows all", || client.topology().nodes.len() == 3);
     tokio::time::timeout(MINUTE / 2, knows_all).await.unwrap();
 }
+
+#[test]
+fn patience_follows_the_last_attempt_within_its_bounds() {
+    let patience = super::Patience::default();
+    let limit_after = |took_ms| {
+        patience.note_success(Duration::from_millis(took_ms));
+        patience.limit().as_millis()
+    };
+    assert_eq!([1, 100, 5000, 40].map(limit_after), [150, 300, 350, 150]);
+}

@@ -33,6 +33,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::discovery::elections::Elections;
 use crate::discovery::failed_probes::FailedProbes;
+use crate::discovery::frozen::Patience;
 use crate::discovery::questions::Questions;
 use crate::discovery::routing::{Avoided, Purpose, Routing};
 use crate::discovery::topology::{KnownNode, Topology};
@@ -74,6 +75,7 @@ pub(crate) struct Discovery {
     pub pool: Pool,
     pub diagnostics: Diagnostics,
     pub elections: Elections,
+    pub patience: Patience,
     questions: Questions,
     file: Option<PathBuf>,
     routing: Mutex<Routing>,

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use crate::discovery::connect_error::ConnectError;
 use crate::discovery::elections::Elections;
 use crate::discovery::failed_probes::FailedProbes;
-use crate::discovery::frozen::LOOK_AFTER;
+use crate::discovery::frozen::{LOOK_AFTER, Patience};
 use crate::discovery::questions::Questions;
 use crate::discovery::routing::{Avoided, Routing};
 use crate::discovery::topology::{Topology, TopologyError};
@@ -60,6 +60,7 @@ impl Discovery {
             ),
             diagnostics,
             elections: Elections::default(),
+            patience: Patience::default(),
             questions: Questions::default(),
             file: options.topology_file.clone(),
             routing: Mutex::new(routing),

@@ -227,7 +227,8 @@ impl Retrier {
             let mut answer = pin!(call(node.clone(), left));
             let mut answered = timeout(left.min(LOOK_AFTER), &mut answer).await;
             if answered.is_err() && left > LOOK_AFTER {
-                let gone_on = Box::pin(self.discovery.gone_on_without(address, term, begun));
+                let ask_from = begun + self.discovery.patience.limit();
+                let gone_on = Box::pin(self.discovery.gone_on_without(address, term, ask_from));
                 answered = tokio::select! {
                     biased;
                     answered = timeout(budget.saturating_sub(begun.elapsed()), answer) => answered,
@@ -241,6 +242,7 @@ impl Retrier {
             let error = match answered {
                 Ok(Ok(value)) => {
                     node.pulse().note_answer();
+                    self.discovery.patience.note_success(begun.elapsed());
                     return Ok(value);
                 }
                 Ok(Err(status)) if first && was_closed(&status) => {
