@@ -131,6 +131,14 @@ mod tests {
     }
 
     #[test]
+    fn the_stored_need_for_own_users_stays() {
+        let stored = b"\xa0\x01\x01";
+        let entry = Entry::decode(&stored[..]).unwrap();
+        assert!(entry.needs_own_users);
+        assert_eq!(entry.encode_to_vec(), stored);
+    }
+
+    #[test]
     fn the_stored_form_stays() {
         let stored = b"\x90\x01\x02\x9a\x01\x08\x0a\x01x\x12\x03\x0a\x01\x07";
         let entry = Entry::decode(&stored[..]).unwrap();
