@@ -11,7 +11,7 @@ use calamus_host::catalog::{
     Catalog, Change, Entry, EntryRules, State, begin_incarnation, loses_claim,
 };
 use calamus_host::database::{Database, NamedDatabases};
-use calamus_host::places::folders;
+use calamus_host::places::{folders, restore};
 use calamus_host::service::{Reply, reply};
 use calamus_host::version::Upkeep;
 use calamus_proto::DEFAULT_DATABASE;
@@ -212,16 +212,34 @@ impl DatabasesService {
         if let Ok(folder) = rules::folder_of(&catalog, &source.database) {
             source.database = folder;
         }
-        if let Some((_, id)) = folders::parse(&source.database)
-            && let Some(entry) = catalog.get(id)
-        {
-            let survey = self.ask_about(&*named, &[&**entry]).await;
-            if let Some(is_on) = survey.access_control(entry) {
-                return Ok(is_on);
-            }
+        // An admin can turn the access control of `default` off, but its policy stays.
+        let is_kept_in_doubt = access.policy()?.version() != 0;
+        let entry = folders::parse(&source.database).and_then(|(_, id)| catalog.get(id));
+        let Some(entry) = entry else {
+            return Ok(is_kept_in_doubt);
+        };
+        let survey = self.ask_about(&*named, &[&**entry]).await;
+        match survey.access_control(entry) {
+            Some(true) => Ok(true),
+            Some(false) if is_kept_in_doubt => Ok(!self.has_written(entry, source).await?),
+            Some(false) | None => Ok(is_kept_in_doubt),
         }
-        let policy = access.policy()?;
-        Ok(access.is_on(&policy))
+    }
+
+    /// Whether the backups of `source` are those of `entry`, and not of an earlier database with its
+    /// id.
+    async fn has_written(&self, entry: &Entry, source: &DatabaseSource) -> Result<bool, TxnError> {
+        let cluster_id = entry.founding.clone().unwrap_or_default().cluster_id;
+        let targets = self.database.targets.borrow().clone();
+        let source = source.clone();
+        let compare = move || restore::is_of_cluster(&source, &targets, &cluster_id);
+        let why = match tokio::task::spawn_blocking(compare).await {
+            Ok(Ok(is_own)) => return Ok(is_own),
+            Ok(Err(failure)) => failure.why,
+            Err(error) => error.to_string(),
+        };
+        let text = format!("cannot list the backups: {why}; nothing was changed; check the target");
+        Err(TxnError::invalid(reason::REFUSED, text))
     }
 
     fn now(&self) -> u64 {

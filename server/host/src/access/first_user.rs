@@ -8,6 +8,10 @@
 //! the backup of a named database gets no first user if it has access control. If it has none, but
 //! its database has by now, the creation fails. The entry keeps its source until it is ready, so the
 //! same decision follows each crash, before any client is served.
+//!
+//! That decision rests on nothing that an admin of `default` can arrange. A creator chooses the name
+//! and the id, so a database speaks only for the backups with its cluster id, which a node draws.
+//! Backups for which none speaks are refused if `default` has a policy, even one that is turned off.
 
 use calamus_proto::v1::{Consistency, UserChange};
 use calamus_replication::Node;

@@ -17,7 +17,7 @@ use calamus_proto::v1::DatabaseSource;
 use calamus_replication::cluster::membership;
 
 use super::folders;
-use super::targets::Targets;
+use super::targets::{PlaceUrl, Targets};
 use crate::failure::Failure;
 
 /// Restores `source` into `dir`, and blocks meanwhile. `targets` are those of `default`.
@@ -37,9 +37,7 @@ pub fn into_directory(
     is_wanted: &dyn Fn() -> bool,
 ) -> Result<(), Failure> {
     let options = options_of(source, options)?;
-    let target = targets.place(&source.target).map_err(failed)?;
-    let place = folders::locate(target, &source.database)?;
-    let backups = Backups::new(place.open()?, BackupOptions::default());
+    let (place, backups) = open(source, targets)?;
     let new_node = NewNode {
         name: &node.name,
         listen: &node.listen,
@@ -58,6 +56,30 @@ pub fn into_directory(
         .map_err(failed)?;
     tracing::info!(from = %place, txn = report.restored.txn_id, "restored a database");
     Ok(())
+}
+
+/// Whether `source` has backups, and the cluster with this id has written all that can be restored.
+/// It blocks.
+///
+/// # Errors
+/// If the source is invalid or unreadable.
+pub fn is_of_cluster(
+    source: &DatabaseSource,
+    targets: &Targets,
+    cluster_id: &str,
+) -> Result<bool, Failure> {
+    let (_, backups) = open(source, targets)?;
+    let catalog = backups.list().map_err(failed)?;
+    // All chains of a catalog are of one cluster.
+    let oldest = catalog.chains.first();
+    Ok(oldest.is_some_and(|chain| chain.full().cluster_id().to_string() == cluster_id))
+}
+
+fn open(source: &DatabaseSource, targets: &Targets) -> Result<(PlaceUrl, Backups), Failure> {
+    let target = targets.place(&source.target).map_err(failed)?;
+    let place = folders::locate(target, &source.database)?;
+    let backups = Backups::new(place.open()?, BackupOptions::default());
+    Ok((place, backups))
 }
 
 fn options_of(source: &DatabaseSource, engine: EngineOptions) -> Result<RestoreOptions, Failure> {

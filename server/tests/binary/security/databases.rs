@@ -129,6 +129,18 @@ async fn no_database_stays_open_in_silence_and_no_restore_gives_one_away() {
         wait.pause().await.unwrap();
     }
     secure.refuses("eve", &restore("late"), "a node's certificate");
+
+    // Neither an open `default` nor an open database with the same name and id speaks for it.
+    secure.says("admin", "auth disable");
+    secure.refuses("eve", &restore("while-off"), "a node's certificate");
+    let mut request = CreateDatabaseRequest::default();
+    request.name = "hr".to_owned();
+    request.id = id;
+    creator.create_database(request).await.unwrap();
+    secure.says("admin", "auth enable");
+    let listed = secure.says("admin", "database list");
+    assert!(listed.contains("access control is off in hr"), "{listed}");
+    secure.refuses("eve", &restore("same-id"), "a node's certificate");
     secure.end().await;
 }
 
