@@ -33,6 +33,13 @@ impl Report for CatalogReport {
         if is_standby {
             return;
         }
+        let help =
+            "The openings for unverified callers, because a copy may have lacked the newest users.";
+        page.one(
+            "calamus_databases_unverified_openings_total",
+            help,
+            named.unverified_openings(),
+        );
         add_counts(&catalog, page);
         add_copies(&catalog, &*named, page);
         add_spare_copies(&catalog, &*named, page);

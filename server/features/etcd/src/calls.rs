@@ -1,8 +1,10 @@
 //! The calls of etcd's API. Their handlers check the user, and answer as etcd does.
 
-use calamus_etcd::http::Probe;
+use calamus_etcd::http::{Http, Probe, closed};
 use calamus_etcd::{status_of, status_of_shortage};
-use calamus_host::access::calls::{Call, ForeignApi, Shape, Traffic, foreign_call};
+use calamus_host::access::calls::{Call, ForeignApi, Shape, Traffic, WhileClosed, foreign_call};
+
+use crate::passwords;
 
 static API: ForeignApi = ForeignApi {
     name: "etcd",
@@ -10,6 +12,13 @@ static API: ForeignApi = ForeignApi {
     status_of,
     status_of_shortage,
     is_probe: |uri| Probe::of(uri).is_some(),
+    while_closed: WhileClosed {
+        has_page: Http::serves,
+        password_in_page: closed::password_in,
+        matches_hash: passwords::matches,
+        page: closed::page,
+        refusal: closed::refusal,
+    },
 };
 
 /// A transaction has two lists of operations, and an operation may be a transaction.

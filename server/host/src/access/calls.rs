@@ -13,10 +13,11 @@
 //! ```
 
 use calamus_memory::Shortage;
-use calamus_proto::v1::Privilege;
+use calamus_proto::v1::{Privilege, SignInRequest};
 use calamus_replication::error::TxnError;
-use hyper::{HeaderMap, StatusCode, Uri};
+use hyper::{HeaderMap, Response, StatusCode, Uri};
 use tonic::Status;
+use tonic::body::Body;
 
 /// What a caller must present, on a node that requires TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +54,23 @@ pub struct ForeignApi {
     pub status_of_shortage: fn(Shortage, bool) -> Status,
     /// Whether a page is one of its health checks.
     pub is_probe: fn(&Uri) -> bool,
+    pub while_closed: WhileClosed,
+}
+
+/// What the host needs of a [`ForeignApi`] to judge and answer a caller without opening a database.
+#[derive(Debug)]
+pub struct WhileClosed {
+    /// Whether a path is one of its pages.
+    pub has_page: fn(&str) -> bool,
+    /// The name and the password in the headers or the body of a request for the page at a path.
+    pub password_in_page: fn(&str, &HeaderMap, &[u8]) -> Option<SignInRequest>,
+    /// Whether a password is that of one of its hashes. It blocks.
+    pub matches_hash: fn(&str, &[u8]) -> bool,
+    /// The page at a path, if it needs no database. The last argument says why the node is not
+    /// ready, or is empty.
+    pub page: fn(&str, &HeaderMap, &str) -> Option<Response<Body>>,
+    /// The answer to a refused call or page at a path.
+    pub refusal: fn(&str, TxnError) -> Response<Body>,
 }
 
 /// How a program without gRPC makes a call: as a plain HTTP POST.

@@ -14,6 +14,7 @@
 //! old_rights     how far a replica trusts its copy of them
 //! password       password verifiers and tokens
 //! sign_in        exchanges a password for a token
+//! roster         checks passwords and tokens for a closed database
 //! hashers        the queue for hashing passwords
 //! throttle       slows down wrong passwords
 //! certificates   this node's files: loading, reloading, expiry
@@ -58,6 +59,7 @@ pub mod ports;
 pub mod proof;
 pub mod protections;
 pub mod rights;
+mod roster;
 mod sign_in;
 mod throttle;
 
@@ -78,8 +80,10 @@ pub use self::caller::Caller;
 pub use self::old_rights::OldRights;
 use self::policy::Policy;
 use self::ports::Ports;
+pub(crate) use self::roster::Roster;
 use self::sign_in::SignIns;
 pub use self::sign_in::{MAX_USER_BYTES, Token};
+pub(crate) use self::sign_in::{bad_token, token_in};
 use crate::config::security::SecurityConfig;
 use crate::failure::Failure;
 
@@ -100,7 +104,7 @@ pub struct Access {
     /// The policy, and the newest transaction at which it is known to be current.
     cached: Mutex<(Option<TxnId>, Arc<Policy>)>,
     changed: Arc<Notify>,
-    sign_ins: SignIns,
+    sign_ins: Arc<SignIns>,
     audit: Audit,
 }
 
@@ -123,11 +127,11 @@ impl Access {
             old_rights: OnceLock::new(),
             cached: Mutex::default(),
             changed: Arc::default(),
-            sign_ins: SignIns::new(
+            sign_ins: Arc::new(SignIns::new(
                 node.engine().identity().cluster_id,
                 Duration::from_secs(config.token_s.into()),
                 node.wall_clock().clone(),
-            ),
+            )),
             audit,
         })
     }
@@ -147,11 +151,11 @@ impl Access {
             old_rights: OnceLock::new(),
             cached: Mutex::default(),
             changed: Arc::default(),
-            sign_ins: self.sign_ins.for_database(
+            sign_ins: Arc::new(self.sign_ins.for_database(
                 cluster,
                 token_lifetime,
                 node.wall_clock().clone(),
-            ),
+            )),
             audit: self.audit.for_database(name),
         })
     }

@@ -38,12 +38,12 @@ pub struct Token {
 
 pub struct SignIns {
     cluster: ClusterId,
-    lifetime: Duration,
+    pub(super) lifetime: Duration,
     clock: WallClock,
     hashers: Arc<Hashers>,
     throttle: Arc<Mutex<Throttle>>,
     known: Mutex<HashMap<Box<[u8]>, Arc<Token>>>,
-    stand_in: Verifier,
+    pub(super) stand_in: Verifier,
 }
 
 impl SignIns {
@@ -82,6 +82,72 @@ impl SignIns {
             .user(name)
             .and_then(|(user, _)| user.verifier.as_ref())
             .unwrap_or(&self.stand_in)
+    }
+
+    pub(super) async fn sign_in(
+        self: &Arc<Self>,
+        request: SignInRequest,
+        from: IpAddr,
+        verifier: Verifier,
+    ) -> Result<SignInResponse, TxnError> {
+        let attempt = self.attempt(&request, from, &verifier.public_key)?;
+        let sign_ins = self.clone();
+        let check = move |turn: &Turn| {
+            let SignInRequest { user, password } = &request;
+            sign_ins.issue(turn, &verifier, user, password)
+        };
+        self.check_password(attempt, from, check).await
+    }
+
+    pub(super) async fn adopt(
+        self: &Arc<Self>,
+        request: SignInRequest,
+        from: IpAddr,
+        foreign_hash: Vec<u8>,
+        matches: fn(&str, &[u8]) -> bool,
+    ) -> Result<Verifier, TxnError> {
+        let attempt = self.attempt(&request, from, &foreign_hash)?;
+        let password = request.password;
+        let check =
+            move |_: &Turn| matches(&password, &foreign_hash).then(|| Verifier::of(&password));
+        self.check_password(attempt, from, check).await
+    }
+
+    fn attempt(
+        &self,
+        request: &SignInRequest,
+        from: IpAddr,
+        stored: &[u8],
+    ) -> Result<Attempt, TxnError> {
+        let SignInRequest { user, password } = request;
+        if user.len() > MAX_USER_BYTES || password.len() > *PASSWORD_BYTES.end() {
+            return Err(wrong_password());
+        }
+        let throttle = self.throttle.lock();
+        Ok(throttle.attempt(self.cluster, user, from, password, stored))
+    }
+
+    /// Runs `check` under the throttle. It returns `None` for a wrong password.
+    async fn check_password<T: Send + 'static>(
+        self: &Arc<Self>,
+        attempt: Attempt,
+        from: IpAddr,
+        check: impl FnOnce(&Turn) -> Option<T> + Send + 'static,
+    ) -> Result<T, TxnError> {
+        let may_be_right = self.admit(attempt)?;
+        if !may_be_right {
+            tokio::time::sleep(REPEAT_PAUSE).await;
+            return self.conclude(attempt, None);
+        }
+        let sign_ins = self.clone();
+        // The failure is recorded here, so that it counts even if the caller has gone, and before
+        // the next guess begins.
+        let work = move |turn: &Turn| {
+            let may_be_right = sign_ins.admit(attempt)?;
+            let outcome = if may_be_right { check(turn) } else { None };
+            sign_ins.conclude(attempt, outcome)
+        };
+        self.hashers.run(from, work).await?
     }
 
     /// Fails while the attempt must wait. Returns whether its password may be right.
@@ -163,6 +229,16 @@ pub fn bad_token() -> TxnError {
     TxnError::not_committed(reason::BAD_TOKEN, text)
 }
 
+/// The token of a call or of a page, in any of the forms that an API takes.
+pub(crate) fn token_in(headers: &HeaderMap) -> Option<&[u8]> {
+    let given = match headers.get("grpc-metadata-token") {
+        Some(of_gateway) => of_gateway.as_bytes(),
+        None => foreign_token_of(headers)?,
+    };
+    // A scheme in another case is still there.
+    given.trim_ascii().rsplit(|byte| *byte == b' ').next()
+}
+
 impl Access {
     pub async fn sign_in(
         self: &Arc<Self>,
@@ -172,13 +248,7 @@ impl Access {
         self.check_caught_up()?;
         let policy = self.policy()?;
         let verifier = self.sign_ins.verifier(&policy, &request.user).clone();
-        let attempt = self.attempt(&request, from, &verifier.public_key)?;
-        let access = self.clone();
-        let check = move |turn: &Turn| {
-            let SignInRequest { user, password } = &request;
-            access.sign_ins.issue(turn, &verifier, user, password)
-        };
-        self.check_password(attempt, from, check).await
+        self.sign_ins.sign_in(request, from, verifier).await
     }
 
     /// Returns a verifier for a password that `matches` the hash of a foreign system. A failure
@@ -190,48 +260,9 @@ impl Access {
         foreign_hash: Vec<u8>,
         matches: fn(&str, &[u8]) -> bool,
     ) -> Result<Verifier, TxnError> {
-        let attempt = self.attempt(&request, from, &foreign_hash)?;
-        let password = request.password;
-        let check =
-            move |_: &Turn| matches(&password, &foreign_hash).then(|| Verifier::of(&password));
-        self.check_password(attempt, from, check).await
-    }
-
-    fn attempt(
-        &self,
-        request: &SignInRequest,
-        from: IpAddr,
-        stored: &[u8],
-    ) -> Result<Attempt, TxnError> {
-        let SignInRequest { user, password } = request;
-        if user.len() > MAX_USER_BYTES || password.len() > *PASSWORD_BYTES.end() {
-            return Err(wrong_password());
-        }
-        let throttle = self.sign_ins.throttle.lock();
-        Ok(throttle.attempt(self.sign_ins.cluster, user, from, password, stored))
-    }
-
-    /// Runs `check` under the throttle. It returns `None` for a wrong password.
-    async fn check_password<T: Send + 'static>(
-        self: &Arc<Self>,
-        attempt: Attempt,
-        from: IpAddr,
-        check: impl FnOnce(&Turn) -> Option<T> + Send + 'static,
-    ) -> Result<T, TxnError> {
-        let may_be_right = self.sign_ins.admit(attempt)?;
-        if !may_be_right {
-            tokio::time::sleep(REPEAT_PAUSE).await;
-            return self.sign_ins.conclude(attempt, None);
-        }
-        let access = self.clone();
-        // The failure is recorded here, so that it counts even if the caller has gone, and before
-        // the next guess begins.
-        let work = move |turn: &Turn| {
-            let may_be_right = access.sign_ins.admit(attempt)?;
-            let outcome = if may_be_right { check(turn) } else { None };
-            access.sign_ins.conclude(attempt, outcome)
-        };
-        self.sign_ins.hashers.run(from, work).await?
+        self.sign_ins
+            .adopt(request, from, foreign_hash, matches)
+            .await
     }
 
     /// Prepares a new password for storing.
@@ -278,11 +309,9 @@ impl Access {
         if matches!(proof, Proof::Client { .. }) && !policy.guards_foreign_api() {
             return true;
         }
-        let Some(given) = foreign_token_of(headers) else {
+        let Some(text) = token_in(headers) else {
             return false;
         };
-        // A scheme in another case is still there.
-        let text = given.rsplit(|byte| *byte == b' ').next().unwrap_or(given);
         let token = self.token(&[b"Bearer ", text].concat());
         token.is_ok_and(|token| policy.holder_of(&token).is_some())
     }

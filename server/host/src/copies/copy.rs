@@ -7,12 +7,13 @@ use calamus_engine::replica::NodeIdentity;
 use calamus_replication::error::TxnError;
 use calamus_replication::groups::Group;
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::drops::Brake;
 use super::folder::{Folder, Note};
 use super::site::Outsider;
+use crate::access::Roster;
 use crate::catalog::{CopyReport, Entry, EntryRules, Stage, State, copy_state};
 use crate::database::Database;
 use crate::port::Stack;
@@ -41,6 +42,12 @@ pub(super) enum Phase {
     Closing,
     /// Its last job has failed, and will be repeated.
     Failed(TxnError),
+}
+
+impl Phase {
+    pub fn has_opened_or_failed(&self) -> bool {
+        matches!(self, Phase::Open(_) | Phase::Failed(_))
+    }
 }
 
 /// A copy that takes calls.
@@ -100,6 +107,7 @@ pub(super) enum Job {
     Inspect,
     Prepare,
     Run,
+    ReadRoster,
     ConfirmDrop,
     Delete,
     Measure,
@@ -125,8 +133,10 @@ pub(super) struct Facts {
     pub last_visit: Option<(Instant, Arc<Entry>)>,
     /// The visits in a row after which its members were still not in order.
     pub futile_visits: u32,
-    /// Dropping it frees the permit of its [trial](super::strangers).
-    pub trial: Option<oneshot::Sender<()>>,
+    /// Its users, until its next job begins.
+    pub roster: Option<Arc<Roster>>,
+    /// Whether a call waits for them.
+    pub needs_roster: bool,
 }
 
 impl Facts {
@@ -184,7 +194,13 @@ impl Facts {
 
         let can_run = holder.raft_id != 0 && self.files == Files::Present;
         if can_run {
-            return (!self.time_left().is_zero()).then_some(Job::Run);
+            if !self.time_left().is_zero() {
+                return Some(Job::Run);
+            }
+            if self.needs_roster && self.roster.is_none() {
+                return Some(Job::ReadRoster);
+            }
+            return None;
         }
         let has_turn = entry.founding.is_some() || entry.holders[0].node == this.name;
         // A leaving copy is not replaced. But its files may only have met an outdated catalog.
@@ -210,6 +226,15 @@ impl LocalCopy {
             Phase::Open(open) => Some(open.clone()),
             _ => None,
         }
+    }
+
+    /// Whether any node needs the database open.
+    pub fn is_wished(&self) -> bool {
+        self.facts.lock().time_left() > GRACE
+    }
+
+    pub fn has_failed(&self) -> bool {
+        matches!(*self.phase.borrow(), Phase::Failed(_))
     }
 
     pub fn leads(&self) -> bool {

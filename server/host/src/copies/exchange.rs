@@ -123,6 +123,9 @@ impl copies_server::Copies for Service {
             raft_id: copies.this.raft_id.0,
             ..ExchangeResponse::default()
         };
+        if !request.policy_of.is_empty() {
+            response.policy_version = copies.policy_version(&request.policy_of).await;
+        }
         for copy in copies.awake.copies() {
             response.leaders += u32::from(copy.leads());
             if request.describe_awake && !request.describe && copy.open().is_some() {

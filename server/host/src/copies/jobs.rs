@@ -84,6 +84,10 @@ impl Copies {
         let mut facts = copy.facts.lock();
         let job = self.due_job(copy, &facts);
         facts.has_task = job.is_some();
+        if job.is_some() {
+            facts.roster = None;
+            facts.needs_roster = false;
+        }
         if let Some((Job::Measure, _)) = job {
             self.has_outsiders.store(true, Ordering::Relaxed);
         }
@@ -98,6 +102,7 @@ impl Copies {
                 Job::Prepare if entry.state() == State::Creating => self.prepare(&copy).boxed(),
                 Job::Prepare => self.chores.take(self.prepare(&copy)).boxed(),
                 Job::Run => self.run_copy(&copy, &entry).boxed(),
+                Job::ReadRoster => self.openings.take(self.read_roster(&copy, &entry)).boxed(),
                 Job::ConfirmDrop => self.confirm_drop(&copy, entry.drops).boxed(),
                 Job::Delete => self.chores.take(self.delete(&copy)).boxed(),
                 Job::Measure => self.openings.take(self.measure(&copy, &entry)).boxed(),
@@ -142,6 +147,8 @@ impl Copies {
         // The catalog has no quorum, or the node has no place: neither is the copy's fault.
         let doublings = if problem.is::<TxnError>() { 1 } else { 16 };
         let pause = FIRST_PAUSE * (1 << facts.failures.min(doublings));
+        // Reading the roster must not hide this failure.
+        facts.needs_roster = false;
         facts.retry = Some((job, Instant::now() + pause.min(LONGEST_PAUSE)));
         facts.failures = facts.failures.saturating_add(1);
         drop(facts);

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `switch`, `forward` | give each request to its database, here or on another node |
 //! | `strangers` | keeps callers who have not signed in from opening databases |
+//! | `rosters`, `passwords` | the users of a closed copy, and the password in a request |
 //! | `incarnations` | keeps an old catalog from serving a name or a route that has moved |
 //! | `copy` | the state of one copy, and the next job for it |
 //! | `jobs` | the task that does those jobs, one after the other |
@@ -35,7 +36,9 @@ mod incarnations;
 mod jobs;
 mod leaders;
 mod open;
+mod passwords;
 mod prepare;
+mod rosters;
 mod rounds;
 mod run;
 mod scrub;
@@ -48,7 +51,7 @@ mod visits;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use calamus_disk::Disk;
@@ -65,6 +68,7 @@ use self::copy::LocalCopy;
 use self::folder::Folder;
 use self::jobs::Turns;
 use self::site::ScrubTurns;
+use self::strangers::Refreshes;
 pub(crate) use self::switch::Switch;
 use self::visits::Awake;
 use crate::catalog::{Catalog, CopyReport, Entry, EntryRules, Neighbours, Store};
@@ -104,7 +108,7 @@ pub(crate) struct Copies {
     has_entries: AtomicBool,
     /// One permit for each copy that may be open.
     places: Semaphore,
-    trials: Arc<Semaphore>,
+    refreshes: Refreshes,
     openings: Turns,
     inspections: Turns,
     chores: Turns,
@@ -141,7 +145,7 @@ impl Copies {
             awake: Awake::default(),
             has_entries: AtomicBool::new(false),
             places: Semaphore::new(default.config.databases.open_databases as usize),
-            trials: strangers::trials_for(default.config.databases.open_databases),
+            refreshes: Refreshes::new(default.config.databases.open_databases),
             openings: Turns::new(8),
             inspections: Turns::new(2),
             chores: Turns::new(4),
@@ -310,6 +314,10 @@ impl NamedDatabases for Copies {
 
     fn lost_places(&self, id: &str) -> Vec<Directory> {
         self.places_of_lost(id)
+    }
+
+    fn unverified_openings(&self) -> u64 {
+        self.refreshes.count.load(Ordering::Relaxed)
     }
 
     fn behind_on_standby(&self) -> usize {

@@ -56,7 +56,7 @@ impl Copies {
     }
 
     /// Opens the files if they are those that `entry` lists, and no later drop is recorded.
-    fn open_listed(&self, copy: &LocalCopy, entry: &Entry) -> Result<Engine, Problem> {
+    pub(super) fn open_listed(&self, copy: &LocalCopy, entry: &Entry) -> Result<Engine, Problem> {
         let listed = entry.holder(&self.this.name).map(|holder| holder.raft_id);
         let engine = match self.open_engine(copy)? {
             Some(engine) if Some(engine.identity().raft_id.0) == listed => engine,

@@ -19,6 +19,7 @@ use super::copy::{Files, GRACE, LocalCopy, Open, Phase};
 use super::jobs::{Problem, blocking};
 use super::open::{Running, set_quota};
 use super::{BRIEFLY, Copies, TICK};
+use crate::access::Roster;
 use crate::catalog::{Entry, EntryRules, State, loses_claim};
 use crate::config::overrides::CopyStep;
 use crate::database::Database;
@@ -270,7 +271,15 @@ impl Copies {
         }
         let bytes = engine.used_bytes();
         copy.facts.lock().note.bytes = bytes;
+        let last_entry = engine.log_state().last;
+        let mut roster = None;
+        if is_sound && database.access.ports().has_tls() {
+            roster = Roster::read(&engine, &self.default.access).ok();
+        }
         database.node.shutdown(false).await?;
+        if engine.log_state().last == last_entry {
+            copy.facts.lock().roster = roster.map(Arc::new);
+        }
         self.passed(CopyStep::Stopped);
         note_position(copy, &database.node);
 

@@ -34,7 +34,7 @@ use super::Copies;
 use super::copy::{LocalCopy, Open, Phase};
 use super::folder::Folder;
 use super::incarnations::{database_of, group_id};
-use super::strangers::Credit;
+use super::strangers::Answerer;
 use crate::access::Caller;
 use crate::access::caller::Who;
 use crate::access::proof::Proof;
@@ -209,7 +209,7 @@ impl Copies {
     async fn answer(
         self: &Arc<Self>,
         choice: Choice,
-        request: Request<Body>,
+        mut request: Request<Body>,
         root: &Stack,
     ) -> Answer {
         let connection = origin_of(&request).0.clone();
@@ -239,18 +239,20 @@ impl Copies {
             return Ok(hand_to(&open, origin, request).await);
         }
 
-        let credit = self.credit_of(&origin.proof, &request);
+        let is_trusted = self.trusts(&origin.proof);
         let copy = self.copy_for_clients(&entry);
         if let Ok(copy) = &copy {
-            match credit {
-                Credit::Trusted => self.wish(copy, self.idle_time()),
-                Credit::Unchecked => {
-                    self.begin_trial(copy, &origin.proof, request.headers())
-                        .await?
-                }
-                Credit::Nothing if has_opened_or_failed(&copy.phase.borrow()) => {}
-                Credit::Nothing => {
-                    return self.answer_stranger(&entry, origin, request, root).await;
+            if is_trusted {
+                self.wish(copy, self.idle_time());
+            } else if !copy.is_wished() {
+                let meeting = Box::pin(self.meet_stranger(copy, &entry, origin, &mut request));
+                match meeting.await? {
+                    Answerer::Database => {}
+                    Answerer::Given(response) => return Ok(*response),
+                    Answerer::Root => {
+                        let Ok(response) = root.clone().call(request).await;
+                        return Ok(response);
+                    }
                 }
             }
         }
@@ -274,8 +276,10 @@ impl Copies {
             }
         }
 
-        let is_known = credit == Credit::Trusted
-            || self.keep_open_if_known(&copy?, &open, &origin.proof, request.headers());
+        let is_known = is_trusted || open.database.access.knows(&origin.proof, request.headers());
+        if is_known && !is_trusted {
+            self.wish(&copy?, self.idle_time());
+        }
         // A health check needs no identity, so it must not hold a place for ever.
         if !is_known || request.uri().path().starts_with("/grpc.health.") {
             return Ok(hand_to(&open, origin, request).await);
@@ -283,21 +287,6 @@ impl Copies {
         let call = open.calls.clone();
         let response = hand_to(&open, origin, request).await;
         Ok(response.map(|body| body.holding(call)))
-    }
-
-    /// Answers a caller without credentials while its database is closed.
-    async fn answer_stranger(
-        &self,
-        entry: &Entry,
-        origin: &Origin,
-        request: Request<Body>,
-        root: &Stack,
-    ) -> Answer {
-        if !self.needs_no_database(origin, request.uri().path()) {
-            return Err(self.refuse_stranger(entry, origin, request.uri().path()));
-        }
-        let Ok(response) = root.clone().call(request).await;
-        Ok(response)
     }
 
     /// A caller whom no database would let in opens none, and learns no name.
@@ -374,12 +363,11 @@ impl Copies {
     }
 }
 
-fn has_opened_or_failed(phase: &Phase) -> bool {
-    matches!(phase, Phase::Open(_) | Phase::Failed(_))
-}
-
 async fn wait_until_open(copy: &LocalCopy, entry: &Entry) -> Result<Arc<Open>, TxnError> {
-    let open = match copy.phase_within(OPEN_LIMIT, has_opened_or_failed).await {
+    let open = match copy
+        .phase_within(OPEN_LIMIT, Phase::has_opened_or_failed)
+        .await
+    {
         Phase::Open(open) => open,
         Phase::Failed(error) => return Err(error),
         Phase::Closed | Phase::Opening | Phase::Closing => return Err(not_open(&entry.name)),

@@ -56,6 +56,9 @@ pub trait NamedDatabases: Send + Sync {
     /// The directories that may hold lost transactions of the database with the valid id `id`.
     fn lost_places(&self, id: &str) -> Vec<Directory>;
 
+    /// How often a copy was opened because it could not judge a caller by the users that it had.
+    fn unverified_openings(&self) -> u64;
+
     /// On a stand-by, the number of ready databases of which it has no current copy.
     fn behind_on_standby(&self) -> usize;
 

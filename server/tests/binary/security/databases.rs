@@ -1,22 +1,12 @@
-//! Rights between databases: turning access control on, restores, and callers who have not signed in.
+//! Rights between databases: turning access control on, and restores.
 
 use std::process::Output;
-use std::time::{Duration, Instant};
 
 use calamus_harness::Wait;
-use calamus_proto::v1::change_access_request::Change;
-use calamus_proto::v1::watch_client::WatchClient;
-use calamus_proto::v1::watch_request::Start;
-use calamus_proto::v1::{
-    CreateDatabaseRequest, DatabaseSource, NewPassword, Privilege, UserChange, WatchNow,
-    WatchRequest,
-};
-use tonic::body::Body;
-use tonic::codegen::{Service, http};
+use calamus_proto::v1::{CreateDatabaseRequest, DatabaseSource, Privilege};
 
-use super::tenants::{channel, create, sign_in};
-use super::walk::{all_paths, error_of};
-use super::{PASSWORD, Secure, reason, role};
+use super::tenants::create;
+use super::{Secure, role};
 use crate::common::{BackupBed, calamus, stderr, stdout, text};
 
 impl Secure {
@@ -44,13 +34,13 @@ impl Secure {
         assert!(is_refused, "{line}: {output:?}");
     }
 
-    async fn open_databases(&self) -> Vec<String> {
+    pub(super) async fn open_databases(&self) -> Vec<String> {
         let mut all = self.admin.databases().await.unwrap();
         all.retain(|info| info.copies.iter().any(|copy| copy.is_open));
         all.into_iter().map(|info| info.name).collect()
     }
 
-    async fn wait_until_all_are_closed(&self) {
+    pub(super) async fn wait_until_all_are_closed(&self) {
         let wait = Wait::until("all databases are closed");
         while !self.open_databases().await.is_empty() {
             wait.pause().await.unwrap();
@@ -142,76 +132,4 @@ async fn no_database_stays_open_in_silence_and_no_restore_gives_one_away() {
     assert!(listed.contains("access control is off in hr"), "{listed}");
     secure.refuses("eve", &restore("same-id"), "a node's certificate");
     secure.end().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long"]
-async fn a_caller_who_has_not_signed_in_opens_a_database_only_for_a_trial() {
-    // The node has one trial at a time.
-    let flags = ["--database-idle-s", "1", "--open-databases", "8"];
-    let mut secure = Secure::start(1, &flags).await;
-    let with_password = UserChange {
-        name: "admin".to_owned(),
-        password: Some(NewPassword {
-            text: PASSWORD.to_owned(),
-        }),
-        ..UserChange::default()
-    };
-    secure.change(Change::ChangeUser(with_password)).await;
-    for name in ["a", "b", "c"] {
-        create(&secure.admin, name, "").await;
-    }
-    let token = sign_in(&secure, "a", "admin").await.unwrap();
-    secure.wait_until_all_are_closed().await;
-    call_without_credentials(&secure).await;
-    assert!(secure.open_databases().await.is_empty());
-
-    // A token opens its database, and its stream keeps that open through all that follows.
-    let anonymous = secure.anonymous();
-    let mut request = tonic::Request::new(WatchRequest {
-        start: Some(Start::Now(WatchNow {})),
-        ..WatchRequest::default()
-    });
-    let bearer = format!("Bearer {token}").parse().unwrap();
-    request.metadata_mut().insert("authorization", bearer);
-    let mut watcher = WatchClient::new(channel(&secure, &anonymous, "a"));
-    let watch = watcher.watch(request).await.unwrap();
-
-    let began = Instant::now();
-    let refusal = sign_in(&secure, "b", "nobody").await.unwrap_err();
-    assert_eq!(reason(&refusal), "bad_credentials");
-    sign_in(&secure, "c", "admin").await.unwrap();
-    let has_waited = began.elapsed() > Duration::from_secs(3);
-    assert!(has_waited, "two trials have run at once");
-
-    let wait = Wait::until("calls without credentials keep nothing open");
-    while secure.open_databases().await != ["a"] {
-        let to_c = channel(&secure, &anonymous, "c");
-        error_of(to_c, None, "/calamus.v1.Kv/Get", &[])
-            .await
-            .unwrap();
-        wait.pause().await.unwrap();
-    }
-    drop(watch);
-    secure.end().await;
-}
-
-/// Makes every call but the sign-in, and loads the pages that need no user.
-async fn call_without_credentials(secure: &Secure) {
-    let mut to_a = channel(secure, &secure.anonymous(), "a");
-    for path in all_paths() {
-        if path.ends_with("/SignIn") || path.contains(".Raft/") {
-            continue;
-        }
-        let refusal = error_of(to_a.clone(), None, &path, &[]).await;
-        let expected = (!path.contains(".Health/")).then_some("not_signed_in");
-        assert_eq!(refusal.as_ref().map(reason).as_deref(), expected, "{path}");
-    }
-    for page in ["/", "/livez", "/readyz"] {
-        let request = http::Request::get(page).body(Body::empty()).unwrap();
-        std::future::poll_fn(|cx| to_a.poll_ready(cx))
-            .await
-            .unwrap();
-        assert_eq!(to_a.call(request).await.unwrap().status(), 200, "{page}");
-    }
 }

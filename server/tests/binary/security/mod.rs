@@ -13,6 +13,7 @@ mod limits;
 mod pages;
 mod restarts;
 mod rights;
+mod strangers;
 mod tenants;
 mod walk;
 

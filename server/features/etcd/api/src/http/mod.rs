@@ -7,6 +7,7 @@
 //! special content type. Browsers name the site in `Origin` or `Sec-Fetch-Site`, and such requests
 //! are refused.
 
+pub mod closed;
 mod debug;
 mod gateway;
 mod probes;
@@ -19,7 +20,7 @@ use http_body_util::{BodyExt, Full, Limited};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::header::{CACHE_CONTROL, CONTENT_TYPE, ORIGIN, X_CONTENT_TYPE_OPTIONS};
-use tonic::codegen::http::{Request, Response, StatusCode};
+use tonic::codegen::http::{HeaderMap, Request, Response, StatusCode};
 use tonic::{Extensions, Status};
 use tower::util::BoxCloneSyncService;
 
@@ -62,15 +63,8 @@ impl Http {
             return probe.answer(&self.etcd, &method, None).await.map(whole);
         }
         let path = request.uri().path();
-        let headers = request.headers();
-        let is_from_page = headers.contains_key(ORIGIN)
-            || headers
-                .get("sec-fetch-site")
-                .is_some_and(|site| site != "none");
-        if is_from_page {
-            return error_page(&Status::permission_denied(
-                "a web page may not call etcd's API",
-            ));
+        if let Some(refusal) = refusal_of_web_page(request.headers()) {
+            return refusal;
         }
         if path.starts_with("/debug/") {
             return self
@@ -127,6 +121,17 @@ impl Origin {
     fn request<T>(&self, message: T) -> tonic::Request<T> {
         tonic::Request::from_parts(self.metadata.clone(), self.extensions.clone(), message)
     }
+}
+
+/// The refusal of a request, if a web page has made it.
+fn refusal_of_web_page(headers: &HeaderMap) -> Option<Response<Body>> {
+    let site = headers.get("sec-fetch-site");
+    let is_from_page = headers.contains_key(ORIGIN) || site.is_some_and(|site| site != "none");
+    if !is_from_page {
+        return None;
+    }
+    let status = Status::permission_denied("a web page may not call etcd's API");
+    Some(error_page(&status))
 }
 
 fn page<B>(status: StatusCode, content_type: &'static str, body: B) -> Response<B> {

@@ -127,14 +127,7 @@ impl Probe {
             return refusal;
         }
         let checks: Vec<Check> = match self.page {
-            Page::Version => {
-                let versions = json!({
-                    "etcdserver": VERSION,
-                    "etcdcluster": STORAGE_VERSION,
-                    "storage": STORAGE_VERSION,
-                });
-                return page(StatusCode::OK, JSON, versions.to_string().into());
-            }
+            Page::Version => return version_page(),
             Page::Health => return self.health(etcd).await,
             Page::All(checks) => checks
                 .iter()
@@ -169,15 +162,13 @@ impl Probe {
 
     async fn health(&self, etcd: &Etcd) -> Response<Bytes> {
         let reason = self.find_illness(etcd).await.err().unwrap_or_default();
-        let is_healthy = reason.is_empty();
-        let (status, counted) = if is_healthy {
-            (StatusCode::OK, Counted::HealthSuccesses)
+        let counted = if reason.is_empty() {
+            Counted::HealthSuccesses
         } else {
-            (StatusCode::SERVICE_UNAVAILABLE, Counted::HealthFailures)
+            Counted::HealthFailures
         };
         etcd.proposals().add(counted, 1);
-        let content = json!({"health": is_healthy.to_string(), "reason": reason});
-        page(status, JSON, content.to_string().into())
+        health_page(&reason)
     }
 
     /// Fails with the reason that `/health` gives.
@@ -233,6 +224,27 @@ impl Etcd {
         self.applied()
             .is_ok_and(|snapshot| snapshot.state.has_alarm(AlarmType::Corrupt))
     }
+}
+
+pub(super) fn version_page() -> Response<Bytes> {
+    let versions = json!({
+        "etcdserver": VERSION,
+        "etcdcluster": STORAGE_VERSION,
+        "storage": STORAGE_VERSION,
+    });
+    page(StatusCode::OK, JSON, versions.to_string().into())
+}
+
+/// `reason` is empty for a healthy node.
+pub(super) fn health_page(reason: &str) -> Response<Bytes> {
+    let is_healthy = reason.is_empty();
+    let status = if is_healthy {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    let content = json!({"health": is_healthy.to_string(), "reason": reason});
+    page(status, JSON, content.to_string().into())
 }
 
 /// Fails with the reason.

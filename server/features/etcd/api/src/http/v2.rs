@@ -84,6 +84,18 @@ impl From<Status> for Failure {
     }
 }
 
+pub(super) fn error_page(status: Status) -> Response<Body> {
+    failure_page(status.into(), 0)
+}
+
+/// The `NAME:PASSWORD` of a request, if it has any. It is empty if it is malformed.
+pub(super) fn basic_credentials(headers: &HeaderMap) -> Option<String> {
+    let header = headers.get("authorization")?;
+    let encoded = header.as_bytes().strip_prefix(b"Basic ")?;
+    let decoded = BASE64_STANDARD.decode(encoded).unwrap_or_default();
+    Some(String::from_utf8(decoded).unwrap_or_default())
+}
+
 /// One request for a key.
 struct Call {
     grpc: Grpc,
@@ -244,17 +256,9 @@ impl Call {
     }
 
     async fn sign_in(&mut self, headers: &HeaderMap) -> Result<(), Failure> {
-        let Some(basic) = headers
-            .get("authorization")
-            .and_then(|value| value.as_bytes().strip_prefix(b"Basic "))
-        else {
+        let Some(text) = basic_credentials(headers) else {
             return Ok(());
         };
-        let text = BASE64_STANDARD
-            .decode(basic)
-            .ok()
-            .and_then(|bytes| String::from_utf8(bytes).ok())
-            .unwrap_or_default();
         let (name, password) = text
             .split_once(':')
             .ok_or_else(|| self.fails(UNAUTHORIZED))?;
