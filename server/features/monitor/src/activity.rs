@@ -90,22 +90,23 @@ fn times_of(database: &Database, traffic: Traffic) -> Distribution {
 }
 
 impl Samples {
-    /// The background task that takes the samples.
+    /// The background task that takes the samples. Like the watchdog, it reads the engine's status on
+    /// the node's own tick, so that an idle database wakes no thread.
     pub async fn keep_current(self, database: Arc<Database>, mut changes: Changes) -> Infallible {
-        let observe = |database: &Database| {
-            let engine = database.node.engine().status();
-            (sample(database, &engine), State::of(database, &engine))
-        };
         loop {
-            if let Some((sample, state)) = database.inspect(observe).await {
-                changes.note(state);
-                let mut kept = self.0.lock();
-                kept.history.add(&sample);
-                kept.recent.push_front(sample);
-                kept.recent.truncate(SAMPLES);
-            }
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
+            self.take(&database, &mut changes);
+            database.node.next_tick(SAMPLE_INTERVAL).await;
         }
+    }
+
+    fn take(&self, database: &Database, changes: &mut Changes) {
+        let engine = database.node.engine().status();
+        changes.note(State::of(database, &engine));
+        let sample = sample(database, &engine);
+        let mut kept = self.0.lock();
+        kept.history.add(&sample);
+        kept.recent.push_front(sample);
+        kept.recent.truncate(SAMPLES);
     }
 
     /// The history's points, oldest first. It answers even while the disk hangs.

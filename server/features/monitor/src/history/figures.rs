@@ -11,6 +11,8 @@ use crate::activity::Sample;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The sample that has begun a period may have been this much later than the one that ends it.
+const JITTER: Duration = Duration::from_millis(500);
 
 /// After a week, the points take about 250 KiB.
 pub struct Figures {
@@ -64,7 +66,7 @@ impl Series {
 
     fn add(&mut self, sample: &Sample) {
         let start = self.start.get_or_insert_with(|| sample.clone());
-        if sample.at - start.at < self.period {
+        if sample.at - start.at + JITTER < self.period {
             return;
         }
         self.finished
