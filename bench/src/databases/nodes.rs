@@ -8,6 +8,7 @@ use calamus_client::{Client, Credentials, Options};
 use calamus_harness::ports::free_address;
 use calamus_harness::{Cluster, LIMIT, Node, Wait};
 use calamus_proto::v1::{CreateDatabaseRequest, DatabaseState, NodeStatus};
+use futures::future::try_join_all;
 use tokio::time::sleep;
 
 use super::largest;
@@ -22,6 +23,8 @@ pub const COMPARED_DATABASES: u64 = 10;
 const CLOSING_TIME: Duration = Duration::from_secs(3);
 /// The leaders have settled once none has changed for this long.
 const CALM_TIME: Duration = Duration::from_secs(5);
+/// So many databases are asked for their status together.
+const ASKED_AT_ONCE: usize = 20;
 const POLL_MS: u64 = 500;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -185,17 +188,20 @@ impl Nodes {
         what: &str,
         condition: fn(&[NodeStatus]) -> bool,
     ) -> Result<()> {
-        for name in names {
+        let wait_for_one = async |name: &String| -> Result<()> {
             let client = self.connect(name).await?;
             let wait = Wait::until(format!("the copies of {name} {what}")).every_ms(100);
             loop {
                 let mut copies = client.cluster().status(true).await?.members;
                 copies.retain(|copy| !copy.unreachable);
                 if copies.len() == NODES && condition(&copies) {
-                    break;
+                    return Ok(());
                 }
                 wait.pause().await?;
             }
+        };
+        for some in names.chunks(ASKED_AT_ONCE) {
+            try_join_all(some.iter().map(&wait_for_one)).await?;
         }
         Ok(())
     }

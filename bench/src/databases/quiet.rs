@@ -85,6 +85,9 @@ pub async fn run(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> Resu
         "system calls a second: {:.0} with `default` alone, {:.0} with {SHARING_DATABASES} databases, {:.0} with {count} more, {:.0} with their puts",
         without.calls, with_few.calls, idle.calls, quiet.calls
     );
+    let all = count + SHARING_DATABASES as f64;
+    let average = (idle.calls - without.calls) / all;
+    println!("with its part of the pulses, each of the {all} idle ones makes {average:.0}");
     let of_idle = (idle.calls - with_few.calls) / count;
     marks.add(Mark::at_most(
         "calls a second of a further idle one",
