@@ -72,6 +72,8 @@ struct Coverage {
     /// The number of ready databases, and the names of those without a current copy.
     databases: usize,
     behind: Vec<String>,
+    /// The number of ready databases with a copy, current or not.
+    copies: usize,
     has_losses: bool,
 }
 
@@ -82,10 +84,12 @@ impl Coverage {
             .any(|one| one.has_lost_txns || !one.kept_folders.is_empty());
         databases.retain(|one| one.state() == DatabaseState::Ready);
         let count = databases.len();
+        let copies = databases.iter().filter(|one| one.copy.is_some()).count();
         databases.retain(|one| !one.copy.as_ref().is_some_and(|copy| copy.is_current));
         Coverage {
             standby: standby.to_owned(),
             databases: count,
+            copies,
             behind: databases.into_iter().map(|one| one.name).collect(),
             has_losses,
         }
@@ -95,10 +99,10 @@ impl Coverage {
         let name = escape(self.standby.as_bytes());
         let mut text = String::new();
         if self.databases > 0 {
-            let current = self.databases - self.behind.len();
-            text += &format!("{name} has {current} of {} named databases", self.databases);
+            let copies = self.copies;
+            text += &format!("{name} has {copies} of {} named databases", self.databases);
             if !self.behind.is_empty() {
-                text += &format!("; behind: {}", crate::words::names(&self.behind));
+                text += &format!("; not current: {}", crate::words::names(&self.behind));
             }
             text += "\n";
         }

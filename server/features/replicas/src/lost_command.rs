@@ -218,8 +218,8 @@ impl Printer<'_> {
         if database.is_unsaved || database.is_pending {
             self.is_incomplete = true;
             complain(&format!(
-                "calamus: {name:?} has not saved its lost changes yet; ask again when `calamus \
-                 replica status` shows that the node follows"
+                "calamus: {name:?} has not saved its lost changes yet; the node must first compare \
+                 its copy with that database's members, so ask again in a few seconds"
             ));
         }
         Ok(())

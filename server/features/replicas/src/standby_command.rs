@@ -182,7 +182,8 @@ async fn promote(args: &SiteArgs, is_confirmed: bool, even_if_alive: bool) -> Ou
     }
     let done = "The promotion is complete. Give the backups a new place, and take a full one.\n\
                 Repeat recent changes of users, rights and revoked replicas, which may be lost.\n\
-                Each old member becomes a stand-by when it is reached.\n";
+                Each old member becomes a stand-by when it is reached.\n\
+                Then ask each for the lost changes: calamus standby lost HOST:PORT --all-databases\n";
     print_end(args, done).await
 }
 

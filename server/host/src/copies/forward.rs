@@ -32,7 +32,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(3);
 const KEPT_WAYS: usize = 8;
 
 impl Copies {
-    /// `local` says why this node cannot answer. It is the error if no holder can be reached.
+    /// `local` says why this node cannot answer. It is a member's error if no holder can be reached.
     pub(super) async fn forward(
         &self,
         entry: &Entry,
@@ -60,7 +60,7 @@ impl Copies {
         let channel = self
             .way_to_holder(entry, lookup, origin)
             .await
-            .ok_or(local)?;
+            .ok_or_else(|| self.no_holder_answers(entry, local))?;
         let error = match channel.oneshot(request).await {
             Ok(response) => {
                 // The holder's own copy may not work, so the client's next try may go to another.
@@ -77,6 +77,18 @@ impl Copies {
             "this node has forwarded the call, and got no answer: {error}; read to see its effect"
         );
         Err(TxnError::unknown(reason::LEADER_LOST, text))
+    }
+
+    fn no_holder_answers(&self, entry: &Entry, local: TxnError) -> TxnError {
+        if !self.is_standby() {
+            return local;
+        }
+        let text = format!(
+            "this node is a stand-by, and no member with the database {:?} answers; nothing was \
+             changed; try again, or see `calamus standby promote` if the members are lost",
+            entry.name
+        );
+        TxnError::not_committed(reason::RECOVERING, text)
     }
 
     async fn way_to_holder(

@@ -175,8 +175,15 @@ fn after_a_promotion_each_write_of_a_named_database_is_kept_or_reported() {
     ] {
         assert!(stdout(&asked).contains(line), "{asked:?}");
     }
+    let at_b2 = format!("--endpoints {}", b2.address);
+    let status = stdout(&attempt(&format!("replica status {at_b2}")));
+    let coverage = "b2 has 1 of 2 named databases; not current: ";
+    assert!(status.contains(coverage), "{status}");
+    let read = format!("get t first --database shop --timeout 2 {at_b2}");
+    refused(&read, "no member with the database");
     let done = ok(&format!("{promote} --yes"));
     assert!(done.contains("do not serve: bare."), "{done}");
+    assert!(done.contains("calamus standby lost"), "{done}");
     assert!(has(&b1, "shop", "kept") && !has(&b1, "shop", "lost"));
     put(&b1, "shop", "afterwards");
     let read = format!(

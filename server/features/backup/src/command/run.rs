@@ -12,6 +12,7 @@ use calamus_commands::common::{block_on, stdout_failed, write};
 use calamus_commands::credentials::{CredentialFlags, warn};
 use calamus_commands::table;
 use calamus_commands::words::{self, non_empty};
+use calamus_engine::backup::BackupError;
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::places::slots::Work;
@@ -213,7 +214,7 @@ async fn show_run(
             let _ = emit_json(json!({ "error": error.message() }));
         }
         let what = format!("cannot back up {} to `{}`", remote.node, request.target);
-        Failure::new(what, error.message(), CHECK_STATUS)
+        Failure::new(what, error.message(), advice_for(&error))
     };
     // Runs that share the terminal name their database, and draw no bar.
     let prefix = match remote.label {
@@ -228,7 +229,9 @@ async fn show_run(
         match message.event {
             Some(Event::Progress(at)) => bar.update(&at),
             Some(Event::Done(done)) if json => emit_json(done_json(&done))?,
-            Some(Event::Done(done)) => emit(format!("{prefix}{}", done_text(&done)))?,
+            Some(Event::Done(done)) => {
+                emit(format!("{prefix}{}", done_text(&done, request.kind())))?
+            }
             Some(Event::Saved(saved)) if json => emit_json(json!({ "saved_txn": saved.txn_id }))?,
             Some(Event::Saved(saved)) => {
                 bar.set_message(format!("archived up to txn {}", saved.txn_id))
@@ -242,16 +245,26 @@ async fn show_run(
     Ok(Exit::Done)
 }
 
+fn advice_for(error: &Status) -> &'static str {
+    // Only its text tells this refusal from others.
+    let other_timeline = BackupError::OtherTimeline.to_string();
+    if error.message().contains(&other_timeline) {
+        return "change the target's `url` in each node's configuration file, send each node \
+                SIGHUP, and take a full backup";
+    }
+    CHECK_STATUS
+}
+
 fn emit(text: String) -> Result<(), Failure> {
     write(text.as_bytes()).map_err(|error| stdout_failed(&error).with_exit(Exit::Unknown))
 }
 
-fn done_text(done: &BackupDone) -> String {
+fn done_text(done: &BackupDone, asked: RunKind) -> String {
     let mut text = match &done.backup {
         None => "nothing was committed since the newest backup\n".to_owned(),
         Some(backup) => format!("{}\n", words::line(backup)),
     };
-    if !done.full_because.is_empty() {
+    if asked != RunKind::Full && !done.full_because.is_empty() {
         text += &format!("it is a full one: {}\n", done.full_because);
     }
     if done.resumed {
