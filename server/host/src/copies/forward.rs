@@ -4,6 +4,10 @@
 //! so any member must serve any database. Each client's connection gets one of its own to the
 //! holder, which therefore applies its rights, limits and flow control as to a direct client.
 //! It also looks the client's name or route up again, because this node's catalog may be old.
+//!
+//! A stopping node closes its copies before it sends its clients away. etcd's clients repeat no
+//! refused write, so it still forwards their short calls. No local copy has seen such a call, so it
+//! runs at most once, and the drain waits for its answer. A call that lasts would hold the drain up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +22,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt;
 
 use super::Copies;
+use crate::access::calls::Need;
 use crate::catalog::{Entry, EntryRules};
 use crate::peer::innermost;
 use crate::port::connections::{Connection, InFlight};
@@ -32,6 +37,14 @@ const KEEP_ALIVE: Duration = Duration::from_secs(3);
 const KEPT_WAYS: usize = 8;
 
 impl Copies {
+    pub(super) fn may_forward(&self, path: &str) -> bool {
+        if !self.is_stopping() {
+            return true;
+        }
+        let call = self.default.calls.table.find(path);
+        call.is_some_and(|call| call.need == Need::Foreign && !call.stays_open)
+    }
+
     /// `local` says why this node cannot answer. It is a member's error if no holder can be reached.
     pub(super) async fn forward(
         &self,

@@ -263,7 +263,7 @@ impl Copies {
         let open = match (opened, &choice) {
             (Ok(open), _) => open,
             (Err(error), Choice::Client(lookup))
-                if !origin.entrance.is_forwarded && !self.is_stopping() =>
+                if !origin.entrance.is_forwarded && self.may_forward(request.uri().path()) =>
             {
                 return Box::pin(self.forward(&entry, lookup, &connection, request, error)).await;
             }
