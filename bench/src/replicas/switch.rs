@@ -33,7 +33,7 @@ const WRITTEN: &str = "written";
 const WRITERS: usize = 4;
 const WRITER_PAUSE: Duration = Duration::from_millis(4);
 /// With this pause, a hundred databases do not overload a small machine.
-const NAMED_WRITER_PAUSE: Duration = Duration::from_millis(500);
+const NAMED_WRITER_PAUSE: Duration = Duration::from_secs(2);
 /// The writers run for this long before, between and after the switches.
 const CALM: Duration = Duration::from_secs(2);
 
@@ -105,11 +105,12 @@ async fn marks_of_named(databases: &[Named], writes: &[Writes]) -> Result<[Mark;
         let acknowledged = writer.acknowledged.iter();
         lost += acknowledged.filter(|key| !found.contains(*key)).count();
     }
-    let pause = longest_seconds(writes);
+    // A database may have stopped just after its writer's last put.
+    let pause = longest_seconds(writes) + NAMED_WRITER_PAUSE.as_secs_f64();
     let case = format!("switch and back of {} databases", databases.len());
     Ok([
         Mark::at_most(format!("{case}, lost puts"), lost as f64, 0.0),
-        Mark::at_most(format!("{case}, longest write in seconds"), pause, 5.0),
+        Mark::at_most(format!("{case}, seconds between two puts"), pause, 5.0),
     ])
 }
 
@@ -131,10 +132,13 @@ async fn switch_under_load(
 ) -> Result<(Vec<Writes>, Vec<Writes>)> {
     let client = fleet.calamus.cluster.client(Options::default()).await?;
     let has_ended = Cell::new(false);
-    let writers = (0..WRITERS).map(|writer| write(&client, writer, WRITER_PAUSE, &has_ended));
-    let named_writers = databases
-        .iter()
-        .map(|database| write(&database.client, 0, NAMED_WRITER_PAUSE, &has_ended));
+    // The more named databases there are, the less of the machine is left for `default`.
+    let pause = WRITER_PAUSE * (1 + databases.len() as u32 / 4);
+    let writers = (0..WRITERS).map(|writer| write(&client, writer, pause, &has_ended));
+    let named_writers = (0..databases.len()).map(async |number| {
+        sleep(NAMED_WRITER_PAUSE * number as u32 / databases.len() as u32).await;
+        write(&databases[number].client, 0, NAMED_WRITER_PAUSE, &has_ended).await
+    });
     let switches = async {
         for site in [&fleet.replicas, fleet.members()] {
             sleep(CALM).await;
