@@ -61,6 +61,8 @@ pub fn refuse(unknown: bool, reason: &'static str, leader: &str, retryable: bool
 #[derive(Debug, Default)]
 pub struct Script {
     pub answers: VecDeque<Answer>,
+    /// Whether status calls take their outcome from `answers` too.
+    pub scripts_statuses: bool,
     pub txns: Vec<TxnRequest>,
     /// The cluster id sent with each transaction.
     pub cluster_ids: Vec<String>,
@@ -466,6 +468,10 @@ impl Cluster for Service {
         &self,
         request: Request<StatusRequest>,
     ) -> Result<Response<StatusResponse>, Status> {
+        let is_scripted = self.script.lock().unwrap().scripts_statuses;
+        if is_scripted {
+            self.next().await?;
+        }
         if let Some(term) = request.metadata().get(calamus_proto::AFTER_TERM_METADATA) {
             let term: u64 = term.to_str().unwrap().parse().unwrap();
             let began = std::time::Instant::now();

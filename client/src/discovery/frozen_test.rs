@@ -321,6 +321,23 @@ async fn a_retry_learns_the_members_that_have_joined() {
     tokio::time::timeout(MINUTE / 2, knows_all).await.unwrap();
 }
 
+#[simulated]
+async fn a_leader_that_no_longer_runs_the_database_is_left_for_a_promoted_standby() {
+    let old = cluster(1);
+    let promoted = cluster(1);
+    lead(&promoted, 0, TERMS_PER_ERA + 1, "cluster-1");
+    let client = connect(&old).await;
+    client.txn(put()).await.unwrap();
+    until("it knows the member", || client.topology().nodes.len() == 1).await;
+
+    old[0].answer(vec![refuse(false, "recovering", "", true); 10_000]);
+    old[0].script.lock().unwrap().scripts_statuses = true;
+    client.discovery().routing().standbys = vec![promoted[0].address.clone()];
+    let written = tokio::time::timeout(MINUTE / 2, client.txn(put())).await;
+    written.unwrap().unwrap();
+    assert_eq!(promoted[0].txns(), 1);
+}
+
 #[test]
 fn patience_follows_the_last_attempt_within_its_bounds() {
     let patience = super::Patience::default();

@@ -210,6 +210,12 @@ impl Discovery {
             let status = match result {
                 Ok(status) => status,
                 Err(error) => {
+                    // A node that does not run the database does not lead it, and may never name
+                    // a successor. Without a leader, the next round asks the stand-by nodes too.
+                    if error.failure.reason == "recovering" {
+                        let mut routing = self.routing();
+                        routing.topology.leader.take_if(|leader| *leader == address);
+                    }
                     failed.add_error(&address, &error);
                     continue;
                 }
