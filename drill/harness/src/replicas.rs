@@ -1,12 +1,13 @@
 //! Replicas and stand-by nodes for a [`Cluster`]. They have numbers like its other nodes. The waits
 //! for voters leave them out, and the comparison at the end includes them.
 
+use calamus_proto::v1::register_request::Change;
 use calamus_proto::v1::replicas_client::ReplicasClient;
 use calamus_proto::v1::sites_client::SitesClient;
-use calamus_proto::v1::{DescribeSiteRequest, ListReplicasRequest, ReplicaStatus};
+use calamus_proto::v1::{DescribeSiteRequest, ListReplicasRequest, RegisterRequest, ReplicaStatus};
 
 use crate::node::STATUS_TIMEOUT;
-use crate::{Cluster, Node, Result, Wait, serve};
+use crate::{Cluster, Context, Node, Result, Wait, in_time, serve};
 
 impl Node {
     /// Whether the harness expects the node to be a replica or a stand-by.
@@ -50,10 +51,27 @@ impl Cluster {
         node.has_one_database = true;
         if let Some(database) = self.database() {
             node.flags.push(format!("--replica-database={database}"));
+            self.allow_replica(name).await?;
         }
         let node = self.adopt(node)?;
         self.follow(node, source, &[]).await?;
         Ok(node)
+    }
+
+    /// A named database with access control feeds only the replicas that it has allowed.
+    async fn allow_replica(&mut self, name: &str) -> Result<()> {
+        if !self.dialer.is_secure() {
+            return Ok(());
+        }
+        let mut request = RegisterRequest::default();
+        request.change = Some(Change::Allow(name.to_owned()));
+        let leader = self.leader().await?;
+        let mut client = ReplicasClient::new(self.nodes()[leader].channel());
+        let allowed = in_time(client.register(request)).await;
+        allowed.context(format!("cannot allow the replica {name}"))?;
+        // The replica's source decides by its own state.
+        self.equal_states().await?;
+        Ok(())
     }
 
     /// As [`Cluster::add_replica`], for a stand-by.

@@ -93,14 +93,16 @@ fn the_clients_pause_while_an_idle_node_is_measured() {
 
 #[test]
 #[ignore = "long"]
-fn a_drill_of_a_named_database_replaces_one_of_its_nodes() {
+fn a_drill_of_a_named_database_with_access_control_loses_a_member_and_a_replica() {
     let home = tempfile::tempdir().unwrap();
     let within = home.path().join("within");
     std::fs::create_dir(&within).unwrap();
     let mut arguments = vec![
         "drill",
         "--database=shop",
+        "--tls",
         "--scenario=replace",
+        "--scenario=lost-parent",
         "--count=1",
     ];
     arguments.extend(["--rate=100", "--within", within.to_str().unwrap()]);
