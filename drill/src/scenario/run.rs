@@ -168,6 +168,11 @@ async fn run_on_new_cluster(
     };
     plan.flags
         .extend(topology.flags.iter().map(|&flag| flag.to_owned()));
+    if scenario.is_calm() {
+        // A named database would close while the clients pause, and its opening is an election.
+        let one_day = ("CALAMUS_DATABASE_IDLE_S".to_owned(), "86400".to_owned());
+        plan.environment.push(one_day);
+    }
     let mut cluster = Cluster::new(plan)?;
     cluster.control_disks()?;
     (extras.prepare)(&mut cluster)?;
