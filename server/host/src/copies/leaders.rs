@@ -38,6 +38,8 @@ impl Copies {
         let first = round % led.len().max(1);
         led.rotate_left(first);
 
+        let catalog = self.store.applied();
+        let now_micros = self.now_micros();
         let mut own = led.len() as u32;
         let mut given: BTreeMap<String, u32> = BTreeMap::new();
         let mut transfers = Vec::new();
@@ -51,7 +53,8 @@ impl Copies {
             }
             let others = entry
                 .wanted()
-                .filter(|holder| holder.node != self.this.name);
+                .filter(|holder| holder.node != self.this.name)
+                .filter(|holder| !catalog.is_draining(&holder.node, now_micros));
             let counts = others.filter_map(|holder| {
                 let given = given.get(&holder.node).unwrap_or(&0);
                 let count = self.neighbours.leaders_on(&holder.node)? + given * (GAP_DIVISOR - 1);
