@@ -18,6 +18,10 @@ use crate::catalog::{Catalog, EntryRules};
 /// How long a call waits for a catalog that may have no quorum.
 const CATALOG_LIMIT: Duration = Duration::from_millis(500);
 
+/// After an answer, news waits this long for each copy that it has described, but only until the next
+/// tick. A switch of sites changes the catalog many times a second, and would describe all each time.
+const REST_PER_REPORT: Duration = Duration::from_millis(4);
+
 pub(crate) struct Service(Arc<Copies>);
 
 impl Copies {
@@ -54,9 +58,16 @@ impl Copies {
             if catalog.is_empty() {
                 return;
             }
+            let reports = answer.map_or(0, |answer| answer.copies.len() as u32);
+            let next_news = async {
+                if reports > 0 {
+                    tokio::time::sleep(REST_PER_REPORT * reports).await;
+                }
+                news.changed().await
+            };
             tokio::select! {
                 () = node.next_tick(TICK) => {}
-                _ = news.changed(), if has_answered => {}
+                _ = next_news, if has_answered => {}
             }
         }
     }
