@@ -134,8 +134,8 @@ impl Failover {
         if vote.leader_id.voted_for != core.peers.this().0 {
             return self.doubts.doubts(vote) || self.pulses.suspects(vote);
         }
-        // A leader never resumes its term after a restart.
-        let has_resigned = core.vote() == *vote && !core.is_elected();
+        // A leader never resumes its term after a restart, where its vote is no longer committed.
+        let has_resigned = core.vote().leader_id == vote.leader_id && !core.is_elected();
         if has_resigned || core.term().0 > vote.leader_id.term {
             return true;
         }
