@@ -396,4 +396,15 @@ async fn take_all_space(cluster: &Cluster) {
         are_full.then_some(())
     })
     .await;
+
+    // A limit that a node applied later would also take the space that the test frees next.
+    let last_limit = format!("Some({bytes})");
+    for node in cluster.nodes() {
+        until("the last limit is applied", LIMIT, async || {
+            let log = std::fs::read_to_string(node.log()).ok()?;
+            let (_, applied) = log.rsplit_once("space_limit: ")?;
+            applied.starts_with(&last_limit).then_some(())
+        })
+        .await;
+    }
 }
