@@ -419,3 +419,78 @@ tests:
         exp_samples:
           - {labels: '{alertname="CalamusDatabaseRestoreTestFailed"}', value: 1}
           - {labels: '{alertname="CalamusDatabaseBackupsNotExpiring"}', value: 1}
+  - name: a database reaches its quota of writes
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_calls_total{job="calamus", instance="n1", database="shop", result="limited"}', values: '0+10x9 700+600x20'}
+      - {series: 'calamus_database_calls_total{job="calamus", instance="n1", database="blog", result="ok"}', values: '0+9000x30'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: &named 'group by (alertname, database) (ALERTS{alertstate="firing"})'
+        exp_samples: [{labels: '{alertname="CalamusCallsRefused", database="shop"}', value: 1}]
+  - name: a closed database gets wrong passwords
+    interval: 1m
+    input_series:
+      - {series: 'calamus_databases_refused_calls_total{job="calamus", instance="n1", result="denied"}', values: '0+10x9 700+600x20'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: *named
+        exp_samples: [{labels: '{alertname="CalamusCallsRefused"}', value: 1}]
+  - name: a watcher of a database stops reading
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_watcher_lag_txns{job="calamus", instance="n1", database="shop"}', values: '50x9 2000+2000x20'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: *named
+        exp_samples: [{labels: '{alertname="CalamusWatcherLagging", database="shop"}', value: 1}]
+  - name: a replica of a database lags briefly, and later for good
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_lagging_replicas{job="calamus", instance="n1", database="shop"}', values: '0 1 1 0x6 1x20'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: *named
+        exp_samples: [{labels: '{alertname="CalamusReplicaLagging", database="shop"}', value: 1}]
+  - name: syncs become slow while only named databases write
+    interval: 1m
+    input_series:
+      - {series: 'calamus_database_syncs_total{job="calamus", instance="n1", database="shop"}', values: '0+100x30'}
+      - {series: 'calamus_database_slow_syncs_total{job="calamus", instance="n1", database="shop"}', values: '0+5x9 65+20x20'}
+      - {series: 'calamus_database_syncs_total{job="calamus", instance="n1", database="blog"}', values: '0+1x30'}
+      - {series: 'calamus_database_slow_syncs_total{job="calamus", instance="n1", database="blog"}', values: '0+1x30'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: *named
+        exp_samples: [{labels: '{alertname="CalamusSlowDisk"}', value: 1}]
+  - name: space becomes short for the named databases together
+    interval: 1m
+    input_series:
+      - {series: 'calamus_disk_size_bytes{job="calamus", instance="n1"}', values: '128000000000x30'}
+      - {series: 'calamus_disk_free_bytes{job="calamus", instance="n1"}', values: '40000000000x9 20000000000x20'}
+      - {series: 'calamus_disk_space_level{job="calamus", instance="n1"}', values: '0x30'}
+      - {series: 'calamus_data_bytes{job="calamus", instance="n1"}', values: '1000x30'}
+      - {series: 'calamus_database_used_bytes{job="calamus", instance="n1", database="shop"}', values: '40000000000x30'}
+      - {series: 'calamus_database_used_bytes{job="calamus", instance="n1", database="blog"}', values: '40000000000x30'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: *named
+        exp_samples: [{labels: '{alertname="CalamusDiskFilling"}', value: 1}]
+  - name: a copy on a ready node drops out, and another database has no ready copy
+    interval: 1m
+    input_series:
+      - {series: 'calamus_ready{job="calamus", instance="n1"}', values: '1x30'}
+      - {series: 'calamus_database_ready{job="calamus", instance="n1", database="shop"}', values: '1x9 0x20'}
+      - {series: 'calamus_database_ready{job="calamus", instance="n2", database="shop"}', values: '1x30'}
+      - {series: 'calamus_database_ready{job="calamus", instance="n1", database="blog"}', values: '0x30'}
+    promql_expr_test:
+      - *calm
+      - eval_time: 20m
+        expr: *named
+        exp_samples: [{labels: '{alertname="CalamusNodeNotReady", database="shop"}', value: 1}]

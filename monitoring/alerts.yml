@@ -25,10 +25,13 @@ groups:
           calamus_ready == 0 and on (job) max by (job) (calamus_ready unless calamus_is_replica == 1) == 1
           unless calamus_is_replica == 1
           unless max_over_time(calamus_stopped[5m]) == 1 unless calamus_journal_pending_seconds > 5
+          or (calamus_database_ready == 0 and on (job, database) calamus_database_ready == 1
+          and on (job, instance) calamus_ready == 1
+          unless calamus_database_problem == 1 unless calamus_database_journal_pending_seconds > 5)
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} runs, but takes no part in its cluster."
+          summary: "{{ $labels.instance }} runs, but takes no part in {{ with $labels.database }}the database {{ . }}{{ else }}its cluster{{ end }}."
           runbook: docs/operations/alerts.md#calamusnodenotready
       - alert: CalamusDiskFailed
         expr: max_over_time(calamus_stopped[2m]) == 1 or calamus_journal_pending_seconds > 5
@@ -52,11 +55,14 @@ groups:
           summary: "{{ $labels.peer }} answers, but lags by {{ $value | humanizeDuration }}."
           runbook: docs/operations/alerts.md#calamusfollowerlagging
       - alert: CalamusSlowDisk
-        expr: histogram_quantile(0.9, rate(calamus_journal_sync_duration_seconds_bucket[2m])) > 0.064
+        expr: >-
+          histogram_quantile(0.9, rate(calamus_journal_sync_duration_seconds_bucket[2m])) > 0.064
+          or sum without (database) (rate(calamus_database_slow_syncs_total[2m]))
+          / sum without (database) (rate(calamus_database_syncs_total[2m])) > 0.1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A tenth of the syncs on {{ $labels.instance }} take over {{ $value | humanizeDuration }}."
+          summary: "A tenth of the syncs on {{ $labels.instance }} take over 64 ms."
           runbook: docs/operations/alerts.md#calamusslowdisk
       - alert: CalamusSlowWrites
         expr: histogram_quantile(0.9, sum by (job, le) (rate(calamus_batch_duration_seconds_bucket{part="replicated"}[2m]))) > 0.25
@@ -73,16 +79,22 @@ groups:
           summary: "The leader {{ $labels.instance }} is frozen, and refuses all writes."
           runbook: docs/operations/alerts.md#calamuswritesfrozen
       - alert: CalamusCallsRefused
-        expr: sum by (job, result) (rate(calamus_calls_total{result=~"denied|limited"}[2m])) > 1
+        expr: >-
+          sum by (job, result) (rate(calamus_calls_total{result=~"denied|limited"}[2m])) > 1
+          or sum by (job, database, result) (rate(calamus_database_calls_total{result=~"denied|limited"}[2m])) > 1
+          or sum by (job, result) (rate(calamus_databases_refused_calls_total[2m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }} refuses {{ $value | humanize }} calls a second as {{ $labels.result }}."
+          summary: "{{ $labels.job }} refuses {{ $value | humanize }} calls a second as {{ $labels.result }}{{ with $labels.database }} in the database {{ . }}{{ end }}."
           runbook: docs/operations/alerts.md#calamuscallsrefused
       - alert: CalamusDiskFilling
         expr: >
-          calamus_disk_free_bytes < 4 * 2^30 + calamus_data_bytes / 4 and calamus_disk_space_level == 0
-          unless calamus_disk_free_bytes >= calamus_disk_size_bytes / 8 + calamus_data_bytes / 4
+          calamus_disk_free_bytes < 4 * 2^30
+          + (calamus_data_bytes + sum without (database) (calamus_database_used_bytes) or calamus_data_bytes) / 4
+          and calamus_disk_space_level == 0
+          unless calamus_disk_free_bytes >= calamus_disk_size_bytes / 8
+          + (calamus_data_bytes + sum without (database) (calamus_database_used_bytes) or calamus_data_bytes) / 4
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -140,11 +152,11 @@ groups:
           summary: "A certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           runbook: docs/operations/alerts.md#calamuscertificateexpiring
       - alert: CalamusWatcherLagging
-        expr: calamus_watcher_lag_txns > 1000
+        expr: calamus_watcher_lag_txns > 1000 or calamus_database_watcher_lag_txns > 1000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "A watch on {{ $labels.instance }} lags by {{ $value }} transactions."
+          summary: "A watch on {{ $labels.instance }} lags by {{ $value }} transactions{{ with $labels.database }} in the database {{ . }}{{ end }}."
           runbook: docs/operations/alerts.md#calamuswatcherlagging
       - alert: CalamusOpenFilesNearLimit
         expr: process_open_fds{job=~"calamus.*"} / process_max_fds > 0.75
@@ -164,10 +176,11 @@ groups:
         expr: >-
           count by (job) (calamus_replica_age_seconds > 10)
           or sum by (job) (calamus_relay_lagging_replicas unless calamus_is_replica == 1) > 0
+          or sum by (job, database) (calamus_database_lagging_replicas) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "At least {{ $value }} of the replicas of {{ $labels.job }} lag by over ten seconds."
+          summary: "At least {{ $value }} of the replicas of {{ $labels.job }} lag by over ten seconds{{ with $labels.database }} in the database {{ . }}{{ end }}."
           runbook: docs/operations/alerts.md#calamusreplicalagging
       - alert: CalamusStandbyMissing
         expr: >-

@@ -101,6 +101,11 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         let path = entry?.path();
         if path.extension().is_some_and(|extension| extension == "rs") {
             let code = with_shared_unary_calls(&fs::read_to_string(&path)?);
+            // `src/boxed.rs` adds a method to a client.
+            let code = code.replace(
+                "inner: tonic::client::",
+                "pub(crate) inner: tonic::client::",
+            );
             fs::write(path, code)?;
         }
     }

@@ -94,6 +94,8 @@
 //! | crate `calamus-disk` | the [`Disk`] trait, real and simulated disks, ids, storage errors |
 //! | `small_file` | the files that a server or a replica keeps beside the engine's |
 //! | `pool` | the threads for background work |
+//! | `misses` | reads on a thread that must not wait for the disk |
+//! | `machine` | the memory that the process can get |
 //! | [`space`] | free disk space and the reserve |
 //! | [`tree`] | the bytes of one state: pages, allocation bitmaps, B+trees |
 //! | [`journal`] | frames on disk, in order |
@@ -129,6 +131,10 @@ mod compat;
 pub mod database;
 pub mod engine;
 pub mod journal;
+#[doc(hidden)]
+pub mod machine;
+#[doc(hidden)]
+pub mod misses;
 mod pool;
 pub mod replica;
 #[doc(hidden)]

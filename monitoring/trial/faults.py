@@ -142,6 +142,8 @@ def healthy_replicas(rig: Rig) -> None:
     rig.node("--replica-of", address, "--delay", "1h", name="r2")
     rig.node("--replica-of", address, "--standby", name="s1")
     wait_for("all follow", lambda: rig.query("calamus_relay_replicas == 3"))
+    rig.unscraped_node("r3", "--replica-of", address, "--replica-database", "shop")
+    wait_for("r3 and the stand-by follow shop", lambda: rig.query("calamus_database_replicas == 2"))
 
 
 def revoked_replica(rig: Rig) -> None:
@@ -231,6 +233,14 @@ def slow_database(rig: Rig) -> Iterator[None]:
         yield
 
 
+def stalled_database_watcher(rig: Rig) -> None:
+    address = with_shop(rig)
+    rig.testbed.start("watcher", rig.binary, "watch", "t", "--database", "shop", "--endpoints", address)
+    wait_for("the watch begins", lambda: rig.query("calamus_database_watchers == 1"))
+    rig.testbed.call("freeze", name="watcher")
+    load(rig, address, 5000, 1, "shop")
+
+
 def frozen_database(rig: Rig) -> None:
     call(f"{with_shop(rig)}/databases/shop", "Cluster/Freeze", b"\x08\x01")
 
@@ -299,7 +309,8 @@ FAULTS: dict[str, tuple[Fault, str]] = {
     "full-database": (lasting(full_database), "DatabaseNearQuota"),
     "database-hung-disk": (drill("hung-disk", database="shop"), "DatabaseDiskHangs"),
     "database-transfer": (drill("transfer", hold=7, rounds=8, database="shop"), "DatabaseFrequentElections"),
-    "slow-database": (slow_database, "DatabaseSlowWrites"),
+    "slow-database": (slow_database, "SlowDisk DatabaseSlowWrites"),
+    "database-watcher": (lasting(stalled_database_watcher), "WatcherLagging"),
     "frozen-database": (lasting(frozen_database), "DatabaseWritesFrozen"),
     "slow-copy": (lasting(slow_copy), "DatabaseLagging"),
     "damaged-copy": (lasting(damaged_copy), "DatabaseDamage"),

@@ -14,6 +14,7 @@
 //! };
 //! ```
 
+mod boxed;
 mod codec;
 mod database;
 mod extension;
@@ -71,6 +72,8 @@ pub use calamus_proto_macros::compiled_once;
 #[doc(hidden)]
 pub use sync_wrapper::SyncFuture;
 
+#[doc(hidden)]
+pub use self::boxed::pin_in_place;
 pub use self::database::{
     DATABASE_PATH_PREFIX, DEFAULT_DATABASE, check_database_name, is_database_id,
 };

@@ -20,6 +20,7 @@
 //! | [`layer`] | the trait through which a crate adds operations that run on the leader |
 //! | [`types`] | openraft's type configuration, and conversions to engine and wire types |
 //! | [`timings`] | where the time of a write goes, for metrics and the log |
+//! | `disk_reads` | moves reads that wait for the disk to blocking threads |
 //! | [`error`] | errors for clients and operators |
 //! | [`consensus`] | the trait through which the merger and reads use Raft |
 //!
@@ -48,6 +49,8 @@
 pub mod cluster;
 mod compat;
 pub mod consensus;
+#[doc(hidden)]
+pub mod disk_reads;
 mod election;
 pub mod error;
 pub mod groups;

@@ -1,13 +1,47 @@
 //! The `calamus` binary and its allocator. All other code lives in the library so that tests can
 //! use it.
 
-use std::ffi::{c_int, c_long};
+use std::alloc::{GlobalAlloc, Layout};
+use std::ffi::{c_int, c_long, c_void};
 use std::process::ExitCode;
+
+use mimalloc::MiMalloc;
 
 // A request makes many small allocations; the system's allocator takes a tenth of a busy node's
 // time.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
+
+/// mimalloc, without its slower call for aligned blocks where any block would do.
+struct Allocator;
+
+#[expect(unsafe_code, reason = "an allocator has no safe interface")]
+// SAFETY: each block comes from mimalloc, which aligns all of them to a word at least. It frees and
+// resizes a block whichever of its functions has allocated it.
+unsafe impl GlobalAlloc for Allocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if layout.align() <= align_of::<usize>() {
+            return mi_malloc(layout.size()).cast();
+        }
+        // SAFETY: the caller keeps the same contract.
+        unsafe { MiMalloc.alloc(layout) }
+    }
+
+    unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        // SAFETY: the caller keeps the same contract.
+        unsafe { MiMalloc.alloc_zeroed(layout) }
+    }
+
+    unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
+        // SAFETY: the caller keeps the same contract.
+        unsafe { MiMalloc.realloc(block, layout, new_bytes) }
+    }
+
+    unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
+        // SAFETY: the caller keeps the same contract.
+        unsafe { MiMalloc.dealloc(block, layout) }
+    }
+}
 
 /// `mi_option_purge_delay` of `mimalloc.h`: the milliseconds until free memory goes back to the
 /// kernel.
@@ -19,6 +53,7 @@ const PURGE_DELAY: c_int = 15;
     reason = "the options of the allocator have no safe interface"
 )]
 unsafe extern "C" {
+    safe fn mi_malloc(bytes: usize) -> *mut c_void;
     safe fn mi_collect(force: bool);
     fn mi_option_set(option: c_int, value: c_long);
     #[cfg(test)]

@@ -178,14 +178,13 @@ impl Client {
             Discovery::start(seeds, &options, credentials, Diagnostics::new(waiting)).await?;
         Ok(Client {
             retrier: Arc::new(Retrier::new(discovery, options)),
-            open_stream: OpenStream::IfConcurrent,
+            open_stream: OpenStream::IfBusy,
             shared_session: Arc::default(),
         })
     }
 
-    /// Returns a clone that streams its transactions and gets even if they come one at a time. That
-    /// is faster for a long series of calls, but calls wait up to 2 s for a stream to open.
-    /// Concurrent calls are streamed anyway.
+    /// Returns a clone that streams its transactions and gets from the first one on. Calls then wait
+    /// up to 2 s for a stream to open. Concurrent calls and long series are streamed anyway.
     #[must_use]
     pub fn streaming(&self) -> Client {
         Client {

@@ -1,4 +1,4 @@
-//! Sends the concurrent transactions and gets of a connection through `Kv.TxnStream`.
+//! Sends the transactions and gets of a busy connection through `Kv.TxnStream`.
 //!
 //! The stream is only a faster transport for one attempt. The retry loop sees the results of a
 //! single call:
@@ -57,12 +57,17 @@ const MESSAGE_SLOTS: usize = 128;
 pub(super) const MAX_STREAMS: usize = 8;
 /// From this many calls in flight, a load is heavy.
 const HEAVY_LOAD: usize = 128;
+/// A series of more calls than this opens a stream, even if they come one at a time.
+pub(super) const SERIES_CALLS: usize = 32;
+/// A series ends if no call begins for this long. A stream would then carry too few to be worth it.
+pub(super) const SERIES_PAUSE: Duration = Duration::from_millis(200);
 
 /// When a call opens a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OpenStream {
     Never,
-    IfConcurrent,
+    /// If calls overlap, or come in a long series.
+    IfBusy,
     Always,
 }
 
@@ -188,6 +193,25 @@ struct Streams {
     open: Vec<StreamHandle>,
     /// Whether the node has accepted any stream on this connection.
     proven: bool,
+    series: Series,
+}
+
+/// The latest calls that have followed each other closely.
+#[derive(Debug, Default)]
+struct Series {
+    calls: usize,
+    ends_at: Option<Instant>,
+}
+
+impl Series {
+    fn add_call(&mut self) {
+        let now = Instant::now();
+        if self.ends_at.is_some_and(|end| end <= now) {
+            self.calls = 0;
+        }
+        self.calls = self.calls.saturating_add(1);
+        self.ends_at = Some(now + SERIES_PAUSE);
+    }
 }
 
 impl Multiplexer {
@@ -236,11 +260,13 @@ impl Multiplexer {
         }
         // The count includes the field itself.
         let in_flight = Arc::strong_count(&self.in_flight) - 1;
+        streams.series.add_call();
         streams.open.retain(|stream| !stream.queue.is_closed());
 
         let has_room = |stream: &StreamHandle| stream.free_slots.available_permits() >= slots;
         if !streams.open.iter().any(has_room) {
-            let wanted = open == OpenStream::Always || in_flight > 1;
+            let is_busy = in_flight > 1 || streams.series.calls > SERIES_CALLS;
+            let wanted = open == OpenStream::Always || is_busy;
             if !wanted || streams.open.len() >= MAX_STREAMS || self.failed_recently(node) {
                 return None;
             }
@@ -304,6 +330,7 @@ impl StreamHandle {
             messages,
             unanswered: HashMap::new(),
             sent: 0,
+            lone_answer_at: None,
         };
         tokio::spawn(async move {
             let ended = match timeout(OPEN_TIMEOUT, kv.txn_stream(request)).await {
@@ -327,6 +354,9 @@ impl StreamHandle {
     }
 }
 
+/// A call that comes so soon after an answer was made in response to it.
+const AT_ONCE: Duration = Duration::from_micros(200);
+
 /// Packs queued calls into messages, and passes each answer to its caller.
 struct StreamTask {
     calls: mpsc::UnboundedReceiver<QueuedCall>,
@@ -334,6 +364,8 @@ struct StreamTask {
     /// The caller and the slots of each sent call, by number.
     unanswered: HashMap<u64, (oneshot::Sender<Delivery>, OwnedSemaphorePermit)>,
     sent: u64,
+    /// When the last message arrived, if it answered the only call in flight.
+    lone_answer_at: Option<Instant>,
 }
 
 impl StreamTask {
@@ -369,7 +401,13 @@ impl StreamTask {
         first: QueuedCall,
         answers: &mut Streaming<TxnStreamResponse>,
     ) -> Result<(), String> {
-        tokio::task::yield_now().await;
+        // Skip the yield if the only call in flight was just answered. There are probably no other
+        // calls to collect, and a yield costs a system call and may wake another thread.
+        let lone_answer_at = self.lone_answer_at.take();
+        let continues_alone = lone_answer_at.is_some_and(|at| at.elapsed() < AT_ONCE);
+        if !continues_alone {
+            tokio::task::yield_now().await;
+        }
 
         // The stream may have broken meanwhile.
         let arrived = answers.message().now_or_never();
@@ -394,6 +432,7 @@ impl StreamTask {
         let message = message
             .map_err(|status| status.message().to_owned())?
             .ok_or("the node ended the stream")?;
+        self.lone_answer_at = (self.unanswered.len() == 1).then(Instant::now);
         for answer in message.answers {
             self.deliver(answer);
         }

@@ -4,7 +4,7 @@ use calamus_kernel::simulated;
 use calamus_proto::STREAM_SLOTS;
 use futures::future::join_all;
 
-use super::txn_stream::MAX_STREAMS;
+use super::txn_stream::{MAX_STREAMS, SERIES_CALLS, SERIES_PAUSE};
 use crate::scripted_test::{Answer, Fake, cluster, refuse};
 use crate::{Client, Options, Outcome, Txn};
 
@@ -52,6 +52,20 @@ async fn concurrent_calls_share_a_message_and_get_their_own_answers() {
     }
     client.without_streams().put("t", "k", "v").await.unwrap();
     assert_eq!(messages(&node), [20]);
+}
+
+#[simulated]
+async fn only_a_long_series_of_lone_calls_opens_a_stream() {
+    let (node, client) = node_and_client(true).await;
+    for calls in [SERIES_CALLS, SERIES_CALLS, 2 * SERIES_CALLS] {
+        assert!(messages(&node).is_empty());
+        tokio::time::sleep(SERIES_PAUSE).await;
+        for _ in 0..calls {
+            client.put("t", "k", "v").await.unwrap();
+        }
+    }
+    assert!(messages(&node).len() > SERIES_CALLS / 2);
+    assert_eq!(node.txns(), 4 * SERIES_CALLS);
 }
 
 #[simulated]

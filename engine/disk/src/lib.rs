@@ -39,6 +39,7 @@ pub mod ids;
 pub mod le;
 mod map_fault;
 mod mmap;
+mod no_wait;
 pub mod private;
 mod rate;
 mod real;
@@ -158,6 +159,18 @@ pub trait DiskFile: Send + Sync + 'static {
     /// Like [`Self::read_at`], but asks the kernel not to read ahead.
     fn read_alone(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
         self.read_at(buffer, offset)
+    }
+    /// Fills `buffer` from `offset` if that needs no wait for the disk, and returns whether it did.
+    /// After `false`, the buffer may hold anything. A file that cannot tell returns `false`, which
+    /// is the default.
+    fn read_without_waiting(&self, buffer: &mut [u8], offset: u64) -> bool {
+        let _ = (buffer, offset);
+        false
+    }
+    /// Starts to read `length` bytes at `offset` in the background, so that a later read waits less.
+    /// It is only a hint, and does nothing by default.
+    fn start_read(&self, offset: u64, length: u64) {
+        let _ = (offset, length);
     }
     /// Like [`Self::read_at`], but bypasses the page cache if possible, to see what the disk really
     /// holds. `offset` must be a multiple of [`BLOCK_BYTES`].

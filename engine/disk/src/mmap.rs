@@ -6,9 +6,8 @@ use std::ffi::{c_int, c_void};
 use std::path::Path;
 use std::sync::{Once, OnceLock};
 
-use memmap2::{Mmap, MmapOptions};
+use memmap2::{Advice, Mmap, MmapOptions};
 
-use crate::BLOCK_BYTES;
 use crate::ids::{PAGE_BYTES, PageNumber};
 use crate::map_fault::{self, LINE_BYTES, Listed};
 
@@ -34,6 +33,9 @@ impl FileMap {
         // reader may hold a slice of. Bytes beyond the end of the file are reached only through
         // `page`, whose contract forbids it.
         let map = unsafe { MmapOptions::new().len(length).map(file)? };
+        // A fault on an evicted page would otherwise read up to megabytes around it, and evict
+        // still more. The map also works without the advice.
+        let _ = map.advise(Advice::Random);
         handle_bus_errors();
         Ok(Self {
             _listed: Listed::new(path, map.as_ptr().addr(), map.len()),
@@ -45,22 +47,6 @@ impl FileMap {
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.map.len() as u64
-    }
-
-    /// Whether all of a page is in memory, so that touching it reads nothing from the disk. Also
-    /// `true` if the kernel does not tell.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_resident(&self, number: PageNumber) -> bool {
-        let start = self
-            .map
-            .as_ptr()
-            .wrapping_add(number.0 as usize * PAGE_BYTES);
-        let mut states = [1; PAGE_BYTES / BLOCK_BYTES as usize];
-        // SAFETY: the kernel checks the range and does not touch it. It writes one byte per memory
-        // page, and no memory page is smaller than a block.
-        unsafe { libc::mincore(start.cast_mut().cast(), PAGE_BYTES, states.as_mut_ptr()) };
-        states.iter().all(|state| state & 1 == 1)
     }
 
     /// The bytes of a page. Reading a page past the end of the file raises SIGBUS.

@@ -33,7 +33,8 @@ use rustix::io::{Errno, retry_on_intr};
 use crate::error::StorageError;
 use crate::ring::{Ring, WriteQueue};
 use crate::{
-    BLOCK_BYTES, Disk, DiskFile, FileMap, LockMode, OpenMode, private, write_in_folios, zeros,
+    BLOCK_BYTES, Disk, DiskFile, FileMap, LockMode, OpenMode, no_wait, private, write_in_folios,
+    zeros,
 };
 
 /// How many parts one `pwritev` takes (Linux' `IOV_MAX`).
@@ -261,6 +262,18 @@ impl RealFile {
             .map_err(|error| self.failed(0, "stat", &error))
     }
 
+    /// The handle for which the kernel does not read ahead, or else the ordinary one.
+    fn for_scattered_reads(&self) -> &File {
+        // The advice holds for one open file.
+        let open = || {
+            let file = File::open(&self.path).ok()?;
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).ok()?;
+            same_file(&file, &self.file).then_some(file)
+        };
+        let file = self.without_read_ahead.get_or_init(open).as_ref();
+        file.unwrap_or(&self.file)
+    }
+
     /// A handle for direct writes, unless this one is read-only or the path now names another file.
     fn reopen_direct(&self) -> Option<DirectFile> {
         if !self.may_write {
@@ -328,18 +341,19 @@ impl DiskFile for RealFile {
     }
 
     fn read_alone(&self, buffer: &mut [u8], offset: u64) -> Result<usize, StorageError> {
-        // The advice holds for one open file.
-        let open = || {
-            let file = File::open(&self.path).ok()?;
-            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random).ok()?;
-            same_file(&file, &self.file).then_some(file)
-        };
-        let file = self.without_read_ahead.get_or_init(open).as_ref();
-        let file = file.unwrap_or(&self.file);
+        let file = self.for_scattered_reads();
         read_fully(buffer, offset, |buffer, offset| {
             file.read_at(buffer, offset)
         })
         .map_err(|(at, error)| self.failed(at, "read", &error))
+    }
+
+    fn start_read(&self, offset: u64, length: u64) {
+        no_wait::start_read(&self.file, offset, length);
+    }
+
+    fn read_without_waiting(&self, buffer: &mut [u8], offset: u64) -> bool {
+        no_wait::read(self.for_scattered_reads(), buffer, offset)
     }
 
     /// Falls back to a cached read if the path now names another file, such as a recycled segment.

@@ -13,12 +13,19 @@
 //! land after the next process has begun to use the file. So the file is locked first. The request
 //! keeps the open file, and with it the lock, until it has ended. The next process waits for that
 //! lock: see [`DiskFile::queue_descriptor`].
+//!
+//! # The buffer keeps the end of a log
+//!
+//! Small appends write one disk block again and again. Its earlier bytes are not copied again if the
+//! buffer's last use was the preceding append, to the same open file and at the same offset. An
+//! append that bypasses the ring leaves a gap in the numbers, and so does a truncation. A repeated
+//! append has the same bytes, so the outcome of the last write does not matter.
 
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use io_uring::{IoUring, opcode, squeue, types};
 use memmap2::MmapMut;
@@ -38,6 +45,20 @@ pub trait WriteQueue: Send + Sync + 'static {
     /// Returns `false` if the queue is in use or cannot take this write. Otherwise the caller must
     /// call [`Self::finish`].
     fn start(&self, file: &Arc<dyn DiskFile>, parts: &[IoSlice<'_>], offset: u64) -> bool;
+
+    /// Like [`Self::start`], for an append to a log. The first part leads from `offset` to the end
+    /// of the log, and the last part is zeros. `number` rises by one with each change of the log,
+    /// also with those that bypass this queue.
+    fn start_append(
+        &self,
+        file: &Arc<dyn DiskFile>,
+        parts: &[IoSlice<'_>],
+        offset: u64,
+        number: u64,
+    ) -> bool {
+        let _ = number;
+        self.start(file, parts, offset)
+    }
 
     /// Whether [`Self::finish`] would return at once.
     fn has_ended(&self) -> bool;
@@ -68,6 +89,46 @@ struct State {
     /// unusable.
     buffer: Option<MmapMut>,
     running: Option<Running>,
+    /// The append whose bytes the buffer holds.
+    buffered: Option<Append>,
+}
+
+/// The place of an append in its log.
+struct Append {
+    file: Weak<dyn DiskFile>,
+    offset: u64,
+    number: u64,
+}
+
+impl Append {
+    fn continues(&self, earlier: &Append) -> bool {
+        self.file.ptr_eq(&earlier.file)
+            && self.offset == earlier.offset
+            && self.number == earlier.number + 1
+    }
+}
+
+/// Makes `buffer`, which holds the append `buffered`, hold `parts`. It has their length.
+fn fill(
+    buffer: &mut [u8],
+    buffered: Option<&Append>,
+    mut parts: &[IoSlice<'_>],
+    append: Option<&Append>,
+) {
+    let mut filled = 0;
+    if let (Some(append), [before, .., _zeros]) = (append, parts) {
+        parts = &parts[..parts.len() - 1];
+        if buffered.is_some_and(|buffered| append.continues(buffered)) {
+            debug_assert!(buffer.starts_with(before), "the log's end has changed");
+            filled = before.len();
+            parts = &parts[1..];
+        }
+    }
+    for part in parts {
+        buffer[filled..][..part.len()].copy_from_slice(part);
+        filled += part.len();
+    }
+    buffer[filled..].fill(0);
 }
 
 /// What must live until a write has ended.
@@ -89,6 +150,7 @@ impl Ring {
         let state = State {
             buffer: Some(MmapMut::map_anon(MAX_WRITE_BYTES)?),
             running: None,
+            buffered: None,
             ring,
         };
         Ok(Self {
@@ -114,8 +176,14 @@ impl State {
     }
 }
 
-impl WriteQueue for Ring {
-    fn start(&self, file: &Arc<dyn DiskFile>, parts: &[IoSlice<'_>], offset: u64) -> bool {
+impl Ring {
+    fn submit(
+        &self,
+        file: &Arc<dyn DiskFile>,
+        parts: &[IoSlice<'_>],
+        offset: u64,
+        append: Option<Append>,
+    ) -> bool {
         let length: usize = parts.iter().map(|part| part.len()).sum();
         let is_aligned =
             offset.is_multiple_of(BLOCK_BYTES) && (length as u64).is_multiple_of(BLOCK_BYTES);
@@ -132,11 +200,9 @@ impl WriteQueue for Ring {
             return false;
         };
 
-        let mut filled = 0;
-        for part in parts {
-            buffer[filled..][..part.len()].copy_from_slice(part);
-            filled += part.len();
-        }
+        let buffered = state.buffered.as_ref();
+        fill(&mut buffer[..length], buffered, parts, append.as_ref());
+        state.buffered = append;
         let target = types::Fd(descriptor.as_raw_fd());
         let request = opcode::Write::new(target, buffer.as_ptr(), length as u32)
             .offset(offset)
@@ -159,6 +225,27 @@ impl WriteQueue for Ring {
             length,
         });
         true
+    }
+}
+
+impl WriteQueue for Ring {
+    fn start(&self, file: &Arc<dyn DiskFile>, parts: &[IoSlice<'_>], offset: u64) -> bool {
+        self.submit(file, parts, offset, None)
+    }
+
+    fn start_append(
+        &self,
+        file: &Arc<dyn DiskFile>,
+        parts: &[IoSlice<'_>],
+        offset: u64,
+        number: u64,
+    ) -> bool {
+        let append = Append {
+            file: Arc::downgrade(file),
+            offset,
+            number,
+        };
+        self.submit(file, parts, offset, Some(append))
     }
 
     fn has_ended(&self) -> bool {
@@ -205,6 +292,40 @@ impl Drop for Ring {
         if self.state.get_mut().running.is_some() {
             // Only the buffer matters: nothing waits for the outcome.
             let _ = self.finish();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Disk, OpenMode, RealDisk};
+
+    #[test]
+    fn the_buffer_is_reused_only_by_the_next_append_to_the_same_block() {
+        let stored = tempfile::NamedTempFile::new().unwrap();
+        let open = || RealDisk::new().open(stored.path(), OpenMode::Read).unwrap();
+        let (file, other_file) = (open(), open());
+        let append = |file: &Arc<dyn DiskFile>, offset, number| Append {
+            file: Arc::downgrade(file),
+            offset,
+            number,
+        };
+        let buffered = append(&file, 0, 7);
+        assert!(append(&file, 0, 8).continues(&buffered));
+        for (next, before) in [
+            (Some(append(&file, 0, 8)), b"old"),
+            (Some(append(&file, 0, 7)), b"cut"),
+            (Some(append(&file, 0, 9)), b"cut"),
+            (Some(append(&file, BLOCK_BYTES, 8)), b"far"),
+            (Some(append(&other_file, 0, 8)), b"two"),
+            (None, b"any"),
+        ] {
+            let mut buffer = *b"old?????";
+            let parts: [&[u8]; 3] = [before, b"new", &[0; 2]];
+            let slices = parts.map(IoSlice::new);
+            fill(&mut buffer, Some(&buffered), &slices, next.as_ref());
+            assert_eq!(buffer[..], parts.concat());
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Every [`DiskInFront`] is a [`Disk`], and every [`FileInFront`] is a [`DiskFile`]. By default,
 //! zeroing and direct writes go through the wrapper's own `write_at`, so overriding that method
-//! intercepts all writes.
+//! intercepts all writes. A wrapped file never reads without waiting, so no read passes by the
+//! wrapper either.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -77,6 +78,7 @@ pub trait FileInFront: Send + Sync + 'static {
 
     forward! { inner;
         fn read_at(buffer: &mut [u8], offset: u64) -> Result<usize>;
+        fn start_read(offset: u64, length: u64) -> ();
         fn read_past_cache(buffer: &mut [u8], offset: u64) -> Result<usize>;
         fn write_at(parts: &[IoSlice<'_>], offset: u64) -> Result<()>;
         fn sync_data() -> Result<()>;
@@ -110,6 +112,7 @@ impl<F: FileInFront> DiskFile for F {
     }
     forward! { via FileInFront;
         fn read_at(buffer: &mut [u8], offset: u64) -> Result<usize>;
+        fn start_read(offset: u64, length: u64) -> ();
         fn read_past_cache(buffer: &mut [u8], offset: u64) -> Result<usize>;
         fn write_at(parts: &[IoSlice<'_>], offset: u64) -> Result<()>;
         fn write_past_cache(bytes: &[u8], offset: u64) -> Result<()>;

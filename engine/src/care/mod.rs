@@ -13,6 +13,7 @@
 mod check;
 mod finding;
 mod page;
+mod patched_file;
 mod salvage;
 mod state;
 pub mod verify;

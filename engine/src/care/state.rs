@@ -8,19 +8,19 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{Digest, Generation, LogIndex, PageNumber};
 use calamus_disk::{Disk, OpenMode};
 
+use super::patched_file::PatchedFile;
 use super::verify::page_damage;
 use crate::engine::recovery::DirectoryDamage;
 use crate::engine::recovery::in_place::{PutError, put_in_place};
 use crate::engine::recovery::replay::{advance, timeline_of, verify_replayed};
 use crate::engine::{Engine, EngineOptions, OpenError, Paths, read_meta, take_read_lock};
 use crate::journal::Journal;
-use crate::store::backlog;
 use crate::store::damage::FoundBy;
 use crate::store::meta::NodeMeta;
 use crate::store::patch::Patch;
 use crate::store::record::{PageDiff, Record};
 use crate::store::versions::Image;
-use crate::store::{AppliedState, DataFile, Home, Store, StoreLimits, View};
+use crate::store::{AppliedState, DataFile, Home, PageCache, Store, StoreLimits, View};
 use crate::tree::btree::{PageRef, PageSource, ReadError, TreeState};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page};
@@ -28,6 +28,9 @@ use crate::txn::ReadTxn;
 
 /// The address space for mapping the data file, in bytes.
 pub(super) const MAP_BYTES: u64 = 1 << 40;
+
+/// The page cache of [`read_directory`].
+const CACHE_BYTES: usize = 32 << 20;
 
 /// A page with this many diffs is kept whole.
 const PATCHES_PER_PAGE: usize = 32;
@@ -281,21 +284,17 @@ pub fn read_directory(
 ) -> Result<ReadTxn, OpenError> {
     let mut state = OfflineState::open(disk, directory, upto)?;
     let txn_id = state.applied.txn_id;
-    let mut backlogs = Vec::new();
-    for (number, patches) in std::mem::take(&mut state.patches) {
-        if !state.images.contains_key(&number) {
-            let checksum = state.patched(number, &patches)?.checksum();
-            let patch = Patch::joined(&patches);
-            backlogs.push((
-                number,
-                backlog::Entry {
-                    txn_id,
-                    checksum,
-                    patch,
-                },
-            ));
-        }
+    state
+        .patches
+        .retain(|number, _| !state.images.contains_key(number));
+    for (number, patches) in &state.patches {
+        state.patched(*number, patches)?;
     }
+    let file = PatchedFile {
+        file: disk.open(&state.file, OpenMode::Read)?,
+        patches: state.patches,
+    };
+    let data = DataFile::with_cache(Arc::new(file), PageCache::new(CACHE_BYTES));
 
     let generation = read_meta(&**disk, directory)?.generation;
     let home = Home {
@@ -312,23 +311,12 @@ pub fn read_directory(
         version_bytes: usize::MAX,
         split_policy: EngineOptions::default().split_policy(),
     };
-    let store = Store::new(
-        home,
-        state.data,
-        journal,
-        view,
-        Arc::default(),
-        limits,
-        txn_id,
-    );
+    let store = Store::new(home, data, journal, view, Arc::default(), limits, txn_id);
     for (number, image) in state.images {
         if let Image::Page(page) = &image {
             verify_replayed(&store.data, number, page)?;
         }
         store.versions.push(number, txn_id, image);
-    }
-    for (number, entry) in backlogs {
-        store.versions.defer(number, entry);
     }
     Ok(ReadTxn::open(Arc::new(Arc::new(store))))
 }

@@ -176,15 +176,14 @@ fn run_round(core: &Core) -> bool {
                 return false;
             }
             Err(error) => {
-                // Log only the first attempt. Damage is logged where it is found.
-                let is_shortage = Shortage::of(&error).is_some();
-                if is_shortage && !has_warned {
+                // Log only the first attempt.
+                if !has_warned {
                     tracing::warn!(
                         %error,
                         "a checkpoint finds no space; retrying until space is free"
                     );
                 }
-                has_warned |= is_shortage;
+                has_warned = true;
                 if !core.bell.pause(RETRY_DELAY) {
                     return false;
                 }

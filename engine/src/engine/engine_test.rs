@@ -186,7 +186,6 @@ fn a_checkpoint_waits_for_an_expired_reader_that_is_still_held() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let small = EngineOptions {
         version_bytes_limit: 128 << 10,
-        defer_from_bytes: Some(usize::MAX),
         ..options()
     };
     let engine = Engine::create(
@@ -287,7 +286,7 @@ fn a_flipped_byte_in_a_page_version_stops_the_follower_at_the_next_change() {
                 .apply(&frame)
                 .expect_err("the page differs")
                 .to_string();
-            assert!(error.contains("differs from the leader's"), "{error}");
+            assert!(error.contains("was damaged in memory"), "{error}");
         }
     }
     assert_eq!(follower.status().tree_mutations, 0);

@@ -91,11 +91,12 @@ impl Core {
 
     /// The sizes of the options, fitted to a disk with this usage.
     fn sizes_for(&self, mut usage: Usage) -> Sizes {
+        let own_data_bytes = usage.data;
         usage.data += self.use_of_others().file_bytes;
         let fitted = self.options.fitted_sizes();
         let mut sizes = self.options.sizes().fit(fitted, usage);
         if self.guest.is_some() {
-            Guest::limit(&mut sizes, fitted);
+            Guest::limit(&mut sizes, fitted, own_data_bytes);
         }
         sizes
     }

@@ -3,6 +3,7 @@
 //! `fitting`.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use super::Engine;
@@ -61,8 +62,31 @@ impl Engine {
         }
     }
 
+    /// Whether a follower should wait before it applies another frame. That is so while page
+    /// versions exceed their limit by a quarter, and a checkpoint can free them. A few bytes of
+    /// journal can take a whole page, so a follower that catches up easily outruns its checkpoints.
+    ///
+    /// Ask again after a short pause. A checkpoint may hang, so limit the wait.
+    #[must_use]
+    pub fn is_freeing_memory(&self) -> bool {
+        let core = &self.core;
+        let limit = core.options.version_bytes_limit;
+        if core.store.with(Store::charged_bytes) <= limit.saturating_add(limit / 4) {
+            return false;
+        }
+        let store = core.store();
+        let has_failed = core.failed.lock().is_some();
+        let lacks_space = core.checkpoint_found_no_space.load(Ordering::Relaxed);
+        // Staged batches have their memory already.
+        let is_leading = store.staged().batches > 0;
+        if has_failed || lacks_space || is_leading {
+            return false;
+        }
+        self.is_checkpointing() || core.checkpoint_due(&store)
+    }
+
     /// Begins a batch for which there is memory.
-    pub(super) fn begin_on(&self, store: Arc<Store>) -> Result<Batch, BatchError> {
+    pub(super) fn begin_on(&self, store: Arc<Store>) -> Result<Box<Batch>, BatchError> {
         if let Some(brake) = &mut *self.core.brake.lock() {
             brake.note_batch(Instant::now());
         }

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | `open`, `recovery` | create a directory; open it after a shutdown or a crash |
 //! | `write`, `memory` | the write path: check free space and memory, begin a batch, append, apply |
+//! | `prefetch` | load the pages of batches and frames side by side |
 //! | `driver` | let an event loop write the journal |
 //! | `log`, `tail` | save the vote; read, truncate and follow the log |
 //! | `checkpoint` | copy applied pages into the data file |
@@ -26,6 +27,7 @@ mod log;
 mod memory;
 mod open;
 mod options;
+mod prefetch;
 mod purge;
 #[doc(hidden)]
 pub mod recovery;
@@ -45,6 +47,8 @@ mod memory_test;
 mod open_test;
 #[cfg(test)]
 mod pacing_test;
+#[cfg(test)]
+mod prefetch_test;
 #[cfg(test)]
 mod purge_test;
 #[cfg(test)]
@@ -76,9 +80,12 @@ pub(crate) use log::VOTE_SLOT_BYTES;
 pub use log::{LogState, Vote};
 pub use open::{OpenError, RecoveryReport};
 pub(crate) use open::{
-    Paths, open_store, read_meta, remove_other_generations, take_lock, take_read_lock,
+    Paths, StoreResources, open_store, read_meta, remove_other_generations, take_lock,
+    take_read_lock,
 };
 pub use options::EngineOptions;
+#[doc(hidden)]
+pub use prefetch::Prefetch;
 pub use purge::{Pin, PinError, PinInfo};
 pub use tail::{JournalTail, TailCloser, TailError, TailNext};
 
@@ -92,7 +99,7 @@ use crate::store::damage::DamageCounts;
 use crate::store::meta::{NodeIdentity, NodeMeta};
 use crate::store::slots::SlotFile;
 use crate::store::versions::ReaderInfo;
-use crate::store::{AppliedState, Counters, Store};
+use crate::store::{AppliedState, Counters, PageCache, Store};
 use crate::txn::ReadTxn;
 
 /// An open directory. Handles are cheap to clone, and dropping the last one closes the directory.
@@ -203,6 +210,8 @@ pub(crate) struct Core {
     scrub: scrub::Scrub,
     /// Runs the journal, the checkpoints and the scrub.
     pub(crate) pool: Arc<Pool>,
+    /// Guests share that of the default engine.
+    pub(crate) cache: Option<Arc<PageCache>>,
     guest: Option<commons::Guest>,
     /// Set in a guest, and in a default engine from its first guest on.
     member: OnceLock<commons::Member>,
@@ -346,6 +355,8 @@ impl Engine {
             journal_bytes_written: journal.bytes_written,
             sync_times: store.journal.sync_times(),
             version_bytes: store.versions.bytes(),
+            cached_bytes: store.data.cached_bytes(),
+            page_reads: store.data.page_reads(),
             staged_bytes: staged.bytes,
             queued_bytes: journal.queued_bytes,
             queued_jobs: journal.queued_jobs,
@@ -420,6 +431,10 @@ pub struct EngineStatus {
     pub sync_times: Distribution,
     /// Page versions in memory, staged ones included.
     pub version_bytes: usize,
+    /// This database's pages in the page cache.
+    pub cached_bytes: usize,
+    /// Pages that were not in memory, and were read from the data file of this generation.
+    pub page_reads: u64,
     /// Records and versions of staged batches.
     pub staged_bytes: usize,
     /// Bytes queued for the journal and not yet durable.

@@ -27,7 +27,9 @@ use crate::space::Reserve;
 use crate::store::damage::FoundBy;
 use crate::store::meta::{NodeIdentity, NodeMeta, SLOT_BYTES};
 use crate::store::slots::{SlotDamage, SlotFile};
-use crate::store::{AppliedState, ApplyError, Counters, DataFile, Home, Store, StoreLimits, View};
+use crate::store::{
+    AppliedState, ApplyError, Counters, DataFile, Home, PageCache, Store, StoreLimits, View,
+};
 use crate::tree::alloc::{Allocator, BitmapPages};
 use crate::tree::btree::{PageRef, ReadError, TreeState};
 use crate::tree::page::superblock::Superblock;
@@ -332,15 +334,17 @@ impl Engine {
 
         let counters = Arc::new(Counters::default());
         let pool = guest.as_ref().map_or_else(Pool::resident, Guest::pool);
-        let opened = open_store(
-            &disk,
-            directory,
-            &value,
-            &options,
-            counters.clone(),
-            lock.clone(),
-            &pool,
-        )?;
+        let cache = match &guest {
+            Some(guest) => guest.cache.clone(),
+            None => options.cache_capacity().map(PageCache::new),
+        };
+        let resources = StoreResources {
+            counters: counters.clone(),
+            lock: lock.clone(),
+            pool: pool.clone(),
+            cache: cache.clone(),
+        };
+        let opened = open_store(&disk, directory, &value, &options, resources)?;
         if matches!(opened.decision, Decision::Clean { .. }) {
             let page_count = opened.store.readers.newest().superblock.page_count;
             opened.store.data.expect_pages(page_count)?;
@@ -389,6 +393,7 @@ impl Engine {
             failed: Mutex::default(),
             scrub: Scrub::default(),
             pool,
+            cache,
             guest,
             member: OnceLock::new(),
             lock,
@@ -533,16 +538,29 @@ pub(crate) struct OpenedStore {
     cut_bytes: u64,
 }
 
+/// What the generations of one engine share.
+pub(crate) struct StoreResources {
+    pub(crate) counters: Arc<Counters>,
+    /// The lock on the directory.
+    pub(crate) lock: Arc<dyn Send + Sync>,
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) cache: Option<Arc<PageCache>>,
+}
+
 /// Opens the generation that `meta` names, and recovers it up to the checkpoint target.
 pub(crate) fn open_store(
     disk: &Arc<dyn Disk>,
     directory: &Path,
     meta: &NodeMeta,
     options: &EngineOptions,
-    counters: Arc<Counters>,
-    lock: Arc<dyn Send + Sync>,
-    pool: &Arc<Pool>,
+    resources: StoreResources,
 ) -> Result<OpenedStore, OpenError> {
+    let StoreResources {
+        counters,
+        lock,
+        pool,
+        cache,
+    } = resources;
     let home = Paths::generation(directory, meta.generation);
     let journal_options = JournalOptions {
         segment_bytes: meta.segment_bytes,
@@ -550,7 +568,7 @@ pub(crate) fn open_store(
         ..options.journal
     };
     let (journal, scan) =
-        Journal::open_on(pool, disk.clone(), &Paths::journal(&home), journal_options)?;
+        Journal::open_on(&pool, disk.clone(), &Paths::journal(&home), journal_options)?;
     if let Some(damage) = &scan.damage {
         if let Err(error) = damage.check_format(&**disk)
             && error.is_unknown_format()
@@ -586,13 +604,11 @@ pub(crate) fn open_store(
         }
     };
 
-    let data = DataFile::open(
-        &**disk,
-        &Paths::data(&home),
-        OpenMode::Write,
-        options.map_bytes,
-    )?
-    .rechecking(options.recheck_pages);
+    let path = Paths::data(&home);
+    let data = match cache {
+        Some(cache) => DataFile::with_cache(disk.open(&path, OpenMode::Write)?, cache),
+        None => DataFile::open(&**disk, &path, OpenMode::Write, options.map_bytes)?,
+    };
     let limits = StoreLimits {
         version_bytes: options.version_bytes_limit,
         split_policy: options.split_policy(),
@@ -629,8 +645,7 @@ pub(crate) fn open_store(
         counters,
         limits,
         meta.checkpoint.txn_id,
-    )
-    .deferring_from(options.defer_from_bytes.unwrap_or(limits.version_bytes / 4));
+    );
     for (number, image) in images {
         store.versions.push(number, txn_id, image);
     }
@@ -666,7 +681,7 @@ fn apply_committed(core: &Core, commit: LogLength) -> Result<(), OpenError> {
     let store = core.store();
     let from = LogLength::after(core.meta.lock().value.target.log_id);
     for_each_frame(&store.journal, from.0, commit.0, |frame| {
-        store.apply(frame)?;
+        core.apply_at_open(&store, frame)?;
         core.report_use();
         if store.charged_bytes() >= core.options.version_bytes_limit {
             core.checkpoint()?;

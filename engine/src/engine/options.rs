@@ -48,10 +48,19 @@ pub struct EngineOptions {
     ///
     /// Half the limit should hold the pages that change in one checkpoint interval. A page that
     /// changes repeatedly is then written to the data file only once.
+    ///
+    /// The default is an eighth of the machine's memory, or of the cgroup's limit if that is lower.
+    /// It is at least 256 MiB and at most 1 GiB.
     pub version_bytes_limit: usize,
-    /// While page versions take this many bytes, a small change to a further page is kept without
-    /// that page. Many more changes then fit between two checkpoints, but a read of such a page
-    /// takes a few microseconds longer. `None` means a quarter of [`Self::version_bytes_limit`].
+    /// The memory for cached pages and page versions together, in bytes. Cached pages get what the
+    /// versions leave, so this should exceed [`Self::version_bytes_limit`].
+    ///
+    /// With `None`, the default, the engine maps the data file instead. That is fastest while the
+    /// file fits in memory, but only the first read of a page verifies it. A cache verifies every
+    /// page that comes from the file. Server nodes have one.
+    pub page_cache_bytes: Option<usize>,
+    /// Has no effect.
+    #[deprecated(note = "every changed page is kept whole; see `version_bytes_limit`")]
     pub defer_from_bytes: Option<usize>,
     /// Whether [`Engine::drive_journal`](crate::Engine::drive_journal) may use io_uring. Nothing else
     /// does.
@@ -68,11 +77,10 @@ pub struct EngineOptions {
     pub fitted: Fitted,
     /// Bytes of the data file to map. This costs address space, not memory. Pages beyond the map
     /// are read with system calls, which is slower. The engine maps less if the address space is
-    /// limited.
+    /// limited, and nothing if it has a page cache.
     pub map_bytes: u64,
-    /// Whether to verify a mapped page again when it has not been read for a few milliseconds.
-    /// Otherwise only the first read verifies it. This detects a page that the kernel evicted and
-    /// read back damaged, at the cost of hashing 8 KiB. Server nodes enable it.
+    /// Enables a page cache of 1.5 times [`Self::version_bytes_limit`], unless one is set.
+    #[deprecated(note = "set `page_cache_bytes`")]
     pub recheck_pages: bool,
     /// Whether a background thread runs checkpoints. Deterministic tests run them explicitly
     /// instead.
@@ -91,12 +99,19 @@ pub struct EngineOptions {
     pub fail_points: FailPoints,
 }
 
+fn default_version_bytes(memory_bytes: Option<u64>) -> usize {
+    let share = memory_bytes.unwrap_or(0) / 8;
+    share.clamp(256 << 20, 1 << 30) as usize
+}
+
 impl Default for EngineOptions {
+    #[expect(deprecated, reason = "released fields")]
     fn default() -> Self {
         Self {
             journal: JournalOptions::default(),
             checkpoint_journal_bytes: DEFAULT_JOURNAL_BYTES,
-            version_bytes_limit: 256 << 20,
+            version_bytes_limit: default_version_bytes(*crate::machine::MEMORY_BYTES),
+            page_cache_bytes: None,
             defer_from_bytes: None,
             io_uring: true,
             applies_at_open: true,
@@ -115,6 +130,15 @@ impl Default for EngineOptions {
 }
 
 impl EngineOptions {
+    /// The capacity of the page cache, in bytes, if the engine has one.
+    #[expect(deprecated, reason = "a released field")]
+    pub(super) fn cache_capacity(&self) -> Option<usize> {
+        if self.page_cache_bytes.is_none() && self.recheck_pages {
+            return Some((self.version_bytes_limit / 2).saturating_mul(3));
+        }
+        self.page_cache_bytes
+    }
+
     /// The sizes before they are fitted to the disk.
     pub(crate) fn sizes(&self) -> Sizes {
         Sizes::configured(
@@ -142,4 +166,11 @@ impl EngineOptions {
             percent: self.split_percent,
         }
     }
+}
+
+#[test]
+fn the_limit_of_page_versions_follows_the_memory() {
+    let memories = [None, Some(1 << 30), Some(4 << 30), Some(64 << 30)];
+    let limits_mib = memories.map(|memory| default_version_bytes(memory) >> 20);
+    assert_eq!(limits_mib, [256, 256, 512, 1024]);
 }

@@ -43,7 +43,7 @@ impl Engine {
     /// Those of [`Self::wait_for_memory`].
     pub fn begin_batch(&self) -> Result<Batch, BatchError> {
         self.wait_for_memory()?;
-        self.begin_on(self.core.store())
+        Ok(*self.begin_on(self.core.store())?)
     }
 
     /// Like [`Self::begin_batch`], but returns `None` instead of waiting for memory. The caller can
@@ -52,6 +52,12 @@ impl Engine {
     /// # Errors
     /// If a checkpoint has failed, or the newest state cannot be read.
     pub fn try_begin_batch(&self) -> Result<Option<Batch>, BatchError> {
+        Ok(self.try_begin_boxed_batch()?.map(|batch| *batch))
+    }
+
+    /// Like [`Self::try_begin_batch`]. Each move of a batch without its box copies a kilobyte.
+    #[doc(hidden)]
+    pub fn try_begin_boxed_batch(&self) -> Result<Option<Box<Batch>>, BatchError> {
         let store = self.core.store();
         if !self.has_memory(&store)? {
             return Ok(None);

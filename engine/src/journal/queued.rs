@@ -32,8 +32,11 @@ pub(super) struct TakenGroup {
     completions: Completions,
     began: Instant,
     /// `None` if it is left to the writer task.
-    started: Option<(Arc<dyn WriteQueue>, GroupLayout)>,
+    started: Option<(Arc<dyn WriteQueue>, Box<GroupLayout>)>,
 }
+
+// Each write moves a group several times.
+const _: () = assert!(size_of::<TakenGroup>() <= 128);
 
 /// Who continues after [`Journal::advance`].
 #[derive(PartialEq)]
@@ -107,7 +110,7 @@ fn start_next(shared: &Shared, writer: &mut SegmentWriter, queue: &Arc<dyn Write
     };
     let mut next = Next::WriterTask;
     if !fresh && let Some(layout) = writer.start_group(&**queue, &group.frames) {
-        group.started = Some((queue.clone(), layout));
+        group.started = Some((queue.clone(), Box::new(layout)));
         next = Next::Caller;
     }
     writer.taken = Some(group);
@@ -133,9 +136,9 @@ impl TakenGroup {
         let (queue, layout) = self.started.take()?;
         let fail_points = shared.options.fail_points;
         match queue.finish() {
-            Ok(true) => Some(Ok(writer.pass(layout))),
+            Ok(true) => Some(Ok(writer.pass(*layout, &self.frames))),
             Ok(false) if fail_points.is_set("journal.short_write_accepted") => {
-                Some(Ok(writer.pass(layout)))
+                Some(Ok(writer.pass(*layout, &self.frames)))
             }
             Ok(false) => None,
             Err(error) => Some(Err(error)),

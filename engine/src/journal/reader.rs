@@ -21,6 +21,7 @@ use crate::journal::Journal;
 use crate::journal::format::{FRAME_HEADER_BYTES, Frame, FrameHeader, span};
 use crate::journal::state::{IndexEntry, JournalState};
 use crate::journal::writer::Shared;
+use crate::misses;
 
 /// The most bytes to read from disk at once, unless a single frame is larger.
 const RUN_BYTES: u64 = 4 << 20;
@@ -61,6 +62,9 @@ pub(super) fn read(
         let state = shared.state.lock();
         let looked_up = look_up(&state, shared, next, until, left, at_least_one)?;
         drop(state);
+        if let Next::Run(run) = &looked_up {
+            misses::before_wait(run.file.path(), None)?;
+        }
         let found = match looked_up {
             Next::Frames(found) => found,
             Next::Run(run) => match read_run(&run)? {

@@ -14,6 +14,10 @@
 //! without being written. Allocated space is just as safe, since it reads as zeros and cannot run
 //! out. It is faster for large groups and slower, once, for small ones.
 //!
+//! So while groups are large, as in a bulk load, no spare is created in advance, and the writer gets
+//! each new segment without zeros. When groups are small again, the next segment is zeroed as usual.
+//! While space is short, a spare is always requested, to secure its space.
+//!
 //! # A full disk
 //!
 //! The writer cannot reject frames that are already queued. If it needs a spare during a shortage,
@@ -48,6 +52,8 @@ const KEPT_WHEN_SHORT: usize = 1;
 /// The pause after each zeroed piece while the journal is busy. A piece takes about 3 ms.
 const PAUSE: Duration = Duration::from_millis(10);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
+/// From this size of a group, its zeros would cost more than the update of metadata that they save.
+const LARGE_GROUP_BYTES: u64 = 256 << 10;
 
 /// A file that can become a segment.
 pub(super) struct Spare {
@@ -71,6 +77,8 @@ pub(super) struct Spares {
     ready: Vec<Spare>,
     next_number: u64,
     wanted: bool,
+    /// The size of a group, as a moving average with weight 1/4.
+    recent_group_bytes: u64,
     /// The writer is waiting for a spare.
     urgent: bool,
     /// Purged segments whose files are still there, ascending.
@@ -163,9 +171,14 @@ impl Spares {
         Some(self.next())
     }
 
-    /// Requests a spare, unless one is ready.
+    pub fn note_group(&mut self, bytes: u64) {
+        self.recent_group_bytes = (3 * self.recent_group_bytes + bytes) / 4;
+    }
+
+    /// Requests a spare in advance, unless one is ready or its zeros would be wasted.
     pub fn want(&mut self) {
-        self.wanted = self.suitable() == 0;
+        let is_useful = self.recent_group_bytes < LARGE_GROUP_BYTES || self.short_of_space;
+        self.wanted = is_useful && self.suitable() == 0;
     }
 
     fn next(&mut self) -> u64 {

@@ -1,14 +1,15 @@
-//! A failed sync of the directory must neither stop the recycling nor leave a file behind.
+//! When spares are zeroed, and what a failed sync of the directory leaves behind.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use calamus_disk::sim::{Fault, Trouble};
-use calamus_disk::{CrashChoice, Disk, SimDisk};
+use calamus_disk::{CountingDisk, CrashChoice, Disk, RealDisk, SimDisk};
 
-use crate::journal::journal_test::{EMPTY, frames_after, small};
+use crate::journal::journal_test::{EMPTY, done, end_of, frames_after, small};
 use crate::journal::spare::{self, KEPT_SPARES};
-use crate::journal::{Journal, JournalMode, LogEnd};
+use crate::journal::stop_test::until;
+use crate::journal::{Journal, JournalMode, JournalOptions, LogEnd};
 
 const DIRECTORY: &str = "/db/journal";
 
@@ -67,4 +68,32 @@ fn a_new_spare_is_removed_after_a_failed_sync() {
     journal.shared().state.lock().spares.want();
     spare::housekeep_all(journal.shared()).unwrap_err();
     assert_no_stray_file(&disk, &journal);
+}
+
+#[test]
+fn only_small_groups_get_zeroed_segments() {
+    const SEGMENT_BYTES: u64 = 4 << 20;
+    let folder = tempfile::tempdir().unwrap();
+    let disk = Arc::new(CountingDisk::new(Arc::new(RealDisk::new())));
+    let options = JournalOptions {
+        segment_bytes: SEGMENT_BYTES,
+        ..JournalOptions::default()
+    };
+    let journal = Journal::create(disk.clone(), folder.path(), EMPTY, options).unwrap();
+    let write_groups = |count: usize, bytes: usize| {
+        for frame in frames_after(end_of(&journal), 1, &vec![bytes; count]) {
+            let (callback, outcome) = done();
+            journal.append(vec![frame], callback).unwrap();
+            outcome.recv().unwrap().unwrap();
+        }
+    };
+    let at_first = disk.snapshot().spare.bytes;
+
+    write_groups(12, 1 << 20);
+    assert!(journal.stats().segments > 3);
+    assert_eq!(disk.snapshot().spare.bytes, at_first);
+
+    write_groups(8, 100);
+    until("a spare is ready", || journal.stats().spares == 1);
+    assert_eq!(disk.snapshot().spare.bytes, at_first + SEGMENT_BYTES);
 }

@@ -467,6 +467,7 @@ impl JournalState {
             self.push_segment(segment);
         }
         self.end_offset = written.end_offset;
+        self.spares.note_group(written.bytes);
         self.cache.evict(self.durable.map(|durable| durable.index));
 
         self.stats.recent_sync = match self.stats.groups {

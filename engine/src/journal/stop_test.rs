@@ -25,7 +25,7 @@ fn wait(outcome: &Receiver<Result<(), StorageError>>) {
 }
 
 /// Waits until `holds` is true.
-fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub(super) fn until(what: &str, mut holds: impl FnMut() -> bool) {
     let begun = std::time::Instant::now();
     while !holds() {
         assert!(begun.elapsed() < Duration::from_secs(30), "never: {what}");

@@ -295,27 +295,18 @@ pub(super) struct GroupLayout {
     block: GroupBlock,
     last: LogEnd,
     written: Written,
-    tail: Vec<u8>,
 }
 
 /// The bytes of one write of whole disk blocks.
 struct Blocks<'a> {
     offset: u64,
-    /// The last slice is the zeros after `end`.
+    /// The first slice is the existing bytes, and the last one is zeros.
     slices: Vec<IoSlice<'a>>,
-    end: u64,
 }
 
 impl Blocks<'_> {
     fn bytes(&self) -> u64 {
         self.slices.iter().map(|slice| slice.len() as u64).sum()
-    }
-
-    /// The bytes of the last disk block, up to `end`.
-    fn tail(&self) -> Vec<u8> {
-        let without_zeros = &self.slices[..self.slices.len() - 1];
-        let tail_bytes = usize::try_from(self.end % BLOCK_BYTES).expect("less than a block");
-        last_bytes(without_zeros, tail_bytes)
     }
 }
 
@@ -388,9 +379,10 @@ impl SegmentWriter {
         if !shared.acknowledges_before_sync() {
             self.file.sync_data()?;
         }
+        self.tail = Some(before);
         Ok(Written {
             segment,
-            ..self.pass(layout)
+            ..self.pass(layout, frames)
         })
     }
 
@@ -399,18 +391,30 @@ impl SegmentWriter {
     pub fn start_group(&self, queue: &dyn WriteQueue, frames: &[Frame]) -> Option<GroupLayout> {
         self.assert_continues(frames);
         let before = self.tail.as_ref()?;
-        let start = |blocks: &Blocks<'_>| queue.start(&self.file, &blocks.slices, blocks.offset);
+        let number = self.number + 1;
+        let start = |blocks: &Blocks<'_>| {
+            queue.start_append(&self.file, &blocks.slices, blocks.offset, number)
+        };
         let (layout, is_started) = self.lay_out(frames, self.durable(), before, start);
         is_started.then_some(layout)
     }
 
     /// Moves the write position past a group that is durable.
-    pub fn pass(&mut self, layout: GroupLayout) -> Written {
+    pub fn pass(&mut self, layout: GroupLayout, frames: &[Frame]) -> Written {
+        if let Some(tail) = &mut self.tail {
+            let encoded = layout.block.encode();
+            extend_tail(tail, &group_parts(&encoded, frames));
+            let end_in_block = layout.written.end_offset % BLOCK_BYTES;
+            assert_eq!(
+                tail.len() as u64,
+                end_in_block,
+                "the tail ends with the group"
+            );
+        }
         self.last = layout.last;
         self.number = layout.block.number;
         self.offset = layout.written.end_offset;
         self.attested = layout.block.attested;
-        self.tail = Some(layout.tail);
         layout.written
     }
 
@@ -474,7 +478,6 @@ impl SegmentWriter {
             block,
             last,
             written,
-            tail: blocks.tail(),
         };
         (layout, outcome)
     }
@@ -623,7 +626,6 @@ impl SegmentWriter {
         Blocks {
             offset: self.offset - before.len() as u64,
             slices,
-            end,
         }
     }
 
@@ -651,20 +653,19 @@ fn group_parts<'a>(block: &'a [u8; GROUP_BLOCK_BYTES], frames: &'a [Frame]) -> V
     parts
 }
 
-/// The last `count` bytes of `parts`.
-fn last_bytes(parts: &[IoSlice<'_>], count: usize) -> Vec<u8> {
-    let mut bytes = vec![0; count];
-    let mut missing = count;
-    for part in parts.iter().rev() {
-        let taken = part.len().min(missing);
-        bytes[missing - taken..missing].copy_from_slice(&part[part.len() - taken..]);
-        missing -= taken;
-        if missing == 0 {
-            break;
-        }
+/// Appends `parts` to `tail`, which begins with a disk block, and drops all whole blocks.
+fn extend_tail(tail: &mut Vec<u8>, parts: &[&[u8]]) {
+    let added: usize = parts.iter().map(|part| part.len()).sum();
+    let kept = (tail.len() + added) % BLOCK_BYTES as usize;
+    if kept <= added {
+        tail.clear();
     }
-    assert_eq!(missing, 0, "fewer than {count} bytes were written");
-    bytes
+    let mut to_skip = added.saturating_sub(kept);
+    for part in parts {
+        let skipped = to_skip.min(part.len());
+        tail.extend_from_slice(&part[skipped..]);
+        to_skip -= skipped;
+    }
 }
 
 impl SegmentWriter {

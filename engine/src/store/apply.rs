@@ -3,9 +3,7 @@
 //! If a frame equals the oldest staged batch, applying publishes the versions that are already in
 //! memory. Any other record drops all staged batches and is *decoded*, as on a follower: its page
 //! bytes are copied, and nothing is executed. Decoding verifies each page's checksum and then the
-//! digest. A mismatch means that this replica differs from the leader, and the node must stop. A
-//! diff that joins a [backlog](super::backlog) counts towards the digest at once, and its page is
-//! verified when it is rebuilt.
+//! digest. A mismatch means that this replica differs from the leader, and the node must stop.
 //!
 //! A record is *void* if it does not build on the applied txn id and digest. That depends
 //! only on the log, so all nodes agree.
@@ -34,7 +32,6 @@ use calamus_disk::ids::{Digest, LogId, PageNumber, TxnId};
 use parking_lot::MutexGuard;
 
 use crate::journal::format::{Frame, FrameKind, Payload};
-use crate::store::backlog::Entry;
 use crate::store::patch::{self, MAX_PATCH_BYTES, Patch};
 use crate::store::record::{Listing, PageDiff, Record, RecordError};
 use crate::store::versions::{Content, Image, PREFETCH_PAGES, next_group};
@@ -42,7 +39,7 @@ use crate::store::{AppliedState, Counters, Mark, Store, View};
 use crate::tree::alloc::Allocator;
 use crate::tree::btree::{PageRef, ReadError};
 use crate::tree::page::superblock::Superblock;
-use crate::tree::page::{Page, checksum};
+use crate::tree::page::{PAGE_BYTES, Page, checksum};
 use crate::tree::raw;
 
 /// The effect of applying a frame. Exhaustive: a consensus must handle every case.
@@ -151,7 +148,6 @@ impl From<ReadError> for ApplyError {
 
 /// The pages that a record changes, decoded.
 struct Decoded {
-    deferred: Vec<(PageNumber, Entry)>,
     contents: Vec<(PageNumber, Content)>,
     digest: Digest,
     superblock: Superblock,
@@ -160,7 +156,6 @@ struct Decoded {
 /// The pages of a record that are decoded so far.
 struct Decoding {
     log_id: LogId,
-    deferred: Vec<(PageNumber, Entry)>,
     contents: Vec<(PageNumber, Content)>,
     digest: Digest,
     superblock: Option<Superblock>,
@@ -178,18 +173,6 @@ impl Decoding {
     fn add(&mut self, number: PageNumber, content: Content, old: u64, new: u64) {
         self.digest = self.digest.replace(number, old, new);
         self.contents.push((number, content));
-    }
-
-    /// Adds a diff for the backlog of a page whose checksum was `old`.
-    fn add_deferred(&mut self, number: PageNumber, txn_id: TxnId, patch: Patch, old: u64) {
-        let checksum = patch.stored_checksum(old);
-        self.digest = self.digest.replace(number, old, checksum);
-        let entry = Entry {
-            txn_id,
-            checksum,
-            patch,
-        };
-        self.deferred.push((number, entry));
     }
 
     /// Compares the leader's checksum of a page with the one `found` here.
@@ -247,7 +230,6 @@ impl Decoding {
             return Err(ApplyError::Record { log_id, source });
         };
         Ok(Decoded {
-            deferred: self.deferred,
             contents: self.contents,
             digest: self.digest,
             superblock,
@@ -350,8 +332,11 @@ impl Store {
             for soon in next_group(pages, place) {
                 self.versions.prefetch_for_prune(*soon);
             }
-            self.versions.prune(*number, txn_id, &snapshots);
+            let uncache = || self.data.uncache(*number);
+            self.versions
+                .prune_with(*number, txn_id, &snapshots, uncache);
         }
+        self.count_versions();
         self.relieve();
         self.notify_memory();
     }
@@ -400,9 +385,6 @@ impl Store {
             self.versions.push_content(number, last_txn, content);
             pages.push(number);
         }
-        for (number, entry) in decoded.deferred {
-            self.versions.defer(number, entry);
-        }
         applied.txn_id = last_txn;
         applied.digest = decoded.digest;
         applied.wall_time_micros = record.header.wall_time_micros;
@@ -434,7 +416,6 @@ impl Store {
         let changed_pages = record.full.len() + record.diffs.len() + record.freed.len();
         let mut decoding = Decoding {
             log_id,
-            deferred: Vec::new(),
             contents: Vec::with_capacity(changed_pages),
             digest: applied.digest,
             superblock: None,
@@ -455,6 +436,7 @@ impl Store {
             } else {
                 0
             };
+            self.data.note_change(*number, || PAGE_BYTES);
             let page = raw::shared_copy(image_at(bytes, *start));
             decoding.add_page(*number, page, old, None)?;
         }
@@ -470,7 +452,7 @@ impl Store {
 
     /// Starts to load the pages of `diffs` into the CPU cache, and returns `diffs`.
     #[inline]
-    fn prefetched<'d>(&self, diffs: &'d [&'d PageDiff], record: &[u8]) -> &'d [&'d PageDiff] {
+    fn prefetched<'d>(&self, diffs: &'d [PageDiff], record: &[u8]) -> &'d [PageDiff] {
         for diff in diffs {
             let lines = patch::lines(diff.encoded_in(record));
             self.versions.prefetch(diff.page, lines);
@@ -479,7 +461,7 @@ impl Store {
     }
 
     /// Decodes the diffs against the pages as of `snapshot`. A small diff to a page in memory stays
-    /// a patch, and any other that is not deferred changes a copy. Both are verified here, before
+    /// a patch, and any other changes a copy. Both are verified here, before
     /// anything is published.
     fn decode_diffs(
         &self,
@@ -488,19 +470,8 @@ impl Store {
         bytes: &[u8],
         snapshot: TxnId,
     ) -> Result<(), ApplyError> {
-        let mut immediate = Vec::with_capacity(record.diffs.len());
-        for diff in &record.diffs {
-            let encoded = diff.encoded_in(bytes);
-            if self.should_defer(diff.page, encoded.len()) {
-                let old = self.checksum_at(diff.page, snapshot)?;
-                let patch = Patch::from_encoded(encoded);
-                decoding.add_deferred(diff.page, record.header.last_txn, patch, old);
-            } else {
-                immediate.push(diff);
-            }
-        }
-
-        let mut bases = immediate
+        let mut bases = record
+            .diffs
             .chunks(PREFETCH_PAGES)
             .flat_map(|group| self.prefetched(group, bytes))
             .map(|diff| (diff, self.page_at(diff.page, snapshot)))
@@ -510,17 +481,20 @@ impl Store {
             let base = base?;
             let old = base.checksum();
             let encoded = diff.encoded_in(bytes);
+            self.data.note_change(diff.page, || patch::end(encoded));
             let is_superblock = diff.page == PageNumber(0);
             let stays_a_patch = if is_superblock {
                 // The rest of the page was checked when the base was decoded.
-                patch::is_within(encoded, Superblock::USED.end)
+                patch::end(encoded) <= Superblock::USED.end
             } else {
                 encoded.len() <= MAX_PATCH_BYTES
             };
             if stays_a_patch && let PageRef::Version(base) = base {
                 let patch = Patch::from_encoded(encoded);
                 preview.show(&base, &patch);
-                let new = self.versions.checksum_after(diff.page, &base, &preview);
+                let Some(new) = self.versions.checksum_after(diff.page, &base, &preview) else {
+                    return Err(self.damaged_in_memory(diff.page).into());
+                };
                 decoding.verify(diff.page, preview.page.checksum(), new)?;
                 if is_superblock {
                     let page = preview.part(&base, &patch, Superblock::USED);

@@ -48,16 +48,19 @@ impl Store {
         if checksum::verify(number, page) {
             return Ok(());
         }
+        Err(self.damaged_in_memory(number))
+    }
+
+    /// The error for a page in memory that fails its checksum. If the page is only cached, a leader's
+    /// next batch reads it from the file. A follower stops.
+    #[cold]
+    pub(super) fn damaged_in_memory(&self, number: PageNumber) -> StorageError {
+        self.data.uncache(number);
         let why = format!(
             "page {number} was damaged in memory, and was not written. Check the machine's memory, \
              and restart to rebuild the page from the journal"
         );
-        Err(StorageError::with_kind(
-            &self.data.path(),
-            "write",
-            ErrorKind::InvalidData,
-            why,
-        ))
+        StorageError::with_kind(&self.data.path(), "write", ErrorKind::InvalidData, why)
     }
 
     /// Registers the damaged frame that a journal error names, if any.
@@ -124,8 +127,8 @@ impl Store {
         bytes: &mut [u8; PAGE_BYTES],
     ) -> Result<Option<LogId>, StorageError> {
         let reader = self.readers.open();
-        if let Some(found) = self.versions.find(number, reader.txn_id()) {
-            let page = self.content_of(number, found)?;
+        if let Some(image) = self.versions.newest_at(number, reader.txn_id()) {
+            let page = image.into_page();
             self.verify_if_patched(number, &page)?;
             bytes.copy_from_slice(page.bytes());
             return Ok(reader.state().applied.log_id);

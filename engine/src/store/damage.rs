@@ -1,8 +1,8 @@
 //! The register of known damage: bytes on disk that differ from the bytes written.
 //!
-//! A registered page is never served from the data file and never used as the base of a change, unless
-//! the result has the leader's checksum. So damage cannot spread.
-//! It leaves the register when a repair or a checkpoint writes its correct content.
+//! A registered page is never served from the data file, so damage cannot spread. A copy in the page
+//! cache was verified before the damage, and stays in use. The page leaves the register when a
+//! repair or a checkpoint writes its correct content.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ pub use calamus_disk::error::DamagedPart;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum FoundBy {
-    /// An ordinary read, or that of a checkpoint.
+    /// An ordinary read.
     Read,
     /// The scrub: see [`crate::engine::scrub`].
     Scrub,

@@ -1,7 +1,8 @@
 //! The data file. Page `n` is at byte `n * 8192`.
 //!
-//! The first read of a page is a verified `pread`; later reads use the memory map. Pages past the
-//! end of the file read as zeros, because a checkpoint sets the length only when it finishes.
+//! The first read of a page is a verified `pread`. Later reads use the [page cache](super::cache),
+//! or the memory map in an engine that has no cache. Pages past the end of the file read as zeros,
+//! because a checkpoint sets the length only when it finishes.
 //!
 //! # Why the map never faults
 //!
@@ -20,14 +21,16 @@
 //!
 //! An insert into a leaf that is over half full changes only the first of its two disk blocks. The
 //! second block is not written if the page is *verified* and the file already holds those bytes. A
-//! crash then leaves what a whole write could have left too.
+//! crash then leaves what a whole write could have left too. A page is verified once this process
+//! has read and hashed it, or has cached it after a checkpoint's sync.
 //!
-//! The comparison sees the page cache, which after a failed sync may hold bytes that never reach
+//! The comparison sees the kernel's cache, which after a failed sync may hold bytes that never reach
 //! the disk. But a failed sync stops the engine, and the next start replays every page of the
 //! unfinished checkpoint without marking it as verified. So these pages are written whole.
 //!
-//! The disk may also damage a block under an intact cache. The scrub skips a page that has a
-//! version in memory, and a busy page always has one. So the next write of a skipped page is whole:
+//! The disk may also damage a block under an intact cache. The scrub reads cached pages from the
+//! disk like all others. But it skips a page that has a version, and a busy page always has one.
+//! So the next write of a skipped page is whole:
 //! each pass verifies or renews every block.
 //!
 //! # Read errors
@@ -44,10 +47,11 @@
 //! for the page. This requires that the file held a single state when it was opened. Blind replay
 //! may write a page without its bitmap, so afterwards only the digest detects a zeroed page.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, Ordering, fence};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -56,9 +60,10 @@ use calamus_disk::ids::PageNumber;
 use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, FileMap, OpenMode};
 use parking_lot::{Mutex, MutexGuard};
 
+use crate::misses;
+use crate::store::cache::{FileCache, PageCache};
 use crate::store::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
-use crate::store::eviction;
-use crate::store::page_tables::{PageBits, PageChecksums, Recheck};
+use crate::store::page_tables::{PageBits, PageChecksums};
 use crate::tree::alloc;
 use crate::tree::btree::PageRef;
 use crate::tree::page::{PAGE_BYTES, Page, PageKind, checksum};
@@ -91,8 +96,9 @@ pub(crate) struct DataFile {
     verified: PageBits,
     /// Pages that the scrub has skipped, and that must be written whole once.
     unscrubbed: OnceLock<PageBits>,
-    /// Without it, a page stays verified.
-    recheck: Option<Recheck>,
+    /// A file with a cache has no map.
+    cache: Option<FileCache>,
+    page_reads: AtomicU64,
     checksums: PageChecksums,
     register: Register,
     offers: Mutex<Offers>,
@@ -110,6 +116,15 @@ pub(crate) fn offset_of(number: PageNumber) -> u64 {
 
 fn zero_page() -> &'static Page {
     Page::from_ref(&ZERO_BYTES)
+}
+
+/// Notes a read, and returns whether it closely follows this thread's last one. Only then should
+/// the kernel read ahead. Its own rule takes any page after cached ones for a scan.
+fn continues_scan(number: PageNumber) -> bool {
+    const NEAR_PAGES: u32 = 8;
+    thread_local!(static LAST_READ: Cell<u32> = const { Cell::new(0) });
+    let last = LAST_READ.replace(number.0);
+    number.0.wrapping_sub(last) <= NEAR_PAGES
 }
 
 impl DataFile {
@@ -138,27 +153,29 @@ impl DataFile {
     ) -> Result<Self, StorageError> {
         let file = disk.open(path, mode)?;
         let map = file.map(map_bytes)?;
+        Ok(Self::new(file, map, None))
+    }
+
+    /// A data file that is read through the page cache.
+    pub(crate) fn with_cache(file: Arc<dyn DiskFile>, cache: Arc<PageCache>) -> Self {
+        Self::new(file, None, Some(FileCache::new(cache)))
+    }
+
+    fn new(file: Arc<dyn DiskFile>, map: Option<FileMap>, cache: Option<FileCache>) -> Self {
         let map_bytes = map.as_ref().map_or(0, FileMap::bytes);
-        Ok(Self {
+        Self {
             file,
             map,
             map_bytes,
             verified: PageBits::default(),
             unscrubbed: OnceLock::new(),
-            recheck: None,
+            cache,
+            page_reads: AtomicU64::new(0),
             checksums: PageChecksums::default(),
             register: Register::default(),
             offers: Mutex::default(),
             unreadable: Mutex::default(),
             pages_at_open: AtomicU32::new(0),
-        })
-    }
-
-    /// Enables or disables periodic rechecks of mapped pages.
-    pub(crate) fn rechecking(self, wanted: bool) -> Self {
-        Self {
-            recheck: wanted.then(Recheck::new),
-            ..self
         }
     }
 
@@ -181,30 +198,65 @@ impl DataFile {
         self.file.path().to_path_buf()
     }
 
-    /// Reads a verified page.
+    /// Reads a verified page. No checkpoint may write that page meanwhile.
+    #[inline]
     pub(crate) fn read(&self, number: PageNumber) -> Result<PageRef<'_>, StorageError> {
-        if let Some(map) = &self.map
-            && self.verified.contains(number)
-            && eviction::seems_resident(|| map.is_resident(number))
+        if let Some(page) = self.mapped_page(number) {
+            return Ok(PageRef::Mapped(page));
+        }
+        if let Some(cache) = &self.cache
+            && let Some(page) = cache.get(number)
         {
-            let page = mapped_page(map, number);
-            let is_sound = || {
-                self.checksums.get(number) == Some(page.checksum())
-                    && checksum::verify(number, page)
-            };
-            let is_trusted = match &self.recheck {
-                Some(recheck) => recheck.passes(number, is_sound),
-                None => true,
-            };
-            if is_trusted {
-                return Ok(PageRef::Mapped(page));
-            }
+            return Ok(PageRef::Version(page));
         }
         self.read_first(number)
     }
 
+    /// Whether [`Self::read`] needs no read call for this page.
+    pub(super) fn is_in_memory(&self, number: PageNumber) -> bool {
+        match &self.cache {
+            Some(cache) => cache.contains(number),
+            None => self.mapped_page(number).is_some(),
+        }
+    }
+
+    /// Lets the disk begin to read a page.
+    pub(crate) fn start_read(&self, number: PageNumber) {
+        self.file.start_read(offset_of(number), PAGE_BYTES as u64);
+    }
+
+    pub(crate) fn cache(&self) -> Option<&FileCache> {
+        self.cache.as_ref()
+    }
+
+    /// Caches a page that a checkpoint has written and synced.
+    pub(super) fn cache_written(&self, number: PageNumber, page: Arc<Page>) {
+        if let Some(cache) = &self.cache {
+            self.verified.insert(number);
+            cache.insert_written(number, page);
+        }
+    }
+
+    #[inline]
+    pub(super) fn uncache(&self, number: PageNumber) {
+        if let Some(cache) = &self.cache {
+            cache.remove(number);
+        }
+    }
+
+    /// The bytes of this file's pages in the cache.
+    pub(crate) fn cached_bytes(&self) -> usize {
+        self.cache.as_ref().map_or(0, FileCache::bytes)
+    }
+
+    /// How many pages [`Self::read`] has had to read from the file.
+    pub(crate) fn page_reads(&self) -> u64 {
+        self.page_reads.load(Ordering::Relaxed)
+    }
+
     /// The page in the map, if it was verified.
-    pub(crate) fn cached_page(&self, number: PageNumber) -> Option<&Page> {
+    #[inline]
+    pub(super) fn mapped_page(&self, number: PageNumber) -> Option<&Page> {
         let map = self.map.as_ref()?;
         if !self.verified.contains(number) {
             return None;
@@ -220,18 +272,20 @@ impl DataFile {
             return Err(damage);
         }
 
-        let page = self.read_or_note(number, FoundBy::Read)?;
-        let found = page.as_deref().unwrap_or(zero_page());
-        self.compare(number, found, FoundBy::Read);
+        let mut page = Page::shared_zeroed();
+        let target = unshared(&mut page);
+        self.noting_errors(number, FoundBy::Read, || self.read_into(number, target))?;
+        self.page_reads.fetch_add(1, Ordering::Relaxed);
+        self.compare(number, &page, FoundBy::Read);
         if let Some(damage) = self.damage_of(number) {
             return Err(damage);
         }
-        let Some(page) = page.filter(|page| page.checksum() != 0) else {
+        if page.checksum() == 0 {
             return Ok(PageRef::Mapped(zero_page()));
-        };
+        }
 
         let is_within_map = offset_of(number) + PAGE_BYTES as u64 <= self.map_bytes;
-        // Without a map, as on a simulated disk, the flag only permits half pages.
+        // Without a map, the flag only permits half pages.
         if self.map.is_none() || is_within_map {
             self.verified.insert(number);
             // `note` registers damage and then clears the flag. The order here is the reverse, so
@@ -245,7 +299,10 @@ impl DataFile {
                 return Ok(PageRef::Mapped(mapped_page(map, number)));
             }
         }
-        Ok(PageRef::Version(Arc::from(page)))
+        if let Some(cache) = &self.cache {
+            cache.insert(number, page.clone());
+        }
+        Ok(PageRef::Version(page))
     }
 
     /// Like [`Self::read_unverified`], but registers an unreadable page as damaged.
@@ -255,14 +312,6 @@ impl DataFile {
         found_by: FoundBy,
     ) -> Result<Option<Box<Page>>, StorageError> {
         self.noting_errors(number, found_by, || self.read_unverified(number))
-    }
-
-    /// Like [`Self::read_or_note`], for a page that will be shared.
-    pub(super) fn read_shared(&self, number: PageNumber) -> Result<Arc<Page>, StorageError> {
-        let mut page = Page::shared_zeroed();
-        let target = unshared(&mut page);
-        self.noting_errors(number, FoundBy::Read, || self.read_into(number, target))?;
-        Ok(page)
     }
 
     /// Runs a read of a page, and registers the page as damaged if the disk cannot read it.
@@ -311,6 +360,9 @@ impl DataFile {
         let began = Instant::now();
         let mut unreadable = self.unreadable.lock();
         if unreadable.get(&number).is_none_or(|due| *due > began) {
+            return false;
+        }
+        if misses::before_wait(self.file.path(), Some(number)).is_err() {
             return false;
         }
         unreadable.remove(&number);
@@ -448,7 +500,7 @@ impl DataFile {
         Ok(())
     }
 
-    /// Reads pages starting at `first`, bypassing the page cache. Bytes past the end of the file
+    /// Reads pages starting at `first`, bypassing all caches. Bytes past the end of the file
     /// are zeros.
     pub(crate) fn read_from_disk(
         &self,
@@ -474,7 +526,17 @@ impl DataFile {
 
     /// Reads as much of a page as the file has, and returns the number of bytes.
     fn read_into(&self, number: PageNumber, page: &mut Page) -> Result<usize, StorageError> {
-        if eviction::continues_scan(number) {
+        if !misses::may_wait() {
+            let is_read = self
+                .file
+                .read_without_waiting(page.bytes_mut(), offset_of(number));
+            // A page of zeros is verified against its bitmap, and that read must not miss.
+            if is_read && page.checksum() != 0 {
+                return Ok(PAGE_BYTES);
+            }
+        }
+        misses::before_wait(self.file.path(), Some(number))?;
+        if continues_scan(number) {
             self.file.read_at(page.bytes_mut(), offset_of(number))
         } else {
             self.file.read_alone(page.bytes_mut(), offset_of(number))
@@ -483,7 +545,7 @@ impl DataFile {
 
     /// Writes consecutive pages, and passes the page count of each write to `wrote`.
     ///
-    /// Each page gets its own write: the page cache keeps one write in one folio, and later writes
+    /// Each page gets its own write: the kernel keeps one write in one folio, and later writes
     /// back the whole folio for any change. Overflow pages only change together, so they share
     /// larger writes.
     pub(crate) fn write_run(
@@ -515,6 +577,17 @@ impl DataFile {
             .insert(number);
     }
 
+    /// Notes a change that ends at byte `end` of a page. If it reaches the second block, the
+    /// checkpoint need not read that block to compare it.
+    #[inline]
+    pub(crate) fn note_change(&self, number: PageNumber, end: impl FnOnce() -> usize) {
+        // With a map, the flag also spares the readers of older snapshots a system call.
+        let may_be_half = self.cache.is_some() && self.verified.contains(number);
+        if may_be_half && end() > BLOCK_BYTES as usize {
+            self.verified.remove(number);
+        }
+    }
+
     /// The page, or its first block if the file has the second: see "Half pages" above.
     fn changed_part<'a>(&self, number: PageNumber, page: &'a Page) -> &'a [u8] {
         if let Some(unscrubbed) = self.unscrubbed.get()
@@ -524,9 +597,7 @@ impl DataFile {
             return page.bytes();
         }
 
-        let is_cached = self.verified.contains(number)
-            && self.map.as_ref().is_none_or(|map| map.is_resident(number));
-        if !is_cached {
+        if !self.verified.contains(number) {
             return page.bytes();
         }
 
@@ -576,6 +647,9 @@ impl DataFile {
     /// Makes the next read of each page a first read.
     pub(crate) fn forget_verified(&self) {
         self.verified.clear();
+        if let Some(cache) = &self.cache {
+            cache.clear();
+        }
     }
 
     /// Stops reads of these pages through the map.

@@ -143,3 +143,9 @@ fn the_second_block_is_skipped_only_if_it_is_verified_and_unchanged() {
         assert_eq!(data.read_unverified(number).expect("readable"), Some(page));
     }
 }
+
+#[test]
+fn only_a_step_forward_is_a_scan() {
+    let found = [900, 901, 903, 902, 5_000].map(|page| continues_scan(PageNumber(page)));
+    assert_eq!(found, [false, true, true, false, false]);
+}

@@ -14,9 +14,9 @@
 //! | `record` | the bytes that describe one batch |
 //! | `apply` | staged batches, and applying committed frames |
 //! | `versions`, `patch` | which content of a page each reader sees |
-//! | `backlog`, `rebuild` | patches that wait for a page of the data file |
+//! | `cache` | verified pages of the data file, in memory |
 //! | `readers` | the registry of open snapshots |
-//! | `data_file`, `page_tables`, `eviction`, `damage` | verified reads and writes of pages |
+//! | `data_file`, `page_tables`, `damage` | verified reads and writes of pages |
 //! | `copy_out` | frames and raw pages for peers and backups |
 //! | `new_file` | fills and verifies a data file during a restore or seeding |
 //! | `meta`, `slots` | `node.meta`, and the two-slot file that holds it |
@@ -36,9 +36,9 @@
 //!
 //! | share of the limit in use | effect |
 //! | --- | --- |
-//! | 25 % | small changes to further pages are kept without their page |
-//! | 50 % | a checkpoint starts, and drops the versions that it writes; faster writers are slowed to its speed |
+//! | 50 % | a checkpoint starts, and turns the versions that it writes into cached pages; faster writers are slowed to its speed |
 //! | 100 % | new batches wait for a checkpoint, unless a reader blocks it |
+//! | 125 % | a follower delays further frames for a checkpoint |
 //! | 150 % | blocking readers expire |
 //!
 //! A reader *blocks* checkpoints if its snapshot is the finished checkpoint and the applied state
@@ -52,11 +52,10 @@
 //! checked only when a batch begins, so a single batch may exceed it.
 
 mod apply;
-pub(crate) mod backlog;
+mod cache;
 mod copy_out;
 pub mod damage;
 mod data_file;
-mod eviction;
 mod lanes;
 mod marks;
 pub mod meta;
@@ -64,7 +63,6 @@ mod new_file;
 mod page_tables;
 pub(crate) mod patch;
 mod readers;
-pub(crate) mod rebuild;
 pub mod record;
 pub mod slots;
 pub mod versions;
@@ -72,7 +70,7 @@ pub mod versions;
 #[cfg(test)]
 mod apply_test;
 #[cfg(test)]
-mod backlog_test;
+mod cache_test;
 #[cfg(test)]
 mod meta_test;
 #[cfg(test)]
@@ -88,18 +86,16 @@ mod versions_test;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use calamus_disk::Disk;
-use calamus_disk::error::StorageError;
 use calamus_disk::ids::{Digest, Generation, LogId, PageNumber, TxnId};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::{Journal, LogEnd};
 use crate::store::lanes::{AllLanes, Lanes};
-use crate::store::rebuild::RecentPages;
-use crate::store::versions::{Found, Image, ReaderInfo, Readers, VersionTable};
+use crate::store::versions::{Image, ReaderInfo, Readers, VersionTable};
 use crate::tree::alloc::{Allocator, Compaction};
 use crate::tree::btree::{PageRef, PageSource, ReadError, SplitPolicy};
 use crate::tree::page::Page;
@@ -107,6 +103,7 @@ use crate::tree::page::superblock::Superblock;
 
 pub(crate) use apply::image_at;
 pub use apply::{Applied, ApplyError, BatchId, Head, Published, StagedBatch, StagedState};
+pub(crate) use cache::PageCache;
 pub(crate) use data_file::{DataFile, offset_of};
 pub(crate) use marks::{Mark, Marks};
 pub(crate) use new_file::{DigestError, NewPages, SyncSink, digest_of_file, verified_checksum};
@@ -158,9 +155,6 @@ pub struct Store {
     pub(crate) directory: PathBuf,
     pub(crate) data: DataFile,
     pub(crate) versions: VersionTable,
-    recent_pages: RecentPages,
-    /// How often checkpoints have met an unreadable page since the last one finished.
-    unreadable_attempts: AtomicU32,
     pub(crate) readers: Readers<View>,
     pub(crate) head: Mutex<Head>,
     pub(crate) batch_lock: Arc<Mutex<()>>,
@@ -169,8 +163,6 @@ pub struct Store {
     pub(crate) journal: Journal,
     pub(crate) counters: Arc<Counters>,
     pub(crate) limits: StoreLimits,
-    /// While versions take this many bytes, small changes join backlogs.
-    defer_from_bytes: usize,
     /// The txn id of the finished checkpoint.
     checkpointed: AtomicU64,
     /// Signalled when versions or staged batches are dropped.
@@ -222,8 +214,6 @@ impl Store {
             directory,
             data,
             versions: VersionTable::default(),
-            recent_pages: RecentPages::default(),
-            unreadable_attempts: 0.into(),
             readers: Readers::new(view.applied.txn_id, view.clone()),
             head: Mutex::new(Head::new(view)),
             batch_lock: Arc::default(),
@@ -231,7 +221,6 @@ impl Store {
             journal,
             counters,
             limits,
-            defer_from_bytes: usize::MAX,
             checkpointed: AtomicU64::new(checkpointed.0),
             memory_freed: Condvar::new(),
             memory_lock: Mutex::new(()),
@@ -241,12 +230,6 @@ impl Store {
             retired: std::sync::OnceLock::new(),
             _lock: lock,
         }
-    }
-
-    /// Enables backlogs while versions take at least `bytes`.
-    pub(crate) fn deferring_from(mut self, bytes: usize) -> Self {
-        self.defer_from_bytes = bytes;
-        self
     }
 
     /// Schedules the generation's files for deletion when the store is dropped.
@@ -262,23 +245,9 @@ impl Store {
         number: PageNumber,
         snapshot: TxnId,
     ) -> Result<PageRef<'_>, ReadError> {
-        match self.versions.find(number, snapshot) {
-            Some(found) => Ok(PageRef::Version(self.content_of(number, found)?)),
+        match self.versions.newest_at(number, snapshot) {
+            Some(image) => Ok(PageRef::Version(image.into_page())),
             None => Ok(self.data.read(number)?),
-        }
-    }
-
-    /// The bytes of a version.
-    #[inline]
-    pub(crate) fn content_of(
-        &self,
-        number: PageNumber,
-        found: Found,
-    ) -> Result<Arc<Page>, StorageError> {
-        match found {
-            Found::Image(Image::Page(page)) => Ok(page),
-            Found::Image(Image::Free) => Ok(Arc::from(Page::zeroed())),
-            Found::Deferred(deferred) => self.read_deferred(number, &deferred),
         }
     }
 
@@ -292,12 +261,27 @@ impl Store {
         number: PageNumber,
         snapshot: TxnId,
     ) -> Result<u64, ReadError> {
-        if let Some(found) = self.versions.find(number, snapshot) {
-            return Ok(found.checksum());
+        if let Some(image) = self.versions.newest_at(number, snapshot) {
+            return Ok(image.checksum());
         }
         match self.data.checksums().get(number) {
             Some(checksum) => Ok(checksum),
             None => Ok(self.data.read(number)?.checksum()),
+        }
+    }
+
+    /// Whether the newest content of a page needs no read call.
+    pub(crate) fn is_in_memory(&self, number: PageNumber) -> bool {
+        self.versions.has_any(number) || self.data.is_in_memory(number)
+    }
+
+    /// Starts to load what a search in a page needs first into the CPU cache. Never reads from disk.
+    #[inline]
+    pub(crate) fn prefetch_for_search(&self, number: PageNumber) {
+        if self.versions.has_any(number) {
+            self.versions.prefetch_for_search(number);
+        } else if let Some(cache) = self.data.cache() {
+            cache.prefetch_for_search(number);
         }
     }
 
@@ -306,7 +290,7 @@ impl Store {
         if self.versions.has_any(number) {
             None
         } else {
-            self.data.cached_page(number)
+            self.data.mapped_page(number)
         }
     }
 
@@ -438,10 +422,30 @@ impl Store {
         }
     }
 
+    /// Tells the page cache how much memory the versions take now.
+    #[inline]
+    pub(crate) fn count_versions(&self) {
+        if let Some(cache) = self.data.cache() {
+            cache.count_versions(|| self.versions.bytes());
+        }
+    }
+
+    /// Drops the versions of a page that the checkpoint of `txn_id` has written. The written content
+    /// goes to the page cache, unless the page has changed again.
+    pub(crate) fn mark_clean(&self, number: PageNumber, txn_id: TxnId) {
+        let applied = self.readers.newest().applied.txn_id;
+        let is_outdated = self.versions.has_changed(number, txn_id, applied);
+        match self.versions.newest_at(number, txn_id) {
+            Some(Image::Page(page)) if !is_outdated => self.data.cache_written(number, page),
+            _ => self.data.uncache(number),
+        }
+        self.versions.drop_up_to(number, txn_id);
+        self.count_versions();
+    }
+
     /// Records that the checkpoint of `txn_id` has finished and dropped its versions.
     pub(crate) fn note_checkpoint(&self, txn_id: TxnId) {
         self.checkpointed.store(txn_id.0, Ordering::Release);
-        self.unreadable_attempts.store(0, Ordering::Relaxed);
         self.relieve();
     }
 

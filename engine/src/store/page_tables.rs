@@ -1,9 +1,7 @@
-//! Lock-free tables indexed by page number: expected checksums, sets of pages, and recent
-//! verifications.
+//! Lock-free tables indexed by page number: expected checksums, and sets of pages.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use calamus_disk::ids::{Digest, PageNumber};
 
@@ -184,45 +182,6 @@ impl PageBits {
         if let Some(words) = self.chunks[chunk].get() {
             words[word].fetch_and(!mask, Ordering::Release);
         }
-    }
-}
-
-const PERIOD_MILLIS: u128 = 8;
-/// A collision costs only an extra verification.
-const SLOTS: usize = 1024;
-
-/// The mapped pages that were verified in the current period.
-///
-/// The kernel may evict a verified page and silently read it back corrupted. A leader that changed
-/// that page would seal the damage under a new checksum, and every follower would stop at its
-/// frame. So a verification is valid only for [`PERIOD_MILLIS`]. A page in use stays cached that
-/// long, and rechecking hot pages costs little.
-pub(super) struct Recheck {
-    began: Instant,
-    /// Each slot holds `period << 32 | page`. Periods count from 1.
-    slots: Box<[AtomicU64]>,
-}
-
-impl Recheck {
-    pub(super) fn new() -> Self {
-        Self {
-            began: Instant::now(),
-            slots: (0..SLOTS).map(|_| AtomicU64::new(0)).collect(),
-        }
-    }
-
-    /// Whether the page has passed in this period, or passes `verify` now.
-    pub(super) fn passes(&self, number: PageNumber, verify: impl FnOnce() -> bool) -> bool {
-        let period = (self.began.elapsed().as_millis() / PERIOD_MILLIS + 1) as u64;
-        let slot = &self.slots[number.0 as usize % SLOTS];
-        let stamp = period << 32 | u64::from(number.0);
-        if slot.load(Ordering::Relaxed) != stamp {
-            if !verify() {
-                return false;
-            }
-            slot.store(stamp, Ordering::Relaxed);
-        }
-        true
     }
 }
 

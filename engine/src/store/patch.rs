@@ -6,7 +6,7 @@ use calamus_disk::le::u16_at;
 
 use crate::tree::page::lines::Lines;
 use crate::tree::page::{PAGE_BYTES, Page};
-use crate::tree::raw::{self, CACHE_LINE_BYTES};
+use crate::tree::raw::CACHE_LINE_BYTES;
 
 /// The size of a range's header, in bytes.
 pub const RANGE_HEADER_BYTES: usize = 4;
@@ -35,38 +35,9 @@ impl Patch {
         Self(encoded.into())
     }
 
-    /// A patch with the effect of all these, in this order. Its ranges may overlap.
-    pub(crate) fn joined(patches: &[Patch]) -> Self {
-        Self(patches.iter().flat_map(|patch| &patch.0).copied().collect())
-    }
-
-    /// The size of the encoded ranges, in bytes.
-    pub(crate) fn len(&self) -> usize {
-        self.0.len()
-    }
-
-    /// The checksum that the patch leaves in a page that had the checksum `old`. A diff omits the
-    /// bytes in which the two agree.
-    pub(crate) fn stored_checksum(&self, old: u64) -> u64 {
-        let mut checksum = old.to_le_bytes();
-        for (offset, bytes) in self.parts() {
-            for (stored, new) in checksum.iter_mut().skip(offset).zip(bytes) {
-                *stored = *new;
-            }
-        }
-        u64::from_le_bytes(checksum)
-    }
-
     /// The lines that it touches, and that of the checksum.
     pub(super) fn lines(&self) -> Lines {
         lines(&self.0)
-    }
-
-    /// Starts to load the patch into the CPU cache.
-    pub(super) fn prefetch(&self) {
-        for byte in self.0.iter().step_by(CACHE_LINE_BYTES) {
-            raw::prefetch(byte);
-        }
     }
 
     /// The offset and the bytes of each range.
@@ -109,9 +80,10 @@ pub(super) fn lines(encoded: &[u8]) -> Lines {
     lines
 }
 
-/// Whether validated, encoded ranges change only the first `length` bytes of a page.
-pub(super) fn is_within(encoded: &[u8], length: usize) -> bool {
-    parts(encoded).all(|(offset, bytes)| offset + bytes.len() <= length)
+/// The offset after the last byte that validated, encoded ranges change.
+pub(super) fn end(encoded: &[u8]) -> usize {
+    let ends = parts(encoded).map(|(offset, bytes)| offset + bytes.len());
+    ends.max().unwrap_or(0)
 }
 
 #[inline]

@@ -30,7 +30,8 @@
 //! one that never commits is therefore void, even if the txn ids match.
 //!
 //! A page has a full image if this batch allocated it or wrote a long value into it, or if a diff
-//! would save too little. Otherwise it has a diff. No page appears twice. The ranges of a diff
+//! would save too little. Otherwise it has a diff. A long value of one page may also be a diff that
+//! covers all of the value. No page appears twice. The ranges of a diff
 //! ascend and do not overlap, so replaying a diff twice, or onto a torn page, gives the same bytes.
 //!
 //! # Operations

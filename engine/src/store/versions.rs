@@ -22,9 +22,6 @@
 //! and so does every reader, batch or checkpoint that has fetched the page. A shared page is copied
 //! before it is patched. The same happens if the new version is read before it is applied, so a
 //! reader waits for one page at most, and dropping a staged version has nothing to undo.
-//!
-//! The oldest changes of a page may have no page in memory at all: see `backlog.rs`. Each entry of a
-//! backlog counts as a version in the rules above.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
@@ -35,7 +32,6 @@ use calamus_disk::ids::{PageNumber, TxnId};
 use parking_lot::RwLock;
 use smallvec::SmallVec;
 
-use crate::store::backlog::{Backlog, Deferred, Entry};
 use crate::store::patch::{Patch, Preview};
 use crate::tree::page::lines::Lines;
 use crate::tree::page::sums::PageSums;
@@ -76,6 +72,15 @@ impl Image {
         match self {
             Self::Page(page) => page.checksum(),
             Self::Free => 0,
+        }
+    }
+
+    /// The bytes of the page.
+    #[inline]
+    pub(crate) fn into_page(self) -> Arc<Page> {
+        match self {
+            Self::Page(page) => page,
+            Self::Free => Page::shared_zeroed(),
         }
     }
 
@@ -128,22 +133,6 @@ impl Content {
     }
 }
 
-/// What a snapshot sees of a page that has changed since the checkpoint.
-pub(crate) enum Found {
-    Image(Image),
-    Deferred(Deferred),
-}
-
-impl Found {
-    /// The page's checksum, or 0 for a free page.
-    pub(crate) fn checksum(&self) -> u64 {
-        match self {
-            Self::Image(image) => image.checksum(),
-            Self::Deferred(deferred) => deferred.checksum,
-        }
-    }
-}
-
 struct Version {
     txn_id: TxnId,
     content: Content,
@@ -157,21 +146,9 @@ struct History {
     versions: SmallVec<[Version; 2]>,
     /// The sums after the last patch. Their checksum tells whether they still describe the page.
     sums: Option<Box<PageSums>>,
-    /// The changes before the first of `versions`. Never empty.
-    backlog: Option<Arc<Backlog>>,
 }
 
 impl History {
-    /// What `snapshot` sees of the backlog, if anything.
-    fn deferred_at(&self, snapshot: TxnId) -> Option<Deferred> {
-        let backlog = self.backlog.as_ref()?;
-        Some(Deferred {
-            checksum: backlog.checksum_at(snapshot)?,
-            backlog: backlog.clone(),
-            snapshot,
-        })
-    }
-
     /// Starts to load lines of the newest version, and its reference count.
     #[inline]
     fn prefetch(&self, lines: Lines) {
@@ -183,20 +160,6 @@ impl History {
                 raw::prefetch_line(page, line);
             }
         }
-    }
-
-    fn backlog_bytes(&self) -> usize {
-        self.backlog.as_deref().map_or(0, Backlog::bytes)
-    }
-
-    /// Drops the entries of the backlog whose txn id is `gone`. Returns their bytes.
-    fn drop_deferred_if(&mut self, gone: impl Fn(TxnId) -> bool) -> usize {
-        let before = self.backlog_bytes();
-        if let Some(backlog) = &mut self.backlog {
-            Arc::make_mut(backlog).drop_if(gone);
-        }
-        self.backlog.take_if(|backlog| backlog.is_empty());
-        before - self.backlog_bytes()
     }
 
     /// The place of the newest version at or below `snapshot`.
@@ -285,32 +248,28 @@ impl VersionTable {
         self.present.contains(number)
     }
 
-    /// What `snapshot` sees of a page. `None` means that the data file has the content.
+    /// Whether the page has a version above `after`, and at or below `until`.
+    pub(super) fn has_changed(&self, number: PageNumber, after: TxnId, until: TxnId) -> bool {
+        let shard = self.shard(number).read();
+        let history = shard.get(&number);
+        history.is_some_and(|history| history.place_at(until) > history.place_at(after))
+    }
+
+    /// The newest version at or below `snapshot`. `None` means that the data file has the content.
     #[inline]
-    pub(crate) fn find(&self, number: PageNumber, snapshot: TxnId) -> Option<Found> {
+    #[must_use]
+    pub fn newest_at(&self, number: PageNumber, snapshot: TxnId) -> Option<Image> {
         if !self.present.contains(number) {
             return None;
         }
         let shard = self.shard(number).read();
         let history = shard.get(&number)?;
-        let Some(place) = history.place_at(snapshot) else {
-            return history.deferred_at(snapshot).map(Found::Deferred);
-        };
-        let content = &history.versions[place].content;
+        let content = &history.versions[history.place_at(snapshot)?].content;
         if content.patch.is_none() {
-            return Some(Found::Image(content.image.clone()));
+            return Some(content.image.clone());
         }
         drop(shard);
-        self.complete_at(number, snapshot).map(Found::Image)
-    }
-
-    /// The newest whole version at or below `snapshot`. It ignores a backlog.
-    #[must_use]
-    pub fn newest_at(&self, number: PageNumber, snapshot: TxnId) -> Option<Image> {
-        match self.find(number, snapshot)? {
-            Found::Image(image) => Some(image),
-            Found::Deferred(_) => None,
-        }
+        self.complete_at(number, snapshot)
     }
 
     /// Like [`Self::newest_at`], for a version that is still a patch.
@@ -352,15 +311,22 @@ impl VersionTable {
     }
 
     /// The checksum that `base` will have after the patch in `preview`. Only the first of a series
-    /// of patches reads the whole page.
-    pub(crate) fn checksum_after(&self, number: PageNumber, base: &Page, preview: &Preview) -> u64 {
+    /// of patches reads the whole page. Returns `None` if that finds `base` damaged in memory.
+    pub(crate) fn checksum_after(
+        &self,
+        number: PageNumber,
+        base: &Page,
+        preview: &Preview,
+    ) -> Option<u64> {
         let update = |sums: &mut PageSums| {
+            if sums.checksum() != base.checksum() {
+                return None;
+            }
             sums.replace(number, base, &preview.page, preview.lines);
-            sums.checksum()
+            Some(sums.checksum())
         };
         let mut shard = self.shard(number).write();
-        let history = shard.get_mut(&number);
-        let Some(history) = history.filter(|history| !history.versions.is_empty()) else {
+        let Some(history) = shard.get_mut(&number) else {
             return update(&mut PageSums::of(number, base));
         };
         let sums = history.sums.get_or_insert_with(|| {
@@ -423,42 +389,6 @@ impl VersionTable {
         versions.push(Version { txn_id, content });
     }
 
-    /// Whether the next change of a page can join its backlog.
-    pub(super) fn can_defer(&self, number: PageNumber) -> bool {
-        let shard = self.shard(number).read();
-        let Some(history) = shard.get(&number) else {
-            return true;
-        };
-        history.versions.is_empty() && !history.backlog.as_deref().is_some_and(Backlog::is_full)
-    }
-
-    /// Adds a change to the backlog of a page.
-    ///
-    /// # Panics
-    /// If the page has a whole version, or a change that is as new.
-    pub(crate) fn defer(&self, number: PageNumber, entry: Entry) {
-        let mut shard = self.shard(number).write();
-        let history = shard.entry(number).or_default();
-        assert!(history.versions.is_empty(), "page {number} is in memory");
-        if history.backlog.is_none() {
-            self.present.insert(number);
-        }
-        let before = history.backlog_bytes();
-        Arc::make_mut(history.backlog.get_or_insert_default()).push(entry);
-        self.bytes
-            .fetch_add(history.backlog_bytes() - before, Ordering::Relaxed);
-    }
-
-    /// Makes the backlog of a page apply to `copy` instead of the file.
-    pub(super) fn set_substitute(&self, number: PageNumber, copy: Arc<Page>) {
-        let mut shard = self.shard(number).write();
-        if let Some(history) = shard.get_mut(&number)
-            && let Some(backlog) = &mut history.backlog
-        {
-            Arc::make_mut(backlog).substitute = Some(copy);
-        }
-    }
-
     /// Drops the versions whose txn id is `gone`.
     fn drop_if(&self, number: PageNumber, gone: impl Fn(TxnId) -> bool) {
         let mut shard = self.shard(number).write();
@@ -466,11 +396,10 @@ impl VersionTable {
             return;
         };
         let mut freed = history.drop_if(|version, _| gone(version));
-        freed += history.drop_deferred_if(gone);
-        if history.versions.is_empty() && history.sums.take().is_some() {
-            freed += size_of::<PageSums>();
-        }
-        if history.versions.is_empty() && history.backlog.is_none() {
+        if history.versions.is_empty() {
+            if history.sums.is_some() {
+                freed += size_of::<PageSums>();
+            }
             shard.remove(&number);
             self.present.remove(number);
         }
@@ -490,11 +419,27 @@ impl VersionTable {
     /// Drops the versions that none of `snapshots` (ascending) sees and that are not the newest
     /// applied. Then completes the applied version, if it is a patch.
     pub fn prune(&self, number: PageNumber, applied: TxnId, snapshots: &[TxnId]) {
+        self.prune_with(number, applied, snapshots, || {});
+    }
+
+    /// Like [`Self::prune`]. If the applied version is the page's oldest, calls `release_base`
+    /// first, so that the page cache gives up its reference.
+    #[inline]
+    pub(super) fn prune_with(
+        &self,
+        number: PageNumber,
+        applied: TxnId,
+        snapshots: &[TxnId],
+        release_base: impl FnOnce(),
+    ) {
         let mut shard = self.shard(number).write();
         let Some(history) = shard.get_mut(&number) else {
             return;
         };
-        let mut freed = history.drop_if(|version, next| match next {
+        if history.place_at(applied) == Some(0) {
+            release_base();
+        }
+        let freed = history.drop_if(|version, next| match next {
             Some(next) if next <= applied => {
                 // Seen by snapshots in version..next.
                 let first = snapshots.partition_point(|snapshot| *snapshot < version);
@@ -504,17 +449,13 @@ impl VersionTable {
             }
             _ => false,
         });
-        let oldest = snapshots.first().copied().unwrap_or(applied);
-        if history.backlog.is_some() && history.place_at(oldest).is_some() {
-            freed += history.drop_deferred_if(|_| true);
-        }
         self.bytes.fetch_sub(freed, Ordering::Relaxed);
         if let Some(place) = history.place_at(applied) {
             history.versions[place].content.complete();
         }
     }
 
-    /// All whole versions of a page, the oldest first.
+    /// All versions of a page, the oldest first.
     #[must_use]
     pub fn all_of(&self, number: PageNumber) -> Vec<Image> {
         let shard = self.shard(number).read();
@@ -531,7 +472,7 @@ impl VersionTable {
         let mut changed = Vec::new();
         for shard in &self.shards {
             for (number, history) in shard.read().iter() {
-                if history.place_at(snapshot).is_some() || history.deferred_at(snapshot).is_some() {
+                if history.place_at(snapshot).is_some() {
                     changed.push(*number);
                 }
             }
@@ -540,7 +481,7 @@ impl VersionTable {
         changed
     }
 
-    /// The newest whole version at or below `snapshot` of every page that has one, in page order.
+    /// The newest version at or below `snapshot` of every page that has one, in page order.
     #[must_use]
     pub fn collect_at(&self, snapshot: TxnId) -> Vec<(PageNumber, Image)> {
         self.changed_at(snapshot)

@@ -68,13 +68,13 @@ pub struct Batch {
 
 impl Batch {
     /// Opens a batch on the newest staged state; waits while another is open.
-    pub(crate) fn begin(store: Arc<Store>) -> Result<Self, BatchError> {
+    pub(crate) fn begin(store: Arc<Store>) -> Result<Box<Self>, BatchError> {
         let exclusive = store.batch_lock.lock_arc();
         let (builds_on, superblock, digest) = store.head.lock().newest();
         let allocator = store.newest_allocator()?;
         let pages = BatchPages::new(store.clone(), builds_on, allocator, superblock.page_count);
         let trees = OpenTrees::new(superblock.trees);
-        let mut batch = Self {
+        let mut batch = Box::new(Self {
             store,
             pages,
             trees,
@@ -94,7 +94,7 @@ impl Batch {
             lent: false,
             misused: None,
             exclusive,
-        };
+        });
         batch.limit_record(MAX_PAYLOAD_BYTES);
         Ok(batch)
     }

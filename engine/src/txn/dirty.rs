@@ -7,9 +7,6 @@
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
 
-use calamus_disk::ids::TxnId;
-
-use crate::store::backlog::Entry;
 use crate::store::patch::{MAX_PATCH_BYTES, Patch};
 use crate::store::versions::{Content, Image};
 use crate::tree::btree::PageRef;
@@ -23,7 +20,7 @@ pub(super) struct Dirty {
     /// The batch's own copy. Without one, the content is `base` after `patch`.
     copy: OnceLock<Arc<Page>>,
     patch: Option<Patch>,
-    /// The original page, unless that is in the data file.
+    /// The original page, unless that is in the map.
     base: Option<Arc<Page>>,
     /// Allocated in this batch: its record carries a full image.
     pub(super) fresh: bool,
@@ -72,7 +69,7 @@ impl Dirty {
         undo_epoch.is_some_and(|epoch| self.saved_in != epoch)
     }
 
-    /// The original page, unless that is in the data file.
+    /// The original page, unless that is in the map.
     pub(super) fn base(&self) -> Option<&Page> {
         self.base.as_deref()
     }
@@ -147,20 +144,6 @@ impl Dirty {
 
     pub(super) fn set_checksum(&mut self, checksum: u64) {
         self.copy_mut().set_checksum(checksum);
-    }
-
-    /// What a sealed page adds to its backlog. `ranges` are those of its diff.
-    pub(super) fn into_entry(self, txn_id: TxnId, ranges: &[Range<usize>]) -> Entry {
-        let (checksum, patch) = match (self.copy.into_inner(), self.base, self.patch) {
-            (Some(copy), ..) => (copy.checksum(), Patch::of(&copy, ranges)),
-            (None, Some(base), Some(patch)) => (patch.stored_checksum(base.checksum()), patch),
-            _ => unreachable!("sealing writes a checksum"),
-        };
-        Entry {
-            txn_id,
-            checksum,
-            patch,
-        }
     }
 
     /// The version that a sealed page becomes.

@@ -40,6 +40,8 @@ mod patch_test;
 #[cfg(test)]
 mod savepoint_test;
 #[cfg(test)]
+mod sorted_test;
+#[cfg(test)]
 mod values_test;
 #[cfg(test)]
 mod write_cursor_test;

@@ -92,6 +92,15 @@ impl Copies {
         self.store.checksum_at(number, self.snapshot)
     }
 
+    /// The pages that the open transaction has freed, even if it has allocated them again.
+    pub(super) fn freed_by_txn(&self) -> impl Iterator<Item = PageNumber> {
+        let numbers = self.undo.iter().flat_map(|undo| match undo {
+            Undo::Freed(first, count) => first.0..first.0 + count,
+            _ => 0..0,
+        });
+        numbers.map(PageNumber)
+    }
+
     /// The original of a dirty page.
     pub(super) fn base_of_dirty(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         let dirty = self.dirty.get(&number);
@@ -163,7 +172,7 @@ impl Copies {
 
     /// Adds a clean page to the dirty ones.
     fn make_dirty(&mut self, number: PageNumber) -> Result<(), ReadError> {
-        self.store.versions.prefetch_for_search(number);
+        self.store.prefetch_for_search(number);
         let dirty = Dirty::of(self.base(number)?, self.last_epoch);
         self.save(number);
         self.dirty.insert(number, dirty);

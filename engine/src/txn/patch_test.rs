@@ -23,13 +23,13 @@ struct Pair {
 impl Pair {
     /// Every key has a value of zeros.
     fn new() -> Self {
-        Self::deferring_from(None)
+        Self::caching(None)
     }
 
-    fn deferring_from(defer_from_bytes: Option<usize>) -> Self {
+    fn caching(page_cache_bytes: Option<usize>) -> Self {
         let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
         let options = EngineOptions {
-            defer_from_bytes,
+            page_cache_bytes,
             ..options()
         };
         let [leader, follower] = [(1, "/n1"), (2, "/n2")].map(|(id, home)| {
@@ -106,6 +106,20 @@ fn a_page_is_copied_only_for_a_reader() {
 }
 
 #[test]
+fn a_cached_page_is_patched_without_a_copy() {
+    let pair = Pair::caching(Some(16 << 20));
+    let addresses = || pair.both().map(|engine| address_of(engine, 7));
+    let before = addresses();
+    for engine in pair.both() {
+        engine.checkpoint().unwrap();
+    }
+    let staged = pair.stage(|txn| put(txn, 7, 1));
+    assert_eq!(byte_of(&pair.leader.read(), 7), 0);
+    pair.apply(&staged);
+    assert_eq!(addresses(), before);
+}
+
+#[test]
 fn a_patch_and_a_copy_give_the_same_record() {
     let pair = Pair::new();
     for key in 0..KEYS {
@@ -126,7 +140,7 @@ fn patches_agree_with_a_model_through_rollbacks_readers_and_checkpoints() {
     for seed in 0..45 {
         println!("seed {seed}");
         let mut random = SmallRng::seed_from_u64(seed);
-        let pair = Pair::deferring_from([None, Some(0), Some(30_000)][seed as usize % 3]);
+        let pair = Pair::caching([None, Some(1 << 20), Some(100_000)][seed as usize % 3]);
         let mut applied = [0; KEYS];
         let mut staged: Vec<(Staged, [u8; KEYS])> = Vec::new();
         let mut readers = Vec::new();

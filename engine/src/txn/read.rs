@@ -296,6 +296,11 @@ impl ReadTxn {
         };
         btree::count_range(self, &state, start, end).map(Some)
     }
+
+    /// Lets the disk begin to read a page of the data file.
+    pub(crate) fn start_read(&self, number: PageNumber) {
+        self.store.data.start_read(number);
+    }
 }
 
 impl PageSource for ReadTxn {
@@ -308,6 +313,10 @@ impl PageSource for ReadTxn {
             return Err(ReadError::Expired);
         }
         page
+    }
+
+    fn prefetch_for_search(&self, number: PageNumber) {
+        self.store.prefetch_for_search(number);
     }
 
     fn page_at_hand(&self, number: PageNumber) -> Option<&Page> {

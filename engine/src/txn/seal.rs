@@ -25,6 +25,8 @@
 //!   moves everything.
 //! - If compaction reads a damaged page, it is rolled back and disabled until the database is
 //!   reopened. The batch is still sealed.
+//! - After a [miss](crate::misses), only the moves of that leaf are rolled back. The next batch
+//!   continues there.
 //!
 //! A long run stays in place if only small holes are free, and a database without writes does not
 //! shrink.
@@ -40,6 +42,7 @@ use super::diff;
 use super::error::BatchError;
 use super::operations::{Pending, PendingValue};
 use crate::journal::Payload;
+use crate::misses;
 use crate::store::patch::{self, Patch, Preview};
 use crate::store::record::{
     Counts, DIFF_HEADER_BYTES, RECORD_HEADER_BYTES, Record, RecordHeader, RecordWriter,
@@ -53,7 +56,7 @@ use crate::tree::btree::{
     self, Cursor, PageStore, ReadError, SettleLimits, SettlePlace, Step, TreeState, ValueLocation,
 };
 use crate::tree::page::superblock::Superblock;
-use crate::tree::page::{PAGE_BYTES, Page};
+use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page};
 
 /// A sealed batch, ready to be proposed.
 #[derive(Clone, Debug)]
@@ -157,7 +160,16 @@ impl Batch {
     ///
     /// # Panics
     /// If a transaction is open.
-    pub fn seal(mut self, wall_time_micros: u64) -> Result<Option<Staged>, BatchError> {
+    pub fn seal(self, wall_time_micros: u64) -> Result<Option<Staged>, BatchError> {
+        Box::new(self).seal_boxed(wall_time_micros)
+    }
+
+    /// Like [`Self::seal`], but leaves the batch in its box.
+    #[doc(hidden)]
+    pub fn seal_boxed(
+        mut self: Box<Self>,
+        wall_time_micros: u64,
+    ) -> Result<Option<Staged>, BatchError> {
         if self.is_empty() {
             return Ok(None);
         }
@@ -273,6 +285,12 @@ impl Batch {
                         });
                     }
                 }
+                ValueLocation::Overflow { first, length } if self.suits_diff(first, length) => {
+                    parts.push(ValuePart {
+                        page: first,
+                        bytes: PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + length as usize,
+                    });
+                }
                 ValueLocation::Overflow { first, length } => {
                     let run = (first.0..first.0 + run_pages(length as usize)).map(PageNumber);
                     parts.extend(run.map(|page| ValuePart {
@@ -284,6 +302,15 @@ impl Batch {
         }
         parts.sort_unstable_by_key(|part| part.page);
         parts
+    }
+
+    /// Whether the record may hold a run as a diff, which leaves out the unused rest of its page.
+    ///
+    /// The value must be in one piece for the change feed. And a follower needs the old page for a
+    /// diff, which is in its memory if it has changed since the last checkpoint. For any other page,
+    /// a full image costs less than a read from the disk.
+    fn suits_diff(&self, first: PageNumber, length: u32) -> bool {
+        run_pages(length as usize) == 1 && self.store.versions.has_any(first)
     }
 
     fn plan(&mut self, mut values: &[ValuePart]) -> Result<RecordPlan, BatchError> {
@@ -335,7 +362,10 @@ impl Batch {
             return false;
         };
         preview.show(base, patch);
-        let checksum = self.store.versions.checksum_after(number, base, preview);
+        let Some(checksum) = self.store.versions.checksum_after(number, base, preview) else {
+            // `plan_page` reports the damage.
+            return false;
+        };
         preview.page.set_checksum(checksum);
         plan.digest = plan.digest.replace(number, base.checksum(), checksum);
 
@@ -369,8 +399,8 @@ impl Batch {
             return Ok(());
         }
 
-        // A flipped bit in the original would get into the checksum, but not into the diff. A
-        // follower that defers the diff would notice that only long after its commit.
+        // A flipped bit in the original would get into the checksum, but not into the diff. Every
+        // follower would then stop at this frame.
         if let Some(base) = dirty.base() {
             self.store
                 .verify_in_memory(number, base)
@@ -390,6 +420,18 @@ impl Batch {
             plan.diffs.push((number, first..plan.ranges.len()));
         }
         Ok(())
+    }
+
+    /// Reads what sealing needs of the first `pages` pages that the open transaction has freed, and
+    /// ignores errors.
+    #[doc(hidden)]
+    pub fn read_freed_ahead(&self, pages: usize) {
+        if !self.pages.copies.has_freed {
+            return;
+        }
+        for number in self.pages.copies.freed_by_txn().take(pages) {
+            let _ = self.old_checksum(number);
+        }
     }
 
     /// The checksum of a page before the batch; 0 if it was free.
@@ -518,8 +560,12 @@ impl Batch {
                 ValueRef::Span(offset(place), u32::from(length))
             }
             (PendingValue::InTree(_), Some(ValueLocation::Overflow { first, length })) => {
-                let place = places.image(first).expect("a run has full images");
-                ValueRef::Run(offset(place), length)
+                if let Some(place) = places.image(first) {
+                    return ValueRef::Run(offset(place), length);
+                }
+                let place = places.span(first, PAGE_HEADER_BYTES, length as usize);
+                let place = place.expect("diffs cover the values they set");
+                ValueRef::Span(offset(place), length)
             }
             _ => {
                 debug_assert!(pending.kind != OperationKind::Put);
@@ -531,7 +577,7 @@ impl Batch {
     /// Stages the page versions. There may be millions, so they are inserted before `head` is
     /// locked, which consensus tasks also need. They are invisible until then: they are newer than
     /// every snapshot, and the batch lock is held.
-    fn stage(self, plan: RecordPlan, payload: Payload) -> Staged {
+    fn stage(self: Box<Self>, plan: RecordPlan, payload: Payload) -> Staged {
         let Self {
             store,
             pages,
@@ -540,30 +586,24 @@ impl Batch {
             last_txn,
             exclusive,
             ..
-        } = self;
+        } = *self;
 
         let mut numbers = Vec::with_capacity(plan.full.len() + plan.diffs.len());
         let mut dirty = pages.copies.dirty;
-        let mut take = |number| {
-            numbers.push(number);
-            dirty.remove(&number).expect("planned pages are dirty")
-        };
         for number in plan.full {
-            let content = take(number).into_content();
-            store.versions.push_content(number, last_txn, content);
+            store.data.note_change(number, || PAGE_BYTES);
+            numbers.push(number);
         }
         for (number, share) in plan.diffs {
-            let page = take(number);
-            let ranges = &plan.ranges[share];
-            if store.should_defer(number, patch::encoded_bytes(ranges)) {
-                store
-                    .versions
-                    .defer(number, page.into_entry(last_txn, ranges));
-            } else {
-                store
-                    .versions
-                    .push_content(number, last_txn, page.into_content());
-            }
+            let end = || plan.ranges[share.end - 1].end;
+            store.data.note_change(number, end);
+            numbers.push(number);
+        }
+        for number in &numbers {
+            let page = dirty.remove(number).expect("planned pages are dirty");
+            store
+                .versions
+                .push_content(*number, last_txn, page.into_content());
         }
         let bytes = payload.bytes().len() + numbers.len() * PAGE_BYTES;
         for number in pages.copies.freed.iter() {
@@ -616,11 +656,15 @@ impl Batch {
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let mark = self.pages.mark();
         let trees = self.trees.mark();
-        if let Err(error) = self.move_pages(&mut walk, PageNumber(end), LEAVES + changed, budget) {
+        let moved = self.move_pages(&mut walk, PageNumber(end), LEAVES + changed, budget);
+        if let Err(error) = moved
+            && !misses::has_missed()
+        {
             self.pages.roll_back_to(&mark);
             self.trees.roll_back_to(&trees);
             // The limit on freed pages applies per batch, so the next batch can continue.
-            if !matches!(error, BatchError::TooManyPages(_)) {
+            let is_over_limit = matches!(error, BatchError::TooManyPages(_));
+            if !is_over_limit {
                 tracing::warn!(
                     %error,
                     "compaction of the data file is disabled until the database is reopened"
@@ -632,7 +676,7 @@ impl Batch {
     }
 
     /// Visits up to `leaves` leaves and moves up to `budget` pages. Stops at the end of the last
-    /// tree.
+    /// tree. After an error, the moves of the earlier leaves remain.
     fn move_pages(
         &mut self,
         walk: &mut Compaction,
@@ -646,15 +690,14 @@ impl Batch {
                 pages: walk.credit.min(budget),
                 longest_run: MAX_CREDIT.min(budget),
             };
-            let settled = if walk.tree.is_empty() {
-                btree::settle_leaf(&mut self.pages, &mut self.trees.root, &walk.place, &limits)?
-            } else if let Some(state) = self.trees.open(&self.pages, &walk.tree)? {
-                btree::settle_leaf(&mut self.pages, state, &walk.place, &limits)?
-            } else {
-                btree::Settled {
-                    moved: 0,
-                    done: true,
-                    next: None,
+            let pages = self.pages.mark();
+            let trees = self.trees.mark();
+            let settled = match self.settle_leaf(walk, &limits) {
+                Ok(settled) => settled,
+                Err(error) => {
+                    self.pages.roll_back_to(&pages);
+                    self.trees.roll_back_to(&trees);
+                    return Err(error);
                 }
             };
             walk.credit -= settled.moved;
@@ -674,6 +717,26 @@ impl Batch {
             }
         }
         Ok(())
+    }
+
+    fn settle_leaf(
+        &mut self,
+        walk: &Compaction,
+        limits: &SettleLimits,
+    ) -> Result<btree::Settled, BatchError> {
+        let tree = if walk.tree.is_empty() {
+            &mut self.trees.root
+        } else if let Some(state) = self.trees.open(&self.pages, &walk.tree)? {
+            state
+        } else {
+            return Ok(btree::Settled {
+                moved: 0,
+                done: true,
+                next: None,
+            });
+        };
+        let settled = btree::settle_leaf(&mut self.pages, tree, &walk.place, limits)?;
+        Ok(settled)
     }
 
     /// The next name in the tree of trees.

@@ -346,3 +346,34 @@ fn a_part_keeps_the_values_of_its_batch() {
         .collect();
     assert_eq!(kinds, [OperationKind::Put, OperationKind::DeleteRange]);
 }
+
+#[test]
+fn a_rewritten_value_of_one_page_is_a_diff_unless_the_page_is_only_on_disk() {
+    for (length, is_on_disk, images) in [
+        (4_096, false, 0),
+        (3_000, false, 0),
+        (6_000, false, 0),
+        (8_176, false, 1),
+        (4_096, true, 1),
+    ] {
+        let (_, database) = database();
+        let written = database.write(|txn| txn.put("t", b"k", &pattern(4_096, 0)));
+        written.unwrap();
+        if is_on_disk {
+            database.engine().checkpoint().unwrap();
+        }
+        let mut value = pattern(length, 0);
+        value[1_000] ^= 1;
+        let staged = sealed(database.engine(), |batch| {
+            batch.put("t", b"k", &value).map(drop)
+        });
+        let bytes = staged.payload.bytes();
+        assert_eq!(
+            Record::decode(bytes).unwrap().full.len(),
+            images,
+            "{length}"
+        );
+        assert!(images > 0 || bytes.len() < length.max(4_096) + 500);
+        assert!(values(&staged) == [value], "{length}");
+    }
+}

@@ -91,6 +91,21 @@ impl Batch {
         self.put_version(tree, key, value, self.last_txn.next())
     }
 
+    /// Like [`Self::put`], but ascending keys fill their leaves only to nine tenths. Later keys then
+    /// fit between them without a split.
+    #[doc(hidden)]
+    pub fn put_leaving_space(
+        &mut self,
+        tree: &str,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<Option<TxnId>, BatchError> {
+        let previous = self.put(tree, key, value)?;
+        let (state, edge) = self.trees.for_put(&self.pages, tree)?;
+        btree::split_last_leaf_early(&mut self.pages, state, edge)?;
+        Ok(previous)
+    }
+
     /// Like [`Self::put`], for an entry of another database that keeps its version. The txn ids of
     /// this batch must reach that version: see [`Self::skip_txn_ids_at_commit`].
     #[doc(hidden)]

@@ -49,7 +49,7 @@ pub fn expand(mut function: ImplItemFn) -> Result<TokenStream> {
         #[inline(never)]
         #[allow(clippy::needless_arbitrary_self_type, clippy::needless_lifetimes)]
         fn #boxed_name<#call>(#(#parameters),*) -> #future {
-            ::std::boxed::Box::pin(#scope #body_name(#(#names),*))
+            ::calamus_proto::pin_in_place(move || #scope #body_name(#(#names),*))
         }
     };
     // A boxed future is not `Sync`, and a caller may rely on that of the original.

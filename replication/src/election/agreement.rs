@@ -15,7 +15,8 @@ use crate::types::{self, RaftVote};
 /// How long the other voters may take to notice the loss.
 const ASK_ROUNDS: usize = 20;
 const ASK_PAUSE: Duration = Duration::from_millis(10);
-/// The timeout of that question on a short link.
+/// The first timeout of that question on a short link. It doubles with each round, up to the election
+/// timeout, so that a slow voter is heard too.
 const ASK_LIMIT: Duration = Duration::from_millis(100);
 /// The question may need a new connection, whose handshakes take two round trips more.
 const ASK_ROUND_TRIPS: u32 = 3;
@@ -50,6 +51,8 @@ async fn quorum_lost(core: &Core, pulses: &Pulses, vote: &RaftVote) -> bool {
         .copied()
         .filter(|other| *other != id && *other != vote.leader_id.voted_for)
         .collect();
+    let mut limit = core.coarse(ASK_LIMIT);
+    let longest_limit = limit.max(core.config.election_timeout.start);
     for _ in 0..ASK_ROUNDS {
         // Do not give up during another node's campaign: if its log is shorter, no leader would
         // be elected.
@@ -58,9 +61,11 @@ async fn quorum_lost(core: &Core, pulses: &Pulses, vote: &RaftVote) -> bool {
             VoteState::Electing => return true,
             VoteState::Led => return false,
         }
+        let with_link = limit + pulses.round_trip() * ASK_ROUND_TRIPS;
+        limit = (limit * 2).min(longest_limit);
         let mut answers: FuturesUnordered<_> = others
             .iter()
-            .map(|other| ask(core, pulses, RaftId(*other), vote))
+            .map(|other| ask(core, RaftId(*other), vote, with_link))
             .collect();
         let mut lost = 1;
         // A voter that is down must not delay the quorum of the others.
@@ -79,7 +84,7 @@ async fn quorum_lost(core: &Core, pulses: &Pulses, vote: &RaftVote) -> bool {
 }
 
 /// Asks `other` whether it has lost the leader of `vote`.
-async fn ask(core: &Core, pulses: &Pulses, other: RaftId, vote: &RaftVote) -> bool {
+async fn ask(core: &Core, other: RaftId, vote: &RaftVote, limit: Duration) -> bool {
     let peers = &core.peers;
     let Ok(mut client) = peers.client(other, Lane::Control) else {
         return false;
@@ -88,7 +93,6 @@ async fn ask(core: &Core, pulses: &Pulses, other: RaftId, vote: &RaftVote) -> bo
         envelope: peers.envelope(other),
         vote: Some(types::vote_to_wire(vote)),
     };
-    let limit = core.coarse(ASK_LIMIT) + pulses.round_trip() * ASK_ROUND_TRIPS;
     let answer = tokio::time::timeout(limit, client.leader_lost(request)).await;
     matches!(answer, Ok(Ok(answer)) if answer.get_ref().lost)
 }

@@ -8,6 +8,7 @@
 //! | a quorum suspects the leader, whatever it answers | lost |
 //! | the leader says that it was deposed, has restarted or has stopped | lost |
 //! | it sends nothing, and connecting fails or each connection breaks | lost |
+//! | another database has just lost it because connecting failed | lost |
 //! | it sends nothing, and does not answer in three election timeouts of the node | lost |
 //! | its copy is closed or deleted | closed |
 //! | another node campaigns already | vacant |
@@ -108,23 +109,37 @@ impl Failover {
 
     pub(super) async fn ask_leader(&self, vote: &RaftVote, limit: Duration) -> Fate {
         let leader = RaftId(vote.leader_id.voted_for);
-        let Ok(mut client) = self.core.peers.client(leader, Lane::Control) else {
+        let peers = &self.core.peers;
+        let Ok(mut client) = peers.client(leader, Lane::Control) else {
+            return Fate::Unknown;
+        };
+        let address = peers.way_to(leader).unwrap_or_default();
+        let Ok(outage) = peers.route.outage(&address) else {
             return Fate::Unknown;
         };
         let request = wire::LeaderLostRequest {
-            envelope: self.core.peers.envelope(leader),
+            envelope: peers.envelope(leader),
             vote: Some(types::vote_to_wire(vote)),
         };
         // Its copy was deleted, or has another raft id now.
         let is_gone = |code| matches!(code, Code::NotFound | Code::FailedPrecondition);
         let began = Instant::now();
-        match timeout(limit, client.leader_lost(request)).await {
-            Ok(Ok(answer)) if answer.get_ref().lost => Fate::Lost,
-            Ok(Ok(_)) => Fate::Leads,
-            Ok(Err(status)) if is_closed(&status) || is_gone(status.code()) => Fate::Closed,
-            Ok(Err(status)) if !never_sent(&status) => Fate::Unknown,
+        let answer = tokio::select! {
+            biased;
+            () = outage.reported(self.leader_contact.silent_for()) => None,
+            answer = timeout(limit, client.leader_lost(request)) => answer.ok(),
+        };
+        match answer {
+            Some(Ok(answer)) if answer.get_ref().lost => Fate::Lost,
+            Some(Ok(_)) => Fate::Leads,
+            Some(Err(status)) if is_closed(&status) || is_gone(status.code()) => Fate::Closed,
+            Some(Err(status)) if !never_sent(&status) => Fate::Unknown,
             _ if self.leader_contact.seen_since(began) => Fate::Unknown,
-            _ => Fate::Lost,
+            Some(Err(_)) => {
+                outage.report();
+                Fate::Lost
+            }
+            None => Fate::Lost,
         }
     }
 

@@ -14,6 +14,7 @@ use tonic::transport::{Channel, Uri};
 
 use super::Group;
 use crate::transport::connections::{Connections, Connector, NodeConnections};
+use crate::transport::outage::Outage;
 use crate::transport::{self, Lane};
 
 /// One database's use of a set of connections. They close when their last route is dropped. An
@@ -95,6 +96,10 @@ impl Route {
         let mut client = transport::client_on(node.control.clone());
         let response = client.heartbeat(request).await?;
         Ok(response.into_inner())
+    }
+
+    pub(crate) fn outage(&self, address: &str) -> Result<Outage, String> {
+        Ok(self.connections_to(address)?.outage.clone())
     }
 
     /// Closes the connections to all other addresses, unless another database may need them.

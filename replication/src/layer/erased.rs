@@ -1,12 +1,15 @@
 //! A layer without its types, behind a guard against its panics.
 
+use std::io::ErrorKind;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use bytes::Bytes;
-use calamus_disk::ids::Term;
-use calamus_engine::ReadTxn;
-use calamus_engine::txn::Batch;
+use calamus_disk::error::StorageError;
+use calamus_disk::ids::{Term, TxnId};
+use calamus_engine::misses::{has_missed, missed_reads};
+use calamus_engine::txn::{Batch, BatchError};
+use calamus_engine::{ReadError, ReadTxn};
 use calamus_proto::v1::TxnResponse;
 use prost::Message;
 use tokio::sync::oneshot;
@@ -18,6 +21,7 @@ use crate::error::{TxnError, reason};
 /// [`Layer`], with encoded messages.
 pub(crate) trait Erased: Send {
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Bytes) -> Result<Bytes, LayerError>;
+    fn read_ahead(&self, state: &Batch, request: Bytes);
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError>;
     fn succeed(&mut self, previous_term: Option<Term>);
     fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError>;
@@ -38,6 +42,12 @@ impl<L: Layer> Erased for L {
         })?;
         let response = Layer::run(self, txn, request)?;
         Ok(response.encode_to_vec().into())
+    }
+
+    fn read_ahead(&self, state: &Batch, request: Bytes) {
+        if let Ok(request) = L::Request::decode(request) {
+            <L as Layer>::read_ahead(state, request);
+        }
     }
 
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {
@@ -87,6 +97,8 @@ pub(crate) struct Slot<L: ?Sized = dyn Erased> {
     pub(crate) previous_term: Option<Term>,
     /// Whether it has written in the open transaction.
     pub(crate) has_written: bool,
+    /// What the last batch in which it ran builds on.
+    pub(crate) ran_on: Option<TxnId>,
     /// The answers to its chores that are still running.
     pub(crate) chores: Vec<oneshot::Receiver<Result<TxnResponse, TxnError>>>,
     /// Whether its last chores failed. Only the first failure in a row is logged.
@@ -103,6 +115,7 @@ impl<L: Layer> Slot<L> {
             must_lead: None,
             previous_term: None,
             has_written: false,
+            ran_on: None,
             chores: Vec::new(),
             is_failing: false,
             layer,
@@ -122,6 +135,20 @@ impl<L: Erased + ?Sized> Slot<L> {
         })
     }
 
+    /// Like [`Self::guarded`], for a call that reads. A layer that does not pass a miss on may have
+    /// cached a wrong conclusion, so its caches are cleared. After any miss, the caller must discard
+    /// the result.
+    pub(crate) fn reading<T>(
+        &mut self,
+        call: impl FnOnce(&mut L) -> Result<T, LayerError>,
+    ) -> Result<T, LayerError> {
+        let result = self.guarded(call);
+        if has_missed() && !result.as_ref().is_err_and(is_the_only_miss) {
+            self.forget();
+        }
+        result
+    }
+
     /// Calls the layer inside the open transaction.
     pub(crate) fn in_txn<T>(
         &mut self,
@@ -139,7 +166,8 @@ impl<L: Erased + ?Sized> Slot<L> {
         }
         let name = self.name;
         let mut has_written = self.has_written;
-        let result = self.guarded(|layer| {
+        self.ran_on = Some(batch.builds_on());
+        let result = self.reading(|layer| {
             let mut txn = LayerTxn::new(batch, name, setting, &mut has_written);
             call(layer, &mut txn)
         });
@@ -151,4 +179,13 @@ impl<L: Erased + ?Sized> Slot<L> {
         // The panic is in the log, and nothing else can be done about it.
         let _ = catch_unwind(AssertUnwindSafe(|| self.layer.forget()));
     }
+}
+
+/// Whether `error` is a miss, and no other miss was ignored before it.
+fn is_the_only_miss(error: &LayerError) -> bool {
+    let LayerError::Storage(BatchError::Read(ReadError::Storage(error))) = error else {
+        return false;
+    };
+    let is_miss = matches!(error, StorageError::Io { kind, .. } if *kind == ErrorKind::WouldBlock);
+    is_miss && missed_reads() <= 1
 }

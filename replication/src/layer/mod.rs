@@ -80,6 +80,13 @@
 //! A timer in memory begins again with each leader, and never runs out if leaders change often
 //! enough. [`LedTime`] and [`IdleTimes`] count across leaders.
 //!
+//! # The disk
+//!
+//! In [`Layer::run`], [`Layer::lead`], [`Layer::chores`] and a hook, a read may fail only because
+//! its page is not in memory. The layer passes the error on like any other. The leader then repeats
+//! the call, once the page is loaded or on a thread that may wait. No caller sees that error. If the
+//! layer ignores or replaces it, the leader discards the result and calls [`Layer::forget`] first.
+//!
 //! # Copies
 //!
 //! [`Layers::with_state`] declares what dumps, salvages and the like do with a layer's trees.
@@ -109,7 +116,7 @@ use std::time::Duration;
 use calamus_disk::ids::Term;
 use calamus_engine::ReadTxn;
 use calamus_engine::tree::btree::ReadError;
-use calamus_engine::txn::BatchError;
+use calamus_engine::txn::{Batch, BatchError};
 use prost::Message;
 
 pub use self::agenda::Agenda;
@@ -148,7 +155,7 @@ pub trait Layer: Send + 'static {
     type Response: Message + Default;
 
     /// Runs a request as one transaction. It may run again, if its first run was rolled back to fit
-    /// another batch.
+    /// another batch, or needed the [disk](self#the-disk).
     ///
     /// # Errors
     /// An error rolls the transaction back, and reaches the caller.
@@ -157,6 +164,11 @@ pub trait Layer: Send + 'static {
         txn: &mut LayerTxn<'_>,
         request: Self::Request,
     ) -> Result<Self::Response, LayerError>;
+
+    /// Reads the keys that a queued request will need, and ignores errors. The leader calls it while
+    /// pages are missing, and then loads those of all queued requests side by side. Without it, the
+    /// layer's requests wait for one page at a time.
+    fn read_ahead(_state: &Batch, _request: Self::Request) {}
 
     /// Called on every node at its start, with the state that recovery has found.
     ///

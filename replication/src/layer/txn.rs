@@ -134,6 +134,19 @@ impl<'a> LayerTxn<'a> {
         Ok(())
     }
 
+    /// Like [`Self::put`], for a sorted load of one of the layer's own trees. It leaves a tenth of
+    /// each leaf free for later keys.
+    pub fn put_sorted(&mut self, tree: &str, key: &[u8], value: &[u8]) -> Result<(), LayerError> {
+        if !tree.starts_with('$') {
+            // A client's tree may have indexes, or keep previous values.
+            return self.put(tree, key, value);
+        }
+        let batch = self.write(tree)?;
+        batch.create_tree(tree)?;
+        batch.put_leaving_space(tree, key, value)?;
+        Ok(())
+    }
+
     /// Deletes a key, and returns whether it existed.
     pub fn delete(&mut self, tree: &str, key: &[u8]) -> Result<bool, LayerError> {
         if !self.write(tree)?.tree_exists(tree)? {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use calamus_disk::ids::{Term, TxnId};
 use calamus_engine::ReadTxn;
+use calamus_engine::misses::has_missed;
 use calamus_engine::txn::Batch;
 use calamus_proto::v1::{LayerOperation, PutLeased, SessionOperation, SessionResult, TxnResponse};
 use tokio::sync::oneshot;
@@ -91,6 +92,7 @@ impl Hosted {
         self.all().filter_map(|slot| slot.layer.agenda()).collect()
     }
 
+    /// After a miss, the caller must repeat this before it begins a batch.
     pub(crate) fn lead(
         &mut self,
         term: Term,
@@ -99,8 +101,12 @@ impl Hosted {
         now: Duration,
     ) {
         self.term = Some(term);
+        let noticed = self.notice_load(state);
+        if has_missed() {
+            return;
+        }
         // The chores try again after an error.
-        self.may_have_loaded |= self.notice_load(state).is_err();
+        self.may_have_loaded |= noticed.is_err();
         for slot in self.all() {
             slot.previous_term = previous_term;
             slot.must_lead = Some(term);
@@ -159,6 +165,18 @@ impl Hosted {
         self.builds_on = None;
     }
 
+    /// Clears the caches of the layers that have seen the open batch, which is dropped. Those of the
+    /// others still describe the state that it builds on.
+    pub(crate) fn forget_open_batch(&mut self) {
+        let builds_on = self.builds_on;
+        for slot in self.all() {
+            // Sessions also see the transactions of clients.
+            if slot.ran_on == builds_on || slot.name == Sessions::NAME {
+                slot.forget();
+            }
+        }
+    }
+
     /// Clears the caches unless `batch` builds on the previous batch. An entry with an unknown
     /// outcome may have been applied in between.
     ///
@@ -212,6 +230,16 @@ impl Hosted {
         };
         self.setting = setting;
         self.ran(result)
+    }
+
+    /// As [`Layer::read_ahead`], for the layer with this name.
+    pub(super) fn read_ahead(&mut self, batch: &Batch, name: &str, request: &Bytes) {
+        if let Some(slot) = self.all().find(|slot| slot.name == name) {
+            let _ = slot.guarded(|layer| {
+                layer.read_ahead(batch, request.clone());
+                Ok(())
+            });
+        }
     }
 
     /// Sessions are older than layers, and nodes still forward their requests in a form of their
@@ -331,7 +359,8 @@ impl Hosted {
         finished
     }
 
-    /// Asks the idle layers for chores, and passes each to `submit`.
+    /// Asks the idle layers for chores, and passes each to `submit`. It stops at a miss, and the
+    /// caller must then repeat it.
     pub(crate) fn start_chores(
         &mut self,
         state: &ReadTxn,
@@ -344,8 +373,14 @@ impl Hosted {
             return report(&mut self.load, &error);
         }
         for slot in self.all().filter(|slot| slot.chores.is_empty()) {
-            let due = try_to_lead(slot, state, now)
-                .and_then(|()| slot.guarded(|layer| layer.chores(state, now)));
+            let led = try_to_lead(slot, state, now);
+            if has_missed() {
+                return;
+            }
+            let due = led.and_then(|()| slot.reading(|layer| layer.chores(state, now)));
+            if has_missed() {
+                return;
+            }
             match due {
                 Ok(requests) => {
                     for request in requests {
@@ -367,17 +402,20 @@ fn is_final(error: &TxnError) -> bool {
 fn try_to_lead(slot: &mut Slot, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
     if let Some(term) = slot.must_lead {
         let previous_term = slot.previous_term;
-        slot.guarded(|layer| {
+        slot.reading(|layer| {
             layer.succeed(previous_term);
             layer.lead(term, state, now)
         })?;
-        slot.must_lead = None;
+        if !has_missed() {
+            slot.must_lead = None;
+        }
     }
     Ok(())
 }
 
 fn report(slot: &mut Slot, error: &LayerError) {
-    if slot.is_failing {
+    // After a miss, the merger repeats the call on a blocking thread.
+    if slot.is_failing || has_missed() {
         return;
     }
     slot.is_failing = true;

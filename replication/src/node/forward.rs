@@ -173,7 +173,7 @@ pub async fn serve(merger: &Merger, request: ForwardRequest) -> Result<TxnRespon
         )));
     }
     merger
-        .submit_as(txn, Some(Term(request.term)), request.system)
+        .submit_as(Box::new(txn), Some(Term(request.term)), request.system)
         .await
         .map_err(|error| to_status(&error))
 }

@@ -179,10 +179,8 @@ impl Node {
     pub async fn lease_owner(&self, lease_id: u64) -> Result<u64, TxnError> {
         for consistency in [Consistency::Local, Consistency::Linearizable] {
             let (txn, _) = self.read(consistency).await?;
-            let entry = txn
-                .get(leases::TREE, &lease_id.to_be_bytes())
-                .map_err(LayerError::from)?;
-            if let Some(lease) = Stored::read(entry)?
+            let read = move || Stored::read(txn.get(leases::TREE, &lease_id.to_be_bytes())?);
+            if let Some(lease) = self.read_pages(read).await?
                 && !lease.is_disowned
             {
                 return Ok(lease.owner);

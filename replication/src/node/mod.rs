@@ -12,10 +12,11 @@
 //! | [`service`] | the calls of peers |
 //! | `admin`, `removal` | changes of the membership |
 //! | `in_group`, `tenancy` | what a named database needs |
-//! | `status`, [`measures`] | what a node reports |
+//! | `status`, `free_pages`, [`measures`] | what a node reports |
 
 mod admin;
 pub mod forward;
+mod free_pages;
 mod freshness;
 mod in_group;
 mod layers;
@@ -40,16 +41,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::RaftId;
+use calamus_engine::misses::from_memory;
 use calamus_engine::replica::Engine;
+use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_proto::raft::v1::raft_server::RaftServer;
 use calamus_proto::v1 as proto;
 use calamus_proto::v1::NodeStatus;
 use calamus_tls::Dialer;
 
+use self::free_pages::FreePages;
 use self::member::Member;
 use self::replica::Replica;
 pub use self::replica::Upstream;
 use self::service::RaftService;
+use self::snapshots::DiskTurns;
+use crate::disk_reads;
 use crate::error::NodeError;
 use crate::layer::feed::Feeding;
 use crate::layer::{Layers, PublicTrees};
@@ -68,6 +74,8 @@ struct NodeParts {
     config: NodeConfig,
     public_trees: PublicTrees,
     standing: Standing,
+    free_pages: FreePages,
+    disk_turns: DiskTurns,
     _feeds: Vec<Feeding>,
 }
 
@@ -106,7 +114,13 @@ impl Node {
         mut layers: Layers,
     ) -> Result<(Node, Arc<Member>), NodeError> {
         let config = config.adapted();
-        let _feeds = layers::recover(&engine, &mut layers)?;
+        // Other databases may be running on this thread.
+        let (feeds, free_pages, engine, layers) = disk_reads::blocking(move || {
+            let feeds = layers::recover(&engine, &mut layers);
+            (feeds, FreePages::new(&engine), engine, layers)
+        })
+        .await;
+        let _feeds = feeds?;
         let public_trees = layers.public_trees();
         let member = Arc::new(Member::start(&engine, &config, layers).await?);
         let inner = Arc::new(NodeParts {
@@ -115,6 +129,8 @@ impl Node {
             config,
             public_trees,
             standing: Standing::Member(Arc::clone(&member)),
+            free_pages,
+            disk_turns: DiskTurns::default(),
             _feeds,
         });
         Ok((Node { inner }, member))
@@ -166,6 +182,17 @@ impl Node {
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         status::of(self)
+    }
+
+    /// Like [`Engine::used_bytes`], but never waits for the disk. It may then be an earlier count.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn used_bytes(&self) -> u64 {
+        if let Some(bytes) = from_memory(|| self.engine().used_bytes()) {
+            return bytes;
+        }
+        let pages = self.inner.free_pages.count(self.engine(), None);
+        pages.all.saturating_sub(pages.free) * PAGE_BYTES as u64
     }
 
     /// Sleeps until the next multiple of `period` since this node started. Background tasks that

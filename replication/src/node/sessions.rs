@@ -1,6 +1,7 @@
 //! The session calls of a [`Node`]. Each becomes an internal transaction;
 //! [`crate::leader::sessions`] runs it.
 
+use calamus_engine::{ReadError, ReadTxn};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::operation_result::Kind as ResultKind;
 use calamus_proto::v1::session_operation::Kind as SessionKind;
@@ -107,19 +108,25 @@ impl Node {
                     format!("cannot read the session: {error}"),
                 )
             };
-            if let Some(entry) = txn.get(TREE, &id.owner_key()).map_err(unreadable)? {
-                let owner = entry
-                    .value
-                    .as_slice()
-                    .and_then(|bytes| bytes.try_into().ok());
-                return Ok(owner.map_or(u64::MAX, u64::from_le_bytes));
-            }
-            if txn.get(TREE, &id.key()).map_err(unreadable)?.is_some() {
-                return Ok(0);
+            let found = self.read_pages(move || owner_in(&txn, id)).await;
+            if let Some(owner) = found.map_err(unreadable)? {
+                return Ok(owner);
             }
         }
         Err(no_such_session(id))
     }
+}
+
+/// Returns `None` if `state` has no such session.
+fn owner_in(state: &ReadTxn, id: SessionId) -> Result<Option<u64>, ReadError> {
+    if let Some(entry) = state.get(TREE, &id.owner_key())? {
+        let owner = entry
+            .value
+            .as_slice()
+            .and_then(|bytes| bytes.try_into().ok());
+        return Ok(Some(owner.map_or(u64::MAX, u64::from_le_bytes)));
+    }
+    Ok(state.get(TREE, &id.key())?.map(|_| 0))
 }
 
 /// The result does not match the session operation, because of a bug or a leader of another

@@ -5,10 +5,10 @@ use std::time::SystemTime;
 use calamus_disk::ids::LogId;
 use calamus_engine::replica::{Engine, EngineStatus, Shortage};
 use calamus_engine::store::damage::Damage;
-use calamus_engine::tree::alloc::Allocator;
 use calamus_proto::v1::{Aim, NodeStatus, Position, Role, Seeding};
 use openraft::ServerState;
 
+use super::free_pages::PageCounts;
 use super::member::Member;
 use super::{Node, Standing};
 use crate::cluster::membership::removal;
@@ -27,7 +27,10 @@ pub(super) fn position(log_id: Option<LogId>) -> Option<Position> {
 pub(crate) fn of(node: &Node) -> NodeStatus {
     let counters = node.engine().status();
     let damaged = node.engine().damaged();
-    let mut status = of_engine(node.engine(), &counters, &damaged);
+    let all = counters.page_count;
+    let known = counters.free_pages.map(|free| PageCounts { all, free });
+    let pages = node.inner.free_pages.count(node.engine(), known);
+    let mut status = of_engine(node.engine(), &counters, pages, &damaged);
     match &node.inner.standing {
         Standing::Member(member) => of_member(member, status, counters, &damaged),
         Standing::Replica(replica) => {
@@ -101,11 +104,15 @@ fn of_member(
 }
 
 /// What the engine knows. The server adds the security and the backups.
-fn of_engine(engine: &Engine, counters: &EngineStatus, damaged: &[Damage]) -> NodeStatus {
+fn of_engine(
+    engine: &Engine,
+    counters: &EngineStatus,
+    pages: PageCounts,
+    damaged: &[Damage],
+) -> NodeStatus {
     let identity = engine.identity();
     let log = engine.log_state();
     let applied = engine.applied();
-    let (page_count, free_pages) = count_pages(engine, counters);
     NodeStatus {
         name: identity.name,
         raft_id: identity.raft_id.0,
@@ -119,8 +126,8 @@ fn of_engine(engine: &Engine, counters: &EngineStatus, damaged: &[Damage]) -> No
         purged: position(log.last_purged),
         applied_txn: applied.txn_id.0,
         digest: applied.digest.to_string(),
-        page_count,
-        free_pages,
+        page_count: pages.all,
+        free_pages: pages.free,
         journal_bytes: counters.journal_bytes,
         version_bytes: counters.version_bytes as u64,
         checkpoints: counters.checkpoints,
@@ -165,22 +172,6 @@ fn seeding_progress(member: &Member) -> Option<Seeding> {
         received_bytes,
         total_bytes,
     })
-}
-
-/// The pages of the data file, and the free ones among them.
-///
-/// Only a node that executes transactions keeps an allocator. Any other node counts the bits of the
-/// bitmaps, which is one page for each 512 MiB of the file. While a bitmap is damaged, no page
-/// counts as free.
-fn count_pages(engine: &Engine, counters: &EngineStatus) -> (u64, u64) {
-    if let Some(free_pages) = counters.free_pages {
-        return (counters.page_count, free_pages);
-    }
-    let snapshot = engine.read();
-    let page_count = snapshot.view().superblock.page_count;
-    let free_pages =
-        Allocator::load(&snapshot, page_count).map_or(0, |allocator| allocator.free_pages());
-    (page_count.into(), free_pages.into())
 }
 
 /// The maximum number of damaged parts that a status lists.

@@ -1,7 +1,6 @@
 //! A transaction's way to the merger: this node's own, or else the leader's.
 
 use calamus_proto::v1::{Consistency, FreezeResponse, TxnRequest, TxnResponse};
-use futures::future::Either;
 
 use super::forward::{self, unless_superseded};
 use super::{Node, status};
@@ -17,7 +16,7 @@ impl Node {
     /// # Errors
     /// Not committed, or unknown: see [`TxnError`].
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, TxnError> {
-        self.run_on_leader(request, false).await
+        self.run_on_leader(Box::new(request), false).await
     }
 
     /// Like [`Self::txn`], for internal transactions that may access system trees.
@@ -26,29 +25,29 @@ impl Node {
     /// See [`Self::txn`].
     #[calamus_proto::compiled_once]
     pub async fn system_txn(&self, request: TxnRequest) -> Result<TxnResponse, TxnError> {
-        self.run_on_leader(request, true).await
+        self.run_on_leader(Box::new(request), true).await
     }
 
     /// Submits a transaction to the local merger if this node leads, and forwards it to the leader
-    /// otherwise. As an `async fn`, it would add a copy of the request to each call's future.
-    fn run_on_leader(
+    /// otherwise. The request is boxed, because each future on its way would hold a copy.
+    async fn run_on_leader(
         &self,
-        request: TxnRequest,
+        request: Box<TxnRequest>,
         system: bool,
-    ) -> impl Future<Output = Result<TxnResponse, TxnError>> {
+    ) -> Result<TxnResponse, TxnError> {
         if let Some(member) = self.member()
             && member.merger.leads()
         {
-            return Either::Left(member.merger.submit_as(request, None, system));
+            return member.merger.submit_as(request, None, system).await;
         }
-        Either::Right(self.find_leader_and_run(request, system))
+        self.find_leader_and_run(request, system).await
     }
 
     /// Its box also keeps the size of a gRPC call out of the future of every transaction on the leader.
     #[calamus_proto::compiled_once]
     async fn find_leader_and_run(
         &self,
-        request: TxnRequest,
+        request: Box<TxnRequest>,
         system: bool,
     ) -> Result<TxnResponse, TxnError> {
         let Some(member) = self.member() else {
@@ -70,7 +69,7 @@ impl Node {
                 }
                 let links = &member.core.peers.links;
                 links.sent(leader.raft_id, &request);
-                let answer = member.forwarding.send(&leader, request, system || vouches);
+                let answer = member.forwarding.send(&leader, *request, system || vouches);
                 let response = unless_superseded(self.leadership(), &leader, answer).await?;
                 links.received(leader.raft_id, &response);
                 Ok(response)

@@ -5,22 +5,32 @@
 //! to a single client's 570 us. The note is therefore held briefly, and dropped if another request
 //! arrives.
 //!
+//! Building a note costs as much as building a request with entries. So if openraft's stream wakes
+//! while the log has no new entries, the hold begins without a poll of that stream. It still waits
+//! for entries, and wakes the task again when they come. Each hold ends with a poll, so anything else
+//! that it has to report is late by one hold at most.
+//!
+//! A writer is *busy* if its pause after a commit is short, or at most a few times as long as that
+//! commit. Its next note is held for a multiple of that pause, so only the last entry of a burst waits
+//! for the timer.
+//!
 //! On a saturated node, the next entries take much longer to arrive, and the notes would saturate it
-//! further. Its timers run out late, so it holds a note for a multiple of that lateness. A slow disk
-//! or a long link makes no timer late, and so delays no note.
+//! further. Its timers run out late, so it holds a note for a multiple of that lateness.
 //!
 //! Dropping it is safe. openraft credits a response to all requests up to its log id, and the later
 //! request does not end earlier. Reads and watches on the follower wait for the note. A read
 //! index request releases it at once ([`CommitNotes::wanted`]).
 
 use std::collections::HashMap;
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use calamus_disk::ids::RaftId;
-use futures::StreamExt;
 use futures::stream::FusedStream;
+use futures::{FutureExt, StreamExt, pending, poll};
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -30,9 +40,13 @@ use crate::types::TypeConfig;
 
 /// How long a note is held. This is the resolution of the runtime's timer.
 const HOLD: Duration = Duration::from_millis(1);
-/// The same if entries have replaced the last note in time. The timer then rarely runs out, and
-/// only the last entry of a burst waits this long.
-const BUSY_HOLD: Duration = Duration::from_millis(4);
+/// The same for a busy writer: so many of its pauses, within these bounds.
+const BUSY_HOLD_PAUSES: u32 = 4;
+const SHORTEST_BUSY_HOLD: Duration = Duration::from_millis(4);
+const LONGEST_BUSY_HOLD: Duration = Duration::from_millis(16);
+/// A busy writer pauses for less than so many commits. On a fast disk, the answer and the next
+/// request take longer than the commit itself.
+const BUSY_PAUSE_COMMITS: u32 = 3;
 /// A timer that runs out this late has waited for the processor.
 const LEAST_LATENESS: Duration = Duration::from_millis(2);
 /// About so many tasks pass on an answer and the client's next write. Each waits as the timer did.
@@ -51,6 +65,9 @@ impl CommitNotes {
             timer: Box::pin(sleep(HOLD)),
             hold: HOLD,
             last_lateness: Duration::ZERO,
+            next_index: 0,
+            sent_entries_at: Instant::now(),
+            paused_at: None,
         }
     }
 
@@ -73,44 +90,97 @@ pub(crate) struct Holder {
     hold: Duration,
     /// How late the timer was when it last ran out.
     last_lateness: Duration,
+    /// The log index after the last request that was taken from openraft.
+    next_index: u64,
+    sent_entries_at: Instant,
+    /// When the first hold after the last entries began.
+    paused_at: Option<Instant>,
 }
 
 impl Holder {
     /// Returns the next request to send. `input` must be fused, because it may end while a note is
-    /// held.
+    /// held. `log_end` returns the index after the last entry of the log.
     pub(crate) async fn next_request<S>(
         &mut self,
         input: &mut S,
+        log_end: impl Fn() -> u64,
     ) -> Option<AppendEntriesRequest<TypeConfig>>
     where
         S: FusedStream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
     {
-        let mut request = input.next().await?;
-        if !request.entries.is_empty() {
-            return Some(request);
+        let mut note = None;
+        let mut was_held = false;
+        loop {
+            while let Poll::Ready(next) = poll!(input.next()) {
+                let Some(request) = next else { return note };
+                let first_index = request.prev_log_id.map_or(0, |id| id.index() + 1);
+                self.next_index = first_index + request.entries.len() as u64;
+                if !request.entries.is_empty() {
+                    self.end_pause();
+                    return Some(request);
+                }
+                note = Some(request);
+            }
+            if note.is_none() {
+                // `input` wakes this task.
+                pending!();
+            } else if was_held {
+                self.hold = HOLD;
+                return note;
+            }
+            if log_end() <= self.next_index {
+                self.wait_for_entries(&log_end).await;
+            }
+            was_held = true;
         }
+    }
+
+    /// Waits until the log has new entries, the peer wants the note, or the hold is over.
+    async fn wait_for_entries(&mut self, log_end: impl Fn() -> u64) {
         let began = Instant::now();
+        self.paused_at.get_or_insert(began);
         self.timer.as_mut().reset(began + self.hold);
+        let next_index = self.next_index;
+        let mut entries = poll_fn(|_| {
+            if log_end() > next_index {
+                return Poll::Ready(());
+            }
+            Poll::Pending
+        });
         let mut is_extended = false;
-        while request.entries.is_empty() {
+        loop {
             tokio::select! {
                 biased;
-                next = input.next() => match next {
-                    Some(next) => request = next,
-                    None => break,
-                },
+                () = &mut entries => break,
                 () = self.wanted.notified() => break,
                 () = &mut self.timer => {
                     if is_extended || !self.extend_if_saturated() {
-                        break;
+                        return;
                     }
                     is_extended = true;
                 }
             }
         }
-        let is_busy = !request.entries.is_empty() && began.elapsed() < HOLD;
-        self.hold = if is_busy { BUSY_HOLD } else { HOLD };
-        Some(request)
+        // This takes the task's waker from the running timer, whose end would begin another hold.
+        let _ = self.timer.as_mut().now_or_never();
+    }
+
+    /// Chooses the next hold when entries are sent.
+    fn end_pause(&mut self) {
+        let now = Instant::now();
+        let sent_at = std::mem::replace(&mut self.sent_entries_at, now);
+        let Some(paused_at) = self.paused_at.take() else {
+            return;
+        };
+        let commit_time = paused_at - sent_at;
+        let pause = now - paused_at;
+        let longest_pause = (commit_time * BUSY_PAUSE_COMMITS).clamp(HOLD, LONGEST_BUSY_HOLD / 2);
+        let is_busy = pause < longest_pause;
+        self.hold = if is_busy {
+            (pause * BUSY_HOLD_PAUSES).clamp(SHORTEST_BUSY_HOLD, LONGEST_BUSY_HOLD)
+        } else {
+            HOLD
+        };
     }
 
     /// Restarts the timer, which has run out, if it was late twice in a row. Returns whether it did.
@@ -130,7 +200,8 @@ impl Holder {
 #[cfg(test)]
 mod tests {
 
-    use futures::FutureExt;
+    use std::cell::Cell;
+
     use futures::channel::mpsc;
     use openraft::entry::RaftEntry as _;
     use openraft::vote::RaftVote as _;
@@ -163,7 +234,7 @@ mod tests {
         let mut extensions_ms = Vec::new();
         for lateness_ms in [0, 3, 3, 50, 1, 50] {
             sender.unbounded_send(append_request(0, 5)).expect("open");
-            let mut held = std::pin::pin!(holder.next_request(&mut input));
+            let mut held = std::pin::pin!(holder.next_request(&mut input, || 0));
             assert!(held.as_mut().now_or_never().is_none());
             tokio::time::advance(HOLD + Duration::from_millis(lateness_ms)).await;
             let polled_at = Instant::now();
@@ -171,6 +242,35 @@ mod tests {
             extensions_ms.push(polled_at.elapsed().as_millis());
         }
         assert_eq!(extensions_ms, [0, 0, 48, 100, 0, 0]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_note_is_not_taken_during_its_hold_which_follows_a_busy_writer() {
+        let ms = Duration::from_millis;
+        let (sender, input) = mpsc::unbounded();
+        let taken = Cell::new(0);
+        let mut input = input.inspect(|_| taken.set(taken.get() + 1));
+        let log_end = Cell::new(0);
+        let mut holder = CommitNotes::default().holder(RaftId(1));
+        let commit_pause_and_hold_ms = [(0, 0, 4), (1, 3, 1), (1, 2, 8), (30, 7, 16), (30, 9, 1)];
+        for (index, (commit_ms, pause_ms, hold_ms)) in (0..).zip(commit_pause_and_hold_ms) {
+            let mut next = Box::pin(holder.next_request(&mut input, || log_end.get()));
+            assert!(poll!(&mut next).is_pending());
+            tokio::time::advance(ms(commit_ms)).await;
+            sender
+                .unbounded_send(append_request(0, index))
+                .expect("open");
+            assert!(poll!(&mut next).is_pending());
+            assert_eq!(taken.get(), 2 * index);
+
+            tokio::time::advance(ms(pause_ms)).await;
+            sender
+                .unbounded_send(append_request(1, index))
+                .expect("open");
+            log_end.set(index + 2);
+            let request = next.now_or_never().expect("at once").expect("open");
+            assert_eq!((request.entries.len(), holder.hold), (1, ms(hold_ms)));
+        }
     }
 
     #[tokio::test]
@@ -186,7 +286,7 @@ mod tests {
 
         send(0, 5);
         let begun = tokio::time::Instant::now();
-        let alone = holder.next_request(&mut input).await.expect("open");
+        let alone = holder.next_request(&mut input, || 0).await.expect("open");
         assert_eq!((alone.entries.len(), begun.elapsed() >= HOLD), (0, true));
 
         send(0, 6);
@@ -195,7 +295,7 @@ mod tests {
         send(1, 8);
         for commit in [7, 8] {
             let request = holder
-                .next_request(&mut input)
+                .next_request(&mut input, || 0)
                 .now_or_never()
                 .expect("at once")
                 .expect("open");
@@ -211,13 +311,16 @@ mod tests {
         send(0, 9);
         notes.wanted(RaftId(2));
         assert!(
-            holder.next_request(&mut input).now_or_never().is_none(),
+            holder
+                .next_request(&mut input, || 0)
+                .now_or_never()
+                .is_none(),
             "another peer asked"
         );
         send(0, 10);
         notes.wanted(RaftId(1));
         let released = holder
-            .next_request(&mut input)
+            .next_request(&mut input, || 0)
             .now_or_never()
             .expect("at once")
             .expect("open");
@@ -226,10 +329,10 @@ mod tests {
         send(0, 11);
         drop(sender);
         let last = holder
-            .next_request(&mut input)
+            .next_request(&mut input, || 0)
             .await
             .expect("the held note is sent");
         assert_eq!(last.leader_commit.map(|at| at.index()), Some(11));
-        assert!(holder.next_request(&mut input).await.is_none());
+        assert!(holder.next_request(&mut input, || 0).await.is_none());
     }
 }

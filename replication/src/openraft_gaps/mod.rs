@@ -10,7 +10,8 @@
 //! | each commit costs an extra request per follower | `commit_notes.rs` | openraft can delay commit-only requests |
 //! | a lease refuses the pre-vote of its own leader, after a restart or a lost transfer | `before_pre_vote` in `election/handle.rs` | openraft grants it, as it does that leader's vote |
 //! | each append wakes all that watch the role | `role_changes.rs` | the server metrics omit the leader's last contact |
-//! | a write uses a hundred operations of watch channels, which are dear in tokio | `types/watch.rs`, `types/runtime.rs` | `calamus-bench counts` shows no gain over `TokioRuntime` |
+//! | a write uses a hundred operations of channels, which are dear in tokio | `types/mpsc.rs`, `types/watch.rs`, `types/runtime.rs` | `calamus-bench counts` shows no gain over `TokioRuntime` |
+//! | `#[instrument]` copies a large future in each step of the core | `replication/tracing-attributes/` | `run_engine_commands` has no such attribute |
 //! | a leader without a quorum is still reported as leader ([1898], by design) | `election/leadership.rs` | openraft reports confirmed leadership |
 //! | followers wait for the lease of a dead leader | `election/failover.rs` | openraft can be notified of a lost leader |
 //! | a request stream keeps the log reader, and during a read its lock, until it is polled | `pump` in `raft/client.rs` | the end of a session releases both |

@@ -14,6 +14,7 @@
 //! response belongs to the term of its client, and streams and heartbeats end with the consensus.
 
 use std::future::Future;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::SnapshotOf;
 use tokio::sync::mpsc;
+use tokio::time::{Instant, Sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
@@ -199,6 +201,7 @@ impl Peer {
     }
 
     /// Sends a heartbeat. A late response still counts, from the time of its request.
+    #[calamus_proto::compiled_once]
     async fn heartbeat(
         &self,
         request: wire::AppendRequest,
@@ -392,7 +395,7 @@ impl Peer {
         );
         let start_pump = || AbortOnDrop(tokio::spawn(pump));
         let limit = self.shared.config.connect_limit + self.shared.config.answer_limit;
-        let call = client.append(ReceiverStream::new(receiver));
+        let call = client.append_boxed(ReceiverStream::new(receiver));
         let opening = self.limited(RPCTypes::AppendEntries, limit, call);
         let (pump, responses) = if self.shared.peers.route.is_shared() {
             // A copy that is opening reads nothing; see `transport::streams`.
@@ -410,6 +413,7 @@ impl Peer {
             shared,
             responses,
             budget,
+            timer: Box::pin(tokio::time::sleep(self.shared.config.answer_limit)),
             _pump: pump,
             ended: false,
         })
@@ -456,7 +460,7 @@ fn append_to_wire(
 
 async fn pump<S>(
     input: S,
-    sender: mpsc::Sender<wire::AppendRequest>,
+    sender: mpsc::Sender<Box<wire::AppendRequest>>,
     budget: Arc<Budget>,
     shared: Arc<ClientContext>,
     target: RaftId,
@@ -465,8 +469,12 @@ async fn pump<S>(
 {
     let mut notes = shared.notes.holder(target);
     let mut input = input.fuse();
-    while let Some(request) = notes.next_request(&mut input).await {
-        let message = append_to_wire(&shared, target, &request);
+    let log_end = || {
+        let last = shared.engine.log_state().last;
+        last.map_or(0, |last| last.index.next().0)
+    };
+    while let Some(request) = notes.next_request(&mut input, log_end).await {
+        let message = Box::new(append_to_wire(&shared, target, &request));
         let bytes = message
             .frames
             .iter()
@@ -490,6 +498,8 @@ struct AppendResponses {
     shared: Arc<ClientContext>,
     responses: Streaming<wire::AppendResponse>,
     budget: Arc<Budget>,
+    /// Limits the wait for a response. Moving a timer is cheaper than making one.
+    timer: Pin<Box<Sleep>>,
     _pump: AbortOnDrop,
     /// Set after the first failure.
     ended: bool,
@@ -516,15 +526,19 @@ impl AppendResponses {
     async fn next(&mut self, timeout: &RpcError) -> Option<AppendResult> {
         let limit = self.shared.config.answer_limit;
         loop {
-            let next = tokio::time::timeout(limit, self.responses.message()).await;
-            let Ok(next) = next else {
-                let silent = self.shared.peers.silence.is_active();
-                let oldest = self.budget.oldest();
-                let is_overdue = oldest.is_some_and(|sent| sent.elapsed() >= limit);
-                if silent || is_overdue {
-                    return Some(Err(timeout.clone()));
+            self.timer.as_mut().reset(Instant::now() + limit);
+            let next = tokio::select! {
+                biased;
+                next = self.responses.message() => next,
+                () = &mut self.timer => {
+                    let silent = self.shared.peers.silence.is_active();
+                    let oldest = self.budget.oldest();
+                    let is_overdue = oldest.is_some_and(|sent| sent.elapsed() >= limit);
+                    if silent || is_overdue {
+                        return Some(Err(timeout.clone()));
+                    }
+                    continue;
                 }
-                continue;
             };
             let sent = self.budget.oldest_with_frames();
             return match next {
@@ -608,9 +622,7 @@ impl ClientContext {
             .record_available(peer.0, level, response.free_disk_bytes);
         if let Some(append_response::Result::Matching(matching)) = &response.result {
             let matching = matching.log_id.map(types::plain_log_id_from_wire);
-            self.peers
-                .positions
-                .record(peer, matching, tokio::time::Instant::now());
+            self.peers.positions.record(peer, matching, Instant::now());
         }
     }
 

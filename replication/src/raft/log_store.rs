@@ -56,6 +56,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::vote_saves::VoteSaves;
+use crate::disk_reads;
 use crate::timings::Timings;
 use crate::types::{
     Entry, EntryBody, RaftLogId, RaftVote, TypeConfig, to_log_id, to_raft_log_id, to_raft_vote,
@@ -344,9 +345,14 @@ impl LogReader {
             .collect()
     }
 
-    /// Like [`Self::read_some`], but waits for a damaged frame to be repaired.
+    /// Like [`Self::read_some`], but reads the disk only on a blocking thread.
+    async fn read_once(&self, start: LogIndex, end: LogIndex) -> Result<Vec<Entry>, io::Error> {
+        disk_reads::read(self, move |reader| reader.read_some(start, end)).await
+    }
+
+    /// Like [`Self::read_once`], but waits for a damaged frame to be repaired.
     async fn read_repaired(&self, start: LogIndex, end: LogIndex) -> Result<Vec<Entry>, io::Error> {
-        let read = when_repaired(REPAIR_TIMEOUT, || self.read_some(start, end), cause).await;
+        let read = when_repaired(REPAIR_TIMEOUT, || self.read_once(start, end), cause).await;
         read.inspect_err(|error| self.note_failure(error))
     }
 
@@ -356,7 +362,7 @@ impl LogReader {
         start: LogIndex,
         end: LogIndex,
     ) -> Result<Vec<Entry>, io::Error> {
-        let read = when_repaired(BRIEF_REPAIR_WAIT, || self.read_some(start, end), cause).await;
+        let read = when_repaired(BRIEF_REPAIR_WAIT, || self.read_once(start, end), cause).await;
         let Err(error) = read else {
             self.waited_for_repair = Duration::ZERO;
             return read;
@@ -507,14 +513,14 @@ fn is_repairable(error: Option<StorageError>) -> bool {
 }
 
 /// Retries `work` for up to `timeout` while it fails on damage that `cluster::repair` may fix.
-pub(crate) async fn when_repaired<T, E>(
+pub(crate) async fn when_repaired<T, E, F: Future<Output = Result<T, E>>>(
     timeout: Duration,
-    work: impl Fn() -> Result<T, E>,
+    work: impl Fn() -> F,
     damage: impl Fn(&E) -> Option<StorageError>,
 ) -> Result<T, E> {
     let end = Instant::now() + timeout;
     loop {
-        let error = match work() {
+        let error = match work().await {
             Err(error) => error,
             done => return done,
         };
@@ -620,7 +626,7 @@ mod tests {
         error: StorageError,
     ) -> (Result<(), StorageError>, u32) {
         let tries = Cell::new(0);
-        let work = || {
+        let work = || async {
             tries.set(tries.get() + 1);
             if tries.get() == repaired {
                 Ok(())

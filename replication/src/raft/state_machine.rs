@@ -31,13 +31,14 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::panic::resume_unwind;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
+use calamus_engine::engine::Prefetch;
 use calamus_engine::journal::{Frame, FrameKind};
+use calamus_engine::misses::without_disk;
 use calamus_engine::replica::seed::{SeedError, VerifiedSeed};
 use calamus_engine::replica::{Applied, AppliedState, ApplyError, Engine};
 use calamus_engine::txn::record::Record;
@@ -49,6 +50,7 @@ use tokio::sync::watch;
 use super::log_store::{READ_BYTES, REPAIR_TIMEOUT, SwitchGate, when_repaired};
 use super::stop::StopReason;
 use crate::consensus::{MANY_PAGES, StopCause};
+use crate::disk_reads;
 use crate::timings::Timings;
 use crate::types::{
     ApplyOutcome, Membership, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig, codec,
@@ -142,13 +144,8 @@ impl StateMachine {
             ApplyError::Storage(error) => Some(error.clone()),
             _ => None,
         };
-        let applied = match apply_frame(&self.engine, frame).await {
-            Err(error) if damage(&error).is_some() => {
-                when_repaired(REPAIR_TIMEOUT, || self.engine.apply(frame), damage).await
-            }
-            applied => applied,
-        };
-        match applied {
+        let apply = || apply_frame(&self.engine, frame);
+        match when_repaired(REPAIR_TIMEOUT, apply, damage).await {
             Ok(Applied::Blank | Applied::Membership) => Ok(ApplyOutcome::NoPages),
             Ok(Applied::Record { .. }) => Ok(ApplyOutcome::Applied),
             Ok(Applied::Void) => Ok(ApplyOutcome::Void),
@@ -161,7 +158,8 @@ impl StateMachine {
 
     /// Reads the frame `first`, and as many of those up to `last` as fit [`READ_BYTES`].
     async fn read_committed(&self, first: LogIndex, last: LogIndex) -> io::Result<Vec<Frame>> {
-        let read = || self.engine.read_frames(first, last.next(), READ_BYTES);
+        let read_frames = move |engine: &Engine| engine.read_frames(first, last.next(), READ_BYTES);
+        let read = || disk_reads::read(&self.engine, read_frames);
         let frames = when_repaired(REPAIR_TIMEOUT, read, |error| Some(error.clone()))
             .await
             .map_err(|error| self.fail_with_cause(cause_of_storage(&error), error))?;
@@ -326,23 +324,69 @@ pub struct Seeded {
     pub bytes: u64,
 }
 
-/// Applies a frame, on a blocking thread if it touches many pages.
+/// Applies a frame. This thread does not wait for the disk.
 ///
-/// Most frames take microseconds, less than a thread switch. Freeing a tree can take seconds, which
-/// would delay heartbeats and elections on a single-threaded runtime.
+/// If a page is not in memory, the pages of this frame and of the next ones load side by side. So
+/// the further a node is behind, the more reads it has in flight. An attempt that misses changes
+/// nothing, and frames are still applied one at a time and in order.
 pub async fn apply_frame(engine: &Engine, frame: &Frame) -> Result<Applied, ApplyError> {
-    if !is_long(frame) {
-        return engine.apply(frame);
+    if frame.kind() == FrameKind::Record && engine.is_freeing_memory() {
+        Box::pin(wait_for_checkpoint(engine)).await;
     }
-    let engine = engine.clone();
-    let frame = frame.clone();
-    match tokio::task::spawn_blocking(move || engine.apply(&frame)).await {
-        Ok(applied) => applied,
-        Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
-        Err(_) => Err(StorageError::Poisoned("the node is stopping".to_owned()).into()),
+    if !is_long(frame)
+        && let Some(applied) = apply_from_memory(engine, frame)
+    {
+        return applied;
+    }
+    Box::pin(apply_long_or_cold(engine, frame)).await
+}
+
+async fn apply_long_or_cold(engine: &Engine, frame: &Frame) -> Result<Applied, ApplyError> {
+    if is_long(frame)
+        && let Some(applied) = on_thread(engine, frame, apply_from_memory).await
+    {
+        return applied;
+    }
+    let prefetch = |engine: &Engine, frame: &Frame| Prefetch::for_frames(engine, frame).run();
+    on_thread(engine, frame, prefetch).await;
+    if !is_long(frame)
+        && let Some(applied) = apply_from_memory(engine, frame)
+    {
+        return applied;
+    }
+    on_thread(engine, frame, Engine::apply).await
+}
+
+/// Returns `None` if a miss has kept the frame from being applied.
+fn apply_from_memory(engine: &Engine, frame: &Frame) -> Option<Result<Applied, ApplyError>> {
+    match without_disk(|| engine.apply(frame)) {
+        (Err(_), Some(_)) => None,
+        (applied, _) => Some(applied),
     }
 }
 
+async fn on_thread<T: Send + 'static>(
+    engine: &Engine,
+    frame: &Frame,
+    work: fn(&Engine, &Frame) -> T,
+) -> T {
+    let engine = engine.clone();
+    let frame = frame.clone();
+    disk_reads::blocking(move || work(&engine, &frame)).await
+}
+
+/// Lets a checkpoint free memory. If it hangs, frames are still applied, though slowly.
+async fn wait_for_checkpoint(engine: &Engine) {
+    const LONGEST_WAIT: Duration = Duration::from_secs(1);
+    const POLL_INTERVAL: Duration = Duration::from_millis(2);
+    let began = tokio::time::Instant::now();
+    while engine.is_freeing_memory() && began.elapsed() < LONGEST_WAIT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Most frames take microseconds, less than a thread switch. Freeing a tree can take seconds, which
+/// would delay heartbeats and elections on a single-threaded runtime.
 fn is_long(frame: &Frame) -> bool {
     frame.kind() == FrameKind::Record && Record::pages_touched(frame.payload().bytes()) > MANY_PAGES
 }

@@ -147,6 +147,22 @@ fn a_deaf_leader_is_replaced_over_long_links() {
     proxied.close_after_failover(leader);
 }
 
+/// The pulses measure only the leader's links, so they do not show this delay.
+#[simulated]
+fn a_deaf_leader_is_replaced_by_voters_that_answer_each_other_slowly() {
+    let proxied = Proxied::start();
+    let leader = proxied.wait_for_pulses(Duration::ZERO);
+    let [one, other] = [1, 2].map(|step| NAMES[(leader + step) % 3]);
+    for (from, to) in [(one, other), (other, one)] {
+        let delay = Fault::delay(Duration::from_millis(120), Duration::ZERO);
+        let slowed = proxied.mesh.proxy(from, to).set(delay);
+        proxied.runtime.block_on(slowed).expect("it listens");
+        let cut = proxied.mesh.cut_one_way(from, NAMES[leader]);
+        proxied.runtime.block_on(cut).expect("it listens");
+    }
+    proxied.close_after_failover(leader);
+}
+
 /// The leader tells its followers that it leads, but none of its own calls arrives.
 #[simulated]
 fn a_leader_that_answers_but_cannot_call_is_replaced() {

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tonic::transport::Channel;
 
 use super::beats::Beats;
+use super::outage::Outage;
 use super::{client_on, endpoint};
 
 /// The HTTP/2 window of a seeding's stream, in bytes. It limits the rate on a long link.
@@ -46,6 +47,7 @@ pub(crate) struct NodeConnections {
     pub data: Channel,
     pub forwards: Channel,
     pub beats: Beats,
+    pub outage: Outage,
 }
 
 /// The connections to each address. They close when this is dropped.
@@ -68,6 +70,7 @@ impl Connections {
             control,
             data: connector.connect(address)?,
             forwards: connector.connect(address)?,
+            outage: Outage::default(),
         });
         by_address.insert(address.to_owned(), Arc::clone(&connections));
         Ok(connections)

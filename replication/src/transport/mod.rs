@@ -5,11 +5,13 @@
 //! | `mod` | the lanes, and the settings of a connection |
 //! | `connections` | the connections to each node, which many databases may share |
 //! | `beats` | the heartbeats of those databases, in one stream to each node |
+//! | `outage` | tells those databases that one of them could not connect |
 //! | `pulse` | shows which nodes run and hear each other, for all databases |
 //! | `streams` | keeps a stalled or stopped database from holding what others need |
 
 pub(crate) mod beats;
 pub(crate) mod connections;
+pub(crate) mod outage;
 pub(crate) mod pulse;
 pub(crate) mod streams;
 

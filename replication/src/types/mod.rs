@@ -11,6 +11,7 @@
 
 pub mod codec;
 pub(crate) mod members;
+mod mpsc;
 pub(crate) mod quorum;
 mod runtime;
 mod watch;

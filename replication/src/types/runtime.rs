@@ -1,4 +1,5 @@
-//! The runtime of openraft: its own binding to tokio, with the channel of [`super::watch`].
+//! The runtime of openraft: its own binding to tokio, with the channels of [`super::mpsc`] and
+//! [`super::watch`].
 
 use std::time::Duration;
 
@@ -6,19 +7,20 @@ use openraft::AsyncRuntime;
 use openraft::OptionalSend;
 use openraft::impls::TokioRuntime;
 
+use super::mpsc::PlainMpsc;
 use super::watch::PlainWatch;
 
-/// Passes everything but the watch channels on to tokio.
+/// Passes everything but those channels on to tokio.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 
 impl AsyncRuntime for Runtime {
+    type Mpsc = PlainMpsc;
     type Watch = PlainWatch;
 
     type Instant = <TokioRuntime as AsyncRuntime>::Instant;
     type JoinError = tokio::task::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = tokio::task::JoinHandle<T>;
-    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Sleep = tokio::time::Sleep;

@@ -15,12 +15,12 @@
 use std::mem;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll, Waker, ready};
 
 use openraft::rt::watch::{RecvError, SendError, Watch, WatchReceiver, WatchSender};
 use openraft::{OptionalSend, OptionalSync};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use tokio::task::coop::cooperative;
+use tokio::task::coop::poll_proceed;
 
 /// Names this channel for openraft.
 pub struct PlainWatch;
@@ -169,13 +169,12 @@ impl<T> Drop for Receiver<T> {
 
 impl<T: Send + Sync> WatchReceiver<PlainWatch, T> for Receiver<T> {
     fn changed(&mut self) -> impl Future<Output = Result<(), RecvError>> + Send {
-        // As with tokio's channel, a task that always finds a change still yields to others.
-        cooperative(Change {
+        Change {
             state: &self.channel.state,
             receiver_id: self.id,
             seen_version: &mut self.seen_version,
             has_left_waker: false,
-        })
+        }
     }
 
     fn borrow_watched(&self) -> <PlainWatch as Watch>::Ref<'_, T> {
@@ -203,14 +202,18 @@ impl Future for Change<'_> {
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let mut state = this.state.lock();
-        if state.version != *this.seen_version {
-            *this.seen_version = state.version;
+        let version = state.version;
+        if version != *this.seen_version || state.senders == 0 {
+            drop(state);
+            // As with tokio's channel, a task that always finds a change still yields to others.
+            ready!(poll_proceed(context)).made_progress();
+            if version == *this.seen_version {
+                return Poll::Ready(Err(RecvError(())));
+            }
+            *this.seen_version = version;
             // The sender has taken it.
             this.has_left_waker = false;
             return Poll::Ready(Ok(()));
-        }
-        if state.senders == 0 {
-            return Poll::Ready(Err(RecvError(())));
         }
 
         let is_current = |(id, waker): &(u64, Waker)| {

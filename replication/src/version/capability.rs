@@ -46,6 +46,10 @@ pub enum Capability {
     ChosenReplicas,
     /// Named databases that a stand-by follows, and that a promotion takes over. It asks `default`.
     StandbyDatabases,
+    /// The build of an index keeps a sorted run across transactions.
+    SortedRuns,
+    /// A history of etcd's keys that holds only differences without a flag, and long changes in parts.
+    EtcdCompactHistory,
 }
 
 impl Capability {
@@ -85,6 +89,8 @@ impl Capability {
             Self::Incarnations => (5, "giving up a name or a route while a member is down"),
             Self::ChosenReplicas => (5, "choosing the replicas of a database"),
             Self::StandbyDatabases => (5, "a stand-by for named databases"),
+            Self::SortedRuns => (5, "building an index in sorted runs"),
+            Self::EtcdCompactHistory => (5, "the compact history of etcd's keys"),
         }
     }
 }

@@ -6,6 +6,7 @@
 //! | `$KIND.ids` | `last` | the last id that was given (protobuf) |
 //! | `$KIND.retired` | the name of a tree that is to be removed | empty |
 //! | `$KIND.derived.ID`, also with suffixes | as the kind defines | |
+//! | `$KIND.derived.ID.log`, only during a sorted run | see `build/log.rs` | |
 //!
 //! A salvage leaves out the trees with `.derived.` in their names. An index without them is built again.
 
@@ -47,6 +48,39 @@ pub(crate) struct Stored {
     /// Whether it is to replace the index of the same name.
     #[prost(bool, tag = "9")]
     pub is_successor: bool,
+    /// Present while entries of covered keys may be missing.
+    #[prost(message, optional, tag = "10")]
+    pub run: Option<StoredRun>,
+    /// It rises with each lost run, and falls with each finished one.
+    #[prost(uint32, tag = "11")]
+    pub lost_runs: u32,
+}
+
+/// How far a sorted run is; see `build/sorted.rs`. `start <= end <= cursor` always holds.
+#[derive(Clone, Message)]
+pub(crate) struct StoredRun {
+    /// The home has all entries of the keys before this one.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub start: Bytes,
+    /// The run has read the keys before this one.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub end: Bytes,
+    /// The last entry that the inserts have passed. It is empty before the first.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub position: Bytes,
+    /// Its share of `built_keys`.
+    #[prost(uint64, tag = "4")]
+    pub keys: u64,
+}
+
+impl StoredRun {
+    pub fn empty_at(key: Bytes) -> StoredRun {
+        StoredRun {
+            start: key.clone(),
+            end: key,
+            ..StoredRun::default()
+        }
+    }
 }
 
 /// An index, as one state has it. Its methods fail if the trees cannot be read or written.
@@ -197,7 +231,17 @@ impl<K: Kind> Index<K> {
         [""].iter().chain(K::PARTS).map(|suffix| self.part(suffix))
     }
 
-    /// Whether the index must hold the document of this key.
+    pub(crate) fn log_tree(&self) -> String {
+        self.part(".log")
+    }
+
+    /// Whether a sorted run has yet to add entries of this covered key.
+    pub fn awaits_run(&self, key: &[u8]) -> bool {
+        let run = self.stored.run.as_ref();
+        run.is_some_and(|run| key >= &run.start[..])
+    }
+
+    /// Whether the hook follows the changes of this key.
     pub fn covers(&self, key: &[u8]) -> bool {
         match self.stored.stage() {
             Stage::Ready => true,
@@ -237,7 +281,7 @@ impl<K: Kind> Index<K> {
         Err(LayerError::invalid(reason::BAD_DOCUMENT, text))
     }
 
-    /// Calls `visit` with each document that the index must hold, in the order of their keys.
+    /// Calls `visit` with each document that the index covers, in the order of their keys.
     pub fn visit_documents(
         &self,
         state: &impl State,
@@ -401,6 +445,9 @@ impl<K: Kind> Index<K> {
         for tree in self.trees() {
             txn.put(&retired_tree::<K>(), tree.as_bytes(), &[])?;
         }
+        if self.stored.run.is_some() {
+            txn.put(&retired_tree::<K>(), self.log_tree().as_bytes(), &[])?;
+        }
         Ok(())
     }
 
@@ -430,6 +477,25 @@ impl<K: Kind> fmt::Display for Index<K> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn golden_bytes_of_a_run() {
+        let run = StoredRun {
+            start: "s".into(),
+            end: "t".into(),
+            position: "p".into(),
+            keys: 3,
+        };
+        let stored = Stored {
+            run: Some(run),
+            lost_runs: 2,
+            ..Stored::default()
+        };
+        assert_eq!(
+            stored.encode_to_vec(),
+            b"\x52\x0b\x0a\x01s\x12\x01t\x1a\x01p\x20\x03\x58\x02"
+        );
+    }
 
     #[test]
     fn golden_bytes_of_a_successor() {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use calamus_engine::ReadTxn;
 use calamus_proto::v1::{IndexDefinition, TextIndexDefinition};
 use calamus_replication::layer::{LayerError, LayerTxn, State};
@@ -23,6 +24,8 @@ pub trait Kind: Default + Send + 'static {
     const PARTS: &'static [&'static str] = &[];
     /// A step of the build ends when its documents have this [weight](Kind::weight).
     const STEP_WEIGHT: usize;
+    /// How a build adds documents.
+    const BUILD: Build<Self>;
 
     /// What the user says about an index.
     type Definition: Definition;
@@ -51,8 +54,6 @@ pub trait Kind: Default + Send + 'static {
     fn weight(document: &Self::Document) -> usize;
 
     /// Replaces the document of a key. `old` is the value that the index holds for it, if any.
-    ///
-    /// The reasons `duplicate` and `bad_document` make a build fail. It tries again after other errors.
     fn update(
         txn: &mut LayerTxn<'_>,
         index: &Index<Self>,
@@ -60,18 +61,6 @@ pub trait Kind: Default + Send + 'static {
         old: Option<&[u8]>,
         new: Option<Self::Document>,
     ) -> Result<(), LayerError>;
-
-    /// Adds the documents of one step of the build, with their keys.
-    fn add_all(
-        txn: &mut LayerTxn<'_>,
-        index: &Index<Self>,
-        documents: Vec<(Vec<u8>, Self::Document)>,
-    ) -> Result<(), LayerError> {
-        for (key, document) in documents {
-            Self::update(txn, index, &key, None, Some(document))?;
-        }
-        Ok(())
-    }
 
     /// Answers a query inside a transaction.
     fn answer(
@@ -107,6 +96,29 @@ pub trait Kind: Default + Send + 'static {
     /// difference.
     fn verify(state: &ReadTxn, index: &Index<Self>) -> Result<Vec<String>, LayerError>;
 }
+
+/// How a build adds documents. The reasons `duplicate` and `bad_document` make it fail. It tries again
+/// after other errors.
+pub enum Build<K: Kind> {
+    /// Each step passes its documents with their keys. This suits a kind that appends.
+    InKeyOrder(AddAll<K>),
+    /// The build sorts the entries of many steps before it inserts them. [`Kind::update`] must write
+    /// through [`Index::put_entry`] and [`Index::delete_entry`].
+    Sorted(Sorting<K>),
+}
+
+/// What a sorted build needs of a kind.
+pub struct Sorting<K: Kind> {
+    /// The keys and values that a document has in the index's home. No two documents share a key.
+    pub entries: fn(K::Document) -> Entries,
+    /// Puts such a key and value into the home, which may have them already.
+    pub insert: Insert<K>,
+}
+
+type AddAll<K> =
+    fn(&mut LayerTxn<'_>, &Index<K>, &[(Vec<u8>, <K as Kind>::Document)]) -> Result<(), LayerError>;
+type Entries = Vec<(Bytes, Bytes)>;
+type Insert<K> = fn(&mut LayerTxn<'_>, &Index<K>, &[u8], &[u8]) -> Result<(), LayerError>;
 
 /// Why an index cannot hold a value.
 #[derive(Debug, PartialEq, Eq)]

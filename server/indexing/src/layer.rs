@@ -14,6 +14,7 @@ use calamus_replication::version::Capability;
 use prost::{Message, Oneof};
 use serde_json::{Value, json};
 
+use crate::build::{NodeBudget, Runs};
 use crate::catalog::{catalog_tree, retired_tree};
 use crate::{Definition, Index, Kind, Work, build, hook};
 
@@ -32,6 +33,17 @@ pub struct IndexLayer<K> {
     kind: K,
     /// The id of the index that has had the last chore.
     last_served: u64,
+    runs: Runs,
+}
+
+impl<K: Kind> IndexLayer<K> {
+    /// A layer whose sorted runs count against `budget`.
+    pub fn within(budget: NodeBudget) -> Self {
+        Self {
+            runs: Runs::new(budget),
+            ..Self::default()
+        }
+    }
 }
 
 /// A request of an [`IndexLayer`].
@@ -135,10 +147,13 @@ impl<K: Kind> Layer for IndexLayer<K> {
     type Response = K::Answer;
 
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Request) -> Result<K::Answer, LayerError> {
+        let runs = &mut self.runs;
         match request.task.ok_or_else(unknown_request)? {
             Task::Query(query) | Task::Search(query) => return answer::<K>(txn, &decode(query)?),
-            Task::Create(definition) => create::<K>(txn, decode(definition)?, false)?,
-            Task::UpgradeAndCreate(definition) => create::<K>(txn, decode(definition)?, true)?,
+            Task::Create(definition) => create::<K>(txn, decode(definition)?, false, runs)?,
+            Task::UpgradeAndCreate(definition) => {
+                create::<K>(txn, decode(definition)?, true, runs)?
+            }
             Task::Drop(name) => {
                 if let Some(index) = name.find::<K>(txn)? {
                     drop_index(txn, index)?;
@@ -150,15 +165,23 @@ impl<K: Kind> Layer for IndexLayer<K> {
                         continue;
                     };
                     self.last_served = index.id();
-                    if advance(txn, index)? {
+                    if advance(txn, index, runs)? {
                         break;
                     }
                 }
             }
-            Task::Rebuild(name) => rebuild::<K>(txn, &name)?,
-            Task::RemoveRetired(()) => remove_retired::<K>(txn)?,
+            Task::Rebuild(name) => rebuild::<K>(txn, &name, runs)?,
+            Task::RemoveRetired(()) => remove_retired::<K>(txn, runs)?,
         }
         Ok(K::Answer::default())
+    }
+
+    fn follow(&mut self) {
+        self.runs.clear();
+    }
+
+    fn forget(&mut self) {
+        self.runs.clear();
     }
 
     fn agenda(&self) -> Option<Agenda> {
@@ -190,9 +213,15 @@ impl<K: Kind> Layer for IndexLayer<K> {
         if retired.is_some_and(|tree| tree.entries > 0) {
             // Builds wait, because these pages still count against the quota.
             tasks.push(Task::RemoveRetired(()));
-        } else if let Some((_, index)) = builds.iter().min_by_key(|(built_keys, _)| *built_keys) {
-            // One build advances at a time. A small tree does not wait for a large one.
-            due.push((index.id(), Name::of(index)));
+        } else {
+            // The least advanced build continues, so a small tree does not wait for a large one.
+            // So do those with a run, which holds memory, and whose log grows.
+            builds.sort_by_key(|(built_keys, _)| *built_keys);
+            for (place, (_, index)) in builds.iter().enumerate() {
+                if place == 0 || index.stored.run.is_some() {
+                    due.push((index.id(), Name::of(index)));
+                }
+            }
         }
         // Writers wait for all chores of a round, so the indexes take turns.
         due.sort_by_key(|(id, _)| (*id <= self.last_served, *id));
@@ -217,7 +246,11 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, LayerError> {
 ///
 /// [`Kind::upkeep`], such as a fold of a text index, comes first. If no upkeep is due, or the quota has
 /// no room for it, an unfinished build indexes its next documents.
-fn advance<K: Kind>(txn: &mut LayerTxn<'_>, index: Index<K>) -> Result<bool, LayerError> {
+fn advance<K: Kind>(
+    txn: &mut LayerTxn<'_>,
+    index: Index<K>,
+    runs: &mut Runs,
+) -> Result<bool, LayerError> {
     if index.has_failed() {
         return Ok(false);
     }
@@ -227,7 +260,7 @@ fn advance<K: Kind>(txn: &mut LayerTxn<'_>, index: Index<K>) -> Result<bool, Lay
     if index.is_ready(txn.state())? {
         return Ok(false);
     }
-    build::step(txn, index)?;
+    build::step(txn, index, runs)?;
     Ok(true)
 }
 
@@ -239,7 +272,11 @@ fn answer<K: Kind>(txn: &mut LayerTxn<'_>, query: &K::Query) -> Result<K::Answer
     answer
 }
 
-fn rebuild<K: Kind>(txn: &mut LayerTxn<'_>, name: &Name) -> Result<(), LayerError> {
+fn rebuild<K: Kind>(
+    txn: &mut LayerTxn<'_>,
+    name: &Name,
+    runs: &mut Runs,
+) -> Result<(), LayerError> {
     txn.may_take_long()?;
     // An older leader would take a successor for an index of its own.
     txn.require(Capability::TextAnalysis2)?;
@@ -250,7 +287,7 @@ fn rebuild<K: Kind>(txn: &mut LayerTxn<'_>, name: &Name) -> Result<(), LayerErro
     }
     let line = note::<K>("rebuild_index", &index.definition);
     let successor = index.begin_successor(txn)?;
-    build::step(txn, successor)?;
+    build::step(txn, successor, runs)?;
     txn.note(&catalog_tree::<K>(), &line)
 }
 
@@ -258,6 +295,7 @@ fn create<K: Kind>(
     txn: &mut LayerTxn<'_>,
     definition: K::Definition,
     may_upgrade: bool,
+    runs: &mut Runs,
 ) -> Result<(), LayerError> {
     txn.may_take_long()?;
     validate::<K>(&definition)?;
@@ -278,7 +316,7 @@ fn create<K: Kind>(
     let line = note::<K>("create_index", &definition);
     // The index of a small tree is ready at once.
     let index = Index::<K>::begin(txn, definition)?;
-    build::step(txn, index)?;
+    build::step(txn, index, runs)?;
     txn.note(&catalog_tree::<K>(), &line)
 }
 
@@ -338,9 +376,10 @@ fn check_room<K: Kind>(txn: &LayerTxn<'_>, tree: &str) -> Result<(), LayerError>
     Ok(())
 }
 
-fn remove_retired<K: Kind>(txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+fn remove_retired<K: Kind>(txn: &mut LayerTxn<'_>, runs: &mut Runs) -> Result<(), LayerError> {
     txn.may_take_long()?;
     txn.frees_space();
+    runs.remove_retired::<K>(txn.state())?;
     let retired = retired_tree::<K>();
     let mut first = None;
     if let Some(mut cursor) = txn.cursor(&retired)?

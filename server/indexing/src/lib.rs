@@ -7,7 +7,7 @@
 //! | `catalog` | the stored definitions and states |
 //! | `layer` | creating and dropping an index, and which chore is due |
 //! | `hook` | keeps the indexes of a tree through its changes |
-//! | `build` | one step of a build |
+//! | `build` | the steps of a build |
 //! | `json` | finds the values of fields |
 //! | `survey` | finds the fields that no document has |
 //! | `work` | limits the work of queries |
@@ -28,6 +28,9 @@
 //!   used twice, so a chore can remove those trees at leisure.
 //! - A rebuild makes a *successor*: a further index with the same definition, which no query sees. All
 //!   of the above holds for it. The last step of its build puts it in the place of the old index.
+//!
+//! A build in sorted runs adds the entries some steps after it has moved the cursor.
+//! `build/sorted.rs` extends the argument to that time.
 
 mod build;
 mod catalog;
@@ -42,8 +45,9 @@ mod state;
 pub mod survey;
 mod work;
 
+pub use self::build::NodeBudget;
 pub use self::catalog::Index;
-pub use self::kind::{Definition, Flaw, Kind};
+pub use self::kind::{Build, Definition, Flaw, Kind, Sorting};
 pub use self::layer::{IndexLayer, Request};
 pub use self::state::state_kind;
 pub use self::work::Work;

@@ -402,7 +402,7 @@ impl Reservation {
         self.call.is_none()
     }
 
-    fn try_grow(&mut self, call: &Arc<Call>, claim: Claim) -> bool {
+    pub(crate) fn try_grow(&mut self, call: &Arc<Call>, claim: Claim) -> bool {
         if claim.bytes <= self.claim.bytes {
             return true;
         }

@@ -32,6 +32,8 @@ pub struct Budget {
     pub(crate) sizes: Sizes,
     state: Mutex<State>,
     refused: AtomicU64,
+    /// The sum of all [`WorkMemory`](crate::WorkMemory).
+    pub(crate) work_bytes: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -138,6 +140,7 @@ impl Budget {
             sizes,
             state: Mutex::default(),
             refused: AtomicU64::new(0),
+            work_bytes: AtomicUsize::new(0),
         })
     }
 

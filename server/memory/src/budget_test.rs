@@ -12,6 +12,7 @@ use futures::FutureExt;
 use crate::budget::STALLED_ROUNDS;
 use crate::{
     Account, Budget, Client, FREE_BYTES, Lane, Link, Meter, Outflow, Reservation, Shortage,
+    WorkMemory,
 };
 
 const MIB: usize = 1 << 20;
@@ -203,4 +204,23 @@ fn unreserved_answers_of_many_clients_are_refused_past_the_spare_part() {
         "a small answer always goes"
     );
     assert!(send(frame, false).is_ok(), "so does that of a write");
+}
+
+#[test]
+fn all_jobs_share_a_quarter_of_the_large_lane() {
+    let budget = budget();
+    let mut first = WorkMemory::new(&budget);
+    let mut second = WorkMemory::new(&budget);
+    assert!(first.try_cover(40 * MIB));
+    assert!(!second.try_cover(6 * MIB));
+    assert!(second.try_cover(5 * MIB));
+    assert_eq!(used(&budget, Lane::Large), 45 * MIB);
+
+    drop(first);
+    let list = at_once(&call_of(&budget.client()), 170 * MIB);
+    assert!(!second.try_cover(45 * MIB));
+    drop(list);
+    assert!(second.try_cover(45 * MIB));
+    drop(second);
+    assert_eq!(used(&budget, Lane::Large), 0);
 }

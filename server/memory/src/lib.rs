@@ -36,6 +36,7 @@
 //! | `body` | encodes a stream of messages without keeping a buffer |
 //! | `outflow` | hands frames to the transport |
 //! | `meter` | builds an answer whose size is not known |
+//! | `work` | memory for the node's own work |
 //! | `account` | the reservations of one call |
 //! | `budget` | the lanes, their queues, and the search for stalled calls |
 //! | `sizes` | how the budget is divided |
@@ -48,6 +49,7 @@ mod budget_test;
 mod meter;
 mod outflow;
 mod sizes;
+mod work;
 
 pub use account::{Account, FREE_BYTES, Link, Reservation, Shortage};
 pub use body::{OwnBody, Piece, message_header};
@@ -55,3 +57,4 @@ pub use budget::{Budget, Client, Figures, LaneFigures};
 pub use meter::Meter;
 pub use outflow::Outflow;
 pub use sizes::Lane;
+pub use work::WorkMemory;

@@ -8,6 +8,7 @@ mod bad_input;
 mod bucket;
 mod clocks;
 mod cluster;
+mod cold_pages;
 mod command_line;
 mod common;
 mod copies;

@@ -32,7 +32,7 @@ use tonic::{Code, Status, Streaming};
 use crate::common::{BackupBed, Node, calamus, text};
 use crate::etcd::{next, put_request};
 
-/// It leaves 40 MiB for requests, 13 for small answers and 47 for large ones.
+/// It leaves 37 MiB for requests, 12 for small answers and 43 for large ones.
 const BUDGET_MIB: usize = 192;
 const MIB: usize = 1 << 20;
 const KEYS: usize = 12;

@@ -3,7 +3,6 @@ package cluster
 import (
 	"context"
 	"fmt"
-	"os"
 	"path/filepath"
 
 	"calamus/tests/testbed"
@@ -55,7 +54,7 @@ func (c *Cluster) compareDataFiles(folder string) (transactions int) {
 	c.t.Helper()
 	var directories []string
 	for _, member := range c.Members {
-		directories = append(directories, filepath.Join(member.dataDir, folder))
+		directories = append(directories, filepath.Join(member.dataDir, "member", "calamus", folder))
 	}
 	c.bed.ask("compare", testbed.Fields{"directories": directories}, &transactions)
 	return transactions
@@ -92,7 +91,8 @@ func (c *Cluster) haveTheSameHash(ctx context.Context) error {
 	return nil
 }
 
+// hasFilesOfEtcd looks for a log, because Calamus also has etcd's folders and a file member/snap/db.
 func (m *Member) hasFilesOfEtcd() bool {
-	_, err := os.Stat(filepath.Join(m.dataDir, "member", "snap"))
-	return err == nil
+	logs, err := filepath.Glob(filepath.Join(m.dataDir, "member", "wal", "*.wal"))
+	return err == nil && len(logs) > 0
 }

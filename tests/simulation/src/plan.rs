@@ -112,7 +112,7 @@ pub struct Sizes {
     pub retention: u64,
     frame_cache: usize,
     page_versions: usize,
-    defer_from: usize,
+    page_cache: usize,
 }
 
 /// One of the values, each with the same chance.
@@ -162,7 +162,7 @@ impl Plan {
                 retention: one_of(&[0, 0, 128, 4096]) * KIB,
                 frame_cache: one_of(&[16 << 10, 1 << 20]),
                 page_versions: one_of(&[2 << 20, 16 << 20]),
-                defer_from: one_of(&[0, 32 << 10, 512 << 10]),
+                page_cache: one_of(&[64 << 10, 512 << 10, 24 << 20]),
             },
             value_bytes: one_of(&[1_000, 10_000, 30_000]),
             faults,
@@ -268,6 +268,6 @@ impl Sizes {
         options.checkpoint_journal_bytes = self.checkpoint;
         options.retention_bytes = self.retention;
         options.version_bytes_limit = self.page_versions;
-        options.defer_from_bytes = Some(self.defer_from);
+        options.page_cache_bytes = Some(self.page_cache);
     }
 }

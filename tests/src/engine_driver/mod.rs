@@ -80,7 +80,7 @@ pub fn small_options() -> EngineOptions {
     options.journal.mode = JournalMode::Inline;
     options.retention_bytes = 0;
     options.version_bytes_limit = 16 << 20;
-    options.defer_from_bytes = Some(16 << 10);
+    options.page_cache_bytes = Some(512 << 10);
     options.background = false;
     options
 }

@@ -189,7 +189,7 @@ fn a_failed_read_leaves_the_directory_intact() {
     let mut failed = 0;
     for turn in 0.. {
         let disk = sim.kill();
-        disk.plan(Trouble::new(Fault::FailRead).after(turn * 3));
+        disk.plan(Trouble::new(Fault::FailRead).after(turn));
         let again = caught(|| {
             recover(
                 disk.clone(),
@@ -214,9 +214,7 @@ fn a_failed_read_leaves_the_directory_intact() {
             promise.clone(),
             options(FailPoints::default()),
         );
-        sound.unwrap_or_else(|failure| {
-            panic!("after a failed read, number {}: {failure}", turn * 3)
-        });
+        sound.unwrap_or_else(|failure| panic!("after a failed read, number {turn}: {failure}"));
     }
     assert!(failed > 10, "only {failed} reads failed");
 }

@@ -97,6 +97,8 @@ pub fn leader(pair: &mut Pair, sizes: &mut Sizes) -> Result<(), Failure> {
     }
     pair.leader().open_reader();
     puts(pair, sizes, "a", 3, 9, 300)?;
+    // The images of a shorter value have zeros where the file has the end of the old one.
+    puts(pair, sizes, "b", 0, 1, 8_300)?;
     pair.settle()?;
     // The values shrink to a list again.
     values(pair, 0, 0, 38, false)?;

@@ -11,7 +11,7 @@ use super::setup;
 
 const WRITES: usize = 50;
 
-/// The leader and one follower acknowledge writes while the other follower is frozen. Then the
+/// The leader and one follower acknowledge writes while the other follower is down. Then the
 /// first follower is wiped and the leader is killed. Only the old leader has the writes, so no
 /// other node may win an election. Returns whether writes were lost.
 async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
@@ -21,11 +21,8 @@ async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
     let wiped = cluster.others(leader)[0];
     let lagging = cluster.others(leader)[1];
     let old = cluster.status_now(wiped).await.raft_id;
-    cluster
-        .process(lagging)
-        .freeze()
-        .await
-        .expect("the node freezes");
+    // A frozen node would later read the writes from its socket.
+    cluster.kill(lagging);
     let mut ledger = Ledger::default();
     for number in 0..WRITES {
         let key = format!("key {number}");
@@ -37,7 +34,7 @@ async fn loses_what_a_wiped_node_acknowledged(keeps_its_raft_id: bool) -> bool {
     }
     cluster.wipe(wiped);
     cluster.kill(leader);
-    cluster.process(lagging).thaw().expect("the process runs");
+    cluster.restart(lagging);
     cluster.rejoin(wiped, lagging);
     let back = until("the wiped node answers", LIMIT, async || {
         cluster.status(wiped).await

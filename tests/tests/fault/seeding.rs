@@ -9,7 +9,7 @@ use calamus_tests::acknowledged::{Load, values};
 use calamus_tests::cluster::{Cluster, Setup};
 use calamus_tests::wait::share;
 
-/// The most anonymous memory that any node may have at any time, in bytes.
+/// The nodes' budget, in bytes. None may have more anonymous memory at any time.
 const MEMORY_LIMIT_BYTES: u64 = 256 << 20;
 const VALUE_BYTES: usize = 256 << 10;
 const LIMIT: Duration = Duration::from_secs(1_800);
@@ -74,6 +74,7 @@ async fn seeding_under_load_stays_within_the_memory_limit() {
     // measurement.
     let setup = Setup::new(env!("CARGO_BIN_EXE_calamus-fault"));
     let setup = setup
+        .flag("--memory-mib", MEMORY_LIMIT_BYTES >> 20)
         .flag("--checkpoint-mib", 16)
         .flag("--retention-mib", 16);
     let mut cluster = Cluster::start(setup).await;

@@ -103,6 +103,8 @@ impl<'a> Life<'a> {
                 node.options.split_percent = random.random_range(20..80);
             }
             if let Some(home) = home {
+                // Only a real file can be mapped.
+                node.options.page_cache_bytes = None;
                 (node.disk, node.directory) =
                     (Arc::new(RealDisk::new()), home.join(raft_id.to_string()));
             }

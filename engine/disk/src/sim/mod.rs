@@ -3,6 +3,7 @@
 //! - [`SimDisk`] lives in memory. Driven by a seed, it behaves as badly as the [contract](crate)
 //!   allows, and worse on request.
 //! - [`LosingDisk`] uses real files, but loses unsynced changes when the process is killed.
+//! - [`ColdDisk`] uses real files, and holds the reads of data files on request.
 //! - [`CountingDisk`] counts the writes and syncs of another disk.
 //!
 //! # Power cuts
@@ -35,6 +36,7 @@
 //! | lost and misdirected writes | [`Fault::LostWrite`], [`Fault::MisdirectedWrite`] |
 //! | a hanging call | [`SimDisk::stall`] |
 
+mod cold;
 mod counting;
 mod faults;
 mod file;
@@ -60,6 +62,7 @@ use crate::sim::names::Node;
 use crate::sim::state::SimState;
 use crate::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
 
+pub use cold::ColdDisk;
 pub use counting::{Count, CountingDisk, DiskCounts, FileClass};
 pub use faults::{Call, Fault, Trouble};
 pub use losing::LosingDisk;

@@ -33,7 +33,7 @@ use super::{BeforeCommit, NewNode};
 use crate::backup::error::RestoreError;
 use crate::backup::progress::Clock;
 use crate::engine::checkpoint::write_pages;
-use crate::engine::{Engine, Paths, open_store};
+use crate::engine::{Engine, Paths, StoreResources, open_store};
 use crate::journal::{Frame, FrameKind, Payload};
 use crate::journal::{Journal, LogEnd};
 use crate::pool::Pool;
@@ -132,9 +132,13 @@ pub(super) fn fork(
         purged: None,
         segment_bytes,
     };
-    let lock = destination.lock.clone();
-    let pool = Pool::resident();
-    let store = open_store(disk, directory, &meta, options, Arc::default(), lock, &pool)?.store;
+    let resources = StoreResources {
+        counters: Arc::default(),
+        lock: destination.lock.clone(),
+        pool: Pool::resident(),
+        cache: None,
+    };
+    let store = open_store(disk, directory, &meta, options, resources)?.store;
     let store = Arc::new(store);
 
     let is_node = node.membership.is_some();
@@ -144,18 +148,13 @@ pub(super) fn fork(
     append_checked(&store.journal, vec![frame.clone()])?;
     store.apply(&frame)?;
     let view = store.readers.newest();
-    let written = write_pages(
+    write_pages(
         &store,
         view.applied.txn_id,
         view.superblock.page_count,
         &options.fail_points,
         &|_| Ok(()),
     )?;
-    if let Some((number, _)) = written.damaged.first()
-        && let Some(damage) = store.data.damage_of(*number)
-    {
-        return Err(damage.into());
-    }
     store.journal.close();
 
     let forked = ReadTxn::open(Arc::new(store.clone()));

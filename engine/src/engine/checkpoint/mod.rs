@@ -17,17 +17,15 @@
 //!    equal states have identical files.
 //! 5. Record `t` as the finished checkpoint in `node.meta`. *Crash before:* as in step 3. *Crash
 //!    after:* the data file alone holds the state at `t`.
-//! 6. Evict the page versions that the file now holds. Only now may the journal be purged up to
-//!    `t`.
+//! 6. Move the written pages to the page cache, and drop their versions. Only now may the journal
+//!    be purged up to `t`.
 //!
 //! # Failures
 //!
 //! *If step 3 runs out of space,* the checkpoint is abandoned and leaves the same mixture as a
 //! crash. No reader sees the mixture: step 6 has not run, so readers find every touched page in
 //! memory, in the written version or in a newer one that superseded it. No reader can open before
-//! `t`, so the next checkpoint reaches at least `t` and writes all these pages again. A page with a
-//! backlog is read from the mixture, and its patches give the right result. The same holds if the
-//! checkpoint is abandoned because the disk cannot read such a page.
+//! `t`, so the next checkpoint reaches at least `t` and writes all these pages again.
 //!
 //! *A failed sync* is never retried, even if it reports a full disk. The kernel may have dropped
 //! the dirty pages, and a retry would falsely succeed. The engine stops writing to the file and
@@ -67,8 +65,7 @@ pub struct CheckpointReport {
 
 /// Why a checkpoint was not finished.
 enum Unfinished {
-    /// A resource ran out, usually disk space, or a page cannot be read. The checkpoint may be
-    /// retried.
+    /// A resource ran out, usually disk space. The checkpoint may be retried.
     Short(StorageError),
     /// A permanent failure. Nothing may be written after it.
     Failed(StorageError),
@@ -77,7 +74,7 @@ enum Unfinished {
 impl Unfinished {
     /// Classifies the error of a step that writes. A failed sync never counts as a shortage.
     fn of_write(error: StorageError) -> Self {
-        if Shortage::of(&error).is_some() || matches!(error, StorageError::DamagedPage { .. }) {
+        if Shortage::of(&error).is_some() {
             Self::Short(error)
         } else {
             Self::Failed(error)
@@ -90,8 +87,7 @@ impl Engine {
     ///
     /// # Errors
     /// After an error for which [`StorageError::is_no_space`] holds, the caller may retry once
-    /// space is free, unless the engine's status reports a failure. A checkpoint that cannot read a
-    /// damaged page may be retried too. Other errors are permanent.
+    /// space is free, unless the engine's status reports a failure. Other errors are permanent.
     pub fn checkpoint(&self) -> Result<CheckpointReport, StorageError> {
         self.core.checkpoint()
     }
@@ -224,22 +220,19 @@ impl Core {
         });
         finished.map_err(Unfinished::of_write)?;
 
-        // Step 6: evict. Publish the new checksums first: a reader that finds no version verifies
-        // the file against them.
-        store.data.written(&pages.sound);
-        for (number, checksum) in &pages.damaged {
-            store.data.checksums().set(*number, *checksum);
-        }
+        // Step 6: drop the versions. Publish the new checksums first: a reader that finds no
+        // version verifies the file against them.
+        store.data.written(&pages);
         store.data.truncated_to(view.superblock.page_count);
-        for (number, _) in pages.sound.iter().chain(&pages.damaged) {
-            store.versions.drop_up_to(*number, target.txn_id);
+        for (number, _) in &pages {
+            store.mark_clean(*number, target.txn_id);
         }
         self.report_use();
         store.note_checkpoint(target.txn_id);
         Counters::add(&self.counters.checkpoints, 1);
         let report = CheckpointReport {
             at: target.log_id,
-            pages: pages.sound.len() + pages.damaged.len(),
+            pages: pages.len(),
             took: started.elapsed(),
         };
         tracing::debug!(?report, "checkpoint finished");

@@ -8,52 +8,13 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use crate::store::Store;
-use crate::store::rebuild::Rebuilt;
-use crate::store::versions::{Found, Image};
+use crate::store::versions::Image;
 use crate::tree::page::Page;
 
 /// Free pages zeroed per call, 64 MiB. The limit matters on file systems that cannot punch holes.
 const PAGES_PER_ZEROING: u32 = 8192;
-/// The most pages that wait for their neighbours. Rebuilt pages take extra memory meanwhile.
+/// The most pages that wait for their neighbours, so that each is written soon after it is hashed.
 const PAGES_PER_RUN: usize = 64;
-
-/// The pages that a checkpoint has written, zeroed or cut off, each with its new checksum.
-#[derive(Default)]
-pub(crate) struct NewChecksums {
-    pub(crate) sound: Vec<(PageNumber, u64)>,
-    /// These were damaged under their backlog, and still are.
-    pub(crate) damaged: Vec<(PageNumber, u64)>,
-}
-
-impl NewChecksums {
-    /// Returns the content of a changed page at `snapshot`, and notes its checksum.
-    fn fetch(
-        &mut self,
-        store: &Store,
-        number: PageNumber,
-        snapshot: TxnId,
-    ) -> Result<Image, StorageError> {
-        let found = store.versions.find(number, snapshot);
-        let found = found.expect("a registered snapshot keeps its versions");
-        let entry = (number, found.checksum());
-        let image = match found {
-            Found::Image(Image::Free) => Image::Free,
-            Found::Image(Image::Page(page)) => {
-                store.verify_if_patched(number, &page)?;
-                Image::Page(page)
-            }
-            Found::Deferred(deferred) => match store.rebuild_for_checkpoint(number, &deferred)? {
-                Rebuilt::Sound(page) => Image::Page(page),
-                Rebuilt::Damaged(page) => {
-                    self.damaged.push(entry);
-                    return Ok(Image::Page(page));
-                }
-            },
-        };
-        self.sound.push(entry);
-        Ok(image)
-    }
-}
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PagesWritten {
@@ -64,7 +25,8 @@ pub(crate) struct PagesWritten {
 }
 
 /// Writes the pages of `snapshot` to the data file, sets its length, and syncs.
-/// Calls `pause` between writes.
+/// Calls `pause` between writes. Returns the pages that it has written, zeroed or cut off, each
+/// with its new checksum.
 ///
 /// The caller must keep the snapshot registered, and no reader may be older.
 pub(crate) fn write_pages(
@@ -73,7 +35,7 @@ pub(crate) fn write_pages(
     page_count: u32,
     fail_points: &FailPoints,
     pause: &dyn Fn(PagesWritten) -> Result<(), StorageError>,
-) -> Result<NewChecksums, StorageError> {
+) -> Result<Vec<(PageNumber, u64)>, StorageError> {
     let changed = store.versions.changed_at(snapshot);
     // Truncation removes the pages beyond the new end.
     let (within, beyond) =
@@ -103,9 +65,15 @@ pub(crate) fn write_pages(
     let mut run: Vec<Arc<Page>> = Vec::new();
     let mut run_start = PageNumber(0);
     let mut free = 0..0;
-    let mut checksums = NewChecksums::default();
+    let mut checksums = Vec::with_capacity(changed.len());
     for number in within {
-        let image = checksums.fetch(store, *number, snapshot)?;
+        let image = store.versions.newest_at(*number, snapshot);
+        let image = image.expect("a registered snapshot keeps its versions");
+        if let Image::Page(page) = &image {
+            store.verify_if_patched(*number, page)?;
+        }
+        checksums.push((*number, image.checksum()));
+
         let is_adjacent = run_start.0 as usize + run.len() == number.0 as usize;
         if !is_adjacent || run.len() == PAGES_PER_RUN || matches!(image, Image::Free) {
             store.data.write_run(run_start, &run, &wrote)?;
@@ -140,8 +108,6 @@ pub(crate) fn write_pages(
     }
 
     // A truncated page counts as free.
-    checksums
-        .sound
-        .extend(beyond.iter().map(|number| (*number, 0)));
+    checksums.extend(beyond.iter().map(|number| (*number, 0)));
     Ok(checksums)
 }

@@ -144,6 +144,33 @@ fn the_largest_user_of_memory_checkpoints_even_if_it_is_idle() {
 }
 
 #[test]
+fn all_engines_share_one_page_cache() {
+    let mut options = options();
+    options.page_cache_bytes = Some(2 * MIB);
+    let (default, commons) = start(SimDisk::new(3), "/", options);
+    let other = guest(&commons, "/other");
+    fill(&other, 0..4);
+    other.checkpoint().unwrap();
+    assert!(other.status().cached_bytes > 0);
+    fill(&default, 0..40);
+    assert_eq!(other.status().cached_bytes, 0);
+}
+
+#[test]
+fn frames_wait_for_memory_only_while_a_checkpoint_can_free_it() {
+    let mut options = options();
+    options.version_bytes_limit = MIB;
+    let (engine, _commons) = start(SimDisk::new(3), "/", options);
+    let reader = engine.read();
+    fill(&engine, 0..24);
+    assert!(!engine.is_freeing_memory());
+    drop(reader);
+    assert!(engine.is_freeing_memory());
+    engine.checkpoint().unwrap();
+    assert!(!engine.is_freeing_memory());
+}
+
+#[test]
 fn only_a_large_user_waits_for_memory() {
     let mut options = options();
     options.version_bytes_limit = 2 * MIB;

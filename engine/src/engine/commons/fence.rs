@@ -5,7 +5,7 @@
 //! to the disk therefore pass a fence, and it is *evicted* in these steps:
 //! 1. Shut the fence, at a moment when no call runs. Later calls fail.
 //! 2. Find no reader and no batch. So no read from before step 1 can still mark a page as verified.
-//! 3. Forget which pages are verified. Only those are read through the map.
+//! 3. Forget the cached and the verified pages. Only the latter are read through the map.
 //! 4. Find no reader again. So nothing refers to a mapped page.
 //! 5. Unlock the directory.
 //!
@@ -135,6 +135,16 @@ impl DiskFile for FencedFile {
 
     fn is_hole_from(&self, offset: u64) -> bool {
         self.inner.is_hole_from(offset)
+    }
+
+    fn start_read(&self, offset: u64, length: u64) {
+        // It neither changes the file nor returns anything from it.
+        self.inner.start_read(offset, length);
+    }
+
+    fn read_without_waiting(&self, buffer: &mut [u8], offset: u64) -> bool {
+        let read = || Ok(self.inner.read_without_waiting(buffer, offset));
+        self.fence.pass(read).unwrap_or(false)
     }
 
     fenced! {

@@ -33,6 +33,7 @@ use super::{Core, Engine, EngineOptions, OpenError, RecoveryReport};
 use crate::pool::Pool;
 use crate::space::sizes::Sizes;
 use crate::space::{Fitted, Reserve};
+use crate::store::PageCache;
 use crate::store::meta::NodeIdentity;
 use fence::Fence;
 use ledger::Ledger;
@@ -44,9 +45,12 @@ const FIRST_SEGMENT_BYTES: u64 = 128 << 10;
 const SEGMENT_ROOM_BYTES: u64 = 4 << 20;
 /// Only a journal whose queue never empties fills this cache.
 const CACHE_BYTES: usize = 8 << 20;
-/// Opening reads the whole journal, so these two bound its time.
+/// Opening reads the whole journal, so these two bound its time for a small guest.
 const CHECKPOINT_BYTES: u64 = 16 << 20;
 const RETENTION_BYTES: u64 = 8 << 20;
+/// A checkpoint may rewrite much of the data file. So a large guest waits until its journal has
+/// grown by this fraction of that file.
+const CHECKPOINT_DIVISOR: u64 = 4;
 
 /// How long opening waits for the last readers of a closed guest.
 const LOCK_PATIENCE: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1000 });
@@ -55,7 +59,8 @@ const LOCK_PAUSE: Duration = Duration::from_millis(5);
 /// Opens further engines, *guests*, that share the means of a default engine.
 ///
 /// - A guest has no threads of its own, and no background scrub: see [`Engine::scrub_once`].
-/// - The default's [`EngineOptions::version_bytes_limit`] holds for all engines together.
+/// - The default's [`EngineOptions::version_bytes_limit`] holds for all engines together, and all
+///   use its page cache.
 /// - All use the default's reserve, and each counts the space that the others need. So their
 ///   directories must be on one file system.
 #[derive(Clone)]
@@ -77,6 +82,7 @@ pub(super) struct Means {
 pub(super) struct Guest {
     pub(super) means: Arc<Means>,
     pub(super) reserve: Arc<Reserve>,
+    pub(super) cache: Option<Arc<PageCache>>,
     fence: Arc<Fence>,
     is_closed: AtomicBool,
 }
@@ -151,6 +157,7 @@ impl Commons {
             let guest = Guest {
                 means: means.clone(),
                 reserve: default.reserve.clone(),
+                cache: default.cache.clone(),
                 fence: Arc::default(),
                 is_closed: AtomicBool::new(false),
             };
@@ -189,11 +196,12 @@ impl Guest {
         self.means.pool.clone()
     }
 
-    /// Lowers the fitted sizes to those of a guest.
-    pub(super) fn limit(sizes: &mut Sizes, fitted: Fitted) {
+    /// Lowers the fitted sizes to those of a guest whose data file has `data_bytes`.
+    pub(super) fn limit(sizes: &mut Sizes, fitted: Fitted, data_bytes: u64) {
         sizes.segment_bytes = sizes.segment_bytes.min(SEGMENT_ROOM_BYTES);
         if fitted.checkpoint {
-            sizes.checkpoint_bytes = sizes.checkpoint_bytes.min(CHECKPOINT_BYTES);
+            let distance = CHECKPOINT_BYTES.max(data_bytes / CHECKPOINT_DIVISOR);
+            sizes.checkpoint_bytes = sizes.checkpoint_bytes.min(distance);
         }
         if fitted.retention {
             sizes.retention_bytes = sizes.retention_bytes.min(RETENTION_BYTES);

@@ -55,6 +55,12 @@ pub(crate) fn put_in_place(
         let page = image_at(bytes, *start).clone();
         images.insert(*number, Image::Page(Arc::new(page)));
     }
+    // After a reboot all these pages are cold, so the disk gets their reads together.
+    for diff in &record.diffs {
+        if !images.contains_key(&diff.page) {
+            data.start_read(diff.page);
+        }
+    }
     for diff in &record.diffs {
         let page = match images.remove(&diff.page) {
             Some(Image::Page(page)) => Some(page),

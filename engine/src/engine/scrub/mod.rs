@@ -5,8 +5,8 @@
 //! It also finds *stale* pages, whose own checksum is valid, by comparing them with the expected
 //! checksums that [`crate::store`] keeps.
 //!
-//! The scrub bypasses the page cache, because the next start reads from the disk. If the file
-//! system does not support that, damage in a cached page shows only after the kernel evicts it.
+//! The scrub bypasses the engine's cache and the kernel's, because the next start reads from the
+//! disk. If the file system does not support that, damage shows only after the kernel evicts the page.
 //!
 //! # No false alarms
 //!
@@ -22,8 +22,6 @@
 //! checksums before it evicts versions. If step 3 came before step 2, the scrub could compare bytes
 //! from before a checkpoint with checksums from after it. An expired reader still holds checkpoints
 //! back until it is dropped.
-//!
-//! A page with a backlog is verified after its patches, as for a reader: see `store/rebuild.rs`.
 //!
 //! # Effect on checkpoints
 //!
@@ -53,14 +51,15 @@
 //!   while the node keeps running. After a restart, the group looks as if it was never written.
 //! - After a restart, the loss of the same writes from both slots of `node.meta` or `vote` is
 //!   undetectable.
-//! - The kernel may evict a mapped page and read it back damaged. Without `recheck_pages`, readers
+//! - The kernel may evict a mapped page and read it back damaged. Without a page cache, readers
 //!   see those bytes until the scrub's next visit.
 //!
 //! # Handling of damage
 //!
 //! Damage is registered ([`Engine::damaged`]), logged and counted. A damaged page is no longer
-//! served. The scrub itself rewrites slots and the journal's blocks and headers from memory, and
-//! zeroes free pages. Other pages and frames need a copy from another node: see
+//! read from the file. The scrub itself rewrites cached pages, slots and the journal's blocks and
+//! headers from memory, and zeroes free pages.
+//! Other pages and frames need a copy from another node: see
 //! [`Engine::repair_page`] and [`Engine::repair_frame`].
 
 mod pace;

@@ -6,13 +6,12 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber, TxnId};
 
 use super::ScrubReport;
-use super::repair::zero_free_pages;
+use super::repair::{repair_from_cache, zero_free_pages};
 use crate::engine::Core;
 use crate::journal::BadPart;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamagedPart, FoundBy};
 use crate::store::slots::SlotDamage;
-use crate::store::versions::Found;
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page};
 
@@ -81,6 +80,9 @@ fn pages(
 ) -> Result<(), PassError> {
     let mut first = 0;
     while let Some(count) = piece(core, store, PageNumber(first)) {
+        for number in first..first + count {
+            repair_from_cache(core, store, PageNumber(number))?;
+        }
         first += count;
         let bytes = u64::from(count) * PAGE_BYTES as u64;
         report.pages += u64::from(count);
@@ -101,27 +103,16 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
         return None;
     }
     let numbers = (first.0..first.0 + count).map(PageNumber);
-    let versions: Vec<Option<Found>> = numbers
-        .clone()
-        .map(|number| store.versions.find(number, reader.txn_id()))
-        .collect();
+    let has_version = |number| store.versions.newest_at(number, reader.txn_id()).is_some();
+    let changed: Vec<bool> = numbers.clone().map(has_version).collect();
     let mut buffer = vec![0; count as usize * PAGE_BYTES];
     let readable = store.data.read_from_disk(first, &mut buffer).is_ok();
     let images = buffer
         .chunks_exact(PAGE_BYTES)
         .map(|bytes| Page::from_ref(bytes.first_chunk().expect("a page")));
-    for ((number, page), version) in numbers.zip(images).zip(versions) {
-        if let Some(version) = version {
+    for ((number, page), is_changed) in numbers.zip(images).zip(changed) {
+        if is_changed {
             store.data.note_unscrubbed(number);
-            match version {
-                Found::Deferred(deferred) if readable => {
-                    store.scrub_deferred(number, &deferred, page)
-                }
-                Found::Deferred(deferred) => read_single_page(store, number, |page| {
-                    store.scrub_deferred(number, &deferred, page)
-                }),
-                Found::Image(_) => {}
-            }
         } else if readable {
             store.data.compare(number, page, FoundBy::Scrub);
             if store.data.register().has_page(number) {
@@ -136,16 +127,10 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
 
 /// Reads and verifies a single page. A page that the disk cannot read counts as damaged.
 fn verify_single_page(store: &Store, number: PageNumber) {
-    read_single_page(store, number, |page| {
-        store.data.compare(number, page, FoundBy::Scrub)
-    });
-}
-
-fn read_single_page(store: &Store, number: PageNumber, verify: impl FnOnce(&Page)) {
     let mut page = Page::zeroed();
     let began = Instant::now();
     match store.data.read_from_disk(number, page.bytes_mut()) {
-        Ok(()) => verify(&page),
+        Ok(()) => store.data.compare(number, &page, FoundBy::Scrub),
         Err(error) => store
             .data
             .note_unreadable(number, &error, began, FoundBy::Scrub),

@@ -1,4 +1,4 @@
-//! Repairs damaged pages and frames with copies from other nodes.
+//! Repairs damaged pages and frames with copies from the page cache or from other nodes.
 //!
 //! # Verifying a copy
 //!
@@ -9,8 +9,6 @@
 //!   known, and the copy must contribute exactly the difference. If several pages are unknown, the
 //!   engine keeps their copies until it can check them together. The file has no digest after an
 //!   interrupted checkpoint, so the engine first finishes that.
-//! - *A page with a backlog* may also get a later version, if the backlog turns that into the
-//!   applied one. Such a copy stays in memory until a checkpoint writes the result.
 //! - *A frame:* the copy must match the chain value in memory, which covers the frame and the whole
 //!   log before it.
 //!
@@ -35,8 +33,7 @@ use crate::engine::{Core, Engine};
 use crate::journal::Frame;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamageCounts, DamagedPart};
-use crate::store::rebuild::Rebuilt;
-use crate::store::versions::{Found, Image};
+use crate::store::versions::Image;
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
 
@@ -110,8 +107,7 @@ impl Engine {
     }
 
     /// Durably replaces a damaged page with `bytes`, if they match its expected checksum or the
-    /// digest. If the page has changed since the checkpoint, a later version may serve too. That
-    /// becomes durable with the next checkpoint: see [`Self::has_outdated_damage`].
+    /// digest.
     ///
     /// # Errors
     /// If the copy is rejected, or the disk fails. After [`RepairError::Storage`] the page is still
@@ -146,7 +142,6 @@ impl Engine {
         }
         match store.data.checksums().get(number) {
             Some(expected) if expected == page.checksum() => Ok(write(core, &store, number, page)?),
-            Some(_) if store.substitute(number, page) => Ok(()),
             Some(_) => Err(RepairError::OtherVersion {
                 page: number,
                 found: page.checksum(),
@@ -191,11 +186,8 @@ impl Engine {
             let DamagedPart::Page(number) = damage.part else {
                 return false;
             };
-            match store.versions.find(number, state.applied.txn_id) {
-                Some(Found::Image(_)) => true,
-                Some(Found::Deferred(deferred)) => deferred.backlog.substitute.is_some(),
-                None => number.0 >= state.superblock.page_count,
-            }
+            let version = store.versions.newest_at(number, state.applied.txn_id);
+            version.is_some() || number.0 >= state.superblock.page_count
         })
     }
 
@@ -223,13 +215,7 @@ impl Engine {
             .rev()
             .map(as_page)
             .collect();
-        let found = store.versions.find(number, reader.txn_id());
-        if let Some(Found::Deferred(deferred)) = &found
-            && let Ok(Rebuilt::Sound(page)) = store.rebuild(number, deferred)
-        {
-            copies.push(Box::new((*page).clone()));
-        }
-        if found.is_none() {
+        if store.versions.newest_at(number, reader.txn_id()).is_none() {
             match store.data.read(number) {
                 Ok(page) => copies.push(Box::new((*page).clone())),
                 Err(StorageError::DamagedPage { .. }) => {}
@@ -315,6 +301,33 @@ fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<
         write(core, store, *number, page)?;
     }
     Ok(())
+}
+
+/// Repairs a page if it is damaged on the disk and intact in the page cache.
+pub(super) fn repair_from_cache(
+    core: &Core,
+    store: &Store,
+    number: PageNumber,
+) -> Result<(), StorageError> {
+    let is_damaged = || store.data.register().has_page(number);
+    if !is_damaged() {
+        return Ok(());
+    }
+    let Some(page) = store.data.cache().and_then(|cache| cache.get(number)) else {
+        return Ok(());
+    };
+
+    let _maintenance = core.maintenance.lock();
+    let is_current = store.data.checksums().get(number) == Some(page.checksum());
+    let may_write = core.failed.lock().is_none();
+    if !is_damaged() || !is_current || !may_write || !checksum::verify(number, &page) {
+        return Ok(());
+    }
+    match write(core, store, number, &page) {
+        // The disk has lost the write. The page stays registered, and the pass continues.
+        Err(StorageError::DamagedPage { .. }) => Ok(()),
+        written => written,
+    }
 }
 
 /// Repairs damaged free pages. They must be zero, so no copy is needed.

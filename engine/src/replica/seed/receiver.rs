@@ -15,7 +15,7 @@ use calamus_disk::{Disk, OpenMode};
 
 use super::{SeedChunk, SeedError, SeedManifest, SeedResume, StateTracker};
 use crate::engine::recovery::replay::{for_each_frame, timeline_of};
-use crate::engine::{Core, Engine, Paths, open_store};
+use crate::engine::{Core, Engine, Paths, StoreResources, open_store};
 use crate::journal::Frame;
 use crate::journal::{Journal, JournalOptions, LogEnd, completion};
 use crate::store::meta::NodeMeta;
@@ -360,15 +360,13 @@ impl SeedReceiver {
 
         let target = self.state_at(&checkpoint, end)?;
         let meta = self.meta_with(&checkpoint, &target, self.core.meta.lock().value.clone());
-        let opened = open_store(
-            disk,
-            directory,
-            &meta,
-            options,
-            counters.clone(),
-            lock.clone(),
-            &self.core.pool,
-        )?;
+        let resources = StoreResources {
+            counters: counters.clone(),
+            lock: lock.clone(),
+            pool: self.core.pool.clone(),
+            cache: self.core.cache.clone(),
+        };
+        let opened = open_store(disk, directory, &meta, options, resources)?;
         verify(&*self.core.disk, &self.home, &opened.store, &self.progress)?;
         Ok(VerifiedSeed {
             store: opened.store,
@@ -614,13 +612,13 @@ fn verify(
 ) -> Result<(), SeedError> {
     let view = store.readers.newest();
     let snapshot = view.applied.txn_id;
-    let checksum_of = |number: PageNumber, page: &Page| match store.versions.find(number, snapshot)
-    {
-        Some(found) => Ok(found.checksum()),
-        // The page is intact, so its checksum becomes the expected value for later reads.
-        None => verified_checksum(number, page)
-            .map(|sum| store.data.checksums().get_or_adopt(number, sum)),
-    };
+    let checksum_of =
+        |number: PageNumber, page: &Page| match store.versions.newest_at(number, snapshot) {
+            Some(found) => Ok(found.checksum()),
+            // The page is intact, so its checksum becomes the expected value for later reads.
+            None => verified_checksum(number, page)
+                .map(|sum| store.data.checksums().get_or_adopt(number, sum)),
+        };
     let mut report = |_| {
         progress.step();
         ControlFlow::Continue(())

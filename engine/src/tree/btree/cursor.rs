@@ -12,11 +12,12 @@ use std::ops::Range;
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
+use super::get_many::get_many;
 use super::node::{BRANCH, CellPayload, Node, PageDefect};
 use super::search::{Step, checked_height};
 use super::{
-    MAX_HEIGHT, MAX_KEY_BYTES, PageRef, PageSource, ReadError, TreeKind, TreeState, Value, damaged,
-    read_node,
+    Entry, MAX_HEIGHT, MAX_KEY_BYTES, PageRef, PageSource, ReadError, TreeKind, TreeState, Value,
+    damaged, read_node,
 };
 use crate::tree::page::{PAGE_BYTES, Page};
 use crate::tree::raw::{CACHE_LINE_BYTES, prefetch_line};
@@ -95,12 +96,14 @@ pub struct KeyValue<'a> {
 impl KeyValue<'_> {
     /// The key.
     #[must_use]
+    #[inline]
     pub fn key(&self) -> &[u8] {
         self.entry.key(&self.leaf)
     }
 
     /// The value.
     #[must_use]
+    #[inline]
     pub fn value(&self) -> Value<'_> {
         self.entry.value(self.source, &self.leaf)
     }
@@ -226,12 +229,27 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
     }
 
     /// The current entry, in a form that stays valid when the cursor moves.
-    pub(super) fn key_value(&self) -> KeyValue<'a> {
+    ///
+    /// # Panics
+    /// If the cursor is not at an entry.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn key_value(&self) -> KeyValue<'a> {
         KeyValue {
             source: self.source.as_page_source(),
             leaf: self.current_leaf().clone(),
             entry: self.entry,
         }
+    }
+
+    /// The entry under each key, in the order of `keys`. The cursor does not move. The lookups
+    /// overlap their cache misses, and each retains its leaf, so pass a few dozen keys at a time.
+    ///
+    /// # Errors
+    /// If any of the lookups fails.
+    #[doc(hidden)]
+    pub fn get_many(&self, keys: &[&[u8]]) -> Result<Vec<Option<Entry<'a>>>, ReadError> {
+        get_many(self.source.as_page_source(), &self.tree, keys)
     }
 
     #[inline]

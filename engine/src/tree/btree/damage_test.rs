@@ -64,6 +64,7 @@ fn read_everything(store: &TestStore, tree: &TreeState) {
         }
         only_damage(locate(store, tree, &key));
         let mut cursor = Cursor::new(store, *tree);
+        only_damage(cursor.get_many(&[&key, b"0", b"9"]));
         for step in 0..40 {
             let moved = match (number % 2, step) {
                 (0, 0) => cursor.seek(&key),
@@ -193,6 +194,8 @@ fn damage_names_the_page() {
     let offset = u64::from(root.0) * PAGE_BYTES as u64;
     let text = format!("data is damaged at byte {offset}: page {root}: expected a branch");
     assert_eq!(error.to_string(), text);
+    let of_many = Cursor::new(&store, tree).get_many(&[&key(1)]);
+    assert_eq!(of_many.err().unwrap().to_string(), text);
 }
 
 /// If the counts of a tree are too low, every kind of removal eventually reports damage.

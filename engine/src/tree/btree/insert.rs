@@ -332,8 +332,7 @@ fn put<S: PageStore + ?Sized>(
     cell: &Cell<'_>,
     rightmost: bool,
 ) -> Result<(), ReadError> {
-    let (last, above) = path.split_last().expect("a tree with a root has a path");
-    let number = last.page;
+    let number = path.last().expect("a tree with a root has a path").page;
     let slot = usize::from(slot);
     let level = tree.height - u8::try_from(path.len()).expect("at most 32 levels");
     let inserted = change(store, number, |page| node::insert(page, slot, cell))?;
@@ -341,11 +340,23 @@ fn put<S: PageStore + ?Sized>(
         return Ok(());
     }
 
-    let Split { separator, right } = split(store, tree, number, level, slot, cell, rightmost)?;
-    let right_cell = Cell::branch(&separator, right);
+    let halves = split(store, tree, number, level, slot, cell, rightmost)?;
+    add_to_parent(store, tree, path, &halves, rightmost)
+}
+
+/// Links the new page into the tree, after the last page of `path` has split.
+fn add_to_parent<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+    path: &[Step],
+    halves: &Split,
+    rightmost: bool,
+) -> Result<(), ReadError> {
+    let (last, above) = path.split_last().expect("a tree with a root has a path");
+    let right_cell = Cell::branch(&halves.separator, halves.right);
     match above.last() {
         Some(parent) => put(store, tree, above, parent.slot + 1, &right_cell, rightmost),
-        None => raise_root(store, tree, number, &right_cell),
+        None => raise_root(store, tree, last.page, &right_cell),
     }
 }
 
@@ -441,6 +452,38 @@ pub fn append<S: PageStore + ?Sized>(
         page: leaf,
         slot: slot as u16,
     }))
+}
+
+/// If less than a tenth of the cached last leaf is free, moves its last entry to a new leaf.
+pub(crate) fn split_last_leaf_early<S: PageStore + ?Sized>(
+    store: &mut S,
+    tree: &mut TreeState,
+    edge: &mut Edge,
+) -> Result<(), ReadError> {
+    const FREE_BYTES: usize = BODY_BYTES / 10;
+    let (Some(root), Some(leaf)) = (tree.root, edge.0) else {
+        return Ok(());
+    };
+    if read_node(store, leaf, LEAF, |node| Ok(node.free_bytes()))? >= FREE_BYTES {
+        return Ok(());
+    }
+    let (slot, key, bytes) = read_node(store, leaf, LEAF, |node| {
+        let slot = node.count().saturating_sub(1);
+        Ok((slot, node.key(slot)?.to_vec(), node.cell(slot)?.to_vec()))
+    })?;
+
+    *edge = Edge::default();
+    let (path, _) = descend(store, root, tree, &key)?;
+    change(store, leaf, |page| node::remove(page, slot..slot + 1))?;
+    let separator = read_node(store, leaf, LEAF, |node| {
+        let last_key = node.key(slot.saturating_sub(1))?;
+        Ok(separator(last_key, &key).to_vec())
+    })?;
+    let right = new_page(store, tree, LEAF)?;
+    change(store, right, |page| {
+        node::append(page, &Cell::copied(&bytes))
+    })?;
+    add_to_parent(store, tree, path.steps(), &Split { separator, right }, true)
 }
 
 /// The entry that a split adds to the parent.

@@ -21,6 +21,7 @@
 //! | `state` | the root, height and counts of a tree |
 //! | `node` | the page layout; reading and changing one page |
 //! | `search` | descent, `get`, `locate` |
+//! | `get_many` | lookups of many keys, whose cache misses overlap |
 //! | `insert` | insertion, ordered appends, page splits |
 //! | `remove` | removal of an entry, a range or a whole tree |
 //! | `rebalance` | merging siblings, and moving cells between them |
@@ -34,6 +35,7 @@
 
 mod check;
 mod cursor;
+mod get_many;
 mod insert;
 pub mod multi;
 pub(crate) mod node;
@@ -72,6 +74,7 @@ use std::sync::Arc;
 pub(crate) use check::{TreeVisitor, check_tree};
 pub(crate) use cursor::CursorState;
 pub use cursor::{Cursor, KeyValue};
+pub(crate) use insert::split_last_leaf_early;
 pub use insert::{Appended, Edge, Put, append, insert, insert_with_last_leaf, reserve};
 pub use range::{Entries, Range, RangePart, count_range, first_part, prefix_end};
 pub(crate) use remove::is_empty_range;
@@ -208,6 +211,9 @@ pub trait PageSource: AsPageSource {
     fn page_at_hand(&self, _number: PageNumber) -> Option<&Page> {
         None
     }
+
+    /// Starts to load what a search in a page needs first into the CPU cache. It does no I/O.
+    fn prefetch_for_search(&self, _number: PageNumber) {}
 
     /// The file name to report in errors.
     fn file(&self) -> &Path {

@@ -54,6 +54,7 @@ use super::MAX_KEY_BYTES;
 use super::multi::payload::Values;
 use super::search::compare;
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
+use crate::tree::raw::prefetch;
 
 /// The level of a leaf.
 pub(super) const LEAF: u8 = 0;
@@ -310,6 +311,16 @@ impl<'p> Node<'p> {
         self.bytes
             .get(start..start + length)
             .ok_or(PageDefect("a key reaches beyond the page"))
+    }
+
+    /// Prefetches the header of the cell in an existing slot, and the end of its key if that has
+    /// `key_bytes`.
+    #[inline]
+    pub(super) fn prefetch_key(&self, slot: usize, key_bytes: usize) {
+        let start = u16_at(&self.slots[slot], 0);
+        let last = start + self.cell_header_bytes + key_bytes - 1;
+        prefetch(&self.bytes[start % PAGE_BYTES]);
+        prefetch(&self.bytes[last % PAGE_BYTES]);
     }
 
     /// The size of a cell in bytes, without its slot.

@@ -181,17 +181,26 @@ pub fn get<'a, S: PageSource + ?Sized>(
 ) -> Result<Option<Entry<'a>>, ReadError> {
     tree.kind.require(TreeKind::Plain)?;
     find(source, tree, key, |_, page, cell| {
-        let value = match cell.payload {
-            CellPayload::Inline(bytes) => {
-                Value::in_page(page.clone(), cell.payload_offset, bytes.len())
-            }
-            CellPayload::Overflow(first, length) => Value::in_run(source, first, length),
-        };
-        Entry {
-            version: cell.version,
-            value,
-        }
+        entry_of(source, page, cell)
     })
+}
+
+#[inline]
+pub(super) fn entry_of<'a, S: PageSource + ?Sized>(
+    source: &'a S,
+    leaf: &PageRef<'a>,
+    cell: &LeafCell<'_>,
+) -> Entry<'a> {
+    let value = match cell.payload {
+        CellPayload::Inline(bytes) => {
+            Value::in_page(leaf.clone(), cell.payload_offset, bytes.len())
+        }
+        CellPayload::Overflow(first, length) => Value::in_run(source, first, length),
+    };
+    Entry {
+        version: cell.version,
+        value,
+    }
 }
 
 /// Returns the version of an entry and the location of its value. Reads no overflow page.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use calamus_proto::era_of;
 use calamus_proto::relay::v1::{FenceRequest, Fork};
 use calamus_proto::v1::Standby;
-use calamus_replication::Node;
+use calamus_replication::{Node, disk_reads};
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -46,7 +46,8 @@ pub(super) async fn tell_old_site(node: &Node) -> Infallible {
         if !node.leads() {
             continue;
         }
-        for standby in registry::standbys(node.engine()).unwrap_or_default() {
+        let standbys = disk_reads::read(node.engine(), registry::standbys).await;
+        for standby in standbys.unwrap_or_default() {
             if standby.must_be_fenced {
                 calls.push(fence(node, standby));
             }

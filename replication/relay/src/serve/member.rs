@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use boot_time::Instant;
-use calamus_engine::replica::FailPoints;
+use calamus_engine::replica::{Engine, FailPoints};
 use calamus_proto::era_of;
 use calamus_proto::relay::v1::{Mark, Roots};
 use calamus_proto::v1::Consistency;
 use calamus_replication::error::TxnError;
-use calamus_replication::{Leadership, Node};
+use calamus_replication::{Leadership, Node, disk_reads};
 use tokio::time::timeout;
 
 use crate::feed::{Feeder, Outlook};
@@ -47,12 +47,12 @@ pub(super) async fn send_beacons(node: &Node, feeder: &Feeder) -> Infallible {
             let mark = loop {
                 match timeout(BEAT / 2, &mut round).await {
                     Ok(mark) => break mark,
-                    Err(_) => publish(node, feeder, None),
+                    Err(_) => publish(node, feeder, None).await,
                 }
             };
             fresh = mark.map(|mark| (mark, began));
         }
-        publish(node, feeder, fresh);
+        publish(node, feeder, fresh).await;
         tokio::select! {
             () = node.next_tick(BEAT) => {}
             Ok(()) = leadership.changed() => {}
@@ -60,7 +60,16 @@ pub(super) async fn send_beacons(node: &Node, feeder: &Feeder) -> Infallible {
     }
 }
 
-pub(super) fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, Instant)>) {
+pub(super) async fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, Instant)>) {
+    let default = feeder.default_engine.get().cloned();
+    let read = move |own: &Engine| match &default {
+        Some(default) if registry::covers_named_databases(default) => registry::standbys(default),
+        _ => registry::standbys(own),
+    };
+    let mut standbys = disk_reads::read(node.engine(), read)
+        .await
+        .unwrap_or_default();
+
     let identity = node.engine().identity();
     let (term, leader) = match &*node.leadership().borrow() {
         Leadership::Leading { term } => (term.0, identity.raft_id.0),
@@ -70,11 +79,6 @@ pub(super) fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, Instant
         Leadership::Stopped { .. } => (0, 0),
     };
     let members = node.members();
-    let listing = match feeder.default_engine.get() {
-        Some(default) if registry::covers_named_databases(default) => default,
-        _ => node.engine(),
-    };
-    let mut standbys = registry::standbys(listing).unwrap_or_default();
     // Until it is fenced, such a node may still be the member of an earlier era.
     standbys.retain(|standby| !standby.must_be_fenced);
     let standby_addresses = standbys
@@ -116,7 +120,7 @@ pub(super) async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), 
     if history::era(node.engine().applied().log_id) < era_of_vote {
         return Ok(());
     }
-    let Ok(recorded) = registry::standbys(node.engine()) else {
+    let Ok(recorded) = disk_reads::read(node.engine(), registry::standbys).await else {
         return Ok(());
     };
     let votes = |name: &str| {

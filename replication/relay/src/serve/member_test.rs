@@ -42,11 +42,11 @@ async fn lone_member() -> Node {
 }
 
 /// A new feeder, whose only child is the stand-by at `address`.
-fn feed_standby(node: &Node, address: &str) -> (Arc<Feeder>, Seat) {
+async fn feed_standby(node: &Node, address: &str) -> (Arc<Feeder>, Seat) {
     let engine = node.engine();
     let confirm: Confirm = Box::new(|| async { None }.boxed());
     let feeder = Feeder::new(engine.clone(), node.applied(), confirm);
-    publish(node, &feeder, None);
+    publish(node, &feeder, None).await;
     let history = History {
         cluster_id: engine.identity().cluster_id.to_string(),
         database_id: engine.database_id().to_string(),
@@ -69,7 +69,7 @@ fn feed_standby(node: &Node, address: &str) -> (Arc<Feeder>, Seat) {
 async fn a_member_that_replays_an_earlier_era_records_no_stand_by() {
     let node = lone_member().await;
     let engine = node.engine();
-    let (feeder, _seat) = feed_standby(&node, ADDRESS);
+    let (feeder, _seat) = feed_standby(&node, ADDRESS).await;
     let own_vote = engine.vote().unwrap();
     let later_vote = Vote {
         term: Term(TERMS_PER_ERA),
@@ -94,11 +94,11 @@ async fn a_stream_that_lingers_on_another_member_does_not_undo_a_move() {
     let mut standby = registry::new_standby(engine, NAME, ADDRESS);
     standby.must_be_fenced = true;
     registry::record_standby(&node, &standby).await.unwrap();
-    let (old_parent, _old_seat) = feed_standby(&node, ADDRESS);
+    let (old_parent, _old_seat) = feed_standby(&node, ADDRESS).await;
     update_registry(&node, &old_parent).await.unwrap();
 
     standby.address = "s1:2".to_owned();
-    let (new_parent, _new_seat) = feed_standby(&node, &standby.address);
+    let (new_parent, _new_seat) = feed_standby(&node, &standby.address).await;
     update_registry(&node, &new_parent).await.unwrap();
     update_registry(&node, &old_parent).await.unwrap();
     assert_eq!(registry::standbys(engine).unwrap(), [standby.clone()]);

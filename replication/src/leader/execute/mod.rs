@@ -14,6 +14,7 @@
 mod checks;
 mod extensions;
 mod fault;
+mod probe;
 pub mod range;
 mod reads;
 pub mod text;
@@ -51,6 +52,7 @@ use crate::version::{self, Capability};
 
 pub use checks::{digest_of, digest_of_matches, digest_of_page};
 pub(crate) use fault::{batch_fault, batch_run_error};
+pub(crate) use probe::probe;
 pub use reads::MAX_READ_STEPS;
 pub use validate::{Limits, validate};
 

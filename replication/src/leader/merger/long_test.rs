@@ -51,7 +51,7 @@ impl WorkerRig {
         assert!(
             self.inbox
                 .push(Waiting {
-                    request,
+                    request: Box::new(request),
                     term: None,
                     bytes,
                     arrived: tokio::time::Instant::now(),

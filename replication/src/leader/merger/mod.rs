@@ -38,6 +38,7 @@
 //! | `read_ahead` | warms the caches for a large delete |
 //! | `worker` | the event loop and its counters |
 //! | `stage` | one batch, from the queue to the proposal |
+//! | `loading` | loads the missing pages of queued transactions side by side |
 //! | `chain` | batches in flight, and read-only answers that await confirmation |
 //! | `quota` | the limits of a named database |
 //! | `turns` | small batches and rests, for a backlog beside other databases |
@@ -45,6 +46,7 @@
 //! | `options` | settings |
 
 mod chain;
+mod loading;
 mod options;
 mod quota;
 mod read_ahead;
@@ -66,6 +68,8 @@ mod idle_test;
 mod layer_test;
 #[cfg(test)]
 mod lease_test;
+#[cfg(test)]
+mod loading_test;
 #[cfg(test)]
 mod long_test;
 #[cfg(test)]
@@ -182,17 +186,17 @@ impl Merger {
     ///
     /// Dropping the future does not guarantee that the transaction is cancelled.
     pub async fn submit(&self, request: TxnRequest, term: Option<Term>) -> Answer {
-        self.submit_as(request, term, false).await
+        self.submit_as(Box::new(request), term, false).await
     }
 
     /// Like [`Self::submit`], for an internal transaction that may access system trees.
     pub async fn submit_system(&self, request: TxnRequest, term: Option<Term>) -> Answer {
-        self.submit_as(request, term, true).await
+        self.submit_as(Box::new(request), term, true).await
     }
 
     pub(crate) async fn submit_as(
         &self,
-        request: TxnRequest,
+        request: Box<TxnRequest>,
         term: Option<Term>,
         system: bool,
     ) -> Answer {
@@ -392,7 +396,7 @@ fn overloaded(timeout: Duration) -> TxnError {
 
 /// A validated transaction in the queue.
 struct Waiting {
-    request: TxnRequest,
+    request: Box<TxnRequest>,
     /// The term named by the node that forwarded it, if any.
     term: Option<Term>,
     /// The size reserved in the inbox.
@@ -402,6 +406,9 @@ struct Waiting {
     is_chore: bool,
     reply: Reply,
 }
+
+// It is moved through two queues and a batch.
+const _: () = assert!(size_of::<Waiting>() <= 96);
 
 /// The queue between the clients and the worker, which takes all entries at once.
 ///

@@ -7,6 +7,7 @@
 //!   and a session remembers it like that of a full disk.
 //! - **The rate** is kept in the leader's memory, so a new leader begins with a full burst. The
 //!   refusal is retryable, and a session remembers no such error: the next copy runs as a new one.
+//!   A transaction that returns to the queue gets its charge back.
 //!
 //! What a database needs to shrink or to keep running is neither refused nor counted. That includes
 //! all chores, which have no caller to refuse. A chore that adds data, such as the build of an index,
@@ -42,13 +43,20 @@ pub(super) struct Quota {
     pub(super) max_bytes: u64,
     max_writes_per_second: u32,
     /// The uptime at which the admitted writes would end if they came exactly at the rate.
-    spent_until: Duration,
+    pub(super) spent_until: Duration,
+    /// Its value when the open batch began.
+    spent_before_batch: Duration,
 }
 
 impl Quota {
     pub(super) fn refresh(&mut self, wanted: &WantedQuota) {
         self.max_bytes = wanted.max_bytes.load(Relaxed);
         self.max_writes_per_second = wanted.max_writes_per_second.load(Relaxed);
+        self.spent_before_batch = self.spent_until;
+    }
+
+    pub(super) fn refund_batch(&mut self) {
+        self.spent_until = self.spent_before_batch;
     }
 
     pub(super) fn is_set(&self) -> bool {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use calamus_engine::misses::from_memory;
 use calamus_engine::replica::Engine;
 use calamus_engine::txn::MAX_FREED_PAGES;
 use calamus_proto::v1::TxnRequest;
@@ -72,7 +73,9 @@ fn large_deletes(engine: &Engine, request: &TxnRequest) -> Vec<(String, KeyRange
             _ => None,
         });
     let is_large = |tree: &str| {
-        let found = engine.read().tree_info(tree).ok().flatten();
+        let Some(found) = from_memory(|| engine.read().tree_info(tree).ok().flatten()) else {
+            return true;
+        };
         found.is_some_and(|found| found.pages >= SMALL_TREE_PAGES)
     };
     ranges

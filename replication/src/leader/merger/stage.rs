@@ -4,11 +4,12 @@
 //! A short batch (a few puts and gets) runs directly on the runtime. Any other batch moves to a
 //! blocking thread together with the worker, so that it does not delay heartbeats. A transaction
 //! that only turns out to be long during execution, because of the stored values, is rolled back
-//! and runs again on that thread.
+//! and runs again on that thread. The runtime never waits for the disk: see `loading`.
 
 use std::time::Duration;
 
 use calamus_disk::ids::{Term, TxnId};
+use calamus_engine::misses::{Misses, has_missed, without_disk};
 use calamus_engine::replica::{Footprint, SpaceLevel};
 use calamus_engine::txn::{Batch, BatchError};
 use calamus_proto::v1::{Outcome, TxnResponse};
@@ -26,8 +27,7 @@ use crate::leader::sessions::{self, Permit, SessionTxn, Verdict};
 
 /// Requests of this total size execute in about a quarter of a millisecond.
 const SHORT_BATCH_BYTES: usize = 256 << 10;
-/// So do this many guards and operations if their pages are in memory. From disk they take a
-/// hundred times as long.
+/// So do this many guards and operations.
 const SHORT_BATCH_STEPS: usize = 512;
 
 /// How much a transaction may read in a short batch, in bytes.
@@ -40,6 +40,15 @@ pub(super) enum RunsOn {
     Runtime,
     /// A dedicated thread. The batch may take long.
     BlockingThread,
+}
+
+/// Runs `work`. Unless it `may_wait` for the disk, it may have misses.
+fn attempt<T>(may_wait: bool, work: impl FnOnce() -> T) -> (T, Option<Misses>) {
+    if may_wait {
+        (work(), None)
+    } else {
+        without_disk(work)
+    }
 }
 
 /// A transaction in the open batch, with its provisional answer.
@@ -98,6 +107,16 @@ impl BatchAnswers {
         self.ran.push(ran);
     }
 
+    /// Records that the session of a transaction cannot be read. After a miss, it returns the
+    /// transaction instead.
+    fn session_failed(&mut self, waiting: Waiting, error: TxnError) -> Option<Waiting> {
+        if has_missed() {
+            return Some(waiting);
+        }
+        self.push(BatchTxn::unchanged(waiting, Err(error)));
+        None
+    }
+
     fn bytes(&self) -> usize {
         self.done_bytes + self.taken_bytes
     }
@@ -142,7 +161,7 @@ impl Worker {
     /// Returns the term if there is work and the pipeline has capacity.
     fn may_stage(&self) -> Option<Term> {
         let term = self.staging_term()?;
-        if self.queue.is_empty() || self.turns.is_resting() {
+        if self.queue.is_empty() || self.turns.is_resting() || self.loading.is_running() {
             return None;
         }
         let options = &self.options;
@@ -183,12 +202,19 @@ impl Worker {
         true
     }
 
-    /// Stages and proposes one batch.
+    /// Stages and proposes one batch, or probes its transactions if pages are missing.
     pub(super) fn stage_batch(&mut self, term: Term, runs_on: RunsOn) {
         let fail_points = self.options.fail_points();
         assert!(!fail_points.is_set("merger_panics"), "an injected fault");
-        self.found_long = false;
-        let mut batch = match self.engine.try_begin_batch() {
+        let is_head_long = std::mem::take(&mut self.found_long);
+        let has_thread = runs_on == RunsOn::BlockingThread;
+        let (begun, misses) = attempt(has_thread, || self.engine.try_begin_boxed_batch());
+        if misses.is_some() {
+            // The first batch of a leader reads the allocation bitmaps.
+            self.found_long = true;
+            return;
+        }
+        let mut batch = match begun {
             Ok(Some(batch)) => batch,
             Ok(None) => return self.wait_for_memory(),
             Err(error) => return self.refuse_queue(&batch_fault(error)),
@@ -201,9 +227,14 @@ impl Worker {
         self.layers.begin_batch(&batch);
         let now = Duration::from_micros(self.uptime_micros());
         let wall_micros = self.options.clock.micros();
-        self.layers
-            .describe_batch(now, wall_micros, runs_on == RunsOn::Runtime);
+        let must_probe = self.loading.must_probe();
+        let is_short = must_probe || !has_thread;
+        self.layers.describe_batch(now, wall_micros, is_short);
         self.layers.setting().quota_bytes = self.quota.max_bytes;
+        if must_probe {
+            return self.probe(&mut batch);
+        }
+
         let began = Instant::now();
         let mut answers = BatchAnswers {
             began: Some(began),
@@ -212,9 +243,39 @@ impl Worker {
         };
         self.layers.sessions().store_late(&mut batch);
 
+        let queued = self.queue.len();
+        let is_turn_over = self.fill(term, &mut batch, runs_on, is_head_long, &mut answers);
+        self.propose(term, batch, runs_on, answers);
+        let taken = queued - self.queue.len();
+        self.loading.probed = self.loading.probed.saturating_sub(taken);
+        let has_backlog = is_turn_over && !self.queue.is_empty();
+        self.turns.end_batch(began, has_backlog);
+    }
+
+    /// Executes queued transactions until the batch must end. Returns whether its turn is over.
+    fn fill(
+        &mut self,
+        term: Term,
+        batch: &mut Batch,
+        runs_on: RunsOn,
+        is_head_long: bool,
+        answers: &mut BatchAnswers,
+    ) -> bool {
+        let fail_points = self.options.fail_points();
+        let are_probed = self.loading.probed > 0;
+        let most = if are_probed {
+            self.loading.probed
+        } else {
+            usize::MAX
+        };
+        let mut taken = 0;
         let mut steps = 0;
         let mut is_turn_over = false;
-        while !is_turn_over && let Some(waiting) = self.queue.pop_front() {
+        while !is_turn_over
+            && taken < most
+            && let Some(waiting) = self.queue.pop_front()
+        {
+            taken += 1;
             steps += execute::steps(&waiting.request);
             is_turn_over = self.turns.is_over(steps, answers.bytes() + waiting.bytes);
             let names_other_term = waiting.term.is_some_and(|named| named != term);
@@ -223,17 +284,26 @@ impl Worker {
                 let _ = waiting.reply.send(Err(other_term(waiting.term, term)));
                 continue;
             }
-            if let Some(later) = self.execute(&mut batch, waiting, runs_on, &mut answers) {
+
+            // A probe finds few of the pages of these, and a miss would waste their work.
+            let needs_no_probe = waiting.is_chore
+                || (is_head_long && taken == 1)
+                || sessions::is_session_operation(&waiting.request);
+            let may_wait = runs_on == RunsOn::BlockingThread && (are_probed || needs_no_probe);
+            let (later, misses) =
+                attempt(may_wait, || self.execute(batch, waiting, runs_on, answers));
+            if let Some(later) = later {
                 self.queue.push_front(later);
+                if let Some(misses) = misses {
+                    self.note_misses(misses);
+                }
                 break;
             }
-            if self.is_full(&batch, &answers) {
+            if self.is_full(batch, answers) {
                 break;
             }
         }
-        self.propose(term, batch, answers);
-        let has_backlog = is_turn_over && !self.queue.is_empty();
-        self.turns.end_batch(began, has_backlog);
+        is_turn_over
     }
 
     /// Whether the batch is large enough, or so close to the record limit that the next transaction
@@ -263,8 +333,7 @@ impl Worker {
         if let Some(session) = waiting.request.session
             && let Err(error) = self.layers.sessions().wake(batch, session)
         {
-            answers.push(BatchTxn::unchanged(waiting, Err(error.into())));
-            return None;
+            return answers.session_failed(waiting, error.into());
         }
         if !batch.is_empty()
             && batch.record_bytes_bound() + waiting.bytes > self.options.record_bytes
@@ -291,10 +360,7 @@ impl Worker {
                         });
                         return None;
                     }
-                    Err(error) => {
-                        answers.push(BatchTxn::unchanged(waiting, Err(error.into())));
-                        return None;
-                    }
+                    Err(error) => return answers.session_failed(waiting, error.into()),
                 }
             }
         };
@@ -320,7 +386,15 @@ impl Worker {
             limits.result_bytes = limits.result_bytes.min(SHORT_RESULT_BYTES);
         }
         let ran = execute::run_with(batch, &waiting.request, &limits, Some(&mut self.layers));
+        if ran.is_ok() {
+            // A miss during sealing would cost the whole batch.
+            batch.read_freed_ahead(MANY_PAGES as usize);
+        }
         let executed = match ran {
+            Ok(_) if has_missed() => {
+                batch.rollback_txn();
+                return Some(waiting);
+            }
             Ok(_) if runs_on == RunsOn::Runtime && batch.pages_freed() > MANY_PAGES => {
                 batch.rollback_txn();
                 self.found_long = true;
@@ -357,6 +431,7 @@ impl Worker {
             }
             batch.lower_record_limit(CATALOG_RECORD_BYTES);
         }
+        let spent_until = self.quota.spent_until;
         if changes
             && self.quota.is_set()
             && let Err(error) = self.charge_quota(batch, &waiting, executed.guards_held)
@@ -382,6 +457,7 @@ impl Worker {
             && let Err(error) = self.store_outcome(batch, permit, &response)
         {
             batch.rollback_txn();
+            self.quota.spent_until = spent_until;
             self.layers.sessions().not_stored(permit);
             return self.txn_failed(batch, waiting, Some(permit), error, answers);
         }
@@ -446,7 +522,7 @@ impl Worker {
     }
 
     /// Records the error of a transaction that was rolled back. Returns the transaction instead if
-    /// it may fit in a batch of its own.
+    /// it has missed, or may fit in a batch of its own.
     fn txn_failed(
         &mut self,
         batch: &Batch,
@@ -455,7 +531,8 @@ impl Worker {
         error: RunError,
         answers: &mut BatchAnswers,
     ) -> Option<Waiting> {
-        if !batch.is_empty() && matches!(error, RunError::TooLarge(_)) {
+        let may_fit_alone = !batch.is_empty() && matches!(error, RunError::TooLarge(_));
+        if may_fit_alone || has_missed() {
             return Some(waiting);
         }
         let answer = Err(error.into_error());
@@ -495,10 +572,28 @@ impl Worker {
     }
 
     /// Seals the batch and proposes its record, unless it changed nothing.
-    pub(super) fn propose(&mut self, term: Term, batch: Batch, answers: BatchAnswers) {
+    pub(super) fn propose(
+        &mut self,
+        term: Term,
+        batch: Box<Batch>,
+        runs_on: RunsOn,
+        answers: BatchAnswers,
+    ) {
         let last_txn = TxnId(batch.builds_on().0 + batch.txns());
+        let may_wait = runs_on == RunsOn::BlockingThread;
+        let (sealed, misses) = attempt(may_wait, || batch.seal_boxed(answers.wall_micros));
+        if let Some(misses) = misses {
+            if sealed.is_err() {
+                self.layers.forget_open_batch();
+                self.forget_answers(&answers);
+                self.requeue(answers);
+                return self.note_misses(misses);
+            }
+            // Only the compaction of the file has missed. It continues in the next batch.
+            self.load_for_compaction(misses.pages);
+        }
         self.layers.staged(last_txn);
-        let staged = match batch.seal(answers.wall_micros) {
+        let staged = match sealed {
             Err(BatchError::TooLarge { .. }) if answers.ran.len() > 1 => {
                 self.forget_batch(&answers);
                 return self.run_one_by_one(answers);
@@ -542,6 +637,10 @@ impl Worker {
     /// Discards what the layers know of a batch that could not be sealed.
     fn forget_batch(&mut self, answers: &BatchAnswers) {
         self.layers.forget();
+        self.forget_answers(answers);
+    }
+
+    fn forget_answers(&mut self, answers: &BatchAnswers) {
         let first = answers.ran.iter().filter(|ran| !ran.repeated);
         self.layers
             .sessions()
@@ -605,8 +704,14 @@ impl Worker {
     /// proposed or answered yet. Each runs in a batch of its own, so only a transaction that is too
     /// large by itself is rejected.
     fn run_one_by_one(&mut self, answers: BatchAnswers) {
-        self.inbox.release(answers.done_bytes);
         self.one_by_one = answers.ran.len();
+        self.requeue(answers);
+    }
+
+    /// Returns the transactions of a batch to the head of the queue, in their order.
+    fn requeue(&mut self, answers: BatchAnswers) {
+        self.quota.refund_batch();
+        self.inbox.release(answers.done_bytes);
         for ran in answers.ran.into_iter().rev() {
             self.queue.push_front(ran.waiting);
         }

@@ -233,7 +233,7 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
         let later = worker.execute(
             &mut batch,
             Waiting {
-                request,
+                request: Box::new(request),
                 term: None,
                 bytes,
                 arrived: tokio::time::Instant::now(),
@@ -248,7 +248,7 @@ async fn a_batch_that_is_too_large_at_its_end_runs_again_one_by_one() {
     // Simulate a low estimate. The record has about 200 KB.
     worker.options.record_bytes = 64 << 10;
     batch.limit_record(64 << 10);
-    worker.propose(Term(1), batch, answers);
+    worker.propose(Term(1), Box::new(batch), RunsOn::BlockingThread, answers);
     assert_eq!(
         (worker.queue.len(), consensus.in_log()),
         (3, 0),
@@ -309,7 +309,7 @@ async fn a_session_transaction_that_is_too_large_at_its_end_stays_rejected() {
         assert!(inbox.try_reserve(bytes));
         worker.layers.begin_batch(&batch);
         let waiting = Waiting {
-            request: request.clone(),
+            request: Box::new(request.clone()),
             term: None,
             bytes,
             arrived: tokio::time::Instant::now(),
@@ -326,7 +326,7 @@ async fn a_session_transaction_that_is_too_large_at_its_end_stays_rejected() {
     let (mut batch, answers, outcome) = execute(&mut worker);
     assert!(!batch.is_empty());
     batch.limit_record(64 << 10);
-    worker.propose(Term(1), batch, answers);
+    worker.propose(Term(1), Box::new(batch), RunsOn::BlockingThread, answers);
     is_too_large(&outcome.await.unwrap());
     assert!(execute(&mut worker).0.is_empty(), "the duplicate ran");
 }

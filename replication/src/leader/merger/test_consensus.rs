@@ -63,10 +63,18 @@ pub(crate) struct TestConsensus {
     proposed: watch::Sender<usize>,
     /// The space level of the quorum.
     pub(crate) space: Mutex<QuorumSpace>,
-    _directory: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 const PLENTY: usize = 1 << 40;
+
+fn options(segment_bytes: u64) -> EngineOptions {
+    let mut options = EngineOptions::default();
+    options.journal.segment_bytes = segment_bytes;
+    options.journal.mode = JournalMode::Inline;
+    options.background = false;
+    options
+}
 
 fn open(disk: Arc<dyn Disk>, directory: &Path, raft_id: u64, segment_bytes: u64) -> Engine {
     let identity = NodeIdentity {
@@ -76,16 +84,12 @@ fn open(disk: Arc<dyn Disk>, directory: &Path, raft_id: u64, segment_bytes: u64)
         listen: "127.0.0.1:0".to_owned(),
         advertise: "127.0.0.1:0".to_owned(),
     };
-    let mut options = EngineOptions::default();
-    options.journal.segment_bytes = segment_bytes;
-    options.journal.mode = JournalMode::Inline;
-    options.background = false;
     Engine::create(
         disk,
         &directory.join(format!("n{raft_id}")),
         &identity,
         calamus_engine::txn::format::mark_as_newest(5),
-        options,
+        options(segment_bytes),
     )
     .unwrap()
 }
@@ -129,8 +133,19 @@ impl TestConsensus {
             rounds_begun: watch::Sender::new(0),
             proposed: watch::Sender::new(0),
             space: Mutex::default(),
-            _directory: directory,
+            directory,
         })
+    }
+
+    /// Restarts the node under test on `disk`, after a checkpoint and with an empty page cache.
+    pub(crate) fn restart(self: Arc<Self>, disk: Arc<dyn Disk>, cache_bytes: usize) -> Arc<Self> {
+        let mut this = Arc::into_inner(self).expect("no merger runs");
+        this.engine.checkpoint().unwrap();
+        drop(this.engine);
+        let mut options = options(1 << 20);
+        options.page_cache_bytes = Some(cache_bytes);
+        (this.engine, _) = Engine::open(disk, &this.directory.path().join("n1"), options).unwrap();
+        Arc::new(this)
     }
 
     /// Sets the results of the next proposals. Later proposals are accepted.

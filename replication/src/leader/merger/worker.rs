@@ -11,6 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use calamus_disk::ids::{LogIndex, Term};
+use calamus_engine::misses::from_memory;
 use calamus_engine::replica::Engine;
 use calamus_engine::txn::BatchError;
 use calamus_proto::v1::operation::Kind;
@@ -22,6 +23,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use tokio_stream::wrappers::WatchStream;
 
 use super::chain::{Chain, HeldAnswers, InFlight};
+use super::loading::Loading;
 use super::options::MergerOptions;
 use super::quota::Quota;
 use super::stage::{RunsOn, Shortage};
@@ -50,6 +52,16 @@ enum Mode {
     Staging,
 }
 
+/// Work that may need a blocking thread.
+#[derive(Clone, Copy)]
+enum Job {
+    Batch(Term),
+    /// Tells the layers that this node leads.
+    Lead(Term),
+    /// Asks the layers for chores.
+    Chores,
+}
+
 pub(super) struct Worker {
     pub(super) engine: Engine,
     pub(super) consensus: Arc<dyn Consensus>,
@@ -70,6 +82,9 @@ pub(super) struct Worker {
     pub(super) one_by_one: usize,
     /// Whether the transaction at the head of the queue turned out to need a blocking thread.
     pub(super) found_long: bool,
+    pub(super) loading: Loading,
+    /// A call of the layers that has missed. It runs again before any batch.
+    missed_job: Option<Job>,
     /// The space shortage, if any. Refreshed for each batch.
     pub(super) shortage: Option<Shortage>,
     /// The limit of a record on disks with enough space, in bytes. Refreshed for each batch.
@@ -119,6 +134,8 @@ impl Worker {
             memory: None,
             one_by_one: 0,
             found_long: false,
+            loading: Loading::default(),
+            missed_job: None,
             shortage: None,
             largest_record_bytes: 0,
             quota: Quota::default(),
@@ -135,9 +152,9 @@ impl Worker {
     /// Runs until the merger is stopped.
     pub(super) async fn run(mut self) {
         let _close = CloseOnExit(self.inbox.clone());
-        while let Some(term) = poll_fn(|cx| self.poll(cx)).await {
+        while let Some(job) = poll_fn(|cx| self.poll(cx)).await {
             let staged = tokio::task::spawn_blocking(move || {
-                self.stage_batch(term, RunsOn::BlockingThread);
+                self.run_job(job);
                 self
             });
             self = match staged.await {
@@ -148,11 +165,26 @@ impl Worker {
             };
         }
         self.end();
+        self.loading.finish().await;
     }
 
-    /// Does all short work. Resolves to the term when a batch needs a blocking thread, or to `None`
-    /// to stop.
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Term>> {
+    fn run_job(&mut self, job: Job) {
+        match job {
+            Job::Batch(term) => self.stage_batch(term, RunsOn::BlockingThread),
+            Job::Lead(term) => self.lead_layers(term),
+            Job::Chores => self.start_chores(),
+        }
+    }
+
+    /// Calls the layers on this thread. After a miss, a blocking thread repeats the call.
+    fn call_layers(&mut self, job: Job) {
+        if from_memory(|| self.run_job(job)).is_none() {
+            self.missed_job = Some(job);
+        }
+    }
+
+    /// Does all short work. Resolves to a job for a blocking thread, or to `None` to stop.
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Job>> {
         loop {
             self.inbox.register(cx.waker());
             if self.inbox.is_stopping() {
@@ -161,8 +193,11 @@ impl Worker {
             if self.advance(cx) {
                 continue;
             }
+            if let Some(job) = self.missed_job.take() {
+                return Poll::Ready(Some(job));
+            }
             return match self.long_batch() {
-                Some(term) => Poll::Ready(Some(term)),
+                Some(term) => Poll::Ready(Some(Job::Batch(term))),
                 None => Poll::Pending,
             };
         }
@@ -182,6 +217,7 @@ impl Worker {
         }
         happened |= self.poll_settling(cx);
         happened |= self.poll_memory(cx);
+        happened |= self.loading.poll(cx);
         happened |= self.poll_chores(cx);
         self.turns
             .set_share(self.inbox.share_percent.load(Ordering::Relaxed));
@@ -210,7 +246,8 @@ impl Worker {
 
     /// The term in which batches may be staged now.
     pub(super) fn staging_term(&self) -> Option<Term> {
-        if !matches!(self.mode, Mode::Staging) || self.memory.is_some() {
+        let is_paused = self.memory.is_some() || self.missed_job.is_some();
+        if !matches!(self.mode, Mode::Staging) || is_paused {
             return None;
         }
         self.leadership.leading()
@@ -259,15 +296,18 @@ impl Worker {
         self.chore_timer = None;
         self.layers.poll_chores(cx);
         // A frozen node takes no renewals, so its leases must not age.
-        if self.inbox.is_frozen() {
-            return true;
+        if !self.inbox.is_frozen() {
+            self.call_layers(Job::Chores);
         }
+        true
+    }
+
+    fn start_chores(&mut self) {
         let now = Duration::from_micros(self.uptime_micros());
         let inbox = &self.inbox;
         let state = self.engine.read();
         self.layers
             .start_chores(&state, now, |operation| submit_chore(inbox, operation));
-        true
     }
 
     /// Monotonic microseconds since the merger started. Sessions and leases expire by this clock.
@@ -312,6 +352,7 @@ impl Worker {
         // Batches in flight may still commit, so their clients keep waiting for the outcome.
         self.drop_staged();
         self.layers.follow();
+        self.missed_job = None;
         self.mode = Mode::Following;
         let unsent = self.confirm.fail_all(&not_leading(now));
         self.layers.sessions().forget_answers(unsent);
@@ -329,8 +370,7 @@ impl Worker {
         self.layers.forget();
     }
 
-    fn enter_term(&mut self, term: Term) {
-        self.drop_staged();
+    fn lead_layers(&mut self, term: Term) {
         let now = Duration::from_micros(self.uptime_micros());
         let previous_term = term_before(&self.engine, term);
         self.layers
@@ -338,6 +378,11 @@ impl Worker {
         // The first chores do not wait, so that even a short term passes on what the layers have
         // counted.
         self.chore_timer = Some(Box::pin(sleep(Duration::ZERO)));
+    }
+
+    fn enter_term(&mut self, term: Term) {
+        self.drop_staged();
+        self.call_layers(Job::Lead(term));
         if self.chain.newest(term).is_some() {
             // This node led the same term before, and some of those batches have no outcome yet.
             self.mode = Mode::Settling { confirmed: None };
@@ -453,6 +498,7 @@ impl Worker {
     /// Fails all queued transactions.
     pub(super) fn refuse_queue(&mut self, error: &TxnError) {
         self.one_by_one = 0;
+        self.loading.forget_queue();
         for waiting in self.queue.drain(..) {
             self.inbox.release(waiting.bytes);
             let _ = waiting.reply.send(Err(error.clone()));
@@ -485,7 +531,7 @@ fn submit_chore(inbox: &Inbox, operation: LayerOperation) -> oneshot::Receiver<A
     };
     let (reply, answer) = oneshot::channel();
     let _ = inbox.push(Waiting {
-        request,
+        request: Box::new(request),
         term: None,
         bytes: 0,
         arrived: Instant::now(),

@@ -11,6 +11,7 @@
 //! | `report` | the metrics, and the backups' part of the status |
 //! | `command`, `restore` | the commands |
 //! | `restore_all` | restores the named databases together with `default` |
+//! | `restore_failure` | explains a failed restore |
 //! | `coverage` | names the databases of a backed-up catalog that a command has not covered |
 //!
 //! [`calamus_host::places`] opens the directories and buckets. [`calamus_engine::backup`] describes
@@ -23,6 +24,7 @@ mod listings;
 mod report;
 mod restore;
 mod restore_all;
+mod restore_failure;
 pub mod runs;
 pub mod schedule;
 mod seed_stream;

@@ -17,10 +17,7 @@ use calamus_commands::common::{ClientArgs, block_on, print};
 use calamus_commands::credentials::{CredentialFlags, act_as, database_name, user_peers};
 use calamus_commands::interrupt;
 use calamus_commands::words::{self, moment, parse_moment};
-use calamus_engine::backup::{
-    BackupId, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, RestoreReport,
-    StoreError,
-};
+use calamus_engine::backup::{BackupId, NewNode, RestoreOptions, RestorePoint, RestoreReport};
 use calamus_engine::{Disk, ReadTxn, RealDisk, TxnId};
 use calamus_host::catalog::Catalog;
 use calamus_host::config::Endpoint;
@@ -37,6 +34,7 @@ use serde_json::{Value, json};
 use crate::command::{self, Part, Scope};
 use crate::coverage;
 use crate::restore_all::{self, RestoreAll};
+use crate::restore_failure::{explain, explain_for_all};
 
 /// Restores a backup into a directory, as the first node of a new cluster. Start it with
 /// `calamus serve --dir DIR`; other nodes can then join. Existing data is untouched until the
@@ -273,47 +271,6 @@ fn abandon_first_start(disk: &dyn Disk, to: &Path) -> Result<(), Failure> {
         Failure::new(what, error, "remove that file before the node is started")
             .with_exit(Exit::Unknown)
     })
-}
-
-/// As [`explain`], without the advice of `--replace`, which `--all-databases` excludes.
-fn explain_for_all(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Failure {
-    let failure = explain(from, to, error);
-    if matches!(error, RestoreError::NotEmpty { .. }) {
-        return failure.with_next(
-            "choose an empty directory; keep this one, which may be newer than the backups",
-        );
-    }
-    failure
-}
-
-pub fn explain(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Failure {
-    let what = format!("cannot restore the backups at {from} to {}", to.display());
-    let (next, exit) = match error {
-        RestoreError::NoBackup
-        | RestoreError::Chain(ChainError::Store(StoreError::NotFound { .. })) => (
-            "check the URL; `calamus backup list --at URL` shows the available backups",
-            Exit::Failed,
-        ),
-        RestoreError::Chain(error @ ChainError::Store(_)) => (command::advice(error), Exit::Failed),
-        RestoreError::Chain(_) | RestoreError::Differs(_) => (
-            "`calamus backup verify --at URL` shows the damage; --backup selects an earlier backup",
-            Exit::No,
-        ),
-        RestoreError::Point(_) => (
-            "`calamus backup list --at URL` shows the available backups",
-            Exit::Failed,
-        ),
-        RestoreError::NotEmpty { .. } => {
-            ("choose an empty directory, or pass --replace", Exit::Failed)
-        }
-        RestoreError::Stopped => ("run the same command again: it starts over", Exit::Failed),
-        RestoreError::Locked(_) => ("stop the node that runs there first", Exit::Failed),
-        _ => (
-            "check the disk and its free space; the directory is unchanged",
-            Exit::Failed,
-        ),
-    };
-    Failure::new(what, error, next).with_exit(exit)
 }
 
 fn text(report: &RestoreReport) -> String {

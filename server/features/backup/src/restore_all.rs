@@ -36,7 +36,7 @@ use serde_json::{Value, json};
 
 use crate::command::{self, KeyFlags, Part};
 use crate::coverage;
-use crate::restore::explain;
+use crate::restore_failure::explain;
 
 const UNFINISHED: &str = "databases.restoring";
 

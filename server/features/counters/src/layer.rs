@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use calamus_engine::ReadTxn;
 use calamus_engine::replica::DatabaseId;
+use calamus_engine::{Batch, ReadTxn};
 use calamus_host::access::rights::quote;
 use calamus_proto::v1::{CounterAdd, CounterName, MergeCountersRequest};
 use calamus_replication::error::reason;
@@ -95,6 +95,14 @@ impl Layer for CounterLayer {
             }
         }
         Ok(response)
+    }
+
+    fn read_ahead(state: &Batch, request: Request) {
+        if let Some(Change::Add(add)) = request.change
+            && let Ok(Some(collection)) = Collection::find(state, &add.collection)
+        {
+            let _ = state.get(&collection.tree, add.name.as_bytes());
+        }
     }
 
     fn forget(&mut self) {

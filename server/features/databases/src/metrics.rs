@@ -5,11 +5,15 @@ use std::time::Duration;
 use calamus_commands::databases::state_word;
 use calamus_host::catalog::{Catalog, CopyReport, Stage, State};
 use calamus_host::database::{BackupState, Database, NamedDatabases, Report};
+use calamus_host::metrics::calls::CallResult;
 use calamus_host::metrics::exposition::{Number, Page, labels};
 use calamus_host::peer::clock;
 use calamus_proto::v1::{DatabaseQuota, NodeStatus};
 
 use crate::info::is_moving;
+
+/// The first bucket of the times above 2^16 microseconds.
+const FIRST_SLOW_BUCKET: usize = 17;
 
 pub struct CatalogReport;
 
@@ -30,6 +34,7 @@ impl Report for CatalogReport {
         };
         let help = "The named databases of which this stand-by has no current copy; 0 on a member.";
         page.one("calamus_standby_databases_behind", help, behind);
+        add_refusals(&*named, page);
         if is_standby {
             return;
         }
@@ -46,6 +51,17 @@ impl Report for CatalogReport {
         add_open(&catalog, &*named, page);
         add_backups(database, &catalog, &*named, page);
     }
+}
+
+/// No label names a database, because the node refuses some callers before it looks for theirs.
+fn add_refusals(named: &dyn NamedDatabases, page: &mut Page) {
+    let counts = named.refusals().results();
+    let series = [CallResult::Denied, CallResult::Limited].map(|result| {
+        let word = CallResult::LABELS[result as usize];
+        (labels(&[("result", word)]), counts[result as usize])
+    });
+    let help = "The requests that this node has refused before they reached a named database.";
+    page.each("calamus_databases_refused_calls_total", help, series);
 }
 
 fn add_counts(catalog: &Catalog, page: &mut Page) {
@@ -145,7 +161,7 @@ fn add_spare_copies(catalog: &Catalog, named: &dyn NamedDatabases, page: &mut Pa
 type Figure = fn(&Database, &NodeStatus) -> f64;
 
 /// None is a histogram, because hundreds of databases may be open.
-const FIGURES: [(&str, &str, Figure); 9] = [
+const FIGURES: [(&str, &str, Figure); 16] = [
     (
         "calamus_database_commits_total",
         "The transactions that this node has committed as leader since the database opened.",
@@ -198,6 +214,55 @@ const FIGURES: [(&str, &str, Figure); 9] = [
         "The leaders that this copy has seen after the first since it opened.",
         |open, _| open.leaders_seen().saturating_sub(1).value(),
     ),
+    (
+        "calamus_database_ready",
+        "1 if this copy reaches a leader with a quorum.",
+        |open, _| open.not_ready.lock().is_none().value(),
+    ),
+    (
+        "calamus_database_syncs_total",
+        "The syncs of this copy's journal since it opened.",
+        |open, _| open.node.engine().status().sync_times.count().value(),
+    ),
+    (
+        "calamus_database_slow_syncs_total",
+        "The syncs of this copy's journal that took over 65 ms.",
+        |open, _| {
+            let times = open.node.engine().status().sync_times;
+            let slow: u64 = times.buckets[FIRST_SLOW_BUCKET..].iter().sum();
+            slow.value()
+        },
+    ),
+    (
+        "calamus_database_watchers",
+        "The watches that this copy serves, including etcd's watchers.",
+        |open, _| open.count_watchers().value(),
+    ),
+    (
+        "calamus_database_watcher_lag_txns",
+        "The transactions that the slowest watch of this copy has yet to be sent.",
+        |open, _| {
+            let reports = open.reports().iter();
+            let lags = reports.map(|report| report.watcher_lag_txns());
+            lags.max().unwrap_or(0).value()
+        },
+    ),
+    (
+        "calamus_database_replicas",
+        "All replicas below this copy.",
+        |open, _| {
+            let fed = open.relay().map(|relay| relay.figures());
+            fed.map_or(0.0, |fed| f64::from(fed.replicas))
+        },
+    ),
+    (
+        "calamus_database_lagging_replicas",
+        "The replicas below this copy whose data may be older than 10 s.",
+        |open, _| {
+            let fed = open.relay().map(|relay| relay.figures());
+            fed.map_or(0.0, |fed| f64::from(fed.lagging))
+        },
+    ),
 ];
 
 fn add_open(catalog: &Catalog, named: &dyn NamedDatabases, page: &mut Page) {
@@ -212,6 +277,29 @@ fn add_open(catalog: &Catalog, named: &dyn NamedDatabases, page: &mut Page) {
             .map(|(label, status, open)| (label, figure(open, status)));
         page.each(name, help, series);
     }
+
+    let mut calls = Vec::new();
+    for (label, _, open) in &copies {
+        for (result, count) in CallResult::LABELS.into_iter().zip(count_calls(open)) {
+            calls.push((format!("{label},result=\"{result}\""), count));
+        }
+    }
+    let help = "The calls besides those of Raft that have ended since this copy opened.";
+    page.each("calamus_database_calls_total", help, calls);
+}
+
+/// The number of calls for each of [`CallResult::LABELS`], without those of Raft.
+fn count_calls(open: &Database) -> [u64; CallResult::LABELS.len()] {
+    let mut sums = [0; CallResult::LABELS.len()];
+    for (call, figures) in open.calls.all() {
+        if call.path.contains(".Raft/") {
+            continue;
+        }
+        for (sum, count) in sums.iter_mut().zip(figures.results()) {
+            *sum += count;
+        }
+    }
+    sums
 }
 
 type BackupFlag = fn(&BackupState) -> bool;

@@ -27,8 +27,8 @@ pub(crate) struct EtcdConfig {
     /// 10000revisions. Default: only when a client asks.
     #[arg(long, env = "CALAMUS_ETCD_RETENTION", value_name = "LIMIT")]
     pub etcd_retention: Option<Retention>,
-    /// Store only what differs between the versions of a value. The first write under this node's
-    /// lead switches the whole cluster for good, unless a node is too old for it.
+    /// Store only what differs between the versions of a value, even before `calamus cluster
+    /// upgrade`. That switches the whole cluster for good. A new or upgraded cluster needs no flag.
     #[arg(long, env = "CALAMUS_ETCD_DELTAS", value_parser = FalseyValueParser::new())]
     pub etcd_deltas: bool,
     /// In etcd's API, let a token expire --token-s after its sign-in, even if it is in use.

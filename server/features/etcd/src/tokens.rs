@@ -24,6 +24,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use calamus_engine::ReadTxn;
+use calamus_engine::misses::from_memory;
 use calamus_host::access::Token;
 use calamus_host::access::policy::TREE;
 use calamus_host::database::Database;
@@ -104,7 +105,7 @@ impl Tokens {
         let remembered = self.uses.lock().deadlines.get(&prefix).copied();
         let mut deadline = match remembered {
             Some(deadline) if now_micros < deadline.here_micros => deadline,
-            _ => self.shared_deadline(token, &prefix),
+            _ => self.shared_deadline(token, &prefix, now_micros),
         };
         if deadline.here_micros <= now_micros {
             return false;
@@ -128,8 +129,14 @@ impl Tokens {
     }
 
     /// If the tree is unreadable, the signed expiry holds.
-    fn shared_deadline(&self, token: &Token, prefix: &[u8]) -> Deadline {
-        let stored = stored_deadline(&self.node.engine().read(), prefix);
+    fn shared_deadline(&self, token: &Token, prefix: &[u8], now_micros: u64) -> Deadline {
+        let read = || stored_deadline(&self.node.engine().read(), prefix).ok();
+        let stored = if now_micros < token.claims.expires_micros {
+            // The token is good anyway. A miss costs at most one needless write of its deadline.
+            from_memory(read).flatten()
+        } else {
+            read()
+        };
         let micros = token.claims.expires_micros.max(stored.unwrap_or(0));
         Deadline {
             here_micros: micros,
@@ -154,7 +161,7 @@ impl Tokens {
     async fn store(&self, now_micros: u64) -> Result<(), TxnError> {
         let waiting: Vec<_> = self.uses.lock().unstored.clone().into_iter().collect();
         for part in waiting.chunks(PUTS_AT_ONCE) {
-            let mut operations = self.sweep(now_micros)?;
+            let mut operations = self.sweep(now_micros).await?;
             for (prefix, deadline_micros) in part {
                 operations.push(put_of(prefix, *deadline_micros));
             }
@@ -175,26 +182,32 @@ impl Tokens {
     }
 
     /// Examines the next keys, and returns a delete for each deadline that has passed.
-    fn sweep(&self, now_micros: u64) -> Result<Vec<Operation>, LayerError> {
+    async fn sweep(&self, now_micros: u64) -> Result<Vec<Operation>, LayerError> {
         let from = self.uses.lock().sweep_from.take();
-        let start = Bound::Included(from.as_deref().unwrap_or(PREFIX));
         let snapshot = self.node.engine().read();
-        let mut deletes = Vec::new();
-        let Some(mut keys) = snapshot.range(TREE, start, Bound::Excluded(PREFIX_END))? else {
-            return Ok(deletes);
-        };
-        let mut has_key = keys.first()?;
-        let mut examined = 0;
-        while has_key && examined < SWEPT_AT_ONCE {
-            if deadline_in(keys.key()) <= now_micros {
-                deletes.push(delete_of(keys.key()));
-            }
-            examined += 1;
-            has_key = keys.next()?;
+        let read = move || keys_to_sweep(&snapshot, from.as_deref().unwrap_or(PREFIX));
+        let mut keys = self.node.read_pages(read).await?;
+        if keys.len() > SWEPT_AT_ONCE {
+            self.uses.lock().sweep_from = keys.pop();
         }
-        self.uses.lock().sweep_from = has_key.then(|| keys.key().to_vec());
-        Ok(deletes)
+        keys.retain(|key| deadline_in(key) <= now_micros);
+        Ok(keys.iter().map(|key| delete_of(key)).collect())
     }
+}
+
+/// The keys of one sweep, and the first key of the next.
+fn keys_to_sweep(snapshot: &ReadTxn, from: &[u8]) -> Result<Vec<Vec<u8>>, LayerError> {
+    let mut keys = Vec::new();
+    let range = snapshot.range(TREE, Bound::Included(from), Bound::Excluded(PREFIX_END))?;
+    let Some(mut range) = range else {
+        return Ok(keys);
+    };
+    let mut has_key = range.first()?;
+    while has_key && keys.len() <= SWEPT_AT_ONCE {
+        keys.push(range.key().to_vec());
+        has_key = range.next()?;
+    }
+    Ok(keys)
 }
 
 impl Uses {

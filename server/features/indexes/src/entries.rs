@@ -16,20 +16,6 @@ const MAX_ENTRIES: usize = 256;
 pub struct Entry {
     pub key: Vec<u8>,
     pub value: &'static [u8],
-    /// Where the document's key begins.
-    fields_bytes: usize,
-    has_null: bool,
-}
-
-impl Entry {
-    /// The beginning that no other entry of a unique index may have.
-    pub fn unique_part(&self) -> Option<&[u8]> {
-        (!self.has_null).then(|| &self.key[..self.fields_bytes])
-    }
-
-    pub fn document_key(&self) -> &[u8] {
-        &self.key[self.fields_bytes..]
-    }
 }
 
 /// The document's key in the key of an entry.
@@ -38,6 +24,22 @@ pub fn document_key<'a>(definition: &IndexDefinition, entry: &'a [u8]) -> Option
         .fields
         .iter()
         .try_fold(entry, |rest, _| encoding::skip(rest))
+}
+
+/// The prefix of an entry's key that must be unique: its encoded fields. Returns `None` if the index
+/// is not unique, or a field is null.
+pub fn unique_part<'a>(definition: &IndexDefinition, entry: &'a [u8]) -> Option<&'a [u8]> {
+    if !definition.unique {
+        return None;
+    }
+    let mut rest = entry;
+    for _ in &definition.fields {
+        if [NULL, !NULL].contains(rest.first()?) {
+            return None;
+        }
+        rest = encoding::skip(rest)?;
+    }
+    entry.strip_suffix(rest)
 }
 
 /// The entries of a document, in order.
@@ -71,19 +73,14 @@ pub fn of(definition: &IndexDefinition, key: &[u8], document: &[u8]) -> Result<V
     let mut entries = Vec::with_capacity(count);
     for number in 0..count {
         let mut entry = Vec::with_capacity(longest);
-        let mut has_null = false;
         for column in &columns {
             let value = column.get(number).unwrap_or(&column[0]);
-            has_null |= value[0] == NULL || value[0] == !NULL;
             entry.extend_from_slice(value);
         }
-        let fields_bytes = entry.len();
         entry.extend_from_slice(key);
         entries.push(Entry {
             key: entry,
             value: if count > 1 { &[1] } else { &[] },
-            fields_bytes,
-            has_null,
         });
     }
     Ok(entries)

@@ -6,11 +6,13 @@
 //! | `encoding` | a value as bytes that sort like it |
 //! | `entries` | the entries of a document |
 //! | `secondary` | writes and checks those entries |
-//! | `span`, `query` | the entries that a query asks for, and a page of their documents |
+//! | `span`, `query` | the entries that a query asks for, and a page of them |
+//! | `documents` | the documents of that page |
 //! | `mismatch` | warns of conditions that do not fit what their fields hold |
 //! | `service`, `commands` | the service `Indexes`, and `calamus index` |
 
 mod commands;
+mod documents;
 mod encoding;
 mod entries;
 mod mismatch;
@@ -19,6 +21,8 @@ mod secondary;
 mod service;
 mod span;
 
+#[cfg(test)]
+mod build_test;
 #[cfg(test)]
 mod limits_test;
 #[cfg(test)]
@@ -43,7 +47,7 @@ use calamus_host::database::{Database, Report};
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, Verified, chosen};
 use calamus_host::metrics::exposition::Page;
-use calamus_indexing::{IndexLayer, report, state_kind};
+use calamus_indexing::{IndexLayer, NodeBudget, report, state_kind};
 use calamus_proto::v1::indexes_server::IndexesServer;
 use calamus_replication::layer::{LayerError, Layers, StateKind};
 use clap::{ArgMatches, Command, Subcommand};
@@ -54,7 +58,7 @@ use self::service::IndexService;
 
 /// Creates the feature.
 pub fn feature() -> Box<dyn Feature> {
-    Box::new(Indexes)
+    Box::<Indexes>::default()
 }
 
 static CALLS: &[Call] = &[
@@ -69,7 +73,10 @@ static STATE: &[StateKind] = &[state_kind(&["$index"], "indexes", "index export"
 /// Any valid request is smaller.
 const REQUEST_BYTES: usize = 64 << 10;
 
-struct Indexes;
+#[derive(Default)]
+struct Indexes {
+    budget: NodeBudget,
+}
 
 impl Feature for Indexes {
     fn calls(&self) -> &'static [Call] {
@@ -94,7 +101,7 @@ impl Feature for Indexes {
     }
 
     fn layers(&self, layers: Layers, _: &ServeConfig) -> Layers {
-        layers.with(IndexLayer::<Secondary>::default())
+        layers.with(IndexLayer::<Secondary>::within(self.budget.clone()))
     }
 
     fn console_page(&self) -> Option<ConsolePage> {
@@ -106,10 +113,13 @@ impl Feature for Indexes {
         database: &Arc<Database>,
         running: &mut Running,
     ) -> Result<(), Failure> {
+        if let Some(memory) = &database.host.memory {
+            self.budget.get_or_init(|| memory.calls.clone());
+        }
         let server = IndexesServer::new(IndexService(database.clone()));
         running.serve(server.max_decoding_message_size(REQUEST_BYTES));
         running.read_indexes(query::page);
-        running.report(Indexes);
+        running.report(*self);
         Ok(())
     }
 }

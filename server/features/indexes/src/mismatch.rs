@@ -82,10 +82,12 @@ pub fn warnings(
         column.advance(encoded);
     }
 
+    // A range with one bound finds only values of that bound's type.
+    let is_held = has_found && (query.lower.is_none() || query.upper.is_none());
     let mut bounds = Vec::new();
     for bound in query.lower.iter().chain(&query.upper) {
         let encoded = column.encode(&bound.value)?;
-        warnings.extend(column.warning(&encoded, false, work)?);
+        warnings.extend(column.warning(&encoded, is_held, work)?);
         bounds.push(encoded);
     }
     if !bounds.is_sorted() {
@@ -133,7 +135,7 @@ impl<'a, S: State> Column<'a, S> {
         Ok(entries.seek(&span.start)? && span.contains(entries.key()))
     }
 
-    /// `is_held` saves a seek if the field is known to hold the value.
+    /// `is_held` saves a seek if the field is known to hold the value's type.
     fn warning(
         &self,
         encoded: &[u8],

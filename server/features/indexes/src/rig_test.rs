@@ -1,5 +1,6 @@
 //! What the tests of this crate share.
 
+use std::path::Path;
 use std::time::Duration;
 
 use calamus_client::{Op, Txn};
@@ -46,8 +47,12 @@ pub struct Leader {
 
 impl Leader {
     pub fn new() -> Leader {
+        Leader::with_rig(|directory| Rig::new(directory, layers()))
+    }
+
+    pub fn with_rig(create: impl FnOnce(&Path) -> Rig) -> Leader {
         let directory = tempfile::tempdir().unwrap();
-        let rig = Rig::new(&directory.path().join("n1"), layers());
+        let rig = create(&directory.path().join("n1"));
         Leader {
             rig,
             _directory: directory,

@@ -8,6 +8,7 @@ use calamus_replication::error::{TxnError, reason};
 use calamus_replication::layer::Layers;
 use prost::Message;
 
+use crate::query::GROUP_ENTRIES;
 use crate::rig_test::{Layer, Leader, definition, everything};
 use crate::secondary::Secondary;
 
@@ -218,6 +219,33 @@ fn large_documents_come_in_pages_of_their_own() {
     let first = crate::query::page(&leader.rig.read(), &everything("a")).unwrap();
     assert_eq!(first.entries.len(), 2);
     assert_eq!(leader.keys(&everything("a")).unwrap(), ["y", "x", "p", "q"]);
+}
+
+/// A page has 1 MiB, and so ends before, at or after the end of the first group of entries.
+#[test]
+fn a_page_ends_at_its_size_wherever_a_group_ends() {
+    for fitting in GROUP_ENTRIES - 1..=GROUP_ENTRIES + 1 {
+        let mut leader = Leader::new();
+        leader.create(&definition("a")).unwrap();
+        let text = "x".repeat((1 << 20) / fitting - 100);
+        let document = |number: usize| format!(r#"{{"a": {number}, "text": "{text}"}}"#);
+        let put = |number: usize| Op::put("t", number.to_string(), document(number));
+        leader.run((0..=fitting).map(put)).unwrap();
+
+        let state = leader.rig.read();
+        let mut query = everything("a");
+        for numbers in [0..fitting, fitting..fitting + 1] {
+            let page = crate::query::page(&state, &query).unwrap();
+            assert_eq!(page.entries.len(), numbers.len());
+            for (number, entry) in numbers.zip(page.entries) {
+                assert_eq!(entry.key, number.to_string());
+                assert!(entry.value == document(number), "{number}");
+                assert_eq!(entry.version, state.txn_id().0);
+            }
+            query.page = page.next_page;
+        }
+        assert!(query.page.is_empty());
+    }
 }
 
 #[test]

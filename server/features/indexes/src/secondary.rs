@@ -1,7 +1,8 @@
 //! Secondary indexes as a kind of index: how their entries are written, and checked.
 
+use bytes::Bytes;
 use calamus_engine::ReadTxn;
-use calamus_indexing::{Flaw, Index, Kind, Work, json};
+use calamus_indexing::{Build, Flaw, Index, Kind, Sorting, Work, json};
 use calamus_proto::v1::{IndexDefinition, IndexPage, IndexQuery};
 use calamus_replication::error::reason;
 use calamus_replication::layer::{LayerError, LayerTxn, State};
@@ -21,6 +22,10 @@ impl Kind for Secondary {
     const NOUN: &str = "index";
     const VERSION: u32 = 1;
     const STEP_WEIGHT: usize = 400;
+    const BUILD: Build<Self> = Build::Sorted(Sorting {
+        entries: keys_and_values,
+        insert,
+    });
 
     type Definition = IndexDefinition;
     type Document = Vec<Entry>;
@@ -63,7 +68,7 @@ impl Kind for Secondary {
         }
         for entry in &old {
             if new.binary_search(entry).is_err() {
-                txn.delete(index.home(), &entry.key)?;
+                index.delete_entry(txn, key, &entry.key)?;
             }
         }
         for entry in &new {
@@ -71,33 +76,10 @@ impl Kind for Secondary {
                 continue;
             }
             // The writer may lack the right to read the other key, so the error does not name it.
-            if rival(txn.state(), index, entry)?.is_some() {
-                return Err(duplicate(index, entry, "another key"));
+            if rival(txn.state(), index, &entry.key)?.is_some() {
+                return Err(duplicate(index, &entry.key, "another key"));
             }
-            txn.put(index.home(), &entry.key, entry.value)?;
-        }
-        Ok(())
-    }
-
-    fn add_all(
-        txn: &mut LayerTxn<'_>,
-        index: &Index<Self>,
-        documents: Vec<(Vec<u8>, Vec<Entry>)>,
-    ) -> Result<(), LayerError> {
-        let mut all: Vec<Entry> = documents
-            .into_iter()
-            .flat_map(|(_, entries)| entries)
-            .collect();
-        all.sort_unstable();
-        for entry in &all {
-            if let Some(other) = rival(txn.state(), index, entry)? {
-                return Err(duplicate(
-                    index,
-                    entry,
-                    &format!("the key {}", key_text(&other)),
-                ));
-            }
-            txn.put(index.home(), &entry.key, entry.value)?;
+            index.put_entry(txn, key, &entry.key, entry.value)?;
         }
         Ok(())
     }
@@ -129,17 +111,13 @@ impl Kind for Secondary {
             for entry in entries {
                 if state.value(index.home(), &entry.key)?.as_deref() == Some(entry.value) {
                     present += 1;
+                } else if index.awaits_run(key) {
+                    continue;
                 } else {
                     missing += 1;
                     first_missing.get_or_insert_with(|| key_text(key));
                 }
-                if let Some(other) = rival(state, index, &entry)? {
-                    return Err(duplicate(
-                        index,
-                        &entry,
-                        &format!("the key {}", key_text(&other)),
-                    ));
-                }
+                check_unique(state, index, &entry.key)?;
             }
             Ok(())
         })?;
@@ -160,24 +138,51 @@ impl Kind for Secondary {
     }
 }
 
+fn keys_and_values(entries: Vec<Entry>) -> Vec<(Bytes, Bytes)> {
+    let pair = |entry: Entry| (Bytes::from(entry.key), Bytes::from_static(entry.value));
+    entries.into_iter().map(pair).collect()
+}
+
+fn insert(
+    txn: &mut LayerTxn<'_>,
+    index: &Index<Secondary>,
+    entry: &[u8],
+    value: &[u8],
+) -> Result<(), LayerError> {
+    check_unique(txn.state(), index, entry)?;
+    txn.put_sorted(index.home(), entry, value)
+}
+
+/// The error names both keys.
+fn check_unique(
+    state: &impl State,
+    index: &Index<Secondary>,
+    entry: &[u8],
+) -> Result<(), LayerError> {
+    let Some(other) = rival(state, index, entry)? else {
+        return Ok(());
+    };
+    let other = format!("the key {}", key_text(&other));
+    Err(duplicate(index, entry, &other))
+}
+
 /// The key of another document that has the same values, if the index forbids that.
 fn rival(
     state: &impl State,
     index: &Index<Secondary>,
-    entry: &Entry,
+    entry: &[u8],
 ) -> Result<Option<Vec<u8>>, LayerError> {
-    if index.definition.unique
-        && let Some(values) = entry.unique_part()
+    if let Some(values) = entries::unique_part(&index.definition, entry)
         && let Some(mut cursor) = state.cursor(index.home())?
         && cursor.seek(values)?
-        && cursor.key() != entry.key
+        && cursor.key() != entry
     {
         return Ok(cursor.key().strip_prefix(values).map(<[u8]>::to_vec));
     }
     Ok(None)
 }
 
-fn duplicate(index: &Index<Secondary>, entry: &Entry, other: &str) -> LayerError {
+fn duplicate(index: &Index<Secondary>, entry: &[u8], other: &str) -> LayerError {
     let fields = &index.definition.fields;
     let paths: Vec<_> = fields
         .iter()
@@ -185,7 +190,7 @@ fn duplicate(index: &Index<Secondary>, entry: &Entry, other: &str) -> LayerError
         .collect();
     let text = format!(
         "{index} is unique, but the key {} has the same {} as {other}; change or delete one of them",
-        key_text(entry.document_key()),
+        key_text(entries::document_key(&index.definition, entry).unwrap_or_default()),
         paths.join(" and "),
     );
     LayerError::invalid(reason::DUPLICATE, text)

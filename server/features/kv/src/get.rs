@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
+use calamus_engine::misses::from_memory;
 use calamus_host::service::consistency;
 use calamus_host::service::memory::{error_of, memory_of};
 use calamus_memory::Account;
@@ -13,9 +14,8 @@ use prost::Message;
 use crate::kv::KvService;
 use crate::scan;
 
-/// The largest value that is copied on the worker thread of the call. Larger values may need disk
-/// reads and go to the read pool, because the workers also run the consensus, whose heartbeats must
-/// not wait for the disk.
+/// The largest value that is copied on the worker thread of the call. Larger values go to the read
+/// pool, because the workers also run the consensus.
 pub const INLINE_BYTES: usize = 64 << 10;
 
 /// Runs a get. Before it copies a value above [`INLINE_BYTES`], it awaits `turn` and then the
@@ -38,7 +38,19 @@ pub async fn run(
     let (txn, mut point) = node
         .read_at_least(consistency, at_least.unwrap_or_default())
         .await?;
-    let mut value_bytes = match find(txn, node.public_trees(), &tree, &key, INLINE_BYTES)? {
+    let public = node.public_trees();
+    let lookup = if let Some(lookup) = from_memory(|| find(&txn, public, &tree, &key, INLINE_BYTES))
+    {
+        drop(txn);
+        lookup
+    } else {
+        let public = public.clone();
+        let tree = tree.clone();
+        let key = key.clone();
+        node.read_from_disk(move || find(&txn, &public, &tree, &key, INLINE_BYTES))
+            .await
+    };
+    let mut value_bytes = match lookup? {
         Lookup::Copied(entry) => {
             return Ok(GetResponse {
                 entry,
@@ -63,9 +75,9 @@ pub async fn run(
         point.txn_id = txn.txn_id().0;
         let tree = tree.clone();
         let key = key.clone();
-        let public = node.public_trees().clone();
+        let public = public.clone();
         let lookup =
-            Box::pin(reads.run(move || find(txn, &public, &tree, &key, max_bytes))).await??;
+            Box::pin(reads.run(move || find(&txn, &public, &tree, &key, max_bytes))).await??;
         match lookup {
             Lookup::Copied(entry) => {
                 let answer = GetResponse {
@@ -86,16 +98,16 @@ enum Lookup {
     TooLarge(usize),
 }
 
-/// Copies an entry of at most `max_bytes`, and drops the snapshot.
+/// Copies an entry of at most `max_bytes`.
 fn find(
-    txn: ReadTxn,
+    txn: &ReadTxn,
     public: &PublicTrees,
     tree: &str,
     key: &Bytes,
     max_bytes: usize,
 ) -> Result<Lookup, TxnError> {
     let Some(found) = txn.get(tree, key).map_err(scan::read_failed)? else {
-        scan::check_tree_exists(&txn, tree)?;
+        scan::check_tree_exists(txn, tree)?;
         return Ok(Lookup::Copied(None));
     };
     if found.value.len() > max_bytes {
@@ -128,7 +140,7 @@ mod tests {
         database.write(put_both).unwrap();
         let lookup = |key: &'static str, limit| {
             find(
-                database.read(),
+                &database.read(),
                 &PublicTrees::default(),
                 "t",
                 &Bytes::from(key),

@@ -45,11 +45,11 @@ impl KvService {
         scan::check_tree_name(&self.node, &request.tree)?;
         let whole = scan::check_range(request.range.as_ref(), "the range is malformed")?;
         let (txn, _) = self.node.read(Consistency::Linearizable).await?;
-        let indexes = index_count(&txn, &request.tree)?;
-        self.reads
-            .run(move || split(&txn, request, &whole, indexes))
-            .await?
-            .map_err(scan::read_failed)
+        let read = move || {
+            let indexes = index_count(&txn, &request.tree)?;
+            split(&txn, request, &whole, indexes).map_err(scan::read_failed)
+        };
+        self.reads.run(read).await?
     }
 
     async fn count_keys(&self, request: CountRequest) -> Result<CountResponse, TxnError> {
@@ -58,16 +58,14 @@ impl KvService {
         let seen = request.at_least.unwrap_or_default();
         let consistency = consistency(request.consistency)?;
         let (txn, point) = self.node.read_at_least(consistency, seen).await?;
-        scan::check_tree_exists(&txn, &request.tree)?;
-        let count = self
-            .reads
-            .run(move || {
-                let (start, end) = range.bounds();
-                txn.count_range(&request.tree, start, end)
-            })
-            .await?;
+        let count = move || {
+            scan::check_tree_exists(&txn, &request.tree)?;
+            let (start, end) = range.bounds();
+            txn.count_range(&request.tree, start, end)
+                .map_err(scan::read_failed)
+        };
         Ok(CountResponse {
-            keys: count.map_err(scan::read_failed)?.unwrap_or(0),
+            keys: self.reads.run(count).await??.unwrap_or(0),
             read_point: Some(point),
         })
     }

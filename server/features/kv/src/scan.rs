@@ -59,25 +59,21 @@ pub async fn start(
     let seen = request.at_least.unwrap_or_default();
     let mut scan = Scan::new(request)?;
     scan.public = node.public_trees().clone();
+    scan.values = values;
     let (txn, read_point) = node.read_at_least(consistency, seen).await?;
-    check_tree_exists(&txn, &scan.tree)?;
-    if values.is_some() {
-        ValueScan::check_kind(&txn, &scan.tree)?;
-        scan.values = values;
-    }
+    let snapshot = txn.clone();
+    let (scan, entries) = node
+        .read_pages(move || scan.clone().begin(&snapshot))
+        .await?;
+
     let (sender, receiver) = mpsc::channel(1);
     let mut read_point = Some(read_point);
-    if scan.left.is_some_and(|left| left <= INLINE_ENTRIES) {
-        let entries = scan.next_chunk(&txn, INLINE_BYTES).map_err(read_failed)?;
-        // An empty chunk in an unfinished scan means that the first entry is too large to copy
-        // here.
-        if scan.done || !entries.is_empty() {
-            let first = ScanResponse {
-                entries,
-                read_point: read_point.take(),
-            };
-            sender.try_send(Ok(first)).expect("the channel is empty");
-        }
+    if scan.done || !entries.is_empty() {
+        let first = ScanResponse {
+            entries,
+            read_point: read_point.take(),
+        };
+        sender.try_send(Ok(first)).expect("the channel is empty");
     }
     if !scan.done {
         tokio::spawn(produce(
@@ -180,6 +176,7 @@ async fn until_expired(txn: &ReadTxn) {
 }
 
 /// The state of a scan between chunks.
+#[derive(Clone)]
 pub(super) struct Scan {
     pub public: PublicTrees,
     tree: String,
@@ -219,6 +216,19 @@ impl Scan {
             done: false,
             values: None,
         })
+    }
+
+    /// Checks the tree. A short scan also copies its first entries, as far as they are small.
+    fn begin(mut self, txn: &ReadTxn) -> Result<(Scan, Vec<Entry>), TxnError> {
+        check_tree_exists(txn, &self.tree)?;
+        if self.values.is_some() {
+            ValueScan::check_kind(txn, &self.tree)?;
+        }
+        if self.left.is_none_or(|left| left > INLINE_ENTRIES) {
+            return Ok((self, Vec::new()));
+        }
+        let entries = self.next_chunk(txn, INLINE_BYTES).map_err(read_failed)?;
+        Ok((self, entries))
     }
 
     /// Copies the next chunk, and sets `done` if it is the last. It is empty if the next entry

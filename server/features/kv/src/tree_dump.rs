@@ -51,11 +51,14 @@ async fn start(
     let mut scan = scan_of(&request, &range)?;
     scan.public = node.public_trees().clone();
     let (state, read_point) = node.read(consistency(request.consistency)?).await?;
-    scan::check_tree_exists(&state, &request.tree)?;
 
     let snapshot = state.clone();
     let tree = request.tree.clone();
-    let facts = reads.run(move || facts(&snapshot, &tree, &range)).await??;
+    let read = move || {
+        scan::check_tree_exists(&snapshot, &tree)?;
+        facts(&snapshot, &tree, &range).map_err(TxnError::from)
+    };
+    let facts = reads.run(read).await??;
     scan.values = facts.is_multi_value.then(ValueScan::default);
 
     let (sender, receiver) = mpsc::channel(1);

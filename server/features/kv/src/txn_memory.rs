@@ -1,6 +1,7 @@
 //! Estimates and reserves the memory of a transaction's answer.
 
 use calamus_engine::ReadTxn;
+use calamus_engine::misses::from_memory;
 use calamus_engine::tree::btree::{MAX_VALUE_BYTES, ReadError};
 use calamus_host::service::memory::{error_of, memory_of};
 use calamus_memory::{Account, Reservation};
@@ -35,7 +36,13 @@ pub async fn reserve_for_txn(
     if !account.is_limited() || !txn.operations.iter().chain(&txn.otherwise).any(reads) {
         return Ok(Reservation::default());
     }
-    let bytes = estimate(&node.engine().read(), txn);
+    let bytes = if let Some(bytes) = from_memory(|| estimate(&node.engine().read(), txn)) {
+        bytes
+    } else {
+        let snapshot = node.engine().read();
+        let txn = Box::new(txn.clone());
+        node.read_from_disk(move || estimate(&snapshot, &txn)).await
+    };
     account.reserve_at_most(bytes).await.map_err(error_of)
 }
 

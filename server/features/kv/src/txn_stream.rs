@@ -24,11 +24,11 @@ use calamus_host::port::limits::Ticket;
 use calamus_host::port::pass_on::Passage;
 use calamus_host::status;
 use calamus_memory::{Account, Reservation};
-use calamus_proto::STREAM_SLOTS;
 use calamus_proto::v1::{
     GetRequest, GetResponse, StreamAnswer, StreamCall, TxnStreamRequest, TxnStreamResponse,
     stream_answer, stream_call,
 };
+use calamus_proto::{STREAM_SLOTS, pin_in_place};
 use calamus_replication::error::{TxnError, reason};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -114,8 +114,8 @@ async fn serve(
                 .as_ref()
                 .map_or(1, stream_call::Request::slots);
             taken_slots += slots;
+            let work = pin_in_place(|| run(service, owner, call, slots, &large_values));
             // tokio's own budget would cut a batch of answers into small messages.
-            let work = run(service, owner, call, slots, &large_values);
             running.push(tokio::task::unconstrained(work));
         }
         tokio::select! {
@@ -138,7 +138,7 @@ async fn serve(
                 let mut answers = Vec::with_capacity(count);
                 for call in finished.drain(..count) {
                     taken_slots -= call.slots;
-                    answers.push(call.answer);
+                    answers.push(*call.answer);
                 }
                 permit.send(Ok(TxnStreamResponse { answers }));
             }
@@ -174,7 +174,7 @@ fn receive(
 
     let wait = |call: StreamCall| WaitingCall {
         bytes: call.encoded_len(),
-        call,
+        call: Box::new(call),
         arrived,
         refusal: None,
         memory: memory.clone(),
@@ -195,7 +195,7 @@ fn receive(
 }
 
 struct WaitingCall {
-    call: StreamCall,
+    call: Box<StreamCall>,
     /// The size of its request.
     bytes: usize,
     arrived: Option<Instant>,
@@ -207,13 +207,16 @@ struct WaitingCall {
 
 /// An answer that waits for the transport, with the resources that its call still holds.
 struct FinishedCall<'a> {
-    answer: StreamAnswer,
+    answer: Box<StreamAnswer>,
     slots: usize,
     /// The size of its request.
     bytes: usize,
     _large_value: Option<SemaphorePermit<'a>>,
     _request_memory: Option<Arc<[Reservation]>>,
 }
+
+// Each is moved several times for a call.
+const _: () = assert!(size_of::<WaitingCall>() <= 64 && size_of::<FinishedCall<'_>>() <= 64);
 
 async fn run<'a>(
     service: &KvService,
@@ -235,8 +238,11 @@ async fn run<'a>(
     slots: usize,
     large_values: &'a Semaphore,
 ) -> FinishedCall<'a> {
+    let StreamCall {
+        number, request, ..
+    } = *call;
     let mut large_value = None;
-    let method = if matches!(call.request, Some(stream_call::Request::Get(_))) {
+    let method = if matches!(request, Some(stream_call::Request::Get(_))) {
         crate::GET
     } else {
         crate::TXN
@@ -245,7 +251,7 @@ async fn run<'a>(
         Some(error) => Err(Arc::unwrap_or_clone(error)),
         None => caller.check_token_time(),
     };
-    let result = match admitted.map(|()| call.request) {
+    let result = match admitted.map(|()| request) {
         Err(refusal) => Err(refusal),
         // The client then closes the stream.
         Ok(_) if drain.as_ref().is_some_and(Drain::has_begun) => Err(shutting_down()),
@@ -283,10 +289,10 @@ async fn run<'a>(
         );
     }
     FinishedCall {
-        answer: StreamAnswer {
-            number: call.number,
+        answer: Box::new(StreamAnswer {
+            number,
             result: Some(result),
-        },
+        }),
         slots,
         bytes,
         _large_value: large_value,

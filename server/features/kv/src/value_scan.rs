@@ -15,7 +15,7 @@ use tonic::Request;
 use crate::scan::{ENTRY_OVERHEAD_BYTES, read_failed};
 
 /// The place of a scan between its chunks.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct ValueScan {
     /// The key and the value with which the next chunk begins; `None` before the first chunk.
     next: Option<(Bytes, Bytes)>,

@@ -46,7 +46,6 @@ impl KvService {
         let seen = request.at_least.unwrap_or_default();
         let consistency = consistency(request.consistency)?;
         let (txn, point) = self.node.read_at_least(consistency, seen).await?;
-        scan::check_tree_exists(&txn, &request.tree)?;
 
         // A page may end anywhere. So the call never waits for memory, but gets a small page.
         let mut memory = Reservation::default();
@@ -56,10 +55,11 @@ impl KvService {
         } else {
             FREE_BYTES / MEMORY_FACTOR
         };
-        let page = self
-            .reads
-            .run(move || page(&txn, &request, &keys, &values, page_bytes))
-            .await?;
+        let read = move || {
+            scan::check_tree_exists(&txn, &request.tree)?;
+            Ok::<_, TxnError>(page(&txn, &request, &keys, &values, page_bytes))
+        };
+        let page = self.reads.run(read).await??;
         let page = page.map_err(|error| match error {
             ReadError::OtherKind(_) => TxnError::invalid(
                 reason::TREE_KIND,

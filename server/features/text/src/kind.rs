@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use calamus_engine::ReadTxn;
-use calamus_indexing::{Flaw, Index, Kind, Work, json};
+use calamus_indexing::{Build, Flaw, Index, Kind, Work, json};
 use calamus_proto::v1::{TextIndexDefinition, TextMatches, TextQuery};
 use calamus_replication::layer::{LayerError, LayerTxn, State};
 use calamus_replication::version::Capability;
@@ -37,6 +37,7 @@ impl Kind for Text {
     const VERSION: u32 = 2;
     const PARTS: &[&str] = store::PARTS;
     const STEP_WEIGHT: usize = 96 << 10;
+    const BUILD: Build<Self> = Build::InKeyOrder(write::add_all);
 
     type Definition = TextIndexDefinition;
     type Document = Document;
@@ -75,14 +76,6 @@ impl Kind for Text {
         new: Option<Document>,
     ) -> Result<(), LayerError> {
         write::update(txn, index, key, old, new)
-    }
-
-    fn add_all(
-        txn: &mut LayerTxn<'_>,
-        index: &TextIndex,
-        documents: Vec<(Vec<u8>, Document)>,
-    ) -> Result<(), LayerError> {
-        write::add_all(txn, index, &documents)
     }
 
     fn answer(

@@ -111,4 +111,8 @@ impl Report for Watches {
     fn watchers(&self) -> usize {
         self.count()
     }
+
+    fn watcher_lag_txns(&self) -> u64 {
+        self.largest_lag()
+    }
 }

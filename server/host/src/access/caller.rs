@@ -20,6 +20,7 @@ pub use super::proof::Proof;
 
 use super::Access;
 use super::rights::{Rights, Verdict};
+pub use super::sign_in::foreign_token_of;
 use super::sign_in::{Token, bad_token};
 
 #[derive(Clone)]
@@ -575,14 +576,4 @@ fn identify(
         (Need::Node | Need::Relay | Need::Tls, _) | (_, None) => Ok(by_certificate),
         (_, Some(header)) => access.token(header.as_bytes()).map(Who::Token),
     }
-}
-
-/// The token of a call of a foreign API: in `token`, or in `authorization` with or without `Bearer`.
-pub fn foreign_token_of(headers: &HeaderMap) -> Option<&[u8]> {
-    let value = headers
-        .get("token")
-        .or_else(|| headers.get(TOKEN_METADATA))?
-        .as_bytes();
-    let token = value.strip_prefix(b"Bearer ").unwrap_or(value);
-    (!token.is_empty()).then_some(token)
 }

@@ -90,7 +90,8 @@ pub async fn has_own_users(node: &Node) -> Result<bool, TxnError> {
 
 async fn newest_policy(node: &Node) -> Result<Policy, TxnError> {
     let (snapshot, _) = node.read(Consistency::Linearizable).await?;
-    Ok(Policy::read_unless(&snapshot, 0)?.unwrap_or_default())
+    let read = move || Policy::read_unless(&snapshot, 0);
+    Ok(node.read_pages(read).await?.unwrap_or_default())
 }
 
 fn with_admin(

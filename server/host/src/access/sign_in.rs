@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use calamus_disk::ids::ClusterId;
+use calamus_proto::TOKEN_METADATA;
 use calamus_proto::v1::{SignInRequest, SignInResponse};
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::leader::merger::WallClock;
@@ -14,7 +15,6 @@ use hyper::HeaderMap;
 use parking_lot::Mutex;
 
 use super::Access;
-use super::caller::foreign_token_of;
 use super::hashers::{Hashers, Issued, Turn};
 use super::password::{Claims, PASSWORD_BYTES, Verifier};
 use super::policy::Policy;
@@ -227,6 +227,16 @@ pub fn bad_token() -> TxnError {
     let text =
         "the token is not valid: it has expired, or its user's password has changed; sign in again";
     TxnError::not_committed(reason::BAD_TOKEN, text)
+}
+
+/// The token of a call of a foreign API: in `token`, or in `authorization` with or without `Bearer`.
+pub fn foreign_token_of(headers: &HeaderMap) -> Option<&[u8]> {
+    let value = headers
+        .get("token")
+        .or_else(|| headers.get(TOKEN_METADATA))?
+        .as_bytes();
+    let token = value.strip_prefix(b"Bearer ").unwrap_or(value);
+    (!token.is_empty()).then_some(token)
 }
 
 /// The token of a call or of a page, in any of the forms that an API takes.

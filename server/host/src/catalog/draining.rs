@@ -36,6 +36,13 @@ impl Catalog {
     pub fn marked_nodes(&self) -> impl Iterator<Item = &str> {
         self.draining.keys().map(String::as_str)
     }
+
+    #[cfg(test)]
+    pub(crate) fn with_draining(node: &str, until_micros: u64) -> Catalog {
+        let mut catalog = Catalog::default();
+        catalog.draining.insert(node.to_owned(), until_micros);
+        catalog
+    }
 }
 
 impl Store {
@@ -87,7 +94,7 @@ impl Departure<'_> {
         neighbours: &Neighbours,
     ) -> Result<(), TxnError> {
         // A follower may lag, but it passes the removal on to the leader, which looks again.
-        if store.refresh()?.is_empty() || !self.removes_one_of(&node.members()) {
+        if store.load().await?.is_empty() || !self.removes_one_of(&node.members()) {
             return Ok(());
         }
         let catalog = store.current().await?;

@@ -24,6 +24,7 @@
 use std::sync::Arc;
 
 use calamus_engine::ReadTxn;
+use calamus_engine::misses::from_memory;
 use calamus_proto::v1::guard::Condition;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::version_compare::Operator;
@@ -111,10 +112,23 @@ impl Store {
         Ok(self.applied())
     }
 
+    /// Like [`Self::refresh`], but a blocking thread first loads the pages that are not in memory.
+    pub(crate) async fn load(&self) -> Result<Arc<Catalog>, TxnError> {
+        if let Some(catalog) = from_memory(|| self.refresh()) {
+            return catalog;
+        }
+        // That thread must not hold `reading`, for which workers wait. So it publishes nothing.
+        let state = self.node.engine().read();
+        let known = self.applied();
+        let load_pages = move || drop(read_if_changed(&state, &known));
+        self.node.read_from_disk(load_pages).await;
+        self.refresh()
+    }
+
     /// The catalog with every change that was acknowledged before this call. It needs a quorum.
     pub async fn current(&self) -> Result<Arc<Catalog>, TxnError> {
         self.node.read(Consistency::Linearizable).await?;
-        self.refresh()
+        self.load().await
     }
 
     /// Commits what `decide` makes of the current catalog, and returns a catalog that includes it.

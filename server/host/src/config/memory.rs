@@ -1,7 +1,8 @@
 //! The node's memory budget: its flag, its default, and its parts.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use calamus_engine::machine::{cgroup_limit_bytes, machine_bytes};
 use clap::{Args, value_parser};
 
 use super::ServeConfig;
@@ -22,8 +23,8 @@ pub struct MemoryConfig {
     /// The memory that this node may take, in MiB, besides the kernel's cache of its files.
     ///
     /// The default is three quarters of the cgroup's limit, and at most half of the machine's
-    /// memory. Below 2048, --versions-mib and the limits on one client shrink with it, unless they
-    /// are set. See docs/operations/memory.md.
+    /// memory. Up to half of it holds pages. Below 2048, the limits on one client shrink with it,
+    /// unless they are set. See docs/operations/memory.md.
     #[arg(
         long,
         env = "CALAMUS_MEMORY_MIB",
@@ -43,61 +44,73 @@ impl Default for MemoryConfig {
 }
 
 impl ServeConfig {
-    /// Lowers the settings that are parts of the budget, unless the operator has set them.
+    /// Fits the settings that are parts of the budget to it, unless the operator has set them.
     pub(super) fn fit_to_memory(&mut self) {
         let budget = self.memory.memory_mib;
-        let limits = &mut self.security.limits;
-        let parts = [
-            (
-                "open_databases",
-                &mut self.databases.open_databases,
-                budget / 8,
-            ),
-            ("versions_mib", &mut self.node.versions_mib, budget / 8),
-            (
-                "client_mib",
-                &mut limits.client_mib,
-                LEAST_CLIENT_MIB.max(budget / 8),
-            ),
-            (
-                "client_calls",
-                &mut limits.client_calls,
-                budget.saturating_mul(8),
-            ),
-            (
-                "client_streams",
-                &mut limits.client_streams,
-                budget.saturating_mul(4),
-            ),
-            (
-                "client_connections",
-                &mut limits.client_connections,
-                budget.saturating_mul(4),
-            ),
-        ];
-        for (name, value, fitting) in parts {
+        let mut fit = |name: &str, value: &mut u32, fitting: u32| {
             let unset = self
                 .settings
                 .iter_mut()
                 .find(|setting| setting.name == name && setting.source == "default");
             if let Some(setting) = unset
-                && fitting < *value
+                && fitting != *value
             {
+                let change = if fitting < *value {
+                    "lowered"
+                } else {
+                    "raised"
+                };
                 *value = fitting;
                 setting.value = fitting.to_string();
-                "default, lowered for memory_mib".clone_into(&mut setting.source);
+                setting.source = format!("default, {change} for memory_mib");
             }
-        }
+        };
+
+        let versions = (budget.saturating_sub(OWN_MIB) / 4).max(budget / 8);
+        fit("versions_mib", &mut self.node.versions_mib, versions);
+
+        let mut lower = |name: &str, value: &mut u32, most: u32| {
+            let fitting = most.min(*value);
+            fit(name, value, fitting);
+        };
+        let limits = &mut self.security.limits;
+        let client_mib = LEAST_CLIENT_MIB.max(budget / 8);
+        let calls = budget.saturating_mul(8);
+        let streams = budget.saturating_mul(4);
+        lower(
+            "open_databases",
+            &mut self.databases.open_databases,
+            budget / 8,
+        );
+        lower("client_mib", &mut limits.client_mib, client_mib);
+        lower("client_calls", &mut limits.client_calls, calls);
+        lower("client_streams", &mut limits.client_streams, streams);
+        lower(
+            "client_connections",
+            &mut limits.client_connections,
+            streams,
+        );
+    }
+
+    /// Page versions grow to 1.5 times their limit before the readers that hold them expire. Until
+    /// then, cached pages use that memory.
+    fn pages_mib(&self) -> u32 {
+        self.versions_mib.saturating_add(self.versions_mib / 2)
+    }
+
+    /// The bytes of the cached pages and the page versions of all databases together.
+    pub(crate) fn page_cache_bytes(&self) -> usize {
+        (self.pages_mib() as usize) << 20
     }
 
     /// The part of the budget for the calls of clients, in bytes. Warns if the settings leave too
     /// little for it.
     pub fn call_memory_bytes(&self) -> usize {
         let budget = self.memory.memory_mib;
-        // Page versions grow to 1.5 times their limit before the readers that hold them expire.
-        let versions = self.versions_mib.saturating_add(self.versions_mib / 2);
+        // The allocator rounds a page with its reference count up to 10 KiB.
+        let pages = self.pages_mib().saturating_add(self.pages_mib() / 4);
         let own = OWN_MIB.min(budget / 4);
-        let left = (budget - own).saturating_sub(versions);
+        let left = (budget - own).saturating_sub(pages);
         let least = budget / 4;
         if left < least {
             tracing::warn!(
@@ -127,96 +140,6 @@ fn default_mib_under(root: &Path) -> u32 {
     u32::try_from(bytes >> 20)
         .unwrap_or(u32::MAX)
         .max(LEAST_MIB)
-}
-
-fn machine_bytes(root: &Path) -> Option<u64> {
-    let text = std::fs::read_to_string(root.join("proc/meminfo")).ok()?;
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kib: u64 = line.split_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
-}
-
-/// The lowest limit of this process's cgroup and of its parents, in version 1 or 2. See cgroups(7).
-fn cgroup_limit_bytes(root: &Path) -> Option<u64> {
-    let groups = std::fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
-    let mounts = std::fs::read(root.join("proc/self/mountinfo")).ok()?;
-    let mounts = String::from_utf8_lossy(&mounts);
-
-    let mut limits = Vec::new();
-    for mount in mounts.lines().filter_map(Mount::parse) {
-        let Some(group) = groups.lines().find_map(|line| mount.own_group(line)) else {
-            continue;
-        };
-        // A container may see only its own group, mounted as the top.
-        let below_top = Path::new(group)
-            .strip_prefix(&mount.top_group)
-            .unwrap_or(Path::new(""));
-        let top = root.join(mount.place.strip_prefix("/").unwrap_or(&mount.place));
-        for level in below_top.ancestors() {
-            limits.extend(limits_in(&top.join(level)));
-        }
-    }
-    limits.into_iter().min()
-}
-
-/// The limits of one group. Version 2 writes `max` for none, and version 1 a huge number.
-fn limits_in(directory: &Path) -> Vec<u64> {
-    let read = |name: &str| std::fs::read_to_string(directory.join(name)).unwrap_or_default();
-    let mut texts = Vec::from(["memory.max", "memory.high", "memory.limit_in_bytes"].map(read));
-    // Version 1 also tells the limit of the parents that a container cannot see.
-    let statistics = read("memory.stat");
-    let inherited = statistics
-        .lines()
-        .find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
-    texts.extend(inherited.map(str::to_owned));
-    texts
-        .iter()
-        .filter_map(|text| text.trim().parse().ok())
-        .collect()
-}
-
-/// A mounted hierarchy of cgroups that may limit memory.
-struct Mount {
-    is_version_2: bool,
-    /// The group that appears at `place`.
-    top_group: PathBuf,
-    place: PathBuf,
-}
-
-impl Mount {
-    /// Reads a line of `mountinfo`. See proc(5).
-    fn parse(line: &str) -> Option<Mount> {
-        let (general, specific) = line.split_once(" - ")?;
-        let is_version_2 = match specific.split(' ').collect::<Vec<_>>()[..] {
-            ["cgroup2", ..] => true,
-            ["cgroup", _, options] if options.split(',').any(|option| option == "memory") => false,
-            _ => return None,
-        };
-        let unescape =
-            |field: &str| PathBuf::from(field.replace(r"\040", " ").replace(r"\134", r"\"));
-        let mut fields = general.split(' ').skip(3).map(unescape);
-        Some(Mount {
-            is_version_2,
-            top_group: fields.next()?,
-            place: fields.next()?,
-        })
-    }
-
-    /// The group in a line of `/proc/self/cgroup`, if the line is about this hierarchy.
-    fn own_group<'a>(&self, line: &'a str) -> Option<&'a str> {
-        let (_, rest) = line.split_once(':')?;
-        let (controllers, group) = rest.split_once(':')?;
-        let wanted = if self.is_version_2 { "" } else { "memory" };
-        if !controllers
-            .split(',')
-            .any(|controller| controller == wanted)
-        {
-            return None;
-        }
-        Some(group)
-    }
 }
 
 #[cfg(test)]
@@ -299,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_shrink_with_the_budget_unless_they_are_set() {
+    fn the_parts_follow_the_budget_unless_they_are_set() {
         let parts = |flags: &[&str]| {
             let arguments: Vec<OsString> = flags.iter().map(OsString::from).collect();
             let config = resolve(
@@ -316,8 +239,8 @@ mod tests {
                 config.call_memory_bytes() >> 20,
             )
         };
-        assert_eq!(parts(&["--memory-mib", "8192"]), (256, 256, 8192, 7552));
-        assert_eq!(parts(&["--memory-mib", "512"]), (64, 64, 2048, 288));
+        assert_eq!(parts(&["--memory-mib", "8192"]), (1984, 256, 8192, 4216));
+        assert_eq!(parts(&["--memory-mib", "512"]), (64, 64, 2048, 264));
         assert_eq!(
             parts(&[
                 "--memory-mib",

@@ -189,7 +189,8 @@ pub struct NodeConfig {
     )]
     pub retention_mib: u32,
     /// Memory for page versions, in MiB. It holds committed pages that are not in the data file
-    /// yet, and pages that old snapshots still read.
+    /// yet, and pages that old snapshots still read. The page cache gets what they leave of 1.5
+    /// times this size. Unless it is given, it follows --memory-mib, up or down.
     #[arg(
         long,
         env = "CALAMUS_VERSIONS_MIB",

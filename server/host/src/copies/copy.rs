@@ -1,18 +1,18 @@
 //! The state of one copy, and the next job for it.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use calamus_engine::replica::NodeIdentity;
+use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_replication::error::TxnError;
 use calamus_replication::groups::Group;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::drops::Brake;
+use super::brake::Brake;
 use super::folder::{Folder, Note};
-use super::site::Outsider;
+use super::outsider::Outsider;
 use crate::access::Roster;
 use crate::catalog::{CopyReport, Entry, EntryRules, Stage, State, copy_state};
 use crate::database::Database;
@@ -123,6 +123,8 @@ pub(super) struct Facts {
     pub files: Files,
     pub note: Note,
     pub outsider: Outsider,
+    /// The job withdraws it before it closes the engine, so that a cancelled pass does not count.
+    pub engine_to_scrub: Weak<Engine>,
     /// Until when this node needs the database, and until when any node does.
     wished_here: Option<Instant>,
     wished_anywhere: Option<Instant>,
@@ -285,24 +287,34 @@ impl LocalCopy {
         }
     }
 
-    pub fn report(&self) -> CopyReport {
+    /// Says only whether the copy is open or has failed. Unlike [`Self::report`], it reads no page.
+    pub fn brief_report(&self) -> CopyReport {
+        self.brief_report_in(&self.phase.borrow())
+    }
+
+    fn brief_report_in(&self, phase: &Phase) -> CopyReport {
         let mut report = CopyReport {
             id: self.id.clone(),
-            bytes: self.facts.lock().note.bytes,
             ..CopyReport::default()
         };
-        let phase = self.phase.borrow().clone();
-        (report.state, report.last_index) = self.progress(&phase);
         match phase {
-            Phase::Open(open) => {
-                report.is_open = true;
-                self.note_access_control(&open);
-                report.leads = open.database.node.leads();
-                report.bytes = open.database.node.engine().used_bytes();
-            }
-            Phase::Failed(error) => report.problem = error.message,
-            Phase::Opening | Phase::Closing => report.is_open = true,
+            Phase::Failed(error) => report.problem.clone_from(&error.message),
+            Phase::Open(_) | Phase::Opening | Phase::Closing => report.is_open = true,
             Phase::Closed => {}
+        }
+        report
+    }
+
+    pub fn report(&self) -> CopyReport {
+        let phase = self.phase.borrow().clone();
+        let mut report = self.brief_report_in(&phase);
+        (report.state, report.last_index) = self.progress(&phase);
+        if let Phase::Open(open) = phase {
+            self.note_access_control(&open);
+            report.leads = open.database.node.leads();
+            report.bytes = open.database.node.used_bytes();
+        } else {
+            report.bytes = self.facts.lock().note.bytes;
         }
         report.access_control = self.facts.lock().note.access_control;
         report

@@ -18,11 +18,10 @@ use std::time::Duration;
 
 use calamus_disk::FailPoints;
 use calamus_disk::error::StorageError;
-use calamus_replication::Node;
-use parking_lot::Mutex;
 use tracing::warn;
 
 use super::Copies;
+use super::brake::HALTED;
 use super::copy::{Job, LocalCopy};
 use super::folder::Folder;
 use super::jobs::{Problem, blocking};
@@ -33,50 +32,6 @@ use crate::config::overrides::CopyStep;
 const DROP_BYTES: u64 = 64 << 10;
 /// How long a drop waits for a job. That is more than a sound copy waits for its transactions.
 const HUNG_AFTER: Duration = Duration::from_secs(3);
-const HALTED: &str = "it has not closed in time for a drop, and was halted; if that lasts, check \
-                      the disk, or restart the node";
-
-/// Halts the node of a copy's current job. Only the copy's task uses it.
-#[derive(Default)]
-pub(super) struct Brake(Mutex<BrakeState>);
-
-#[derive(Default)]
-struct BrakeState {
-    node: Option<Node>,
-    is_applied: bool,
-}
-
-impl Brake {
-    /// Takes a node that has just started, and halts it if the drop has come first.
-    pub fn attach(&self, node: &Node) {
-        let mut state = self.0.lock();
-        state.node = Some(node.clone());
-        if state.is_applied {
-            node.halt();
-        }
-    }
-
-    fn apply(&self) {
-        let mut state = self.0.lock();
-        state.is_applied = true;
-        if let Some(node) = &state.node {
-            node.halt();
-        }
-    }
-
-    /// Fails if the job may no longer open the copy.
-    pub fn check(&self) -> Result<(), Problem> {
-        if self.0.lock().is_applied {
-            return Err(HALTED.into());
-        }
-        Ok(())
-    }
-
-    /// Forgets a job that has ended.
-    pub fn release(&self) {
-        *self.0.lock() = BrakeState::default();
-    }
-}
 
 impl Copies {
     /// The job. The copy has stopped, because jobs do not overlap.

@@ -140,17 +140,22 @@ impl copies_server::Copies for Service {
         for copy in copies.awake.copies() {
             response.leaders += u32::from(copy.leads());
             if request.describe_awake && !request.describe && copy.open().is_some() {
-                response.copies.push(copies.report_for_sites(&copy, false));
+                response.copies.push(copies.report_for_standby(&copy));
             }
         }
         if request.describe {
             for copy in copies.all() {
-                if request.describe_ids.is_empty() || request.describe_ids.contains(&copy.id) {
-                    let with_forks = !request.describe_ids.is_empty();
-                    response
-                        .copies
-                        .push(copies.report_for_sites(&copy, with_forks));
+                let is_named = request.describe_ids.contains(&copy.id);
+                if !is_named && !request.describe_ids.is_empty() {
+                    continue;
                 }
+                // Only a node with stand-by copies asks for those that are awake.
+                let report = if request.describe_awake {
+                    copies.report_for_standby(&copy)
+                } else {
+                    copies.with_position(copy.report(), &copy, is_named)
+                };
+                response.copies.push(report);
             }
         }
         Ok(Response::new(response))

@@ -10,7 +10,7 @@ use futures::future::join_all;
 
 use super::copy::GRACE;
 use super::{Copies, TICK};
-use crate::catalog::EntryRules;
+use crate::catalog::{Catalog, Entry, EntryRules, Holder};
 
 /// Longer than a tick, so that the other nodes' counts include the last transfers.
 const PAUSE: Duration = TICK.saturating_mul(3);
@@ -51,10 +51,7 @@ impl Copies {
             if !is_in_use || !entry.is_settled {
                 continue;
             }
-            let others = entry
-                .wanted()
-                .filter(|holder| holder.node != self.this.name)
-                .filter(|holder| !catalog.is_draining(&holder.node, now_micros));
+            let others = successors(&catalog, &entry, &self.this.name, now_micros);
             let counts = others.filter_map(|holder| {
                 let given = given.get(&holder.node).unwrap_or(&0);
                 let count = self.neighbours.leaders_on(&holder.node)? + given * (GAP_DIVISOR - 1);
@@ -70,5 +67,42 @@ impl Copies {
         }
         transfers.truncate(TRANSFERS_PER_ROUND);
         transfers
+    }
+}
+
+/// The holders to which `leader` may give a database. A draining one would soon pass it on again.
+fn successors<'a>(
+    catalog: &Catalog,
+    entry: &'a Entry,
+    leader: &str,
+    now_micros: u64,
+) -> impl Iterator<Item = &'a Holder> {
+    entry
+        .wanted()
+        .filter(move |holder| holder.node != leader)
+        .filter(move |holder| !catalog.is_draining(&holder.node, now_micros))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_draining_node_gets_no_leader_until_its_mark_expires() {
+        let holder = |node: &str| Holder {
+            node: node.to_owned(),
+            ..Holder::default()
+        };
+        let entry = Entry {
+            holders: ["a", "b", "c"].map(holder).into(),
+            ..Entry::default()
+        };
+        let catalog = Catalog::with_draining("b", 100);
+        let names_at = |now_micros| -> Vec<String> {
+            let holders = successors(&catalog, &entry, "a", now_micros);
+            holders.map(|holder| holder.node.clone()).collect()
+        };
+        assert_eq!(names_at(99), ["c"]);
+        assert_eq!(names_at(100), ["b", "c"]);
     }
 }

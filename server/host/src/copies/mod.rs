@@ -9,10 +9,11 @@
 //! | `rosters`, `passwords` | the users of a closed copy, and the password in a request |
 //! | `incarnations` | keeps an old catalog from serving a name or a route that has moved |
 //! | `copy` | the state of one copy, and the next job for it |
+//! | `outsider` | the further state of a copy that is outside its group |
 //! | `jobs` | the task that does those jobs, one after the other |
 //! | `prepare` | makes the directory of a new or lost copy, and records it in the catalog |
 //! | `adopt` | makes a recovered or restored folder the only copy of its database |
-//! | `drops` | confirms a drop, even if the files hang |
+//! | `drops`, `brake` | confirm a drop, even if the files hang |
 //! | `give_up` | sets aside or deletes files, but never the last copy |
 //! | `open`, `run` | open a copy, run it, and close it |
 //! | `settle` | on a group's leader: makes the members those of the catalog |
@@ -26,6 +27,7 @@
 //! | `leaders` | spreads the leaders |
 
 mod adopt;
+mod brake;
 mod copy;
 mod drops;
 mod exchange;
@@ -36,6 +38,7 @@ mod incarnations;
 mod jobs;
 mod leaders;
 mod open;
+mod outsider;
 mod passwords;
 mod prepare;
 mod rosters;
@@ -67,7 +70,6 @@ use tokio::sync::{Semaphore, watch};
 use self::copy::LocalCopy;
 use self::folder::Folder;
 use self::jobs::Turns;
-use self::site::ScrubTurns;
 use self::strangers::Refreshes;
 pub(crate) use self::switch::Switch;
 use self::visits::Awake;
@@ -75,6 +77,7 @@ use crate::catalog::{Catalog, CopyReport, Entry, EntryRules, Neighbours, Store};
 use crate::config::overrides::CopyStep;
 use crate::database::{BackupState, Database, NamedDatabases};
 use crate::feature::Features;
+use crate::metrics::calls::Figures;
 use crate::port::limits::Limits;
 
 /// How often nodes exchange their wishes, and look after their copies.
@@ -109,6 +112,8 @@ pub(crate) struct Copies {
     /// One permit for each copy that may be open.
     places: Semaphore,
     refreshes: Refreshes,
+    /// The requests that no database counts, because they reached none.
+    refusals: Figures,
     openings: Turns,
     inspections: Turns,
     chores: Turns,
@@ -116,7 +121,6 @@ pub(crate) struct Copies {
     has_outsiders: AtomicBool,
     /// One permit for each stand-by copy that may open its holders.
     catch_ups: Semaphore,
-    standby_scrubs: Mutex<ScrubTurns>,
     /// Makes the next exchange begin at once.
     news: watch::Sender<()>,
     stop: watch::Sender<Option<Stop>>,
@@ -145,13 +149,13 @@ impl Copies {
             awake: Awake::default(),
             has_entries: AtomicBool::new(false),
             places: Semaphore::new(default.config.databases.open_databases as usize),
+            refusals: Figures::default(),
             refreshes: Refreshes::new(default.config.databases.open_databases),
             openings: Turns::new(8),
             inspections: Turns::new(2),
             chores: Turns::new(4),
             has_outsiders: AtomicBool::new(node.is_replica()),
             catch_ups: Semaphore::new(8),
-            standby_scrubs: Mutex::default(),
             news: watch::Sender::default(),
             stop: watch::Sender::default(),
         });
@@ -318,6 +322,10 @@ impl NamedDatabases for Copies {
 
     fn unverified_openings(&self) -> u64 {
         self.refreshes.count.load(Ordering::Relaxed)
+    }
+
+    fn refusals(&self) -> &Figures {
+        &self.refusals
     }
 
     fn behind_on_standby(&self) -> usize {

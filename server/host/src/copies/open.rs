@@ -144,7 +144,7 @@ impl Copies {
         set_quota(&node, entry);
 
         let running = self.start_features(launched, entry, features).await;
-        let running = copy.brake.check().and(running);
+        let running = copy.brake.check().map_err(Problem::from).and(running);
         if running.is_err() {
             node.shutdown(false).await?;
         }

@@ -50,7 +50,7 @@ impl Copies {
         tokio::select! {
             _ = catalogs.changed() => {}
             // The engine reports damage, and has it repaired. The last catalog holds until then.
-            () = self.default.node.next_tick(period) => drop(self.store.refresh()),
+            () = self.default.node.next_tick(period) => drop(self.store.load().await),
         }
     }
 

@@ -4,10 +4,12 @@
 //! the nodes need not agree on it.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use calamus_disk::ids::Timeline;
+use calamus_engine::replica::Engine;
+use calamus_replication::disk_reads;
 use calamus_replication::error::{TxnError, reason};
 use calamus_replication::{Node, StopCause};
 use futures::FutureExt;
@@ -49,11 +51,14 @@ impl Copies {
         copy.phase.send_replace(Phase::Opening);
         let mut running = self.openings.take(self.start(copy, entry).boxed()).await?;
         copy.phase.send_replace(Phase::Open(running.open.clone()));
+        let engine = Arc::new(running.open.database.node.engine().clone());
+        copy.facts.lock().engine_to_scrub = Arc::downgrade(&engine);
         self.passed(CopyStep::Opened);
         info!("opened");
 
         let serving = std::panic::AssertUnwindSafe(self.serve(copy, entry, &mut running).boxed());
         let ended = serving.catch_unwind().await;
+        copy.facts.lock().engine_to_scrub = Weak::new();
         let ended =
             ended.unwrap_or_else(|_| Err("one of its tasks has panicked; see the log".into()));
         if ended.is_ok() {
@@ -186,7 +191,7 @@ impl Copies {
             let closes_soon = copy.facts.lock().time_left() < GRACE + BRIEFLY;
             if Arc::strong_count(&open.calls) > 1 {
                 self.wish(copy, self.idle_time());
-            } else if is_catching_up || (closes_soon && self.has_work(copy, &entry, open)) {
+            } else if is_catching_up || (closes_soon && self.has_work(copy, &entry, open).await) {
                 self.wish(copy, BRIEFLY);
             }
 
@@ -225,7 +230,7 @@ impl Copies {
     }
 
     /// Whether the copy must stay open although no client calls.
-    fn has_work(&self, copy: &LocalCopy, entry: &Entry, open: &Open) -> bool {
+    async fn has_work(&self, copy: &LocalCopy, entry: &Entry, open: &Open) -> bool {
         let node = &open.database.node;
         let lagging = node.lagging_members();
         let can_catch_up = lagging.iter().any(|name| self.neighbours.is_live(name));
@@ -241,7 +246,7 @@ impl Copies {
             || status.seeding.is_some()
             || self.is_changing_site(entry)
             || (waits_for_others && open.since.elapsed() < SETTLE_TIME)
-            || next_work(&open.database) == Some(Duration::ZERO)
+            || next_work(&open.database).await == Some(Duration::ZERO)
     }
 
     /// Whether a switch or a promotion is moving the database. All its holders change, which can
@@ -257,24 +262,26 @@ impl Copies {
     async fn close(
         &self,
         copy: &LocalCopy,
-        database: &Database,
+        database: &Arc<Database>,
         is_sound: bool,
     ) -> Result<(), Problem> {
         let engine = database.node.engine().clone();
         let due_in = if is_sound {
-            next_work(database)
+            next_work(database).await
         } else {
             Some(Duration::ZERO)
         };
         if is_sound {
             copy.note_backups(database);
         }
-        let bytes = engine.used_bytes();
+        let bytes = disk_reads::read(&engine, Engine::used_bytes).await;
         copy.facts.lock().note.bytes = bytes;
         let last_entry = engine.log_state().last;
         let mut roster = None;
         if is_sound && database.access.ports().has_tls() {
-            roster = Roster::read(&engine, &self.default.access).ok();
+            let access = self.default.access.clone();
+            let read = move |engine: &Engine| Roster::read(engine, &access).ok();
+            roster = disk_reads::read(&engine, read).await;
         }
         database.node.shutdown(false).await?;
         if engine.log_state().last == last_entry {
@@ -300,12 +307,15 @@ impl Copies {
 }
 
 /// The time until the layers or the features have work.
-fn next_work(database: &Database) -> Option<Duration> {
-    let of_features = database
-        .reports()
-        .iter()
-        .filter_map(|report| report.next_work(database));
-    of_features.chain(database.node.next_work()).min()
+async fn next_work(database: &Arc<Database>) -> Option<Duration> {
+    let read = |database: &Arc<Database>| {
+        let of_features = database
+            .reports()
+            .iter()
+            .filter_map(|report| report.next_work(database));
+        of_features.chain(database.node.next_work()).min()
+    };
+    disk_reads::read(database, read).await
 }
 
 /// A stand-by compares its copy with this, and so need not open the database.

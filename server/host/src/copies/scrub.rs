@@ -1,5 +1,8 @@
 //! Scrubs one copy at a time, so that all together read at the node's rate.
 //!
+//! Each round gives one turn to every copy that is due, whether it is in its group or stands by. So
+//! none is left out, even if the node cannot keep its period.
+//!
 //! A pass without progress gives up its turn. Its copy stays open, because the last checkpoint would
 //! wait for the pass. A copy has at most one pass, so a hung one holds only one thread.
 
@@ -9,47 +12,23 @@ use std::time::Duration;
 
 use calamus_engine::replica::Engine;
 use tokio::sync::oneshot;
-use tokio::task::{AbortHandle, JoinHandle, JoinSet};
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use super::copy::{Files, LocalCopy, Phase};
+use super::copy::{Files, LocalCopy};
 use super::{BRIEFLY, Copies, TICK};
 
 /// How often a node looks for copies that are due for a scrub.
 const SCRUB_TICK: Duration = Duration::from_secs(5);
 /// A pass that reads nothing for this long lets the next begin.
 const STALL_LIMIT: Duration = Duration::from_secs(10);
-
-/// One pass over a copy, on a thread of its own.
-pub(super) struct Pass {
-    pub task: JoinHandle<()>,
-    engine: Engine,
-    progress: Option<(u64, u64)>,
-    progressed_at: Instant,
-}
-
-impl Pass {
-    pub fn begin(engine: &Engine) -> Pass {
-        let scrubbed = engine.clone();
-        Pass {
-            task: tokio::task::spawn_blocking(move || scrubbed.scrub_once()),
-            engine: engine.clone(),
-            progress: None,
-            progressed_at: Instant::now(),
-        }
-    }
-
-    /// Whether these calls have seen no progress for [`STALL_LIMIT`].
-    pub fn has_stalled(&mut self) -> bool {
-        let running = self.engine.scrub_status().running;
-        if running != self.progress {
-            self.progress = running;
-            self.progressed_at = Instant::now();
-        }
-        self.progressed_at.elapsed() > STALL_LIMIT
-    }
-}
+/// A copy that does not open in this time waits for the next round.
+const OPEN_LIMIT: Duration = Duration::from_secs(5);
+/// The same while stand-by copies queue for the places of `--open-databases`.
+const CROWDED_OPEN_LIMIT: Duration = Duration::from_secs(120);
+/// The pause between two looks at the copy that opens for its turn.
+const OPEN_TICK: Duration = Duration::from_millis(50);
 
 impl Copies {
     pub(super) async fn keep_scrubbing(self: &Arc<Self>) {
@@ -82,28 +61,60 @@ impl Copies {
         let pass_micros = u64::from(self.default.config.scrub_pass_s) * 1_000_000;
         let facts = copy.facts.lock();
         let age_micros = self.now_micros().abs_diff(facts.note.scrubbed_micros);
-        facts.files == Files::Present && age_micros > pass_micros && self.runs(&entry)
+        if facts.files != Files::Present || age_micros <= pass_micros {
+            return false;
+        }
+        if facts.outsider.follows(&entry, &self.this.name) {
+            // Without its holders, it would open in vain at each round.
+            return facts.outsider.status().is_some_and(|own| own.is_current);
+        }
+        self.runs(&entry)
+    }
+
+    async fn open_for_scrub(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Option<Arc<Engine>> {
+        let began = Instant::now();
+        loop {
+            self.wish(copy, BRIEFLY);
+            let engine = copy.facts.lock().engine_to_scrub.upgrade();
+            let is_crowded = self.places.available_permits() == 0;
+            let limit = if is_crowded {
+                CROWDED_OPEN_LIMIT
+            } else {
+                OPEN_LIMIT
+            };
+            if engine.is_some() || copy.has_failed() || began.elapsed() > limit {
+                return engine;
+            }
+            self.default.node.next_tick(OPEN_TICK).await;
+        }
     }
 
     /// Returns when the pass has ended. The next copy's turn begins when `turn` is dropped.
     async fn scrub(self: Arc<Self>, copy: Arc<LocalCopy>, turn: oneshot::Sender<()>) {
-        self.wish(&copy, BRIEFLY);
-        let is_open = |phase: &Phase| matches!(phase, Phase::Open(_));
-        let Phase::Open(open) = copy.phase_within(BRIEFLY, is_open).await else {
+        let Some(engine) = self.open_for_scrub(&copy).await else {
             return;
         };
-        let mut pass = Pass::begin(open.database.node.engine());
-        let is_still_open = || copy.open().is_some_and(|now| Arc::ptr_eq(&now, &open));
+        let offered = Arc::downgrade(&engine);
+        let is_still_open = || copy.facts.lock().engine_to_scrub.ptr_eq(&offered);
+        let scrubbed = engine.clone();
+        let mut pass = tokio::task::spawn_blocking(move || scrubbed.scrub_once());
 
         let mut turn = Some(turn);
-        while timeout(TICK, &mut pass.task).await.is_err() {
+        let mut progress = None;
+        let mut progressed_at = Instant::now();
+        while timeout(TICK, &mut pass).await.is_err() {
             if !is_still_open() {
                 drop(turn);
-                let _ = pass.task.await;
+                let _ = pass.await;
                 return;
             }
             self.wish(&copy, BRIEFLY);
-            if pass.has_stalled() && turn.take().is_some() {
+            let running = engine.scrub_status().running;
+            if running != progress {
+                progress = running;
+                progressed_at = Instant::now();
+            }
+            if progressed_at.elapsed() > STALL_LIMIT && turn.take().is_some() {
                 let entry = self.entry_of(&copy).unwrap_or_default();
                 warn!(
                     database = entry.name,

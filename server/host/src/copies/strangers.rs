@@ -154,13 +154,15 @@ impl Copies {
 
         self.record_refusal(&stranger, entry, &path, &refusal);
         let response = if let Some(api) = stranger.api {
-            (api.while_closed.refusal)(&path, refusal).map(ResponseBody::from)
+            (api.while_closed.refusal)(&path, refusal.clone()).map(ResponseBody::from)
         } else if let Some((_, post)) = self.default.calls.table.posted_at(&path) {
             let status = (post.status_of)(&of_txn_error(&refusal));
             text_page(status, &refusal.message)
         } else {
             return Err(refusal);
         };
+        // The switch counts only the refusals that it gets as errors.
+        self.count_refusal(&refusal);
         Ok(Answerer::Given(Box::new(response)))
     }
 

@@ -39,6 +39,7 @@ use crate::access::Caller;
 use crate::access::caller::Who;
 use crate::access::proof::Proof;
 use crate::catalog::{Catalog, Claim, Entry, State, no_such_database};
+use crate::metrics::calls::Ending;
 use crate::port::admission::{PUBLIC_SERVICES, Port, origin_of};
 use crate::port::connections::InFlight;
 use crate::port::drain::shutting_down;
@@ -124,7 +125,8 @@ impl Service<Request<Body>> for Switch {
             content_type.is_some_and(|given| given.as_bytes().starts_with(b"application/grpc"));
         let answer = async move {
             let copies = rules.copies.as_ref().ok_or_else(|| rules.only_root())?;
-            copies.answer(choice?, request, &rules.root).await
+            let answer = copies.answer(choice?, request, &rules.root).await;
+            answer.inspect_err(|error| copies.count_refusal(error))
         };
         let response =
             answer.map(move |answer| Ok(answer.unwrap_or_else(|error| refusal(&error, is_call))));
@@ -287,6 +289,11 @@ impl Copies {
         let call = open.calls.clone();
         let response = hand_to(&open, origin, request).await;
         Ok(response.map(|body| body.holding(call)))
+    }
+
+    pub(super) fn count_refusal(&self, error: &TxnError) {
+        let code = of_txn_error(error).code();
+        self.refusals.count(Ending::of(code));
     }
 
     /// A caller whom no database would let in opens none, and learns no name.

@@ -13,6 +13,7 @@ use super::{BackupState, Database};
 use crate::access::ports::ClientPort;
 use crate::catalog::{Catalog, CopyReport, Departure, Neighbours, Store};
 use crate::config::urls::Address;
+use crate::metrics::calls::Figures;
 use crate::metrics::memory::Memory;
 use crate::places::slots::Slots;
 use crate::service::read_pool::ReadPool;
@@ -58,6 +59,9 @@ pub trait NamedDatabases: Send + Sync {
 
     /// How often a copy was opened because it could not judge a caller by the users that it had.
     fn unverified_openings(&self) -> u64;
+
+    /// The requests that this node has refused before they reached a database.
+    fn refusals(&self) -> &Figures;
 
     /// On a stand-by, the number of ready databases of which it has no current copy.
     fn behind_on_standby(&self) -> usize;

@@ -338,6 +338,10 @@ fn storage_metrics(
             "The journal since the last checkpoint, which a start replays.";
         "calamus_page_versions_bytes" = engine.version_bytes,
             "The memory of page versions. A checkpoint frees it.";
+        "calamus_page_cache_bytes" = engine.cached_bytes,
+            "The unchanged pages in the page cache.";
+        "calamus_page_reads_total" = engine.page_reads,
+            "The pages that were not in memory, and were read from the data file.";
         "calamus_snapshots" = engine.readers,
             "The open snapshots.";
         "calamus_oldest_snapshot_age_seconds" = oldest.map_or(Duration::ZERO, |reader| reader.age),

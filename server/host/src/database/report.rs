@@ -59,4 +59,9 @@ pub trait Report: Send + Sync + 'static {
     fn watchers(&self) -> usize {
         0
     }
+
+    /// The transactions that the slowest watch has yet to be sent.
+    fn watcher_lag_txns(&self) -> u64 {
+        0
+    }
 }

@@ -103,7 +103,7 @@ impl Figures {
         results
     }
 
-    fn count(&self, Ending(code): Ending) {
+    pub(crate) fn count(&self, Ending(code): Ending) {
         self.codes[code as usize].fetch_add(1, Relaxed);
     }
 }

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Delete, Operation, Put, TxnRequest};
 use calamus_replication::leader::merger::WallClock;
-use calamus_replication::{Leadership, Node};
+use calamus_replication::{Leadership, Node, disk_reads};
 use parking_lot::Mutex;
 use tracing::{info, warn};
 
@@ -252,7 +252,8 @@ async fn mark_steps(node: &Node, seen: &mut u64) {
                 "a clock was set back: transactions before this one are dated {error} of it"
             );
         }
-    } else if set_back_from(node).is_some_and(|from| from <= now)
+    } else if let Some(from) = disk_reads::read(node, set_back_from).await
+        && from <= now
         && let Ok(answer) = commit(Kind::Delete(Delete { tree, key })).await
     {
         info!(

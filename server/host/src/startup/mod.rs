@@ -138,7 +138,7 @@ fn join_timeout(config: &NodeConfig) -> Duration {
 
 fn options(config: &ServeConfig) -> Result<EngineOptions, Failure> {
     let mut options = EngineOptions::default();
-    options.recheck_pages = true;
+    options.page_cache_bytes = Some(config.page_cache_bytes());
     options.io_uring = !config.no_io_uring;
     options.space = config.space()?;
     options.fitted = config.fitted();

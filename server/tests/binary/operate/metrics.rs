@@ -99,6 +99,15 @@ fn every_metric_in_the_rules_the_dashboard_and_the_manual_exists() {
         &at_first,
     ]);
     run_ok(&["put", "t", "k", "v", "--database=shop", &at_first]);
+    let missing = run(&["get", "missing", "k", "--database=shop", &at_first]);
+    assert!(!missing.status.success());
+    for series in [
+        r#"calamus_database_calls_total{database="shop",result="invalid"}"#,
+        r#"calamus_database_ready{database="shop"}"#,
+        r#"calamus_database_syncs_total{database="shop"}"#,
+    ] {
+        wait_for_metric(&first, series, |value| value > 0.0);
+    }
     let _second = bed.node("n2", &["--join", &first.address]);
     let served: BTreeSet<_> = scrape(&first)
         .into_keys()

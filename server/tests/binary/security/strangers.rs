@@ -68,8 +68,16 @@ async fn page(mut channel: Channel, path: &str, authorization: &str, body: &str)
 }
 
 async fn unverified_openings(secure: &Secure) -> f64 {
+    metric(secure, "calamus_databases_unverified_openings_total ").await
+}
+
+async fn denied_calls(secure: &Secure) -> f64 {
+    let series = r#"calamus_databases_refused_calls_total{result="denied"} "#;
+    metric(secure, series).await
+}
+
+async fn metric(secure: &Secure, name: &str) -> f64 {
     let (_, metrics) = page(secure.channel(0, &admin_of(secure)), "/metrics", "", "").await;
-    let name = "calamus_databases_unverified_openings_total ";
     let value = metrics.lines().find_map(|line| line.strip_prefix(name));
     value.expect(&metrics).parse().unwrap()
 }
@@ -99,6 +107,14 @@ async fn only_a_right_password_or_token_opens_a_database_also_after_a_restart() 
     secure.cluster.restart(0).unwrap();
     secure.cluster.ready(0).await.unwrap();
     call_as_stranger(&secure, "hashed", &token).await;
+
+    // The node counts each refusal for a closed database once, in both APIs.
+    for path in ["/calamus.v1.Kv/Get", "/etcdserverpb.KV/Range"] {
+        let before = denied_calls(&secure).await;
+        let closed = channel(&secure, &secure.anonymous(), "hashed");
+        error_of(closed, None, path, &[]).await.unwrap();
+        assert_eq!(denied_calls(&secure).await, before + 1.0, "{path}");
+    }
 
     // A token opens its database, and its stream keeps that open through all that follows.
     let to = |name: &str| channel(&secure, &secure.anonymous(), name);

@@ -243,22 +243,14 @@ fn a_node_is_reseeded_if_no_peer_has_the_page_version_it_needs() {
 
 #[test]
 #[ignore = "long"]
-fn a_truncated_data_file_is_reported_and_reseeded_at_the_next_start() {
+fn a_truncated_data_file_is_reseeded_at_the_next_start() {
     let temp = tempfile::tempdir().unwrap();
     let (dirs, _nodes, data) = with_one_stopped(temp.path());
     let mut node = Node::start(&dirs[2], &["--scrub-mib-s", "0"]);
     wait_until_it_has(&node, "k");
     data.set_len(2 * 8192).unwrap();
-    wait_for("a read meets the missing page", || {
-        has(&node, "k");
-        node.process.read_log().contains("SIGBUS").then_some(())
-    });
-    assert_eq!(node.process.wait().code(), FAILED);
-    assert!(
-        node.process
-            .read_log()
-            .contains("/data cannot be read (SIGBUS")
-    );
+    assert!(has(&node, "k"), "its pages are cached");
+    node.process.end(Signal::KILL);
     wait_until_it_has(&Node::start(&dirs[2], &[]), "k");
     assert!(dirs[2].join("damaged-1").exists());
 }
@@ -286,7 +278,8 @@ fn a_leader_does_not_replicate_a_page_corrupted_after_it_was_read() {
         wait_until_it_has(follower, "next");
         assert!(!follower.process.read_log().contains("differs"));
     }
-    leader.process.wait_for_log("a damaged page is repaired");
+    // The leader has changed the pages that it had cached, and not those of the file.
+    assert!(has(&leader, "k") && has(&leader, "next"));
 }
 
 #[test]

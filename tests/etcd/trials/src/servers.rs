@@ -25,7 +25,7 @@ impl Servers {
         };
         let plan = Plan {
             nodes,
-            flags: vec!["--etcd".to_owned(), "--etcd-deltas".to_owned()],
+            flags: vec!["--etcd".to_owned()],
             ..Plan::new(binary, &["drill-node"])
         };
         Ok(Servers::Calamus(Box::new(Cluster::start(plan).await?)))

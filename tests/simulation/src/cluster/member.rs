@@ -314,7 +314,7 @@ impl Member {
             format!("--join={}", Self::ways_in().join(","))
         };
         let scrub_pass_s = if self.state().scrubs_fast { 2 } else { 30 };
-        // The history then changes its format when this node first leads.
+        // Before version 5, the history then changes its format when this node first leads.
         let deltas = if rand::random() { "--etcd-deltas" } else { "" };
         let for_routes = if plan.has_databases && !plan.has_replicas {
             format!(

@@ -226,14 +226,16 @@ fn take_catalog_of_site(member: &Member, default: &Node, applied: Arc<Catalog>) 
 }
 
 /// A node has files of a database only while the catalog lists it as a holder. Files that it has
-/// set aside stay, and so do those from before the catalog went back.
+/// set aside stay, and so do those from before the catalog went back, also as `ID.kept`.
 pub fn check_folders(member: &Member, disk: &SimDisk) {
     let catalog = catalog();
     for folder in disk.list_dir(&directory().join(FOLDER)).unwrap_or_default() {
         let id = folder
             .trim_end_matches(".deleted")
             .trim_end_matches(".dropped");
-        if folder.contains(".damaged") || cluster().register.lock().inherited.contains(id) {
+        let kept_id = folder.split_once(".kept").map_or(id, |(id, _)| id);
+        let is_inherited = cluster().register.lock().inherited.contains(kept_id);
+        if folder.contains(".damaged") || is_inherited {
             continue;
         }
         let entry = catalog.get(id);

@@ -131,8 +131,8 @@ async fn call_once(
     let seen_before = records.lock().newest;
     let answer = if is_put {
         records.lock().values_so_far += 1;
-        // The history stores the long values as deltas.
-        let width = if rand::random() { 600 } else { 0 };
+        // The history stores the long values as deltas, or in parts before a short one.
+        let width = if rand::random() { 1200 } else { 0 };
         let value = Bytes::from(format!("{:<width$}", records.lock().values_so_far));
         timeout(CALL_LIMIT, put(node, key, value)).await
     } else {

@@ -6,17 +6,23 @@ use calamus_client::{Client, Credentials, Options, Txn};
 use calamus_disk::Disk;
 use calamus_disk::sim::{Call, Stall};
 use calamus_engine::small_file;
+use calamus_host::catalog::Claim;
 use calamus_kernel::simulated;
+use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{
-    CreateDatabaseRequest, DatabaseState, StreamCall, TxnStreamRequest, stream_answer, stream_call,
+    CreateDatabaseRequest, DatabaseState, StreamCall, TxnStreamRequest, TxnStreamResponse,
+    stream_answer, stream_call,
 };
 use futures::channel::mpsc;
 use serde_json::Value;
+use tonic::Streaming;
 
+use super::sites::{add_standbys, start_members_with};
 use super::{LIMIT, TREE, channel_to, restart, start_with, until};
 use crate::cluster::named::{catalog, folder_of};
 use crate::cluster::{Member, cluster};
+use crate::databases::callers::Caller;
 use crate::plan::Plan;
 
 const HUNG: &str = "0123456789abcdef0123456789abcdef";
@@ -61,6 +67,20 @@ fn stall(nodes: &[&Member], calls: &[Call], part: &str) -> Vec<Stall> {
         stalls.extend(calls.iter().map(|call| disk.stall(*call, part)));
     }
     stalls
+}
+
+/// The database stays open until the stream is dropped.
+async fn keep_open(node: &Member, name: &str) -> Streaming<TxnStreamResponse> {
+    let origin = format!("http://{}/databases/{name}", node.address());
+    let mut kv = KvClient::with_origin(channel_to(node), origin.parse().unwrap());
+    let answers = kv.txn_stream(futures::stream::pending()).await;
+    answers.unwrap().into_inner()
+}
+
+fn scrubbed_micros(node: &Member, id: &str) -> Option<u64> {
+    let disk = node.state().disk.clone();
+    let note: Value = small_file::read_json(&disk, &folder_of(id), "note").ok()??;
+    note["scrubbed_micros"].as_u64()
 }
 
 fn has_file(node: &Member, folder: &str, name: &str) -> bool {
@@ -154,22 +174,69 @@ async fn a_hung_scrub_delays_no_other() {
     create(&admin, "hung", HUNG, &[node]).await;
     create(&admin, "sound", SOUND, &[node]).await;
     // The stream keeps the copy open, so that its scrub is the first to read.
-    let origin = format!("http://{}/databases/hung", node.address());
-    let mut kv = KvClient::with_origin(channel_to(node), origin.parse().unwrap());
-    let _stream = kv.txn_stream(futures::stream::pending()).await.unwrap();
+    let _stream = keep_open(node, "hung").await;
     let _stalls = stall(&[node], &[Call::Read], HUNG);
 
-    let scrubbed_micros = || {
-        let disk = node.state().disk.clone();
-        let note: Value = small_file::read_json(&disk, &folder_of(SOUND), "note").ok()??;
-        note["scrubbed_micros"].as_u64()
-    };
-    let created = until("it has a note", async || scrubbed_micros()).await;
-    let is_scrubbed = async || scrubbed_micros().filter(|micros| *micros > created);
+    let created = until("it has a note", async || scrubbed_micros(node, SOUND)).await;
+    let is_scrubbed = async || scrubbed_micros(node, SOUND).filter(|micros| *micros > created);
     let scrubbed = until("the sound copy is scrubbed", is_scrubbed).await;
     // It is due after 30 s, and its turn comes 10 s after the other has begun.
     assert!(
         scrubbed - created > 38_000_000,
         "the other scrub has not hung"
     );
+}
+
+#[simulated]
+#[ignore = "long"]
+async fn a_hung_scrub_on_a_stand_by_delays_no_other() {
+    let plan = Plan {
+        has_databases: true,
+        ..Plan::calm()
+    };
+    let (members, free) = start_members_with(plan, "").await;
+    let admin = connect("default").await;
+    let (holder, standby) = (&members[0], &free[0]);
+    add_standbys(&free[..1], members, 1).await;
+    // The older copy is scrubbed first. Both stay open, so that no opening hangs instead.
+    create(&admin, "hung", HUNG, &[holder]).await;
+    let _hung = keep_open(holder, "hung").await;
+    let first = until("it has a note", async || scrubbed_micros(standby, HUNG)).await;
+    create(&admin, "sound", SOUND, &[holder]).await;
+    let _sound = keep_open(holder, "sound").await;
+    let second = until("it has a note", async || scrubbed_micros(standby, SOUND)).await;
+    let _stalls = stall(&[standby], &[Call::Read], HUNG);
+
+    let is_scrubbed = async || scrubbed_micros(standby, SOUND).filter(|micros| *micros > second);
+    let scrubbed = until("the sound copy is scrubbed", is_scrubbed).await;
+    // The hung copy is due after 30 s, and keeps its turn for 10 s.
+    assert!(
+        scrubbed - first > 40_000_000,
+        "the other scrub has not hung"
+    );
+}
+
+#[simulated]
+async fn a_stopping_node_forwards_a_put_of_etcd_but_no_watch() {
+    let admin = start("").await;
+    let nodes = cluster().members();
+    let (stopping, holder) = (nodes[0], nodes[1]);
+    create(&admin, "hung", HUNG, &[stopping]).await;
+    create(&admin, "sound", SOUND, &[holder]).await;
+    let _hung = keep_open(stopping, "hung").await;
+    let _sound = keep_open(holder, "sound").await;
+    let caller = Caller::new(stopping, &Claim::Name("sound".into()));
+    caller.put("before".into()).await.unwrap();
+    let origin = format!("http://{}/databases/sound", stopping.address());
+    let mut watches = WatchClient::with_origin(channel_to(stopping), origin.parse().unwrap());
+    let mut watch = async || watches.watch(futures::stream::empty()).await;
+    watch().await.unwrap();
+
+    // The stop waits for the copy that cannot close.
+    let _stalls = stall(&[stopping], &[Call::Sync], HUNG);
+    stopping.state().down_until = Duration::MAX;
+    stopping.state().is_asked_to_stop = true;
+    until("a watch is refused", async || watch().await.err()).await;
+    let database = caller.put("during".into()).await.unwrap();
+    assert_eq!(database.name, "sound");
 }

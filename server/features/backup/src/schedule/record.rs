@@ -5,6 +5,7 @@
 //! not seen. Unknown fields are ignored and missing fields have defaults, so different releases can
 //! share a record.
 
+use calamus_engine::ReadTxn;
 use calamus_engine::replica::Engine;
 use calamus_host::peer::clock;
 use calamus_proto::v1::guard::Condition;
@@ -13,8 +14,8 @@ use calamus_proto::v1::version_compare::Operator;
 use calamus_proto::v1::{
     Consistency, Guard, Operation, Put, ScheduledBackup, TxnRequest, VersionCompare,
 };
-use calamus_replication::Node;
 use calamus_replication::error::TxnError;
+use calamus_replication::{Node, disk_reads};
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
@@ -70,6 +71,11 @@ impl VersionedRecord {
     /// Reads this node's local copy of a target's record. Returns `None` if the read fails.
     pub async fn read(node: &Node, target: &str) -> Option<Self> {
         let (txn, _) = node.read(Consistency::Local).await.ok()?;
+        let target = target.to_owned();
+        disk_reads::read(node, move |node| Self::read_in(node, &txn, &target)).await
+    }
+
+    fn read_in(node: &Node, txn: &ReadTxn, target: &str) -> Option<Self> {
         let cluster_id = node.engine().identity().cluster_id.to_string();
         let entry = txn.get(TREE, target.as_bytes()).ok()?;
         let Some(entry) = entry else {
@@ -167,6 +173,10 @@ pub async fn all(node: &Node) -> Vec<ScheduledBackup> {
     let Ok((txn, _)) = node.read(Consistency::Local).await else {
         return Vec::new();
     };
+    disk_reads::read(node, move |node| all_in(node, &txn)).await
+}
+
+fn all_in(node: &Node, txn: &ReadTxn) -> Vec<ScheduledBackup> {
     let cluster_id = node.engine().identity().cluster_id.to_string();
     let mut found = Vec::new();
     let Ok(Some(mut cursor)) = txn.cursor(TREE) else {

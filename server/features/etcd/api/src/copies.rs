@@ -7,7 +7,8 @@ use calamus_replication::layer::{
 };
 use prost::Message;
 
-use crate::store::{IDLE, KEYS, LEASES, LOG, Position, Record, STATE, State, Trees};
+use crate::store::log::position_of;
+use crate::store::{IDLE, KEYS, LEASES, LOG, Record, STATE, State, Trees};
 
 /// The declaration of the trees of [`EtcdLayer`](crate::EtcdLayer).
 pub static STATE_KINDS: &[StateKind] = &[
@@ -57,7 +58,7 @@ fn replaced_state(txn: &LayerTxn<'_>) -> Result<State, LayerError> {
     if let Some(mut log) = txn.state().cursor(&replaced_tree(txn, LOG))?
         && log.last()?
     {
-        state.revision = state.revision.max(Position::decode(log.key())?.revision);
+        state.revision = state.revision.max(position_of(log.key())?.revision);
     }
     Ok(state)
 }

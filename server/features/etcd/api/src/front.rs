@@ -11,6 +11,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use calamus_engine::ReadTxn;
+use calamus_engine::misses::from_memory;
 use calamus_proto::etcd::etcdserverpb::{Member, ResponseHeader};
 use calamus_proto::v1::{Consistency, Privilege, SeenTxn};
 use calamus_replication::error::{Outcome, TxnError, reason};
@@ -27,7 +28,7 @@ use crate::host::{Host, Permit};
 use crate::layer::{Command, EtcdLayer, Reply, Request};
 use crate::quorum::{Contact, Quorum};
 use crate::quota::Meter;
-use crate::services::MemberCheck;
+use crate::services::{Lists, MemberCheck};
 use crate::store::{Budget, State, View};
 use crate::watch::Hub;
 
@@ -105,6 +106,7 @@ struct Shared {
     ids: ResponseHeader,
     leadership: watch::Receiver<Leadership>,
     hub: Hub,
+    lists: Lists,
     meter: Meter,
     proposals: Proposals,
     /// The newest transaction that this node has acknowledged. etcd's members have applied what
@@ -166,6 +168,7 @@ impl Etcd {
             ids,
             leadership: node.leadership(),
             hub: Hub::default(),
+            lists: Lists::default(),
             meter: Meter::default(),
             proposals: Proposals::default(),
             acknowledged: AtomicU64::new(0),
@@ -204,6 +207,10 @@ impl Etcd {
 
     pub(crate) fn hub(&self) -> &Hub {
         &self.0.hub
+    }
+
+    pub(crate) fn lists(&self) -> &Lists {
+        &self.0.lists
     }
 
     pub(crate) fn meter(&self) -> &Meter {
@@ -245,6 +252,20 @@ impl Etcd {
         Snapshot::new(self.node().engine().read()).map_err(status_of)
     }
 
+    /// Like [`Self::applied`], but this thread does not wait for the disk.
+    pub(crate) async fn load_applied(&self) -> Result<Snapshot, Status> {
+        self.load_state(self.node().engine().read()).await
+    }
+
+    async fn load_state(&self, txn: ReadTxn) -> Result<Snapshot, Status> {
+        if let Some(state) = from_memory(|| State::read(&txn)) {
+            let state = state.map_err(status_of)?;
+            return Ok(Snapshot { txn, state });
+        }
+        let loaded = self.node().read_from_disk(|| Snapshot::new(txn)).await;
+        loaded.map_err(status_of)
+    }
+
     /// Opens a snapshot for a client. A serializable one needs no quorum.
     pub(crate) async fn snapshot(&self, is_serializable: bool) -> Result<Snapshot, Status> {
         let consistency = if is_serializable {
@@ -284,7 +305,7 @@ impl Etcd {
                 self.note_caught_up();
             }
 
-            let snapshot = Snapshot::new(txn).map_err(status_of)?;
+            let snapshot = self.load_state(txn).await?;
             snapshot.state.check_usable()?;
             if !snapshot.must_jump() {
                 return Ok(snapshot);
@@ -303,21 +324,21 @@ impl Etcd {
         }
     }
 
-    /// Runs `read` here if it is short, and otherwise again on a thread of its own.
+    /// Runs `read` here if it is short and needs no disk, and otherwise again on a thread of its own.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
         snapshot: Snapshot,
         read: impl Fn(&View<'_, ReadTxn>, &State) -> Result<T, LayerError> + Send + 'static,
     ) -> Result<T, Status> {
-        let short = read(&snapshot.view(&Budget::new(true, 0)), &snapshot.state);
+        let short = from_memory(|| read(&snapshot.view(&Budget::new(true, 0)), &snapshot.state));
         match short {
-            Err(LayerError::TakesLong) => {
+            None | Some(Err(LayerError::TakesLong)) => {
                 self.on_thread(move || {
                     read(&snapshot.view(&Budget::unlimited()), &snapshot.state).map_err(status_of)
                 })
                 .await
             }
-            done => done.map_err(status_of),
+            Some(done) => done.map_err(status_of),
         }
     }
 
@@ -345,6 +366,7 @@ impl Etcd {
         let mut request = request.into();
         let reply = loop {
             let command = request.command.as_ref().expect("it has one");
+            self.load_joined_leases(permit, command).await;
             let checked = permit.check(|rights| self.allows(rights, command));
             let checked = match checked {
                 // The right may be newer than this node's copy.

@@ -8,7 +8,7 @@ use calamus_proto::etcd::importpb::Accounts;
 use tonic::Status;
 
 use crate::layer::Command;
-use crate::layer::order_test::{layer, start_with, write};
+use crate::layer::order_test::{layer, start_with, upgrade, write};
 use crate::{Etcd, Host, LeaderCounts, MemberChange, Options, Permit};
 
 pub struct Rig {
@@ -18,12 +18,16 @@ pub struct Rig {
 }
 
 impl Rig {
-    /// The background task runs only within [`Self::run`].
+    /// The background task runs only within [`Self::run`]. A rig that `has_deltas` has the newest
+    /// format, and any other the first.
     pub async fn start(options: Options, has_deltas: bool) -> Rig {
         let home = tempfile::tempdir().unwrap();
         let counts = Arc::<LeaderCounts>::default();
-        let layer = layer().with_deltas(has_deltas).with_counts(counts.clone());
+        let layer = layer().with_counts(counts.clone());
         let node = start_with(&home, layer).await;
+        if has_deltas {
+            upgrade(&node).await;
+        }
         Rig {
             etcd: Etcd::new(&node, Arc::new(LoneHost), options),
             counts,

@@ -1,5 +1,6 @@
 //! Which rights each command needs.
 
+use calamus_proto::etcd::etcdserverpb::RequestOp;
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::v1::Privilege;
 use tonic::Status;
@@ -8,7 +9,23 @@ use crate::front::Etcd;
 use crate::host::{Permit, Rights};
 use crate::layer::Command;
 use crate::span::Span;
-use crate::store::Budget;
+use crate::store::{Budget, View};
+
+/// How many keys of a lease decide whether a user may add to it.
+const CHECKED_LEASE_KEYS: usize = 256;
+
+/// Collects the leases of the puts in all branches.
+fn add_joined_leases(operation: &RequestOp, ids: &mut Vec<i64>) {
+    match &operation.request {
+        Some(Operation::RequestPut(put)) if put.lease != 0 => ids.push(put.lease),
+        Some(Operation::RequestTxn(txn)) => {
+            for nested in txn.success.iter().chain(&txn.failure) {
+                add_joined_leases(nested, ids);
+            }
+        }
+        _ => {}
+    }
+}
 
 impl Etcd {
     /// Whether a user with limited rights may run a command.
@@ -112,6 +129,26 @@ impl Etcd {
         checked.await?
     }
 
+    /// Loads what [`Self::may_join_lease`] will read, so that the check does not wait for the disk.
+    pub(crate) async fn load_joined_leases(&self, permit: &Permit, command: &Command) {
+        let mut ids = Vec::new();
+        if let Command::Write(write) = command {
+            add_joined_leases(write, &mut ids);
+        }
+        if ids.is_empty() || permit.writes_everything() {
+            return;
+        }
+        let txn = self.node().engine().read();
+        let read = move || {
+            let budget = Budget::unlimited();
+            let view = View::new(&txn, 0, &[], &budget);
+            for id in &ids {
+                let _ = view.leased_keys(*id, CHECKED_LEASE_KEYS);
+            }
+        };
+        Box::pin(self.node().read_pages(read)).await;
+    }
+
     /// As in etcd, a user may add to a lease only if it may write the keys there. Otherwise the
     /// lease's owner could no longer revoke it. No data depends on this, so the first keys are
     /// enough.
@@ -122,7 +159,9 @@ impl Etcd {
         let Ok(snapshot) = self.applied() else {
             return false;
         };
-        let keys = snapshot.view(&Budget::unlimited()).leased_keys(id, 256);
+        let keys = snapshot
+            .view(&Budget::unlimited())
+            .leased_keys(id, CHECKED_LEASE_KEYS);
         drop(snapshot);
         keys.is_ok_and(|keys| keys.iter().all(|key| rights.writes(&Span::key(key))))
     }

@@ -106,6 +106,13 @@ fn report(path: &Path, snapshot: &Checked, bytes: u64, has_auth: bool) -> Report
              again, or run `etcdctl auth enable` there",
         );
     }
+    let revision = snapshot.contents.revision;
+    if snapshot.contents.compacted == revision {
+        warn(&format!(
+            "the file has no history before revision {revision}; unless the cluster was compacted \
+             there, the node's log says why"
+        ));
+    }
 
     let (what, mut document) = snapshot.describe();
     document["file"] = path.display().to_string().into();
@@ -113,7 +120,6 @@ fn report(path: &Path, snapshot: &Checked, bytes: u64, has_auth: bool) -> Report
     document["cluster_auth_enabled"] = has_auth.into();
     document["users_without_password"] = json!(without_password);
     let size = table::bytes(bytes);
-    let revision = snapshot.contents.revision;
     let text = format!(
         "Exported {what} at revision {revision} to {} ({size}).\n",
         path.display()

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_engine::ReadTxn;
+use calamus_engine::misses::from_memory;
 use calamus_host::access::Caller;
 use calamus_host::database::Database;
 use calamus_host::service::{Reply, memory};
@@ -131,7 +132,15 @@ impl Snapshot {
         let wanted = Wanted::of(request)?;
         self.caller.require(|rights| wanted.is_allowed_by(rights))?;
         self.account.taken().await;
-        match wanted.copy(&self.state, SMALL_BYTES)? {
+        let (page, wanted) =
+            if let Some(page) = from_memory(|| wanted.copy(&self.state, SMALL_BYTES)) {
+                (page, wanted)
+            } else {
+                let state = self.state.clone();
+                let copy = move || (wanted.copy(&state, SMALL_BYTES), wanted);
+                self.database.node.read_from_disk(copy).await
+            };
+        match page? {
             Page::Whole(answer) => Ok(answer),
             Page::Cut(_) => Box::pin(self.answer_large(wanted, PAGE_BYTES)).await,
             Page::Needs(bytes) => Box::pin(self.answer_large(wanted, bytes.max(PAGE_BYTES))).await,

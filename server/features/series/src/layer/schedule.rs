@@ -37,7 +37,8 @@ impl Schedule {
         self.round = (self.round + 1) % collections.len().max(1);
         collections.rotate_left(self.round);
 
-        let mut earlier_timers = std::mem::take(&mut self.timers);
+        // A read that fails must leave the timers as they are.
+        let mut timers = BTreeMap::new();
         let mut tasks = Vec::new();
         let mut sweeps = Vec::new();
         let mut minutes = Vec::new();
@@ -45,7 +46,7 @@ impl Schedule {
             let steps = spread::steps_due(&collection).min(MAX_ROUND_STEPS - tasks.len() as u64);
             tasks.extend((0..steps).map(|_| Task::Drain(name.clone())));
 
-            let mut timer = earlier_timers.remove(&collection.id).unwrap_or_default();
+            let mut timer = self.timers.get(&collection.id).copied().unwrap_or_default();
             timer.observe(&collection, now);
             if timer.ends_grace_minute(&collection, now) {
                 minutes.push(Task::CountGraceMinute(name.clone()));
@@ -54,13 +55,14 @@ impl Schedule {
                 timer.note_sweep(&collection, now);
                 sweeps.push(Task::Sweep(name));
             }
-            self.timers.insert(collection.id, timer);
+            timers.insert(collection.id, timer);
         }
         tasks.append(&mut minutes);
         tasks.append(&mut sweeps);
         if entries(state, DROPPED)? > 0 {
             tasks.push(Task::RemoveDropped(()));
         }
+        self.timers = timers;
         Ok(tasks)
     }
 }
@@ -87,7 +89,7 @@ pub fn next_work(state: &ReadTxn, wall_micros: u64) -> Result<Option<Duration>, 
     Ok(waits.into_iter().min())
 }
 
-#[derive(Default)]
+#[derive(Clone, Copy, Default)]
 struct Timer {
     inbox_end: u64,
     /// When this leader last saw an append, or began a sweep because there was none.

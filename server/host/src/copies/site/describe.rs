@@ -17,13 +17,18 @@ use crate::copies::copy::{Files, LocalCopy};
 use crate::copies::folder::{Folder, KEPT};
 
 impl Copies {
-    /// The report of a copy, with how far it is.
-    pub(in crate::copies) fn report_for_sites(
+    /// What a stand-by needs to know of a copy. It asks for all of them, several times a second.
+    pub(in crate::copies) fn report_for_standby(&self, copy: &LocalCopy) -> CopyReport {
+        self.with_position(copy.brief_report(), copy, false)
+    }
+
+    /// Adds to the `report` of a copy how far it is.
+    pub(in crate::copies) fn with_position(
         &self,
+        mut report: CopyReport,
         copy: &LocalCopy,
         with_forks: bool,
     ) -> CopyReport {
-        let mut report = copy.report();
         if let Some(open) = copy.open() {
             let is_ready = *open.is_ready.borrow();
             let engine = open.database.node.engine();
@@ -137,7 +142,7 @@ impl Copies {
         database.is_unsaved = facts.outsider.has_missed_promotion(entry, &self.this.name);
         drop(facts);
         if covers_named_databases(self.default.node.engine()) {
-            database.copy = self.report_for_sites(&copy, false).status;
+            database.copy = self.report_for_standby(&copy).status;
         }
         database
     }

@@ -8,11 +8,11 @@ use calamus_relay::role::Change;
 use calamus_replication::cluster::membership;
 use calamus_replication::layer::PublicTrees;
 
-use super::outsider::Measure;
 use crate::catalog::Entry;
 use crate::copies::Copies;
 use crate::copies::copy::{Files, LocalCopy};
 use crate::copies::jobs::{Problem, blocking};
+use crate::copies::outsider::Measure;
 
 /// The open files of a copy. The methods block.
 pub(super) struct Opened {

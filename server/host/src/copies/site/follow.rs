@@ -5,7 +5,7 @@
 //! group's, and its follower has saved whatever a promotion has lost. After a crash between the
 //! change of role and the listing, it has not voted, and so becomes a stand-by copy again.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use calamus_disk::ids::Timeline;
@@ -18,15 +18,14 @@ use tokio::sync::SemaphorePermit;
 use tokio::time::Instant;
 
 use super::files::Opened;
-use super::outsider::Measure;
 use crate::catalog::{Catalog, Entry, EntryRules, Founding};
 use crate::config::overrides::CopyStep;
 use crate::copies::copy::LocalCopy;
 use crate::copies::folder::Folder;
 use crate::copies::give_up::with_folder;
 use crate::copies::jobs::{Problem, blocking};
+use crate::copies::outsider::Measure;
 use crate::copies::prepare::list;
-use crate::copies::scrub::Pass;
 use crate::copies::{BRIEFLY, Copies, TICK};
 
 /// The pause between two looks at a follower that has not been current yet.
@@ -35,7 +34,7 @@ const FIRST_TICK: Duration = Duration::from_millis(40);
 const FRESH: Duration = Duration::from_secs(2);
 /// How long a follower may neither keep up nor advance.
 const STALL_LIMIT: Duration = Duration::from_secs(10);
-/// How long a copy keeps its place although others wait for one.
+/// How long a current copy keeps its place although others wait for one. A scrub begins in this time.
 const SHORTEST_STAY: Duration = Duration::from_secs(2);
 
 /// Why a copy stops following.
@@ -51,16 +50,17 @@ enum End {
 /// One opening of a stand-by copy.
 struct Stay<'a> {
     copy: &'a Arc<LocalCopy>,
-    engine: Engine,
+    /// A scrub holds a clone until its pass ends. The follower replaces a damaged copy.
+    engine: Arc<Engine>,
     follower: Arc<Follower>,
     sources: Vec<String>,
     /// The timeline of `default` from whose catalog the sources are.
     catalog: Timeline,
     /// While it has this, it keeps the holders open.
     turn: Option<SemaphorePermit<'a>>,
-    scrub: Option<Pass>,
-    began: Instant,
-    was_current: bool,
+    /// The time of the last scrub, as the note on disk has it.
+    scrubbed_micros: u64,
+    current_since: Option<Instant>,
 }
 
 impl Copies {
@@ -145,7 +145,7 @@ impl Copies {
     ) -> Result<End, Problem> {
         // In this order, an entry of the former catalog never passes for one of the present.
         let catalog = self.catalog_timeline();
-        let Some(entry) = self.followed_in(&*self.store.refresh()?, copy) else {
+        let Some(entry) = self.followed_in(&*self.store.load().await?, copy) else {
             return Ok(End::Rests);
         };
         if turn.is_some() {
@@ -179,35 +179,33 @@ impl Copies {
         copy.facts.lock().outsider.follower = Arc::downgrade(&follower);
         let mut stay = Stay {
             copy,
-            engine: opened.engine.clone(),
+            engine: Arc::new(opened.engine.clone()),
             follower,
             sources,
             catalog,
             turn,
-            scrub: None,
-            began: Instant::now(),
-            was_current: false,
+            scrubbed_micros: copy.facts.lock().note.scrubbed_micros,
+            current_since: None,
         };
         let end = self.watch_over(&mut stay).await;
 
-        let Stay {
-            follower,
-            engine,
-            scrub,
-            ..
-        } = stay;
-        follower.finish().await;
+        copy.facts.lock().engine_to_scrub = Weak::new();
+        stay.follower.finish().await;
         let close = move || -> Result<(), Problem> {
             // Without it, the next opening would show fewer transactions than the copy has.
-            let checkpointed = engine.checkpoint();
+            let checkpointed = opened.engine.checkpoint();
             opened.close()?;
             checkpointed?;
             Ok(())
         };
         let closed = blocking(close).await;
-        if let Some(scrub) = scrub {
-            scrub.task.await?;
+        // The next opening needs the lock of the folder, which a scrub still holds.
+        while Arc::strong_count(&stay.engine) > 1 {
+            self.default.node.next_tick(TICK).await;
         }
+        // The last handle of an engine may wait for the disk.
+        let engine = stay.engine;
+        tokio::task::spawn_blocking(move || drop(engine)).await?;
         let end = end?;
         closed.map(|()| end)
     }
@@ -215,7 +213,7 @@ impl Copies {
     /// Returns when the copy shall stop following.
     async fn watch_over(self: &Arc<Self>, stay: &mut Stay<'_>) -> Result<End, Problem> {
         let copy = stay.copy;
-        let mut advanced_at = stay.began;
+        let mut advanced_at = Instant::now();
         let mut received_bytes = 0;
         while let Some(entry) = self.followed_in(&self.store.applied(), copy) {
             let progress = stay.follower.progress();
@@ -248,13 +246,17 @@ impl Copies {
                 );
             }
 
-            if stay.turn.is_some() || stay.scrub.is_some() {
+            if stay.turn.is_some() {
                 self.wish(copy, BRIEFLY);
             }
             if copy.facts.lock().time_left().is_zero() {
                 break;
             }
-            let period = if stay.was_current { TICK } else { FIRST_TICK };
+            let period = if stay.current_since.is_some() {
+                TICK
+            } else {
+                FIRST_TICK
+            };
             self.default.node.next_tick(period).await;
         }
         Ok(End::Rests)
@@ -267,12 +269,13 @@ impl Copies {
         entry: &Entry,
         age: Duration,
     ) -> Result<Option<End>, Problem> {
-        if !stay.was_current {
+        if stay.current_since.is_none() {
             record_current(stay, entry).await?;
-            stay.was_current = true;
             stay.turn = None;
+            stay.copy.facts.lock().engine_to_scrub = Arc::downgrade(&stay.engine);
         }
-        self.scrub_standby_copy(stay).await?;
+        let current_since = *stay.current_since.get_or_insert_with(Instant::now);
+        record_scrub(stay).await?;
 
         let outsider = &mut stay.copy.facts.lock().outsider;
         outsider.is_behind = false;
@@ -285,27 +288,9 @@ impl Copies {
         }
         // More databases than places take turns.
         let is_crowded = self.places.available_permits() == 0;
-        let has_had_turn = stay.began.elapsed() > SHORTEST_STAY && stay.scrub.is_none();
+        let is_scrubbing = Arc::strong_count(&stay.engine) > 1;
+        let has_had_turn = current_since.elapsed() > SHORTEST_STAY && !is_scrubbing;
         Ok((is_crowded && has_had_turn).then_some(End::Rests))
-    }
-
-    /// Begins or ends a scrub. The follower replaces a copy in which that finds damage.
-    async fn scrub_standby_copy(&self, stay: &mut Stay<'_>) -> Result<(), Problem> {
-        if !stay.copy.facts.lock().outsider.needs_scrub {
-            return Ok(());
-        }
-        let pass = stay.scrub.get_or_insert_with(|| Pass::begin(&stay.engine));
-        if !pass.has_stalled() {
-            self.standby_scrubs.lock().renew(Instant::now());
-        }
-        if !pass.task.is_finished() {
-            return Ok(());
-        }
-        stay.scrub = None;
-        stay.copy.facts.lock().note.scrubbed_micros = self.now_micros();
-        stay.copy.facts.lock().outsider.needs_scrub = false;
-        let note = stay.copy.facts.lock().note.clone();
-        with_folder(stay.copy, move |folder| folder.write_note(&note)).await
     }
 
     /// Acts on the reason for which the copy has closed. `entry` is that of the current catalog.
@@ -373,6 +358,16 @@ impl Copies {
         self.wish(copy, BRIEFLY);
         Ok(())
     }
+}
+
+/// Writes the note if a scrub has ended.
+async fn record_scrub(stay: &mut Stay<'_>) -> Result<(), Problem> {
+    if stay.copy.facts.lock().note.scrubbed_micros == stay.scrubbed_micros {
+        return Ok(());
+    }
+    let note = stay.copy.facts.lock().note.clone();
+    stay.scrubbed_micros = note.scrubbed_micros;
+    with_folder(stay.copy, move |folder| folder.write_note(&note)).await
 }
 
 /// From now on the database can continue from this copy, and this catalog may delete it.

@@ -12,9 +12,8 @@ use calamus_proto::copies::v1::{ExchangeRequest, ExchangeResponse};
 use calamus_relay::registry::covers_named_databases;
 use tokio::time::Instant;
 
-use super::Outsider;
 use crate::catalog::{Catalog, CopyReport, Entry, EntryRules};
-use crate::copies::copy::Facts;
+use crate::copies::outsider::Outsider;
 use crate::copies::{BRIEFLY, Copies};
 
 /// How often a member is asked about its closed copies too.
@@ -97,25 +96,15 @@ impl Copies {
             facts.hear_wish(BRIEFLY);
         }
         compare(&mut facts.outsider, entry, node, report);
-        self.note_chores(&mut facts, catalog, entry);
+        self.note_if_needless(&mut facts.outsider, catalog, entry);
         drop(facts);
         self.awake.add(&copy);
         self.tend(&copy);
         true
     }
 
-    /// Notes whether the copy is due for a scrub, or for its deletion.
-    fn note_chores(&self, facts: &mut Facts, catalog: &Catalog, entry: &Entry) {
-        let config = &self.default.config;
-        let pass_micros = u64::from(config.scrub_pass_s) * 1_000_000;
-        let scrubbed_micros = facts.note.scrubbed_micros;
-        let is_due = self.now_micros().abs_diff(scrubbed_micros) > pass_micros;
-        let outsider = &mut facts.outsider;
-        if config.scrub_mib_s != 0 && is_due && !outsider.needs_scrub {
-            let mut turns = self.standby_scrubs.lock();
-            outsider.needs_scrub = turns.ask(scrubbed_micros, Instant::now());
-        }
-
+    /// Notes whether the copy is due for its deletion.
+    fn note_if_needless(&self, outsider: &mut Outsider, catalog: &Catalog, entry: &Entry) {
         let is_complete =
             entry.is_settled && entry.wanted().count() >= entry.wanted_copies as usize;
         let is_spare = !self.is_standby() && is_complete && catalog.marked_nodes().next().is_none();

@@ -12,18 +12,14 @@
 //! | `enter` | makes a stand-by copy from what is in the folder, without losing a write |
 //! | `takeover` | continues an orphaned database from this node's copy |
 //! | `files` | opens such a folder, measures it, and changes its role |
-//! | `scrub_turns` | which stand-by copy is scrubbed next |
-//! | `outsider` | what is known about it, and the next job for it |
+//! | `next_job` | the next job for such a copy |
 
 mod describe;
 mod enter;
 mod files;
 mod follow;
 mod hearing;
-mod outsider;
-mod scrub_turns;
+mod next_job;
 mod takeover;
 
 pub(super) use self::hearing::Listener;
-pub(super) use self::outsider::Outsider;
-pub(super) use self::scrub_turns::ScrubTurns;

@@ -3,6 +3,9 @@
 //! A compaction only stores its revision, and reads below that are refused from then on. The leader
 //! then *sweeps* the log, a part at a time. It needs to remember nothing, because the rest is at
 //! the beginning of the log.
+//!
+//! Writers wait while a sweep reads its pages, often from the disk. So sweeps are short while clients
+//! write, but longer than what those add in between.
 
 use std::ops::{Bound, ControlFlow};
 use std::str::FromStr;
@@ -10,6 +13,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use calamus_engine::ReadTxn;
+use calamus_engine::misses::has_missed;
+use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_replication::layer::{LayerError, LedTime};
 
 use super::ages::Ages;
@@ -19,9 +24,11 @@ use crate::figures::LeaderCounts;
 use crate::store::layout::mark;
 use crate::store::{LOG, MARKS, Position, State};
 
-/// What one sweep removes. A mark may change a page of its own.
-const SWEPT_BYTES: usize = 2 << 20;
-const SWEPT_MARKS: usize = 256;
+/// The most that one sweep removes: pages of the log, and as many marks. A mark may change a page of
+/// its own.
+const MAX_SWEPT_PAGES: u64 = 256;
+/// By how much a sweep gains on the writers, who wait for it.
+const MIN_SWEPT_PAGES: u64 = 16;
 /// The least time between automatic compactions.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -176,12 +183,13 @@ impl Stopwatch {
     }
 }
 
-/// Whether no compacted change is left. Only a metric asks, so an error is left to the sweep.
-fn is_swept(writer: &Writer<'_, '_>) -> bool {
-    let Ok(first) = writer.view().first_change() else {
-        return false;
-    };
-    first.is_none_or(|first| first.revision >= writer.state.oldest())
+/// Whether no compacted change is left. Damage is left to the sweep, so only a miss is an error.
+fn is_swept(writer: &Writer<'_, '_>) -> Result<bool, LayerError> {
+    match writer.view().first_change() {
+        Ok(first) => Ok(first.is_none_or(|first| first.revision >= writer.state.oldest())),
+        Err(error) if has_missed() => Err(error),
+        Err(_) => Ok(false),
+    }
 }
 
 pub(super) fn compact(
@@ -195,7 +203,7 @@ pub(super) fn compact(
     }
     writer.state.check_revision(revision)?;
     // A compaction that overlaps the one before it shares its sweeps, and so its time.
-    if stopwatch.began.is_none() || is_swept(writer) {
+    if stopwatch.began.is_none() || is_swept(writer)? {
         stopwatch.began = Some(Instant::now());
     }
     writer.txn.frees_space();
@@ -203,10 +211,40 @@ pub(super) fn compact(
     writer.state.store(writer.txn)?;
     let now = UNIX_EPOCH.elapsed().unwrap_or_default();
     counts.compacted_at_seconds.store(now.as_secs(), Relaxed);
-    if is_swept(writer) {
+    if is_swept(writer)? {
         stopwatch.stop(counts);
     }
     Ok(())
+}
+
+/// The size of the history at one moment.
+#[derive(Clone, Copy)]
+pub(super) struct HistorySize {
+    revision: i64,
+    /// The pages of the log, and one for each mark.
+    pages: u64,
+}
+
+impl HistorySize {
+    fn of(writer: &Writer<'_, '_>) -> Result<HistorySize, LayerError> {
+        let log_pages = writer.txn.tree_info(LOG)?.map_or(0, |tree| tree.pages);
+        let marks = writer.txn.tree_info(MARKS)?.map_or(0, |tree| tree.entries);
+        Ok(HistorySize {
+            revision: writer.state.revision,
+            pages: log_pages + marks,
+        })
+    }
+
+    fn pages_to_sweep(self, after_last_sweep: Option<HistorySize>) -> u64 {
+        let Some(earlier) = after_last_sweep else {
+            return MIN_SWEPT_PAGES;
+        };
+        if earlier.revision == self.revision {
+            return MAX_SWEPT_PAGES;
+        }
+        let added_pages = self.pages.saturating_sub(earlier.pages);
+        (MIN_SWEPT_PAGES + 2 * added_pages).min(MAX_SWEPT_PAGES)
+    }
 }
 
 /// Removes the oldest changes below the compacted revision. Those *at* it stay, because a watch may
@@ -215,12 +253,14 @@ pub(super) fn sweep(
     writer: &mut Writer<'_, '_>,
     counts: &LeaderCounts,
     stopwatch: &mut Stopwatch,
+    after_last_sweep: &mut Option<HistorySize>,
 ) -> Result<(), LayerError> {
     writer.txn.may_take_long()?;
     writer.txn.frees_space();
     let began = Instant::now();
+    let pages = HistorySize::of(writer)?.pages_to_sweep(*after_last_sweep) as usize;
     let mut changes = 0;
-    let mut last = None;
+    let mut end = Position::start_of(writer.state.oldest().max(0));
     let mut marks = Vec::new();
     let mut bytes = 0;
     writer.view().changes(
@@ -228,14 +268,14 @@ pub(super) fn sweep(
         |_| false,
         |change| {
             let is_kept = change.at.revision >= writer.state.oldest();
-            let is_full = bytes >= SWEPT_BYTES || marks.len() >= SWEPT_MARKS;
+            let is_full = bytes >= pages * PAGE_BYTES || marks.len() >= pages;
             if is_kept || is_full {
+                end = end.min(change.at);
                 return Ok(ControlFlow::Break(()));
             }
             if change.has_mark() {
                 marks.push(mark(&change.key, change.at));
             }
-            last = Some(change.at);
             changes += 1;
             bytes += change.bytes();
             Ok(ControlFlow::Continue(()))
@@ -244,17 +284,18 @@ pub(super) fn sweep(
     for mark in marks {
         writer.txn.delete(MARKS, &mark)?;
     }
-    if let Some(last) = last {
-        writer
-            .txn
-            .delete_range(LOG, Bound::Unbounded, Bound::Included(&last.encode()))?;
-    }
+    writer
+        .txn
+        .delete_range(LOG, Bound::Unbounded, Bound::Excluded(&end.encode()))?;
     counts.swept_changes.fetch_add(changes, Relaxed);
     counts
         .sweep_millis
         .record(began.elapsed().as_millis() as u64);
-    if is_swept(writer) {
+    if is_swept(writer)? {
         stopwatch.stop(counts);
+        *after_last_sweep = None;
+    } else {
+        *after_last_sweep = Some(HistorySize::of(writer)?);
     }
     Ok(())
 }
@@ -278,6 +319,14 @@ mod tests {
             }
         }
         assert_eq!(compactions, [(56, 61)]);
+    }
+
+    #[test]
+    fn a_sweep_is_short_beside_writers_but_outruns_them() {
+        let size = |revision, pages| HistorySize { revision, pages };
+        let later = [size(5, 100), size(6, 100), size(6, 140), size(6, 9000)];
+        let swept = later.map(|now| now.pages_to_sweep(Some(size(5, 100))));
+        assert_eq!(swept, [256, 16, 96, 256]);
     }
 
     #[test]

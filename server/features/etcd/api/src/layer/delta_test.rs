@@ -1,19 +1,20 @@
-//! A history of deltas reads like one of whole values.
+//! A history of deltas and parts reads like one of whole values.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
-use calamus_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use calamus_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use calamus_replication::Node;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::order_test::{call, layer, start_with, write};
+use super::Command;
+use super::order_test::{call, layer, start_with, upgrade, write};
 use crate::front::Snapshot;
 use crate::span::Span;
-use crate::store::{Budget, Change, LOG, Position, Record};
+use crate::store::{Budget, Change, LOG, MARKS, Position, Record};
 
 const REVISIONS: i64 = 400;
 
@@ -115,5 +116,81 @@ async fn deltas_wait_for_the_last_older_member_while_writes_continue() {
         let snapshot = Snapshot::new(node.engine().read()).unwrap();
         assert_eq!(snapshot.state.format, format);
     }
+    upgrade(&node).await;
+    call(&node, write(operations(0).remove(0))).await.unwrap();
+    assert_eq!(Snapshot::new(node.engine().read()).unwrap().state.format, 3);
+    node.shutdown(false).await.unwrap();
+}
+
+/// Checks that the changes of `k` from revision `from` on have written `values`, whose index is the
+/// revision.
+fn check_versions(node: &Node, from: usize, values: &[Bytes]) {
+    let snapshot = Snapshot::new(node.engine().read()).unwrap();
+    assert_eq!(snapshot.state.revision as usize, values.len() - 1);
+    let budget = Budget::unlimited();
+    let view = snapshot.view(&budget);
+    let mut revision = from;
+    let check = |change: Change| {
+        assert_eq!(change.at.revision as usize, revision);
+        assert!(change.new.unwrap().value == values[revision]);
+        assert!(change.previous.unwrap_or_default().value == values[revision - 1]);
+        let request = RangeRequest {
+            key: change.key,
+            revision: change.at.revision,
+            ..RangeRequest::default()
+        };
+        let found = view.range(&request, snapshot.state.revision, &mut (1 << 20))?;
+        assert!(found.kvs[0].value == values[revision]);
+        revision += 1;
+        Ok(ControlFlow::Continue(()))
+    };
+    view.changes(Position::default(), |_| true, check).unwrap();
+    assert_eq!(revision, values.len());
+}
+
+#[tokio::test]
+async fn after_the_upgrade_whole_values_fill_their_pages_and_are_swept_whole() {
+    let home = tempfile::tempdir().unwrap();
+    let node = start_with(&home, layer()).await;
+    let tree = |name: &str| node.engine().read().tree(name).unwrap().unwrap();
+    let mut random = SmallRng::seed_from_u64(1);
+    let mut values = vec![Bytes::new(); 2];
+    let mut put_all = async |lengths: &[usize]| {
+        for length in lengths {
+            let mut value = vec![0_u8; *length];
+            random.fill(&mut value[..]);
+            let put = PutRequest {
+                key: "k".into(),
+                value: value.into(),
+                ..PutRequest::default()
+            };
+            values.push(put.value.clone());
+            call(&node, write(Operation::RequestPut(put)))
+                .await
+                .unwrap();
+        }
+    };
+    put_all(&[4096; 3]).await;
+    assert_eq!(tree(LOG).entries, 3, "an older program reads no parts");
+    upgrade(&node).await;
+    let pages_before = tree(LOG).pages;
+    put_all(&[4096; 64]).await;
+    let revision_bytes = (tree(LOG).pages - pages_before) * 8192 / 64;
+    assert!(revision_bytes <= 5000, "{revision_bytes}");
+    // Beside an empty value, the first two give the longest whole entry and the shortest last part.
+    put_all(&[910, 0, 911, 0, 60_000, 60_000, 70_000, 4096, 4096]).await;
+    check_versions(&node, 2, &values);
+
+    call(&node, Command::Compact(40)).await.unwrap();
+    let mut applied = node.applied();
+    let first_change = || {
+        let snapshot = Snapshot::new(node.engine().read()).unwrap();
+        snapshot.view(&Budget::unlimited()).first_change().unwrap()
+    };
+    while first_change() < Some(Position::start_of(40)) {
+        applied.changed().await.unwrap();
+    }
+    check_versions(&node, 40, &values);
+    assert_eq!(tree(MARKS).entries, 1);
     node.shutdown(false).await.unwrap();
 }

@@ -12,6 +12,7 @@ use super::leases::{self, Clocks};
 use super::writer::Writer;
 use crate::error::Refusal;
 use crate::store::layout::key_fits;
+use crate::store::log::position_of;
 use crate::store::{Change, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record, State, Trees};
 
 /// Leaves room for any number of jumps.
@@ -110,7 +111,7 @@ fn replay(
     }
     if let Some(mut log) = Trees::cursor(&**writer.txn, LOG)?
         && log.last()?
-        && at <= Position::decode(log.key())?
+        && at <= position_of(log.key())?
     {
         return Ok(());
     }

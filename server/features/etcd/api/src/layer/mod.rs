@@ -14,11 +14,18 @@
 //! writes of etcd's keys wait. Readers see the revision before, as a read in the past, until the
 //! last part makes the new one visible. Only then does the client get its answer.
 //!
+//! # The format of the history
+//!
+//! The first write at version 5 of the database raises the format, in its own transaction. No older
+//! program opens or follows such a database, so every reader and every later leader knows the format.
+//! Each entry of the log tells its own form, and so the earlier history stays as it is.
+//!
 //! | file | role |
 //! | --- | --- |
 //! | `request` | the messages between a node and the leader |
 //! | `writer` | the changes of one revision |
 //! | `txn` | `Txn`, and the single operations |
+//! | `read_ahead` | the keys that a queued request will need |
 //! | `leases` | grants, renewals, expiry |
 //! | `compaction` | when history is given up, and its removal |
 //! | `ages` | how old the revisions are |
@@ -30,10 +37,13 @@ mod compaction;
 mod import;
 mod jump;
 mod leases;
+mod read_ahead;
 mod request;
 mod txn;
 mod writer;
 
+#[cfg(test)]
+mod chores_test;
 #[cfg(test)]
 mod delta_test;
 #[cfg(test)]
@@ -45,14 +55,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::Term;
-use calamus_engine::ReadTxn;
+use calamus_engine::{Batch, ReadTxn};
 use calamus_proto::etcd::etcdserverpb::alarm_request::AlarmAction;
 use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmRequest, AlarmType};
 use calamus_replication::layer::{Agenda, Layer, LayerError, LayerTxn, PublicTree};
 use calamus_replication::version::Capability;
 
 pub use self::compaction::Retention;
-use self::compaction::{Compactor, Stopwatch};
+use self::compaction::{Compactor, HistorySize, Stopwatch};
 use self::leases::Clocks;
 pub(crate) use self::request::{Command, Revoke};
 pub use self::request::{Reply, Request};
@@ -61,7 +71,7 @@ use crate::KEYS;
 use crate::error::Refusal;
 use crate::figures::LeaderCounts;
 use crate::store::layout::TRAILER_BYTES;
-use crate::store::{Budget, LEASES, State, View};
+use crate::store::{Budget, FORMAT_WITH_DELTAS, FORMAT_WITH_PARTS, LEASES, State, View};
 
 /// What a client's write may read, while all other writes wait. That takes up to about 40 ms.
 const READ_BYTES: usize = 256 << 20;
@@ -75,6 +85,8 @@ pub struct EtcdLayer {
     clock: Clocks,
     compactor: Compactor,
     stopwatch: Stopwatch,
+    /// `None` between compactions.
+    after_last_sweep: Option<HistorySize>,
     upkeep: Upkeep,
     counts: Arc<LeaderCounts>,
     begins_deltas: bool,
@@ -102,6 +114,7 @@ impl EtcdLayer {
             clock: Clocks::new(),
             compactor: Compactor::new(retention),
             stopwatch: Stopwatch::default(),
+            after_last_sweep: None,
             upkeep: Upkeep::default(),
             counts: Arc::default(),
             begins_deltas: false,
@@ -111,9 +124,9 @@ impl EtcdLayer {
         }
     }
 
-    /// If `wanted`, the first write or import under this node's lead changes the store's format for
-    /// good: the history then holds only what differs between two values. The change waits until the
-    /// version of the database has [`Capability::EtcdDeltas`].
+    /// If `wanted`, the history begins to hold only what differs between two values as soon as the
+    /// database has [`Capability::EtcdDeltas`]. There is no way back. Otherwise that waits for
+    /// [`Capability::EtcdCompactHistory`].
     #[must_use]
     pub fn with_deltas(mut self, wanted: bool) -> Self {
         self.begins_deltas = wanted;
@@ -149,8 +162,8 @@ impl EtcdLayer {
             _ => {}
         }
         let adds_history = matches!(command, Command::Write(_) | Command::Import(_));
-        if adds_history && self.begins_deltas && !writer.state.has_deltas() {
-            self.try_to_begin_deltas(writer)?;
+        if adds_history && !writer.state.has_parts() {
+            self.raise_format(writer)?;
         }
         match command {
             Command::Write(operation) => {
@@ -186,8 +199,14 @@ impl EtcdLayer {
         Ok(reply)
     }
 
-    /// While a node is too old for deltas, writes continue without them.
-    fn try_to_begin_deltas(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
+    /// Moves to the smallest format that is allowed. Until then, writes continue in the older one.
+    fn raise_format(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
+        if writer.txn.allows(Capability::EtcdCompactHistory)? {
+            return writer.state.raise_format(writer.txn, FORMAT_WITH_PARTS);
+        }
+        if !self.begins_deltas || writer.state.has_deltas() {
+            return Ok(());
+        }
         if let Err(why) = writer.txn.require(Capability::EtcdDeltas) {
             if !self.has_warned_of_deltas {
                 tracing::warn!(%why, "etcd's history stays without deltas for now");
@@ -196,8 +215,7 @@ impl EtcdLayer {
             return Ok(());
         }
         tracing::info!("etcd's history switches to deltas, which older versions cannot read");
-        writer.state.begin_deltas(writer.txn)?;
-        Ok(())
+        writer.state.raise_format(writer.txn, FORMAT_WITH_DELTAS)
     }
 
     fn keep_up(&mut self, writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
@@ -206,7 +224,12 @@ impl EtcdLayer {
             return Ok(());
         }
         if self.upkeep.removes_history {
-            compaction::sweep(writer, &self.counts, &mut self.stopwatch)?;
+            compaction::sweep(
+                writer,
+                &self.counts,
+                &mut self.stopwatch,
+                &mut self.after_last_sweep,
+            )?;
         }
         if self.upkeep.stores_idle_times {
             self.clock.idle.store(writer.txn)?;
@@ -273,6 +296,12 @@ impl Layer for EtcdLayer {
         })
     }
 
+    fn read_ahead(state: &Batch, request: Request) {
+        if let Some(command) = &request.command {
+            read_ahead::command(state, command);
+        }
+    }
+
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {
         match State::read(state) {
             // Damage is repaired once the node runs.
@@ -315,6 +344,12 @@ impl Layer for EtcdLayer {
             chores.push(Command::Continue(()));
         }
         if !must_jump && state.check_usable().is_ok() {
+            // These reads may miss, so they precede the calls that postpone their next check.
+            self.upkeep = Upkeep {
+                stores_idle_times: self.clock.idle.is_due(applied, now)?,
+                stores_ages: self.compactor.must_store_ages(applied, &state, now)?,
+                removes_history: has_compacted_history(applied, &state)?,
+            };
             let ttl_of = |id: u64| Ok(view.lease(id.cast_signed())?.map(leases::duration));
             let due = if chores.is_empty() {
                 self.clock.living.due(now, applied.txn_id(), ttl_of)?
@@ -325,11 +360,6 @@ impl Layer for EtcdLayer {
             if let Some(revision) = self.compactor.due(applied, &state, now)? {
                 chores.push(Command::Compact(revision));
             }
-            self.upkeep = Upkeep {
-                stores_idle_times: self.clock.idle.is_due(applied, now)?,
-                stores_ages: self.compactor.must_store_ages(applied, &state, now)?,
-                removes_history: has_compacted_history(applied, &state)?,
-            };
             if self.upkeep != Upkeep::default() {
                 chores.push(Command::Sweep(()));
             }

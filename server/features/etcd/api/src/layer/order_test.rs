@@ -56,6 +56,13 @@ pub(crate) async fn start_with(temp: &tempfile::TempDir, layer: EtcdLayer) -> No
     node
 }
 
+/// Does what `calamus cluster upgrade` does. A node of these tests begins at version 3.
+pub(crate) async fn upgrade(node: &Node) {
+    for txn in calamus_replication::version::raising() {
+        node.system_txn(txn).await.unwrap();
+    }
+}
+
 pub(super) async fn call(node: &Node, command: Command) -> Result<Reply, Refusal> {
     let called = node.call::<EtcdLayer>(&command.into()).await;
     called

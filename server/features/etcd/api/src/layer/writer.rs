@@ -11,8 +11,7 @@ use crate::error::Refusal;
 use crate::span::{Span, after};
 use crate::store::layout::{leased, mark};
 use crate::store::{
-    Budget, Change, Deferred, KEYS, LEASED, LOG, MARKS, Position, Postponed, Record, State, View,
-    delta,
+    Budget, Change, Deferred, KEYS, LEASED, MARKS, Position, Postponed, Record, State, View, log,
 };
 
 /// What one transaction deletes. A delete beyond that is deferred. With its mark and its lease, a
@@ -144,13 +143,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         } else {
             self.txn.delete(KEYS, key)?;
         }
-        let delta = if self.state.has_deltas() {
-            delta::encode(change)
-        } else {
-            None
-        };
-        let bytes = delta.unwrap_or_else(|| change.encode());
-        self.txn.put(LOG, &at.encode(), &bytes)?;
+        log::append(self.txn, self.state, change)?;
         if change.has_mark() {
             self.txn.put(MARKS, &mark(key, *at), &[])?;
         }

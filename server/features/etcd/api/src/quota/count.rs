@@ -7,6 +7,9 @@
 //! A count advances in steps, each on a newer snapshot, so that it holds none for long. A step first
 //! reads the new changes, which correct the keys that are counted already. Only at the end of the
 //! log does it count further keys. So both parts are always those of one revision.
+//!
+//! After a start, the count takes the lengths from the log and from the leaves of the keys. It expands
+//! no earlier delta, and reads no page of a key's long value.
 
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
@@ -28,8 +31,8 @@ const ENTRY_BYTES: u64 = 36;
 /// A stretch holds up to this fraction of the history, or one change.
 const STRETCH_DIVISOR: u64 = 1024;
 
-pub(super) fn version_bytes(key: &[u8], value: &[u8]) -> u64 {
-    ENTRY_BYTES + (key.len() + value.len()) as u64
+pub(super) fn version_bytes(key: &[u8], value_bytes: usize) -> u64 {
+    ENTRY_BYTES + (key.len() + value_bytes) as u64
 }
 
 /// Consecutive changes. A compaction among them frees them all, so the count errs downwards.
@@ -106,29 +109,34 @@ impl Count {
     ) -> Result<Position, LayerError> {
         let mut next = positions.end;
         let mut read_bytes = 0;
-        let visit = |change: Change| {
+        // Only a key that is counted already needs the length of its new value.
+        let next_key = self.next_key.clone();
+        let is_counted = |change: &Change| next_key.as_ref().is_none_or(|next| change.key < *next);
+        let visit = |change: Change, previous_bytes: usize| {
             if change.at >= positions.end || read_bytes >= step_bytes {
                 next = next.min(change.at);
                 return Ok(ControlFlow::Break(()));
             }
             read_bytes += change.bytes();
-            self.add_change(&change);
+            self.add_change(&change, previous_bytes, is_counted(&change));
             Ok(ControlFlow::Continue(()))
         };
-        view.changes(positions.start, |_| true, visit)?;
+        view.measured_changes(positions.start, is_counted, visit)?;
         Ok(next)
     }
 
-    fn add_change(&mut self, change: &Change) {
-        let bytes_of = |record: &Record| version_bytes(&change.key, &record.value);
-        let new_bytes = change.new.as_ref().map_or(0, bytes_of);
-        let mut replaced_bytes = change.previous.as_ref().map_or(0, bytes_of);
-        let is_counted = self.next_key.as_ref().is_none_or(|next| change.key < *next);
+    fn add_change(&mut self, change: &Change, previous_bytes: usize, is_counted: bool) {
+        let mut replaced_bytes = 0;
+        if change.previous.is_some() {
+            replaced_bytes = version_bytes(&change.key, previous_bytes);
+        }
         if is_counted {
+            let bytes_of = |record: &Record| version_bytes(&change.key, record.value.len());
+            let new_bytes = change.new.as_ref().map_or(0, bytes_of);
             self.living_bytes = (self.living_bytes + new_bytes).saturating_sub(replaced_bytes);
         }
         if change.new.is_none() {
-            replaced_bytes += version_bytes(&change.key, &[]);
+            replaced_bytes += version_bytes(&change.key, 0);
         } else if self.next_key.is_none() {
             self.last_put = change.at.revision;
         }
@@ -159,13 +167,14 @@ impl Count {
             return Ok(());
         };
         let mut read_bytes = 0;
-        view.scan(&Span { start, end: None }, revision, |key, record| {
+        view.scan_lengths(&Span { start, end: None }, revision, |key, value_bytes| {
             if read_bytes >= step_bytes {
-                self.next_key = Some(key);
+                self.next_key = Some(Bytes::copy_from_slice(key));
                 return Ok(ControlFlow::Break(()));
             }
-            read_bytes += key.len() + record.bytes();
-            self.living_bytes += version_bytes(&key, &record.value);
+            let bytes = version_bytes(key, value_bytes);
+            read_bytes += bytes as usize;
+            self.living_bytes += bytes;
             Ok(ControlFlow::Continue(()))
         })
     }

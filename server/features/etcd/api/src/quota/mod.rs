@@ -1,6 +1,6 @@
 //! The quota that an operator sets, and the sizes that a node reports.
 //!
-//! The operator chose the number for etcd. Our pages hold each value twice, so the quota of a named
+//! The operator chose the number for etcd. Our pages may hold a value twice, so the quota of a named
 //! database, which counts pages, would refuse data that fits there. This one counts what etcd would
 //! store (`count`).
 //!
@@ -196,7 +196,7 @@ impl Etcd {
     }
 
     async fn count_further(&self, count: Count) -> Result<Count, Status> {
-        let snapshot = self.applied()?;
+        let snapshot = self.load_applied().await?;
         if snapshot.is_being_replaced() {
             return Ok(Count::suspended());
         }
@@ -210,7 +210,7 @@ impl Etcd {
 /// Of a transaction, the larger branch counts.
 fn bytes_added_by(operation: &RequestOp) -> u64 {
     match &operation.request {
-        Some(Operation::RequestPut(put)) => version_bytes(&put.key, &put.value),
+        Some(Operation::RequestPut(put)) => version_bytes(&put.key, put.value.len()),
         Some(Operation::RequestTxn(txn)) => {
             let on_success: u64 = txn.success.iter().map(bytes_added_by).sum();
             let on_failure: u64 = txn.failure.iter().map(bytes_added_by).sum();

@@ -113,7 +113,7 @@ async fn change_at_random(rig: &Rig, file: &mut Vec<Entry>, random: &mut SmallRn
     let (command, value_bytes) = if deletes {
         (delete_prefix(&key), 0)
     } else {
-        let value_bytes = random.random_range(100..1000);
+        let value_bytes = random.random_range(100..1200);
         (put(&[&key], value_bytes), value_bytes)
     };
     let revision = rig.call(command).await.unwrap();
@@ -121,7 +121,7 @@ async fn change_at_random(rig: &Rig, file: &mut Vec<Entry>, random: &mut SmallRn
         living.replaced_at = Some(revision);
     }
     file.push(Entry {
-        bytes: version_bytes(key.as_bytes(), &vec![0; value_bytes]),
+        bytes: version_bytes(key.as_bytes(), value_bytes),
         key,
         replaced_at: deletes.then_some(revision),
     });

@@ -23,13 +23,13 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Answer;
 use super::pages::{PAGE_BYTES, Pages};
-use crate::error::{Refusal, status_of};
+use crate::error::Refusal;
 use crate::figures::Counted;
 use crate::front::Etcd;
 use crate::host::Permit;
 use crate::layer::{self, Command, Reply};
 use crate::span::Span;
-use crate::store::{Budget, State, Tally, View, has_filter, memory_of, order_by};
+use crate::store::{State, Tally, View, has_filter, memory_of, order_by};
 use crate::{check, watch};
 
 /// The largest response of a read, as in etcd.
@@ -150,13 +150,7 @@ impl Kv for Etcd {
         let reply = self.call(&permit, Command::Compact(revision)).await;
         record.end(&reply);
         let header = self.header(reply?.revision);
-        let first = || {
-            self.applied()?
-                .view(&Budget::unlimited())
-                .first_change()
-                .map_err(status_of)
-        };
-        while physical && first()?.is_some_and(|first| first.revision < revision) {
+        while physical && self.has_history_before(revision).await? {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         Ok(Response::new(CompactionResponse { header }))
@@ -185,6 +179,12 @@ impl Watch for Etcd {
 }
 
 impl Etcd {
+    async fn has_history_before(&self, revision: i64) -> Result<bool, Status> {
+        let snapshot = self.load_applied().await?;
+        let first = self.read(snapshot, |view, _| view.first_change()).await?;
+        Ok(first.is_some_and(|first| first.revision < revision))
+    }
+
     /// Reads a range that is known to be small.
     pub(super) async fn read_range(
         &self,
@@ -206,7 +206,7 @@ impl Etcd {
         range.serializable |= is_recent;
         if (is_recent || node.is_replica())
             && range.revision > 0
-            && range.revision > self.applied()?.state.revision
+            && range.revision > self.load_applied().await?.state.revision
         {
             range.serializable = false;
         }
@@ -227,6 +227,7 @@ impl Etcd {
             ..
         } = request.clone();
         let check = || permit.check(|rights| rights.reads(&Span::new(&key, &range_end)));
+        let etcd = self.clone();
         let (response, revision) = self
             .read_within(
                 account,
@@ -235,7 +236,10 @@ impl Etcd {
                 move |view, state, tally| {
                     state.check_revision(request.revision)?;
                     let mut room = RESPONSE_BYTES;
-                    view.metered_range(&request, state.revision, &mut room, tally)
+                    let count = etcd.lists().count(&request, state);
+                    let page = view.page(&request, state.revision, count, &mut room, tally)?;
+                    etcd.lists().note(&request, state, &page);
+                    Ok(page)
                 },
             )
             .await?;

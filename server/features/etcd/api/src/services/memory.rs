@@ -7,6 +7,7 @@
 use std::ops::ControlFlow;
 
 use calamus_engine::ReadTxn;
+use calamus_engine::misses::from_memory;
 use calamus_memory::{Account, Lane, Meter, Reservation, Shortage};
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::etcd::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest, RequestOp};
@@ -69,17 +70,22 @@ impl Etcd {
             check()?;
             let revision = snapshot.state.revision;
             let mut tally = Tally::new(Meter::new(account.clone(), memory));
-            let short = read(
-                &snapshot.view(&Budget::new(true, 0)),
-                &snapshot.state,
-                &mut tally,
-            );
+            let mut short = from_memory(|| read_short(&snapshot, &mut tally, &read));
+            if short.is_none() {
+                let snapshot = snapshot.clone();
+                let again = move || {
+                    let mut tally = tally.restart();
+                    let short = read_short(&snapshot, &mut tally, &read);
+                    (Some(short), tally, read)
+                };
+                (short, tally, read) = self.node().read_from_disk(again).await;
+            }
             let response;
             (response, tally, read) = match short {
-                Err(LayerError::TakesLong) => {
+                None | Some(Err(LayerError::TakesLong)) => {
                     Box::pin(self.read_long(snapshot, tally.restart(), read)).await?
                 }
-                done => {
+                Some(done) => {
                     drop(snapshot);
                     (done.map_err(status_of)?, tally, read)
                 }
@@ -132,14 +138,16 @@ impl Etcd {
             return Ok(Reservation::default());
         }
         let largest_pair = memory_of(1, self.options().max_request_bytes);
-        let bytes = self.estimate(|view| {
-            let mut estimate = Estimate {
-                view,
-                largest_pair,
-                put_bytes: 0,
-            };
-            estimate.of(write)
-        });
+        let bytes = self
+            .estimate(write, move |view, write| {
+                let mut estimate = Estimate {
+                    view,
+                    largest_pair,
+                    put_bytes: 0,
+                };
+                estimate.of(write)
+            })
+            .await;
         account
             .reserve_at_most(bytes)
             .await
@@ -157,22 +165,11 @@ impl Etcd {
             return Ok(true);
         }
         let room = account.largest_answer().min(LARGEST_READ_BYTES);
-        let snapshot = self.applied()?;
-        let measure = move |budget| {
-            fit(
-                &snapshot.view(&budget),
-                snapshot.state.revision,
-                &spans,
-                room,
-            )
-        };
-        match measure(Budget::new(true, 0)) {
-            Err(LayerError::TakesLong) => {
-                let long = move || measure(Budget::unlimited()).map_err(status_of);
-                Box::pin(self.on_thread(long)).await
-            }
-            done => done.map_err(status_of),
-        }
+        let snapshot = self.load_applied().await?;
+        let fits = self.read(snapshot, move |view, state| {
+            fit(view, state.revision, &spans, room)
+        });
+        Box::pin(fits).await
     }
 
     /// Waits for the memory of the keys of a lease, if the request asks for them.
@@ -184,14 +181,16 @@ impl Etcd {
         if !request.keys {
             return Ok(Reservation::default());
         }
-        let bytes = self.estimate(|view| {
-            let keys = view.leased_keys(request.id, MEASURED_LEASE_KEYS)?;
-            if keys.len() == MEASURED_LEASE_KEYS {
-                return Ok(LARGEST_WRITE_BYTES);
-            }
-            let key_bytes = keys.iter().map(|key| key.len()).sum();
-            Ok(memory_of(keys.len(), key_bytes))
-        });
+        let bytes = self
+            .estimate(&request.id, |view, id| {
+                let keys = view.leased_keys(*id, MEASURED_LEASE_KEYS)?;
+                if keys.len() == MEASURED_LEASE_KEYS {
+                    return Ok(LARGEST_WRITE_BYTES);
+                }
+                let key_bytes = keys.iter().map(|key| key.len()).sum();
+                Ok(memory_of(keys.len(), key_bytes))
+            })
+            .await;
         account
             .reserve_at_most(bytes)
             .await
@@ -216,17 +215,35 @@ impl Etcd {
             .map_err(|shortage| status_of_shortage(shortage, true))
     }
 
-    /// Measures on this thread. If that takes long or fails, the response counts as the largest.
-    fn estimate(
+    /// Measures the response to `request`. If that takes long or fails, it counts as the largest.
+    async fn estimate<R: Clone + Send + Sync + 'static>(
         &self,
-        measure: impl FnOnce(&View<'_, ReadTxn>) -> Result<usize, LayerError>,
+        request: &R,
+        measure: impl Fn(&View<'_, ReadTxn>, &R) -> Result<usize, LayerError> + Send + 'static,
     ) -> usize {
         let txn = self.node().engine().read();
-        let budget = Budget::new(true, 0);
-        // Revision 0 is the newest of this view, so it reads the keys as they are stored.
-        let measured = measure(&View::new(&txn, 0, &[], &budget));
-        measured.unwrap_or(usize::MAX).min(LARGEST_WRITE_BYTES)
+        let bytes_of = move |request: &R| {
+            let budget = Budget::new(true, 0);
+            // Revision 0 is the newest of this view, so it reads the keys as they are stored.
+            let measured = measure(&View::new(&txn, 0, &[], &budget), request);
+            measured.unwrap_or(usize::MAX).min(LARGEST_WRITE_BYTES)
+        };
+        if let Some(bytes) = from_memory(|| bytes_of(request)) {
+            return bytes;
+        }
+        let request = request.clone();
+        self.node().read_from_disk(move || bytes_of(&request)).await
     }
+}
+
+/// Fails with [`LayerError::TakesLong`] if there is much to read.
+fn read_short<T>(
+    snapshot: &Snapshot,
+    tally: &mut Tally,
+    read: &impl Fn(&View<'_, ReadTxn>, &State, &mut Tally) -> Result<T, LayerError>,
+) -> Result<T, LayerError> {
+    let budget = Budget::new(true, 0);
+    read(&snapshot.view(&budget), &snapshot.state, tally)
 }
 
 /// The spans of the deletes that return their previous values, in all branches.

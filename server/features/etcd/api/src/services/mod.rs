@@ -8,12 +8,14 @@
 //! | `members`, `member_check` | `Cluster` |
 //! | `cluster` | `Maintenance` |
 //! | `moving`, `saving` | `Import`, and the file of `Maintenance.Snapshot` |
+//! | `lists` | the counts of the lists that clients read in pages |
 //! | `memory` | reserves the memory of responses |
 //! | `pages` | reads all keys of a revision, or the changes since, a part at a time |
 
 mod cluster;
 mod kv;
 mod lease;
+mod lists;
 mod member_check;
 mod members;
 mod memory;
@@ -36,6 +38,7 @@ use calamus_proto::etcd::v3lockpb::lock_server::LockServer;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::lists::Lists;
 pub use self::member_check::MemberCheck;
 pub use self::memory::status_of_shortage;
 use crate::front::Etcd;

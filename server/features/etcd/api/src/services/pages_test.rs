@@ -1,9 +1,11 @@
-//! The calls that read in pages: a snapshot's file, and `RangeStream`.
+//! The calls that read in pages: a snapshot's file, a list, and `RangeStream`.
 
 use calamus_proto::etcd::etcdserverpb::RangeRequest;
 use calamus_proto::etcd::etcdserverpb::kv_server::Kv;
 use calamus_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use calamus_proto::etcd::importpb::Accounts;
+use calamus_proto::v1::operation::Kind;
+use calamus_proto::v1::{Delete, Operation, TxnRequest};
 use futures::StreamExt;
 use tonic::{Code, Request};
 
@@ -57,8 +59,30 @@ async fn a_snapshot_has_the_history_since_the_compaction_if_the_disk_has_room() 
 }
 
 #[tokio::test]
+async fn a_snapshot_has_the_remaining_keys_if_the_history_refers_to_a_lost_value() {
+    let rig = Rig::start(Options::default(), true).await;
+    rig.run(async {
+        rig.call(put(&["a", "b"], 602)).await.unwrap();
+        rig.call(put(&["lost", "b"], 603)).await.unwrap();
+        let kind = Some(Kind::Delete(Delete {
+            tree: crate::KEYS.to_owned(),
+            key: "lost".into(),
+        }));
+        let loss = TxnRequest {
+            operations: vec![Operation { kind }],
+            ..TxnRequest::default()
+        };
+        rig.etcd.node().system_txn(loss).await.unwrap();
+        let (compacted, versions) = saved(&rig, rig.etcd.applied().unwrap(), u64::MAX);
+        assert_eq!(compacted, 3);
+        assert_eq!(versions, ["a 2 602", "b 3 603"]);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_snapshot_of_several_pages_has_all_of_a_large_delete_or_nothing() {
-    let rig = Rig::start(Options::default(), false).await;
+    let rig = Rig::start(Options::default(), true).await;
     rig.run(async {
         for part in 0..20 {
             let keys: Vec<_> = (0..100).map(|key| format!("k{part}/{key}")).collect();
@@ -98,6 +122,49 @@ async fn a_range_stream_sorts_each_part_by_a_target_without_an_order() {
 
         let refusal = by_revision(SortOrder::Ascend).await.err().unwrap();
         assert_eq!(refusal.code(), Code::Unimplemented);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_list_is_counted_once_and_only_its_own_next_page_takes_that_count() {
+    let rig = Rig::start(Options::default(), true).await;
+    let page = |key: &'static str, revision| RangeRequest {
+        key: key.into(),
+        range_end: "z".into(),
+        limit: 1,
+        revision,
+        ..RangeRequest::default()
+    };
+    let count = async |request: RangeRequest| {
+        let response = rig.etcd.range(Request::new(request)).await.unwrap();
+        response.into_inner().count
+    };
+    rig.run(async {
+        rig.call(put(&["a", "b", "c", "d", "e", "f"], 1))
+            .await
+            .unwrap();
+        let listed = rig.call(put(&["c", "d"], 1)).await.unwrap();
+        assert_eq!(count(page("a", 0)).await, 6);
+        let later = rig.call(delete_prefix("f")).await.unwrap();
+        let state = rig.etcd.applied().unwrap().state;
+        let known = |key| rig.etcd.lists().count(&page(key, listed), &state);
+        assert_eq!(known("a\0"), Some(5));
+
+        assert_eq!(count(page("a\0", later)).await, 4);
+        let mut shorter = page("a\0", listed);
+        shorter.range_end = "e".into();
+        assert_eq!(count(shorter).await, 3);
+        assert_eq!(count(page("a\0", listed)).await, 5);
+        assert_eq!([known("a\0"), known("b\0")], [None, Some(4)]);
+
+        // These pages skip keys, so their last key says nothing about the rest.
+        let mut filtered = page("a", listed);
+        filtered.min_mod_revision = listed;
+        let mut descending = page("a", listed);
+        descending.set_sort_order(SortOrder::Descend);
+        assert_eq!([count(filtered).await, count(descending).await], [6, 6]);
+        assert_eq!([known("c\0"), known("f\0")], [None, None]);
     })
     .await;
 }

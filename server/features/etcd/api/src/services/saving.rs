@@ -9,6 +9,9 @@
 //!
 //! A file without history is better than none. So if the disk is too small for the history, or a
 //! compaction overtakes the reader, the file is built again, compacted at the newest revision.
+//!
+//! After a salvage, the history may refer to lost values, even in its newest revision. The file then
+//! holds only the keys that are left, and no change is taken from the log.
 
 use std::fs::File;
 use std::io::{BufWriter, Write};
@@ -23,7 +26,7 @@ use super::pages::{Changes, Pages};
 use crate::error::{Refusal, status_of};
 use crate::front::{Etcd, Snapshot};
 use crate::snapshot::{Contents, SnapshotWriter};
-use crate::store::Budget;
+use crate::store::{Budget, LOG};
 
 /// Blocks. `room_bytes` measures what the disk can still spare.
 pub(super) fn build(
@@ -33,20 +36,52 @@ pub(super) fn build(
     room_bytes: &dyn Fn() -> u64,
 ) -> Result<File, Status> {
     let contents = contents_of(&snapshot, accounts)?;
-    let why = match write(etcd, snapshot, &contents, room_bytes) {
-        Err(status) if Refusal::NO_SPACE.is(&status) => "the disk is too small for it",
-        Err(status) if Refusal::COMPACTED.is(&status) => "it was compacted meanwhile",
-        outcome => return outcome,
-    };
-    tracing::warn!(why, "a snapshot of etcd's keys omits their history");
+    let mut outcome = write(etcd, snapshot, &contents, room_bytes);
+    if let Err(status) = &outcome
+        && let Some(why) = why_history_is_omitted(status)
+    {
+        let (snapshot, contents) = omit_history(etcd, contents.accounts.clone(), why)?;
+        outcome = write(etcd, snapshot, &contents, room_bytes);
+    }
+    if let Err(status) = &outcome
+        && is_history_unreadable(status)
+    {
+        let (snapshot, contents) = omit_history(etcd, contents.accounts, status.message())?;
+        outcome = write_keys(etcd, snapshot, &contents);
+    }
+    outcome
+}
 
+fn why_history_is_omitted(status: &Status) -> Option<&'static str> {
+    if Refusal::NO_SPACE.is(status) {
+        Some("the disk is too small for it")
+    } else if Refusal::COMPACTED.is(status) {
+        Some("it was compacted meanwhile")
+    } else {
+        None
+    }
+}
+
+/// Like a [`Refusal`], this error is known by its text.
+fn is_history_unreadable(status: &Status) -> bool {
+    let beginning = format!("the tree {LOG} cannot be read");
+    status.message().starts_with(&beginning)
+}
+
+/// Warns, and returns the newest state as if it were compacted.
+fn omit_history(
+    etcd: &Etcd,
+    accounts: Accounts,
+    why: &str,
+) -> Result<(Snapshot, Contents), Status> {
+    tracing::warn!(why, "a snapshot of etcd's keys omits their history");
     let snapshot = etcd.applied()?;
     if snapshot.state.importing.is_some() {
         return Err(Refusal::IMPORTING.into());
     }
-    let mut contents = contents_of(&snapshot, contents.accounts)?;
+    let mut contents = contents_of(&snapshot, accounts)?;
     contents.compacted = contents.revision;
-    write(etcd, snapshot, &contents, room_bytes)
+    Ok((snapshot, contents))
 }
 
 fn contents_of(snapshot: &Snapshot, accounts: Accounts) -> Result<Contents, Status> {
@@ -103,12 +138,21 @@ fn write(
     writer.finish(contents).map_err(scratch_failed)
 }
 
+/// Writes only the newest version of each key.
+fn write_keys(etcd: &Etcd, snapshot: Snapshot, contents: &Contents) -> Result<File, Status> {
+    let mut writer = SnapshotWriter::new(scratch(etcd)?);
+    let mut pages = Pages::all(snapshot, contents.revision);
+    write_older(etcd, &mut pages, contents.revision + 1, &mut writer)?;
+    drop(pages);
+    writer.finish(contents).map_err(scratch_failed)
+}
+
 /// etcd's file is ordered by revision, and the tree by key. So the versions go to a scratch file,
 /// and only their places are sorted in memory: 32 bytes a key.
 fn write_older(
     etcd: &Etcd,
     pages: &mut Pages,
-    compacted: i64,
+    end_revision: i64,
     writer: &mut SnapshotWriter,
 ) -> Result<(), Status> {
     let mut unsorted = BufWriter::new(scratch(etcd)?);
@@ -117,7 +161,7 @@ fn write_older(
     while !pages.is_done() {
         for (key, record) in pages.next(etcd)? {
             let at = record.at;
-            if at.revision == compacted {
+            if at.revision == end_revision {
                 continue;
             }
             let version = Version {

@@ -69,6 +69,19 @@ impl Stored {
         self.is_delta && !self.change.has_mark()
     }
 
+    /// The length of the previous value, or 0. It expands nothing.
+    pub fn previous_value_bytes(&self) -> Result<usize, LayerError> {
+        let Some(previous) = &self.change.previous else {
+            return Ok(0);
+        };
+        if !self.is_delta {
+            return Ok(previous.value.len());
+        }
+        let (length, _) = block::uncompressed_size(&previous.value)
+            .map_err(|error| LayerError::unreadable(LOG, error))?;
+        Ok(length)
+    }
+
     /// The whole change. `written` is the record that it has written, if the caller has that.
     pub fn expand(mut self, written: Option<Record>) -> Result<Change, LayerError> {
         if !self.is_delta {

@@ -40,19 +40,21 @@ pub(crate) struct Position {
 }
 
 impl Position {
+    pub const BYTES: usize = 12;
+
     pub fn start_of(revision: i64) -> Position {
         Position { revision, sub: 0 }
     }
 
-    pub fn encode(self) -> [u8; 12] {
-        let mut bytes = [0; 12];
+    pub fn encode(self) -> [u8; Self::BYTES] {
+        let mut bytes = [0; Self::BYTES];
         bytes[..8].copy_from_slice(&self.revision.to_be_bytes());
         bytes[8..].copy_from_slice(&self.sub.to_be_bytes());
         bytes
     }
 
     pub fn decode(mut bytes: &[u8]) -> Result<Position, LayerError> {
-        if bytes.len() != 12 {
+        if bytes.len() != Self::BYTES {
             return Err(LayerError::unreadable(
                 LOG,
                 "a position is not 12 bytes long",

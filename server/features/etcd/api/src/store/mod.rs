@@ -3,7 +3,7 @@
 //! | tree | key | value |
 //! | --- | --- | --- |
 //! | `$etcd` | the key | its newest [`Record`] |
-//! | `$etcd.log` | a [`Position`] | a [`Change`]: the key, its new record, and its previous one |
+//! | `$etcd.log` | a [`Position`], and perhaps a part | a [`Change`]: the key, its new record, and its previous one |
 //! | `$etcd.marks` | the escaped key, and a position | nothing: each delete, and each 32nd version |
 //! | `$etcd.leases` | a lease id | its time to live, in seconds |
 //! | `$etcd.leased` | a lease id, and a key | nothing |
@@ -23,13 +23,15 @@
 //! | --- | --- |
 //! | `layout` | the bytes of records, changes and marks |
 //! | `delta` | changes that hold only what differs |
+//! | `log` | the entries of a change: one, or several parts |
 //! | `state` | the current revision, and work that is under way |
 //! | `view` | the keys at a revision, in a snapshot or in a transaction |
 //! | `range` | etcd's `Range` and `Compare` on a view |
 //! | `postponed` | the large ranges of a write, which are read after its commit |
 
-pub(crate) mod delta;
+mod delta;
 pub(crate) mod layout;
+pub(crate) mod log;
 mod postponed;
 mod range;
 mod state;
@@ -38,7 +40,7 @@ mod view;
 pub(crate) use layout::{Change, Position, Record};
 pub(crate) use postponed::Postponed;
 pub(crate) use range::{Tally, has_filter, memory_of, order_by, satisfies};
-pub(crate) use state::{Deferred, State};
+pub(crate) use state::{Deferred, FORMAT_WITH_DELTAS, FORMAT_WITH_PARTS, State};
 pub(crate) use view::{Budget, Trees, View};
 
 /// The tree with the newest value of each key. Clients of Calamus' own API may read it; see

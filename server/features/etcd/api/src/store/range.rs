@@ -102,6 +102,18 @@ impl<T: Trees> View<'_, T> {
         room: &mut usize,
         tally: &mut Tally,
     ) -> Result<RangeResponse, LayerError> {
+        self.page(request, current, None, room, tally)
+    }
+
+    /// Like [`Self::metered_range`], for a caller that may know how many keys the range has.
+    pub fn page(
+        &self,
+        request: &RangeRequest,
+        current: i64,
+        known_count: Option<i64>,
+        room: &mut usize,
+        tally: &mut Tally,
+    ) -> Result<RangeResponse, LayerError> {
         let span = Span::new(&request.key, &request.range_end);
         let revision = if request.revision > 0 {
             request.revision
@@ -202,6 +214,8 @@ impl<T: Trees> View<'_, T> {
         tally.earlier_bytes += memory_of(kvs.len(), bytes);
         let count = if is_whole {
             seen
+        } else if let Some(count) = known_count {
+            count
         } else {
             self.count(&span, revision)?
         };

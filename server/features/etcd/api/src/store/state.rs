@@ -7,6 +7,7 @@ use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmType};
 use calamus_replication::layer::{LayerError, LayerTxn};
 use prost::Message;
 
+use super::log::position_of;
 use super::{LOG, Position, Record, STATE, Trees};
 use crate::error::Refusal;
 use crate::span::Span;
@@ -14,7 +15,9 @@ use crate::span::Span;
 const KEY: &[u8] = b"state";
 const FORMAT: u32 = 1;
 /// The log may hold deltas. Versions that do not know them refuse this format.
-const FORMAT_WITH_DELTAS: u32 = 2;
+pub(crate) const FORMAT_WITH_DELTAS: u32 = 2;
+/// The log may also hold changes in [parts](super::log).
+pub(crate) const FORMAT_WITH_PARTS: u32 = 3;
 /// The timeline of a database that was never restored.
 const FIRST_TIMELINE: u64 = 1;
 
@@ -107,7 +110,7 @@ impl State {
         };
         let mut state =
             State::decode(bytes).map_err(|error| LayerError::unreadable(STATE, error))?;
-        if ![FORMAT, FORMAT_WITH_DELTAS].contains(&state.format) {
+        if !(FORMAT..=FORMAT_WITH_PARTS).contains(&state.format) {
             return Err(LayerError::unreadable(
                 STATE,
                 format_args!("it has format {}", state.format),
@@ -117,7 +120,7 @@ impl State {
             && let Some(mut log) = trees.cursor(LOG)?
             && log.last()?
         {
-            state.revision = state.revision.max(Position::decode(log.key())?.revision);
+            state.revision = state.revision.max(position_of(log.key())?.revision);
         }
         Ok(state)
     }
@@ -131,15 +134,19 @@ impl State {
     }
 
     pub fn has_deltas(&self) -> bool {
-        self.format == FORMAT_WITH_DELTAS
+        self.format >= FORMAT_WITH_DELTAS
     }
 
-    /// From now on, every leader stores changes as deltas. The earlier ones stay as they are.
-    pub fn begin_deltas(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
+    pub fn has_parts(&self) -> bool {
+        self.format >= FORMAT_WITH_PARTS
+    }
+
+    /// From now on, every leader stores changes in `format`. The earlier ones stay as they are.
+    pub fn raise_format(&mut self, txn: &mut LayerTxn<'_>, format: u32) -> Result<(), LayerError> {
         if self.format == 0 {
             self.timeline = txn.timeline().0;
         }
-        self.format = FORMAT_WITH_DELTAS;
+        self.format = format;
         self.store(txn)
     }
 

@@ -9,9 +9,9 @@ use calamus_engine::txn::BatchPages;
 use calamus_engine::{Batch, Cursor, ReadTxn};
 use calamus_replication::layer::LayerError;
 
-use super::delta::{Passed, Stored};
-use super::layout::{decode_mark, leased, mark};
-use super::{Change, Deferred, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record, State};
+use super::delta::Passed;
+use super::layout::{TRAILER_BYTES, decode_mark, leased, mark};
+use super::{Change, Deferred, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record, State, log};
 use crate::error::Refusal;
 use crate::span::{Span, after};
 
@@ -269,6 +269,36 @@ impl<'a, T: Trees> View<'a, T> {
         Ok(())
     }
 
+    /// Like [`Self::scan`], with only the length of each value. At the newest revision, it reads no
+    /// page of a long value.
+    pub fn scan_lengths(
+        &self,
+        span: &Span,
+        revision: i64,
+        mut visit: impl FnMut(&[u8], usize) -> Flow,
+    ) -> Result<(), LayerError> {
+        let is_past = self.first_unseen(revision).revision <= self.newest;
+        if is_past || !self.deferred.is_empty() {
+            return self.scan(span, revision, |key, record| {
+                visit(&key, record.value.len())
+            });
+        }
+        let Some(mut keys) = self.trees.cursor(KEYS)? else {
+            return Ok(());
+        };
+        let mut found = keys.seek(&span.start)?;
+        while found && span.contains(keys.key()) {
+            self.spend(0)?;
+            let value_bytes = keys.value().len().saturating_sub(TRAILER_BYTES);
+            let flow = visit(keys.key(), value_bytes)?;
+            if flow.is_break() {
+                break;
+            }
+            found = keys.next()?;
+        }
+        Ok(())
+    }
+
     /// Merges the keys that exist now with those that have a mark from `unseen` on. Any other key
     /// did not exist then.
     fn scan_past(
@@ -281,20 +311,27 @@ impl<'a, T: Trees> View<'a, T> {
             return Ok(());
         };
         let mut found = keys.seek(&span.start)?;
-        let mut marked = self.next_marked(span, span.start.clone(), unseen)?;
+        let mut marked = self.next_mark(span, &span.start, unseen)?;
         loop {
             let existing = if found && span.contains(keys.key()) {
                 Some(Bytes::copy_from_slice(keys.key()))
             } else {
                 None
             };
+            // Older marks are passed only up to this key, so that a page does not read all of them.
+            while let Some((key, at)) = &marked
+                && *at < unseen
+                && existing.as_ref().is_none_or(|existing| key <= existing)
+            {
+                marked = self.next_mark(span, key, unseen)?;
+            }
             let marked_key = marked.as_ref().map(|(key, _)| key);
             let Some(key) = existing.iter().chain(marked_key).min().cloned() else {
                 return Ok(());
             };
             let mut record = match marked.take_if(|(marked, _)| *marked == key) {
                 Some((_, at)) => {
-                    marked = self.next_marked(span, after(&key), unseen)?;
+                    marked = self.next_mark(span, &after(&key), unseen)?;
                     self.previous(at, None)?
                 }
                 None => Some(Record::decode(self.copy(&keys)?)?),
@@ -313,63 +350,48 @@ impl<'a, T: Trees> View<'a, T> {
         }
     }
 
-    /// The first key of `span`, from `key` on, that has a mark from `unseen` on, and the first such
-    /// mark.
-    fn next_marked(
+    /// The first mark of `key` from a position on, or else the oldest mark of a later key of `span`.
+    fn next_mark(
         &self,
         span: &Span,
-        mut key: Bytes,
-        unseen: Position,
+        key: &[u8],
+        from: Position,
     ) -> Result<Option<(Bytes, Position)>, LayerError> {
         let Some(mut marks) = self.trees.cursor(MARKS)? else {
             return Ok(None);
         };
-        while marks.seek(&mark(&key, unseen))? {
-            self.spend(0)?;
-            let at;
-            (key, at) = decode_mark(marks.key())?;
-            if !span.contains(&key) {
-                break;
-            }
-            if at >= unseen {
-                return Ok(Some((key, at)));
-            }
+        let found = marks.seek(&mark(key, from))?;
+        if !found {
+            return Ok(None);
         }
-        Ok(None)
+        self.spend(0)?;
+        let (key, at) = decode_mark(marks.key())?;
+        if !span.contains(&key) {
+            return Ok(None);
+        }
+        Ok(Some((key, at)))
     }
 
     /// The record that the change of `key` at this position has written.
     fn written(
         &self,
-        key: &[u8],
+        key: &Bytes,
         at: Position,
         passed: &mut Passed,
     ) -> Result<Option<Record>, LayerError> {
         if let Some(record) = passed.take(at) {
             return Ok(Some(record));
         }
-        let mut record = match self.mark_after(key, at)? {
-            Some(marked) => self.previous(marked, None)?,
-            None => self.stored(key)?,
-        };
+        let mut record = self.stored(key)?;
+        let is_newest = record.as_ref().is_some_and(|newest| newest.at == at);
+        if !is_newest && let Some((_, marked)) = self.next_mark(&Span::key(key), key, at)? {
+            record = self.previous(marked, None)?;
+        }
         while let Some(later) = record.take_if(|record| record.at > at) {
             passed.keep(&later);
             record = self.previous(later.at, Some(later))?;
         }
         Ok(record)
-    }
-
-    /// The first mark of a key from a position on.
-    fn mark_after(&self, key: &[u8], at: Position) -> Result<Option<Position>, LayerError> {
-        let Some(mut marks) = self.trees.cursor(MARKS)? else {
-            return Ok(None);
-        };
-        let found = marks.seek(&mark(key, at))?;
-        if !found {
-            return Ok(None);
-        }
-        let (marked_key, marked) = decode_mark(marks.key())?;
-        Ok((marked_key == key).then_some(marked))
     }
 
     /// The record that a change has replaced. Unless the change has a mark, `written` must be the
@@ -385,8 +407,11 @@ impl<'a, T: Trees> View<'a, T> {
                 format_args!("it lacks a change of revision {}", at.revision),
             )
         };
-        let bytes = self.trees.value(LOG, &at.encode())?.ok_or_else(missing)?;
-        let change = Stored::decode(at, bytes)?.expand(written)?;
+        let mut entries = self.trees.cursor(LOG)?.ok_or_else(missing)?;
+        let change = match log::seek(&mut entries, at)? {
+            Some(stored) if stored.change.at == at => stored.expand(written)?,
+            _ => return Err(missing()),
+        };
         self.spend(change.bytes())?;
         let previous = change.previous;
         // A slice would keep the newer value in memory too.
@@ -439,14 +464,25 @@ impl<'a, T: Trees> View<'a, T> {
         needs_values: impl Fn(&Change) -> bool,
         mut visit: impl FnMut(Change) -> Flow,
     ) -> Result<(), LayerError> {
-        let Some(mut log) = self.trees.cursor(LOG)? else {
+        self.measured_changes(from, needs_values, |change, _| visit(change))
+    }
+
+    /// Like [`Self::changes`]. The visitor also gets the length of the previous value, in any case.
+    pub fn measured_changes(
+        &self,
+        from: Position,
+        needs_values: impl Fn(&Change) -> bool,
+        mut visit: impl FnMut(Change, usize) -> Flow,
+    ) -> Result<(), LayerError> {
+        let Some(mut entries) = self.trees.cursor(LOG)? else {
             return Ok(());
         };
         let mut passed = Passed::default();
-        let mut found = log.seek(&from.encode())?;
-        while found {
-            let at = Position::decode(log.key())?;
-            let stored = Stored::decode(at, log.value().to_vec()?.into())?;
+        let mut found = log::seek(&mut entries, from)?;
+        while let Some(stored) = found {
+            self.spend(stored.change.bytes())?;
+            let at = stored.change.at;
+            let previous_bytes = stored.previous_value_bytes()?;
             let change = if !needs_values(&stored.change) {
                 stored.change
             } else if stored.lacks_new_value() {
@@ -455,12 +491,11 @@ impl<'a, T: Trees> View<'a, T> {
             } else {
                 stored.expand(None)?
             };
-            self.spend(change.bytes())?;
-            let flow = visit(change)?;
+            let flow = visit(change, previous_bytes)?;
             if flow.is_break() {
                 break;
             }
-            found = log.next()?;
+            found = log::next(&mut entries)?;
         }
         Ok(())
     }
@@ -474,7 +509,7 @@ impl<'a, T: Trees> View<'a, T> {
         if !found {
             return Ok(None);
         }
-        Position::decode(log.key()).map(Some)
+        log::position_of(log.key()).map(Some)
     }
 
     /// Whether a reader that has come this far finds all further changes. Compacted ones count

@@ -391,7 +391,7 @@ impl Watchers {
 }
 
 async fn read_new(etcd: &Etcd, from: Position) -> Result<Option<Read>, Status> {
-    let snapshot = etcd.applied()?;
+    let snapshot = etcd.load_applied().await?;
     if snapshot.state.revision < from.revision || snapshot.is_being_replaced() {
         return Ok(None);
     }

@@ -261,7 +261,7 @@ impl Outlet {
             self.cache_memory()
         };
         loop {
-            let snapshot = self.etcd.applied()?;
+            let snapshot = self.etcd.load_applied().await?;
             if snapshot.is_being_replaced() {
                 return Err(compacted());
             }

@@ -75,7 +75,7 @@ impl Target<'_> {
             let created = index.create(self.client, self.tree).await;
             created.map_err(|error| format!("of the dump was not created: {error}"))?;
         }
-        let mut built_keys = 0;
+        let mut progress = (0, 0);
         let mut advanced = Instant::now();
         while advanced.elapsed() < self.give_up {
             let listed = Definition::list(self.client, self.tree, ReadAs::linearizable()).await;
@@ -88,8 +88,9 @@ impl Target<'_> {
                 State::Failed => return Err(format!("cannot be built: {}", status.failure)),
                 _ => tokio::time::sleep(POLL_INTERVAL).await,
             }
-            if status.built_keys != built_keys {
-                built_keys = status.built_keys;
+            // While a sorted run is inserted, only the size grows.
+            if (status.built_keys, status.bytes) != progress {
+                progress = (status.built_keys, status.bytes);
                 advanced = Instant::now();
             }
         }

@@ -1,0 +1,102 @@
+//! Misses and prefetches of an engine that has just opened.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use calamus_disk::RealDisk;
+use calamus_disk::ids::{ClusterId, DatabaseId, LogId, LogIndex, RaftId};
+use calamus_disk::sim::ColdDisk;
+
+use super::{Engine, EngineOptions};
+use crate::journal::{Frame, FrameKind};
+use crate::misses::from_memory;
+use crate::store::meta::NodeIdentity;
+
+const CHANGED_LEAVES: u32 = 16;
+/// Keys that are so far apart share no leaf.
+const STRIDE: u32 = 10;
+
+fn options() -> EngineOptions {
+    let mut options = EngineOptions::default();
+    options.journal.segment_bytes = 1 << 20;
+    options.journal.cache_bytes = 0;
+    options.page_cache_bytes = Some(64 << 20);
+    options
+}
+
+/// Commits the entry `index`, whose header declares the one before as committed.
+fn put(engine: &Engine, index: u32, keys: impl IntoIterator<Item = u32>) {
+    let mut batch = engine.begin_batch().unwrap();
+    batch.begin_txn();
+    batch.create_tree("t").unwrap();
+    for key in keys {
+        batch
+            .put("t", &key.to_be_bytes(), &[index as u8; 1000])
+            .unwrap();
+    }
+    batch.commit_txn();
+    let payload = batch.seal(0).unwrap().unwrap().payload;
+    let log_id = LogId::new(1, index.into());
+    let committed = engine.applied().log_id.map(|log_id| log_id.index);
+    let frame = Frame::encode(
+        FrameKind::Record,
+        log_id,
+        committed,
+        engine.last_chain(),
+        payload,
+    );
+    engine.append(vec![frame.clone()], Box::new(drop)).unwrap();
+    engine.apply(&frame).unwrap();
+    engine.sync_journal().unwrap();
+}
+
+/// Leaves a checkpoint, and frames that each change another leaf.
+fn prepare(directory: &Path) {
+    let identity = NodeIdentity {
+        cluster_id: ClusterId(1),
+        raft_id: RaftId(1),
+        name: "n1".to_owned(),
+        listen: String::new(),
+        advertise: String::new(),
+    };
+    let options = EngineOptions {
+        background: false,
+        ..options()
+    };
+    let engine = Engine::create(
+        Arc::new(RealDisk::new()),
+        directory,
+        &identity,
+        DatabaseId(1),
+        options,
+    )
+    .unwrap();
+    put(&engine, 0, 0..4 * CHANGED_LEAVES * STRIDE);
+    engine.checkpoint().unwrap();
+    for index in 1..=2 * CHANGED_LEAVES {
+        put(&engine, index, [index * STRIDE]);
+    }
+}
+
+#[test]
+fn a_start_loads_the_pages_of_its_frames_side_by_side() {
+    let home = tempfile::tempdir().unwrap();
+    prepare(home.path());
+    let disk = ColdDisk::default();
+    let (engine, _) = Engine::open(Arc::new(disk.clone()), home.path(), options()).unwrap();
+    assert!(disk.most_started() >= CHANGED_LEAVES as usize);
+
+    let has_cold_key = || {
+        engine
+            .read()
+            .get("t", &[0; 4])
+            .is_ok_and(|entry| entry.is_some())
+    };
+    assert_eq!(from_memory(has_cold_key), None);
+    assert!(has_cold_key());
+    assert_eq!(from_memory(has_cold_key), Some(true));
+    let has_frame = || engine.read_frames(LogIndex(1), LogIndex(2), 1).is_ok();
+    assert_eq!(from_memory(has_frame), None);
+    assert!(has_frame());
+    assert_eq!(engine.status().damage.found, 0);
+}
