@@ -62,6 +62,33 @@ pub fn plan(binary: &Path, dir: &Path) -> Plan {
     }
 }
 
+/// Creates the stopped nodes of a plan, and prints each setting that is not the default.
+pub fn new_cluster(plan: Plan) -> anyhow::Result<Cluster> {
+    let mut settings = plan.flags.clone();
+    // The value of a variable may be a secret.
+    settings.extend(plan.environment.iter().map(|(name, _)| format!("${name}")));
+    if !settings.is_empty() {
+        eprintln!("the nodes run with {}", settings.join(" "));
+    }
+    Ok(Cluster::new(plan)?)
+}
+
+/// Fails unless `dir` has space for so many nodes, each with a data file of `data_bytes`.
+pub fn require_space(dir: &Path, nodes: u64, data_bytes: u64) -> anyhow::Result<()> {
+    /// For the journal, the reserve, and what a measurement adds.
+    const FURTHER_BYTES: u64 = 3 << 30;
+    let disk = rustix::fs::statvfs(dir)?;
+    let free_gb = (disk.f_bavail * disk.f_frsize) as f64 / 1e9;
+    let needed_gb = (nodes * (data_bytes + FURTHER_BYTES)) as f64 / 1e9;
+    ensure!(
+        free_gb >= needed_gb,
+        "the disk is too small: this case needs {needed_gb:.1} GB, and {} has {free_gb:.1} GB \
+         free; pass another --dir, or choose less data or fewer nodes",
+        dir.display()
+    );
+    Ok(())
+}
+
 impl Calamus {
     /// Starts the nodes and waits until all are voters.
     pub async fn start(binary: &Path, dir: &Path, nodes: usize) -> anyhow::Result<Calamus> {
@@ -79,7 +106,7 @@ impl Calamus {
 
     /// With `tls`, access control is on, and the load has a user with a password and one grant.
     pub async fn form_with(plan: Plan, tls: bool) -> anyhow::Result<Calamus> {
-        let mut cluster = Cluster::new(plan)?;
+        let mut cluster = new_cluster(plan)?;
         if tls {
             cluster.secure()?;
         }

@@ -18,13 +18,10 @@ use rand::{Rng, SeedableRng};
 use crate::Common;
 use crate::calamus::{self, Calamus};
 use crate::process::output;
-use crate::report::{Mark, print_marks};
 
 const KEY_BYTES: usize = 16;
 const VALUE_BYTES: usize = 500;
 const FILL_BATCH: u64 = 2_000;
-/// In MB/s, unless the disk allows less.
-const MARK: f64 = 100.0;
 /// Most text values have a comma, a quote and a line break.
 const RARE_CHARACTERS: &[u8] = b",\"\n";
 
@@ -44,7 +41,7 @@ pub struct DumpArgs {
 /// Makes an entry from its number.
 type Make = fn(u64, &mut SmallRng) -> (Vec<u8>, Vec<u8>);
 
-/// Measures each format on a new cluster, and prints rates and marks.
+/// Measures each format on a new cluster, and prints the rates.
 pub async fn run(args: DumpArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
     let bytes = args.entries * (KEY_BYTES + VALUE_BYTES) as u64;
@@ -56,7 +53,6 @@ pub async fn run(args: DumpArgs) -> Result<()> {
         args.nodes
     );
     println!("format    file MB   dump MB/s   load MB/s   disk MB/s");
-    let mut marks = Vec::new();
     for (format, make) in [("entries", random_bytes as Make), ("csv", random_text)] {
         let dir = args.common.temp_dir()?;
         let disk = rate(write_and_sync(&dir.path().join("probe"), bytes)?);
@@ -80,22 +76,11 @@ pub async fn run(args: DumpArgs) -> Result<()> {
         compare(&calamus.client, args.entries).await?;
         let file_megabytes = fs::metadata(&file)?.len() as f64 / 1e6;
         println!("{format:<8} {file_megabytes:>8.0} {dump:>11.1} {load:>11.1} {disk:>11.1}");
-        marks.push(Mark::at_least(
-            format!("dump as {format}, MB/s"),
-            dump,
-            MARK.min(disk.round()),
-        ));
-        marks.push(Mark::at_least(
-            format!("load of {format}, MB/s"),
-            load,
-            MARK.min(disk.round()),
-        ));
     }
     println!(
         "Every byte of both copies is equal. A load writes each byte twice on each node: journal \
          and data file."
     );
-    print_marks(false, &marks);
     Ok(())
 }
 

@@ -20,8 +20,8 @@ use calamus_proto::etcd::etcdserverpb::request_op::Request as Op;
 use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use calamus_proto::etcd::etcdserverpb::{
-    MemberAddRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp, StatusRequest,
-    StatusResponse, TxnRequest, WatchCreateRequest, WatchRequest,
+    MemberAddRequest, MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp,
+    StatusRequest, StatusResponse, TxnRequest, WatchCreateRequest, WatchRequest,
 };
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -32,7 +32,7 @@ use crate::watchers::{Inbox, Watchable};
 use crate::workload::Target;
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-const QUOTA_BYTES: u64 = 16 << 30;
+const QUOTA_BYTES: u64 = 64 << 30;
 /// Larger than any response in these benchmarks.
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
@@ -97,6 +97,28 @@ impl Etcd {
         })
         .await?;
         Ok(added.node.wipe()?)
+    }
+
+    /// Removes the follower with this number and id, and starts an empty member at its addresses.
+    pub async fn replace(&mut self, member: usize, id: u64) -> anyhow::Result<()> {
+        self.refresh().await?;
+        let mut cluster = ClusterClient::new(self.connections().leader[0].clone());
+        let list = cluster
+            .member_list(MemberListRequest::default())
+            .await?
+            .into_inner();
+        let old = list.members.into_iter().find(|listed| listed.id == id);
+        let request = MemberAddRequest {
+            peer_ur_ls: old.context("the member is not listed")?.peer_ur_ls,
+            is_learner: false,
+        };
+        self.change(async |mut cluster| cluster.member_remove(MemberRemoveRequest { id }).await)
+            .await?;
+        self.cluster.members[member].wipe()?;
+        self.change(async |mut cluster| cluster.member_add(request.clone()).await)
+            .await?;
+        self.cluster.members[member].flags = vec!["--initial-cluster-state=existing".to_owned()];
+        Ok(self.cluster.restart(member)?)
     }
 
     /// Retries a membership change, which etcd rejects until all members have been connected for a

@@ -1,5 +1,5 @@
-//! Benchmarks Calamus and compares it with other systems (rivals). A *mark* is a performance
-//! target.
+//! Benchmarks Calamus and compares it with other systems (rivals). A *mark* is a figure of a
+//! summary. Some counts, sizes and times of recovery have a limit, and speeds have none.
 //!
 //! ```text
 //! cluster       puts and gets on three nodes, compared with etcd and PostgreSQL
@@ -21,6 +21,7 @@
 //! transfer      write stalls during leadership transfers
 //! allocations   allocations and copied bytes of a transaction
 //! growth        large data, limited memory and lopsided loads
+//! large         checkpoints, cold pages and gigabytes of Kubernetes' objects
 //! soak          a long run with faults, and a verdict
 //! workload      the load generator for all systems
 //! watchers      puts beside watchers that verify what they receive
@@ -28,7 +29,8 @@
 //! etcd          an etcd cluster and its client
 //! postgres      a PostgreSQL primary with two standbys, and its client
 //! process       resource usage and output of a process
-//! cases         runs the cases of `layers` and `databases`
+//! cases         runs the cases of `layers`, `databases` and `large`
+//! scrape        reads a node's metrics
 //! report        prints results and marks
 //! ```
 
@@ -46,6 +48,7 @@ mod engine;
 mod etcd;
 mod etcd_api;
 mod growth;
+mod large;
 mod layers;
 mod metrics;
 mod pacing;
@@ -55,6 +58,7 @@ mod readers;
 mod replicas;
 mod report;
 mod restart;
+mod scrape;
 mod soak;
 mod space;
 mod transactions;
@@ -81,7 +85,7 @@ enum Command {
     /// Measure throughput, latency and resource usage of puts and gets on three nodes.
     Cluster(cluster::ClusterArgs),
     /// Compare the etcd API of Calamus with etcd, through the same client: speed, or with --memory,
-    /// memory. Calamus runs with --etcd-deltas, unless CALAMUS_ETCD_DELTAS is false.
+    /// memory.
     Etcd(etcd_api::EtcdArgs),
     /// Count the instructions, system calls, context switches, and bytes copied and written for a put
     /// and a get, on leader, follower and client. Needs perf, Valgrind and root.
@@ -123,6 +127,9 @@ enum Command {
     /// Measure large data in limited memory, a load of random keys, a hot key, and puts beside
     /// scans.
     Growth(growth::GrowthArgs),
+    /// Measure nodes with much data: an ordered load, checkpoints, cold pages, and gigabytes of
+    /// Kubernetes' objects.
+    Large(large::LargeArgs),
     /// Run three nodes for an hour with backups, a watcher, a seeding and leader kills, and print a
     /// verdict.
     Soak(soak::SoakArgs),
@@ -185,6 +192,7 @@ fn main() -> anyhow::Result<()> {
         Command::Transfer(args) => until_ended(transfer::run(args)),
         Command::Allocations(args) => until_ended(allocations::run(args)),
         Command::Growth(args) => until_ended(growth::run(args)),
+        Command::Large(args) => until_ended(large::run(args)),
         Command::Soak(args) => until_ended(soak::run(args)),
         Command::GrowthStep(args) => growth::run_step(&args),
         Command::Engine(args) => engine::run(args),

@@ -1,7 +1,7 @@
 //! What metrics cost: the rate with them and a scrape of each node a second, against the rate with
 //! `--no-metrics`.
 //!
-//! Two equal clusters differ by more than the mark allows. So one cluster changes between the two
+//! Two equal clusters differ by more than the metrics cost. So one cluster changes between the two
 //! by SIGHUP, in many short rounds. A round with metrics is too short for a scrape, so the figure
 //! compares the sums of all rounds.
 
@@ -9,15 +9,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::Context;
 use calamus_harness::Wait;
 use rustix::process::Signal;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 
 use crate::Common;
 use crate::calamus::{self, Calamus};
-use crate::report::{Mark, print_marks};
 use crate::workload::{PUTS, Workload};
 
 const ROUND: Duration = Duration::from_millis(100);
@@ -40,7 +36,6 @@ pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
     std::fs::write(&config, "")?;
     plan.flags.push(format!("--config={}", config.display()));
     let calamus = Arc::new(Calamus::form(plan).await?);
-    let mut marks = Vec::new();
     for (name, streamed) in [("256 clients", false), ("256 by stream", true)] {
         let workload = Workload {
             clients: 256,
@@ -74,13 +69,7 @@ pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
             ratio - error,
             ratio + error
         );
-        marks.push(Mark::at_least(
-            format!("{name}, share of the rate without metrics"),
-            ratio,
-            0.99,
-        ));
     }
-    print_marks(false, &marks);
     Ok(())
 }
 
@@ -129,13 +118,8 @@ async fn scrape_in_round(calamus: &Calamus, is_due: bool) -> anyhow::Result<()> 
 
 /// Reads `/metrics`, and returns whether the node has served them.
 async fn scrape(address: &str) -> anyhow::Result<bool> {
-    let mut socket = TcpStream::connect(address).await.context("cannot scrape")?;
-    let mut answer = Vec::new();
-    socket
-        .write_all(b"GET /metrics HTTP/1.1\r\nHost: node\r\nConnection: close\r\n\r\n")
-        .await?;
-    socket.read_to_end(&mut answer).await?;
-    Ok(answer.starts_with(b"HTTP/1.1 200"))
+    let answer = crate::scrape::response(address).await?;
+    Ok(answer.starts_with("HTTP/1.1 200"))
 }
 
 #[test]

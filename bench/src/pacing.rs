@@ -71,7 +71,12 @@ fn part(args: &PacingArgs, name: &str, checkpoints: PacingMode) -> Result<()> {
     };
     let mut options = EngineOptions::default();
     options.checkpoint_journal_bytes = interval;
+    // Memory must not start a checkpoint of its own.
     options.version_bytes_limit = 1 << 30;
+    eprintln!(
+        "{name}: checkpoint_journal_bytes = {interval}, version_bytes_limit = {}",
+        options.version_bytes_limit
+    );
     let database = Database::open_with(Arc::new(RealDisk::new()), dir.path(), options)?;
     let mut random = SmallRng::seed_from_u64(1);
     let mut value = [0; 256];

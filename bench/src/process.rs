@@ -18,6 +18,8 @@ pub struct Usage {
     /// writes to a file cached in large folios, such as a preallocated journal. One run counted 2.1
     /// GB for 0.2 GB on the device.
     pub written_bytes: u64,
+    /// Calls of `read`, `pread` and their variants. Receiving by `recv` does not count.
+    pub read_calls: u64,
 }
 
 impl Usage {
@@ -25,16 +27,19 @@ impl Usage {
     pub fn add_between(&mut self, before: &Usage, after: &Usage) {
         self.cpu_seconds += after.cpu_seconds - before.cpu_seconds;
         self.written_bytes += after.written_bytes.saturating_sub(before.written_bytes);
+        self.read_calls += after.read_calls.saturating_sub(before.read_calls);
     }
 }
 
 /// Returns the usage of a process since it started.
 pub fn usage(pid: u32) -> anyhow::Result<Usage> {
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
+    let field =
+        |name| parse_field(&io, name).with_context(|| format!("/proc/{pid}/io has no {name}"));
     Ok(Usage {
         cpu_seconds: processor_time(pid)?.as_secs_f64(),
-        written_bytes: parse_field(&io, "write_bytes:")
-            .with_context(|| format!("/proc/{pid}/io cannot be parsed"))?,
+        written_bytes: field("write_bytes:")?,
+        read_calls: field("syscr:")?,
     })
 }
 

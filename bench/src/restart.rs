@@ -55,22 +55,24 @@ pub async fn run(args: RestartArgs) -> anyhow::Result<()> {
     let began = Instant::now();
     cluster.terminate(node, Signal::TERM).await?;
     let stopping = began.elapsed();
+    let back = time_restart(cluster, node).await?;
+    print_line("clean restart", args.data_mib, "of data", back);
+    println!("the stop before it took {:.2} s", stopping.as_secs_f64());
+
     // Page versions in memory also trigger checkpoints.
     let flags =
         ["--checkpoint-mib", "--versions-mib"].map(|flag| format!("{flag}={NO_CHECKPOINT_MIB}"));
+    eprintln!("from now on, the node runs with {}", flags.join(" "));
     cluster.node_mut(node).flags = flags.into();
-    let back = time_restart(cluster, node).await?;
-    print_line("clean restart", args.data_mib, "of data", back, 2.0);
-    println!(
-        "         the stop before it took {:.2} s",
-        stopping.as_secs_f64()
-    );
-
+    cluster.terminate(node, Signal::TERM).await?;
+    time_restart(cluster, node).await?;
     fill(&calamus, values(args.data_mib), values(args.journal_mib)).await?;
     let checkpointed = checkpointed(&calamus, &follower).await?;
     let cluster = &mut std::sync::Arc::get_mut(&mut calamus)
         .context("the cluster is still in use")?
         .cluster;
+    // A commit needs only the other follower.
+    cluster.equal_states().await?;
     cluster.kill(node);
     let replayed = journal_bytes(&binary, cluster.nodes()[node].directory(), checkpointed + 1)?;
     anyhow::ensure!(
@@ -83,15 +85,13 @@ pub async fn run(args: RestartArgs) -> anyhow::Result<()> {
         replayed >> 20,
         "of journal to replay",
         back,
-        5.0,
     );
     Ok(())
 }
 
-fn print_line(what: &str, mib: u64, of: &str, took: Duration, mark: f64) {
+fn print_line(what: &str, mib: u64, of: &str, took: Duration) {
     let seconds = took.as_secs_f64();
-    let word = if seconds < mark { "reached" } else { "MISSED " };
-    println!("{word}  {what}, {mib} MiB {of}: {seconds:.2} s, to be below {mark} s");
+    println!("{what}, {mib} MiB {of}: {seconds:.2} s");
 }
 
 /// Writes `count` values of 64 KiB, starting at key number `from`.

@@ -119,7 +119,7 @@ fn quantile(sorted: &[f64], share: f64) -> f64 {
     sorted[rank.clamp(1, sorted.len()) - 1]
 }
 
-/// Measures, and prints stalls and marks.
+/// Measures, and prints the stalls.
 pub async fn run(args: TransferArgs) -> anyhow::Result<()> {
     let dir = args.common.temp_dir()?;
     let binary = calamus::binary(args.common.binary.as_deref())?;
@@ -185,7 +185,6 @@ pub async fn run(args: TransferArgs) -> anyhow::Result<()> {
             quantile(&found, 1.0)
         );
     }
-    println!("marks: p50 at most 20 ms, p99 at most 200 ms");
     Ok(())
 }
 

@@ -126,6 +126,15 @@ impl WorkloadResult {
         self.latency.len() as f64 / self.seconds
     }
 
+    /// In milliseconds, or NaN without any operation.
+    pub fn p99(&self) -> f64 {
+        if self.latency.is_empty() {
+            f64::NAN
+        } else {
+            self.quantile(0.99)
+        }
+    }
+
     /// Milliseconds.
     pub fn quantile(&self, quantile: f64) -> f64 {
         self.latency.value_at_quantile(quantile) as f64 / 1000.0

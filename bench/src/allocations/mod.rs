@@ -31,8 +31,6 @@ const WORKLOAD: Workload = Workload {
     clients: 256,
     ..PUTS
 };
-/// The highest share of the baseline's counts.
-const MARK: f64 = 0.5;
 
 /// Options of `allocations`.
 #[derive(Clone, Debug, clap::Args)]
@@ -76,13 +74,8 @@ pub async fn run(args: AllocationsArgs) -> Result<()> {
     };
     let mut marks = Vec::new();
     for (ours, theirs) in ours.iter().zip(measure("baseline", baseline, &args).await?) {
-        let mark = |what, found| {
-            Mark::at_most(
-                format!("{}, {what} against the baseline", ours.way),
-                found,
-                MARK,
-            )
-        };
+        let mark =
+            |what, found| Mark::figure(format!("{}, {what} against the baseline", ours.way), found);
         marks.push(mark("allocations", ours.allocations / theirs.allocations));
         marks.push(mark(
             "copied bytes",

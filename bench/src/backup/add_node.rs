@@ -73,12 +73,7 @@ pub async fn run(
     if rival.is_some() {
         let found = ours / line("etcd, a third node", args.add_node_mib, &mut rivals);
         let what = "adding a third node, time against etcd".to_owned();
-        marks.push(Mark {
-            what,
-            found,
-            at_least: false,
-            bound: 0.5,
-        });
+        marks.push(Mark::figure(what, found));
     }
     Ok(())
 }

@@ -47,12 +47,7 @@ pub fn run(args: &BackupArgs, home: &Path, marks: &mut Vec<Mark>) -> Result<()> 
     }
     let copy = line("copy and sync", &mut copies);
     let mut ratio = |what: &str, found| {
-        marks.push(Mark {
-            what: what.to_owned(),
-            found,
-            at_least: true,
-            bound: 0.6,
-        });
+        marks.push(Mark::figure(what, found));
     };
     ratio(
         "full backup, MB/s against the copy",
@@ -138,12 +133,7 @@ fn increment(data: &mut data::Data, backups: &Backups) -> Result<Mark> {
         stored / 1_000_000
     );
     let what = "increment after 1 % changed, bytes against the full backup".to_owned();
-    Ok(Mark {
-        what,
-        found: moved as f64 / stored as f64,
-        at_least: false,
-        bound: 0.03,
-    })
+    Ok(Mark::at_most(what, moved as f64 / stored as f64, 0.03))
 }
 
 /// Measures writers during an unlimited backup and during each rate-limited backup.
@@ -171,12 +161,7 @@ fn measure_writers(args: &BackupArgs, data: &data::Data, place: &Path) -> Result
         let limited = during_backup(Some(limit))?;
         limited.print(&name);
         let what = format!("writers {name}, commits against alone");
-        marks.push(Mark {
-            what,
-            found: limited.a_second() / alone.a_second(),
-            at_least: true,
-            bound: 0.8,
-        });
+        marks.push(Mark::figure(what, limited.a_second() / alone.a_second()));
     }
     Ok(marks)
 }

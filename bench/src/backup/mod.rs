@@ -195,10 +195,5 @@ fn line(what: &str, all: &mut [CopyStats]) -> f64 {
 fn growth_mark(what: &str, growths: impl Iterator<Item = u64>) -> Mark {
     let what = format!("{what}, growth of RssAnon against 96 MiB");
     let found = growths.max().unwrap_or_default() as f64 / RSS_MARK_BYTES;
-    Mark {
-        what,
-        found,
-        at_least: false,
-        bound: 1.0,
-    }
+    Mark::at_most(what, found, 1.0)
 }

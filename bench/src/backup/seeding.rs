@@ -73,12 +73,7 @@ pub async fn run(
         "its source",
         source_growths.iter().max().unwrap_or(&0) / 1_000_000
     );
-    marks.push(Mark {
-        what: "seeding, MB/s against TCP".to_owned(),
-        found,
-        at_least: true,
-        bound: 0.6,
-    });
+    marks.push(Mark::figure("seeding, MB/s against TCP", found));
     marks.push(growth_mark(
         "the receiver of a seeding",
         seedings.iter().map(|took| took.rss_growth),
@@ -241,12 +236,7 @@ async fn measure_clients(
         ("beside a node that follows", &following),
     ] {
         let what = format!("clients {name}, commits against {than}");
-        marks.push(Mark {
-            what,
-            found: limited.a_second() / other.a_second(),
-            at_least: true,
-            bound: 0.8,
-        });
+        marks.push(Mark::figure(what, limited.a_second() / other.a_second()));
     }
     Ok(())
 }

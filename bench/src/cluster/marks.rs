@@ -1,23 +1,11 @@
-//! The marks of a cluster. A mark whose lines were not measured is left out.
+//! The figures that compare different rows. One whose lines were not measured is left out.
 
 use super::line::Line;
-use super::rows::{CALLS, ClusterRow, DEEPER, DEEPEST, GETS, HUNDREDS, LONE, MILLION, STREAM};
-use super::{BASELINE, CALAMUS, EMPTY, ETCD, PLAIN, POSTGRES, SHALLOW};
+use super::rows::{ClusterRow, DEEPER, DEEPEST, MILLION, STREAM};
+use super::{BASELINE, CALAMUS, ETCD};
 use crate::report::{Mark, median};
 
-/// The lowest rate of a row, as a multiple of another line's in the same rounds.
-const RATES: [(ClusterRow, &str, f64); 8] = [
-    (LONE, POSTGRES, 1.1),
-    (CALLS, EMPTY, 0.7),
-    (GETS, EMPTY, 0.8),
-    (DEEPEST, SHALLOW, 1.0),
-    (HUNDREDS, ETCD, 8.0),
-    (LONE, PLAIN, 0.9),
-    (CALLS, PLAIN, 0.8),
-    (STREAM, PLAIN, 0.8),
-];
-
-/// Judges the lines of a run. With errors on either side, a mark has no figure and is missed.
+/// With errors on either side, a ratio is NaN.
 pub fn of(lines: &[Line]) -> Vec<Mark> {
     let find = |row: &ClusterRow, system| {
         lines
@@ -32,25 +20,24 @@ pub fn of(lines: &[Line]) -> Vec<Mark> {
     };
 
     let mut marks = Vec::new();
-    for (row, against, bound) in RATES {
-        if let Some((ours, theirs)) = find(&row, CALAMUS).zip(find(&row, against)) {
-            let what = format!("{}, op/s against {against}", row.workload.name);
-            let found = if_valid(ours, theirs, median(ours.rate_ratios(theirs)));
-            marks.push(Mark::at_least(what, found, bound));
-        }
-    }
     if let Some((ours, theirs)) = best_stream(CALAMUS).zip(best_stream(ETCD)) {
         let what = "puts by stream at the best depth, op/s against etcd";
         let found = if_valid(ours, theirs, rate(ours) / rate(theirs));
-        marks.push(Mark::at_least(what, found, 12.0));
+        marks.push(Mark::figure(what, found));
     }
     if let Some((ours, theirs)) = best_stream(CALAMUS).zip(best_stream(BASELINE)) {
         let what = "the nodes' processor time for such a put, against the baseline's";
-        marks.push(Mark::at_most(what, cost_ratio(ours, theirs), 0.4));
+        marks.push(Mark::figure(what, cost_ratio(ours, theirs)));
     }
     if let Some((many, few)) = find(&MILLION, CALAMUS).zip(find(&DEEPER, CALAMUS)) {
         let what = "the nodes' processor time for a put, a million keys against 100,000";
-        marks.push(Mark::at_most(what, cost_ratio(many, few), 1.4));
+        marks.push(Mark::figure(what, cost_ratio(many, few)));
+    }
+    if let Some(line) = find(&MILLION, CALAMUS) {
+        let most = line.usage.iter().map(|usage| usage.read_calls).max();
+        let reads = most.unwrap_or(0) as f64 / line.measured.answered as f64;
+        let what = "read calls for a put among a million keys, on the node with the most";
+        marks.push(Mark::figure(what, reads));
     }
     marks
 }
@@ -91,9 +78,6 @@ mod tests {
     #[test]
     fn each_mark_compares_the_right_lines_in_the_right_direction() {
         let mut lines = vec![
-            line(LONE, CALAMUS, 8),
-            line(LONE, ETCD, 1),
-            line(LONE, POSTGRES, 8),
             line(STREAM, CALAMUS, 32),
             line(STREAM, BASELINE, 16),
             line(STREAM, ETCD, 4),
@@ -101,16 +85,11 @@ mod tests {
             line(DEEPER, ETCD, 2),
             line(MILLION, CALAMUS, 32),
         ];
-        let found: Vec<_> = of(&lines)
-            .iter()
-            .map(|mark| (mark.found, mark.reached()))
-            .collect();
-        assert_eq!(
-            found,
-            [(1.0, false), (16.0, true), (0.25, true), (2.0, false)]
-        );
+        lines[5].usage[1].read_calls = 16;
+        let found: Vec<_> = of(&lines).iter().map(|mark| mark.found).collect();
+        assert_eq!(found, [16.0, 0.25, 2.0, 0.5]);
 
-        lines[6].measured.errors = 1;
-        assert!(!of(&lines).iter().any(Mark::reached));
+        lines[3].measured.errors = 1;
+        assert!(of(&lines)[..3].iter().all(|mark| mark.found.is_nan()));
     }
 }

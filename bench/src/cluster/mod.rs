@@ -7,7 +7,7 @@
 //! line      the results of one row on one system
 //! limits    what the machine can do without a database
 //! summary   the ratios between the lines
-//! marks     what the lines should reach
+//! marks     the figures that compare different rows
 //! plot      latency against load
 //! ```
 
@@ -186,6 +186,8 @@ async fn measure(
     for subject in subjects {
         match &subject.system {
             System::Calamus(ours) if row.is_large => {
+                let value_bytes = row.workload.keys * row.workload.value_bytes as u64;
+                calamus::require_space(ours.cluster.home(), 3, value_bytes)?;
                 calamus::fill(&ours.client, &row.workload).await?
             }
             System::Calamus(_) => {}

@@ -20,7 +20,7 @@ pub struct ClusterRow {
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Way {
     Single,
-    /// They share one `Client`, which streams concurrent calls.
+    /// They share one `Client`, which streams concurrent calls and long series.
     Stream,
     /// They make health checks instead, which do not touch the database.
     Empty,
@@ -60,8 +60,9 @@ pub const MILLION: ClusterRow = ClusterRow {
 const WATCHED: ClusterRow = watched(puts("64 writers, 100 watchers", 64), 100);
 
 /// The rows, in the order they run. The last two leave the most behind, which could slow other rows.
-pub const ROWS: [ClusterRow; 13] = [
+pub const ROWS: [ClusterRow; 14] = [
     LONE,
+    streamed(puts("put 256 B, 1 by stream", 1)),
     calls(PUTS),
     CALLS,
     STREAM,

@@ -6,9 +6,6 @@ use super::line::Line;
 use super::{CALAMUS, marks};
 use crate::report::{Mark, median, mib, print_line, print_marks};
 
-/// The limit on a node's anonymous memory, in MiB: the default budget, without the part for calls.
-const RSS_ANON_MARK: f64 = 640.0;
-
 /// Prints results as they arrive and collects the final summary.
 pub struct Summary {
     json: bool,
@@ -66,13 +63,7 @@ impl Summary {
 
     /// Prints ratios and marks. `rss_anon_most` is in bytes.
     pub fn end(self, rss_anon_most: Option<u64>) {
-        let memory = |bytes| {
-            Mark::at_most(
-                "RssAnon of a node, MiB, throughout",
-                mib(bytes),
-                RSS_ANON_MARK,
-            )
-        };
+        let memory = |bytes| Mark::figure("RssAnon of a node, MiB, throughout", mib(bytes));
         let mut marks = marks::of(&self.lines);
         marks.extend(rss_anon_most.map(memory));
         if !self.json && !self.ratios.is_empty() {

@@ -50,7 +50,7 @@ impl Method {
         std::os::unix::fs::symlink(program.canonicalize()?, script.with_extension("real"))?;
         let start = match self {
             Method::Native => {
-                compile_preload(&script).await?;
+                compile_preload(include_str!("preload.rs"), &script.with_extension("so")).await?;
                 r#"env "LD_PRELOAD=$0.so""#.to_owned()
             }
             Method::Callgrind => CALLGRIND.join(" ") + r#" "--callgrind-out-file=${0%/*}/%p""#,
@@ -64,11 +64,12 @@ impl Method {
     }
 }
 
-async fn compile_preload(script: &Path) -> Result<()> {
-    let source = script.with_extension("rs");
-    std::fs::write(&source, include_str!("preload.rs"))?;
+/// Compiles `code` into a library for `LD_PRELOAD`.
+pub async fn compile_preload(code: &str, library: &Path) -> Result<()> {
+    let source = library.with_extension("rs");
+    std::fs::write(&source, code)?;
     let mut rustc = Command::new("rustc");
-    rustc.arg(source).arg("-o").arg(script.with_extension("so"));
+    rustc.arg(source).arg("-o").arg(library);
     output(rustc, &["--edition=2024", "-O", "--crate-type=cdylib"]).await?;
     Ok(())
 }
@@ -96,7 +97,7 @@ impl Meter {
         Ok(Meter::Native {
             pid,
             perf: Box::new(perf),
-            copied: copied_bytes(pid)?,
+            copied: preload_count("copied", pid)?,
             written: usage(pid)?.written_bytes,
         })
     }
@@ -118,7 +119,7 @@ impl Meter {
             } => {
                 let of_events = perf.stop().await?;
                 let mut counts = vec![
-                    (COPIED_BYTES, copied_bytes(pid)? - copied),
+                    (COPIED_BYTES, preload_count("copied", pid)? - copied),
                     (WRITTEN_BYTES, usage(pid)?.written_bytes - written),
                 ];
                 let names = PERF_EVENTS.map(|(name, _)| name);
@@ -178,10 +179,11 @@ async fn tell_callgrind(pid: u32, order: &str) -> Result<String> {
     output(Command::new("vgdb"), &[&format!("--pid={pid}"), order]).await
 }
 
-fn copied_bytes(pid: u32) -> Result<u64> {
-    let address = SocketAddr::from_abstract_name(format!("calamus-copied-{pid}"))?;
-    let socket =
-        UnixStream::connect_addr(&address).context("cannot count copies: that needs glibc")?;
+/// Asks the preloaded library of a process for its count.
+pub fn preload_count(name: &str, pid: u32) -> Result<u64> {
+    let address = SocketAddr::from_abstract_name(format!("calamus-{name}-{pid}"))?;
+    let socket = UnixStream::connect_addr(&address)
+        .context("the preloaded library does not answer: it needs glibc")?;
     Ok(std::io::read_to_string(socket)?.parse()?)
 }
 

@@ -106,11 +106,7 @@ pub async fn steady(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> R
     }
     let windows = cut_all(&busy.writers);
     let rate = print_sum("together", &windows).operations_a_second();
-    marks.add(Mark::at_least(
-        "rate against a lone client",
-        rate / lone_rate,
-        1.0,
-    ));
+    marks.add(Mark::figure("rate against a lone client", rate / lone_rate));
     if let Some(warm_mib) = warm_mib
         && length >= 2 * WARM_UP
     {

@@ -72,17 +72,21 @@ impl Nodes {
         let mut plan = calamus::plan(binary, dir);
         plan.nodes = NODES;
         plan.proxied = mode == Mode::Proxied;
-        plan.flags.push(format!("--memory-mib={}", args.memory_mib));
+        if let Some(budget) = args.memory_mib {
+            plan.flags.push(format!("--memory-mib={budget}"));
+        }
         // Beyond half of this limit, a node would close databases early.
         let open_limit = args.scale.of(256).clamp(256, 10_000);
-        plan.flags.push(format!("--open-databases={open_limit}"));
+        if open_limit > 256 || args.memory_mib.is_some() {
+            plan.flags.push(format!("--open-databases={open_limit}"));
+        }
         let idle_seconds = if mode == Mode::Closing { 1 } else { 86_400 };
         plan.flags.push(format!("--database-idle-s={idle_seconds}"));
 
         if let Some(percent) = args.database_share {
             plan.flags.push(format!("--database-share={percent}"));
         }
-        let mut cluster = Cluster::new(plan)?;
+        let mut cluster = calamus::new_cluster(plan)?;
         let mut etcd_addresses = Vec::new();
         if mode == Mode::OpenToEtcd {
             for node in 0..NODES {

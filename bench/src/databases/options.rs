@@ -56,9 +56,9 @@ pub struct DatabasesArgs {
     /// Multiplies the numbers of databases, and the puts of `instructions`, by 0.01 to 100.
     #[arg(long, default_value = "1")]
     pub(super) scale: Scale,
-    /// The memory budget of each node. The default is the least that shrinks no other setting.
-    #[arg(long, default_value_t = 2048)]
-    pub(super) memory_mib: u32,
+    /// The memory budget of each node, if not its default.
+    #[arg(long)]
+    pub(super) memory_mib: Option<u32>,
     /// Seconds per round, and for which `idle` and `quiet` observe the nodes.
     #[arg(long, default_value_t = 10, value_parser = value_parser!(u64).range(1..=86_400))]
     pub(super) seconds: u64,

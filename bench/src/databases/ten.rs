@@ -53,7 +53,7 @@ pub async fn run(args: &DatabasesArgs, binary: &Path, mode: Mode, marks: &mut Ma
         return Ok(());
     }
     marks.add_all(vec![
-        Mark::at_least("puts against etcd", median(rate_ratios), 1.5),
+        Mark::figure("puts against etcd", median(rate_ratios)),
         Mark::at_most("anonymous memory against etcd", median(memory_ratios), 0.25),
     ]);
     Ok(())

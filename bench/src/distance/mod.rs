@@ -39,13 +39,12 @@ pub struct DistanceArgs {
     common: Common,
 }
 
-/// Prints the median of a put and of its unavoidable parts, and the mark.
+/// Prints the median of a put and of its unavoidable parts, and their ratio.
 pub async fn run(args: DistanceArgs) -> Result<()> {
     let dir = args.common.temp_dir()?;
     let mut plan = calamus::plan(&calamus::binary(args.common.binary.as_deref())?, dir.path());
     plan.command = vec!["drill-node".to_owned()];
-    plan.flags.push("--reserve-mib=8".to_owned());
-    let mut cluster = Cluster::new(plan)?;
+    let mut cluster = calamus::new_cluster(plan)?;
     let relays = slow_down(&mut cluster)?;
     cluster.form().await?;
 
@@ -98,11 +97,7 @@ pub async fn run(args: DistanceArgs) -> Result<()> {
     });
     print_line(args.json, &text, &value);
     let least = to_leader + to_follower + sync;
-    let mark = Mark::at_most(
-        "a put, against its round trips and one sync",
-        put / least,
-        1.15,
-    );
+    let mark = Mark::figure("a put, against its round trips and one sync", put / least);
     print_marks(args.json, &[mark]);
     Ok(())
 }

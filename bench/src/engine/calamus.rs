@@ -8,7 +8,7 @@ use calamus_disk::RealDisk;
 use calamus_engine::txn::TreeView;
 use calamus_engine::{Database, EngineOptions};
 
-use super::store::{CACHE_BYTES, Entry, OpenOptions, Snapshot, Store, TREE, touch};
+use super::store::{Entry, OpenOptions, Snapshot, Store, TREE, touch};
 
 pub struct CalamusStore {
     database: Database,
@@ -17,9 +17,6 @@ pub struct CalamusStore {
 impl CalamusStore {
     pub fn open(dir: &Path, options: OpenOptions) -> Result<Self> {
         let mut engine = EngineOptions::default();
-        if !options.little_memory {
-            engine.version_bytes_limit = CACHE_BYTES;
-        }
         if let Some(bytes) = options.checkpoint_bytes {
             engine.checkpoint_journal_bytes = bytes;
         }

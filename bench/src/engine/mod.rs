@@ -2,7 +2,7 @@
 //! turns running the same workloads on one file system.
 //!
 //! ```text
-//! rows     the workloads and their marks
+//! rows     the workloads
 //! window   one timed run of one row on one engine, in a child process
 //! store    the interface that every engine implements
 //! data     keys and values
@@ -111,17 +111,8 @@ pub fn run(args: EngineArgs) -> Result<()> {
         ROWS.map(|row| row.name).join("; ")
     );
     bench.load(&rows)?;
-    let mut marks = Vec::new();
     for row in rows {
-        let measured = bench.measure(&row)?;
-        marks.extend(rows::mark(&row, &|rival| measured.get(&rival).cloned()));
-    }
-    for mark in &marks {
-        if bench.args.json {
-            println!("{}", mark.json())
-        } else {
-            println!("{}", mark.text())
-        }
+        bench.measure(&row)?;
     }
     Ok(())
 }
@@ -221,8 +212,14 @@ impl Bench {
         Ok(())
     }
 
-    /// Medians of all rounds, in which the engines take turns.
-    fn measure(&self, row: &Row) -> Result<BTreeMap<Rival, Measured>> {
+    /// Prints the medians of all rounds, in which the engines take turns.
+    fn measure(&self, row: &Row) -> Result<()> {
+        if let Some(bytes) = row.checkpoints.interval_bytes() {
+            eprintln!(
+                "{}: Calamus runs with checkpoint_journal_bytes = {bytes}",
+                row.name
+            );
+        }
         let mut rounds: BTreeMap<Rival, Vec<Measured>> = BTreeMap::new();
         for round in 0..self.args.rounds {
             // Rotate which engine runs first, so that leftover background work affects all equally.
@@ -252,7 +249,7 @@ impl Bench {
         if !self.args.json {
             println!("\n{}\n{}", row.name, table(&medians));
         }
-        Ok(medians)
+        Ok(())
     }
 
     fn window(&self, row: &Row, rival: Rival, round: u64) -> Result<Measured> {

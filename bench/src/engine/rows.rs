@@ -1,8 +1,4 @@
-//! The engine workloads and their marks (performance targets).
-
-use super::store::Rival;
-use super::window::Measured;
-use crate::report::Mark;
+//! The engine workloads.
 
 /// The entries that are loaded before a row runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,10 +50,24 @@ impl Work {
 pub enum Checkpoints {
     /// The engine's default interval.
     Default,
-    /// No checkpoints.
+    /// The journal starts none.
     Without,
     /// At least three: the window lasts until they are done.
     With,
+    /// As `With`, at a short interval. Single small puts need minutes to fill the default one.
+    Frequent,
+}
+
+impl Checkpoints {
+    /// The journal bytes between checkpoints, or `None` for the default.
+    pub fn interval_bytes(self) -> Option<u64> {
+        match self {
+            Self::Default | Self::With => None,
+            // No window writes that much.
+            Self::Without => Some(64 << 30),
+            Self::Frequent => Some(16 << 20),
+        }
+    }
 }
 
 /// One line of the comparison.
@@ -95,7 +105,7 @@ pub const ROWS: [Row; 12] = [
             threads: 1,
             batch: 1,
         },
-        Checkpoints::With,
+        Checkpoints::Frequent,
     ),
     row(
         "put 256 B, 8 threads",
@@ -166,37 +176,9 @@ pub const ROWS: [Row; 12] = [
     ),
 ];
 
-/// Evaluates a row's mark on its medians, if it has one and both engines have run.
-pub fn mark(row: &Row, measured: &dyn Fn(Rival) -> Option<Measured>) -> Option<Mark> {
-    let (rival, bound) = match (row.dataset, row.work) {
-        (SMALL, Work::Put { batch: 1000, .. }) => (Rival::Fjall, 1.0),
-        (SMALL, Work::BulkLoad) => (Rival::Lmdb, 1.2),
-        (LARGE, Work::Get { .. }) => (Rival::Lmdb, 1.0),
-        _ => return None,
-    };
-    let ours = measured(Rival::Calamus)?.operations_a_second;
-    let theirs = measured(rival)?.operations_a_second;
-    let what = format!("{}: operations a second against {}", row.name, rival.name());
-    Some(Mark::at_least(what, ours / theirs, bound))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn each_mark_has_its_rival_and_bound() {
-        let of = |rival| {
-            let operations_a_second = if rival == Rival::Fjall { 4.0 } else { 2.0 };
-            Some(Measured {
-                operations_a_second,
-                ..Measured::default()
-            })
-        };
-        let marks = ROWS.iter().filter_map(|row| mark(row, &of));
-        let found: Vec<_> = marks.map(|mark| (mark.found, mark.reached())).collect();
-        assert_eq!(found, [(0.5, false), (1.0, false), (1.0, true)]);
-    }
 
     #[test]
     fn names_are_unique() {

@@ -63,7 +63,8 @@ pub fn touch(value: &[u8]) -> u64 {
         .fold(ends, |sum, byte| sum.wrapping_add(u64::from(*byte)))
 }
 
-/// The page or block cache size for engines that have such a limit.
+/// The page or block cache size for rivals that have such a limit.
+#[cfg(feature = "rivals")]
 pub const CACHE_BYTES: usize = 1 << 30;
 
 /// How to open an engine.
@@ -71,8 +72,8 @@ pub const CACHE_BYTES: usize = 1 << 30;
 pub struct OpenOptions {
     /// Calamus's journal bytes between checkpoints, or `None` for the default.
     pub checkpoint_bytes: Option<u64>,
-    /// The data may exceed the memory. Calamus then keeps its default limit on page versions, and
-    /// LMDB does not read ahead.
+    /// The data may exceed the memory. LMDB then does not read ahead.
+    #[cfg_attr(not(feature = "rivals"), expect(dead_code))]
     pub little_memory: bool,
 }
 

@@ -13,20 +13,13 @@ use serde_json::{Value, json};
 
 use super::data::{Values, ascending_key, key};
 use super::device::DeviceCounter;
-use super::rows::{Checkpoints, DATASETS, Dataset, ROWS, Row, SMALL, Work};
+use super::rows::{Checkpoints, DATASETS, Dataset, ROWS, Row, Work};
 use super::store::{Entry, OpenOptions, Rival, Store};
 
 /// Entries per commit while loading.
 const LOAD_BATCH: usize = 2000;
 /// The limit on value bytes per commit while loading.
 const LOAD_BATCH_BYTES: usize = 4 << 20;
-/// Journal bytes between checkpoints for rows that require them. A short interval only favours the
-/// other engines, because each checkpoint writes a dirty page once, however often it changed.
-const CHECKPOINT_BYTES: u64 = 64 << 20;
-/// The interval for single small puts. With a longer interval, three checkpoints take minutes.
-const SMALL_CHECKPOINT_BYTES: u64 = 16 << 20;
-/// An interval too long for any window to reach.
-const NO_CHECKPOINT_BYTES: u64 = 64 << 30;
 const CHECKPOINTS_WANTED: u64 = 3;
 /// The time limit for a window that waits for checkpoints.
 const LONGEST: Duration = Duration::from_secs(90);
@@ -95,14 +88,7 @@ pub fn run(args: &WindowArgs) -> Result<()> {
         .into_iter()
         .find(|row| row.name == args.row)
         .context("no such row")?;
-    let checkpoint_bytes = match row.checkpoints {
-        Checkpoints::Default => None,
-        Checkpoints::Without => Some(NO_CHECKPOINT_BYTES),
-        Checkpoints::With => Some(match row.work {
-            Work::Put { batch: 1, .. } if row.dataset == SMALL => SMALL_CHECKPOINT_BYTES,
-            _ => CHECKPOINT_BYTES,
-        }),
-    };
+    let checkpoint_bytes = row.checkpoints.interval_bytes();
     let store = args.rival.open(
         &args.dir,
         OpenOptions {
@@ -241,7 +227,10 @@ impl Window<'_> {
                     .zip(checkpoints_before)
                     .map(|(now, before)| now - before)
             };
-            let wanted = self.row.checkpoints == Checkpoints::With;
+            let wanted = matches!(
+                self.row.checkpoints,
+                Checkpoints::With | Checkpoints::Frequent
+            );
             while !writers
                 .iter()
                 .any(std::thread::ScopedJoinHandle::is_finished)

@@ -5,8 +5,8 @@
 //! All keys are written beforehand, so that the faster system does not end up with more of them.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -19,6 +19,8 @@ use calamus_proto::etcd::etcdserverpb::response_op::Response as OpResponse;
 use calamus_proto::etcd::etcdserverpb::{
     Compare, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RequestOp, TxnRequest,
 };
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -37,7 +39,7 @@ use crate::workload::{Operation, PUTS, Target, Workload, WorkloadResult, key, va
 const KEYS: u64 = 50_000;
 const PAGE_KEYS: u64 = 100;
 /// The objects of the load of Kubernetes.
-const OBJECTS: Workload = Workload {
+pub const OBJECTS: Workload = Workload {
     value_bytes: 4 << 10,
     keys: 5_000,
     ..PUTS
@@ -53,10 +55,13 @@ const DIGITS: usize = 10;
 /// One round on one system. For the load generator, each request is a put or a get.
 struct Load {
     kind: Kind,
+    workload: Workload,
     server: Arc<Server>,
     connections: Connections,
     /// The revision of each key's last write, as the clients know it.
-    revisions: Vec<AtomicI64>,
+    revisions: Arc<Vec<AtomicI64>>,
+    /// The values with which the keys were first written.
+    originals: Arc<Vec<Bytes>>,
     renewals: Vec<Mutex<Renewal>>,
 }
 
@@ -66,7 +71,7 @@ struct Renewal {
 }
 
 fn workload(row: Row) -> Workload {
-    if row.kind == Kind::Kubernetes {
+    if row.kind.has_objects() {
         return Workload {
             clients: row.clients,
             ..OBJECTS
@@ -101,7 +106,9 @@ pub async fn prepare(server: &Server, rows: &[Row]) -> anyhow::Result<()> {
         } else {
             (KEYS, PUTS.value_bytes)
         };
-        server.fill(&prefix, keys, &values(value_bytes), 0).await?;
+        server
+            .fill(&prefix, 0..keys, &values(value_bytes), 0)
+            .await?;
     }
     server.grant(MOST_CLIENTS).await
 }
@@ -114,16 +121,9 @@ pub async fn run(
     seed: u64,
 ) -> anyhow::Result<(WorkloadResult, Option<Delivery>)> {
     let workload = workload(row);
-    let connections = server.connect().await?;
-    let mut load = Load {
-        kind: row.kind,
-        server: server.clone(),
-        connections,
-        revisions: Vec::new(),
-        renewals: Vec::new(),
-    };
+    let mut load = Load::connect(server, row.kind, workload).await?;
     match row.kind {
-        Kind::Txn | Kind::Kubernetes => {
+        Kind::Txn | Kind::Kubernetes | Kind::WholeValues => {
             load.read_revisions(&workload.prefix(), workload.keys)
                 .await?
         }
@@ -134,12 +134,8 @@ pub async fn run(
         _ => {}
     }
     let load = Arc::new(load);
-    if row.kind == Kind::Kubernetes {
-        let watched = watchers::run(&load, &workload, server.nodes().len(), length, seed);
-        return tokio::select! {
-            done = watched => Ok((done?.0, None)),
-            Err(error) = load.keep_listing() => Err(error),
-        };
+    if row.kind.has_objects() {
+        return Ok((load.update_objects(length, seed).await?, None));
     }
     if row.kind == Kind::Watch {
         let (measured, delivery) = watchers::run(&load, &workload, WATCHERS, length, seed).await?;
@@ -148,20 +144,39 @@ pub async fn run(
     Ok((workload.run(&load, length, seed).await?, None))
 }
 
+/// Measures one round of the load of Kubernetes on other objects, whose revisions the caller keeps.
+pub async fn run_on_objects(
+    server: &Arc<Server>,
+    workload: Workload,
+    revisions: &Arc<Vec<AtomicI64>>,
+    length: Duration,
+    seed: u64,
+) -> anyhow::Result<WorkloadResult> {
+    let mut load = Load::connect(server, Kind::Kubernetes, workload).await?;
+    load.revisions = Arc::clone(revisions);
+    Arc::new(load).update_objects(length, seed).await
+}
+
 /// The prefix and the number of a key.
 fn parts(key: &[u8]) -> anyhow::Result<(&str, u64)> {
     let (prefix, number) = str::from_utf8(key)?.split_at(key.len() - DIGITS);
     Ok((prefix, number.parse()?))
 }
 
-/// The object with this number, with 32 bytes of `other` at its start, in its middle and at its end.
-fn edited(number: u64, other: &[u8]) -> Bytes {
+/// The original object, with 32 bytes of `other` at its start, in its middle and at its end.
+fn edited(original: &[u8], other: &[u8]) -> Bytes {
     const EDIT_BYTES: usize = 32;
-    static ORIGINALS: LazyLock<Arc<Vec<Bytes>>> = LazyLock::new(|| values(OBJECTS.value_bytes));
-    let mut object = ORIGINALS[number as usize % ORIGINALS.len()].to_vec();
+    let mut object = original.to_vec();
     for start in [0, object.len() / 2, object.len() - EDIT_BYTES] {
         object[start..][..EDIT_BYTES].copy_from_slice(&other[start..][..EDIT_BYTES]);
     }
+    object.into()
+}
+
+/// New random bytes, as encryption gives them, after the watchers' stamp.
+fn scrambled(stamped: &[u8]) -> Bytes {
+    let mut object = stamped.to_vec();
+    SmallRng::seed_from_u64(rand::random()).fill_bytes(&mut object[size_of::<u64>()..]);
     object.into()
 }
 
@@ -188,6 +203,37 @@ impl Renewal {
 }
 
 impl Load {
+    async fn connect(server: &Arc<Server>, kind: Kind, workload: Workload) -> anyhow::Result<Load> {
+        Ok(Load {
+            kind,
+            workload,
+            server: server.clone(),
+            connections: server.connect().await?,
+            revisions: Arc::default(),
+            originals: values(workload.value_bytes),
+            renewals: Vec::new(),
+        })
+    }
+
+    /// Runs the writers beside a watcher on each node, and beside the lists.
+    async fn update_objects(
+        self: Arc<Self>,
+        length: Duration,
+        seed: u64,
+    ) -> anyhow::Result<WorkloadResult> {
+        let watched = watchers::run(
+            &self,
+            &self.workload,
+            self.server.nodes().len(),
+            length,
+            seed,
+        );
+        tokio::select! {
+            done = watched => Ok(done?.0),
+            Err(error) = self.keep_listing() => Err(error),
+        }
+    }
+
     fn leader(&self, client: usize) -> Channel {
         self.connections.leader[client % self.connections.leader.len()].clone()
     }
@@ -210,13 +256,14 @@ impl Load {
             "{} of {keys} keys were read",
             pairs.len()
         );
-        self.revisions = pairs.iter().map(|pair| pair.mod_revision.into()).collect();
+        self.revisions = Arc::new(pairs.iter().map(|pair| pair.mod_revision.into()).collect());
         Ok(())
     }
 
-    /// Lists all objects again and again. All pages of a list are read at the revision of its first.
+    /// Lists as many objects as [`OBJECTS`] has, again and again. All pages of a list are read at the
+    /// revision of its first.
     async fn keep_listing(&self) -> anyhow::Result<Infallible> {
-        let prefix = OBJECTS.prefix();
+        let prefix = self.workload.prefix();
         let first_page = RangeRequest {
             key: key(&prefix, 0),
             range_end: key(&prefix, OBJECTS.keys),
@@ -318,8 +365,12 @@ impl Target for Load {
     async fn put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
         match self.kind {
             Kind::Kubernetes if key != watchers::LAST_KEY => {
-                let object = edited(parts(&key)?.1, &value);
+                let number = parts(&key)?.1 as usize;
+                let object = edited(&self.originals[number % self.originals.len()], &value);
                 self.compare_and_put(client, key, object).await
+            }
+            Kind::WholeValues if key != watchers::LAST_KEY => {
+                self.compare_and_put(client, key, scrambled(&value)).await
             }
             Kind::Txn => self.compare_and_put(client, key, value).await,
             Kind::Renewal => {
@@ -374,7 +425,7 @@ impl Watchable for Load {
         count: usize,
         inbox: &Inbox,
     ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
-        let with_previous = self.kind == Kind::Kubernetes;
+        let with_previous = self.kind.has_objects();
         etcd::watch_all(self.server.nodes(), count, inbox, with_previous).await
     }
 }

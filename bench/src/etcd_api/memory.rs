@@ -3,20 +3,16 @@
 use std::path::Path;
 use std::time::Instant;
 
-use anyhow::ensure;
-use calamus_proto::etcd::etcdserverpb::RangeRequest;
-use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use serde_json::json;
 
 use super::server::Server;
 use crate::process::{disk_usage, rss, rss_anon};
 use crate::report::{Mark, mib, print_line, print_marks};
-use crate::workload::{key, values};
+use crate::workload::values;
 
 const LEASES: u64 = 1000;
 const PREFIX: &str = "key-";
 const VALUE_BYTES: usize = 16;
-const MARK: f64 = 0.1;
 
 /// `binaries` names Calamus, then etcd. They run one after the other.
 pub async fn run(
@@ -33,7 +29,7 @@ pub async fn run(
     ];
     print_marks(
         json,
-        &[0, 1].map(|kind| Mark::at_most(names[kind], ours[kind] / theirs[kind], MARK)),
+        &[0, 1].map(|kind| Mark::figure(names[kind], ours[kind] / theirs[kind])),
     );
     Ok(())
 }
@@ -49,7 +45,7 @@ async fn measure(
     let began = Instant::now();
     server.grant(LEASES as usize).await?;
     server
-        .fill(PREFIX, keys, &values(VALUE_BYTES), LEASES)
+        .fill(PREFIX, 0..keys, &values(VALUE_BYTES), LEASES)
         .await?;
     let seconds = began.elapsed().as_secs_f64();
     let node = &server.nodes()[0];
@@ -60,22 +56,8 @@ async fn measure(
         .sum());
 
     // Counting may take memory, so it comes last.
-    let all = RangeRequest {
-        key: key(PREFIX, 0),
-        range_end: key(PREFIX, keys),
-        count_only: true,
-        ..Default::default()
-    };
-    let count = KvClient::new(node.channel())
-        .range(all)
-        .await?
-        .into_inner()
-        .count;
+    server.verify_count(PREFIX, keys).await?;
     let system = server.name();
-    ensure!(
-        count as u64 == keys,
-        "{system} holds {count} of {keys} keys"
-    );
 
     let text = format!(
         "{system:<9} {keys} keys, {LEASES} leases   anonymous {anonymous:>7.1} MiB   resident \

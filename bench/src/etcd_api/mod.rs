@@ -2,16 +2,16 @@
 //! three nodes each.
 //!
 //! ```text
-//! rows     the workloads, and their ratios and marks
+//! rows     the workloads, and their ratios
 //! server   a cluster of either system, and its data
 //! load     the requests of each workload
 //! memory   the memory of one node with many keys
 //! ```
 
-mod load;
+pub mod load;
 mod memory;
 mod rows;
-mod server;
+pub mod server;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +20,7 @@ use anyhow::ensure;
 
 use crate::Common;
 use crate::report::{print_line, print_marks};
-use rows::{Comparison, Kind, Line, Row};
+use rows::{Comparison, Line, Row};
 use server::Server;
 
 /// Options of `etcd`.
@@ -72,6 +72,10 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
     if args.memory {
         return memory::run(binaries, dir.path(), args.keys, args.json).await;
     }
+    if rows.iter().any(|row| row.kind.has_objects()) {
+        // Both clusters exist at once, and begin almost empty.
+        crate::calamus::require_space(dir.path(), 6, 0)?;
+    }
     let mut servers = Vec::new();
     for binary in binaries {
         let server = Arc::new(Server::start(binary, dir.path(), 3).await?);
@@ -94,7 +98,7 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
                 lines[system].add(&measured, delivery.as_ref());
             }
         }
-        if row.kind == Kind::Kubernetes {
+        if row.kind.has_objects() {
             for (system, line) in lines.iter_mut().enumerate() {
                 line.growth = Some(servers[system].size().await?.growth_since(before[system]));
             }
@@ -103,7 +107,7 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
             .iter()
             .for_each(|line| print_line(args.json, &line.text(), &line.json()));
         let comparison = Comparison::of(&lines[0], &lines[1]);
-        marks.extend(comparison.marks());
+        marks.extend(comparison.disk());
         comparisons.push(comparison);
     }
     if !args.json {

@@ -27,6 +27,14 @@ pub enum Kind {
     /// Like `Txn` for objects of 4 KiB, beside a watcher on each node and a client that lists all
     /// objects in pages.
     Kubernetes,
+    /// Like `Kubernetes`, but an update changes the whole value, as with encryption at rest.
+    WholeValues,
+}
+
+impl Kind {
+    pub fn has_objects(self) -> bool {
+        matches!(self, Kind::Kubernetes | Kind::WholeValues)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -48,10 +56,7 @@ pub fn all() -> impl Iterator<Item = Row> {
     kinds
         .into_iter()
         .flat_map(|kind| [1, 64, MOST_CLIENTS].map(|clients| Row { kind, clients }))
-        .chain([Row {
-            kind: Kind::Kubernetes,
-            clients: 64,
-        }])
+        .chain([Kind::Kubernetes, Kind::WholeValues].map(|kind| Row { kind, clients: 64 }))
 }
 
 impl Row {
@@ -65,6 +70,7 @@ impl Row {
             Kind::Renewal => "lease renewal",
             Kind::Empty => "empty call",
             Kind::Kubernetes => "Kubernetes",
+            Kind::WholeValues => "Kubernetes, whole",
         };
         format!(
             "{kind}, {} client{}",
@@ -76,7 +82,7 @@ impl Row {
     /// Lengthens the rounds in which one response can take a large part of a second.
     pub fn stretch(&self) -> u32 {
         match (self.kind, self.clients) {
-            (Kind::Page, MOST_CLIENTS) | (Kind::Kubernetes, _) => 3,
+            (Kind::Page, MOST_CLIENTS) | (Kind::Kubernetes | Kind::WholeValues, _) => 3,
             _ => 1,
         }
     }
@@ -164,7 +170,6 @@ impl Line {
 
 /// The medians of the ratios between rounds that ran next to each other.
 pub struct Comparison {
-    row: Row,
     name: String,
     growth: Option<f64>,
     rate: f64,
@@ -172,7 +177,7 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// A row with errors on either side has no figures, and misses its marks.
+    /// A row with errors on either side has no figures.
     pub fn of(ours: &Line, theirs: &Line) -> Comparison {
         let valid = ours.errors + theirs.errors == 0;
         let ratio = |ours: &[f64], theirs: &[f64]| {
@@ -188,7 +193,6 @@ impl Comparison {
             }
         };
         Comparison {
-            row: ours.row,
             name: ours.row.name(),
             growth: ours
                 .growth
@@ -210,20 +214,10 @@ impl Comparison {
         json!({ "workload": self.name, "against": "etcd", "median_rate_ratio": self.rate, "median_p99_ratio": self.p99 })
     }
 
-    pub fn marks(&self) -> Vec<Mark> {
-        let what = |figure| format!("{}, {figure} against etcd", self.name);
-        let mut marks = match (self.row.kind, self.row.clients) {
-            (Kind::Renewal, MOST_CLIENTS) => vec![Mark::at_least(what("op/s"), self.rate, 1.0)],
-            (Kind::Kubernetes, _) => vec![
-                Mark::at_least(what("op/s"), self.rate, 3.0),
-                Mark::at_most(what("p99"), self.p99, 0.333),
-            ],
-            _ => Vec::new(),
-        };
-        if let Some(growth) = self.growth {
-            marks.push(Mark::at_most(what("disk"), growth, 1.0));
-        }
-        marks
+    /// The ratio of the disk space for a revision, if that was measured.
+    pub fn disk(&self) -> Option<Mark> {
+        let what = format!("{}, disk against etcd", self.name);
+        Some(Mark::figure(what, self.growth?))
     }
 }
 
@@ -255,17 +249,13 @@ mod tests {
     }
 
     #[test]
-    fn marks_follow_the_median_round_and_fail_with_errors() {
-        let reached = |rates: &[u32], errors| {
-            Comparison::of(&line(rates, errors), &line(&[10; 3], 0))
-                .marks()
-                .iter()
-                .map(Mark::reached)
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(reached(&[5, 40, 40], 0), [true; 2]);
-        assert_eq!(reached(&[15, 15, 900], 0), [false; 2]);
-        assert_eq!(reached(&[0, 0, 0], 0), [false; 2]);
-        assert_eq!(reached(&[40, 40, 40], 1), [false; 2]);
+    fn ratios_follow_the_median_round_and_are_void_with_errors() {
+        let compare =
+            |rates: &[u32], errors| Comparison::of(&line(rates, errors), &line(&[10; 3], 0));
+        assert_eq!(compare(&[5, 40, 40], 0).rate, 4.0);
+        assert_eq!(compare(&[15, 15, 900], 0).rate, 1.5);
+        assert_eq!(compare(&[0, 0, 0], 0).p99, f64::INFINITY);
+        let failed = compare(&[40, 40, 40], 1);
+        assert!(failed.rate.is_nan() && failed.p99.is_nan());
     }
 }

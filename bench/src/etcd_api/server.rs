@@ -1,14 +1,18 @@
 //! A cluster of Calamus or of etcd. Once it runs, only etcd's API is used.
 
+use std::ops::Range;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
-use calamus_harness::{Cluster, Node};
+use calamus_harness::{Cluster, Node, Plan, Wait};
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
-use calamus_proto::etcd::etcdserverpb::{LeaseGrantRequest, PutRequest};
+use calamus_proto::etcd::etcdserverpb::{
+    CompactionRequest, LeaseGrantRequest, PutRequest, RangeRequest, TxnRequest,
+};
 use futures::{StreamExt, TryStreamExt, stream};
+use tonic::transport::Channel;
 
 use crate::calamus::{self, Connections};
 use crate::etcd::{self, Etcd};
@@ -16,7 +20,9 @@ use crate::workload::key;
 
 /// The most that etcd allows by default.
 const PUTS_A_TRANSACTION: u64 = 128;
-const FILLING_CLIENTS: usize = 16;
+/// etcd keeps thousands of its last transactions in memory, so larger ones would inflate that.
+const VALUE_BYTES_A_TRANSACTION: usize = 64 << 10;
+const FILLING_CLIENTS: usize = 64;
 /// In seconds. No lease ends during a run.
 pub const LEASE_TTL: i64 = 86_400;
 
@@ -29,7 +35,7 @@ pub enum Server {
 #[derive(Clone, Copy)]
 pub struct Size {
     bytes: i64,
-    revision: i64,
+    pub revision: i64,
 }
 
 impl Size {
@@ -47,11 +53,14 @@ impl Server {
             return Ok(Server::Etcd(Box::new(etcd)));
         };
         let mut plan = calamus::plan(binary, dir);
-        (plan.nodes, plan.flags) = (nodes, vec!["--etcd".to_owned()]);
-        // An older binary ignores the variable, and would refuse the flag.
-        plan.environment
-            .insert(0, ("CALAMUS_ETCD_DELTAS".to_owned(), "true".to_owned()));
-        let mut cluster = Cluster::new(plan)?;
+        plan.nodes = nodes;
+        Server::form(plan).await
+    }
+
+    /// Starts the planned nodes of Calamus, with etcd's API.
+    pub async fn form(mut plan: Plan) -> anyhow::Result<Server> {
+        plan.flags.push("--etcd".to_owned());
+        let mut cluster = calamus::new_cluster(plan)?;
         cluster.form().await?;
         Ok(Server::Calamus(Box::new(cluster)))
     }
@@ -70,8 +79,32 @@ impl Server {
         }
     }
 
+    pub fn node_mut(&mut self, node: usize) -> &mut Node {
+        match self {
+            Server::Calamus(cluster) => cluster.node_mut(node),
+            Server::Etcd(etcd) => &mut etcd.cluster.members[node],
+        }
+    }
+
+    /// Starts a stopped node on its existing directory.
+    pub fn restart(&mut self, node: usize) -> calamus_harness::Result<()> {
+        match self {
+            Server::Calamus(cluster) => cluster.restart(node),
+            Server::Etcd(etcd) => etcd.cluster.restart(node),
+        }
+    }
+
+    /// Waits for a leader and returns it.
+    pub async fn leader(&mut self) -> calamus_harness::Result<usize> {
+        match self {
+            Server::Calamus(cluster) => cluster.leader().await,
+            Server::Etcd(etcd) => etcd.cluster.leader().await,
+        }
+    }
+
+    /// Connects, once the cluster has a leader.
     pub async fn connect(&self) -> anyhow::Result<Connections> {
-        etcd::connect_to(self.nodes()).await
+        retry(|| etcd::connect_to(self.nodes())).await
     }
 
     /// The size that the leader reports.
@@ -82,6 +115,37 @@ impl Server {
             bytes: status.db_size_in_use,
             revision: header.revision,
         })
+    }
+
+    /// Compacts the history, and waits until it is removed.
+    pub async fn compact(&self, revision: i64) -> anyhow::Result<()> {
+        let mut kv = KvClient::new(self.connect().await?.leader.remove(0));
+        kv.compact(CompactionRequest {
+            revision,
+            physical: true,
+        })
+        .await?;
+        Ok(())
+    }
+
+    /// Fails unless each node has all of so many numbered keys.
+    pub async fn verify_count(&self, prefix: &str, keys: u64) -> anyhow::Result<()> {
+        let all = RangeRequest {
+            key: key(prefix, 0),
+            range_end: key(prefix, keys),
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        for node in self.nodes() {
+            let response = KvClient::new(node.channel()).range(all.clone()).await?;
+            let count = response.into_inner().count;
+            ensure!(
+                count as u64 == keys,
+                "{} holds {count} of {keys} keys",
+                node.name()
+            );
+        }
+        Ok(())
     }
 
     /// Grants the leases from 1 to `count`.
@@ -103,15 +167,15 @@ impl Server {
             .await?)
     }
 
-    /// Writes `count` numbered keys by large transactions. The first `leased` keys get one lease
-    /// each.
+    /// Writes numbered keys by large transactions. The first `leased` keys get one lease
+    /// each. Returns the revision of each key.
     pub async fn fill(
         &self,
         prefix: &str,
-        count: u64,
+        numbers: Range<u64>,
         values: &[Bytes],
         leased: u64,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Vec<i64>> {
         let channels = self.connect().await?.leader;
         let put = |number: u64| {
             let lease = if number < leased {
@@ -127,22 +191,45 @@ impl Server {
                 )
             }
         };
-        let write = |nth: u64| {
-            let numbers = nth * PUTS_A_TRANSACTION..count.min((nth + 1) * PUTS_A_TRANSACTION);
-            let mut kv = KvClient::new(channels[nth as usize % channels.len()].clone());
-            let txn = etcd::all_of(numbers.map(put));
+        let puts_each =
+            PUTS_A_TRANSACTION.min((VALUE_BYTES_A_TRANSACTION / values[0].len()) as u64);
+        let end = numbers.end;
+        let write = |first: u64| {
+            let channel = &channels[(first / puts_each) as usize % channels.len()];
+            let txn = etcd::all_of((first..end.min(first + puts_each)).map(put));
             async move {
-                ensure!(
-                    kv.txn(txn).await?.get_ref().succeeded,
-                    "the puts did not run"
-                );
-                Ok(())
+                let revision = retry(|| commit(channel.clone(), txn.clone())).await?;
+                anyhow::Ok(vec![revision; txn.success.len()])
             }
         };
-        stream::iter(0..count.div_ceil(PUTS_A_TRANSACTION))
+        stream::iter(numbers.step_by(puts_each as usize))
             .map(write)
-            .buffer_unordered(FILLING_CLIENTS)
-            .try_collect()
+            .buffered(FILLING_CLIENTS)
+            .try_concat()
             .await
+    }
+}
+
+/// Returns the transaction's revision.
+async fn commit(channel: Channel, txn: TxnRequest) -> anyhow::Result<i64> {
+    let response = KvClient::new(channel).txn(txn).await?.into_inner();
+    ensure!(response.succeeded, "the puts did not run");
+    Ok(response
+        .header
+        .context("the response has no header")?
+        .revision)
+}
+
+/// Repeats a call that is not measured. A bulk load on a shared disk can cause timeouts and elections.
+async fn retry<T, Call>(call: impl Fn() -> Call) -> anyhow::Result<T>
+where
+    Call: Future<Output = anyhow::Result<T>>,
+{
+    let wait = Wait::until("the call succeeds").every_ms(200);
+    loop {
+        match call().await {
+            Ok(answer) => return Ok(answer),
+            Err(error) => wait.pause().await.context(error)?,
+        }
     }
 }

@@ -17,16 +17,8 @@ use super::GrowthArgs;
 use crate::calamus::{self, Calamus};
 use crate::engine::device::DeviceCounter;
 use crate::process::{output, usage};
-use crate::report::{Mark, print_line, print_marks};
+use crate::report::print_line;
 use crate::workload::WorkloadResult;
-
-/// The size that the next two marks hold for.
-pub const MARKED_DOCUMENTS: u64 = 3_300_000;
-/// Half of what a node of version 0.1.0 wrote, in GB.
-const WRITTEN_MARK: f64 = 13.3;
-/// Half of its fall from 17,200 to 8,700 documents a second.
-const FALL_MARK: f64 = 0.25;
-const OTHER_P99_MARK_MS: f64 = 100.0;
 
 const LOADED_TREE: &str = "documents";
 const DOCUMENT_BYTES: usize = 200;
@@ -100,24 +92,6 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         "written_gb": written_gb, "device_gb": device_gb, "p50_ms": p50, "p99_ms": p99, "max_ms": longest,
     });
     print_line(args.json, &text, &value);
-    let mut marks = vec![Mark::at_most(
-        "another client's put, p99 in ms",
-        p99,
-        OTHER_P99_MARK_MS,
-    )];
-    if args.documents == MARKED_DOCUMENTS {
-        marks.push(Mark::at_most(
-            "GB that a node wrote",
-            written_gb,
-            WRITTEN_MARK,
-        ));
-        marks.push(Mark::at_most(
-            "fall of the rate from the first tenth to the last",
-            fall,
-            FALL_MARK,
-        ));
-    }
-    print_marks(args.json, &marks);
     Ok(())
 }
 

@@ -52,7 +52,7 @@ pub struct GrowthArgs {
     #[arg(long, value_name = "DIR")]
     cgroup_parent: Option<PathBuf>,
     /// load: the number of documents of 200 B.
-    #[arg(long, default_value_t = load::MARKED_DOCUMENTS, value_parser = value_parser!(u64).range(1000..))]
+    #[arg(long, default_value_t = 3_300_000, value_parser = value_parser!(u64).range(1000..))]
     documents: u64,
     /// mixed: the number of entries.
     #[arg(long, default_value_t = 1_000_000, value_parser = value_parser!(u64).range(1..=1_000_000_000))]

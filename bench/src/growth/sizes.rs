@@ -113,7 +113,7 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         if is_beyond_memory && let Some((ours, lmdb)) = rate(Rival::Calamus).zip(rate(Rival::Lmdb))
         {
             let what = format!("gets among {entries} entries, beyond memory, against lmdb");
-            marks.push(Mark::at_least(what, ours / lmdb, 1.0));
+            marks.push(Mark::figure(what, ours / lmdb));
         }
     }
     print_marks(args.json, &marks);

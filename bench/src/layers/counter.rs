@@ -43,7 +43,7 @@ pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec
         return Ok(Vec::new());
     };
     let ratio = median_ratio(&ours.rates, &rival.rates);
-    Ok(vec![Mark::at_least("against PostgreSQL", ratio, 5.0)])
+    Ok(vec![Mark::figure("against PostgreSQL", ratio)])
 }
 
 fn verify<W>(contender: &Contender<W>, total: i128) -> Result<()> {

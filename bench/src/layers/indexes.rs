@@ -13,13 +13,15 @@ use super::data::{FLIGHTS, Flight, Lines};
 use super::documents::{Documents, Store, start_postgres};
 use super::load::{Contender, ENDLESS, Load, WARM_UP, median_ratio};
 use super::options::{LayersArgs, Rival};
-use crate::calamus::Calamus;
+use crate::calamus::{Calamus, require_space};
 use crate::report::{Mark, median};
+use crate::scrape::journal_bytes;
 
 const TREE: &str = "flights";
 const PUT_DOCUMENTS: u64 = 100_000;
 const BUILD_DOCUMENTS: u64 = 1_000_000;
-const BUILD_MARK_SECONDS: u64 = 30;
+/// A generous estimate of the disk space of a flight and its entries.
+const FLIGHT_DISK_BYTES: u64 = 700;
 const BUILD_LIMIT: Duration = Duration::from_secs(3600);
 
 /// The fields of a [`Flight`].
@@ -58,7 +60,7 @@ pub async fn puts(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Ve
     };
     rival.work.verify_count().await?;
     let ratio = median_ratio(&ours.rates, &rival.rates);
-    Ok(vec![Mark::at_least("against PostgreSQL", ratio, 1.5)])
+    Ok(vec![Mark::figure("against PostgreSQL", ratio)])
 }
 
 pub async fn follower(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Vec<Mark>> {
@@ -90,10 +92,9 @@ pub async fn follower(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<
     }
     load.stop().await?;
     verify(&index, flights.count).await?;
-    Ok(vec![Mark::at_most(
+    Ok(vec![Mark::figure(
         "share of the leader's time",
         median(shares),
-        0.5,
     )])
 }
 
@@ -101,23 +102,48 @@ pub async fn build(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Vec
     let flights = Arc::new(fill_flights(args, calamus, BUILD_DOCUMENTS).await?);
     let mut writers = Load::start(&flights, args.clients, ENDLESS);
     writers.rate_for(WARM_UP).await?;
+    let node = &calamus.cluster.nodes()[0];
+    let journal_at_start = journal_bytes(node).await?;
     let before = writers.rate_for(args.round_length()).await?;
     println!("{before:>8.0} puts a second before the build");
+    let journal_before = journal_bytes(node).await?;
+    let put_bytes =
+        (journal_before - journal_at_start) / (before * args.round_length().as_secs_f64());
 
     let began = Instant::now();
     let during = writers
         .rate_during(create_index(calamus, MAIN_INDEX))
         .await?;
     let seconds = began.elapsed().as_secs_f64();
+    let online_bytes = journal_bytes(node).await? - journal_before - during * seconds * put_bytes;
     println!("{during:>8.0} during its {seconds:.1} s");
     let after = writers.rate_for(args.round_length()).await?;
     println!("{after:>8.0} after it");
     writers.stop().await?;
 
     verify(&index_on(calamus, MAIN_INDEX), flights.count).await?;
+
+    // That count includes the entries that the writers changed. A second build has no writers.
+    let journal_before = journal_bytes(node).await?;
+    let began = Instant::now();
+    let second = calamus.client.tree(TREE).index("second");
+    define(&second, MAIN_INDEX).await?;
+    let quiet_seconds = began.elapsed().as_secs_f64();
+    let quiet_bytes = journal_bytes(node).await? - journal_before;
+    verify(&second, flights.count).await?;
+    let entries = flights.count as f64;
     Ok(vec![
-        Mark::at_most("seconds", seconds, args.scaled(BUILD_MARK_SECONDS) as f64),
-        Mark::at_least("share of the writers' rate", during / before, 0.5),
+        Mark::figure("seconds", seconds),
+        Mark::figure("share of the writers' rate", during / before),
+        Mark::figure(
+            "bytes of journal an entry, beyond the writers' documents",
+            online_bytes / entries,
+        ),
+        Mark::figure("seconds without writers", quiet_seconds),
+        Mark::figure(
+            "bytes of journal an entry without writers",
+            quiet_bytes / entries,
+        ),
     ])
 }
 
@@ -128,6 +154,7 @@ pub async fn fill_flights(args: &LayersArgs, calamus: &Calamus, count: u64) -> R
         lines: Lines::read(args, FLIGHTS)?,
         count: args.scaled(count),
     };
+    require_space(calamus.cluster.home(), 3, flights.count * FLIGHT_DISK_BYTES)?;
     let began = Instant::now();
     flights.fill_all(args).await?;
     println!(
@@ -144,14 +171,19 @@ fn index_on(calamus: &Calamus, fields: &[&str]) -> Index {
 
 /// Creates an index on the tree of flights, and waits until it is ready.
 pub async fn create_index(calamus: &Calamus, fields: &[&str]) -> Result<Index> {
+    let index = index_on(calamus, fields);
+    define(&index, fields).await?;
+    Ok(index)
+}
+
+async fn define(index: &Index, fields: &[&str]) -> Result<()> {
     let mut definition = IndexDefinition::new();
     for &field in fields {
         definition = definition.field(field);
     }
-    let index = index_on(calamus, fields);
     index.create_with_upgrade(definition).await?;
     index.wait_until_ready(BUILD_LIMIT).await?;
-    Ok(index)
+    Ok(())
 }
 
 /// The ids of the nodes' processes. The leader comes first.

@@ -89,9 +89,12 @@ async fn on_cluster(
 ) -> Result<Vec<Mark>> {
     let home = args.common.temp_dir()?;
     let mut plan = calamus::plan(binary, home.path());
-    plan.flags.push(format!("--memory-mib={}", args.memory_mib));
+    if let Some(budget) = args.memory_mib {
+        plan.flags.push(format!("--memory-mib={budget}"));
+    }
     let mut calamus = Calamus::form(plan).await?;
     let first_term = calamus.leader().await?.term;
+    let budget_mib = crate::scrape::budget_mib(&calamus.cluster.nodes()[0]).await?;
     let mut peaks = Vec::new();
     for node in calamus.cluster.nodes() {
         peaks.push(Peak::every(MEMORY_INTERVAL, node.running()?.id())?);
@@ -99,7 +102,6 @@ async fn on_cluster(
 
     let marks = case(args, &calamus, home.path()).await;
     let peaks_mib: Vec<_> = peaks.iter().map(|peak| mib(peak.most())).collect();
-    let budget_mib = f64::from(args.memory_mib);
     println!("peak anonymous memory of the nodes: {peaks_mib:.0?} of {budget_mib} MiB each");
     // The log of a node that has died says more than the error of its client.
     calamus.cluster.check_running()?;

@@ -62,9 +62,9 @@ pub struct LayersArgs {
     /// Multiplies the numbers of documents and series, by 0.01 to 100.
     #[arg(long, default_value = "1")]
     pub(super) scale: Scale,
-    /// The memory budget of each node. The default is the least that shrinks no other setting.
-    #[arg(long, default_value_t = 2048)]
-    pub(super) memory_mib: u32,
+    /// The memory budget of each node, if not its default.
+    #[arg(long)]
+    pub(super) memory_mib: Option<u32>,
     /// Seconds per round.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..))]
     seconds: u64,

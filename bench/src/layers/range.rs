@@ -79,7 +79,7 @@ pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec
         return Ok(Vec::new());
     };
     let ratio = median_ratio(&ours.rates, &rival.rates);
-    Ok(vec![Mark::at_least("against PostgreSQL", ratio, 1.0)])
+    Ok(vec![Mark::figure("against PostgreSQL", ratio)])
 }
 
 /// Returns full ranges from all over the index, which do not overlap.

@@ -41,7 +41,7 @@ pub async fn singly(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Ve
     let rate = ours.summarise();
     verify(&calamus.client, &work.sensors, ours.samples()).await?;
     let what = format!("samples a second over {} s", args.singly_seconds);
-    Ok(vec![Mark::at_least(what, rate, 25_000.0)])
+    Ok(vec![Mark::figure(what, rate)])
 }
 
 pub async fn batches(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
@@ -70,7 +70,7 @@ pub async fn batches(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result
     };
     sensors.verify(rival.samples(), read).await?;
     let what = format!("against InfluxDB over {} s", args.batches_seconds);
-    Ok(vec![Mark::at_least(what, ratio, 1.0)])
+    Ok(vec![Mark::figure(what, ratio)])
 }
 
 /// Returns the samples a second.

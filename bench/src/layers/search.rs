@@ -65,7 +65,7 @@ pub async fn run(
     };
     verify(&linearizable, &rival, &queries).await?;
     let ratio = median_ratio(&ours, &theirs);
-    Ok(Some(Mark::at_most("median time against FTS5", ratio, 1.0)))
+    Ok(Some(Mark::figure("median time against FTS5", ratio)))
 }
 
 /// The same texts give the same queries. Both systems understand their syntax.

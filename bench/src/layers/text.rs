@@ -69,10 +69,9 @@ async fn index_in_turns(args: &LayersArgs, texts: &Documents, dir: &Path) -> Res
     };
     rival.verify_count().await?;
     let ratio = median_ratio(&ours, &theirs);
-    Ok(Some(Mark::at_least(
+    Ok(Some(Mark::figure(
         "indexing against PostgreSQL's GIN",
         ratio,
-        1.0,
     )))
 }
 

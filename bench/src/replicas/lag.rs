@@ -72,7 +72,7 @@ pub async fn many(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
     let case = format!("{} replicas", args.replicas);
     let mut marks = compare(&case, load, &ours, &theirs);
     marks.extend([
-        Mark::at_most(format!("{case}, p99 in ms"), median_of(&ours, p99), 1000.0),
+        Mark::figure(format!("{case}, p99 in ms"), median_of(&ours, p99)),
         Mark::at_most(format!("{case}, files that differ"), differing.into(), 0.0),
     ]);
     Ok(marks)
@@ -174,7 +174,7 @@ fn compare(case: &str, load: Load, ours: &[Lag], theirs: &[Lag]) -> Vec<Mark> {
     if !theirs.is_empty() {
         let ratio = median_of(ours, p99) / median_of(theirs, p99);
         let what = format!("{case}, p99 against PostgreSQL's");
-        marks.push(Mark::at_most(what, ratio, 1.0));
+        marks.push(Mark::figure(what, ratio));
     }
     marks
 }

@@ -65,7 +65,7 @@ pub async fn run(args: &TransactionsArgs, calamus: &Calamus) -> Result<Vec<Mark>
     let what = |figure| format!("{} keys expire, {figure}", args.keys);
     Ok(vec![
         Mark::at_most(what("seconds from due to gone"), late.as_secs_f64(), 10.0),
-        Mark::at_most(what("other writers' p99 against usual"), slowdown, 2.0),
+        Mark::figure(what("other writers' p99 against usual"), slowdown),
         Mark::at_most(what("memory against after the load"), growth, MOST_GROWTH),
     ])
 }

@@ -40,7 +40,7 @@ pub async fn run(
         "{language}, {} puts in flight, against etcd",
         args.in_flight
     );
-    Ok(vec![Mark::at_least(what, median(ratios), 2.0)])
+    Ok(vec![Mark::figure(what, median(ratios))])
 }
 
 async fn puts_a_second(

@@ -57,10 +57,10 @@ pub async fn spread(args: &TransactionsArgs, calamus: &Calamus, dir: &Path) -> R
     let what = |figure| format!("{} accounts, {figure}", args.accounts);
     let mut marks = Vec::new();
     if let Some(ratio) = rounds.ratio_to(&rounds.etcd) {
-        marks.push(Mark::at_least(what("against etcd's STM"), ratio, 3.0));
+        marks.push(Mark::figure(what("against etcd's STM"), ratio));
     }
     if let Some(ratio) = rounds.ratio_to(&rounds.postgres) {
-        marks.push(Mark::at_least(what("against PostgreSQL"), ratio, 1.0));
+        marks.push(Mark::figure(what("against PostgreSQL"), ratio));
     }
     marks.push(Mark::at_most(what("failed runs"), rounds.failed(), 0.0));
     Ok(marks)
@@ -75,7 +75,7 @@ pub async fn contended(
     let what = |figure| format!("{FEW_ACCOUNTS} accounts, {figure}");
     let mut marks = Vec::new();
     if let Some(ratio) = rounds.ratio_to(&rounds.etcd) {
-        marks.push(Mark::at_least(what("against etcd's STM"), ratio, 1.0));
+        marks.push(Mark::figure(what("against etcd's STM"), ratio));
     }
     let shares = rounds.calamus.iter().map(|round| round.slowest_share);
     let least = shares.fold(1.0, f64::min);

@@ -1,0 +1,55 @@
+//! The memory of the nodes. Anonymous memory favours a system that maps its data, and resident
+//! memory one that reads it, so both are printed. Each figure is that of the largest node.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use calamus_harness::Node;
+
+use crate::backup::memory::Peak;
+use crate::process::{rss, rss_anon};
+use crate::report::{Column, mib};
+use crate::scrape;
+
+const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The id of each process, and the peak of its anonymous memory.
+pub struct Memory(Vec<(u32, Peak)>);
+
+impl Memory {
+    pub fn watch(nodes: &[Node]) -> Result<Memory> {
+        let mut peaks = Vec::new();
+        for node in nodes {
+            let pid = node.running()?.id();
+            peaks.push((pid, Peak::every(INTERVAL, pid)?));
+        }
+        Ok(Memory(peaks))
+    }
+
+    pub fn add_to(&self, column: &mut Column) -> Result<()> {
+        let mut anonymous = 0;
+        let mut resident = 0;
+        for (pid, _) in &self.0 {
+            anonymous = anonymous.max(rss_anon(*pid)?);
+            resident = resident.max(rss(*pid)?);
+        }
+        column.add("resident MiB, with mapped files", mib(resident));
+        column.add("anonymous MiB", mib(anonymous));
+        column.add("anonymous MiB at the peak", self.peak_mib());
+        Ok(())
+    }
+
+    /// Prints whether the peak is within the budget that this node of Calamus reports.
+    pub async fn print_budget(&self, node: &Node) -> Result<()> {
+        let budget = scrape::budget_mib(node).await?;
+        let peak = self.peak_mib();
+        let verb = if peak <= budget { "kept" } else { "exceeded" };
+        println!("the largest node {verb} its budget of {budget:.0} MiB, with a peak of {peak:.0}");
+        Ok(())
+    }
+
+    fn peak_mib(&self) -> f64 {
+        let peaks = self.0.iter().map(|(_, peak)| peak.most());
+        mib(peaks.max().unwrap_or(0))
+    }
+}
