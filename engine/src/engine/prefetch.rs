@@ -49,13 +49,22 @@ impl Prefetch {
 
     /// Loads the pages, and waits for the disk.
     pub fn run(self) {
-        for group in self.pages.chunks(MAX_READS) {
-            for number in group {
-                self.snapshot.start_read(*number);
+        Self::run_all(&[self]);
+    }
+
+    /// Loads the pages of several snapshots together, and waits for the disk.
+    pub fn run_all(prefetches: &[Self]) {
+        let mut reads = Vec::new();
+        for Self { snapshot, pages } in prefetches {
+            reads.extend(pages.iter().map(|number| (snapshot, *number)));
+        }
+        for group in reads.chunks(MAX_READS) {
+            for (snapshot, number) in group {
+                snapshot.start_read(*number);
             }
             // The last read usually ends last, so in this order the thread sleeps only once.
-            for number in group.iter().rev() {
-                let _ = self.snapshot.page(*number);
+            for (snapshot, number) in group.iter().rev() {
+                let _ = snapshot.page(*number);
             }
         }
     }

@@ -9,12 +9,14 @@
 //! | `writes`, [`forward`], `succession` | a transaction's way to the leader, also during an election |
 //! | `sessions`, `layers` | the calls that travel as transactions |
 //! | `snapshots`, [`reads`], `freshness` | linearizable and local reads |
+//! | `cold_reads` | short reads that must wait for the disk |
 //! | [`service`] | the calls of peers |
 //! | `admin`, `removal` | changes of the membership |
 //! | `in_group`, `tenancy` | what a named database needs |
 //! | `status`, `free_pages`, [`measures`] | what a node reports |
 
 mod admin;
+mod cold_reads;
 pub mod forward;
 mod free_pages;
 mod freshness;
@@ -49,12 +51,12 @@ use calamus_proto::v1 as proto;
 use calamus_proto::v1::NodeStatus;
 use calamus_tls::Dialer;
 
+use self::cold_reads::ColdReads;
 use self::free_pages::FreePages;
 use self::member::Member;
 use self::replica::Replica;
 pub use self::replica::Upstream;
 use self::service::RaftService;
-use self::snapshots::DiskTurns;
 use crate::disk_reads;
 use crate::error::NodeError;
 use crate::layer::feed::Feeding;
@@ -75,7 +77,7 @@ struct NodeParts {
     public_trees: PublicTrees,
     standing: Standing,
     free_pages: FreePages,
-    disk_turns: DiskTurns,
+    cold_reads: ColdReads,
     _feeds: Vec<Feeding>,
 }
 
@@ -130,7 +132,7 @@ impl Node {
             public_trees,
             standing: Standing::Member(Arc::clone(&member)),
             free_pages,
-            disk_turns: DiskTurns::default(),
+            cold_reads: ColdReads::default(),
             _feeds,
         });
         Ok((Node { inner }, member))

@@ -12,9 +12,9 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::cold_reads::ColdReads;
 use super::free_pages::FreePages;
 use super::member::Member;
-use super::snapshots::DiskTurns;
 use super::{Node, NodeParts, Standing, layers};
 use crate::consensus::Leadership;
 use crate::error::{NodeError, TxnError, reason};
@@ -76,7 +76,7 @@ impl Node {
             _feeds: layers::recover(&engine, &mut layers)?,
             public_trees: layers.public_trees(),
             free_pages: FreePages::new(&engine),
-            disk_turns: DiskTurns::default(),
+            cold_reads: ColdReads::default(),
             engine,
             config,
             standing: Standing::Replica(Box::new(Replica {

@@ -1,32 +1,16 @@
 //! The snapshots of a [`Node`], on members and on replicas. [`reads`] has the rules.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use boot_time::Instant;
 use calamus_disk::ids::{Timeline, TxnId};
 use calamus_engine::ReadTxn;
-use calamus_engine::misses::from_memory;
 use calamus_proto::v1::{Consistency, ReadPoint, SeenTxn};
 use calamus_proto::{MAX_AGE_METADATA, OWN_TXN_METADATA};
-use futures::future::BoxFuture;
-use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
 
 use super::{Node, Standing, reads};
-use crate::disk_reads;
 use crate::error::{TxnError, reason};
-
-/// The short reads of one database that may wait for the disk at once.
-const DISK_TURNS: usize = 64;
-
-pub(super) struct DiskTurns(Arc<Semaphore>);
-
-impl Default for DiskTurns {
-    fn default() -> Self {
-        Self(Arc::new(Semaphore::new(DISK_TURNS)))
-    }
-}
 
 impl Node {
     /// Opens a snapshot. Drop it as soon as possible.
@@ -62,34 +46,6 @@ impl Node {
             return Err(error);
         }
         Ok((txn, point))
-    }
-
-    /// Runs a short read on this thread, and after a miss again as [`Self::read_from_disk`] does.
-    #[doc(hidden)]
-    pub async fn read_pages<T: Send + 'static>(&self, read: impl Fn() -> T + Send + 'static) -> T {
-        if let Some(result) = from_memory(&read) {
-            return result;
-        }
-        self.read_from_disk(read).await
-    }
-
-    /// Runs a short read on a blocking thread, and passes its panic on. Its box keeps the futures of
-    /// reads from memory small.
-    #[doc(hidden)]
-    pub fn read_from_disk<T: Send + 'static>(
-        &self,
-        read: impl FnOnce() -> T + Send + 'static,
-    ) -> BoxFuture<'static, T> {
-        let turns = self.inner.disk_turns.0.clone();
-        Box::pin(async move {
-            let turn = turns.acquire_owned().await;
-            disk_reads::blocking(move || {
-                // The thread stays busy even if the caller is cancelled.
-                let _turn = turn;
-                read()
-            })
-            .await
-        })
     }
 
     async fn snapshot(&self, consistency: Consistency) -> Result<(ReadTxn, ReadPoint), TxnError> {

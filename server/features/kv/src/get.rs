@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use calamus_engine::ReadTxn;
-use calamus_engine::misses::from_memory;
+use calamus_engine::misses::without_disk;
 use calamus_host::service::consistency;
 use calamus_host::service::memory::{error_of, memory_of};
 use calamus_memory::Account;
@@ -39,16 +39,19 @@ pub async fn run(
         .read_at_least(consistency, at_least.unwrap_or_default())
         .await?;
     let public = node.public_trees();
-    let lookup = if let Some(lookup) = from_memory(|| find(&txn, public, &tree, &key, INLINE_BYTES))
-    {
-        drop(txn);
-        lookup
-    } else {
-        let public = public.clone();
-        let tree = tree.clone();
-        let key = key.clone();
-        node.read_from_disk(move || find(&txn, &public, &tree, &key, INLINE_BYTES))
-            .await
+    let lookup = match without_disk(|| find(&txn, public, &tree, &key, INLINE_BYTES)) {
+        (lookup, None) => {
+            drop(txn);
+            lookup
+        }
+        (_, Some(misses)) => {
+            node.load_missed(&txn, misses).await;
+            let public = public.clone();
+            let tree = tree.clone();
+            let key = key.clone();
+            let again = move || find(&txn, &public, &tree, &key, INLINE_BYTES);
+            Box::pin(node.read_pages(again)).await
+        }
     };
     let mut value_bytes = match lookup? {
         Lookup::Copied(entry) => {

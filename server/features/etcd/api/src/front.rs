@@ -121,7 +121,7 @@ struct Shared {
 /// A consistent view of this node's trees. Drop it as soon as possible.
 #[derive(Clone)]
 pub(crate) struct Snapshot {
-    txn: ReadTxn,
+    pub txn: ReadTxn,
     pub state: State,
 }
 

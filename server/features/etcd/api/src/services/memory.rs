@@ -7,7 +7,7 @@
 use std::ops::ControlFlow;
 
 use calamus_engine::ReadTxn;
-use calamus_engine::misses::from_memory;
+use calamus_engine::misses::{from_memory, without_disk};
 use calamus_memory::{Account, Lane, Meter, Reservation, Shortage};
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::etcd::etcdserverpb::{LeaseTimeToLiveRequest, RangeRequest, RequestOp};
@@ -70,7 +70,15 @@ impl Etcd {
             check()?;
             let revision = snapshot.state.revision;
             let mut tally = Tally::new(Meter::new(account.clone(), memory));
-            let mut short = from_memory(|| read_short(&snapshot, &mut tally, &read));
+            let mut short = match without_disk(|| read_short(&snapshot, &mut tally, &read)) {
+                (short, None) => Some(short),
+                (discarded, Some(misses)) => {
+                    drop(discarded);
+                    self.node().load_missed(&snapshot.txn, misses).await;
+                    tally = tally.restart();
+                    from_memory(|| read_short(&snapshot, &mut tally, &read))
+                }
+            };
             if short.is_none() {
                 let snapshot = snapshot.clone();
                 let again = move || {
