@@ -116,6 +116,10 @@ struct Arguments {
     /// Begin each run with this many voters. By default, the seed draws three or five.
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=5))]
     voters: Option<u8>,
+    /// Use this kind of fault, in place of those that the seed draws. A seed with a rollback still
+    /// adapts them.
+    #[arg(long, value_enum, value_name = "KIND", conflicts_with_all = ["replicas", "databases"])]
+    fault: Option<plan::Kind>,
     /// Add replicas and a stand-by site, which the operator switches to or promotes.
     #[arg(long, conflicts_with = "voters")]
     replicas: bool,
@@ -158,6 +162,9 @@ impl Arguments {
         if let Some(voters) = self.voters {
             flags.push(format!("--voters={voters}"));
         }
+        if let Some(kind) = self.fault {
+            flags.push(format!("--fault={kind:?}"));
+        }
         if self.replicas {
             flags.push("--replicas".to_owned());
         }
@@ -196,6 +203,7 @@ fn main() -> ExitCode {
         let planted = arguments.plant.unwrap_or_default();
         let given = plan::Given {
             voters: arguments.voters,
+            fault: arguments.fault,
             has_replicas: arguments.replicas,
             has_databases: arguments.databases,
             uses_layers: arguments.layers || arguments.seed.is_multiple_of(SEED_WITH_LAYERS),

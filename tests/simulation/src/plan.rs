@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use calamus_engine::EngineOptions;
+use clap::ValueEnum;
 use rand::seq::IndexedRandom;
 
 const KIB: u64 = 1 << 10;
@@ -48,13 +49,15 @@ pub struct Plan {
 #[derive(Clone, Copy)]
 pub struct Given {
     pub voters: Option<u8>,
+    pub fault: Option<Kind>,
     pub has_replicas: bool,
     pub has_databases: bool,
     pub uses_layers: bool,
 }
 
 /// A kind of fault. `faults` gives each its effect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[value(rename_all = "verbatim")]
 pub enum Kind {
     Kill,
     /// A kill during a queued write, which ends after the next process has started.
@@ -79,28 +82,6 @@ pub enum Kind {
     FullDisk,
     DiskError,
     Rot,
-}
-
-impl Kind {
-    pub const ALL: [Kind; 17] = [
-        Kind::Kill,
-        Kind::KillInWrite,
-        Kind::PowerCut,
-        Kind::Blackout,
-        Kind::Trap,
-        Kind::Freeze,
-        Kind::Partition,
-        Kind::OneWayCut,
-        Kind::Reset,
-        Kind::SlowLink,
-        Kind::BusyMachine,
-        Kind::ClockJump,
-        Kind::SlowDisk,
-        Kind::HangingDisk,
-        Kind::FullDisk,
-        Kind::DiskError,
-        Kind::Rot,
-    ];
 }
 
 /// The engine's sizes, in bytes. They are tiny, so that checkpoints, purges and seedings are
@@ -128,16 +109,20 @@ pub fn time_between(least_ms: f64, most_ms: f64) -> Duration {
 }
 
 impl Plan {
-    pub fn draw() -> Plan {
-        let mut faults = Kind::ALL.to_vec();
+    /// `only` replaces the kinds of fault that the seed draws.
+    pub fn draw(only: Option<Kind>) -> Plan {
+        let mut faults = Kind::value_variants().to_vec();
         faults.retain(|_| rand::random_bool(0.4));
-        let queues_writes = rand::random_bool(0.8);
+        let queues_writes = rand::random_bool(0.8) || only == Some(Kind::KillInWrite);
         if !queues_writes {
             faults.retain(|kind| *kind != Kind::KillInWrite);
         }
         // Most traps wait for a rare call, so there are more of them.
         if faults.is_empty() || rand::random() {
             faults.extend([Kind::Trap; 3]);
+        }
+        if let Some(kind) = only {
+            faults = vec![kind];
         }
         // A wiped node and a rotten one would be two lost copies, which three nodes cannot bear.
         let changes_membership = !faults.contains(&Kind::Rot) && rand::random_bool(0.4);
@@ -201,7 +186,7 @@ impl Plan {
             changes_membership: false,
             takes_backups: false,
             upgrades_layers: false,
-            ..Plan::draw()
+            ..Plan::draw(None)
         }
     }
 

@@ -64,7 +64,7 @@ pub fn simulate(seed: u64, given: Given, planted: String, log: Targets, has_lent
 }
 
 async fn direct(seed: u64, given: Given, planted: String) {
-    let mut plan = Plan::draw();
+    let mut plan = Plan::draw(given.fault);
     plan.uses_layers = given.uses_layers;
     if let Some(voters) = given.voters {
         plan.voters = voters.into();

@@ -105,7 +105,7 @@ fn a_vote_that_is_not_synced_is_found() {
 #[test]
 #[ignore = "long"]
 fn a_read_without_a_quorum_is_found() {
-    assert_found("read_index_without_quorum", &[]);
+    assert_found("read_index_without_quorum", &["--fault=Partition"]);
 }
 
 #[test]
