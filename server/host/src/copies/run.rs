@@ -266,11 +266,6 @@ impl Copies {
         is_sound: bool,
     ) -> Result<(), Problem> {
         let engine = database.node.engine().clone();
-        let due_in = if is_sound {
-            next_work(database).await
-        } else {
-            Some(Duration::ZERO)
-        };
         if is_sound {
             copy.note_backups(database);
         }
@@ -283,6 +278,11 @@ impl Copies {
             let read = move |engine: &Engine| Roster::read(engine, &access).ok();
             roster = disk_reads::read(&engine, read).await;
         }
+        let due_in = if is_sound {
+            next_work(database).await
+        } else {
+            Some(Duration::ZERO)
+        };
         database.node.shutdown(false).await?;
         if engine.log_state().last == last_entry {
             copy.facts.lock().roster = roster.map(Arc::new);
@@ -315,7 +315,17 @@ async fn next_work(database: &Arc<Database>) -> Option<Duration> {
             .filter_map(|report| report.next_work(database));
         of_features.chain(database.node.next_work()).min()
     };
-    disk_reads::read(database, read).await
+    let engine = database.node.engine();
+    // The second try finds its pages in memory.
+    for _ in 0..2 {
+        let before = engine.applied().txn_id;
+        let due_in = disk_reads::read(database, read).await;
+        // A transaction that was applied during a cold read may have brought earlier work.
+        if engine.applied().txn_id == before {
+            return due_in;
+        }
+    }
+    Some(Duration::ZERO)
 }
 
 /// A stand-by compares its copy with this, and so need not open the database.
