@@ -91,8 +91,7 @@ impl Core {
         let snapshot = ReadTxn::open(store.clone());
         let mut pages = BTreeSet::new();
         for frame in std::iter::once(first).chain(&later) {
-            let ((), misses) = without_disk(|| read_old_pages(&store, &snapshot, frame));
-            pages.extend(misses.unwrap_or_default().pages);
+            add_missing_pages(&store, &snapshot, frame, &mut pages);
             if pages.len() >= AHEAD_PAGES {
                 break;
             }
@@ -101,8 +100,13 @@ impl Core {
     }
 }
 
-/// Reads what applying `frame` needs of the pages that it changes.
-fn read_old_pages(store: &Store, snapshot: &ReadTxn, frame: &Frame) {
+/// Adds the pages that applying `frame` would read from the file.
+fn add_missing_pages(
+    store: &Store,
+    snapshot: &ReadTxn,
+    frame: &Frame,
+    pages: &mut BTreeSet<PageNumber>,
+) {
     if frame.kind() != FrameKind::Record {
         return;
     }
@@ -112,16 +116,19 @@ fn read_old_pages(store: &Store, snapshot: &ReadTxn, frame: &Frame) {
     let page_count = snapshot.view().superblock.page_count;
     for diff in &record.diffs {
         if diff.page.0 < page_count && !store.is_in_memory(diff.page) {
-            let _ = snapshot.page(diff.page);
+            pages.insert(diff.page);
         }
     }
 
     let full = record.full.iter().map(|(number, _)| number.0);
     let runs = record.freed.iter();
     let freed = runs.flat_map(|(first, count)| first.0..first.0.saturating_add(*count));
-    for number in full.chain(freed).take(MAX_REPLACED_PAGES) {
-        if number < page_count {
-            let _ = store.checksum_at(PageNumber(number), snapshot.txn_id());
+    let ((), misses) = without_disk(|| {
+        for number in full.chain(freed).take(MAX_REPLACED_PAGES) {
+            if number < page_count {
+                let _ = store.checksum_at(PageNumber(number), snapshot.txn_id());
+            }
         }
-    }
+    });
+    pages.extend(misses.unwrap_or_default().pages);
 }
