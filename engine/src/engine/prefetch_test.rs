@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use calamus_disk::RealDisk;
 use calamus_disk::ids::{ClusterId, DatabaseId, LogId, LogIndex, RaftId};
 use calamus_disk::sim::ColdDisk;
+use calamus_disk::{Disk, RealDisk};
 
 use super::{Engine, EngineOptions};
 use crate::journal::{Frame, FrameKind};
@@ -50,8 +50,7 @@ fn put(engine: &Engine, index: u32, keys: impl IntoIterator<Item = u32>) {
     engine.sync_journal().unwrap();
 }
 
-/// Leaves a checkpoint, and frames that each change another leaf.
-fn prepare(directory: &Path) {
+fn create(disk: Arc<dyn Disk>, directory: &Path) -> Engine {
     let identity = NodeIdentity {
         cluster_id: ClusterId(1),
         raft_id: RaftId(1),
@@ -63,14 +62,12 @@ fn prepare(directory: &Path) {
         background: false,
         ..options()
     };
-    let engine = Engine::create(
-        Arc::new(RealDisk::new()),
-        directory,
-        &identity,
-        DatabaseId(1),
-        options,
-    )
-    .unwrap();
+    Engine::create(disk, directory, &identity, DatabaseId(1), options).unwrap()
+}
+
+/// Leaves a checkpoint, and frames that each change another leaf.
+fn prepare(directory: &Path) {
+    let engine = create(Arc::new(RealDisk::new()), directory);
     put(&engine, 0, 0..4 * CHANGED_LEAVES * STRIDE);
     engine.checkpoint().unwrap();
     for index in 1..=2 * CHANGED_LEAVES {
@@ -99,4 +96,23 @@ fn a_start_loads_the_pages_of_its_frames_side_by_side() {
     assert_eq!(from_memory(has_frame), None);
     assert!(has_frame());
     assert_eq!(engine.status().damage.found, 0);
+}
+
+#[test]
+fn a_checkpoint_reads_the_blocks_that_it_compares_side_by_side() {
+    let home = tempfile::tempdir().unwrap();
+    let disk = ColdDisk::default();
+    let engine = create(Arc::new(disk.clone()), home.path());
+    put(&engine, 0, 0..5 * CHANGED_LEAVES * STRIDE);
+    engine.checkpoint().unwrap();
+    assert!(disk.most_started() < CHANGED_LEAVES as usize);
+
+    // Many of these values lie in the first block of their leaf.
+    put(
+        &engine,
+        1,
+        (0..4 * CHANGED_LEAVES).map(|nth| nth * (STRIDE + 1)),
+    );
+    engine.checkpoint().unwrap();
+    assert!(disk.most_started() >= CHANGED_LEAVES as usize);
 }

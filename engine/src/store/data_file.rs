@@ -588,6 +588,18 @@ impl DataFile {
         }
     }
 
+    /// Whether a write of this page compares a block that the kernel may have dropped. A page in the
+    /// map was used through the kernel's cache, so it is usually still there.
+    pub(crate) fn may_compare_cold_block(&self, number: PageNumber) -> bool {
+        self.cache.is_some() && self.verified.contains(number)
+    }
+
+    /// Lets the disk begin to read the block that a write of this page compares.
+    pub(crate) fn start_comparison(&self, number: PageNumber) {
+        self.file
+            .start_read(offset_of(number) + BLOCK_BYTES, BLOCK_BYTES);
+    }
+
     /// The page, or its first block if the file has the second: see "Half pages" above.
     fn changed_part<'a>(&self, number: PageNumber, page: &'a Page) -> &'a [u8] {
         if let Some(unscrubbed) = self.unscrubbed.get()

@@ -15,6 +15,7 @@ use crate::tree::page::Page;
 const PAGES_PER_ZEROING: u32 = 8192;
 /// The most pages that wait for their neighbours, so that each is written soon after it is hashed.
 const PAGES_PER_RUN: usize = 64;
+const READS_AT_ONCE: usize = 128;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PagesWritten {
@@ -66,7 +67,11 @@ pub(crate) fn write_pages(
     let mut run_start = PageNumber(0);
     let mut free = 0..0;
     let mut checksums = Vec::with_capacity(changed.len());
-    for number in within {
+    let mut groups = within.chunks(READS_AT_ONCE);
+    for (place, number) in within.iter().enumerate() {
+        if place % READS_AT_ONCE == 0 {
+            start_comparisons(store, snapshot, groups.next().unwrap_or_default());
+        }
         let image = store.versions.newest_at(*number, snapshot);
         let image = image.expect("a registered snapshot keeps its versions");
         if let Image::Page(page) = &image {
@@ -110,4 +115,15 @@ pub(crate) fn write_pages(
     // A truncated page counts as free.
     checksums.extend(beyond.iter().map(|number| (*number, 0)));
     Ok(checksums)
+}
+
+/// A write may first read half of its page. On a cold disk, these reads must run side by side.
+fn start_comparisons(store: &Store, snapshot: TxnId, pages: &[PageNumber]) {
+    for number in pages {
+        if store.data.may_compare_cold_block(*number)
+            && let Some(Image::Page(_)) = store.versions.newest_at(*number, snapshot)
+        {
+            store.data.start_comparison(*number);
+        }
+    }
 }
