@@ -14,12 +14,16 @@ use tokio::task::JoinSet;
 use crate::calamus::TREE;
 use crate::workload::{Operation, PUTS, Workload, key, values};
 
+/// The client sends a long series of lone calls by stream. This load shows what a single call costs.
+const PUT_WITHOUT_STREAM: Workload = load("lone put, no stream", Operation::Put, 1);
+
 /// Each workload, with the calls of each of its clients.
-pub const LOADS: [(Workload, u64); 4] = [
+pub const LOADS: [(Workload, u64); 5] = [
     (load("lone put", Operation::Put, 1), 1000),
     (load("put, 256 by stream", Operation::Put, 256), 80),
     (load("lone get", Operation::Get, 1), 1000),
     (load("get, 256 by stream", Operation::Get, 256), 80),
+    (PUT_WITHOUT_STREAM, 1000),
 ];
 
 const fn load(name: &'static str, operation: Operation, clients: usize) -> Workload {
@@ -92,6 +96,11 @@ pub async fn run_client(args: ClientArgs) -> Result<()> {
     println!();
     while let Ok(place) = tokio::io::stdin().read_u8().await {
         let (workload, calls) = LOADS[usize::from(place)];
+        let client = if workload.name == PUT_WITHOUT_STREAM.name {
+            client.without_streams()
+        } else {
+            client.clone()
+        };
         let mut tasks = JoinSet::new();
         for _ in 0..workload.clients {
             let client = client.clone();
