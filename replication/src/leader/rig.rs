@@ -36,6 +36,8 @@ pub struct Rig {
     pub wall_micros: u64,
     /// The quota that the layers see; 0 for none. The rig itself refuses no write.
     pub quota_bytes: u64,
+    /// Lowers the size that a record may have, as a small disk does.
+    pub record_limit_bytes: usize,
 }
 
 fn hosted(layers: Layers) -> Hosted {
@@ -71,6 +73,7 @@ impl Rig {
             now: Duration::ZERO,
             wall_micros: 1_800_000_000_000_000,
             quota_bytes: 0,
+            record_limit_bytes: usize::MAX,
         };
         rig.change_leader(layers);
         rig
@@ -127,6 +130,7 @@ impl Rig {
         };
         execute::validate(request, &limits)?;
         let mut batch = self.engine.begin_batch().map_err(batch_fault)?;
+        batch.lower_record_limit(self.record_limit_bytes);
         self.layers.begin_batch(&batch);
         let mut is_short = execute::is_short(request);
         let executed = loop {

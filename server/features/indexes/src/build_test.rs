@@ -283,6 +283,24 @@ fn a_sorted_build_inserts_in_order_and_takes_keys_that_come_meanwhile() {
 }
 
 #[test]
+fn each_step_of_a_sorted_build_fills_a_page_even_if_records_must_be_small() {
+    let mut leader = scattered();
+    while status(&leader, "u").built_keys < KEYS as u64 {
+        assert!(leader.rig.chores());
+    }
+    assert!(has_run(&leader, "u"));
+    leader.rig.record_limit_bytes = 56 << 10;
+    let mut steps = 0;
+    while leader.rig.chores() {
+        steps += 1;
+    }
+
+    let pages = status(&leader, "u").bytes / (8 << 10);
+    assert!((2..=pages).contains(&steps), "{steps} steps, {pages} pages");
+    assert_eq!(leader.keys(&everything("u")).unwrap().len(), KEYS);
+}
+
+#[test]
 fn a_duplicate_of_a_pending_entry_fails_a_sorted_build() {
     let mut leader = scattered();
     leader.run([put(1, 0)]).unwrap();

@@ -20,18 +20,13 @@ pub struct Scanned<K: Kind> {
     pub is_last: bool,
 }
 
-/// By how many times a step must be smaller than usual.
-pub fn shrink_factor(txn: &LayerTxn<'_>) -> usize {
-    ROOMY_RECORD_BYTES.div_ceil(txn.record_limit())
-}
-
 /// `start` is the cursor, or an earlier key if a lost run is repeated.
 pub fn next_documents<K: Kind>(
     txn: &LayerTxn<'_>,
     index: &mut Index<K>,
     start: &[u8],
 ) -> Result<Scanned<K>, LayerError> {
-    let shrink = shrink_factor(txn);
+    let shrink = ROOMY_RECORD_BYTES.div_ceil(txn.record_limit());
     let mut documents = Vec::new();
     let mut end = start.to_vec();
     let mut at_entry = false;

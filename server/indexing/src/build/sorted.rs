@@ -48,7 +48,7 @@ use crate::{Index, Kind, Sorting};
 
 /// A step inserts so many entries, and one more for each change that it has taken from the log.
 const STEP_ENTRIES: usize = 2500;
-/// It ends earlier once it has changed so many bytes of pages.
+/// It ends earlier once it has changed so many bytes of pages, or a quarter of what a record may have.
 const STEP_PAGE_BYTES: usize = 1 << 20;
 
 /// The runs of a leader.
@@ -197,7 +197,9 @@ fn insert<K: Kind>(
     position: &mut Bytes,
     most_entries: Option<usize>,
 ) -> Result<(), LayerError> {
-    let most_bytes = txn.record_bytes_bound() + STEP_PAGE_BYTES / scan::shrink_factor(txn);
+    // The first entry counts as a whole page, so the share must exceed that in the smallest journal.
+    let step_bytes = STEP_PAGE_BYTES.min(txn.record_limit() / 4);
+    let most_bytes = txn.record_bytes_bound() + step_bytes;
     let mut passed = 0;
     while let Some(change) = run.pop() {
         let is_newest = change.key != *position;
