@@ -143,6 +143,19 @@ const PAGES_PER_SYNC: usize = 512;
 /// The same for a spread checkpoint, which has time for more syncs.
 const PAGES_PER_SPREAD_SYNC: usize = 128;
 
+/// Written pages that move to the cache between two pauses, 1 MiB.
+pub(super) const PAGES_PER_RELEASE: usize = 128;
+
+/// Leaves the processor to commits for a moment, unless memory or disk space is short. Without such
+/// pauses, the end of a large checkpoint occupies a core on all nodes at the same time.
+pub(super) fn between_releases(core: &Core, store: &Store) {
+    let short_at_bytes = core.options.version_bytes_limit as u64 / 1000 * VERSIONS_PERMILLE;
+    let has_memory = (store.charged_bytes() as u64) < short_at_bytes;
+    if has_memory && !core.wants_room(store) {
+        core.bell.pause_checkpoint(PAUSE);
+    }
+}
+
 /// How fast a checkpoint writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Speed {
