@@ -5,7 +5,7 @@
 //! descend together, and all prefetch what their next step needs before any takes it. ("Group
 //! prefetching": Chen et al., *Improving Hash Join Performance through Prefetching*, 2004.)
 
-use std::hint::select_unpredictable;
+use std::hint::black_box;
 
 use calamus_disk::ids::PageNumber;
 
@@ -103,14 +103,15 @@ fn search_all<'s, 'a>(
         }
     }
 
+    searches.iter().for_each(Search::prefetch);
     while searches.iter().any(Search::is_open) {
-        // A page that all searches share, such as the root, stays in the CPU cache.
-        if visits.len() > 1 {
-            searches.iter().for_each(Search::prefetch);
-        }
         for search in &mut searches {
             let stepped = search.step();
             stepped.map_err(|defect| damaged(source, search.visit.number, defect))?;
+            // A page that all searches share, such as the root, stays in the CPU cache.
+            if visits.len() > 1 {
+                search.prefetch();
+            }
         }
     }
     Ok(searches)
@@ -154,17 +155,41 @@ impl Search<'_, '_> {
         if !self.is_open() {
             return Ok(());
         }
-        let middle = self.middle();
         let middle_head = self.middle_head();
         let is_above = if middle_head == self.head {
-            compare(self.node.key(middle)?, self.key).is_gt()
+            is_above(self.node.key(self.middle())?, self.key)
         } else {
             middle_head > self.head
         };
-        self.slot = select_unpredictable(is_above, self.slot, middle);
-        self.candidates -= self.candidates / 2;
+        let half = self.candidates / 2;
+        // A branch would be mispredicted half of the time. `black_box` keeps the compiler from making one.
+        self.slot += half * black_box(usize::from(!is_above));
+        self.candidates -= half;
         Ok(())
     }
+}
+
+/// Whether `left > right`. For short keys of the same length, no branch depends on their bytes.
+#[inline]
+fn is_above(left: &[u8], right: &[u8]) -> bool {
+    if left.len() == right.len()
+        && let Some(left) = as_number(left)
+        && let Some(right) = as_number(right)
+    {
+        return left > right;
+    }
+    compare(left, right).is_gt()
+}
+
+/// Joins the first and the last 8 bytes of a key of 8 to 16 bytes. The two may overlap.
+#[inline]
+fn as_number(key: &[u8]) -> Option<u128> {
+    if key.len() > size_of::<u128>() {
+        return None;
+    }
+    let first = u64::from_be_bytes(*key.first_chunk()?);
+    let last = u64::from_be_bytes(*key.last_chunk()?);
+    Some(u128::from(first) << 64 | u128::from(last))
 }
 
 fn prefetch_value(value: &[u8]) {
@@ -181,6 +206,26 @@ mod tests {
     use super::*;
     use crate::tree::btree::rig_test::TestStore;
     use crate::tree::btree::{get, insert, remove};
+
+    #[test]
+    fn keys_of_all_lengths_compare_as_their_bytes_do() {
+        let mut keys = Vec::new();
+        for length in 0..20 {
+            keys.push(vec![1; length]);
+            for place in 0..length {
+                for byte in [0, 255] {
+                    let mut key = vec![1; length];
+                    key[place] = byte;
+                    keys.push(key);
+                }
+            }
+        }
+        for left in &keys {
+            for right in &keys {
+                assert_eq!(is_above(left, right), left > right, "{left:?} {right:?}");
+            }
+        }
+    }
 
     /// Some keys are shorter than a head, some share theirs, and some are long.
     fn key(number: usize) -> Vec<u8> {
