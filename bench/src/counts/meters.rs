@@ -33,34 +33,10 @@ pub enum Method {
     Callgrind,
 }
 
-/// The processes that are counted. The others run at full speed.
-#[derive(Clone, Copy, Debug)]
-pub enum Counted {
-    All,
-    /// The node that creates the cluster, and so leads it.
-    Leader,
-    AllButLeader,
-}
-
-impl Counted {
-    pub fn includes(self, is_leader: bool) -> bool {
-        match self {
-            Counted::All => true,
-            Counted::Leader => is_leader,
-            Counted::AllButLeader => !is_leader,
-        }
-    }
-}
-
 impl Method {
-    /// Starts three nodes under `dir`, of which the counted ones run in this way.
-    pub async fn start_cluster(
-        self,
-        counted: Counted,
-        binary: &Path,
-        dir: &Path,
-    ) -> Result<Calamus> {
-        let mut plan = calamus::plan(&self.wrap(counted, binary, dir, "node").await?, dir);
+    /// Starts three nodes under `dir` that run in this way.
+    pub async fn start_cluster(self, binary: &Path, dir: &Path) -> Result<Calamus> {
+        let mut plan = calamus::plan(&self.wrap(binary, dir, "node").await?, dir);
         if self == Method::Callgrind {
             // The nodes are much slower, so their heartbeats should be too.
             plan.flags.push("--election-timeout-ms=5000".to_owned());
@@ -68,14 +44,8 @@ impl Method {
         Calamus::form(plan).await
     }
 
-    /// Writes the script `dir/name`, which runs `program` in this way if it is counted.
-    pub async fn wrap(
-        self,
-        counted: Counted,
-        program: &Path,
-        dir: &Path,
-        name: &str,
-    ) -> Result<PathBuf> {
+    /// Writes the script `dir/name`, which runs `program` in this way.
+    pub async fn wrap(self, program: &Path, dir: &Path, name: &str) -> Result<PathBuf> {
         let script = dir.join(name);
         std::os::unix::fs::symlink(program.canonicalize()?, script.with_extension("real"))?;
         let start = match self {
@@ -85,25 +55,10 @@ impl Method {
             }
             Method::Callgrind => CALLGRIND.join(" ") + r#" "--callgrind-out-file=${0%/*}/%p""#,
         };
-        let leader = if counted.includes(true) {
-            start.as_str()
-        } else {
-            ""
-        };
-        let other = if counted.includes(false) {
-            start.as_str()
-        } else {
-            ""
-        };
-        let text = format!(
-            r#"#!/bin/sh
-case " $* " in
-*" --bootstrap "*) exec {leader} "$0.real" "$@" ;;
-*) exec {other} "$0.real" "$@" ;;
-esac
-"#
-        );
-        std::fs::write(&script, text)?;
+        std::fs::write(
+            &script,
+            format!("#!/bin/sh\nexec {start} \"$0.real\" \"$@\"\n"),
+        )?;
         std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o700))?;
         Ok(script)
     }

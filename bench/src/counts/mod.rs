@@ -2,7 +2,7 @@
 //! depend on the machine's speed.
 //!
 //! Each count covers a whole process, with its heartbeats and timers. Instructions are those in user
-//! space, from further clusters under Valgrind. *Copied* means passed to `memcpy` or `memmove`, and
+//! space, from a second cluster under Valgrind. *Copied* means passed to `memcpy` or `memmove`, and
 //! *written* means sent to the disk, which includes the zeroing of new journal segments. The
 //! loads are too short for a checkpoint.
 //!
@@ -30,9 +30,7 @@ use crate::report::{Mark, print_line, print_marks};
 use crate::workload::PUTS;
 pub use client::{ClientArgs, run_client};
 use client::{ClientProcess, LOADS};
-use meters::{
-    COPIED_BYTES, Counted, INSTRUCTIONS, Meter, Method, SWITCHES, SYSTEM_CALLS, WRITTEN_BYTES,
-};
+use meters::{COPIED_BYTES, INSTRUCTIONS, Meter, Method, SWITCHES, SYSTEM_CALLS, WRITTEN_BYTES};
 
 const COLUMNS: [&str; 5] = [
     INSTRUCTIONS,
@@ -41,7 +39,6 @@ const COLUMNS: [&str; 5] = [
     COPIED_BYTES,
     WRITTEN_BYTES,
 ];
-const DISTURBED: &str = "an election disturbed the count; run it again";
 const FOLLOWERS: f64 = 2.0;
 
 /// The count for one operation, by load, role and column. The followers have their mean.
@@ -63,13 +60,9 @@ pub struct CountsArgs {
 /// Prints the counts and the marks.
 pub async fn run(args: CountsArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
-    let mut counts = measure(Method::Native, Counted::All, &binary, &args.common).await?;
+    let mut counts = measure(Method::Native, &binary, &args.common).await?;
     if !args.no_instructions {
-        // With both under Valgrind, a lone client pauses so long that the leader announces commits
-        // in separate messages, which it does not at full speed.
-        for counted in [Counted::Leader, Counted::AllButLeader] {
-            counts.extend(measure(Method::Callgrind, counted, &binary, &args.common).await?);
-        }
+        counts.extend(measure(Method::Callgrind, &binary, &args.common).await?);
     }
     print(&counts, args.json);
 
@@ -86,23 +79,17 @@ pub async fn run(args: CountsArgs) -> Result<()> {
     Ok(())
 }
 
-async fn measure(
-    method: Method,
-    counted: Counted,
-    binary: &Path,
-    common: &Common,
-) -> Result<Counts> {
+async fn measure(method: Method, binary: &Path, common: &Common) -> Result<Counts> {
     let home = common.temp_dir()?;
     let dir = &home.path().canonicalize()?;
-    let calamus = method.start_cluster(counted, binary, dir).await?;
+    let calamus = method.start_cluster(binary, dir).await?;
     calamus::fill(&calamus.client, &PUTS).await?;
     let program = method
-        .wrap(counted, &std::env::current_exe()?, dir, "client")
+        .wrap(&std::env::current_exe()?, dir, "client")
         .await?;
     let mut client = ClientProcess::start(&program, &calamus.cluster.addresses()).await?;
 
     let leader = calamus.leader().await?;
-    ensure!(leader.name == calamus.cluster.name(0), DISTURBED);
     let mut processes = vec![("client", client.id()?, 1.0)];
     for node in calamus.cluster.nodes() {
         let pid = node.running()?.id();
@@ -112,7 +99,6 @@ async fn measure(
             processes.push(("follower", pid, FOLLOWERS));
         }
     }
-    processes.retain(|(role, ..)| counted.includes(*role == "leader"));
 
     let mut counts = Counts::new();
     // The first patch of a page hashes all of it, so streamed puts are the warm-up.
@@ -132,7 +118,10 @@ async fn measure(
         }
     }
     let term = calamus.leader().await?.term;
-    ensure!(term == leader.term, DISTURBED);
+    ensure!(
+        term == leader.term,
+        "an election disturbed the count; run it again"
+    );
     Ok(counts)
 }
 

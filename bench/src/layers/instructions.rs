@@ -17,7 +17,7 @@ use super::load::{Load, Work};
 use crate::Common;
 use crate::calamus::{self, Calamus, TREE};
 use crate::cases::Scale;
-use crate::counts::meters::{Counted, Meter, Method};
+use crate::counts::meters::{Meter, Method};
 use crate::report::Mark;
 use crate::workload::{PUTS, Workload, key, values};
 
@@ -102,9 +102,7 @@ pub async fn run(setup: &Setup<'_>, binary: &Path, variants: &[Variant]) -> Resu
 async fn count(setup: &Setup<'_>, binary: &Path, variant: Variant) -> Result<Vec<f64>> {
     let home = setup.common.temp_dir()?;
     let dir = &home.path().canonicalize()?;
-    let calamus = Method::Callgrind
-        .start_cluster(Counted::All, binary, dir)
-        .await?;
+    let calamus = Method::Callgrind.start_cluster(binary, dir).await?;
     let workload = Workload {
         keys: setup.scale.of(KEYS),
         ..PUTS
