@@ -9,11 +9,11 @@
 //! - the elapsed time, relative to [`LONGEST`], for a journal that grows slowly.
 //!
 //! The checkpoint pauses while it is ahead of that share. It also pauses while journal syncs are
-//! slower than at its start, but lags by at most [`LAG_PERMILLE`]. It never pauses while the
-//! journal is idle or a caller waits for it.
+//! slower than at its start, but lags by at most [`LAG_PERMILLE`]. Its writes never pause while
+//! the journal is idle or a caller waits for it.
 //!
 //! [`Pacer`] makes these decisions from samples alone. [`WriteThrottle`] takes the samples and
-//! pauses.
+//! pauses. After the writes, [`between_releases`] spreads the move of the pages to the cache.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::Ordering;
