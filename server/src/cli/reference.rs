@@ -8,7 +8,7 @@ use clap::{Arg, Command};
 /// A flag that so many commands have is described only once.
 const COMMON_FROM: usize = 8;
 /// The defaults of these settings follow the machine, as their descriptions say.
-const FOLLOW_THE_MACHINE: [&str; 2] = ["workers", "memory-mib"];
+const FOLLOW_THE_MACHINE: [&str; 3] = ["workers", "memory-mib", "versions-mib"];
 
 const GENERATED: &str =
     "<!-- Do not edit: `calamus manual --markdown docs/reference` writes this page. -->";
