@@ -55,7 +55,7 @@ use crate::groups::closed;
 use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::options::NodeConfig;
 use crate::transport::{AbortOnDrop, Lane};
-use crate::types::{self, NodeInfo, RaftVote, TypeConfig};
+use crate::types::{self, NodeInfo, RaftLogId, RaftVote, TypeConfig};
 
 pub(super) type RpcError = RPCError<TypeConfig>;
 type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RpcError>;
@@ -415,6 +415,7 @@ impl Peer {
             budget,
             timer: Box::pin(tokio::time::sleep(self.shared.config.answer_limit)),
             _pump: pump,
+            acknowledged: None,
             ended: false,
         })
     }
@@ -492,6 +493,10 @@ async fn pump<S>(
 }
 
 /// A peer's responses, in request order.
+///
+/// The response to a commit note is left out if it repeats the last acknowledgement. It would wake
+/// openraft's core and tell it nothing: the log id is the same, and the leader's lease counts from
+/// the first request that ended there.
 struct AppendResponses {
     target: RaftId,
     term: Term,
@@ -501,6 +506,8 @@ struct AppendResponses {
     /// Limits the wait for a response. Moving a timer is cheaper than making one.
     timer: Pin<Box<Sleep>>,
     _pump: AbortOnDrop,
+    /// The last frame that the peer has acknowledged on this stream.
+    acknowledged: Option<RaftLogId>,
     /// Set after the first failure.
     ended: bool,
 }
@@ -559,12 +566,17 @@ impl AppendResponses {
                     if let Ok(Err(AppendError::Conflict { hint, .. })) = &mut answer {
                         *hint = self.shared.hints.take(self.target, self.term);
                     }
-                    if let (Ok(Ok(Some(last))), Some(sent)) = (&answer, sent) {
-                        self.shared.peers.timings.acknowledged(
-                            self.target,
-                            types::to_log_id(last),
-                            sent.into_std(),
-                        );
+                    if let Ok(Ok(Some(last))) = &answer {
+                        if let Some(sent) = sent {
+                            self.acknowledged = Some(*last);
+                            self.shared.peers.timings.acknowledged(
+                                self.target,
+                                types::to_log_id(last),
+                                sent.into_std(),
+                            );
+                        } else if self.acknowledged == Some(*last) {
+                            continue;
+                        }
                     }
                     Some(answer)
                 }

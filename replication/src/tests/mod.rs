@@ -1,6 +1,7 @@
 //! Integration tests of this crate, on real files. Their threads, clocks and sockets are simulated,
 //! except in the large seedings, which mostly compute.
 
+mod append_stream;
 mod cluster;
 mod damage;
 mod disk;
