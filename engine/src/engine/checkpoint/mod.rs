@@ -224,13 +224,8 @@ impl Core {
         // version verifies the file against them.
         store.data.written(&pages);
         store.data.truncated_to(view.superblock.page_count);
-        for (place, group) in pages.chunks(pace::PAGES_PER_RELEASE).enumerate() {
-            if place > 0 && speed == Speed::Spread {
-                pace::between_releases(self, store);
-            }
-            for (number, _) in group {
-                store.mark_clean(*number, target.txn_id);
-            }
+        for (number, _) in &pages {
+            store.mark_clean(*number, target.txn_id);
         }
         self.report_use();
         store.note_checkpoint(target.txn_id);

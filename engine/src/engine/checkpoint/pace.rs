@@ -9,11 +9,11 @@
 //! - the elapsed time, relative to [`LONGEST`], for a journal that grows slowly.
 //!
 //! The checkpoint pauses while it is ahead of that share. It also pauses while journal syncs are
-//! slower than at its start, but lags by at most [`LAG_PERMILLE`]. Its writes never pause while
-//! the journal is idle or a caller waits for it.
+//! slower than at its start, but lags by at most [`LAG_PERMILLE`]. It never pauses while the
+//! journal is idle or a caller waits for it.
 //!
 //! [`Pacer`] makes these decisions from samples alone. [`WriteThrottle`] takes the samples and
-//! pauses. After the writes, [`between_releases`] spreads the move of the pages to the cache.
+//! pauses.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::Ordering;
@@ -142,19 +142,6 @@ const PAGES_PER_CHECK: usize = 64;
 const PAGES_PER_SYNC: usize = 512;
 /// The same for a spread checkpoint, which has time for more syncs.
 const PAGES_PER_SPREAD_SYNC: usize = 128;
-
-/// Written pages that move to the cache between two pauses, 1 MiB.
-pub(super) const PAGES_PER_RELEASE: usize = 128;
-
-/// Leaves the processor to commits for a moment, unless memory or disk space is short. Without such
-/// pauses, the end of a large checkpoint occupies a core on all nodes at the same time.
-pub(super) fn between_releases(core: &Core, store: &Store) {
-    let short_at_bytes = core.options.version_bytes_limit as u64 / 1000 * VERSIONS_PERMILLE;
-    let has_memory = (store.charged_bytes() as u64) < short_at_bytes;
-    if has_memory && !core.wants_room(store) {
-        core.bell.pause_checkpoint(PAUSE);
-    }
-}
 
 /// How fast a checkpoint writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
