@@ -12,7 +12,8 @@
 //!
 //! A writer is *busy* if its pause after a commit is short, or at most a few times as long as that
 //! commit. Its next note is held for a multiple of that pause, so only the last entry of a burst waits
-//! for the timer.
+//! for the timer. The limit of that hold rises with a long heartbeat interval, which an operator
+//! chooses for slow nodes or links. No writer would count as busy there otherwise.
 //!
 //! On a saturated node, the next entries take much longer to arrive, and the notes would saturate it
 //! further. Its timers run out late, so it holds a note for a multiple of that lateness.
@@ -44,6 +45,8 @@ const HOLD: Duration = Duration::from_millis(1);
 const BUSY_HOLD_PAUSES: u32 = 4;
 const SHORTEST_BUSY_HOLD: Duration = Duration::from_millis(4);
 const LONGEST_BUSY_HOLD: Duration = Duration::from_millis(16);
+/// The heartbeat interval divided by this replaces the upper bound, if it is longer.
+const HOLDS_IN_A_HEARTBEAT: u32 = 20;
 /// A busy writer pauses for less than so many commits. On a fast disk, the answer and the next
 /// request take longer than the commit itself.
 const BUSY_PAUSE_COMMITS: u32 = 3;
@@ -59,11 +62,13 @@ pub struct CommitNotes(Arc<Mutex<HashMap<RaftId, Arc<Notify>>>>);
 
 impl CommitNotes {
     /// The holder for a new stream to a peer.
-    pub(crate) fn holder(&self, peer: RaftId) -> Holder {
+    pub(crate) fn holder(&self, peer: RaftId, heartbeat_interval: Duration) -> Holder {
+        let longest_busy_hold = LONGEST_BUSY_HOLD.max(heartbeat_interval / HOLDS_IN_A_HEARTBEAT);
         Holder {
             wanted: self.of(peer),
             timer: Box::pin(sleep(HOLD)),
             hold: HOLD,
+            longest_busy_hold,
             last_lateness: Duration::ZERO,
             next_index: 0,
             sent_entries_at: Instant::now(),
@@ -88,6 +93,7 @@ pub(crate) struct Holder {
     timer: Pin<Box<Sleep>>,
     /// How long the next note is held.
     hold: Duration,
+    longest_busy_hold: Duration,
     /// How late the timer was when it last ran out.
     last_lateness: Duration,
     /// The log index after the last request that was taken from openraft.
@@ -174,10 +180,11 @@ impl Holder {
         };
         let commit_time = paused_at - sent_at;
         let pause = now - paused_at;
-        let longest_pause = (commit_time * BUSY_PAUSE_COMMITS).clamp(HOLD, LONGEST_BUSY_HOLD / 2);
+        let longest_hold = self.longest_busy_hold;
+        let longest_pause = (commit_time * BUSY_PAUSE_COMMITS).clamp(HOLD, longest_hold / 2);
         let is_busy = pause < longest_pause;
         self.hold = if is_busy {
-            (pause * BUSY_HOLD_PAUSES).clamp(SHORTEST_BUSY_HOLD, LONGEST_BUSY_HOLD)
+            (pause * BUSY_HOLD_PAUSES).clamp(SHORTEST_BUSY_HOLD, longest_hold)
         } else {
             HOLD
         };
@@ -207,7 +214,10 @@ mod tests {
     use openraft::vote::RaftVote as _;
 
     use super::*;
+    use crate::options::GROUP_TIME_FACTOR;
     use crate::types::{CommittedLeaderId, Entry, EntryBody, LeaderId, RaftLogId, RaftVote};
+
+    const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
     fn append_request(entries: u64, commit: u64) -> AppendEntriesRequest<TypeConfig> {
         let log_id = |index| RaftLogId::new(CommittedLeaderId::new(1), index);
@@ -230,7 +240,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_note_is_held_longer_only_while_the_timers_are_late() {
         let (sender, mut input) = mpsc::unbounded();
-        let mut holder = CommitNotes::default().holder(RaftId(1));
+        let mut holder = CommitNotes::default().holder(RaftId(1), HEARTBEAT_INTERVAL);
         let mut extensions_ms = Vec::new();
         for lateness_ms in [0, 3, 3, 50, 1, 50] {
             sender.unbounded_send(append_request(0, 5)).expect("open");
@@ -246,14 +256,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_note_is_not_taken_during_its_hold_which_follows_a_busy_writer() {
+        let writes = [(0, 0, 4), (1, 3, 1), (1, 2, 8), (30, 7, 16), (30, 9, 1)];
+        assert_holds(HEARTBEAT_INTERVAL, &writes).await;
+        assert_holds(HEARTBEAT_INTERVAL * GROUP_TIME_FACTOR, &writes).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_heartbeat_interval_lets_a_slow_writer_count_as_busy() {
+        let writes = [(30, 9, 36), (30, 24, 50), (30, 25, 1), (2, 9, 1)];
+        assert_holds(Duration::from_secs(1), &writes).await;
+    }
+
+    /// Each write has the time of its commit, the pause after that, and the expected hold.
+    async fn assert_holds(heartbeat: Duration, commit_pause_and_hold_ms: &[(u64, u64, u64)]) {
         let ms = Duration::from_millis;
         let (sender, input) = mpsc::unbounded();
         let taken = Cell::new(0);
         let mut input = input.inspect(|_| taken.set(taken.get() + 1));
         let log_end = Cell::new(0);
-        let mut holder = CommitNotes::default().holder(RaftId(1));
-        let commit_pause_and_hold_ms = [(0, 0, 4), (1, 3, 1), (1, 2, 8), (30, 7, 16), (30, 9, 1)];
-        for (index, (commit_ms, pause_ms, hold_ms)) in (0..).zip(commit_pause_and_hold_ms) {
+        let mut holder = CommitNotes::default().holder(RaftId(1), heartbeat);
+        for (index, &(commit_ms, pause_ms, hold_ms)) in (0..).zip(commit_pause_and_hold_ms) {
             let mut next = Box::pin(holder.next_request(&mut input, || log_end.get()));
             assert!(poll!(&mut next).is_pending());
             tokio::time::advance(ms(commit_ms)).await;
@@ -277,7 +299,7 @@ mod tests {
     async fn a_note_is_held_until_entries_a_timeout_or_a_read() {
         let (sender, mut input) = mpsc::unbounded();
         let notes = CommitNotes::default();
-        let mut holder = notes.holder(RaftId(1));
+        let mut holder = notes.holder(RaftId(1), HEARTBEAT_INTERVAL);
         let send = |entries, commit| {
             sender
                 .unbounded_send(append_request(entries, commit))

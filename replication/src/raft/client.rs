@@ -468,7 +468,9 @@ async fn pump<S>(
 ) where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    let mut notes = shared.notes.holder(target);
+    let mut notes = shared
+        .notes
+        .holder(target, shared.config.heartbeat_interval);
     let mut input = input.fuse();
     let log_end = || {
         let last = shared.engine.log_state().last;
