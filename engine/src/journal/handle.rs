@@ -297,7 +297,20 @@ impl Journal {
         until_exclusive: LogIndex,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, StorageError> {
-        reader::read(self.shared(), from, until_exclusive, max_bytes)
+        let source = reader::ReadFrom::Disk;
+        reader::read(self.shared(), from, until_exclusive, max_bytes, source)
+    }
+
+    /// Like [`Self::read`], for the replay after [`Self::open`]. Opening has read all frames into the
+    /// kernel's cache, so this takes them from there.
+    pub(crate) fn read_for_replay(
+        &self,
+        from: LogIndex,
+        until_exclusive: LogIndex,
+        max_bytes: usize,
+    ) -> Result<Vec<Frame>, StorageError> {
+        let source = reader::ReadFrom::KernelCache;
+        reader::read(self.shared(), from, until_exclusive, max_bytes, source)
     }
 
     /// The position of the first retained segment.

@@ -30,7 +30,7 @@
 //! | `tasks` | runs the writer and the spares in the background |
 //! | `shrink` | returns the unused space of a closed journal |
 //! | `reader` | reads frames by index, and waits for new ones |
-//! | `open`, `walk` | create a journal, or find its end after a crash |
+//! | `open`, `walk`, `window` | create a journal, or find its end after a crash |
 //! | `scrub`, `rebuild` | find and repair damage in an open journal |
 //! | `survey` | read-only access for tools |
 //!
@@ -136,6 +136,7 @@ mod state;
 mod survey;
 mod tasks;
 mod walk;
+mod window;
 mod writer;
 
 #[cfg(test)]
@@ -172,6 +173,8 @@ mod stop_test;
 mod survey_test;
 #[cfg(test)]
 mod walk_test;
+#[cfg(test)]
+mod window_test;
 
 use calamus_disk::FailPoints;
 

@@ -30,6 +30,15 @@ const RUN_BYTES: u64 = 4 << 20;
 /// read-ahead of up to 8 MiB would delay the sync of a commit.
 const CALL_BYTES: usize = 256 << 10;
 
+/// Where a large run is read from. A small one always passes through the kernel's cache.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadFrom {
+    /// See [`CALL_BYTES`].
+    Disk,
+    /// For frames that the kernel has just read, as it has when a journal opens.
+    KernelCache,
+}
+
 /// Consecutive frames in one segment.
 struct ReadRun {
     file: Arc<dyn DiskFile>,
@@ -49,6 +58,7 @@ pub(super) fn read(
     from: LogIndex,
     until: LogIndex,
     max_bytes: usize,
+    source: ReadFrom,
 ) -> Result<Vec<Frame>, StorageError> {
     let mut frames: Vec<Frame> = Vec::new();
     let mut left = max_bytes;
@@ -67,7 +77,7 @@ pub(super) fn read(
         }
         let found = match looked_up {
             Next::Frames(found) => found,
-            Next::Run(run) => match read_run(&run)? {
+            Next::Run(run) => match read_run(&run, source)? {
                 Ok(found) => found,
                 Err(((id, entry), offset, what)) => {
                     if shared.state.lock().index.still_has((id, entry)) {
@@ -202,17 +212,17 @@ fn plan_run(
 type Mismatch = ((LogId, IndexEntry), u64, String);
 
 /// Reads and verifies a run. The inner error is the first frame that does not match the index.
-fn read_run(run: &ReadRun) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
+fn read_run(run: &ReadRun, source: ReadFrom) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
     let (_, first_entry) = run.frames.first().expect("a run has frames");
     let first = first_entry.position.0;
     let (_, last) = run.frames.last().expect("a run has frames");
     let length = last.position.0 - first + u64::from(last.bytes);
     let length = usize::try_from(length).expect("a run fits memory");
-    let buffer = match read_bytes(&*run.file, run.offset, length) {
+    let buffer = match read_bytes(&*run.file, run.offset, length, source) {
         Err(error) if error.is_unreadable() => {
             return match run.frames[..] {
                 [frame] => Ok(Err((frame, run.offset, error.to_string()))),
-                _ => read_singly(run, first),
+                _ => read_singly(run, first, source),
             };
         }
         read => read?,
@@ -235,7 +245,11 @@ fn read_run(run: &ReadRun) -> Result<Result<Vec<Frame>, Mismatch>, StorageError>
 
 /// Reads a run frame by frame, to find the one that the disk cannot read. `first` is the position
 /// of its first frame.
-fn read_singly(run: &ReadRun, first: u64) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
+fn read_singly(
+    run: &ReadRun,
+    first: u64,
+    source: ReadFrom,
+) -> Result<Result<Vec<Frame>, Mismatch>, StorageError> {
     let mut frames = Vec::with_capacity(run.frames.len());
     for &(id, entry) in &run.frames {
         let offset = run.offset + (entry.position.0 - first);
@@ -245,7 +259,7 @@ fn read_singly(run: &ReadRun, first: u64) -> Result<Result<Vec<Frame>, Mismatch>
             offset,
             frames: vec![(id, entry)],
         };
-        match read_run(&single)? {
+        match read_run(&single, source)? {
             Ok(frame) => frames.extend(frame),
             mismatch => return Ok(mismatch),
         }
@@ -254,8 +268,13 @@ fn read_singly(run: &ReadRun, first: u64) -> Result<Result<Vec<Frame>, Mismatch>
 }
 
 /// `length` bytes from `offset`; fewer if the file ends.
-fn read_bytes(file: &dyn DiskFile, offset: u64, length: usize) -> Result<Bytes, StorageError> {
-    if length < CALL_BYTES {
+fn read_bytes(
+    file: &dyn DiskFile,
+    offset: u64,
+    length: usize,
+    source: ReadFrom,
+) -> Result<Bytes, StorageError> {
+    if length < CALL_BYTES || source == ReadFrom::KernelCache {
         let mut buffer = vec![0; length];
         let got = file.read_at(&mut buffer, offset)?;
         buffer.truncate(got);

@@ -19,7 +19,8 @@ use crate::journal::format::{
     GroupKind, LogEnd, SEGMENT_HEADER_BYTES, SegmentHeader, UNIT_BYTES, chain_low, segment_number,
     segment_path, span, spare_number,
 };
-use crate::journal::walk::{JournalDamage, NoHeader, WINDOW_BYTES, Walker, Window, open_segment};
+use crate::journal::walk::{JournalDamage, NoHeader, Walker, open_segment};
+use crate::journal::window::{WINDOW_BYTES, Window};
 
 /// A segment's file.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -8,7 +8,6 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{JournalPosition, LogIndex, NEVER_REACHED};
 use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
@@ -19,6 +18,7 @@ use crate::journal::format::{
     is_segment_size, segment_number, segment_path, span,
 };
 use crate::journal::state::Segment;
+use crate::journal::window::{HEADER_WINDOW_BYTES, WINDOW_BYTES, Window};
 
 /// Journal bytes that were once durable and have since changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -670,63 +670,4 @@ impl Walker {
 /// The offset of the next disk block.
 fn next_block(offset: u64) -> u64 {
     (offset + 1).next_multiple_of(BLOCK_BYTES)
-}
-
-/// The read-ahead size, unless a frame is larger.
-pub(super) const WINDOW_BYTES: u64 = 1 << 20;
-/// The read-ahead size when only frame headers are needed.
-pub(super) const HEADER_WINDOW_BYTES: u64 = 16 << 10;
-
-/// A read-ahead buffer for scanning a segment.
-pub(super) struct Window {
-    file: Arc<dyn DiskFile>,
-    file_bytes: u64,
-    read_bytes: u64,
-    start: u64,
-    bytes: Bytes,
-}
-
-impl Window {
-    pub fn new(file: Arc<dyn DiskFile>, geometry: Geometry, read_bytes: u64) -> Self {
-        Self {
-            file,
-            file_bytes: geometry.segment_bytes,
-            read_bytes,
-            start: 0,
-            bytes: Bytes::new(),
-        }
-    }
-
-    /// `length` bytes from `offset`; fewer if the file ends.
-    pub fn bytes(&mut self, offset: u64, length: u64) -> Result<Bytes, StorageError> {
-        let covered =
-            offset >= self.start && offset + length <= self.start + self.bytes.len() as u64;
-        if !covered {
-            let bytes = match self.read(offset, length.max(self.read_bytes)) {
-                // The bad sector may be in the read-ahead only. From now on, read just the
-                // requested blocks.
-                Err(error) if error.is_unreadable() => {
-                    self.read_bytes = 0;
-                    let end = (offset + length).next_multiple_of(BLOCK_BYTES);
-                    self.read(offset, end - offset)?
-                }
-                read => read?,
-            };
-            self.start = offset;
-            self.bytes = bytes;
-        }
-
-        let from = usize::try_from(offset - self.start).expect("within the window");
-        let length = usize::try_from(length).expect("a frame fits memory");
-        let to = self.bytes.len().min(from + length);
-        Ok(self.bytes.slice(from..to))
-    }
-
-    fn read(&self, offset: u64, length: u64) -> Result<Bytes, StorageError> {
-        let wanted = length.min(self.file_bytes.saturating_sub(offset));
-        let mut buffer = vec![0; usize::try_from(wanted).expect("a frame fits memory")];
-        let got = self.file.read_at(&mut buffer, offset)?;
-        buffer.truncate(got);
-        Ok(buffer.into())
-    }
 }

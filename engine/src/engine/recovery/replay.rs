@@ -33,7 +33,7 @@ pub(crate) fn for_each_frame<E: From<StorageError>>(
 ) -> Result<(), E> {
     let mut at = from;
     while at < until {
-        let frames = journal.read(LogIndex(at), LogIndex(until), READ_BYTES)?;
+        let frames = journal.read_for_replay(LogIndex(at), LogIndex(until), READ_BYTES)?;
         assert!(!frames.is_empty(), "the journal must hold frame {at}");
         for frame in &frames {
             each(frame)?;
