@@ -32,6 +32,7 @@ mod numbers;
 mod offline;
 mod operate;
 mod private_files;
+mod put_page;
 mod questions;
 mod released_api;
 mod replicas;
