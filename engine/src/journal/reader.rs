@@ -442,7 +442,8 @@ mod tests {
                     2 * CALL_BYTES,
                     4 * CALL_BYTES,
                 ] {
-                    let found = read_bytes(&*file, offset as u64, length).expect("readable");
+                    let found = read_bytes(&*file, offset as u64, length, ReadFrom::Disk)
+                        .expect("readable");
                     let end = expected.len().min(offset + length);
                     assert!(
                         found == expected[offset..end],
@@ -450,7 +451,7 @@ mod tests {
                     );
                 }
             }
-            let beyond = read_bytes(&*file, 1 << 30, CALL_BYTES).expect("readable");
+            let beyond = read_bytes(&*file, 1 << 30, CALL_BYTES, ReadFrom::Disk).expect("readable");
             assert!(beyond.is_empty(), "beyond the end");
         }
     }
