@@ -21,7 +21,7 @@ use super::recovery::{Decision, DirectoryDamage, Observed, decide};
 use super::scrub::{Scrub, note_repaired_slot};
 use super::{Core, CurrentStore, Engine, EngineOptions, MetaFile};
 use crate::journal::CHAIN_START;
-use crate::journal::{Journal, JournalMode, JournalOptions, LogEnd};
+use crate::journal::{Journal, JournalMode, JournalOptions, LogEnd, ReadFrom};
 use crate::pool::Pool;
 use crate::space::Reserve;
 use crate::store::damage::FoundBy;
@@ -680,7 +680,8 @@ fn view_of_checkpoint(data: &DataFile, checkpoint: &AppliedState) -> Result<View
 fn apply_committed(core: &Core, commit: LogLength) -> Result<(), OpenError> {
     let store = core.store();
     let from = LogLength::after(core.meta.lock().value.target.log_id);
-    for_each_frame(&store.journal, from.0, commit.0, |frame| {
+    let source = ReadFrom::KernelCache;
+    for_each_frame(&store.journal, source, from.0, commit.0, |frame| {
         core.apply_at_open(&store, frame)?;
         core.report_use();
         if store.charged_bytes() >= core.options.version_bytes_limit {

@@ -297,19 +297,17 @@ impl Journal {
         until_exclusive: LogIndex,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, StorageError> {
-        let source = reader::ReadFrom::Disk;
-        reader::read(self.shared(), from, until_exclusive, max_bytes, source)
+        self.read_from(reader::ReadFrom::Disk, from, until_exclusive, max_bytes)
     }
 
-    /// Like [`Self::read`], for the replay after [`Self::open`]. Opening has read all frames into the
-    /// kernel's cache, so this takes them from there.
-    pub(crate) fn read_for_replay(
+    /// Like [`Self::read`], with a choice of where large runs of frames come from.
+    pub(crate) fn read_from(
         &self,
+        source: reader::ReadFrom,
         from: LogIndex,
         until_exclusive: LogIndex,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, StorageError> {
-        let source = reader::ReadFrom::KernelCache;
         reader::read(self.shared(), from, until_exclusive, max_bytes, source)
     }
 

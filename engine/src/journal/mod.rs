@@ -185,7 +185,7 @@ pub use format::{
 pub(crate) use handle::Drainer;
 pub use handle::Journal;
 pub use open::Scan;
-pub(crate) use reader::WaitOutcome;
+pub(crate) use reader::{ReadFrom, WaitOutcome};
 pub(crate) use scrub::BadPart;
 pub(crate) use state::completion;
 pub use state::{Done, InOrder, JournalStats};

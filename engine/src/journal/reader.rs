@@ -25,15 +25,15 @@ use crate::misses;
 
 /// The most bytes to read from disk at once, unless a single frame is larger.
 const RUN_BYTES: u64 = 4 << 20;
-/// Runs of at least this size bypass the page cache, in calls of this size. Segments are written
-/// with direct I/O, and bulk readers (backups, lagging followers) read them only once. The kernel's
-/// read-ahead of up to 8 MiB would delay the sync of a commit.
+/// The least size of a large run, and that of the calls which read one from the disk.
 const CALL_BYTES: usize = 256 << 10;
 
 /// Where a large run is read from. A small one always passes through the kernel's cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadFrom {
-    /// See [`CALL_BYTES`].
+pub(crate) enum ReadFrom {
+    /// Past the kernel's cache. Segments are written with direct I/O, and bulk readers (backups,
+    /// lagging followers) read them only once. The kernel's read-ahead of up to 8 MiB would delay
+    /// the sync of a commit.
     Disk,
     /// For frames that the kernel has just read, as it has when a journal opens.
     KernelCache,

@@ -10,7 +10,7 @@ use crate::engine::recovery::replay::for_each_frame;
 use crate::journal::format::Geometry;
 use crate::journal::journal_test::{EMPTY, append};
 use crate::journal::window::Window;
-use crate::journal::{Journal, JournalOptions};
+use crate::journal::{Journal, JournalOptions, ReadFrom};
 
 /// A counter of this thread's reads. See proc_pid_io(5).
 fn io_counter(name: &str) -> u64 {
@@ -79,6 +79,7 @@ fn opening_reads_large_frames_once() {
     );
 }
 
+/// This needs a temporary folder on a disk to show anything: tmpfs counts no read.
 #[test]
 fn a_replay_takes_the_frames_that_opening_has_read_from_the_kernels_cache() {
     let folder = tempfile::tempdir().unwrap();
@@ -87,7 +88,7 @@ fn a_replay_takes_the_frames_that_opening_has_read_from_the_kernels_cache() {
 
     let before = io_counter("read_bytes:");
     let mut replayed_bytes = 0;
-    for_each_frame(&journal, 0, FRAMES, |frame| {
+    for_each_frame(&journal, ReadFrom::KernelCache, 0, FRAMES, |frame| {
         replayed_bytes += frame.payload().bytes().len() as u64;
         Ok::<(), calamus_disk::error::StorageError>(())
     })

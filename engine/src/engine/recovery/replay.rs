@@ -14,7 +14,7 @@ use calamus_disk::ids::{LogIndex, PageNumber, Timeline};
 
 use super::in_place::{PutError, put_in_place};
 use crate::journal::Journal;
-use crate::journal::{Frame, FrameKind};
+use crate::journal::{Frame, FrameKind, ReadFrom};
 use crate::store::record::{Record, RecordError};
 use crate::store::versions::Image;
 use crate::store::{AppliedState, DataFile, View, offset_of};
@@ -27,13 +27,14 @@ pub(crate) const READ_BYTES: usize = 4 << 20;
 /// Calls `each` for the frames with indexes `from..until`, in order.
 pub(crate) fn for_each_frame<E: From<StorageError>>(
     journal: &Journal,
+    source: ReadFrom,
     from: u64,
     until: u64,
     mut each: impl FnMut(&Frame) -> Result<(), E>,
 ) -> Result<(), E> {
     let mut at = from;
     while at < until {
-        let frames = journal.read_for_replay(LogIndex(at), LogIndex(until), READ_BYTES)?;
+        let frames = journal.read_from(source, LogIndex(at), LogIndex(until), READ_BYTES)?;
         assert!(!frames.is_empty(), "the journal must hold frame {at}");
         for frame in &frames {
             each(frame)?;
@@ -154,7 +155,9 @@ pub(crate) fn replay_blindly(
     let mut state = checkpoint.clone();
     // A file of an unknown format must be refused before the replay writes to it.
     timeline_of(data)?;
-    for_each_frame::<StorageError>(journal, position(checkpoint), position(target), |frame| {
+    let from = position(checkpoint);
+    let until = position(target);
+    for_each_frame::<StorageError>(journal, ReadFrom::KernelCache, from, until, |frame| {
         let bad = |error: RecordError| {
             let what = format!("frame {}: {error}", frame.log_id());
             if Record::unknown_format_version(frame.payload().bytes()).is_some() {

@@ -17,7 +17,7 @@ use super::{SeedChunk, SeedError, SeedManifest, SeedResume, StateTracker};
 use crate::engine::recovery::replay::{for_each_frame, timeline_of};
 use crate::engine::{Core, Engine, Paths, StoreResources, open_store};
 use crate::journal::Frame;
-use crate::journal::{Journal, JournalOptions, LogEnd, completion};
+use crate::journal::{Journal, JournalOptions, LogEnd, ReadFrom, completion};
 use crate::store::meta::NodeMeta;
 use crate::store::{
     AppliedState, DataFile, DigestError, NewPages, Store, SyncSink, digest_of_file,
@@ -415,7 +415,7 @@ impl SeedReceiver {
         };
         let from = tracker.next_index().0;
         let until = end.next_index().0;
-        for_each_frame(&journal, from, until, |frame| {
+        for_each_frame(&journal, ReadFrom::KernelCache, from, until, |frame| {
             self.progress.step();
             tracker.accept(frame).map(drop).map_err(SeedError::Stream)
         })?;
@@ -458,7 +458,7 @@ impl SeedReceiver {
         if same_history {
             let next = applied.log_end().next_index();
             let end = end_of(&old.journal).next_index();
-            for_each_frame(&old.journal, next.0, end.0, |frame| {
+            for_each_frame(&old.journal, ReadFrom::Disk, next.0, end.0, |frame| {
                 append_checked(&store.journal, vec![frame.clone()])
             })?;
         }
