@@ -13,7 +13,7 @@ use super::replay::{for_each_frame, replay_blindly};
 use crate::care::OfflineState;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, commit, create};
-use crate::journal::{Frame, FrameKind, Payload};
+use crate::journal::{Frame, FrameKind, Payload, ReadFrom};
 use crate::store::record::{RECORD_HEADER_BYTES, Record};
 use crate::store::versions::Image;
 use crate::store::{AppliedState, DataFile};
@@ -140,7 +140,7 @@ fn records_older_than_page_0_may_free_pages_beyond_its_end() {
     let shrunk = store.head.lock().view.superblock.page_count;
     let mut images = BTreeMap::new();
     let mut freed_end = 0;
-    for_each_frame::<StorageError>(&store.journal, 1, 3, |frame| {
+    for_each_frame::<StorageError>(&store.journal, ReadFrom::Disk, 1, 3, |frame| {
         let bytes = frame.payload().bytes();
         let record = Record::decode(bytes).expect("undamaged");
         freed_end = freed_end.max(
