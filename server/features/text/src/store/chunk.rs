@@ -210,6 +210,8 @@ pub fn malformed() -> LayerError {
     damaged("a chunk of postings is malformed")
 }
 
+/// A search spends most of its time here, and most numbers have one byte. That case must stay small
+/// enough to be inlined.
 #[inline]
 fn varint(bytes: &[u8], offset: &mut usize) -> Option<u64> {
     let first = *bytes.get(*offset)?;
@@ -217,10 +219,17 @@ fn varint(bytes: &[u8], offset: &mut usize) -> Option<u64> {
         *offset += 1;
         return Some(u64::from(first));
     }
-    let mut rest = &bytes[*offset..];
-    let value = decode_varint(&mut rest).ok()?;
-    *offset = bytes.len() - rest.len();
+    let (value, length) = long_varint(&bytes[*offset..])?;
+    *offset += length;
     Some(value)
+}
+
+/// The number at the start of `bytes`, and how many bytes it takes.
+#[inline(never)]
+fn long_varint(bytes: &[u8]) -> Option<(u64, usize)> {
+    let mut rest = bytes;
+    let value = decode_varint(&mut rest).ok()?;
+    Some((value, bytes.len() - rest.len()))
 }
 
 /// Reads a size, and passes so many bytes.
