@@ -6,16 +6,17 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, OpenMode, RealDisk};
 
-use crate::engine::recovery::replay::for_each_frame;
 use crate::journal::format::Geometry;
 use crate::journal::journal_test::{EMPTY, append};
 use crate::journal::window::Window;
-use crate::journal::{Journal, JournalOptions, ReadFrom};
+use crate::journal::{Journal, JournalOptions};
 
-/// A counter of this thread's reads. See proc_pid_io(5).
-fn io_counter(name: &str) -> u64 {
+/// The bytes that this thread has read so far. See proc_pid_io(5).
+fn bytes_read_by_thread() -> u64 {
     let counters = std::fs::read_to_string("/proc/thread-self/io").unwrap();
-    let line = counters.lines().find_map(|line| line.strip_prefix(name));
+    let line = counters
+        .lines()
+        .find_map(|line| line.strip_prefix("rchar:"));
     line.unwrap().trim().parse().unwrap()
 }
 
@@ -65,10 +66,10 @@ fn opening_reads_large_frames_once() {
     let folder = tempfile::tempdir().unwrap();
     write_large_frames(folder.path());
 
-    let before = io_counter("rchar:");
+    let before = bytes_read_by_thread();
     let (_journal, scan) =
         Journal::open(Arc::new(RealDisk::new()), folder.path(), options()).unwrap();
-    let read_bytes = io_counter("rchar:") - before;
+    let read_bytes = bytes_read_by_thread() - before;
 
     assert_eq!(scan.frames, FRAMES);
     // The rest is the read-ahead at the start of each segment, and the search beyond the end.
@@ -76,28 +77,5 @@ fn opening_reads_large_frames_once() {
     assert!(
         read_bytes < payload_bytes * 3 / 2,
         "{read_bytes} bytes were read for {payload_bytes}"
-    );
-}
-
-/// This needs a temporary folder on a disk to show anything: tmpfs counts no read.
-#[test]
-fn a_replay_takes_the_frames_that_opening_has_read_from_the_kernels_cache() {
-    let folder = tempfile::tempdir().unwrap();
-    write_large_frames(folder.path());
-    let (journal, _) = Journal::open(Arc::new(RealDisk::new()), folder.path(), options()).unwrap();
-
-    let before = io_counter("read_bytes:");
-    let mut replayed_bytes = 0;
-    for_each_frame(&journal, ReadFrom::KernelCache, 0, FRAMES, |frame| {
-        replayed_bytes += frame.payload().bytes().len() as u64;
-        Ok::<(), calamus_disk::error::StorageError>(())
-    })
-    .unwrap();
-    let disk_bytes = io_counter("read_bytes:") - before;
-
-    assert_eq!(replayed_bytes, FRAMES * PAYLOAD_BYTES);
-    assert!(
-        disk_bytes < replayed_bytes / 2,
-        "{disk_bytes} of {replayed_bytes} bytes came from the disk"
     );
 }

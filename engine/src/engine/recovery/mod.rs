@@ -14,6 +14,8 @@ pub(crate) mod in_place;
 pub(crate) mod replay;
 
 #[cfg(test)]
+mod cache_test;
+#[cfg(test)]
 mod decide_test;
 #[cfg(test)]
 mod in_place_test;
