@@ -54,7 +54,7 @@ fn the_rooms_of_the_commands_import_only_downward() {
 
 #[test]
 fn the_rooms_of_the_client_import_only_downward() {
-    check_rooms(&server().join("../client/src"));
+    check_rooms(&server().join("../clients/rust/src"));
 }
 
 #[test]

@@ -134,7 +134,7 @@ fn every_page_that_a_message_or_an_alert_names_exists() {
 fn every_source_file_that_a_page_names_exists() {
     let tops = [
         "bench/",
-        "client/",
+        "clients/",
         "drill/",
         "engine/",
         "replication/",

@@ -156,7 +156,7 @@ fn the_tutorial_shows_its_whole_program() {
             shown.extend(lines);
         }
     }
-    let file = std::fs::read_to_string(project().join("client/examples/tutorial.rs")).unwrap();
+    let file = std::fs::read_to_string(project().join("clients/rust/examples/tutorial.rs")).unwrap();
     let mut program: Vec<_> = file.lines().collect();
     for lines in [&mut shown, &mut program] {
         lines.retain(|line| !line.is_empty() && !line.starts_with("//!"));
@@ -176,7 +176,7 @@ fn the_guide_shows_three_short_programs_that_work() {
         ("rate_limiter", &three_of_four),
         ("job_queue", "wash\ndry\n"),
     ] {
-        let file = project().join(format!("client/examples/{name}.rs"));
+        let file = project().join(format!("clients/rust/examples/{name}.rs"));
         let source = std::fs::read_to_string(file).unwrap();
         assert!(page.contains(&source), "{name}");
         assert!(source.lines().count() < 40, "{name}");

@@ -3,7 +3,7 @@
 
 mod api;
 #[allow(dead_code, reason = "the test calls `run`, not `main`")]
-#[path = "../../../client/examples"]
+#[path = "../../../clients/rust/examples"]
 mod examples {
     pub mod basics;
     pub mod mirror;
