@@ -123,7 +123,7 @@ impl Drop for BackgroundTasks {
         self.core.scrub.stop();
         // A running pass would keep the directory locked.
         self.core.scrub.task.stop();
-        self.core.leave_commons();
+        self.core.close_secondary();
     }
 }
 
@@ -212,7 +212,7 @@ impl Core {
             self.purge_journal(store)?;
             store.notify_memory();
         }
-        if self.guest.is_some() {
+        if self.secondary.is_some() {
             // The default engine fills the reserve.
             return Ok(());
         }
@@ -261,7 +261,7 @@ impl Core {
     /// readers. Closing a reader must be cheap, so it does not ring the bell.
     fn needs_polling(&self) -> bool {
         let store = self.store();
-        let watches_disk = self.guest.is_none();
+        let watches_disk = self.secondary.is_none();
         if watches_disk && (self.reserve.wanted() > 0 || self.wants_room(&store)) {
             return true;
         }

@@ -13,8 +13,8 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use super::commons::Guest;
 use super::log::journal_distance;
+use super::shared::Secondary;
 use super::{Core, Engine};
 use crate::space::sizes::{LEAST_CHECKPOINT_BYTES, Sizes, Usage};
 use crate::space::{Space, SpaceLevel};
@@ -95,8 +95,8 @@ impl Core {
         usage.data += self.use_of_others().file_bytes;
         let fitted = self.options.fitted_sizes();
         let mut sizes = self.options.sizes().fit(fitted, usage);
-        if self.guest.is_some() {
-            Guest::limit(&mut sizes, fitted, own_data_bytes);
+        if self.secondary.is_some() {
+            Secondary::limit(&mut sizes, fitted, own_data_bytes);
         }
         sizes
     }
@@ -106,7 +106,7 @@ impl Core {
         let _fitting = self.fitting.lock();
         let sizes = self.sizes_for(self.usage(store));
         *self.sizes.lock() = sizes;
-        if self.guest.is_none() {
+        if self.secondary.is_none() {
             self.reserve.set_wanted(sizes.space.reserve_bytes);
         }
         store.journal.limit_room(sizes.segment_bytes);

@@ -15,12 +15,11 @@
 //! | `purge` | recycle the journal before the checkpoint, unless it is pinned |
 //! | `fitting` | keep the journal within its share of a small disk |
 //! | `background` | run checkpoints when they are due |
-//! | `commons` | let many engines share threads, memory and disk space |
+//! | `shared` | let many engines share threads, memory and disk space |
 //! | [`scrub`] | find and repair damage on disk |
 
 mod background;
 pub(crate) mod checkpoint;
-mod commons;
 mod driver;
 mod fitting;
 mod log;
@@ -32,6 +31,7 @@ mod purge;
 #[doc(hidden)]
 pub mod recovery;
 pub mod scrub;
+mod shared;
 mod tail;
 mod write;
 
@@ -74,7 +74,6 @@ use calamus_disk::{Disk, WriteQueue};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 
 pub use checkpoint::CheckpointReport;
-pub use commons::Commons;
 pub use driver::JournalDriver;
 pub(crate) use log::VOTE_SLOT_BYTES;
 pub use log::{LogState, Vote};
@@ -87,6 +86,10 @@ pub use options::EngineOptions;
 #[doc(hidden)]
 pub use prefetch::Prefetch;
 pub use purge::{Pin, PinError, PinInfo};
+pub use shared::SharedResources;
+#[doc(hidden)]
+#[deprecated(note = "use `SharedResources`")]
+pub use shared::SharedResources as Commons;
 pub use tail::{JournalTail, TailCloser, TailError, TailNext};
 
 use crate::engine::scrub::ScrubStatus;
@@ -210,11 +213,11 @@ pub(crate) struct Core {
     scrub: scrub::Scrub,
     /// Runs the journal, the checkpoints and the scrub.
     pub(crate) pool: Arc<Pool>,
-    /// Guests share that of the default engine.
+    /// Secondary engines share that of the default engine.
     pub(crate) cache: Option<Arc<PageCache>>,
-    guest: Option<commons::Guest>,
-    /// Set in a guest, and in a default engine from its first guest on.
-    member: OnceLock<commons::Member>,
+    secondary: Option<shared::Secondary>,
+    /// Set in a secondary engine, and in a default engine once it has opened a secondary one.
+    member: OnceLock<shared::LedgerMember>,
     /// The directory lock, shared with the stores. It is the last field, so that it outlives every
     /// open file.
     pub(crate) lock: Arc<dyn Send + Sync>,
@@ -391,7 +394,7 @@ impl Engine {
         self.core.bell.stop();
         self.core.scrub.stop();
         self.core.store().journal.close();
-        self.core.leave_commons();
+        self.core.close_secondary();
     }
 
     /// After [`Self::close`], frees the disk space that the journal has prepared for later frames.

@@ -12,13 +12,13 @@ use calamus_disk::{Disk, OpenMode, create_dir_durable};
 use parking_lot::Mutex;
 
 use super::background::BackgroundTasks;
-use super::commons::{Guest, Member};
 use super::log::{VOTE_SLOT_BYTES, Vote};
 use super::purge::Pins;
 use super::recovery::decide::LogLength;
 use super::recovery::replay::{for_each_frame, replay_blindly};
 use super::recovery::{Decision, DirectoryDamage, Observed, decide};
 use super::scrub::{Scrub, note_repaired_slot};
+use super::shared::{LedgerMember, Secondary};
 use super::{Core, CurrentStore, Engine, EngineOptions, MetaFile};
 use crate::journal::CHAIN_START;
 use crate::journal::{Journal, JournalMode, JournalOptions, LogEnd, ReadFrom};
@@ -236,7 +236,7 @@ impl Engine {
     }
 
     pub(super) fn create_as(
-        guest: Option<Guest>,
+        secondary: Option<Secondary>,
         disk: Arc<dyn Disk>,
         directory: &Path,
         identity: &NodeIdentity,
@@ -266,7 +266,7 @@ impl Engine {
         DataFile::create(&*disk, &Paths::data(&home), &pages)?;
         let journal_path = Paths::journal(&home);
         let mut journal_options = options.journal;
-        if guest.is_some() {
+        if secondary.is_some() {
             journal_options.mode = JournalMode::Inline;
         }
         Journal::create(disk.clone(), &journal_path, LogEnd::EMPTY, journal_options)?.close();
@@ -283,7 +283,7 @@ impl Engine {
         };
         SlotFile::create(&*disk, &Paths::meta(directory), SLOT_BYTES, &meta.encode())?;
 
-        Self::open_locked(guest, disk, directory, options, lock, started)
+        Self::open_locked(secondary, disk, directory, options, lock, started)
     }
 
     /// Opens a database, recovers from a crash if there was one, and reports what recovery did.
@@ -296,7 +296,7 @@ impl Engine {
     }
 
     pub(super) fn open_as(
-        guest: Option<Guest>,
+        secondary: Option<Secondary>,
         disk: Arc<dyn Disk>,
         directory: &Path,
         options: EngineOptions,
@@ -309,11 +309,11 @@ impl Engine {
         // The previous process may have been killed before it synced a new directory or a new
         // generation.
         disk.sync_dir(directory)?;
-        Self::open_locked(guest, disk, directory, options, lock, started)
+        Self::open_locked(secondary, disk, directory, options, lock, started)
     }
 
     fn open_locked(
-        guest: Option<Guest>,
+        secondary: Option<Secondary>,
         disk: Arc<dyn Disk>,
         directory: &Path,
         options: EngineOptions,
@@ -333,9 +333,11 @@ impl Engine {
             .collect();
 
         let counters = Arc::new(Counters::default());
-        let pool = guest.as_ref().map_or_else(Pool::resident, Guest::pool);
-        let cache = match &guest {
-            Some(guest) => guest.cache.clone(),
+        let pool = secondary
+            .as_ref()
+            .map_or_else(Pool::resident, Secondary::pool);
+        let cache = match &secondary {
+            Some(secondary) => secondary.cache.clone(),
             None => options.cache_capacity().map(PageCache::new),
         };
         let resources = StoreResources {
@@ -353,8 +355,8 @@ impl Engine {
         // the data.
         remove_other_generations(&*disk, directory, value.generation)?;
         let reserve_bytes = options.space.reserve_bytes;
-        let reserve = match &guest {
-            Some(guest) => guest.reserve.clone(),
+        let reserve = match &secondary {
+            Some(secondary) => secondary.reserve.clone(),
             None => Arc::new(Reserve::open(disk.clone(), directory, reserve_bytes)?),
         };
         opened.store.journal.enable_retries(reserve.clone());
@@ -394,13 +396,13 @@ impl Engine {
             scrub: Scrub::default(),
             pool,
             cache,
-            guest,
+            secondary,
             member: OnceLock::new(),
             lock,
         });
 
-        if let Some(guest) = &core.guest {
-            let join = || Member::join(guest.means.clone(), &core);
+        if let Some(secondary) = &core.secondary {
+            let join = || LedgerMember::join(secondary.shared.clone(), &core);
             core.member.get_or_init(join);
         } else {
             core.trim_reserve(&core.store());

@@ -293,8 +293,9 @@ impl Engine {
             *allowed = Some(upto);
         }
         drop(allowed);
-        // A small disk cannot wait for the next checkpoint, and a guest may close before it.
-        if self.core.sizes().margin_bytes > 0 || self.core.guest.is_some() {
+        // A small disk cannot wait for the next checkpoint, and a secondary engine may close
+        // before it.
+        if self.core.sizes().margin_bytes > 0 || self.core.secondary.is_some() {
             self.core.bell.ring();
         }
         Ok(())

@@ -8,14 +8,17 @@ pub mod feed;
 pub mod seed;
 
 #[doc(hidden)]
+#[deprecated(note = "use `SharedResources`")]
+pub use crate::engine::SharedResources as Commons;
+#[doc(hidden)]
 pub use calamus_disk::FailPoints;
 #[doc(inline)]
 pub use {
     crate::engine::recovery::DirectoryDamage,
     crate::engine::scrub::{RepairError, ScrubReport, ScrubStatus},
     crate::engine::{
-        CheckpointReport, Commons, Engine, EngineStatus, JournalDriver, LogState, RecoveryReport,
-        Vote,
+        CheckpointReport, Engine, EngineStatus, JournalDriver, LogState, RecoveryReport,
+        SharedResources, Vote,
     },
     crate::engine::{JournalTail, Pin, PinError, PinInfo, TailCloser, TailError, TailNext},
     crate::journal::{

@@ -314,9 +314,9 @@ pub(super) fn start(core: &Arc<Core>) -> std::io::Result<()> {
     Ok(())
 }
 
-/// A guest may be closed most of the time, so its owner schedules its passes.
+/// A secondary engine may be closed most of the time, so its owner schedules its passes.
 fn repeats_passes(core: &Core) -> bool {
-    core.guest.is_none()
+    core.secondary.is_none()
 }
 
 /// Runs one pass, if one is wanted.
@@ -354,7 +354,7 @@ impl Engine {
         self.core.scrub.single_pass(&self.core);
     }
 
-    /// Makes the current background pass finish at full speed. A guest starts one for that.
+    /// Makes the current background pass finish at full speed. A secondary engine starts one for that.
     pub fn hurry_scrub(&self) {
         self.core.scrub.update(|state| state.hurried = true);
         self.core.scrub.task.wake();

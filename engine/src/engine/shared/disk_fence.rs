@@ -1,8 +1,8 @@
-//! Takes a directory from a closed guest that still has handles.
+//! Takes a directory from a closed secondary engine that still has handles.
 //!
-//! The process outlives its guests, so a forgotten handle must not lock a database for ever. But
-//! once the next engine runs, the old one must neither write the files nor read them. All its calls
-//! to the disk therefore pass a fence, and it is *evicted* in these steps:
+//! The process outlives its secondary engines, so a forgotten handle must not lock a database for
+//! ever. But once the next engine runs, the old one must neither write the files nor read them. All
+//! its calls to the disk therefore pass a fence, and it is *evicted* in these steps:
 //! 1. Shut the fence, at a moment when no call runs. Later calls fail.
 //! 2. Find no reader and no batch. So no read from before step 1 can still mark a page as verified.
 //! 3. Forget the cached and the verified pages. Only the latter are read through the map.
@@ -25,13 +25,13 @@ use crate::engine::Core;
 type Lock = Box<dyn Send + Sync>;
 
 #[derive(Default)]
-pub(super) struct Fence {
+pub(super) struct DiskFence {
     /// Every call holds this for reading. Nothing waits to write it.
     is_shut: RwLock<bool>,
     directory_lock: Mutex<Option<Lock>>,
 }
 
-impl Fence {
+impl DiskFence {
     pub(super) fn around(self: &Arc<Self>, disk: Arc<dyn Disk>) -> Arc<dyn Disk> {
         Arc::new(FencedDisk {
             fence: self.clone(),
@@ -70,7 +70,7 @@ impl Fence {
 }
 
 /// Unlocks the directory when it is dropped, unless an eviction has done so.
-struct DirectoryLock(Arc<Fence>);
+struct DirectoryLock(Arc<DiskFence>);
 
 impl Drop for DirectoryLock {
     fn drop(&mut self) {
@@ -88,7 +88,7 @@ macro_rules! fenced {
 }
 
 struct FencedDisk {
-    fence: Arc<Fence>,
+    fence: Arc<DiskFence>,
     inner: Arc<dyn Disk>,
 }
 
@@ -124,7 +124,7 @@ impl Disk for FencedDisk {
 }
 
 struct FencedFile {
-    fence: Arc<Fence>,
+    fence: Arc<DiskFence>,
     inner: Arc<dyn DiskFile>,
 }
 

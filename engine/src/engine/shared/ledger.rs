@@ -1,4 +1,4 @@
-//! Counts the memory and the disk space of all engines of a commons.
+//! Counts the memory and the disk space of all engines that share resources.
 //!
 //! Each engine reports its own use, after it has appended, applied or checkpointed. None asks
 //! another, so a hung engine delays no other.
@@ -15,7 +15,7 @@
 //!
 //! The space that the other engines need for their accepted writes counts as needed in each
 //! admission. Their files count as the node's data, so all derive the same reserve and marks. Only
-//! the default engine polls the disk, and it wakes the guests when the level changes.
+//! the default engine polls the disk, and it wakes the others when the level changes.
 //!
 //! All engines share one measurement of the free space for [`PLENTY_LIFETIME`], but only if it
 //! exceeds the marks and all accepted writes by [`PLENTY_BYTES`]. So a nearly full disk is always
@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use super::Means;
+use super::SharedState;
 use crate::engine::Core;
 use crate::engine::background::{Bell, POLL_INTERVAL};
 use crate::space::SpaceLevel;
@@ -81,7 +81,7 @@ pub(super) struct Ledger {
     next_id: u64,
     /// The sum of all accounts.
     disk: DiskUse,
-    /// The default's last level, and whether it wanted room.
+    /// The default's last level, and whether it wanted space.
     space: (SpaceLevel, bool),
     /// The last measurement of any engine, unless it found less.
     plenty: Option<Plenty>,
@@ -122,29 +122,29 @@ impl Ledger {
 }
 
 /// An engine's access to its account.
-pub(in crate::engine) struct Member {
-    pub(super) means: Arc<Means>,
+pub(in crate::engine) struct LedgerMember {
+    pub(super) shared: Arc<SharedState>,
     id: u64,
     limit_bytes: usize,
     /// Held during a report, so that an older measurement never replaces a newer one.
     reporting: Mutex<()>,
 }
 
-impl Member {
-    pub(in crate::engine) fn join(means: Arc<Means>, core: &Core) -> Self {
+impl LedgerMember {
+    pub(in crate::engine) fn join(shared: Arc<SharedState>, core: &Core) -> Self {
         let account = Account {
             disk: DiskUse::default(),
             version_bytes: 0,
             bell: core.bell.clone(),
             counters: core.counters.clone(),
         };
-        let mut ledger = means.ledger.lock();
+        let mut ledger = shared.ledger.lock();
         let id = ledger.next_id;
         ledger.next_id += 1;
         ledger.accounts.insert(id, account);
         drop(ledger);
         Self {
-            means,
+            shared,
             id,
             limit_bytes: core.options.version_bytes_limit,
             reporting: Mutex::default(),
@@ -152,7 +152,7 @@ impl Member {
     }
 
     pub(super) fn leave(&self) {
-        let mut ledger = self.means.ledger.lock();
+        let mut ledger = self.shared.ledger.lock();
         if let Some(account) = ledger.accounts.remove(&self.id) {
             ledger.disk = ledger.disk.without(account.disk);
             ledger.charge(self.limit_bytes);
@@ -161,14 +161,14 @@ impl Member {
 
     /// Lets the other engines know what this one has found on the disk.
     pub(in crate::engine) fn note_space(&self, level: SpaceLevel, wants_room: bool) {
-        let mut ledger = self.means.ledger.lock();
+        let mut ledger = self.shared.ledger.lock();
         if ledger.space == (level, wants_room) {
             return;
         }
         if self.id == DEFAULT_ID {
             ledger.space = (level, wants_room);
-            for (_, guest) in ledger.accounts.range(DEFAULT_ID + 1..) {
-                guest.bell.ring();
+            for (_, secondary) in ledger.accounts.range(DEFAULT_ID + 1..) {
+                secondary.bell.ring();
             }
         } else if let Some(default) = ledger.accounts.get(&DEFAULT_ID) {
             default.bell.ring();
@@ -176,7 +176,7 @@ impl Member {
     }
 }
 
-impl Drop for Member {
+impl Drop for LedgerMember {
     fn drop(&mut self) {
         self.leave();
     }
@@ -197,7 +197,7 @@ impl Core {
     pub(crate) fn report_write(&self) {
         if let Some(member) = self.member.get() {
             self.report_as(member);
-            let has_plenty = member.means.ledger.lock().plenty.is_some();
+            let has_plenty = member.shared.ledger.lock().plenty.is_some();
             if !has_plenty {
                 self.bell.task.wake_within(POLL_INTERVAL);
             }
@@ -207,7 +207,9 @@ impl Core {
     /// The free space of the disk, if it can report that.
     pub(in crate::engine) fn free_bytes(&self) -> Option<u64> {
         match self.member.get() {
-            Some(member) if self.options.background => self.shared_free_bytes(&member.means.ledger),
+            Some(member) if self.options.background => {
+                self.shared_free_bytes(&member.shared.ledger)
+            }
             _ => self.disk.free_bytes(&self.directory).ok(),
         }
     }
@@ -234,7 +236,7 @@ impl Core {
         Some(free_bytes)
     }
 
-    fn report_as(&self, member: &Member) {
+    fn report_as(&self, member: &LedgerMember) {
         let store = self.store();
         let journal = &store.journal;
         let _reporting = member.reporting.lock();
@@ -245,16 +247,16 @@ impl Core {
         if journal.pending_bytes() > 0 {
             disk.needed_bytes += journal.space_needed(0);
         }
-        let mut ledger = member.means.ledger.lock();
+        let mut ledger = member.shared.ledger.lock();
         ledger.record(member.id, disk, store.versions.bytes(), member.limit_bytes);
     }
 
-    /// What the other engines of the commons take of the disk.
+    /// What the other engines take of the disk.
     pub(in crate::engine) fn use_of_others(&self) -> DiskUse {
         let Some(member) = self.member.get() else {
             return DiskUse::default();
         };
-        let ledger = member.means.ledger.lock();
+        let ledger = member.shared.ledger.lock();
         match ledger.accounts.get(&member.id) {
             Some(own) => ledger.disk.without(own.disk),
             None => ledger.disk,
@@ -264,7 +266,7 @@ impl Core {
     /// How many engines share the disk; at least 1.
     pub(in crate::engine) fn engines_on_disk(&self) -> u64 {
         match self.member.get() {
-            Some(member) => member.means.ledger.lock().accounts.len().max(1) as u64,
+            Some(member) => member.shared.ledger.lock().accounts.len().max(1) as u64,
             None => 1,
         }
     }

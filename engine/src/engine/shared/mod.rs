@@ -1,22 +1,22 @@
 //! Lets many engines of one process share threads, memory and disk space.
 //!
-//! The *default* engine is opened as usual, and keeps its own pool. The others are its *guests*. A
-//! guest's directory has the usual format, without a reserve.
+//! The *default* engine is opened as usual, and keeps its own pool. The others are *secondary*
+//! engines. The directory of a secondary engine has the usual format, without a reserve.
 //!
 //! | module | job |
 //! | --- | --- |
-//! | `crate::pool` | runs the journals and checkpoints of all guests |
+//! | `crate::pool` | runs the journals and checkpoints of all secondary engines |
 //! | `ledger` | counts the memory and the disk space of all engines |
-//! | `fence` | takes a directory from a closed guest that still has handles |
+//! | `disk_fence` | takes a directory from a closed secondary engine that still has handles |
 //!
-//! A guest does not use io_uring. The kernel gives all rings of one thread the same few workers, so
-//! the hung writes of some databases would stop the others.
+//! A secondary engine does not use io_uring. The kernel gives all rings of one thread the same few
+//! workers, so the hung writes of some databases would stop the others.
 
-mod fence;
+mod disk_fence;
 mod ledger;
 
 #[cfg(test)]
-mod commons_test;
+mod shared_test;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -35,61 +35,62 @@ use crate::space::sizes::Sizes;
 use crate::space::{Fitted, Reserve};
 use crate::store::PageCache;
 use crate::store::meta::NodeIdentity;
-use fence::Fence;
+use disk_fence::DiskFence;
 use ledger::Ledger;
-pub(super) use ledger::Member;
+pub(super) use ledger::LedgerMember;
 
 /// 10,000 such maps take 80 of the 128 TiB that a process has on x86-64.
 const MAP_BYTES: u64 = 8 << 30;
 const FIRST_SEGMENT_BYTES: u64 = 128 << 10;
-const SEGMENT_ROOM_BYTES: u64 = 4 << 20;
+const SEGMENT_ALLOCATION_BYTES: u64 = 4 << 20;
 /// Only a journal whose queue never empties fills this cache.
 const CACHE_BYTES: usize = 8 << 20;
-/// Opening reads the whole journal, so these two bound its time for a small guest.
+/// Opening reads the whole journal, so these two bound its time for a small secondary engine.
 const CHECKPOINT_BYTES: u64 = 16 << 20;
 const RETENTION_BYTES: u64 = 8 << 20;
-/// A checkpoint may rewrite much of the data file. So a large guest waits until its journal has
-/// grown by this fraction of that file.
+/// A checkpoint may rewrite much of the data file. So a large secondary engine waits until its
+/// journal has grown by this fraction of that file.
 const CHECKPOINT_DIVISOR: u64 = 4;
 
-/// How long opening waits for the last readers of a closed guest.
+/// How long opening waits for the last readers of a closed secondary engine.
 const LOCK_PATIENCE: Duration = Duration::from_millis(if cfg!(test) { 50 } else { 1000 });
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
 
-/// Opens further engines, *guests*, that share the means of a default engine.
+/// Opens *secondary* engines, which share threads, memory and disk space with a default engine.
 ///
-/// - A guest has no threads of its own, and no background scrub: see [`Engine::scrub_once`].
+/// - A secondary engine has no threads of its own, and no background scrub: see
+///   [`Engine::scrub_once`].
 /// - The default's [`EngineOptions::version_bytes_limit`] holds for all engines together, and all
 ///   use its page cache.
 /// - All use the default's reserve, and each counts the space that the others need. So their
 ///   directories must be on one file system.
 #[derive(Clone)]
-pub struct Commons {
+pub struct SharedResources {
     default: Weak<Core>,
     default_options: EngineOptions,
 }
 
-/// What the engines share.
+/// The pool and the ledger that the engines share.
 #[derive(Default)]
-pub(super) struct Means {
+pub(super) struct SharedState {
     pool: Arc<Pool>,
     ledger: Mutex<Ledger>,
-    /// The last guest of each directory.
-    guests: Mutex<BTreeMap<PathBuf, Weak<Core>>>,
+    /// The last secondary engine of each directory.
+    secondaries: Mutex<BTreeMap<PathBuf, Weak<Core>>>,
 }
 
-/// What only a guest has.
-pub(super) struct Guest {
-    pub(super) means: Arc<Means>,
+/// What only a secondary engine has.
+pub(super) struct Secondary {
+    pub(super) shared: Arc<SharedState>,
     pub(super) reserve: Arc<Reserve>,
     pub(super) cache: Option<Arc<PageCache>>,
-    fence: Arc<Fence>,
+    fence: Arc<DiskFence>,
     is_closed: AtomicBool,
 }
 
-impl Commons {
-    /// The commons of `default`. It costs nothing before its first guest, and does not keep
-    /// `default` open.
+impl SharedResources {
+    /// The resources of `default`. The handle costs nothing until it opens a secondary engine, and
+    /// does not keep `default` open.
     #[must_use]
     pub fn of(default: &Engine) -> Self {
         Self {
@@ -98,7 +99,7 @@ impl Commons {
         }
     }
 
-    /// The options for building a guest's directory, as in a restore.
+    /// The options for building a secondary engine's directory, as in a restore.
     #[must_use]
     pub fn options(&self) -> EngineOptions {
         let mut options = self.default_options;
@@ -111,7 +112,7 @@ impl Commons {
         options
     }
 
-    /// Like [`Engine::create`], for a guest.
+    /// Like [`Engine::create`], for a secondary engine.
     ///
     /// # Errors
     /// Also if the default engine was dropped.
@@ -121,30 +122,37 @@ impl Commons {
         identity: &NodeIdentity,
         database_id: DatabaseId,
     ) -> Result<Engine, OpenError> {
-        let (engine, _) = self.start_guest(directory, &|disk, options, guest| {
-            Engine::create_as(Some(guest), disk, directory, identity, database_id, options)
+        let (engine, _) = self.start_secondary(directory, &|disk, options, secondary| {
+            Engine::create_as(
+                Some(secondary),
+                disk,
+                directory,
+                identity,
+                database_id,
+                options,
+            )
         })?;
         Ok(engine)
     }
 
-    /// Like [`Engine::open`], for a guest. If an earlier guest of `directory` is closed, its
-    /// remaining handles lose their access to the disk.
+    /// Like [`Engine::open`], for a secondary engine. If an earlier engine of `directory` is
+    /// closed, its remaining handles lose their access to the disk.
     ///
     /// # Errors
-    /// Also if the default engine was dropped. [`OpenError::Locked`] if the earlier guest stays open
-    /// for another second, or one of its readers or batches does.
+    /// Also if the default engine was dropped. [`OpenError::Locked`] if the earlier engine stays
+    /// open for another second, or one of its readers or batches does.
     pub fn open(&self, directory: &Path) -> Result<(Engine, RecoveryReport), OpenError> {
-        self.start_guest(directory, &|disk, options, guest| {
-            Engine::open_as(Some(guest), disk, directory, options)
+        self.start_secondary(directory, &|disk, options, secondary| {
+            Engine::open_as(Some(secondary), disk, directory, options)
         })
     }
 
-    fn start_guest(&self, directory: &Path, open: Opener<'_>) -> Opened {
+    fn start_secondary(&self, directory: &Path, open: Opener<'_>) -> Opened {
         let Some(default) = self.default.upgrade() else {
             return Err(StorageError::Poisoned("the default database is closed".into()).into());
         };
-        let found = || Member::join(Arc::default(), &default);
-        let means = &default.member.get_or_init(found).means;
+        let found = || LedgerMember::join(Arc::default(), &default);
+        let shared = &default.member.get_or_init(found).shared;
         default.report_use();
         let options = EngineOptions {
             space: self.default_options.space,
@@ -153,15 +161,19 @@ impl Commons {
 
         let began = Instant::now();
         let (engine, report) = loop {
-            means.evict_closed(directory);
-            let guest = Guest {
-                means: means.clone(),
+            shared.evict_closed(directory);
+            let secondary = Secondary {
+                shared: shared.clone(),
                 reserve: default.reserve.clone(),
                 cache: default.cache.clone(),
                 fence: Arc::default(),
                 is_closed: AtomicBool::new(false),
             };
-            match open(guest.fence.around(default.disk.clone()), options, guest) {
+            match open(
+                secondary.fence.around(default.disk.clone()),
+                options,
+                secondary,
+            ) {
                 Err(OpenError::Locked(_)) if began.elapsed() < LOCK_PATIENCE => {
                     std::thread::sleep(LOCK_PAUSE);
                 }
@@ -169,36 +181,40 @@ impl Commons {
             }
         };
 
-        let mut guests = means.guests.lock();
-        guests.retain(|_, core| core.strong_count() > 0);
-        guests.insert(directory.to_path_buf(), Arc::downgrade(&engine.core));
+        let mut secondaries = shared.secondaries.lock();
+        secondaries.retain(|_, core| core.strong_count() > 0);
+        secondaries.insert(directory.to_path_buf(), Arc::downgrade(&engine.core));
         Ok((engine, report))
     }
 }
 
 type Opened = Result<(Engine, RecoveryReport), OpenError>;
-type Opener<'a> = &'a dyn Fn(Arc<dyn Disk>, EngineOptions, Guest) -> Opened;
+type Opener<'a> = &'a dyn Fn(Arc<dyn Disk>, EngineOptions, Secondary) -> Opened;
 
-impl Means {
+impl SharedState {
     fn evict_closed(&self, directory: &Path) {
-        let earlier = self.guests.lock().get(directory).and_then(Weak::upgrade);
+        let earlier = self
+            .secondaries
+            .lock()
+            .get(directory)
+            .and_then(Weak::upgrade);
         if let Some(core) = earlier
-            && let Some(guest) = &core.guest
-            && guest.is_closed.load(Ordering::Acquire)
+            && let Some(secondary) = &core.secondary
+            && secondary.is_closed.load(Ordering::Acquire)
         {
-            guest.fence.try_evict(&core);
+            secondary.fence.try_evict(&core);
         }
     }
 }
 
-impl Guest {
+impl Secondary {
     pub(super) fn pool(&self) -> Arc<Pool> {
-        self.means.pool.clone()
+        self.shared.pool.clone()
     }
 
-    /// Lowers the fitted sizes to those of a guest whose data file has `data_bytes`.
+    /// Lowers the fitted sizes to those of a secondary engine whose data file has `data_bytes`.
     pub(super) fn limit(sizes: &mut Sizes, fitted: Fitted, data_bytes: u64) {
-        sizes.segment_bytes = sizes.segment_bytes.min(SEGMENT_ROOM_BYTES);
+        sizes.segment_bytes = sizes.segment_bytes.min(SEGMENT_ALLOCATION_BYTES);
         if fitted.checkpoint {
             let distance = CHECKPOINT_BYTES.max(data_bytes / CHECKPOINT_DIVISOR);
             sizes.checkpoint_bytes = sizes.checkpoint_bytes.min(distance);
@@ -210,14 +226,14 @@ impl Guest {
 }
 
 impl Core {
-    /// The last step of closing a guest: waits for its tasks, and ends its account.
-    pub(super) fn leave_commons(&self) {
-        let (Some(guest), Some(member)) = (&self.guest, self.member.get()) else {
+    /// The last step of closing a secondary engine: waits for its tasks, and ends its account.
+    pub(super) fn close_secondary(&self) {
+        let (Some(secondary), Some(member)) = (&self.secondary, self.member.get()) else {
             return;
         };
         self.bell.task.stop();
         self.scrub.task.stop();
         member.leave();
-        guest.is_closed.store(true, Ordering::Release);
+        secondary.is_closed.store(true, Ordering::Release);
     }
 }

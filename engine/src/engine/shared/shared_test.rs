@@ -1,4 +1,4 @@
-//! Guests beside a default engine.
+//! Secondary engines beside a default engine.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -9,7 +9,7 @@ use calamus_disk::ids::{DatabaseId, RaftId};
 use calamus_disk::sim::Call;
 use calamus_disk::{CrashChoice, Disk, RealDisk, SimDisk};
 
-use super::Commons;
+use super::SharedResources;
 use crate::engine::rig_test::{catch_up, check, commit, commit_later, contents, identity, options};
 use crate::engine::{Engine, EngineOptions, OpenError};
 use crate::journal::JournalMode;
@@ -27,7 +27,11 @@ fn threaded() -> EngineOptions {
     options
 }
 
-fn start(disk: impl Disk, root: impl AsRef<Path>, options: EngineOptions) -> (Engine, Commons) {
+fn start(
+    disk: impl Disk,
+    root: impl AsRef<Path>,
+    options: EngineOptions,
+) -> (Engine, SharedResources) {
     let directory = root.as_ref().join("default");
     let default = Engine::create(
         Arc::new(disk),
@@ -37,12 +41,12 @@ fn start(disk: impl Disk, root: impl AsRef<Path>, options: EngineOptions) -> (En
         options,
     );
     let default = default.unwrap();
-    let commons = Commons::of(&default);
-    (default, commons)
+    let shared = SharedResources::of(&default);
+    (default, shared)
 }
 
-fn guest(commons: &Commons, directory: impl AsRef<Path>) -> Engine {
-    let created = commons.create(directory.as_ref(), &identity(1), DatabaseId(2));
+fn secondary(shared: &SharedResources, directory: impl AsRef<Path>) -> Engine {
+    let created = shared.create(directory.as_ref(), &identity(1), DatabaseId(2));
     created.unwrap()
 }
 
@@ -81,12 +85,12 @@ fn disk_bytes(path: &Path) -> u64 {
 }
 
 #[test]
-fn hung_guests_delay_no_other_and_idle_guests_have_no_threads() {
+fn hung_secondaries_delay_no_other_and_idle_ones_have_no_threads() {
     let disk = SimDisk::new(1);
-    let (default, commons) = start(disk.clone(), "/", threaded());
+    let (default, shared) = start(disk.clone(), "/", threaded());
     assert!(default.core.member.get().is_none());
     let hung: Vec<Engine> = (0..8)
-        .map(|number| guest(&commons, format!("/hung/{number}")))
+        .map(|number| secondary(&shared, format!("/hung/{number}")))
         .collect();
 
     let stall = disk.stall(Call::Sync, "hung");
@@ -98,7 +102,7 @@ fn hung_guests_delay_no_other_and_idle_guests_have_no_threads() {
         engine.append(vec![frame.unwrap()], report).unwrap();
     }
     stall.wait_for_arrival();
-    let working = guest(&commons, "/working");
+    let working = secondary(&shared, "/working");
     fill(&working, 0..50);
     working.checkpoint().unwrap();
     assert_keys(&working, 50);
@@ -116,7 +120,7 @@ fn hung_guests_delay_no_other_and_idle_guests_have_no_threads() {
     drop(hung);
     working.close();
     eventually("no thread", || pool.threads() == 0);
-    let (working, _) = commons.open(Path::new("/working")).unwrap();
+    let (working, _) = shared.open(Path::new("/working")).unwrap();
     fill(&working, 50..51);
 
     // The default's workers have rested for longer than those that have ended.
@@ -131,9 +135,9 @@ fn hung_guests_delay_no_other_and_idle_guests_have_no_threads() {
 fn the_largest_user_of_memory_checkpoints_even_if_it_is_idle() {
     let mut options = threaded();
     options.version_bytes_limit = 4 * MIB;
-    let (default, commons) = start(SimDisk::new(2), "/", options);
-    let large = guest(&commons, "/large");
-    let small = guest(&commons, "/small");
+    let (default, shared) = start(SimDisk::new(2), "/", options);
+    let large = secondary(&shared, "/large");
+    let small = secondary(&shared, "/small");
     fill(&large, 0..28);
     assert_eq!(large.status().checkpoints, 0);
 
@@ -147,8 +151,8 @@ fn the_largest_user_of_memory_checkpoints_even_if_it_is_idle() {
 fn all_engines_share_one_page_cache() {
     let mut options = options();
     options.page_cache_bytes = Some(2 * MIB);
-    let (default, commons) = start(SimDisk::new(3), "/", options);
-    let other = guest(&commons, "/other");
+    let (default, shared) = start(SimDisk::new(3), "/", options);
+    let other = secondary(&shared, "/other");
     fill(&other, 0..4);
     other.checkpoint().unwrap();
     assert!(other.status().cached_bytes > 0);
@@ -160,7 +164,7 @@ fn all_engines_share_one_page_cache() {
 fn frames_wait_for_memory_only_while_a_checkpoint_can_free_it() {
     let mut options = options();
     options.version_bytes_limit = MIB;
-    let (engine, _commons) = start(SimDisk::new(3), "/", options);
+    let (engine, _shared) = start(SimDisk::new(3), "/", options);
     let reader = engine.read();
     fill(&engine, 0..24);
     assert!(!engine.is_freeing_memory());
@@ -174,8 +178,8 @@ fn frames_wait_for_memory_only_while_a_checkpoint_can_free_it() {
 fn only_a_large_user_waits_for_memory() {
     let mut options = options();
     options.version_bytes_limit = 2 * MIB;
-    let (default, commons) = start(SimDisk::new(3), "/", options);
-    let small = guest(&commons, "/small");
+    let (default, shared) = start(SimDisk::new(3), "/", options);
+    let small = secondary(&shared, "/small");
     fill(&default, 0..28);
     fill(&small, 0..12);
     assert!(default.try_begin_batch().unwrap().is_none());
@@ -189,9 +193,9 @@ fn all_engines_count_the_same_space_and_use_one_reserve() {
     let disk = SimDisk::new(4);
     let mut options = options();
     options.space.reserve_bytes = 8 * MIB as u64;
-    let (default, commons) = start(disk.clone(), "/", options);
-    let writer = guest(&commons, "/writer");
-    let idle = guest(&commons, "/idle");
+    let (default, shared) = start(disk.clone(), "/", options);
+    let writer = secondary(&shared, "/writer");
+    let idle = secondary(&shared, "/idle");
     assert!(!disk.exists(Path::new("/idle/reserve")).unwrap());
     fill(&writer, 0..60);
 
@@ -213,8 +217,8 @@ fn all_engines_count_the_same_space_and_use_one_reserve() {
 #[test]
 fn a_measurement_is_shared_only_briefly_and_while_space_is_plentiful() {
     let disk = SimDisk::new(6);
-    let (default, commons) = start(disk.clone(), "/", threaded());
-    let engine = guest(&commons, "/guest");
+    let (default, shared) = start(disk.clone(), "/", threaded());
+    let engine = secondary(&shared, "/secondary");
     let free_bytes = |engine: &Engine| engine.space().free_bytes.unwrap();
     eventually("a shared measurement", || {
         disk.set_space_limit(Some(200 << 30));
@@ -232,15 +236,15 @@ fn a_measurement_is_shared_only_briefly_and_while_space_is_plentiful() {
 #[test]
 #[ignore = "long"]
 fn a_power_cut_while_shrinking_loses_nothing() {
-    let directory = Path::new("/guest");
+    let directory = Path::new("/secondary");
     for operations in 0.. {
         let disk = SimDisk::new(operations);
         let mut options = options();
         options.retention_bytes = 0;
         options.journal.segment_bytes = 256 << 10;
         options.journal.first_segment_bytes = 64 << 10;
-        let (_default, commons) = start(Sparse(disk.clone(), 0), "/", options);
-        let engine = guest(&commons, directory);
+        let (_default, shared) = start(Sparse(disk.clone(), 0), "/", options);
+        let engine = secondary(&shared, directory);
         engine.set_standalone();
         fill(&engine, 0..20);
         engine.checkpoint().unwrap();
@@ -261,7 +265,7 @@ fn a_power_cut_while_shrinking_loses_nothing() {
         for choice in (0..3).map(CrashChoice::Seeded).chain(fixed) {
             println!("seed {operations}, {choice:?}");
             let after = Arc::new(Sparse(disk.crash(choice), 0));
-            let (engine, _) = Engine::open(after, directory, commons.options()).unwrap();
+            let (engine, _) = Engine::open(after, directory, shared.options()).unwrap();
             catch_up(&engine);
             fill(&engine, keys..keys + 5);
             assert_keys(&engine, keys as usize + 5);
@@ -275,34 +279,28 @@ fn a_power_cut_while_shrinking_loses_nothing() {
 }
 
 #[test]
-fn a_closed_guest_is_small_and_its_stray_handle_loses_the_directory() {
+fn a_closed_secondary_is_small_and_its_stray_handle_loses_the_directory() {
     let root = tempfile::tempdir().unwrap();
-    let directory = root.path().join("guest");
-    let (_default, commons) = start(RealDisk::new(), root.path(), EngineOptions::default());
-    let stray = guest(&commons, &directory);
+    let directory = root.path().join("secondary");
+    let (_default, shared) = start(RealDisk::new(), root.path(), EngineOptions::default());
+    let stray = secondary(&shared, &directory);
     fill(&stray, 0..5);
     stray.checkpoint().unwrap();
     assert_keys(&stray, 5);
     eventually("a spare", || stray.core.store().journal.stats().spares > 0);
     let used_bytes = stray.used_bytes();
     assert!((250 << 10..400 << 10).contains(&used_bytes), "{used_bytes}");
-    assert!(matches!(
-        commons.open(&directory),
-        Err(OpenError::Locked(_))
-    ));
+    assert!(matches!(shared.open(&directory), Err(OpenError::Locked(_))));
 
     let reader = stray.read();
     stray.close();
     let before = disk_bytes(&directory);
     stray.shrink_closed().unwrap();
     assert!(disk_bytes(&directory) < before.min(MIB as u64));
-    assert!(matches!(
-        commons.open(&directory),
-        Err(OpenError::Locked(_))
-    ));
+    assert!(matches!(shared.open(&directory), Err(OpenError::Locked(_))));
 
     drop(reader);
-    let (engine, _) = commons.open(&directory).unwrap();
+    let (engine, _) = shared.open(&directory).unwrap();
     assert_eq!(engine.used_bytes(), used_bytes);
     assert!(stray.read().cursor("t").is_err());
     assert!(stray.set_raft_id(RaftId(9)).is_err());
@@ -313,17 +311,17 @@ fn a_closed_guest_is_small_and_its_stray_handle_loses_the_directory() {
 }
 
 #[test]
-fn a_failed_guest_opens_again_and_its_scrub_finds_damage() {
+fn a_failed_secondary_opens_again_and_its_scrub_finds_damage() {
     let disk = SimDisk::new(5);
-    let (_default, commons) = start(disk.clone(), "/", threaded());
-    let failed = guest(&commons, "/guest");
+    let (_default, shared) = start(disk.clone(), "/", threaded());
+    let failed = secondary(&shared, "/secondary");
     fill(&failed, 0..3);
-    let data = Path::new("/guest/g1/data");
+    let data = Path::new("/secondary/g1/data");
     disk.fail_next_sync_of(data);
     assert!(failed.checkpoint().is_err());
     failed.close();
 
-    let (engine, _) = commons.open(Path::new("/guest")).unwrap();
+    let (engine, _) = shared.open(Path::new("/secondary")).unwrap();
     assert_keys(&engine, 3);
     engine.checkpoint().unwrap();
     disk.flip_bit(data, 5 * PAGE_BYTES as u64 + 100, 1);
