@@ -24,23 +24,23 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// reader closes.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Wakes the checkpoint task.
+/// Wakes the checkpoint task, and ends its pauses.
 #[derive(Default)]
-pub(crate) struct Bell {
-    state: Mutex<BellState>,
+pub(crate) struct CheckpointWakeup {
+    state: Mutex<WakeupState>,
     changed: Condvar,
     pub(super) task: TaskSlot,
 }
 
 #[derive(Default)]
-struct BellState {
+struct WakeupState {
     stopped: bool,
     /// The number of callers that wait for a checkpoint to finish.
     awaiting: usize,
 }
 
 /// Keeps checkpoints at full speed until it is dropped.
-pub(crate) struct FullSpeedGuard<'a>(&'a Bell);
+pub(crate) struct FullSpeedGuard<'a>(&'a CheckpointWakeup);
 
 impl Drop for FullSpeedGuard<'_> {
     fn drop(&mut self) {
@@ -48,8 +48,8 @@ impl Drop for FullSpeedGuard<'_> {
     }
 }
 
-impl Bell {
-    pub(super) fn ring(&self) {
+impl CheckpointWakeup {
+    pub(super) fn wake(&self) {
         self.task.wake();
     }
 
@@ -80,7 +80,7 @@ impl Bell {
         );
     }
 
-    /// Sleeps for `pause`, even if the bell rings. Returns `false` if the task must stop.
+    /// Sleeps for `pause`, even if the task is woken. Returns `false` if the task must stop.
     fn pause(&self, pause: Duration) -> bool {
         let mut state = self.state.lock();
         self.changed
@@ -109,15 +109,15 @@ impl BackgroundTasks {
 }
 
 fn start_tasks(core: &Arc<Core>) -> std::io::Result<()> {
-    core.bell.task.set(core.pool.add(core, step)?);
-    core.bell.ring();
+    core.wakeup.task.set(core.pool.add(core, step)?);
+    core.wakeup.wake();
     scrub::start(core)
 }
 
 impl Drop for BackgroundTasks {
     fn drop(&mut self) {
-        self.core.bell.stop();
-        self.core.bell.task.stop();
+        self.core.wakeup.stop();
+        self.core.wakeup.task.stop();
         // Readers may keep the store and its journal alive for much longer.
         self.core.store().journal.close();
         self.core.scrub.stop();
@@ -130,7 +130,7 @@ impl Drop for BackgroundTasks {
 /// The step of the checkpoint task. After a failure, the engine rejects writers and reports it in its
 /// status.
 fn step(core: &Core) -> Option<Duration> {
-    let is_stopped = core.bell.state.lock().stopped;
+    let is_stopped = core.wakeup.state.lock().stopped;
     if is_stopped || core.failed.lock().is_some() {
         return None;
     }
@@ -153,10 +153,10 @@ fn fail_on_panic(core: &Core, work: impl FnOnce()) {
     }
 }
 
-/// Tends the space, and runs a checkpoint if one is due. Returns `false` if the engine has closed or
-/// failed.
+/// Manages the disk space, and runs a checkpoint if one is due. Returns `false` if the engine has
+/// closed or failed.
 fn run_round(core: &Core) -> bool {
-    tend_space(core);
+    manage_space(core);
     let mut has_warned = false;
     while core.checkpoint_due(&core.store()) {
         let speed = if core.wants_room(&core.store()) {
@@ -184,10 +184,10 @@ fn run_round(core: &Core) -> bool {
                     );
                 }
                 has_warned = true;
-                if !core.bell.pause(RETRY_DELAY) {
+                if !core.wakeup.pause(RETRY_DELAY) {
                     return false;
                 }
-                tend_space(core);
+                manage_space(core);
             }
         }
     }
@@ -195,8 +195,8 @@ fn run_round(core: &Core) -> bool {
 }
 
 impl Core {
-    /// See [`super::Engine::tend_space`].
-    pub(crate) fn tend_space(&self, store: &Store) -> Result<(), StorageError> {
+    /// See [`super::Engine::manage_space`].
+    pub(crate) fn manage_space(&self, store: &Store) -> Result<(), StorageError> {
         self.report_use();
         self.fit_sizes(store);
         let space = self.space(store);
@@ -258,7 +258,7 @@ impl Core {
     }
 
     /// The task polls while free space matters, and while a checkpoint would be due without
-    /// readers. Closing a reader must be cheap, so it does not ring the bell.
+    /// readers. Closing a reader must be cheap, so it does not wake the task.
     fn needs_polling(&self) -> bool {
         let store = self.store();
         let watches_disk = self.secondary.is_none();
@@ -270,9 +270,9 @@ impl Core {
     }
 }
 
-fn tend_space(core: &Core) {
+fn manage_space(core: &Core) {
     // The next poll retries.
-    if let Err(error) = core.tend_space(&core.store()) {
+    if let Err(error) = core.manage_space(&core.store()) {
         tracing::warn!(%error, "space is short, and unused journal segments cannot be released");
     }
 }

@@ -157,7 +157,7 @@ impl Core {
             *self.space_wait.lock() = None;
             return false;
         }
-        self.bell.ring();
+        self.wakeup.wake();
         let checkpoints = self.counters.checkpoints.load(Ordering::Relaxed);
         let mut wait = self.space_wait.lock();
         let same_checkpoint = wait.filter(|wait| wait.checkpoints == checkpoints);

@@ -45,14 +45,14 @@ fn used(disk: &SimDisk) -> u64 {
 }
 
 /// Does the work of the background thread.
-fn tend(engine: &Engine) {
-    engine.tend_space().expect("segments can be released");
+fn free_space(engine: &Engine) {
+    engine.manage_space().expect("segments can be released");
     if engine.space().level != SpaceLevel::Normal {
         match engine.checkpoint() {
             Ok(_) => {}
             Err(error) => assert!(error.is_no_space(), "{error}"),
         }
-        engine.tend_space().expect("segments can be released");
+        engine.manage_space().expect("segments can be released");
     }
     assert_eq!(engine.status().failed, None);
 }
@@ -102,9 +102,9 @@ impl TrackedDatabase {
         true
     }
 
-    fn change_or_tend(&mut self, key: u16, fill: Option<u8>) -> bool {
+    fn change_or_free_space(&mut self, key: u16, fill: Option<u8>) -> bool {
         self.change(key, fill) || {
-            tend(self.engine());
+            free_space(self.engine());
             self.change(key, fill)
         }
     }
@@ -139,13 +139,13 @@ fn the_space_level_decides_on_writes_and_deletes_free_space() {
     );
     disk.set_space_limit(Some(used(&disk) + (6 << 20)));
     let mut key = 0;
-    while tracked.change_or_tend(key, Some(1)) {
+    while tracked.change_or_free_space(key, Some(1)) {
         key += 1;
     }
     assert!(key > 50, "{key} entries fit 6 MiB without the marks");
     assert_eq!(tracked.engine().space().level, SpaceLevel::NoGrowth);
     assert!(
-        tracked.change_or_tend(0, Some(2)),
+        tracked.change_or_free_space(0, Some(2)),
         "an overwrite is accepted"
     );
     tracked.verify();
@@ -154,10 +154,10 @@ fn the_space_level_decides_on_writes_and_deletes_free_space() {
     // Another program fills the disk, so only the reserve remains.
     disk.set_space_limit(Some(used(&disk)));
     assert_eq!(tracked.engine().space().free_bytes, Some(0));
-    tend(tracked.engine());
+    free_space(tracked.engine());
     assert_eq!(tracked.engine().space().level, SpaceLevel::DeletesOnly);
     assert!(
-        !tracked.change_or_tend(0, Some(3)),
+        !tracked.change_or_free_space(0, Some(3)),
         "even an overwrite is rejected"
     );
     assert!(
@@ -169,7 +169,7 @@ fn the_space_level_decides_on_writes_and_deletes_free_space() {
     );
     for key in (10..key).rev() {
         assert!(
-            tracked.change_or_tend(key, None),
+            tracked.change_or_free_space(key, None),
             "{:?}",
             tracked.engine().space()
         );
@@ -178,8 +178,8 @@ fn the_space_level_decides_on_writes_and_deletes_free_space() {
     tracked.verify_after_crash(&disk, small());
 
     // The deletes alone have freed enough space.
-    tend(tracked.engine());
-    tend(tracked.engine());
+    free_space(tracked.engine());
+    free_space(tracked.engine());
     assert_eq!(
         tracked.engine().space().level,
         SpaceLevel::Normal,
@@ -212,7 +212,7 @@ fn an_empty_reserve_rejects_all_writes_until_space_returns() {
         tracked.change(1, Some(1)),
         "each write measures the space again"
     );
-    tend(tracked.engine());
+    free_space(tracked.engine());
     assert_eq!(
         tracked.engine().space().reserve_bytes,
         4 << 20,
@@ -235,7 +235,7 @@ fn a_full_disk_at_any_point_leaves_no_partial_write() {
             let fill = (step % 5 != 4).then_some(step as u8);
             accepted += u32::from(tracked.change(step % 40, fill));
             if step % 7 == 3 {
-                tend(tracked.engine());
+                free_space(tracked.engine());
             }
             if step % 20 == 13 {
                 tracked.verify_after_crash(&disk, small());
@@ -245,7 +245,7 @@ fn a_full_disk_at_any_point_leaves_no_partial_write() {
         disk.set_space_limit(None);
         for key in 0..40 {
             assert!(
-                tracked.change_or_tend(key, Some(9)),
+                tracked.change_or_free_space(key, Some(9)),
                 "limit {turn}: there is space again"
             );
         }

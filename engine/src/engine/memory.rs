@@ -57,7 +57,7 @@ impl Engine {
                     },
                 });
             }
-            self.core.bell.ring();
+            self.core.wakeup.wake();
             store.memory_freed.wait_for(&mut guard, LONGEST_DELAY);
         }
     }

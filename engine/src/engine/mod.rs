@@ -196,7 +196,7 @@ pub(crate) struct Core {
     purge_allowed: Mutex<Option<LogId>>,
     /// Set if there is no consensus layer. Then `purge_allowed` is ignored.
     standalone: AtomicBool,
-    pub(crate) bell: Arc<background::Bell>,
+    pub(crate) wakeup: Arc<background::CheckpointWakeup>,
     /// The queue of the [`JournalDriver`], while there is one.
     write_queue: RwLock<Option<Arc<dyn WriteQueue>>>,
     space_budget: Mutex<write::SpaceBudget>,
@@ -318,8 +318,14 @@ impl Engine {
     ///
     /// # Errors
     /// If the disk fails while segments are released.
+    pub fn manage_space(&self) -> Result<(), StorageError> {
+        self.core.manage_space(&self.core.store())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `manage_space`")]
     pub fn tend_space(&self) -> Result<(), StorageError> {
-        self.core.tend_space(&self.core.store())
+        self.manage_space()
     }
 
     /// Counters and gauges.
@@ -391,7 +397,7 @@ impl Engine {
     /// Stops the background tasks, flushes the journal's queue, and attests the end of the
     /// journal.
     pub fn close(&self) {
-        self.core.bell.stop();
+        self.core.wakeup.stop();
         self.core.scrub.stop();
         self.core.store().journal.close();
         self.core.close_secondary();

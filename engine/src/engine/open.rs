@@ -385,7 +385,7 @@ impl Engine {
             standalone: AtomicBool::new(false),
             checkpoint_observers: Mutex::default(),
             applied_bytes: 0.into(),
-            bell: Arc::default(),
+            wakeup: Arc::default(),
             write_queue: None.into(),
             space_budget: Mutex::default(),
             sizes: Mutex::new(options.sizes()),
@@ -432,7 +432,7 @@ impl Engine {
         tracing::debug!(?report, "recovery");
 
         if !core.options.background {
-            core.tend_space(&core.store())?;
+            core.manage_space(&core.store())?;
         }
         let tasks = Arc::new(BackgroundTasks::start(&core)?);
         let engine = Self {

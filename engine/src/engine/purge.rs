@@ -296,7 +296,7 @@ impl Engine {
         // A small disk cannot wait for the next checkpoint, and a secondary engine may close
         // before it.
         if self.core.sizes().margin_bytes > 0 || self.core.secondary.is_some() {
-            self.core.bell.ring();
+            self.core.wakeup.wake();
         }
         Ok(())
     }

@@ -176,7 +176,7 @@ fn the_reserve_provides_space_for_overwrites() {
         for after in 0..3 {
             let disk = SimDisk::new(after);
             let engine = create(&disk, EngineOptions { space, ..options() });
-            engine.tend_space().expect("nothing to release");
+            engine.manage_space().expect("nothing to release");
             disk.plan(Trouble::new(Fault::NoSpace).of(part).after(after).times(2));
             let results = append(&engine, 0..12);
             assert!(

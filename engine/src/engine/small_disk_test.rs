@@ -49,7 +49,7 @@ fn an_empty_database_takes_little_of_a_large_disk() {
         (with_marks(), 32 * MIB),
     ] {
         let (folder, disk, database) = open(512 * MIB, options);
-        database.engine().tend_space().unwrap();
+        database.engine().manage_space().unwrap();
         let taken = 512 * MIB - disk.free_bytes(folder.path()).unwrap();
         assert!(taken <= most, "it takes {taken} bytes");
     }
@@ -98,7 +98,7 @@ fn filled_by_another_program(free_bytes: u64) -> (tempfile::TempDir, Database) {
     options.journal.mode = JournalMode::Inline;
     let (folder, disk, database) = open(4_096 * MIB, options);
     put(&database, 0, 1).unwrap();
-    database.engine().tend_space().unwrap();
+    database.engine().manage_space().unwrap();
     disk.set_space_limit(Some(free_bytes));
     (folder, database)
 }

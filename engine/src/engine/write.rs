@@ -190,15 +190,15 @@ impl Engine {
         let Core {
             options,
             applied_bytes,
-            bell,
+            wakeup,
             ..
         } = &*self.core;
         let bytes = frame.frame_bytes() as u64;
-        let since_ring = applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let journal_has_grown = since_ring >= self.core.sizes().checkpoint_bytes / 8;
+        let since_wakeup = applied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let journal_has_grown = since_wakeup >= self.core.sizes().checkpoint_bytes / 8;
         if journal_has_grown || store.charged_bytes() >= options.version_bytes_limit / 2 {
             applied_bytes.store(0, Ordering::Relaxed);
-            bell.ring();
+            wakeup.wake();
         }
         Ok(applied)
     }
@@ -234,7 +234,7 @@ impl Engine {
         let has_room =
             !waits && (self.core.has_plenty(&store, bytes) || self.core.can_store(&store, bytes));
         if !has_room {
-            self.core.bell.ring();
+            self.core.wakeup.wake();
         }
         has_room
     }
@@ -295,7 +295,7 @@ impl Engine {
         if space.level.admits(footprint) {
             return Ok(());
         }
-        self.core.bell.ring();
+        self.core.wakeup.wake();
         space.needed_bytes = self.core.needed(&store, bytes);
         Err(self.core.disk_full(&space))
     }

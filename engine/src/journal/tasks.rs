@@ -56,7 +56,10 @@ impl Signal {
 
 pub(super) fn start(shared: &Arc<Shared>, pool: &Arc<Pool>) -> std::io::Result<()> {
     shared.wake.task.set(pool.add(shared, write)?);
-    shared.spare_wake.task.set(pool.add(shared, tend_spares)?);
+    shared
+        .spare_wake
+        .task
+        .set(pool.add(shared, work_on_spares)?);
     Ok(())
 }
 
@@ -120,7 +123,7 @@ fn write(shared: &Shared) -> Option<Duration> {
 }
 
 /// Does one job on the spares. The end of that job wakes this step again.
-fn tend_spares(shared: &Shared) -> Option<Duration> {
+fn work_on_spares(shared: &Shared) -> Option<Duration> {
     if shared.state.lock().closing {
         return None;
     }

@@ -37,21 +37,21 @@ pub(super) struct ThreadQueue {
     is_in_use: AtomicBool,
     outcome: Arc<Mutex<Option<Result<bool, StorageError>>>>,
     /// Gets one byte after each outcome.
-    bell: UnixStream,
+    wakeup: UnixStream,
 }
 
 impl ThreadQueue {
     /// Starts the thread, which ends with the queue.
     pub(super) fn new() -> io::Result<Self> {
         let (requests, incoming) = mpsc::channel::<Request>();
-        let (bell, mut ringer) = UnixStream::pair()?;
+        let (wakeup, mut waker) = UnixStream::pair()?;
         let outcome = Arc::new(Mutex::new(None));
         let shared = outcome.clone();
         std::thread::Builder::new().spawn(move || {
             for request in incoming {
                 let ended = request.run();
                 *shared.lock() = Some(ended);
-                ringer.write_all(&[1])?;
+                waker.write_all(&[1])?;
             }
             io::Result::Ok(())
         })?;
@@ -59,7 +59,7 @@ impl ThreadQueue {
             requests,
             is_in_use: AtomicBool::new(false),
             outcome,
-            bell,
+            wakeup,
         })
     }
 }
@@ -93,13 +93,19 @@ impl WriteQueue for ThreadQueue {
             self.is_in_use.load(Ordering::SeqCst),
             "no write was started"
         );
-        (&self.bell).read_exact(&mut [0]).expect("the thread runs");
-        let outcome = self.outcome.lock().take().expect("the bell has rung");
+        (&self.wakeup)
+            .read_exact(&mut [0])
+            .expect("the thread runs");
+        let outcome = self
+            .outcome
+            .lock()
+            .take()
+            .expect("the thread has sent its wake-up");
         self.is_in_use.store(false, Ordering::SeqCst);
         outcome
     }
 
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
-        Some(self.bell.as_fd())
+        Some(self.wakeup.as_fd())
     }
 }

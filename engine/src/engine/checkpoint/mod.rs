@@ -114,7 +114,7 @@ impl Core {
     /// Runs a checkpoint at full speed, and speeds up one that is already running. Pauses the
     /// scrub, so that the scrub's reader does not lower the target.
     pub(crate) fn checkpoint(&self) -> Result<CheckpointReport, StorageError> {
-        let _awaited = self.bell.await_checkpoint();
+        let _awaited = self.wakeup.await_checkpoint();
         let _scrub_paused = self.scrub.between_pieces();
         self.checkpoint_at(Speed::Full)
     }

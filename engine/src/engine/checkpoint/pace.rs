@@ -197,7 +197,7 @@ impl<'a> WriteThrottle<'a> {
             journal_bytes: journal.bytes_written,
             sync: journal.recent_sync,
             version_bytes: self.store.charged_bytes(),
-            urgent: self.core.bell.is_awaited() || self.core.wants_room(self.store),
+            urgent: self.core.wakeup.is_awaited() || self.core.wants_room(self.store),
         }
     }
 
@@ -231,7 +231,7 @@ impl<'a> WriteThrottle<'a> {
                 let mut pacer = pacer.borrow_mut();
                 while let Some(pause) = pacer.pause(progress.written, progress.all, &self.sample())
                 {
-                    self.core.bell.pause_checkpoint(pause);
+                    self.core.wakeup.pause_checkpoint(pause);
                 }
             }
             // Concurrent page writes halve the journal's sync rate.

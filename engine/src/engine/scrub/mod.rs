@@ -354,7 +354,8 @@ impl Engine {
         self.core.scrub.single_pass(&self.core);
     }
 
-    /// Makes the current background pass finish at full speed. A secondary engine starts one for that.
+    /// Makes the current background pass finish at full speed. A secondary engine starts one for
+    /// that.
     pub fn hurry_scrub(&self) {
         self.core.scrub.update(|state| state.hurried = true);
         self.core.scrub.task.wake();

@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 
 use super::SharedState;
 use crate::engine::Core;
-use crate::engine::background::{Bell, POLL_INTERVAL};
+use crate::engine::background::{CheckpointWakeup, POLL_INTERVAL};
 use crate::space::SpaceLevel;
 use crate::store::Counters;
 
@@ -71,7 +71,7 @@ impl DiskUse {
 struct Account {
     disk: DiskUse,
     version_bytes: usize,
-    bell: Arc<Bell>,
+    wakeup: Arc<CheckpointWakeup>,
     counters: Arc<Counters>,
 }
 
@@ -114,7 +114,7 @@ impl Ledger {
             let charged = &account.counters.charged_for_others_bytes;
             charged.store(others, Ordering::Relaxed);
             if account.version_bytes + others >= limit_bytes / 2 {
-                account.bell.ring();
+                account.wakeup.wake();
             }
             smaller_bytes += account.version_bytes;
         }
@@ -135,7 +135,7 @@ impl LedgerMember {
         let account = Account {
             disk: DiskUse::default(),
             version_bytes: 0,
-            bell: core.bell.clone(),
+            wakeup: core.wakeup.clone(),
             counters: core.counters.clone(),
         };
         let mut ledger = shared.ledger.lock();
@@ -168,10 +168,10 @@ impl LedgerMember {
         if self.id == DEFAULT_ID {
             ledger.space = (level, wants_room);
             for (_, secondary) in ledger.accounts.range(DEFAULT_ID + 1..) {
-                secondary.bell.ring();
+                secondary.wakeup.wake();
             }
         } else if let Some(default) = ledger.accounts.get(&DEFAULT_ID) {
-            default.bell.ring();
+            default.wakeup.wake();
         }
     }
 }
@@ -199,7 +199,7 @@ impl Core {
             self.report_as(member);
             let has_plenty = member.shared.ledger.lock().plenty.is_some();
             if !has_plenty {
-                self.bell.task.wake_within(POLL_INTERVAL);
+                self.wakeup.task.wake_within(POLL_INTERVAL);
             }
         }
     }

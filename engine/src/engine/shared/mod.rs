@@ -231,7 +231,7 @@ impl Core {
         let (Some(secondary), Some(member)) = (&self.secondary, self.member.get()) else {
             return;
         };
-        self.bell.task.stop();
+        self.wakeup.task.stop();
         self.scrub.task.stop();
         member.leave();
         secondary.is_closed.store(true, Ordering::Release);

@@ -431,7 +431,7 @@ impl SeedReceiver {
         checkpoint: &AppliedState,
         target: &AppliedState,
     ) -> Result<AppliedState, SeedError> {
-        let _awaited = self.core.bell.await_checkpoint();
+        let _awaited = self.core.wakeup.await_checkpoint();
         let _maintenance = self.core.maintenance.lock();
         // From now on the new journal may use the node's reserve.
         store.journal.enable_retries(self.core.reserve.clone());

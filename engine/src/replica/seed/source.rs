@@ -95,7 +95,7 @@ impl Engine {
     #[doc(hidden)]
     pub fn seed_source(&self, hold_bytes: u64) -> Result<SeedSource, SeedError> {
         // The checkpoint and the store must belong to the same generation.
-        let _awaited = self.core.bell.await_checkpoint();
+        let _awaited = self.core.wakeup.await_checkpoint();
         let _maintenance = self.core.maintenance.lock();
         let store = self.core.store();
         let (pin, checkpoint) = Pin::after_checkpoint(&self.core, &store, "seeding", hold_bytes);
@@ -124,7 +124,7 @@ impl Engine {
         from: SeedResume,
         hold_bytes: u64,
     ) -> Result<SeedSource, SeedError> {
-        let _awaited = self.core.bell.await_checkpoint();
+        let _awaited = self.core.wakeup.await_checkpoint();
         let _maintenance = self.core.maintenance.lock();
         let store = self.core.store();
         let SeedResume {
