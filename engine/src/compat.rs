@@ -1,17 +1,17 @@
-//! The names and paths of the first release.
+//! The names and paths of earlier releases.
 //!
 //! The compiler does not yet warn about deprecated re-exports. Type aliases would warn, but they
 //! would break tuple constructors and imports of enum variants.
 
-#[deprecated(note = "use `care::verify`")]
-pub use crate::care::verify::{CheckReport, Problem, ProblemKind, Progress};
-#[deprecated(note = "use `care`")]
-pub use crate::care::{
-    self as offline, DirectoryReport, Finding, FindingKind, Lost, SalvageError, SalvageReport,
-    Salvaged, check_directory, salvage, verify,
-};
 #[deprecated(note = "use `engine`")]
 pub use crate::engine::{recovery, scrub};
+#[deprecated(note = "use `offline::verify`")]
+pub use crate::offline::verify::{CheckReport, Problem, ProblemKind, Progress};
+#[deprecated(note = "use `offline`")]
+pub use crate::offline::{
+    self as care, DirectoryReport, Finding, FindingKind, Lost, SalvageError, SalvageReport,
+    Salvaged, check_directory, salvage, verify,
+};
 #[deprecated(note = "use `replica`")]
 pub use crate::replica::{
     Applied, AppliedState, ApplyError, BLOCK_BYTES, BatchId, CHAIN_START, CheckpointReport,

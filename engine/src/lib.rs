@@ -59,8 +59,8 @@
 //! - Each operation has its own error type: [`OpenError`], [`WriteError`], [`BatchError`],
 //!   [`ReadError`]. Damaged data is reported and never served. A panic means a bug in the caller or
 //!   in this crate.
-//! - Only one process can open a directory. [`care::check_directory`] verifies a closed directory,
-//!   and [`care::salvage()`] copies the readable parts of a damaged one.
+//! - Only one process can open a directory. [`offline::check_directory`] verifies a closed
+//!   directory, and [`offline::salvage()`] copies the readable parts of a damaged one.
 //! - [`Database::open_with`] takes [`EngineOptions`] and any [`Disk`]. A consensus layer uses
 //!   [`replica`] instead.
 //!
@@ -104,7 +104,7 @@
 //! | [`engine`] | an open directory: recovery, checkpoints, scrubbing |
 //! | [`database`] | the embedded database: group commit for many threads |
 //! | [`replica`] | what a consensus layer needs, including seeding and change feeds |
-//! | [`care`] | checking and salvaging a directory |
+//! | [`offline`] | checking and salvaging a directory |
 //! | [`backup`] | full and incremental backups, and point-in-time restore |
 //!
 //! `docs/internals/architecture.md` gives the order in which to read the files.
@@ -126,7 +126,6 @@
 #![warn(missing_docs)]
 
 pub mod backup;
-pub mod care;
 mod compat;
 pub mod database;
 pub mod engine;
@@ -135,6 +134,7 @@ pub mod journal;
 pub mod machine;
 #[doc(hidden)]
 pub mod misses;
+pub mod offline;
 mod pool;
 pub mod replica;
 #[doc(hidden)]

@@ -14,7 +14,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 use calamus_disk::{CrashChoice, Disk, SimDisk};
 use calamus_engine::Database;
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use calamus_engine::journal::format::{
     GROUP_BLOCK_BYTES, GroupBlock, GroupKind, SegmentHeader, chain_low,
 };

@@ -10,7 +10,7 @@ use std::sync::OnceLock;
 
 use arbitrary::{Arbitrary, Unstructured};
 use calamus_disk::{CrashChoice, SimDisk};
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use calamus_engine::{BatchError, Database, EngineOptions, ReadTxn, WriteError};
 
 use super::oracle::State;

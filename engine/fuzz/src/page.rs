@@ -12,7 +12,7 @@ use std::sync::Arc;
 use arbitrary::Arbitrary;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
-use calamus_engine::care::verify::check_pages;
+use calamus_engine::offline::verify::check_pages;
 use calamus_engine::tree::alloc::Allocator;
 use calamus_engine::tree::btree::{
     self, Cursor, PageRef, PageSource, ReadError, TreeKind, TreeState, Value,

@@ -11,7 +11,7 @@ use arbitrary::Arbitrary;
 use bytes::Bytes;
 use calamus_disk::SimDisk;
 use calamus_disk::ids::{Digest, LogId, LogIndex, PageNumber, TxnId};
-use calamus_engine::care::verify::check_pages;
+use calamus_engine::offline::verify::check_pages;
 use calamus_engine::journal::{Frame, FrameKind, Payload};
 use calamus_engine::replica::{Applied, Engine};
 use calamus_engine::tree::btree::{PageSource, TreeKind, TreeState};

@@ -12,9 +12,9 @@ use super::rig_test::{
     open_backups, restore_options, trees_of,
 };
 use super::{Backups, Keep, RestoreError, RestoreOptions};
-use crate::care::check_directory;
 use crate::engine::Engine;
 use crate::engine::rig_test::check;
+use crate::offline::check_directory;
 use crate::small_file;
 use crate::txn::ReadTxn;
 

@@ -457,7 +457,8 @@ fn an_embedded_database_continues_from_a_cluster_backup() {
         let expected = report.applied.txn_id.0 + 1 + round;
         assert_eq!(committed.expect("written").txn_id, Some(TxnId(expected)));
         drop(database);
-        let found = crate::care::check_directory(&rig.disk, path, &mut |_| {}).expect("readable");
+        let found =
+            crate::offline::check_directory(&rig.disk, path, &mut |_| {}).expect("readable");
         assert!(found.is_clean(), "{:?}", found.findings);
     }
 }
@@ -561,7 +562,7 @@ fn free_pages_and_pages_never_used_are_not_stored() {
         .unwrap()
         .backup
         .unwrap();
-    let used = crate::care::verify::check_pages(&rig.workload.engine.read(), &mut |_| {})
+    let used = crate::offline::verify::check_pages(&rig.workload.engine.read(), &mut |_| {})
         .expect("readable")
         .allocated_pages;
     assert_eq!(backup.pages, u64::from(used));

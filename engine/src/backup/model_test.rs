@@ -90,7 +90,7 @@ fn restore_to(
     engine.checkpoint().unwrap();
     check(&engine);
     drop(engine);
-    let found = crate::care::check_directory(disk, directory, &mut |_| {}).expect("readable");
+    let found = crate::offline::check_directory(disk, directory, &mut |_| {}).expect("readable");
     assert!(found.is_clean(), "{:?}", found.findings);
     report
 }

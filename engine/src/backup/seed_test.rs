@@ -113,7 +113,7 @@ impl SeedRig {
         assert_eq!(target.applied(), self.workload.engine.applied());
         assert_eq!(trees_of(target), self.workload.now().trees);
         let report =
-            crate::care::verify::check_pages(&target.read(), &mut |_| {}).expect("readable");
+            crate::offline::verify::check_pages(&target.read(), &mut |_| {}).expect("readable");
         assert!(
             report.is_clean() && report.digest == target.applied().digest,
             "{report:?}"

@@ -13,10 +13,10 @@ use super::rig_test::{
     BackupWorkload, TestClock, engine_options, ignore_progress, new_engine, node, trees_of,
 };
 use super::{RestoreError, examine, recover};
-use crate::care::check_directory;
 use crate::engine::rig_test::{append, check};
 use crate::engine::{Engine, OpenError};
 use crate::journal::{Frame, FrameKind, Payload};
+use crate::offline::check_directory;
 
 const DIRECTORY: &str = "/db";
 

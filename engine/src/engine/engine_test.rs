@@ -9,9 +9,9 @@ use super::rig_test::{
     append, check, commit, contents, create, data_bytes, frame_of, identity, options,
 };
 use super::{Engine, EngineOptions};
-use crate::care::verify::check_pages;
 use crate::journal::{Frame, FrameKind};
 use crate::journal::{JournalMode, JournalOptions};
+use crate::offline::verify::check_pages;
 use crate::store::record::ValueAt;
 use crate::store::{Applied, Published};
 use crate::tree::btree::ReadError;

@@ -8,9 +8,9 @@ use calamus_disk::Disk;
 use calamus_disk::ids::{ClusterId, DatabaseId, LogId, LogIndex, RaftId};
 
 use super::{Engine, EngineOptions};
-use crate::care::verify::check_pages;
 use crate::journal::{Frame, FrameKind};
 use crate::journal::{JournalMode, JournalOptions};
+use crate::offline::verify::check_pages;
 use crate::store::meta::NodeIdentity;
 use crate::txn::{Batch, Staged};
 

@@ -159,7 +159,7 @@ impl ChurnedDatabase {
 
 fn assert_sound(directory: &Path) {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
-    let report = crate::care::check_directory(&disk, directory, &mut |_| ()).unwrap();
+    let report = crate::offline::check_directory(&disk, directory, &mut |_| ()).unwrap();
     assert!(report.is_clean(), "{report:#?}");
 }
 

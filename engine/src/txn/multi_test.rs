@@ -8,9 +8,9 @@ use calamus_disk::ids::TxnId;
 use calamus_disk::{Disk, SimDisk};
 
 use super::{BatchError, DropProgress, TreeInfo};
-use crate::care::verify::check_pages;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, create};
+use crate::offline::verify::check_pages;
 use crate::store::record::Record;
 use crate::store::record::{OperationKind, ValueAt};
 use crate::tree::btree::{ReadError, TreeKind};

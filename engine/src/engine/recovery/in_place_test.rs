@@ -10,10 +10,10 @@ use calamus_disk::{CrashChoice, Disk, OpenMode, SimDisk};
 
 use super::in_place::put_in_place;
 use super::replay::{for_each_frame, replay_blindly};
-use crate::care::OfflineState;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, commit, create};
 use crate::journal::{Frame, FrameKind, Payload, ReadFrom};
+use crate::offline::OfflineState;
 use crate::store::record::{RECORD_HEADER_BYTES, Record};
 use crate::store::versions::Image;
 use crate::store::{AppliedState, DataFile};

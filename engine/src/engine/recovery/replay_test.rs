@@ -6,10 +6,10 @@ use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{CrashChoice, Disk, SimDisk};
 
 use super::Decision;
-use crate::care::OfflineState;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, contents, create, options};
 use crate::journal::{Frame, FrameKind, Payload};
+use crate::offline::OfflineState;
 use crate::store::Applied;
 use crate::txn::Batch;
 

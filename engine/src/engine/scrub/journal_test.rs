@@ -7,10 +7,10 @@ use calamus_disk::ids::{JournalPosition, LogIndex};
 use calamus_disk::{Disk, Fault, OpenMode, SimDisk, Trouble};
 
 use super::scrub_test::{directory, filled, location_of, parts, put};
-use crate::care::check_directory;
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, create, options};
 use crate::journal::{Frame, FrameKind, Payload};
+use crate::offline::check_directory;
 use crate::store::damage::{DamagedPart, FoundBy};
 
 /// Flips a bit in every byte of the headers and blocks, and in a sample of the payload.

@@ -7,10 +7,10 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber};
 use calamus_disk::{Disk, Fault, OpenMode, RealDisk, SimDisk, Trouble};
 
-use crate::care::check_directory;
 use crate::engine::Engine;
 use crate::engine::rig_test::{check, commit, create, options};
 use crate::journal::Frame;
+use crate::offline::check_directory;
 use crate::store::damage::{DamagedPart, FoundBy};
 use crate::tree::btree::{PageSource, ReadError};
 use crate::tree::page::PAGE_BYTES;

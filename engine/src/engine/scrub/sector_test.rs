@@ -16,10 +16,10 @@ use parking_lot::Mutex;
 use rustix::io::Errno;
 
 use super::scrub_test::{KEYS, byte_of, data, directory, filled, leaf_of, location_of, parts, put};
-use crate::care::OfflineState;
 use crate::engine::Engine;
 use crate::engine::rig_test::{catch_up, check, create, options};
 use crate::journal::Frame;
+use crate::offline::OfflineState;
 use crate::store::damage::DamagedPart;
 use crate::tree::btree::{PageSource, ReadError};
 use crate::tree::page::PAGE_BYTES;

@@ -123,7 +123,7 @@ impl ReplicaPair {
         }
         assert_eq!(target.applied(), self.a.applied());
         let report =
-            crate::care::verify::check_pages(&target.read(), &mut |_| {}).expect("readable");
+            crate::offline::verify::check_pages(&target.read(), &mut |_| {}).expect("readable");
         assert!(
             report.is_clean() && report.digest == self.a.applied().digest,
             "{report:?}"

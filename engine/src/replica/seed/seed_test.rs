@@ -176,7 +176,7 @@ fn a_damaged_stream_is_rejected_and_leaves_the_old_state() {
             if feed(&fresh, chunks).is_ok() {
                 let read = fresh.read();
                 let report =
-                    crate::care::verify::check_pages(&read, &mut |_| {}).expect("readable");
+                    crate::offline::verify::check_pages(&read, &mut |_| {}).expect("readable");
                 assert!(
                     report.is_clean() && report.digest == fresh.applied().digest,
                     "{report:?}"
@@ -278,7 +278,7 @@ fn receivers_are_exclusive_and_never_remove_an_earlier_generation() {
     let (target, _) = Engine::open(disk(), &home.path().join("b"), options()).expect("opens");
     assert_eq!(target.applied().digest, source.applied().digest);
     assert!(
-        crate::care::verify::check_pages(&target.read(), &mut |_| {})
+        crate::offline::verify::check_pages(&target.read(), &mut |_| {})
             .expect("readable")
             .is_clean()
     );
@@ -495,7 +495,7 @@ fn after_a_switch_that_failed_one_generation_opens() {
         };
         assert_eq!(&engine.applied(), expected, "{what:?}");
         let report =
-            crate::care::verify::check_pages(&engine.read(), &mut |_| {}).expect("readable");
+            crate::offline::verify::check_pages(&engine.read(), &mut |_| {}).expect("readable");
         assert!(
             report.is_clean() && report.digest == expected.digest,
             "{what:?}: {report:?}"

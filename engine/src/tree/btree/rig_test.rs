@@ -6,7 +6,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{DatabaseId, PageNumber, Timeline, TxnId};
 
 use super::{PageRef, PageSource, PageStore, ReadError, SplitPolicy, TreeState, insert};
-use crate::care::verify::{CheckReport, check_pages};
+use crate::offline::verify::{CheckReport, check_pages};
 use crate::tree::alloc::{Allocator, BitmapPages};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, checksum};

@@ -13,11 +13,11 @@ use calamus_disk::ids::{Generation, LogId, PageNumber};
 
 use super::finding::{Finding, FindingKind};
 use super::state::{OfflineState, ReplayStop, find_generation, lock_existing};
-use crate::care::verify::{CheckReport, ProblemKind, Progress, check_pages, check_pages_alone};
 use crate::engine::recovery::{Decision, DirectoryDamage, Observed, decide};
 use crate::engine::{OpenError, Paths, VOTE_SLOT_BYTES, Vote};
 use crate::journal::FrameKind;
 use crate::journal::{Survey, survey};
+use crate::offline::verify::{CheckReport, ProblemKind, Progress, check_pages, check_pages_alone};
 use crate::store::meta::{NodeMeta, SLOT_BYTES};
 use crate::store::record::Record;
 use crate::store::slots::SlotsSurvey;

@@ -12,7 +12,7 @@ use std::collections::HashSet;
 
 use calamus_disk::ids::PageNumber;
 
-use crate::care::verify::{PROGRESS_PAGES, Progress, page_damage};
+use crate::offline::verify::{PROGRESS_PAGES, Progress, page_damage};
 use crate::tree::btree::node::Node;
 use crate::tree::btree::{MAX_HEIGHT, PageSource, TreeKind};
 use crate::tree::page::PageKind;

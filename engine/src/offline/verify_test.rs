@@ -73,7 +73,7 @@ fn assert_found(store: &TestStore, page: PageNumber, what: &str) {
 fn a_sound_state_is_clean_and_counted() {
     let (store, first, second) = sound();
     let mut steps = 0;
-    let report = crate::care::verify::check_pages(&store, &mut |_| steps += 1).unwrap();
+    let report = crate::offline::verify::check_pages(&store, &mut |_| steps += 1).unwrap();
     assert!(report.is_clean() && steps > 2);
     assert_eq!(
         (report.trees, report.entries),

@@ -6,7 +6,7 @@
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use crate::care::verify::{PageNumberSet, page_damage};
+use crate::offline::verify::{PageNumberSet, page_damage};
 use crate::tree::btree::multi::check_bare;
 use crate::tree::btree::multi::payload::Values;
 use crate::tree::btree::node::{CellPayload, LeafCell, Node, PageDefect};

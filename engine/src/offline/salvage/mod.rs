@@ -55,10 +55,10 @@ use calamus_disk::{Disk, LockMode, OpenMode, belongs_to_file_system, create_dir_
 
 use super::check_directory;
 use super::state::{OfflineState, ReplayStop, find_generation, lock_existing};
-use crate::care::verify::Progress;
 use crate::database::WriteError;
 use crate::engine::{OpenError, Paths, take_lock};
 use crate::journal::{Survey, survey};
+use crate::offline::verify::Progress;
 use crate::store::meta::{NodeMeta, SLOT_BYTES};
 use crate::store::slots::SlotFile;
 use crate::tree::btree::{ReadError, TreeKind};
