@@ -14,13 +14,13 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 use calamus_disk::{CrashChoice, Disk, SimDisk};
 use calamus_engine::Database;
-use calamus_engine::offline::check_directory;
 use calamus_engine::journal::format::{
     GROUP_BLOCK_BYTES, GroupBlock, GroupKind, SegmentHeader, chain_low,
 };
 use calamus_engine::journal::{
     CHAIN_START, Frame, FrameHeader, FrameKind, Journal, LogEnd, Payload, frames,
 };
+use calamus_engine::offline::check_directory;
 
 use super::sound::{
     DIRECTORY, SEGMENT_BYTES, Sound, journal_path, options, read_file, shared, write_file,

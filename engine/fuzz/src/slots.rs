@@ -9,7 +9,7 @@ use calamus_disk::{Disk, SimDisk};
 use calamus_engine::Database;
 use calamus_engine::replica::AppliedState;
 use calamus_engine::store::meta::{NodeMeta, SLOT_BYTES};
-use calamus_engine::store::slots::{SlotFile, room_bytes};
+use calamus_engine::store::slots::{SlotFile, payload_capacity_bytes};
 
 use super::sound::{DIRECTORY, Sound, options, read_file, shared, write_file};
 
@@ -144,7 +144,7 @@ pub fn run(input: &Input) {
         Change::NewPayload(payload) => replace(
             &disk,
             file,
-            &payload[..payload.len().min(room_bytes(file.slot_bytes()))],
+            &payload[..payload.len().min(payload_capacity_bytes(file.slot_bytes()))],
         ),
         Change::Fields(fields) => replace(&disk, File::Meta, &meta(fields).encode()),
     }

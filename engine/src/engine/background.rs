@@ -159,7 +159,7 @@ fn run_round(core: &Core) -> bool {
     manage_space(core);
     let mut has_warned = false;
     while core.checkpoint_due(&core.store()) {
-        let speed = if core.wants_room(&core.store()) {
+        let speed = if core.wants_space(&core.store()) {
             Speed::Full
         } else {
             Speed::Spread
@@ -201,13 +201,13 @@ impl Core {
         self.fit_sizes(store);
         let space = self.space(store);
         let sizes = self.sizes();
-        let wants_room = self.wants_room(store);
+        let wants_space = self.wants_space(store);
         if let Some(member) = self.member.get() {
-            member.note_space(space.level, wants_room);
+            member.note_space(space.level, wants_space);
         }
-        store.journal.set_short_of_space(wants_room)?;
+        store.journal.set_short_of_space(wants_space)?;
         // On a large disk, the purge after the next checkpoint is soon enough.
-        if wants_room || sizes.retention_bytes < self.options.retention_bytes {
+        if wants_space || sizes.retention_bytes < self.options.retention_bytes {
             let _maintenance = self.maintenance.lock();
             self.purge_journal(store)?;
             store.notify_memory();
@@ -262,7 +262,7 @@ impl Core {
     fn needs_polling(&self) -> bool {
         let store = self.store();
         let watches_disk = self.secondary.is_none();
-        if watches_disk && (self.reserve.wanted() > 0 || self.wants_room(&store)) {
+        if watches_disk && (self.reserve.wanted() > 0 || self.wants_space(&store)) {
             return true;
         }
         let applied = store.head.lock().view.applied.log_id;

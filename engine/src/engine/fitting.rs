@@ -45,8 +45,15 @@ impl Engine {
     /// by themselves, so this is for a follower. Ask again after a short pause; the answer turns to
     /// `false` within about a second.
     #[must_use]
+    pub fn is_freeing_space(&self) -> bool {
+        self.core.is_freeing_space(&self.core.store())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_freeing_space`")]
+    #[must_use]
     pub fn is_making_room(&self) -> bool {
-        self.core.is_making_room(&self.core.store())
+        self.is_freeing_space()
     }
 
     /// Whether another copy of the database, of `bytes`, would fit on the disk only if this node's
@@ -77,7 +84,7 @@ impl Core {
     /// The space that the journal of a new generation needs at first, in bytes: a segment and its
     /// spare.
     pub(crate) fn seed_journal_bytes(&self, store: &Store) -> u64 {
-        2 * store.journal.next_room_bytes()
+        2 * store.journal.next_allocation_bytes()
     }
 
     fn usage(&self, store: &Store) -> Usage {
@@ -109,7 +116,7 @@ impl Core {
         if self.secondary.is_none() {
             self.reserve.set_wanted(sizes.space.reserve_bytes);
         }
-        store.journal.limit_room(sizes.segment_bytes);
+        store.journal.limit_allocation(sizes.segment_bytes);
     }
 
     /// At a start, gives back most of a reserve that is far too large for its disk.
@@ -138,22 +145,22 @@ impl Core {
             ..
         } = self.sizes();
         let high_mark = marks.reserve_bytes.saturating_add(marks.high_bytes);
-        margin_bytes > 0 && space.room_bytes() < high_mark.saturating_add(margin_bytes)
+        margin_bytes > 0 && space.available_bytes() < high_mark.saturating_add(margin_bytes)
     }
 
     /// Whether the disk is short of space or crowded, so that the journal should be as small as it
     /// can.
-    pub(super) fn wants_room(&self, store: &Store) -> bool {
+    pub(super) fn wants_space(&self, store: &Store) -> bool {
         let space = self.space(store);
         space.level != SpaceLevel::Normal || self.is_within_margin(&space)
     }
 
-    /// See [`Engine::is_making_room`].
-    pub(super) fn is_making_room(&self, store: &Store) -> bool {
+    /// See [`Engine::is_freeing_space`].
+    pub(super) fn is_freeing_space(&self, store: &Store) -> bool {
         if !self.options.background || self.sizes().margin_bytes == 0 {
             return false;
         }
-        if !self.is_crowded(store, 0) || !self.can_make_room(store) {
+        if !self.is_crowded(store, 0) || !self.can_free_space(store) {
             *self.space_wait.lock() = None;
             return false;
         }
@@ -170,7 +177,7 @@ impl Core {
     }
 
     /// Whether a checkpoint or a purge would free space.
-    fn can_make_room(&self, store: &Store) -> bool {
+    fn can_free_space(&self, store: &Store) -> bool {
         let next = self.meta.checkpoint().log_end().next_index();
         let reachable = store
             .readers

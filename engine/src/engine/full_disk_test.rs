@@ -204,7 +204,7 @@ fn an_empty_reserve_rejects_all_writes_until_space_returns() {
     disk.set_space_limit(Some(used(&disk)));
     assert_eq!(tracked.engine().space().level, SpaceLevel::Full);
     assert!(!tracked.change(0, None));
-    assert!(!tracked.engine().has_room_for(1));
+    assert!(!tracked.engine().has_space_for(1));
     tracked.verify();
     tracked.verify_after_crash(&disk, small());
     disk.set_space_limit(None);
@@ -338,7 +338,7 @@ fn a_journal_that_finds_no_space_waits_for_it() {
     }
     let before = results.try_iter().count();
     assert!(before < 40 && engine.status().failed.is_none());
-    assert!(!engine.has_room_for(1));
+    assert!(!engine.has_space_for(1));
     disk.set_space_limit(None);
     for key in before..40 {
         let (acknowledged, outcome) = results.recv_timeout(TIMEOUT).expect("there is space again");

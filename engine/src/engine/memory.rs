@@ -1,5 +1,5 @@
 //! Makes writers wait while page versions take too much memory. [`crate::store`] explains the
-//! limit. Writers wait in the same place while the engine makes room on a small disk: see
+//! limit. Writers wait in the same place while the engine frees space on a small disk: see
 //! `fitting`.
 
 use std::sync::Arc;
@@ -25,7 +25,7 @@ impl Engine {
             Some(brake) => brake.holds(store.charged_bytes(), Instant::now()),
             None => false,
         };
-        Ok(!held && store.has_memory() && !self.core.is_making_room(store))
+        Ok(!held && store.has_memory() && !self.core.is_freeing_space(store))
     }
 
     /// Blocks for up to a few seconds, until page versions use little enough memory for a batch to

@@ -135,7 +135,7 @@ fn overwrites_wait_for_space_and_a_crash_meanwhile_loses_nothing() {
                     (Shortage::Space, SpaceLevel::Full),
                     "{part} {after}"
                 );
-                assert!(engine.status().starved && !engine.has_room_for(1));
+                assert!(engine.status().starved && !engine.has_space_for(1));
                 let acknowledged: Vec<(u8, bool)> = results.try_iter().collect();
                 assert!(acknowledged.iter().all(|(_, ok)| *ok));
                 // For each key, the frame is acknowledged before the vote.

@@ -122,8 +122,8 @@ fn the_marks_shrink_as_soon_as_the_disk_does() {
 fn a_follower_counts_on_small_segments_as_soon_as_the_disk_is_full() {
     let (_folder, database) = filled_by_another_program(0);
     let engine = database.engine();
-    assert!(engine.has_room_for(3 * MIB));
-    assert!(!engine.has_room_for(16 * MIB));
+    assert!(engine.has_space_for(3 * MIB));
+    assert!(!engine.has_space_for(16 * MIB));
 }
 
 #[test]

@@ -29,7 +29,7 @@ use crate::txn::{Batch, BatchError};
 /// bytes. A journal with small segments keeps less.
 fn consensus_bytes(store: &Store) -> u64 {
     const MOST_BYTES: u64 = 1 << 20;
-    MOST_BYTES.min(store.journal.next_room_bytes() / 16)
+    MOST_BYTES.min(store.journal.next_allocation_bytes() / 16)
 }
 
 /// How long a [`SpaceBudget`] is valid.
@@ -228,28 +228,42 @@ impl Engine {
     /// Whether the disk has space for `bytes` of frames, in addition to all accepted writes. An
     /// append without this check may wait for space indefinitely.
     #[must_use]
-    pub fn has_room_for(&self, bytes: u64) -> bool {
+    pub fn has_space_for(&self, bytes: u64) -> bool {
         let store = self.core.store();
         let waits = store.journal.waits_for() == Some(Shortage::Space);
-        let has_room =
+        let has_space =
             !waits && (self.core.has_plenty(&store, bytes) || self.core.can_store(&store, bytes));
-        if !has_room {
+        if !has_space {
             self.core.wakeup.wake();
         }
-        has_room
+        has_space
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `has_space_for`")]
+    #[must_use]
+    pub fn has_room_for(&self, bytes: u64) -> bool {
+        self.has_space_for(bytes)
     }
 
     /// Whether `bytes` of frames can become durable now, even if their checkpoint must wait for
     /// space. Use it only for the few writes that free space elsewhere.
     #[doc(hidden)]
     #[must_use]
-    pub fn has_journal_room_for(&self, bytes: u64) -> bool {
+    pub fn has_journal_space_for(&self, bytes: u64) -> bool {
         let store = self.core.store();
         if store.journal.waits_for() == Some(Shortage::Space) {
             return false;
         }
         let segment_bytes = store.journal.space_needed(bytes + consensus_bytes(&store));
         segment_bytes == 0 || self.core.can_store(&store, bytes)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `has_journal_space_for`")]
+    #[must_use]
+    pub fn has_journal_room_for(&self, bytes: u64) -> bool {
+        self.has_journal_space_for(bytes)
     }
 
     /// The size of the largest frame that may be made now, in bytes, unless the level rejects it.
@@ -320,7 +334,7 @@ impl Core {
 
     fn renew_budget(&self, store: &Store, space: &Space) {
         if self.options.background && space.level == SpaceLevel::Normal {
-            let segments = 2 * store.journal.next_room_bytes();
+            let segments = 2 * store.journal.next_allocation_bytes();
             let mut budget = SpaceBudget::new(space, &self.sizes().space, segments);
             budget.left /= self.engines_on_disk();
             *self.space_budget.lock() = budget;
@@ -442,7 +456,7 @@ impl SpaceBudget {
             .saturating_add(options.high_bytes)
             .saturating_add(margin);
         Self {
-            left: space.room_bytes().saturating_sub(marks) / 16,
+            left: space.available_bytes().saturating_sub(marks) / 16,
             measured_at: Some(Instant::now()),
         }
     }

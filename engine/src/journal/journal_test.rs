@@ -9,9 +9,9 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_disk::{Disk, OpenMode, RealDisk};
 
+use crate::journal::allocation::AllocationSizes;
 use crate::journal::format::Geometry;
 use crate::journal::format::{Frame, FrameKind, Payload};
-use crate::journal::room::Rooms;
 use crate::journal::spare::{Zeroing, create_empty, make_spare};
 use crate::journal::{
     CHAIN_START, Done, Journal, JournalMode, JournalOptions, LogEnd, Scan, inspect,
@@ -333,15 +333,15 @@ fn the_rest_of_a_spare_is_allocated_when_the_writer_waits_for_it() {
     };
     let make = |next: &dyn Fn(u64) -> Zeroing| {
         let file = create_empty(&disk, &path).expect("a file");
-        let rooms = Rooms::new(
+        let sizes = AllocationSizes::new(
             &*file,
             Geometry {
                 segment_bytes: length,
             },
             &JournalOptions::default(),
         )
-        .expect("rooms");
-        make_spare(&disk, &*file, rooms, length, next)
+        .expect("sizes");
+        make_spare(&disk, &*file, sizes, length, next)
     };
     assert!(make(&next).expect("created"));
     let counted = disk.snapshot().spare;

@@ -26,7 +26,7 @@
 //! | `writer` | drains the queue: writes, syncs, runs callbacks |
 //! | `queued` | does the same for small groups on a thread that must not wait |
 //! | `spare` | prepares and recycles segment files |
-//! | `room` | how much of a segment takes space on the disk |
+//! | `allocation` | how much of a segment takes space on the disk |
 //! | `tasks` | runs the writer and the spares in the background |
 //! | `shrink` | returns the unused space of a closed journal |
 //! | `reader` | reads frames by index, and waits for new ones |
@@ -122,13 +122,13 @@
 //! ignored. It can make them jump, so a truncation block may be any distance ahead. It can be a
 //! false witness if it lies after the end, or in a torn group whose own block is missing.
 
+mod allocation;
 pub mod format;
 mod handle;
 mod open;
 mod queued;
 mod reader;
 mod rebuild;
-mod room;
 mod scrub;
 mod shrink;
 mod spare;
@@ -139,6 +139,8 @@ mod walk;
 mod window;
 mod writer;
 
+#[cfg(test)]
+pub(crate) mod allocation_test;
 #[cfg(test)]
 mod attest_test;
 #[cfg(test)]
@@ -161,8 +163,6 @@ mod model_test;
 mod queued_test;
 #[cfg(test)]
 mod rig_test;
-#[cfg(test)]
-pub(crate) mod room_test;
 #[cfg(test)]
 mod spare_test;
 #[cfg(test)]
@@ -241,7 +241,7 @@ impl Default for JournalOptions {
 
 impl JournalOptions {
     /// `first_segment_bytes`, made valid.
-    fn first_room_bytes(&self) -> u64 {
+    fn first_allocation_bytes(&self) -> u64 {
         self.first_segment_bytes
             .clamp(1, format::MAX_SEGMENT_BYTES)
             .next_multiple_of(format::MIN_SEGMENT_BYTES)

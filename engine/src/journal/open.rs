@@ -13,11 +13,11 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{JournalPosition, LogIndex, NEVER_REACHED};
 use calamus_disk::{Disk, DiskFile, LockMode, OpenMode};
 
+use crate::journal::allocation::AllocationSizes;
 use crate::journal::format::{
     FIRST_SEGMENT, Geometry, LogEnd, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader,
     is_segment_size, segment_number, segment_path, spare_path,
 };
-use crate::journal::room::Rooms;
 use crate::journal::spare::{self, Zeroing, make_spare};
 use crate::journal::state::{Index, IndexEntry, JournalState, Segment, TruncationPoint};
 use crate::journal::walk::{JournalDamage, Walker};
@@ -83,8 +83,8 @@ impl Journal {
         let temporary = spare_path(directory, 0);
         let geometry = Geometry { segment_bytes };
         let first = spare::create_empty(&*disk, &temporary)?;
-        let rooms = Rooms::new(&*first, geometry, &options)?;
-        make_spare(&*disk, &*first, rooms, rooms.least, &|_| Zeroing::Continue)?;
+        let sizes = AllocationSizes::new(&*first, geometry, &options)?;
+        make_spare(&*disk, &*first, sizes, sizes.least, &|_| Zeroing::Continue)?;
         let header = SegmentHeader {
             number: FIRST_SEGMENT,
             segment_bytes,
@@ -106,14 +106,14 @@ impl Journal {
         };
         let writer = SegmentWriter::open(&*disk, directory, geometry, &end)?;
         let read_only = disk.open(&path, OpenMode::Read)?;
-        let segment = Segment::new(FIRST_SEGMENT, start, read_only, rooms.least);
+        let segment = Segment::new(FIRST_SEGMENT, start, read_only, sizes.least);
         let mut state = JournalState::new(
             geometry,
             Index::new(start),
             [segment].into(),
             options.cache_bytes,
         );
-        state.spares.rooms = rooms;
+        state.spares.sizes = sizes;
         Self::start(disk, directory, options, state, writer, &Pool::resident())
     }
 
@@ -175,8 +175,8 @@ impl Journal {
             .filter(|number| *number > segment)
             .collect();
         let mut state = JournalState::new(geometry, index, walker.segments, options.cache_bytes);
-        let rooms = Rooms::new(&*writer.file, geometry, &options)?;
-        state.measure_rooms(rooms)?;
+        let sizes = AllocationSizes::new(&*writer.file, geometry, &options)?;
+        state.measure_allocations(sizes)?;
 
         if let Some(damage) = &scan.damage {
             state.damaged = Some(damage.error());
@@ -199,7 +199,7 @@ impl Journal {
             state.stats.cuts += 1;
         }
 
-        state.spares = spare::tidy(&*disk, directory, state.spares.rooms, &strays)?;
+        state.spares = spare::tidy(&*disk, directory, state.spares.sizes, &strays)?;
         state.end_offset = writer.offset;
         let journal = Self::start(disk, directory, options, state, writer, pool)?;
         Ok((journal, scan))

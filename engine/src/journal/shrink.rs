@@ -5,7 +5,7 @@
 //! - *A spare* is there or not, and opening accepts any set of spares.
 //! - *The punched end* of the last segment starts after the last group and its attest block. It held
 //!   zeros or invalid blocks, and any mixture of those with zeros is invalid too. The next opening
-//!   syncs that file before it appends, and measures its [room](super::room).
+//!   syncs that file before it appends, and measures its [allocation](super::allocation).
 //!
 //! The end of a stopped or damaged journal is not known, so such a journal stays as it is.
 
@@ -31,7 +31,7 @@ impl Journal {
                 "the journal is open or damaged",
             ));
         }
-        let rooms = state.spares.rooms;
+        let sizes = state.spares.sizes;
         drop(state);
 
         for name in shared.disk.list_dir(&shared.directory)? {
@@ -39,9 +39,9 @@ impl Journal {
                 shared.disk.remove_file(&shared.directory.join(name))?;
             }
         }
-        let kept = rooms.holding(writer.offset);
-        if kept < rooms.current {
-            writer.file.punch(kept, rooms.current - kept)?;
+        let kept = sizes.holding(writer.offset);
+        if kept < sizes.current {
+            writer.file.punch(kept, sizes.current - kept)?;
         }
         Ok(())
     }

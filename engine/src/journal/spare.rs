@@ -25,7 +25,7 @@
 //! explains why that should be rare. A spare created in advance never uses the reserve, and is not
 //! begun unless the free space can hold it. The writer's own attempt ignores the reported free
 //! space, which can be too low. While space is short, surplus spares are deleted. So is a spare
-//! that is too small or far too large for the next segment ([`super::room`]).
+//! that is too small or far too large for the next segment ([`super::allocation`]).
 
 use std::collections::VecDeque;
 use std::io::ErrorKind;
@@ -38,8 +38,8 @@ use calamus_disk::{Disk, DiskFile, OpenMode};
 use parking_lot::MutexGuard;
 
 use crate::journal::JournalMode;
+use crate::journal::allocation::AllocationSizes;
 use crate::journal::format::{segment_path, spare_number, spare_path};
-use crate::journal::room::Rooms;
 use crate::journal::state::JournalState;
 use crate::journal::writer::Shared;
 use crate::space::retry::{Retrier, Shortage};
@@ -59,7 +59,7 @@ const LARGE_GROUP_BYTES: u64 = 256 << 10;
 pub(super) struct Spare {
     pub path: PathBuf,
     /// The bytes at its start that take space on the disk.
-    pub room: u64,
+    pub allocated_bytes: u64,
 }
 
 /// A segment that no longer belongs to the journal.
@@ -67,13 +67,13 @@ pub(super) struct Spare {
 pub(super) struct Retired {
     pub number: u64,
     /// The bytes at its start that take space on the disk.
-    pub room: u64,
+    pub allocated_bytes: u64,
 }
 
 /// The ready spares and the pending work on them.
 #[derive(Default)]
 pub(super) struct Spares {
-    pub rooms: Rooms,
+    pub sizes: AllocationSizes,
     ready: Vec<Spare>,
     next_number: u64,
     wanted: bool,
@@ -110,7 +110,7 @@ enum Task {
     },
     Create {
         spare: u64,
-        rooms: Rooms,
+        sizes: AllocationSizes,
         in_advance: bool,
     },
     Remove {
@@ -138,14 +138,18 @@ impl Spares {
     pub fn suitable(&self) -> usize {
         self.ready
             .iter()
-            .filter(|spare| self.rooms.suits(spare.room))
+            .filter(|spare| self.sizes.suits(spare.allocated_bytes))
             .count()
     }
 
     /// The bytes of disk that spares and purged segments take.
     pub fn allocated_bytes(&self) -> u64 {
-        let ready: u64 = self.ready.iter().map(|spare| spare.room).sum();
-        let purged: u64 = self.purged.iter().map(|segment| segment.room).sum();
+        let ready: u64 = self.ready.iter().map(|spare| spare.allocated_bytes).sum();
+        let purged: u64 = self
+            .purged
+            .iter()
+            .map(|segment| segment.allocated_bytes)
+            .sum();
         ready + purged + self.made_bytes
     }
 
@@ -165,7 +169,7 @@ impl Spares {
     /// The spare number for a retired segment, or `None` if it does not suit or there are enough
     /// spares.
     fn keep_as(&mut self, segment: Retired) -> Option<u64> {
-        if !self.rooms.suits(segment.room) || self.suitable() >= self.kept() {
+        if !self.sizes.suits(segment.allocated_bytes) || self.suitable() >= self.kept() {
             return None;
         }
         Some(self.next())
@@ -203,7 +207,7 @@ impl Spares {
         let unsuitable = self
             .ready
             .iter()
-            .position(|spare| !self.rooms.suits(spare.room));
+            .position(|spare| !self.sizes.suits(spare.allocated_bytes));
         if unsuitable.is_some() {
             return unsuitable;
         }
@@ -217,7 +221,7 @@ impl Spares {
         let place = self
             .ready
             .iter()
-            .rposition(|spare| self.rooms.suits(spare.room))?;
+            .rposition(|spare| self.sizes.suits(spare.allocated_bytes))?;
         Some(self.ready.remove(place))
     }
 
@@ -239,7 +243,7 @@ impl Spares {
         let in_advance = runner != Runner::Writer && !self.urgent;
         Some(Task::Create {
             spare: self.next(),
-            rooms: self.rooms,
+            sizes: self.sizes,
             in_advance,
         })
     }
@@ -291,11 +295,11 @@ fn housekeep(shared: &Shared, runner: Runner) -> Result<bool, StorageError> {
         // The attempt would take all remaining space before it fails.
         Task::Create {
             in_advance: true,
-            rooms,
+            sizes,
             ..
-        } if !fits(shared, rooms.next()) => Ok(None),
-        Task::Create { spare, rooms, .. } => {
-            create(shared, spare_path(directory, *spare), *rooms, runner)
+        } if !fits(shared, sizes.next()) => Ok(None),
+        Task::Create { spare, sizes, .. } => {
+            create(shared, spare_path(directory, *spare), *sizes, runner)
         }
         Task::Remove { spare } => disk.remove_file(spare).map(|()| None),
     };
@@ -329,16 +333,19 @@ fn note_progress(state: &mut JournalState, runner: Runner) {
 fn create(
     shared: &Shared,
     path: PathBuf,
-    rooms: Rooms,
+    sizes: AllocationSizes,
     runner: Runner,
 ) -> Result<Option<Spare>, StorageError> {
     let disk = &*shared.disk;
-    let room = rooms.next();
+    let allocated_bytes = sizes.next();
     let next = |done| pace_zeroing(shared, done, runner);
     let file = create_empty(disk, &path)?;
-    let finished = make_spare(disk, &*file, rooms, room, &next)?;
+    let finished = make_spare(disk, &*file, sizes, allocated_bytes, &next)?;
     note_progress(&mut shared.state.lock(), runner);
-    let spare = Spare { path, room };
+    let spare = Spare {
+        path,
+        allocated_bytes,
+    };
     sync_names(disk, &shared.directory, Some(&spare), &shared.retrier)?;
     Ok(finished.then_some(spare))
 }
@@ -384,7 +391,7 @@ fn retire_file(
     let path = segment_path(directory, segment.number);
     let mut kept = keep_as.map(|number| Spare {
         path: spare_path(directory, number),
-        room: segment.room,
+        allocated_bytes: segment.allocated_bytes,
     });
     let retired = match &kept {
         Some(spare) => retrier.retry(|| disk.rename(&path, &spare.path)),
@@ -458,9 +465,10 @@ pub(super) fn take(shared: &Shared) -> Result<Spare, StorageError> {
         // early.
         if let Some(failure) = &state.spares.create_failure {
             let error = failure.error.clone();
-            let room = state.spares.rooms.next();
-            let again =
-                MutexGuard::unlocked(&mut state, || shared.retrier.should_retry(&error, room));
+            let allocated_bytes = state.spares.sizes.next();
+            let again = MutexGuard::unlocked(&mut state, || {
+                shared.retrier.should_retry(&error, allocated_bytes)
+            });
             state.spares.create_failure = None;
             if again {
                 failed = true;
@@ -534,11 +542,11 @@ pub(super) fn run_task(shared: &Shared) {
 pub(super) fn tidy(
     disk: &dyn Disk,
     directory: &Path,
-    rooms: Rooms,
+    sizes: AllocationSizes,
     strays: &[u64],
 ) -> Result<Spares, StorageError> {
     let mut spares = Spares {
-        rooms,
+        sizes,
         ..Spares::default()
     };
     for name in disk.list_dir(directory)? {
@@ -548,9 +556,12 @@ pub(super) fn tidy(
         spares.next_number = spares.next_number.max(number);
         let path = directory.join(&name);
         let file = disk.open(&path, OpenMode::Read)?;
-        if file.len()? == rooms.whole && spares.ready() < spares.kept() {
-            let room = rooms.measure(&*file)?;
-            spares.ready.push(Spare { path, room });
+        if file.len()? == sizes.whole && spares.ready() < spares.kept() {
+            let allocated_bytes = sizes.measure(&*file)?;
+            spares.ready.push(Spare {
+                path,
+                allocated_bytes,
+            });
         } else {
             disk.remove_file(&path)?;
         }
@@ -559,10 +570,13 @@ pub(super) fn tidy(
 
     for number in strays.iter().rev().copied() {
         let file = disk.open(&segment_path(directory, number), OpenMode::Read)?;
-        let room = rooms.measure(&*file)?;
+        let allocated_bytes = sizes.measure(&*file)?;
         drop(file);
 
-        let segment = Retired { number, room };
+        let segment = Retired {
+            number,
+            allocated_bytes,
+        };
         let keep_as = spares.keep_as(segment);
         let kept = retire_file(disk, directory, segment, keep_as, &Retrier::default())?;
         spares.ready.extend(kept);
@@ -596,25 +610,25 @@ pub(super) fn create_empty(
     disk.open(path, OpenMode::CreateNew)
 }
 
-/// Makes a spare of an empty file: `room` bytes of zeros, written and synced so that later writes
-/// change no metadata, and then a hole up to the length of a segment.
+/// Makes a spare of an empty file: `allocated_bytes` of zeros, written and synced so that later
+/// writes change no metadata, and then a hole up to the length of a segment.
 ///
 /// Calls `next` with the bytes done before each piece and before the hole, and returns `false` after
 /// [`Zeroing::Stop`]. On error, tries to remove the file so that a full disk does not get fuller.
 pub(super) fn make_spare(
     disk: &dyn Disk,
     file: &dyn DiskFile,
-    rooms: Rooms,
-    room: u64,
+    sizes: AllocationSizes,
+    allocated_bytes: u64,
     next: &dyn Fn(u64) -> Zeroing,
 ) -> Result<bool, StorageError> {
     let make = || -> Result<bool, StorageError> {
-        let finished = write_zeros(file, room, next)?;
-        if finished && room < rooms.whole {
-            if next(room) == Zeroing::Stop {
+        let finished = write_zeros(file, allocated_bytes, next)?;
+        if finished && allocated_bytes < sizes.whole {
+            if next(allocated_bytes) == Zeroing::Stop {
                 return Ok(false);
             }
-            file.set_len(rooms.whole)?;
+            file.set_len(sizes.whole)?;
             file.sync_data().map_err(retryable)?;
         }
         Ok(finished)

@@ -22,8 +22,8 @@ use calamus_disk::error::StorageError;
 use calamus_disk::histogram::Histogram;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex, Term};
 
+use crate::journal::allocation;
 use crate::journal::format::{Frame, Geometry, LogEnd, SEGMENT_HEADER_BYTES, span};
-use crate::journal::room;
 use crate::journal::spare::{Retired, Spares};
 
 /// A job that runs in queue order, on the thread that drains the queue.
@@ -40,18 +40,18 @@ pub(super) struct Segment {
     /// Opened read-only.
     pub file: Arc<dyn DiskFile>,
     /// The bytes at its start that take space on the disk. Groups stay within them.
-    pub room: u64,
+    pub allocated_bytes: u64,
     /// The bytes of holes in all earlier segments since the journal was opened.
     pub holes_before: u64,
 }
 
 impl Segment {
-    pub fn new(number: u64, start: LogEnd, file: Arc<dyn DiskFile>, room: u64) -> Self {
+    pub fn new(number: u64, start: LogEnd, file: Arc<dyn DiskFile>, allocated_bytes: u64) -> Self {
         Self {
             number,
             start,
             file,
-            room,
+            allocated_bytes,
             holes_before: 0,
         }
     }
@@ -59,7 +59,7 @@ impl Segment {
     fn retired(self) -> Retired {
         Retired {
             number: self.number,
-            room: self.room,
+            allocated_bytes: self.allocated_bytes,
         }
     }
 }
@@ -361,7 +361,7 @@ impl JournalState {
         let mut used = 0;
         let mut bytes = 0;
         let mut fresh = false;
-        let mut capacity = room::capacity(self.spares.rooms.current, offset);
+        let mut capacity = allocation::capacity(self.spares.sizes.current, offset);
         'jobs: while let Some(queued) = self.queue.front_mut() {
             let Job::Append(waiting) = &mut queued.job else {
                 break;
@@ -370,7 +370,7 @@ impl JournalState {
                 let span = span(frame.frame_bytes());
                 if frames.is_empty() && span > capacity {
                     fresh = true;
-                    capacity = room::fresh_capacity(self.spares.rooms.next());
+                    capacity = allocation::fresh_capacity(self.spares.sizes.next());
                 }
                 let too_large = used + span > capacity || used + span > max_group_bytes as u64;
                 let is_full = too_large && !frames.is_empty();
@@ -504,11 +504,11 @@ impl JournalState {
             .segments
             .back()
             .expect("a truncation targets a retained segment");
-        self.spares.rooms.current = last.room;
-        let least = self.spares.rooms.least;
+        self.spares.sizes.current = last.allocated_bytes;
+        let least = self.spares.sizes.least;
         gone.extend(self.strays.drain(..).map(|number| Retired {
             number,
-            room: least,
+            allocated_bytes: least,
         }));
         gone.sort_unstable_by_key(|segment| segment.number);
 

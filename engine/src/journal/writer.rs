@@ -134,7 +134,7 @@ impl Shared {
         }
         // Prepare the next segment before this one fills up. Many frugal journals close after a few
         // groups, so they wait until it is half full.
-        if !self.is_frugal || state.end_offset >= state.spares.rooms.current / 2 {
+        if !self.is_frugal || state.end_offset >= state.spares.sizes.current / 2 {
             state.spares.want();
         }
         if state.spares.has_task() {
@@ -503,7 +503,7 @@ impl SegmentWriter {
         let spare = spare::take(shared)?;
         let frame_bytes: u64 = frames.iter().map(|frame| span(frame.frame_bytes())).sum();
         let group_end = SEGMENT_HEADER_BYTES + UNIT_BYTES + frame_bytes;
-        let needed = shared.state.lock().spares.rooms.holding(group_end);
+        let needed = shared.state.lock().spares.sizes.holding(group_end);
 
         let number = self.segment + 1;
         let path = segment_path(&shared.directory, number);
@@ -516,9 +516,11 @@ impl SegmentWriter {
         self.file = self
             .retrier
             .retry(|| shared.disk.open(&path, OpenMode::WriteBlocks))?;
-        if needed > spare.room {
-            self.retrier
-                .retry(|| self.file.allocate(spare.room, needed - spare.room))?;
+        if needed > spare.allocated_bytes {
+            self.retrier.retry(|| {
+                self.file
+                    .allocate(spare.allocated_bytes, needed - spare.allocated_bytes)
+            })?;
         }
 
         self.segment = number;
@@ -528,8 +530,8 @@ impl SegmentWriter {
         let file = self
             .retrier
             .retry(|| shared.disk.open(&path, OpenMode::Read))?;
-        let room = spare.room.max(needed);
-        Ok(Segment::new(number, self.last, file, room))
+        let allocated_bytes = spare.allocated_bytes.max(needed);
+        Ok(Segment::new(number, self.last, file, allocated_bytes))
     }
 
     /// Whether unattested groups exist and an attest block fits.

@@ -165,7 +165,7 @@ pub struct Space {
 impl Space {
     /// The available bytes: free, plus the reserve, minus needed.
     #[must_use]
-    pub fn room_bytes(&self) -> u64 {
+    pub fn available_bytes(&self) -> u64 {
         let Some(free) = self.free_bytes else {
             return u64::MAX;
         };
@@ -173,12 +173,19 @@ impl Space {
             .saturating_sub(self.needed_bytes)
     }
 
+    #[doc(hidden)]
+    #[deprecated(note = "use `available_bytes`")]
+    #[must_use]
+    pub fn room_bytes(&self) -> u64 {
+        self.available_bytes()
+    }
+
     /// Sets the level. `frame_bytes` is the space that an ordinary frame may need.
     pub(crate) fn with_level(mut self, options: &SpaceOptions, frame_bytes: u64) -> Self {
         let mark = |bytes: u64| options.reserve_bytes.saturating_add(bytes);
         let low_mark = mark(options.low_bytes);
         let high_mark = mark(options.high_bytes);
-        let available = self.room_bytes();
+        let available = self.available_bytes();
 
         self.level = if available < frame_bytes {
             SpaceLevel::Full

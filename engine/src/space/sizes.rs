@@ -8,8 +8,8 @@
 //!   those are part of the journal. The checkpoint distance keeps them near a twelfth of the
 //!   journal's share of the disk.
 //! - *Segments for the pending frames.* The next segment is usually a spare already. Otherwise it
-//!   has at most twice the room of the current one, and at most a thirty-second of the journal's
-//!   share.
+//!   has at most twice the allocation of the current one, and at most a thirty-second of the
+//!   journal's share.
 //! - *One delete.* An *ordinary frame* needs three times its size and a segment. It has at most
 //!   1/128 of the capacity, or 1 MiB. A larger frame is accepted only if it fits when it is made.
 //!
@@ -44,7 +44,7 @@ const MIB: u64 = 1 << 20;
 pub(crate) const DEFAULT_JOURNAL_BYTES: u64 = 256 * MIB;
 /// Covers a segment of the smallest size and an ordinary frame.
 const LEAST_RESERVE_BYTES: u64 = 8 * MIB;
-/// A checkpoint that only makes room waits for this many bytes of journal.
+/// A checkpoint that only frees space waits for this many bytes of journal.
 pub(crate) const LEAST_CHECKPOINT_BYTES: u64 = MIB;
 /// A node that is not full has space for a frame of this many bytes, however small its disk is.
 pub const LEAST_ORDINARY_FRAME_BYTES: u64 = MIB;
@@ -126,7 +126,7 @@ pub(crate) struct Sizes {
     pub space: SpaceOptions,
     pub checkpoint_bytes: u64,
     pub retention_bytes: u64,
-    /// The most room of a segment.
+    /// The largest allocation of a segment.
     pub segment_bytes: u64,
     /// A node is full unless a frame of this size fits. A larger frame is checked by itself.
     pub ordinary_frame_bytes: u64,

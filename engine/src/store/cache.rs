@@ -24,7 +24,7 @@
 //! it reaches the front. So a scan displaces only the small queue. At the front of the main queue,
 //! a page that was read meanwhile goes to the back, and any other is evicted.
 //!
-//! While there is room, a page of a tree that was read from the file skips the small queue. A page
+//! While there is space, a page of a tree that was read from the file skips the small queue. A page
 //! that was only written does not, or a growing log would fill the cache. Nor does that of a large
 //! value, which is copied whole anyway, so that a read from the kernel's cache adds little.
 //!
@@ -231,8 +231,8 @@ impl FileCache {
         let mut shard = cache.shard(key).write();
         let entry = shard.entry(key).or_insert_with(|| {
             let used_bytes = cache.used_bytes.fetch_add(ENTRY_BYTES, Relaxed);
-            let has_room = used_bytes + ENTRY_BYTES + PAGE_BYTES <= cache.capacity_bytes;
-            if has_room && may_skip_small_queue {
+            let has_space = used_bytes + ENTRY_BYTES + PAGE_BYTES <= cache.capacity_bytes;
+            if has_space && may_skip_small_queue {
                 queues.main.push_back(key);
             } else {
                 queues.small.push_back(key);
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn the_versions_of_any_file_take_room_from_cached_pages() {
+    fn the_versions_of_any_file_take_space_from_cached_pages() {
         let cache = cache();
         let [reader, writer] = [cache.clone(), cache].map(FileCache::new);
         read(&reader, 0..160, PageKind::Leaf);

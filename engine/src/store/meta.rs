@@ -19,14 +19,14 @@ use calamus_disk::ids::{ClusterId, Digest, Generation, LogId, NEVER_REACHED, Raf
 
 use crate::store::AppliedState;
 use crate::store::record::{FieldReader, RecordError};
-use crate::store::slots::room_bytes;
+use crate::store::slots::payload_capacity_bytes;
 
 /// The size of a slot of `node.meta`, in bytes.
 pub const SLOT_BYTES: u64 = 16 << 10;
 /// The largest membership that fits, in bytes.
 pub const MAX_MEMBERSHIP_BYTES: usize = 12 << 10;
 // Leaves 2 KiB for all other fields; names and addresses are short.
-const _: () = assert!(MAX_MEMBERSHIP_BYTES + (2 << 10) <= room_bytes(SLOT_BYTES));
+const _: () = assert!(MAX_MEMBERSHIP_BYTES + (2 << 10) <= payload_capacity_bytes(SLOT_BYTES));
 
 const FORMAT_VERSION: u32 = 1;
 

@@ -261,7 +261,7 @@ impl SlotFile {
     /// # Panics
     /// When the payload does not fit.
     pub fn write(&mut self, payload: &[u8]) -> Result<(), StorageError> {
-        let capacity = room_bytes(self.slot_bytes);
+        let capacity = payload_capacity_bytes(self.slot_bytes);
         assert!(
             payload.len() <= capacity,
             "a payload of {} bytes in a slot for {capacity}",
@@ -412,9 +412,13 @@ fn check_slot_size(slot_bytes: u64) {
 
 /// The longest payload that a slot of this size holds, in bytes.
 #[must_use]
-pub const fn room_bytes(slot_bytes: u64) -> usize {
+pub const fn payload_capacity_bytes(slot_bytes: u64) -> usize {
     slot_bytes as usize / PART_BYTES * PART_PAYLOAD_BYTES
 }
+
+#[doc(hidden)]
+#[deprecated(note = "use `payload_capacity_bytes`")]
+pub use payload_capacity_bytes as room_bytes;
 
 fn parts_of(slot_bytes: u64) -> u16 {
     u16::try_from(slot_bytes / PART_BYTES as u64).expect("slots are small")

@@ -197,7 +197,7 @@ impl<'a> WriteThrottle<'a> {
             journal_bytes: journal.bytes_written,
             sync: journal.recent_sync,
             version_bytes: self.store.charged_bytes(),
-            urgent: self.core.wakeup.is_awaited() || self.core.wants_room(self.store),
+            urgent: self.core.wakeup.is_awaited() || self.core.wants_space(self.store),
         }
     }
 

@@ -160,13 +160,13 @@ impl LedgerMember {
     }
 
     /// Lets the other engines know what this one has found on the disk.
-    pub(in crate::engine) fn note_space(&self, level: SpaceLevel, wants_room: bool) {
+    pub(in crate::engine) fn note_space(&self, level: SpaceLevel, wants_space: bool) {
         let mut ledger = self.shared.ledger.lock();
-        if ledger.space == (level, wants_room) {
+        if ledger.space == (level, wants_space) {
             return;
         }
         if self.id == DEFAULT_ID {
-            ledger.space = (level, wants_room);
+            ledger.space = (level, wants_space);
             for (_, secondary) in ledger.accounts.range(DEFAULT_ID + 1..) {
                 secondary.wakeup.wake();
             }

@@ -13,7 +13,7 @@ use super::SharedResources;
 use crate::engine::rig_test::{catch_up, check, commit, commit_later, contents, identity, options};
 use crate::engine::{Engine, EngineOptions, OpenError};
 use crate::journal::JournalMode;
-use crate::journal::room_test::Sparse;
+use crate::journal::allocation_test::Sparse;
 use crate::space::Footprint;
 use crate::tree::page::PAGE_BYTES;
 

@@ -287,7 +287,7 @@ impl SeedReceiver {
             checkpoint.log_end(),
             options,
         )?;
-        journal.limit_room(self.core.sizes().segment_bytes);
+        journal.limit_allocation(self.core.sizes().segment_bytes);
         let pages = NewPages::new(SyncSink(data), page_count);
         Ok(PartialSeed {
             pages,
@@ -435,7 +435,9 @@ impl SeedReceiver {
         let _maintenance = self.core.maintenance.lock();
         // From now on the new journal may use the node's reserve.
         store.journal.enable_retries(self.core.reserve.clone());
-        store.journal.limit_room(self.core.sizes().segment_bytes);
+        store
+            .journal
+            .limit_allocation(self.core.sizes().segment_bytes);
         let old = self.core.store();
 
         // Holding this lock until the switch ensures that no frame enters the old journal after the
@@ -541,7 +543,7 @@ impl VerifiedSeed {
             &Paths::journal(&receiver.home),
             receiver.journal_options(),
         )?;
-        journal.limit_room(receiver.core.sizes().segment_bytes);
+        journal.limit_allocation(receiver.core.sizes().segment_bytes);
         let pages = NewPages::complete(SyncSink(data), page_count);
         receiver.phase = SeedPhase::Complete(PartialSeed {
             pages,

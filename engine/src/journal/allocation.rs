@@ -1,14 +1,14 @@
-//! The room of a segment: the part of its file that takes space on the disk.
+//! The allocation of a segment: the part of its file that takes space on the disk.
 //!
 //! Every segment file has the journal's segment size as its length, which the format requires. Only
 //! a prefix is allocated, and the rest is a hole. The writer starts the next segment when a frame
 //! does not fit into that prefix. The format has always allowed a segment to end early, so nothing
-//! on disk records the room.
+//! on disk records the allocation.
 //!
 //! The first segment has [`JournalOptions::first_segment_bytes`](super::JournalOptions). Each later
-//! one has twice the room of the one before it, up to the limit that the engine derives from the
-//! disk. A frame that needs more gets it. So a journal that was hardly written is small, and one
-//! under load soon has whole segments.
+//! one has twice the allocation of the one before it, up to the limit that the engine derives from
+//! the disk. A frame that needs more gets it. So a journal that was hardly written is small, and
+//! one under load soon has whole segments.
 //!
 //! # Crash by crash
 //!
@@ -30,21 +30,21 @@ use crate::journal::format::{Geometry, UNIT_BYTES};
 use crate::journal::state::{JournalState, Segment};
 use crate::journal::{Journal, JournalOptions};
 
-/// Decides how much room segments get. All sizes are in bytes.
+/// Decides how much of each segment is allocated. All sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Rooms {
+pub(super) struct AllocationSizes {
     /// The length of every segment file.
     pub whole: u64,
-    /// The smallest room. Every room is a multiple of it, or whole.
+    /// The smallest allocation. Every allocation is a multiple of it, or whole.
     pub least: u64,
-    /// The most room that the disk can afford for a segment.
+    /// The largest allocation that the disk can afford for a segment.
     most: u64,
-    /// The room of the segment that is being written.
+    /// The allocation of the segment that is being written.
     pub current: u64,
 }
 
-impl Rooms {
-    /// The rooms of a journal on the disk that holds `file`.
+impl AllocationSizes {
+    /// The sizes for a journal on the disk that holds `file`.
     pub fn new(
         file: &dyn DiskFile,
         geometry: Geometry,
@@ -53,7 +53,7 @@ impl Rooms {
         let whole = geometry.segment_bytes;
         let has_holes = file.allocated_bytes()?.is_some();
         let least = if has_holes {
-            options.first_room_bytes().min(whole)
+            options.first_allocation_bytes().min(whole)
         } else {
             whole
         };
@@ -65,24 +65,24 @@ impl Rooms {
         })
     }
 
-    /// The room of the next segment, unless its first frame needs more.
+    /// The allocation of the next segment, unless its first frame needs more.
     pub fn next(self) -> u64 {
         self.most.min(2 * self.current)
     }
 
-    /// Whether a spare with this room can become the next segment without wasting space.
-    pub fn suits(self, room: u64) -> bool {
-        (self.next()..=2 * self.next()).contains(&room)
+    /// Whether a spare with this allocation can become the next segment without wasting space.
+    pub fn suits(self, allocated_bytes: u64) -> bool {
+        (self.next()..=2 * self.next()).contains(&allocated_bytes)
     }
 
-    /// The smallest room in which a group can end at the offset `end`.
+    /// The smallest allocation in which a group can end at the offset `end`.
     pub fn holding(self, end: u64) -> u64 {
         (end + UNIT_BYTES)
             .next_multiple_of(self.least)
             .min(self.whole)
     }
 
-    /// The room that an existing file has.
+    /// The allocation of an existing file.
     pub fn measure(self, file: &dyn DiskFile) -> Result<u64, StorageError> {
         let allocated = file.allocated_bytes()?.unwrap_or(self.whole);
         Ok(self.round_down(allocated))
@@ -96,34 +96,37 @@ impl Rooms {
     }
 }
 
-/// How many bytes of frames fit after a group block at `offset`, in a segment with this room.
-pub(super) fn capacity(room: u64, offset: u64) -> u64 {
+/// How many bytes of frames fit after a group block at `offset`, within this allocation.
+pub(super) fn capacity(allocated_bytes: u64, offset: u64) -> u64 {
     Geometry {
-        segment_bytes: room,
+        segment_bytes: allocated_bytes,
     }
     .capacity(offset)
 }
 
-/// How many bytes of frames fit into a fresh segment with this room.
-pub(super) fn fresh_capacity(room: u64) -> u64 {
+/// How many bytes of frames fit into a fresh segment with this allocation.
+pub(super) fn fresh_capacity(allocated_bytes: u64) -> u64 {
     Geometry {
-        segment_bytes: room,
+        segment_bytes: allocated_bytes,
     }
     .fresh_capacity()
 }
 
 impl JournalState {
-    /// Learns the rooms of the segments that opening has found.
-    pub fn measure_rooms(&mut self, rooms: Rooms) -> Result<(), StorageError> {
-        self.spares.rooms = rooms;
+    /// Learns the allocations of the segments that opening has found.
+    pub fn measure_allocations(&mut self, sizes: AllocationSizes) -> Result<(), StorageError> {
+        self.spares.sizes = sizes;
         let found = std::mem::take(&mut self.segments);
         let later_starts = found.iter().skip(1).map(|segment| segment.start);
         let ends: Vec<_> = later_starts.chain([self.index.end()]).collect();
         for (segment, end) in found.into_iter().zip(ends) {
             let last_frame = end.previous.and_then(|last| self.index.get(last.index));
             let used = last_frame.map_or(0, |entry| self.geometry.place(entry.end()).1);
-            let room = rooms.measure(&*segment.file)?.max(rooms.holding(used));
-            self.push_segment(Segment { room, ..segment });
+            let allocated_bytes = sizes.measure(&*segment.file)?.max(sizes.holding(used));
+            self.push_segment(Segment {
+                allocated_bytes,
+                ..segment
+            });
         }
         Ok(())
     }
@@ -132,9 +135,9 @@ impl JournalState {
     pub fn push_segment(&mut self, mut segment: Segment) {
         if let Some(previous) = self.segments.back() {
             segment.holes_before =
-                previous.holes_before + self.geometry.segment_bytes - previous.room;
+                previous.holes_before + self.geometry.segment_bytes - previous.allocated_bytes;
         }
-        self.spares.rooms.current = segment.room;
+        self.spares.sizes.current = segment.allocated_bytes;
         self.segments.push_back(segment);
     }
 
@@ -179,24 +182,24 @@ impl JournalState {
     /// less unused than that frame takes. All new segments but the last therefore take less than
     /// twice the bytes.
     pub fn space_needed(&self, bytes: u64) -> u64 {
-        let rooms = self.spares.rooms;
+        let sizes = self.spares.sizes;
         let overhead = 2 * UNIT_BYTES * (self.pending_frames() as u64 + 1);
         let all = self.pending_bytes() as u64 + bytes + overhead;
-        if all <= capacity(rooms.current, self.end_offset) {
+        if all <= capacity(sizes.current, self.end_offset) {
             return 0;
         }
-        let room = rooms.next();
-        let capacity = fresh_capacity(room);
+        let allocated_bytes = sizes.next();
+        let capacity = fresh_capacity(allocated_bytes);
         let begun = 1 + 2 * all / capacity;
-        let no_frame_needs_more = all <= capacity || room == rooms.whole;
-        let no_segment_grows = begun == 1 || room == rooms.most;
+        let no_frame_needs_more = all <= capacity || allocated_bytes == sizes.whole;
+        let no_segment_grows = begun == 1 || allocated_bytes == sizes.most;
         if no_frame_needs_more && no_segment_grows {
             let missing = begun.saturating_sub(self.spares.suitable() as u64);
-            return (missing * room).saturating_sub(self.spares.made_bytes);
+            return (missing * allocated_bytes).saturating_sub(self.spares.made_bytes);
         }
-        let headers = begun * (room - capacity);
-        // The last segment has at most twice the room of the one before it.
-        let last = rooms.most.min(room.max(4 * all));
+        let headers = begun * (allocated_bytes - capacity);
+        // The last segment has at most twice the allocation of the one before it.
+        let last = sizes.most.min(allocated_bytes.max(4 * all));
         2 * all + headers + last
     }
 
@@ -226,20 +229,24 @@ impl Journal {
     /// The bytes of disk that all segments and spares take.
     pub(crate) fn allocated_bytes(&self) -> u64 {
         let state = self.shared().state.lock();
-        let segments: u64 = state.segments.iter().map(|segment| segment.room).sum();
+        let segments: u64 = state
+            .segments
+            .iter()
+            .map(|segment| segment.allocated_bytes)
+            .sum();
         segments + state.spares.allocated_bytes()
     }
 
-    /// The room of the next segment, in bytes.
-    pub(crate) fn next_room_bytes(&self) -> u64 {
-        self.shared().state.lock().spares.rooms.next()
+    /// The allocation of the next segment, in bytes.
+    pub(crate) fn next_allocation_bytes(&self) -> u64 {
+        self.shared().state.lock().spares.sizes.next()
     }
 
-    /// Limits the room of later segments to about `bytes`. No segment gets less than a journal's
-    /// first.
-    pub(crate) fn limit_room(&self, bytes: u64) {
-        let rooms = &mut self.shared().state.lock().spares.rooms;
-        rooms.most = rooms.round_down(bytes);
+    /// Limits the allocation of later segments to about `bytes`. No segment gets less than a
+    /// journal's first.
+    pub(crate) fn limit_allocation(&self, bytes: u64) {
+        let sizes = &mut self.shared().state.lock().spares.sizes;
+        sizes.most = sizes.round_down(bytes);
     }
 
     /// Whether segments wait to be removed, or would if the frames up to `upto` were purged.

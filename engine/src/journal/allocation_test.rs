@@ -28,10 +28,10 @@ fn options() -> JournalOptions {
 
 /// The space that each segment takes on a real disk, in multiples of the first. Asserts that each
 /// has the whole length.
-fn rooms(directory: &Path) -> Vec<u64> {
+fn allocations(directory: &Path) -> Vec<u64> {
     let names = RealDisk::new().list_dir(directory).unwrap();
     let segments = names.iter().filter(|name| name.ends_with(".seg"));
-    let room = |name: &String| {
+    let allocation = |name: &String| {
         let file = std::fs::metadata(directory.join(name)).unwrap();
         assert_eq!(
             file.len(),
@@ -40,32 +40,32 @@ fn rooms(directory: &Path) -> Vec<u64> {
         );
         file.blocks() * 512 / FIRST
     };
-    segments.map(room).collect()
+    segments.map(allocation).collect()
 }
 
 #[test]
-fn segments_double_up_to_their_limit_and_keep_their_room_when_reopened() {
+fn segments_double_up_to_their_limit_and_keep_their_allocation_when_reopened() {
     let folder = tempfile::tempdir().unwrap();
     let journal =
         Journal::create(Arc::new(RealDisk::new()), folder.path(), EMPTY, options()).unwrap();
     for _ in 0..100 {
         append(&journal, 1, &[10_000]);
     }
-    assert_eq!(rooms(folder.path()), [1, 2, 4, 8, 8]);
+    assert_eq!(allocations(folder.path()), [1, 2, 4, 8, 8]);
     let distance = journal.distance(LogIndex(0), LogIndex(99)).unwrap();
     assert!(
         (990_000..1_050_000).contains(&distance),
         "holes do not count: {distance}"
     );
 
-    journal.limit_room(FIRST);
+    journal.limit_allocation(FIRST);
     for length in [490_000, 60_000, 60_000] {
         append(&journal, 1, &[length]);
     }
     assert_eq!(
-        rooms(folder.path())[5..],
+        allocations(folder.path())[5..],
         [8, 1, 1],
-        "a large frame gets its room"
+        "a large frame gets its space"
     );
     let before = (
         journal.allocated_bytes(),
@@ -141,7 +141,7 @@ fn growing_segments_never_exceed_the_estimate() {
             options(),
         )
         .unwrap();
-        journal.limit_room(FIRST << (seed % 4));
+        journal.limit_allocation(FIRST << (seed % 4));
         let largest = [5_000, 60_000, 300_000][seed as usize % 3];
         for _ in 0..10 {
             let lengths: Vec<usize> = (0..random.random_range(1..6))
