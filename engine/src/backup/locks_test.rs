@@ -18,7 +18,7 @@ const KEEP_ONE: Keep = Keep {
 };
 
 /// Three chains in a real directory.
-struct Place {
+struct ThreeChains {
     folder: tempfile::TempDir,
     time: TestClock,
     workload: BackupWorkload,
@@ -30,14 +30,14 @@ fn memory() -> Arc<dyn Disk> {
     Arc::new(SimDisk::new(1))
 }
 
-impl Place {
-    fn new() -> Place {
+impl ThreeChains {
+    fn new() -> ThreeChains {
         let folder = tempfile::tempdir().unwrap();
         let time = TestClock::default();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
         let backups = open_backups(&disk, folder.path().to_str().unwrap(), &time);
         let workload = BackupWorkload::new(new_engine(&memory(), 9), 5);
-        let mut place = Place {
+        let mut rig = ThreeChains {
             folder,
             time,
             workload,
@@ -45,9 +45,9 @@ impl Place {
             fulls: Vec::new(),
         };
         for _ in 0..3 {
-            place.add_chain();
+            rig.add_chain();
         }
-        place
+        rig
     }
 
     fn add_chain(&mut self) {
@@ -66,41 +66,40 @@ impl Place {
 
 #[test]
 fn a_restore_keeps_its_chain_and_lets_older_ones_go() {
-    let place = Place::new();
+    let rig = ThreeChains::new();
     let mut options = restore_options();
-    options.upto = Some(place.fulls[1].clone());
+    options.upto = Some(rig.fulls[1].clone());
     let mut reports = Vec::new();
     let mut expire = |_| {
-        reports.push(place.expire());
+        reports.push(rig.expire());
         ControlFlow::Continue(())
     };
-    place
-        .backups
+    rig.backups
         .restore(&memory(), Path::new("/new"), node(), &options, &mut expire)
         .unwrap();
-    assert!(reports[0].removed.contains(&place.fulls[0]));
+    assert!(reports[0].removed.contains(&rig.fulls[0]));
     for report in reports {
-        assert_eq!(report.being_read.as_ref(), Some(&place.fulls[1]));
-        assert_eq!(report.kept, place.fulls[1..]);
+        assert_eq!(report.being_read.as_ref(), Some(&rig.fulls[1]));
+        assert_eq!(report.kept, rig.fulls[1..]);
     }
     assert_eq!(
-        place.expire().kept,
-        place.fulls[2..],
+        rig.expire().kept,
+        rig.fulls[2..],
         "the lock ends with the restore"
     );
 }
 
 #[test]
 fn a_verification_and_a_restore_by_time_keep_all_chains() {
-    let place = Place::new();
+    let rig = ThreeChains::new();
     let mut expiries = 0;
     let mut expire = |_| {
-        assert_eq!(place.expire().kept, place.fulls);
+        assert_eq!(rig.expire().kept, rig.fulls);
         expiries += 1;
         ControlFlow::Continue(())
     };
-    assert!(place.backups.verify(&mut expire).unwrap().is_sound());
-    let deep = place.backups.verify_deep(
+    assert!(rig.backups.verify(&mut expire).unwrap().is_sound());
+    let deep = rig.backups.verify_deep(
         &memory(),
         Path::new("/scratch"),
         &restore_options(),
@@ -108,9 +107,8 @@ fn a_verification_and_a_restore_by_time_keep_all_chains() {
     );
     assert!(deep.unwrap().is_sound());
     let mut options = restore_options();
-    options.point = RestorePoint::Time(place.workload.now().wall_micros);
-    place
-        .backups
+    options.point = RestorePoint::Time(rig.workload.now().wall_micros);
+    rig.backups
         .restore(&memory(), Path::new("/new"), node(), &options, &mut expire)
         .unwrap();
     assert!(expiries >= 3);
@@ -118,64 +116,60 @@ fn a_verification_and_a_restore_by_time_keep_all_chains() {
 
 #[test]
 fn a_seeding_keeps_its_chain_when_a_newer_one_appears() {
-    let mut place = Place::new();
-    let backups = place.backups.clone();
-    let database = place.workload.engine.database_id();
-    let cluster = place.workload.engine.identity().cluster_id;
+    let mut rig = ThreeChains::new();
+    let backups = rig.backups.clone();
+    let database = rig.workload.engine.database_id();
+    let cluster = rig.workload.engine.identity().cluster_id;
     let mut on_piece = |_| {
-        if place.fulls.len() == 3 {
-            place.add_chain();
+        if rig.fulls.len() == 3 {
+            rig.add_chain();
         }
-        assert_eq!(place.expire().kept, place.fulls[2..]);
+        assert_eq!(rig.expire().kept, rig.fulls[2..]);
         ControlFlow::Continue(())
     };
     backups
         .seed(database, cluster, None, &mut on_piece)
         .unwrap();
-    assert_eq!(place.expire().kept, place.fulls[3..]);
+    assert_eq!(rig.expire().kept, rig.fulls[3..]);
 }
 
 #[test]
 fn a_reader_leaves_out_the_chain_that_a_stalled_expiry_holds() {
-    let place = Place::new();
-    let all = place.backups.verify(&mut ignore_progress).unwrap().backups;
-    let oldest = place.backups.list().unwrap().chains[0].backups.len() as u64;
-    let lock = place
+    let rig = ThreeChains::new();
+    let all = rig.backups.verify(&mut ignore_progress).unwrap().backups;
+    let oldest = rig.backups.list().unwrap().chains[0].backups.len() as u64;
+    let lock = rig
         .backups
         .store
-        .lock(&place.fulls[0].manifest_name(), LockMode::Exclusive)
+        .lock(&rig.fulls[0].manifest_name(), LockMode::Exclusive)
         .unwrap();
     assert!(lock.is_some());
-    let report = place.backups.verify(&mut ignore_progress).unwrap();
+    let report = rig.backups.verify(&mut ignore_progress).unwrap();
     assert!(report.is_sound());
     assert_eq!(report.backups, all - oldest);
 }
 
 #[test]
 fn a_listing_that_meets_an_expiry_finds_no_damage() {
-    let place = Place::new();
-    let catalog = place
-        .backups
-        .list_reporting(&|| drop(place.expire()))
-        .unwrap();
+    let rig = ThreeChains::new();
+    let catalog = rig.backups.list_reporting(&|| drop(rig.expire())).unwrap();
     assert_eq!(catalog.problems, []);
     assert_eq!(catalog.chains.len(), 1);
 }
 
 #[test]
-fn a_place_without_backups_is_not_sound() {
+fn a_location_without_backups_is_not_sound() {
     let backups = open_backups(&memory(), "/nothing", &TestClock::default());
     assert!(!backups.verify(&mut ignore_progress).unwrap().is_sound());
 }
 
 #[test]
 fn the_next_backup_discards_unfinished_writes_and_nothing_else() {
-    let mut place = Place::new();
-    let root = place.folder.path().to_owned();
+    let mut rig = ThreeChains::new();
+    let root = rig.folder.path().to_owned();
     let never_begun = root.join("20200101t000000.000000z-00000000");
     let abandoned = [
-        root.join(place.fulls[2].as_str())
-            .join("part-000099.partial"),
+        root.join(rig.fulls[2].as_str()).join("part-000099.partial"),
         never_begun.join("progress.partial"),
     ];
     let foreign = root.join("notes/draft.partial");
@@ -183,14 +177,8 @@ fn the_next_backup_discards_unfinished_writes_and_nothing_else() {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "x").unwrap();
     }
-    place.add_chain();
+    rig.add_chain();
     assert!(!abandoned[0].exists() && !never_begun.exists());
     assert!(foreign.exists());
-    assert!(
-        place
-            .backups
-            .verify(&mut ignore_progress)
-            .unwrap()
-            .is_sound()
-    );
+    assert!(rig.backups.verify(&mut ignore_progress).unwrap().is_sound());
 }

@@ -53,7 +53,8 @@ use crate::store::{BatchId, StagedBatch};
 use crate::tree::alloc::Compaction;
 use crate::tree::btree::overflow::run_pages;
 use crate::tree::btree::{
-    self, Cursor, PageStore, ReadError, SettleLimits, SettlePlace, Step, TreeState, ValueLocation,
+    self, Cursor, PageStore, ReadError, SettleLimits, SettlePosition, Step, TreeState,
+    ValueLocation,
 };
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page};
@@ -705,14 +706,14 @@ impl Batch {
             if !settled.done {
                 return Ok(());
             }
-            if let Some(place) = settled.next {
-                walk.place = place;
+            if let Some(position) = settled.next {
+                walk.position = position;
             } else if let Some(next) = self.tree_after(&walk.tree)? {
                 walk.tree = next;
-                walk.place = SettlePlace::default();
+                walk.position = SettlePosition::default();
             } else {
                 walk.tree = String::new();
-                walk.place = SettlePlace::default();
+                walk.position = SettlePosition::default();
                 break;
             }
         }
@@ -735,7 +736,7 @@ impl Batch {
                 next: None,
             });
         };
-        let settled = btree::settle_leaf(&mut self.pages, tree, &walk.place, limits)?;
+        let settled = btree::settle_leaf(&mut self.pages, tree, &walk.position, limits)?;
         Ok(settled)
     }
 

@@ -42,7 +42,7 @@
 
 mod copy;
 mod orphans;
-mod place;
+mod owner;
 mod walk;
 
 use std::collections::BTreeMap;
@@ -64,7 +64,7 @@ use crate::store::slots::SlotFile;
 use crate::tree::btree::{ReadError, TreeKind};
 use crate::txn::{INDEXED_TREES, format};
 use copy::Copier;
-use place::Hole;
+use owner::Hole;
 use walk::SalvageWalk;
 
 /// Where the new database is built inside a destination that exists.

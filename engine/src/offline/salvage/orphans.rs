@@ -18,7 +18,7 @@ use crate::tree::btree::{MAX_HEIGHT, PageSource, TreeKind};
 use crate::tree::page::PageKind;
 
 use super::copy::Copier;
-use super::place::{CellCounts, Hole, LeafKind, Owner, Top, roots_of_values};
+use super::owner::{CellCounts, Hole, LeafKind, Owner, Top, roots_of_values};
 use super::walk::{SalvageWalk, read};
 use super::{Lost, SalvageError, SalvageReport};
 

@@ -15,7 +15,7 @@ use crate::tree::btree::{MAX_HEIGHT, PageRef, PageSource, TreeKind, TreeState};
 use crate::tree::page::{PAGE_HEADER_BYTES, PageKind};
 
 use super::copy::Copier;
-use super::place::{Hole, Owner};
+use super::owner::{Hole, Owner};
 use super::{Lost, SalvageError, SalvageReport};
 
 pub(super) enum FoundItem<'k> {

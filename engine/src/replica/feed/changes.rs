@@ -17,8 +17,8 @@ use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES};
 /// The value bytes in each page of a run.
 const RUN_PAGE_BYTES: usize = PAGE_BYTES - PAGE_HEADER_BYTES;
 
-/// A frame with its decoded changes. The reader's [`FeedPlace`](super::FeedPlace) decides whether
-/// they are void.
+/// A frame with its decoded changes. The reader's [`FeedPosition`](super::FeedPosition) decides
+/// whether they are void.
 #[derive(Clone, Debug)]
 pub struct FrameChanges {
     frame: Frame,
@@ -232,7 +232,7 @@ impl FrameChanges {
     }
 
     /// The last `count` changes. Use it to get the result of
-    /// [`FeedPlace::take`](super::FeedPlace::take) again after that borrow has ended.
+    /// [`FeedPosition::take`](super::FeedPosition::take) again after that borrow has ended.
     ///
     /// # Panics
     /// If there are fewer than `count` changes.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! changes   decodes the operations of a frame, with their values
-//! place     a reader's position: its last txn id, the next frame, and the state before that frame
+//! position  a reader's position: its last txn id, the next frame, and the state before that frame
 //! survey    finds positions in the older part of the journal, which has no marks yet
 //! ```
 //!
@@ -21,13 +21,17 @@
 //! id.
 
 mod changes;
-mod place;
+mod position;
 mod survey;
 
 #[cfg(test)]
 mod changes_test;
 #[cfg(test)]
-mod place_test;
+mod position_test;
 
 pub use changes::{Change, ChangeKind, ChangedValue, FrameChanges, KeyBounds};
-pub use place::{FeedError, FeedPlace};
+pub use position::{FeedError, FeedPosition};
+
+#[doc(hidden)]
+#[deprecated(note = "use `FeedPosition`")]
+pub use position::FeedPosition as FeedPlace;

@@ -28,7 +28,7 @@ use std::sync::Arc;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
 
-use crate::tree::btree::{PageRef, PageSource, ReadError, SettlePlace};
+use crate::tree::btree::{PageRef, PageSource, ReadError, SettlePosition};
 use crate::tree::page::{PAGE_BYTES, Page, PageKind};
 
 pub use bitmap::{PAGES_PER_GROUP, bitmap_page_of, is_bitmap_page, is_set};
@@ -53,7 +53,7 @@ pub(crate) struct Compaction {
     /// The current tree. The empty name means the tree of trees.
     pub(crate) tree: String,
     /// The next leaf to visit.
-    pub(crate) place: SettlePlace,
+    pub(crate) position: SettlePosition,
     /// The number of pages that may be moved.
     pub(crate) credit: u32,
     /// Compaction found damage, and is disabled until the database is reopened.

@@ -35,7 +35,7 @@ pub struct Cursor<'a, S: PageSource + ?Sized> {
     leaf: Option<PageRef<'a>>,
     leaf_entries: usize,
     prefetch: Prefetch<'a>,
-    entry: EntryPlace,
+    entry: EntryOffsets,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -62,7 +62,7 @@ fn adjacent(slot: usize, count: usize, direction: Direction) -> Option<usize> {
 
 /// The current entry, as offsets in the leaf.
 #[derive(Clone, Copy, Default)]
-struct EntryPlace {
+struct EntryOffsets {
     slot: usize,
     key_start: usize,
     payload_start: usize,
@@ -70,7 +70,7 @@ struct EntryPlace {
     run: Option<(PageNumber, u32)>,
     version: TxnId,
 }
-impl EntryPlace {
+impl EntryOffsets {
     #[inline]
     fn key<'p>(&self, leaf: &'p Page) -> &'p [u8] {
         &leaf.bytes()[self.key_start..self.payload_start]
@@ -90,7 +90,7 @@ impl EntryPlace {
 pub struct KeyValue<'a> {
     source: &'a dyn PageSource,
     leaf: PageRef<'a>,
-    entry: EntryPlace,
+    entry: EntryOffsets,
 }
 
 impl KeyValue<'_> {
@@ -128,7 +128,7 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
             leaf: None,
             leaf_entries: 0,
             prefetch: Prefetch::default(),
-            entry: EntryPlace::default(),
+            entry: EntryOffsets::default(),
         }
     }
 
@@ -423,7 +423,7 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
                     CellPayload::Inline(value) => (value.len(), None),
                     CellPayload::Overflow(first, length) => (0, Some((first, length))),
                 };
-                self.entry = EntryPlace {
+                self.entry = EntryOffsets {
                     slot,
                     key_start: cell.payload_offset - cell.key.len(),
                     payload_start: cell.payload_offset,

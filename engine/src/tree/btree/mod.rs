@@ -81,7 +81,10 @@ pub(crate) use remove::is_empty_range;
 pub use remove::{destroy, remove, remove_range};
 pub(crate) use search::locate_in_cell;
 pub use search::{Step, ValueLocation, get, locate, locate_at};
-pub use settle::{SettleLimits, SettlePlace, Settled, key_after_leaf, settle_leaf};
+#[doc(hidden)]
+#[deprecated(note = "use `SettlePosition`")]
+pub use settle::SettlePosition as SettlePlace;
+pub use settle::{SettleLimits, SettlePosition, Settled, key_after_leaf, settle_leaf};
 pub use state::{TreeKind, TreeState};
 pub use value::{Chunks, Entry, Value, ValueChunk};
 #[doc(hidden)]

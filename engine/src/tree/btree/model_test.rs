@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use super::overflow::fill_run;
 use super::rig_test::TestStore;
 use super::{
-    Cursor, MAX_KEY_BYTES, PageSource, PageStore, SettleLimits, SettlePlace, SplitPolicy,
+    Cursor, MAX_KEY_BYTES, PageSource, PageStore, SettleLimits, SettlePosition, SplitPolicy,
     TreeState, ValueLocation, destroy, get, insert, locate, remove, remove_range, reserve,
     settle_leaf,
 };
@@ -169,8 +169,8 @@ impl PlainRun {
     fn fill(&mut self, key: &[u8], value: &[u8]) {
         match locate(&self.store, &self.tree, key).unwrap().unwrap().1 {
             ValueLocation::Inline { page, offset, .. } => {
-                let place = usize::from(offset)..usize::from(offset) + value.len();
-                self.store.page_mut(page).unwrap().bytes_mut()[place].copy_from_slice(value);
+                let range = usize::from(offset)..usize::from(offset) + value.len();
+                self.store.page_mut(page).unwrap().bytes_mut()[range].copy_from_slice(value);
             }
             ValueLocation::Overflow { first, .. } => {
                 fill_run(&mut self.store, first, value).unwrap()
@@ -186,10 +186,10 @@ impl PlainRun {
             pages: 40,
             longest_run: 30,
         };
-        let mut place = SettlePlace::default();
+        let mut position = SettlePosition::default();
         let before = self.tree.pages;
         loop {
-            let settled = settle_leaf(&mut self.store, &mut self.tree, &place, &limits).unwrap();
+            let settled = settle_leaf(&mut self.store, &mut self.tree, &position, &limits).unwrap();
             assert!(settled.moved <= limits.pages, "{settled:?}");
             assert_eq!(before, self.tree.pages);
             if !settled.done {
@@ -197,7 +197,7 @@ impl PlainRun {
                 continue;
             }
             match settled.next {
-                Some(next) => assert!(std::mem::replace(&mut place, next.clone()) < next),
+                Some(next) => assert!(std::mem::replace(&mut position, next.clone()) < next),
                 None => break,
             }
         }

@@ -464,11 +464,11 @@ pub(crate) struct Cell<'c> {
     head: [u8; LEAF_CELL_HEADER_BYTES],
     head_bytes: usize,
     key: &'c [u8],
-    tail: Tail<'c>,
+    tail: CellTail<'c>,
 }
 
 #[derive(Clone, Copy)]
-enum Tail<'c> {
+enum CellTail<'c> {
     Bytes(&'c [u8]),
     Reference([u8; REFERENCE_BYTES]),
 }
@@ -477,12 +477,12 @@ impl<'c> Cell<'c> {
     /// An entry of a leaf.
     pub(crate) fn leaf(key: &'c [u8], version: TxnId, payload: CellPayload<'c>) -> Self {
         let (tail, bit) = match payload {
-            CellPayload::Inline(value) => (Tail::Bytes(value), 0),
+            CellPayload::Inline(value) => (CellTail::Bytes(value), 0),
             CellPayload::Overflow(first, length) => {
                 let mut reference = [0; REFERENCE_BYTES];
                 reference[..4].copy_from_slice(&first.0.to_le_bytes());
                 reference[4..].copy_from_slice(&length.to_le_bytes());
-                (Tail::Reference(reference), OVERFLOW_BIT)
+                (CellTail::Reference(reference), OVERFLOW_BIT)
             }
         };
         let mut cell = Self {
@@ -508,7 +508,7 @@ impl<'c> Cell<'c> {
             head,
             head_bytes: BRANCH_CELL_HEADER_BYTES,
             key,
-            tail: Tail::Bytes(&[]),
+            tail: CellTail::Bytes(&[]),
         }
     }
 
@@ -518,14 +518,14 @@ impl<'c> Cell<'c> {
             head: [0; LEAF_CELL_HEADER_BYTES],
             head_bytes: 0,
             key: bytes,
-            tail: Tail::Bytes(&[]),
+            tail: CellTail::Bytes(&[]),
         }
     }
 
     fn tail(&self) -> &[u8] {
         match &self.tail {
-            Tail::Bytes(bytes) => bytes,
-            Tail::Reference(bytes) => bytes,
+            CellTail::Bytes(bytes) => bytes,
+            CellTail::Reference(bytes) => bytes,
         }
     }
 

@@ -26,7 +26,7 @@ pub struct SettleLimits {
 
 /// A position in the traversal of a tree. The default is the start.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub struct SettlePlace {
+pub struct SettlePosition {
     /// A key in the leaf. The empty key means the first leaf.
     pub key: Vec<u8>,
     /// Selects a leaf in the tree of values under `key`; the empty value means its first leaf.
@@ -34,7 +34,7 @@ pub struct SettlePlace {
     pub value: Option<Vec<u8>>,
 }
 
-impl SettlePlace {
+impl SettlePosition {
     /// A leaf of the main tree.
     fn leaf(key: Vec<u8>) -> Self {
         Self { key, value: None }
@@ -49,16 +49,16 @@ pub struct Settled {
     /// Whether the leaf is finished. `false` if the page limit was reached first.
     pub done: bool,
     /// Where the traversal continues; `None` after the last leaf.
-    pub next: Option<SettlePlace>,
+    pub next: Option<SettlePosition>,
 }
 
-/// Moves the leaf at `place`, its ancestors and its overflow runs, if they lie at or beyond
+/// Moves the leaf at `position`, its ancestors and its overflow runs, if they lie at or beyond
 /// `limits.end` and lower pages are free. The traversal visits a tree of values after the leaf that
 /// refers to it.
 pub fn settle_leaf<S: PageStore + ?Sized>(
     store: &mut S,
     tree: &mut TreeState,
-    place: &SettlePlace,
+    position: &SettlePosition,
     limits: &SettleLimits,
 ) -> Result<Settled, ReadError> {
     let Some(root) = tree.root else {
@@ -68,13 +68,13 @@ pub fn settle_leaf<S: PageStore + ?Sized>(
             next: None,
         });
     };
-    let (path, found) = descend(store, root, tree, &place.key)?;
-    if let Some(value) = &place.value {
+    let (path, found) = descend(store, root, tree, &position.key)?;
+    if let Some(value) = &position.value {
         return settle_values(store, tree, &path, found, value, limits);
     }
 
     let mut steps = path.steps().to_vec();
-    let next_leaf = next_key(store, &steps)?.map(SettlePlace::leaf);
+    let next_leaf = next_key(store, &steps)?.map(SettlePosition::leaf);
     let mut moved = 0;
     for index in 0..steps.len() {
         if steps[index].page < limits.end {
@@ -140,8 +140,8 @@ fn settle_values<S: PageStore + ?Sized>(
         let (_, holding) = read_holding(store, tree.kind, leaf)?;
         if let Owned::Values(mut values) = holding.owned {
             let before = values.root;
-            let place = SettlePlace::leaf(value.to_vec());
-            settled = settle_leaf(store, &mut values, &place, limits)?;
+            let position = SettlePosition::leaf(value.to_vec());
+            settled = settle_leaf(store, &mut values, &position, limits)?;
             if values.root != before {
                 let reference = encode_tree(&values);
                 replace_reference(store, leaf.page, slot, CellPayload::Inline(&reference))?;
@@ -151,18 +151,18 @@ fn settle_values<S: PageStore + ?Sized>(
     }
 
     settled.next = match settled.next {
-        Some(SettlePlace { key: value, .. }) => {
+        Some(SettlePosition { key: value, .. }) => {
             let key = read_node(store, leaf.page, LEAF, |node| {
                 Ok(node.key(slot - 1)?.to_vec())
             })?;
-            Some(SettlePlace {
+            Some(SettlePosition {
                 key,
                 value: Some(value),
             })
         }
         None => match values_from(store, leaf.page, slot)? {
             Some(next) => Some(next),
-            None => next_key(store, path.steps())?.map(SettlePlace::leaf),
+            None => next_key(store, path.steps())?.map(SettlePosition::leaf),
         },
     };
     Ok(settled)
@@ -173,12 +173,12 @@ fn values_from<S: PageSource + ?Sized>(
     store: &S,
     leaf: PageNumber,
     from: usize,
-) -> Result<Option<SettlePlace>, ReadError> {
+) -> Result<Option<SettlePosition>, ReadError> {
     read_node(store, leaf, LEAF, |node| {
         for slot in from..node.count() {
             let cell = node.leaf_cell(slot)?;
             if let Owned::Values(_) = Holding::of(TreeKind::Multi, &cell)?.owned {
-                return Ok(Some(SettlePlace {
+                return Ok(Some(SettlePosition {
                     key: cell.key.to_vec(),
                     value: Some(Vec::new()),
                 }));

@@ -15,7 +15,7 @@ use super::read::place_of;
 use super::{add, contains, count_values, remove_value, remove_values};
 use crate::tree::btree::rig_test::TestStore;
 use crate::tree::btree::{
-    MAX_KEY_BYTES, ReadError, SettleLimits, SettlePlace, SplitPolicy, TreeKind, TreeState,
+    MAX_KEY_BYTES, ReadError, SettleLimits, SettlePosition, SplitPolicy, TreeKind, TreeState,
     count_range, destroy, get, remove, remove_range, settle_leaf,
 };
 
@@ -220,17 +220,17 @@ impl MultiRun {
             pages: 3,
             longest_run: 3,
         };
-        let mut place = SettlePlace::default();
+        let mut position = SettlePosition::default();
         let before = self.tree;
         loop {
-            let settled = settle_leaf(&mut self.store, &mut self.tree, &place, &limits).unwrap();
+            let settled = settle_leaf(&mut self.store, &mut self.tree, &position, &limits).unwrap();
             assert!(settled.moved <= limits.pages, "{settled:?}");
             if !settled.done {
                 assert!(settled.moved > 0, "no progress");
                 continue;
             }
             match settled.next {
-                Some(next) => assert!(std::mem::replace(&mut place, next.clone()) < next),
+                Some(next) => assert!(std::mem::replace(&mut position, next.clone()) < next),
                 None => break,
             }
         }

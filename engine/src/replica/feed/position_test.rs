@@ -10,7 +10,7 @@ use calamus_disk::{Disk, SimDisk};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-use super::{ChangeKind, FeedError, FeedPlace, FrameChanges};
+use super::{ChangeKind, FeedError, FeedPosition, FrameChanges};
 use crate::engine::rig_test::{append, commit, contents, frame_of, identity, options};
 use crate::engine::{Engine, EngineOptions};
 use crate::journal::JournalOptions;
@@ -65,18 +65,18 @@ fn purge(engine: &Engine) {
     engine.checkpoint().unwrap();
 }
 
-/// The txn ids of all changes after `place`.
-fn txns(engine: &Engine, mut place: FeedPlace) -> Vec<u64> {
+/// The txn ids of all changes after `position`.
+fn txns(engine: &Engine, mut position: FeedPosition) -> Vec<u64> {
     let mut found = Vec::new();
     loop {
-        let frames = engine.committed_frames(&place, 1).expect("readable");
+        let frames = engine.committed_frames(&position, 1).expect("readable");
         if frames.is_empty() {
             return found;
         }
         for frame in frames {
             let changes = FrameChanges::decode(frame).expect("a record");
             found.extend(
-                place
+                position
                     .take(&changes)
                     .unwrap()
                     .iter()
@@ -175,17 +175,19 @@ fn a_void_record_yields_nothing_wherever_the_reader_begins() {
     put(&engine, 3, 100);
     for _ in 0..2 {
         for after in 0..=3 {
-            let place = engine.feed_after(TxnId(after)).unwrap();
-            assert_eq!(txns(&engine, place), (after + 1..=3).collect::<Vec<_>>());
+            let position = engine.feed_after(TxnId(after)).unwrap();
+            assert_eq!(txns(&engine, position), (after + 1..=3).collect::<Vec<_>>());
         }
         engine = reopened(&disk, engine);
     }
-    let mut place = engine.feed_after(TxnId(0)).unwrap();
-    let frames = engine.committed_frames(&place, 1 << 20).expect("readable");
+    let mut position = engine.feed_after(TxnId(0)).unwrap();
+    let frames = engine
+        .committed_frames(&position, 1 << 20)
+        .expect("readable");
     let skipped = FrameChanges::decode(frames[1].clone()).expect("a record");
     assert!(
         matches!(
-            place.take(&skipped),
+            position.take(&skipped),
             Err(FeedError::OtherHistory { next: LogIndex(0) })
         ),
         "a frame was skipped"
@@ -252,19 +254,19 @@ fn write(engine: &Engine, random: &mut StdRng) {
 
 /// Reads up to `most` new frames. Only the txn id and the model carry over to the next call.
 fn resume_reading(engine: &Engine, through: &mut TxnId, model: &mut FeedModel, most: usize) {
-    let mut place = engine.feed_after(*through).expect("the pin holds it");
+    let mut position = engine.feed_after(*through).expect("the pin holds it");
     let frames = engine
-        .committed_frames(&place, usize::MAX)
+        .committed_frames(&position, usize::MAX)
         .expect("readable");
     let mut taken = 0;
     for frame in frames {
         let changes = FrameChanges::decode(frame).expect("a record");
-        for change in place.take(&changes).unwrap() {
+        for change in position.take(&changes).unwrap() {
             assert!(change.txn > *through, "txn {} again", change.txn);
             replay(model, &change.kind);
         }
-        taken += usize::from(place.through() > *through);
-        *through = place.through();
+        taken += usize::from(position.through() > *through);
+        *through = position.through();
         if taken == most {
             return;
         }

@@ -13,7 +13,7 @@ use super::survey;
 
 /// A reader's position in the change feed. See [`Engine::feed_after`].
 #[derive(Clone, Debug)]
-pub struct FeedPlace {
+pub struct FeedPosition {
     timeline: Timeline,
     /// The reader already has all transactions up to this one.
     after: TxnId,
@@ -48,7 +48,7 @@ pub enum FeedError {
     Storage(#[from] StorageError),
 }
 
-impl FeedPlace {
+impl FeedPosition {
     /// The index of the next frame.
     #[must_use]
     pub fn next(&self) -> LogIndex {
@@ -119,16 +119,16 @@ impl Engine {
     /// database.write(|txn| txn.create_tree("birds"))?;
     /// database.write(|txn| txn.put("birds", b"heron", b"grey"))?;
     /// let engine = database.engine();
-    /// let mut place = engine.feed_after(TxnId(1))?;
-    /// for frame in engine.committed_frames(&place, 1 << 20)? {
+    /// let mut position = engine.feed_after(TxnId(1))?;
+    /// for frame in engine.committed_frames(&position, 1 << 20)? {
     ///     let frame = FrameChanges::decode(frame)?;
-    ///     for change in place.take(&frame)? {
+    ///     for change in position.take(&frame)? {
     ///         if let ChangeKind::Put { key, value } = &change.kind {
     ///             assert_eq!((&key[..], &value.to_bytes()[..]), (&b"heron"[..], &b"grey"[..]));
     ///         }
     ///     }
     /// }
-    /// assert_eq!(place.through(), TxnId(2));
+    /// assert_eq!(position.through(), TxnId(2));
     /// # Ok(())
     /// # }
     /// ```
@@ -138,7 +138,7 @@ impl Engine {
     /// # Errors
     /// [`FeedError::NotHeld`] if the next transaction has been purged. Also fails if the journal
     /// cannot be read.
-    pub fn feed_after(&self, after: TxnId) -> Result<FeedPlace, FeedError> {
+    pub fn feed_after(&self, after: TxnId) -> Result<FeedPosition, FeedError> {
         let store = self.core.store();
         let timeline = self.timeline();
         loop {
@@ -149,7 +149,7 @@ impl Engine {
             let first = store.journal.first_kept().next_index();
             let (before, oldest) = store.marks.around(after, first);
             if let Some(at) = before {
-                return Ok(FeedPlace {
+                return Ok(FeedPosition {
                     timeline,
                     after,
                     at,
@@ -171,7 +171,7 @@ impl Engine {
     ///
     /// # Errors
     /// If the journal cannot be read.
-    pub fn feed_oldest(&self) -> Result<FeedPlace, FeedError> {
+    pub fn feed_oldest(&self) -> Result<FeedPosition, FeedError> {
         let mut after = TxnId(0);
         loop {
             match self.feed_after(after) {
@@ -182,7 +182,7 @@ impl Engine {
         }
     }
 
-    /// Reads about `max_bytes` of frames from `place`, and at least one if any is available.
+    /// Reads about `max_bytes` of frames from `position`, and at least one if any is available.
     /// Returns only frames that are committed, and applied and durable on this node. Does not wait
     /// for new frames.
     ///
@@ -191,10 +191,10 @@ impl Engine {
     /// read.
     pub fn committed_frames(
         &self,
-        place: &FeedPlace,
+        position: &FeedPosition,
         max_bytes: usize,
     ) -> Result<Vec<Frame>, FeedError> {
-        let mut tail = self.tail(place.next());
+        let mut tail = self.tail(position.next());
         let mut frames = Vec::new();
         let mut bytes = 0;
         while bytes < max_bytes {
@@ -210,7 +210,7 @@ impl Engine {
                 Err(TailError::Purged { .. }) => {
                     let oldest = self.feed_oldest()?.through();
                     return Err(FeedError::NotHeld {
-                        after: place.through(),
+                        after: position.through(),
                         oldest,
                     });
                 }
