@@ -13,7 +13,7 @@ use crate::raft::v1::{AppendRequest, AppendResponse};
 
 /// Like `Box::pin(make())`, but builds the future in its box.
 ///
-/// A future has room for all that it will ever hold. `Box::pin` copies that room from the stack,
+/// A future has space for all that it will ever hold. `Box::pin` copies all of it from the stack,
 /// although only the arguments are set.
 pub fn pin_in_place<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
     /// The optimiser lets a call return into the box, but builds an inlined value on the stack.

@@ -20,7 +20,7 @@ impl Node {
         self.is_replica = is_replica;
     }
 
-    /// The node's place in the tree of replicas, or `None` if it does not respond.
+    /// The node's position in the tree of replicas, or `None` if it does not respond.
     pub async fn replica_status(&self) -> Option<ReplicaStatus> {
         self.process()?;
         let mut client = ReplicasClient::new(self.channel_of_default());

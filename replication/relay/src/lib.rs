@@ -24,11 +24,12 @@
 //!
 //! Only the names on this page are stable. The hidden modules are for `calamus serve`.
 //!
-//! # Rooms
+//! # Modules
 //!
-//! Each room imports only from the rooms below it. `docs/internals/replicas.md` has the arguments.
+//! A module imports only from the modules listed after it. `docs/internals/replicas.md` has the
+//! arguments.
 //!
-//! | room | job |
+//! | module | job |
 //! | --- | --- |
 //! | `embedded` | [`Replica`] |
 //! | `serve` | the relay of a server's node: its gRPC service, and what a member adds |

@@ -10,7 +10,7 @@ use boot_time::Instant;
 use calamus_engine::replica::Frame;
 use calamus_proto::raft::v1::SeedFrames;
 use calamus_proto::relay::v1::{
-    Beacon, Confirmation, Down, Report, Roots, Survey, Up, Welcome, Wish, down, up,
+    Beacon, Confirmation, Down, Report, Roots, Survey, Up, Welcome, Wish as FeedRequest, down, up,
 };
 use calamus_proto::v1::ReplicaStatus;
 use calamus_proto::v1::replica_status::Kind;
@@ -20,12 +20,12 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
-use super::Seat;
+use super::ChildSlot;
 use crate::disk_work::read_frames;
 use crate::history::entries;
-use crate::tree::{Place, Standing};
+use crate::tree::{ChildKind, Standing};
 
-/// A child that sends no report for this long loses its place.
+/// A child that sends no report for this long loses its slot.
 const SILENCE_LIMIT: Duration = Duration::from_secs(10);
 /// A larger message is announced, so that a slow link does not look like a silent parent.
 const LARGE_BYTES: usize = 64 << 10;
@@ -36,8 +36,8 @@ pub(crate) type Outlet = mpsc::Sender<Result<Down, Status>>;
 type Ended = Result<Infallible, Status>;
 
 pub(crate) struct Child {
-    pub wish: Wish,
-    pub place: Place,
+    pub request: FeedRequest,
+    pub kind: ChildKind,
     /// Whether this stand-by has been in the registry since it came.
     pub was_recorded: AtomicBool,
     /// Whether the registry has had this stream's address while the stand-by was not fenced.
@@ -49,17 +49,17 @@ pub(crate) struct Child {
 }
 
 impl Child {
-    pub(super) fn new(wish: Wish, outlet: Outlet) -> Child {
-        let place = match wish {
-            Wish {
+    pub(super) fn new(request: FeedRequest, outlet: Outlet) -> Child {
+        let kind = match request {
+            FeedRequest {
                 is_standby: true, ..
-            } => Place::Standby,
-            Wish { feeds: true, .. } => Place::Branch,
-            _ => Place::Leaf,
+            } => ChildKind::Standby,
+            FeedRequest { feeds: true, .. } => ChildKind::Branch,
+            _ => ChildKind::Leaf,
         };
         Child {
-            wish,
-            place,
+            request,
+            kind,
             was_recorded: AtomicBool::new(false),
             was_listed_unfenced: AtomicBool::new(false),
             outlet,
@@ -100,9 +100,9 @@ impl Child {
             return subtree;
         }
         let mut silent = ReplicaStatus::default();
-        silent.name = self.wish.name.clone();
-        silent.address = self.wish.address.clone();
-        if self.wish.is_standby {
+        silent.name = self.request.name.clone();
+        silent.address = self.request.address.clone();
+        if self.request.is_standby {
             silent.set_kind(Kind::Standby);
         }
         silent.parent = parent
@@ -132,12 +132,12 @@ async fn next_message(messages: &mut Streaming<Up>) -> Result<Option<up::Kind>, 
     Ok(message?.ok_or_else(gone)?.kind)
 }
 
-impl Seat {
+impl ChildSlot {
     /// Feeds the child until either side ends the stream.
     pub async fn feed(self, messages: Streaming<Up>) {
         let Err(status) = self.run(messages).await;
         tracing::debug!(
-            replica = self.child.wish.name,
+            replica = self.child.request.name,
             why = status.message(),
             "a replica has left"
         );
@@ -230,7 +230,7 @@ impl Seat {
 
     fn check_allowed(&self) -> Result<(), Status> {
         self.feeder
-            .check_allowed(&self.child.wish.name, self.must_be_chosen)
+            .check_allowed(&self.child.request.name, self.must_be_chosen)
             .map_err(Status::permission_denied)
     }
 

@@ -49,7 +49,7 @@ pub(crate) async fn hold_journal(feeder: Weak<Feeder>, name: &str, pin: Pin, cop
 fn reported_entries(feeder: &Feeder, name: &str) -> u64 {
     let mut most = 0;
     for child in feeder.children() {
-        if child.wish.name == name {
+        if child.request.name == name {
             most = most.max(child.last_report().entries);
         }
     }

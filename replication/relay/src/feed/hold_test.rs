@@ -8,7 +8,7 @@ use calamus_engine::EngineOptions;
 use calamus_engine::replica::{
     ClusterId, DatabaseId, Engine, Frame, FrameKind, JournalMode, LogId, LogIndex,
 };
-use calamus_proto::relay::v1::{Report, Wish};
+use calamus_proto::relay::v1::{Report, Wish as FeedRequest};
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -72,12 +72,12 @@ fn source() -> Arc<Feeder> {
 
 /// Makes `name` the only child, with that many entries.
 fn report(feeder: &Feeder, name: &str, entries: u64) {
-    let wish = Wish {
+    let request = FeedRequest {
         name: name.to_owned(),
-        ..Wish::default()
+        ..FeedRequest::default()
     };
     let (outlet, _) = mpsc::channel(1);
-    let child = Child::new(wish, outlet);
+    let child = Child::new(request, outlet);
     child.note_report(Report {
         entries,
         ..Report::default()

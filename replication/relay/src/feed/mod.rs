@@ -17,7 +17,7 @@ use std::time::Duration;
 use boot_time::Instant;
 use calamus_engine::replica::{Engine, FailPoints, LogId};
 use calamus_proto::relay::v1::refusal::Reason;
-use calamus_proto::relay::v1::{History, Mark, Refusal, Report, Roots, Wish};
+use calamus_proto::relay::v1::{History, Mark, Refusal, Report, Roots, Wish as FeedRequest};
 use calamus_proto::v1::ReplicaStatus;
 use calamus_replication::types::plain_log_id_from_wire;
 use futures::future::{BoxFuture, join_all};
@@ -28,7 +28,7 @@ pub(crate) use self::child::{Child, Outlet};
 pub(crate) use self::hold::hold_journal;
 use crate::history::{self, refusal};
 use crate::registry;
-use crate::tree::{Applicant, Place, Places, Standing};
+use crate::tree::{Applicant, ChildKind, SlotLimits, Standing};
 
 /// Each hop of a survey keeps this share of the time for its own answer.
 const SURVEY_MARGIN: u32 = 8;
@@ -38,7 +38,7 @@ const SURVEY_MARGIN: u32 = 8;
 pub(crate) struct Outlook {
     /// Its entries are filled in when it is sent.
     pub standing: Standing,
-    pub places: Places,
+    pub slot_limits: SlotLimits,
     pub roots: Arc<Roots>,
     /// A state of the cluster that had every commit before that moment.
     pub fresh: Option<(Mark, Instant)>,
@@ -61,8 +61,8 @@ pub(crate) struct Feeder {
     fail_points: FailPoints,
 }
 
-/// A child's place. Dropping it frees the place.
-pub(crate) struct Seat {
+/// The slot that a child holds. Dropping it frees the slot.
+pub(crate) struct ChildSlot {
     feeder: Arc<Feeder>,
     number: u64,
     child: Arc<Child>,
@@ -70,7 +70,7 @@ pub(crate) struct Seat {
     pub must_be_chosen: bool,
 }
 
-impl Drop for Seat {
+impl Drop for ChildSlot {
     fn drop(&mut self) {
         self.feeder.children.lock().remove(&self.number);
     }
@@ -84,7 +84,7 @@ impl Feeder {
     ) -> Arc<Feeder> {
         let outlook = Outlook {
             standing: Standing::default(),
-            places: Places::Replica { branches: 0 },
+            slot_limits: SlotLimits::Replica { branches: 0 },
             roots: Arc::default(),
             fresh: None,
         };
@@ -144,7 +144,7 @@ impl Feeder {
         let within = within - within / SURVEY_MARGIN;
         let standing = self.standing();
         let mut children = self.children();
-        children.sort_by(|one, other| one.wish.name.cmp(&other.wish.name));
+        children.sort_by(|one, other| one.request.name.cmp(&other.request.name));
         let asked = children
             .iter()
             .map(|child| child.survey(number, within, &standing));
@@ -156,8 +156,10 @@ impl Feeder {
         let children = self.children.lock();
         let branches = children
             .values()
-            .filter(|child| child.place == Place::Branch);
-        branches.map(|child| child.wish.address.clone()).collect()
+            .filter(|child| child.kind == ChildKind::Branch);
+        branches
+            .map(|child| child.request.address.clone())
+            .collect()
     }
 
     /// Where a replica that this node has refused should ask next.
@@ -170,7 +172,7 @@ impl Feeder {
         if !is_standby && !branches.is_empty() {
             return branches;
         }
-        let can_feed = matches!(outlook.places, Places::Replica { branches: 1.. });
+        let can_feed = matches!(outlook.slot_limits, SlotLimits::Replica { branches: 1.. });
         if can_feed && !is_standby {
             return Vec::new();
         }
@@ -182,12 +184,12 @@ impl Feeder {
             .collect()
     }
 
-    fn has_namesake(&self, wish: &Wish) -> bool {
+    fn has_namesake(&self, request: &FeedRequest) -> bool {
         let roots = &self.outlook.borrow().roots;
         roots
             .members
             .iter()
-            .any(|member| member.name == wish.name && member.address != wish.address)
+            .any(|member| member.name == request.name && member.address != request.address)
     }
 
     fn check_history(&self, child: &History) -> Result<(), Refusal> {
@@ -199,55 +201,62 @@ impl Feeder {
         }
         // The replicas of a promotion that has lost are cut off for good. They must not keep
         // drawing others away from the winner.
-        let is_replica = matches!(self.outlook.borrow().places, Places::Replica { .. });
+        let is_replica = matches!(
+            self.outlook.borrow().slot_limits,
+            SlotLimits::Replica { .. }
+        );
         if refused.reason() == Reason::Superseded && is_replica && !self.standing().is_rooted {
             return Err(refusal(Reason::NotNow, "it reaches no leader"));
         }
         Err(refused)
     }
 
-    /// Gives a replica a place, or says why not.
-    pub fn seat(self: &Arc<Self>, wish: Wish, outlet: Outlet) -> Result<Seat, Refusal> {
-        let places = self.outlook.borrow().places;
-        if wish.is_standby && !matches!(places, Places::Member { .. }) {
+    /// Gives a replica a slot, or says why not.
+    pub fn admit(
+        self: &Arc<Self>,
+        request: FeedRequest,
+        outlet: Outlet,
+    ) -> Result<ChildSlot, Refusal> {
+        let slot_limits = self.outlook.borrow().slot_limits;
+        if request.is_standby && !matches!(slot_limits, SlotLimits::Member { .. }) {
             return Err(refusal(Reason::NotNow, "only a member feeds a stand-by"));
         }
-        if matches!(places, Places::Replica { branches: 0 }) {
+        if matches!(slot_limits, SlotLimits::Replica { branches: 0 }) {
             return Err(refusal(Reason::NotNow, "it feeds no replicas now"));
         }
-        if wish.era > history::era(*self.applied.borrow()) {
+        if request.era > history::era(*self.applied.borrow()) {
             return Err(refusal(
                 Reason::NotNow,
                 "it has not heard of the last promotion",
             ));
         }
-        if wish.is_standby && self.has_namesake(&wish) {
+        if request.is_standby && self.has_namesake(&request) {
             let why = "a member has the same name; start this stand-by in a new directory, with a name of its own";
             return Err(refusal(Reason::Foreign, why));
         }
-        let theirs = wish.history.clone().unwrap_or_default();
+        let theirs = request.history.clone().unwrap_or_default();
         self.check_history(&theirs)?;
 
-        let child = Arc::new(Child::new(wish, outlet));
+        let child = Arc::new(Child::new(request, outlet));
         let applicant = Applicant {
-            address: child.wish.address.as_str().into(),
-            place: child.place,
+            address: child.request.address.as_str().into(),
+            place: child.kind,
             entries: history::entries(theirs.last.map(plain_log_id_from_wire)),
-            insists: child.wish.insists,
-            needs_root: child.wish.needs_root,
+            insists: child.request.insists,
+            needs_root: child.request.needs_root,
         };
         let standing = self.standing();
         let mut children = self.children.lock();
         let taken = children
             .values()
-            .filter(|other| other.place == child.place)
+            .filter(|other| other.kind == child.kind)
             .count();
-        places
+        slot_limits
             .admit(&standing, &applicant, taken)
             .map_err(|why| refusal(Reason::NotNow, why))?;
         let number = self.numbers.fetch_add(1, Ordering::Relaxed);
         children.insert(number, child.clone());
-        Ok(Seat {
+        Ok(ChildSlot {
             feeder: self.clone(),
             number,
             child,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use calamus_engine::StorageError;
 use calamus_engine::replica::{RaftId, Term};
 use calamus_proto::relay::v1::refusal::Reason;
-use calamus_proto::relay::v1::{GossipRequest, Wish};
+use calamus_proto::relay::v1::{GossipRequest, Wish as FeedRequest};
 use calamus_replication::version::Version;
 use calamus_replication::{LeaderInfo, Leadership};
 use futures::future::BoxFuture;
@@ -24,7 +24,7 @@ use super::stream::{self, Answer, ParentStream};
 use super::{Command, Follower};
 use crate::history;
 use crate::links::{Client, Links, in_time};
-use crate::tree::{Action, Address, BEAT, Gossip, Overlay, Parents, Places, addresses, texts};
+use crate::tree::{Action, Address, BEAT, Gossip, Overlay, Parents, SlotLimits, addresses, texts};
 
 /// The pause after a trouble that another parent does not mend.
 const TROUBLE_PAUSE: Duration = Duration::from_secs(1);
@@ -264,7 +264,7 @@ impl Driver {
         Ok(())
     }
 
-    /// Shows this replica's place to its children and its clients.
+    /// Shows this replica's standing to its children and its clients.
     fn publish(&self) {
         let follower = &self.follower;
         let standing = self.overlay.standing(0);
@@ -288,12 +288,12 @@ impl Driver {
         if *follower.leadership.borrow() != leadership {
             follower.leadership.send_replace(leadership);
         }
-        let places = Places::Replica {
+        let slot_limits = SlotLimits::Replica {
             branches: follower.feeds(),
         };
         follower.feeder.outlook.send_modify(|outlook| {
             outlook.standing = standing;
-            outlook.places = places;
+            outlook.slot_limits = slot_limits;
         });
     }
 
@@ -324,7 +324,7 @@ impl Driver {
     fn ask(&mut self, address: Address, insists: bool, needs_root: bool) {
         let identity = self.follower.engine.identity();
         let era = self.follower.memory.borrow().fork.last_era;
-        let wish = Wish {
+        let request = FeedRequest {
             history: Some(history::of(&self.follower.engine)),
             name: identity.name,
             address: identity.advertise,
@@ -337,7 +337,7 @@ impl Driver {
         };
         let links = self.links.clone();
         self.asks.push(Box::pin(async move {
-            let answer = in_time(stream::ask(&links, &address, wish)).await;
+            let answer = in_time(stream::ask(&links, &address, request)).await;
             (address, answer)
         }));
     }

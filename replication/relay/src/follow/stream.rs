@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use boot_time::Instant;
 use calamus_proto::relay::v1::{
-    Beacon, Down, Mark, Refusal, Roots, Survey, SurveyAnswer, Up, Welcome, Wish, down, up,
+    Beacon, Down, Mark, Refusal, Roots, Survey, SurveyAnswer, Up, Welcome, Wish as FeedRequest,
+    down, up,
 };
 use calamus_replication::types::frame_from_wire;
 use tokio::sync::mpsc;
@@ -46,10 +47,14 @@ pub(super) enum Answer {
 }
 
 /// Asks a node to be the parent.
-pub(super) async fn ask(links: &Links, address: &str, wish: Wish) -> Result<Answer, Status> {
+pub(super) async fn ask(
+    links: &Links,
+    address: &str,
+    request: FeedRequest,
+) -> Result<Answer, Status> {
     let (up, messages) = mpsc::channel(WAITING_MESSAGES);
     up.try_send(Up {
-        kind: Some(up::Kind::Wish(wish)),
+        kind: Some(up::Kind::Wish(request)),
     })
     .expect("the channel is new");
     let mut client = links.connect(address).await?;

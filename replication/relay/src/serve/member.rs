@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use crate::feed::{Feeder, Outlook};
 use crate::history;
 use crate::registry;
-use crate::tree::{BEAT, Places, Standing};
+use crate::tree::{BEAT, SlotLimits, Standing};
 
 /// The applied state after a quorum round that begins now.
 pub(super) async fn confirm(node: Node) -> Option<Mark> {
@@ -91,7 +91,7 @@ pub(super) async fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, I
             is_rooted: node.has_live_leader(),
             entries: 0,
         },
-        places: Places::Member {
+        slot_limits: SlotLimits::Member {
             spares_itself: node.leads() && members.len() > 1,
         },
         roots: Arc::new(Roots {
@@ -129,12 +129,12 @@ pub(super) async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), 
             .any(|member| member.voter && member.name == name)
     };
     for child in feeder.children() {
-        if !child.wish.is_standby || votes(&child.wish.name) {
+        if !child.request.is_standby || votes(&child.request.name) {
             continue;
         }
         let mut standby =
-            registry::new_standby(node.engine(), &child.wish.name, &child.wish.address);
-        standby.supported_version = child.wish.supported_version;
+            registry::new_standby(node.engine(), &child.request.name, &child.request.address);
+        standby.supported_version = child.request.supported_version;
         let listed = recorded.iter().find(|other| other.name == standby.name);
         // A child may not have stored the promotion. Only its answer to a fence proves that it has.
         if let Some(unfenced) = listed.filter(|other| other.must_be_fenced) {
@@ -154,8 +154,8 @@ pub(super) async fn update_registry(node: &Node, feeder: &Feeder) -> Result<(), 
         if is_listed && child.was_recorded.load(Ordering::Relaxed) {
             continue;
         }
-        let has_place = is_listed || recorded.len() < registry::MAX_STANDBYS;
-        if has_place && !recorded.contains(&standby) {
+        let has_slot = is_listed || recorded.len() < registry::MAX_STANDBYS;
+        if has_slot && !recorded.contains(&standby) {
             registry::record_standby(node, &standby).await?;
         }
         child.was_recorded.store(true, Ordering::Relaxed);

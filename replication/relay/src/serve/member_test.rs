@@ -9,13 +9,13 @@ use calamus_disk::ids::{ClusterId, DatabaseId, RaftId, Term};
 use calamus_engine::EngineOptions;
 use calamus_engine::replica::{Engine, NodeIdentity, Vote};
 use calamus_proto::TERMS_PER_ERA;
-use calamus_proto::relay::v1::{History, Wish};
+use calamus_proto::relay::v1::{History, Wish as FeedRequest};
 use calamus_replication::{Node, NodeConfig};
 use futures::FutureExt;
 use tokio::sync::mpsc;
 
 use super::member::{publish, update_registry};
-use crate::feed::{Confirm, Feeder, Seat};
+use crate::feed::{ChildSlot, Confirm, Feeder};
 use crate::registry;
 
 const NAME: &str = "s1";
@@ -42,7 +42,7 @@ async fn lone_member() -> Node {
 }
 
 /// A new feeder, whose only child is the stand-by at `address`.
-async fn feed_standby(node: &Node, address: &str) -> (Arc<Feeder>, Seat) {
+async fn feed_standby(node: &Node, address: &str) -> (Arc<Feeder>, ChildSlot) {
     let engine = node.engine();
     let confirm: Confirm = Box::new(|| async { None }.boxed());
     let feeder = Feeder::new(engine.clone(), node.applied(), confirm);
@@ -52,16 +52,16 @@ async fn feed_standby(node: &Node, address: &str) -> (Arc<Feeder>, Seat) {
         database_id: engine.database_id().to_string(),
         ..History::default()
     };
-    let wish = Wish {
+    let request = FeedRequest {
         history: Some(history),
         name: NAME.to_owned(),
         address: address.to_owned(),
         is_standby: true,
-        ..Wish::default()
+        ..FeedRequest::default()
     };
     let (outlet, _) = mpsc::channel(1);
-    let seat = feeder.seat(wish, outlet).unwrap();
-    (feeder, seat)
+    let slot = feeder.admit(request, outlet).unwrap();
+    (feeder, slot)
 }
 
 /// Its write could erase a duty to fence that it has not applied yet.
@@ -69,7 +69,7 @@ async fn feed_standby(node: &Node, address: &str) -> (Arc<Feeder>, Seat) {
 async fn a_member_that_replays_an_earlier_era_records_no_stand_by() {
     let node = lone_member().await;
     let engine = node.engine();
-    let (feeder, _seat) = feed_standby(&node, ADDRESS).await;
+    let (feeder, _slot) = feed_standby(&node, ADDRESS).await;
     let own_vote = engine.vote().unwrap();
     let later_vote = Vote {
         term: Term(TERMS_PER_ERA),
@@ -94,11 +94,11 @@ async fn a_stream_that_lingers_on_another_member_does_not_undo_a_move() {
     let mut standby = registry::new_standby(engine, NAME, ADDRESS);
     standby.must_be_fenced = true;
     registry::record_standby(&node, &standby).await.unwrap();
-    let (old_parent, _old_seat) = feed_standby(&node, ADDRESS).await;
+    let (old_parent, _old_slot) = feed_standby(&node, ADDRESS).await;
     update_registry(&node, &old_parent).await.unwrap();
 
     standby.address = "s1:2".to_owned();
-    let (new_parent, _new_seat) = feed_standby(&node, &standby.address).await;
+    let (new_parent, _new_slot) = feed_standby(&node, &standby.address).await;
     update_registry(&node, &new_parent).await.unwrap();
     update_registry(&node, &old_parent).await.unwrap();
     assert_eq!(registry::standbys(engine).unwrap(), [standby.clone()]);

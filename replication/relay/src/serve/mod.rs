@@ -4,12 +4,12 @@
 //! | --- | --- |
 //! | `service` | the gRPC service |
 //! | `member` | what a member does as the top of a tree |
-//! | `fence` | tells the old site of a forced promotion, and obeys that news |
+//! | `promotion_fence` | tells the old site of a forced promotion, and obeys that news |
 
-mod fence;
 mod member;
 #[cfg(test)]
 mod member_test;
+mod promotion_fence;
 mod service;
 
 use std::convert::Infallible;
@@ -133,7 +133,7 @@ impl Relay {
         tokio::select! {
             never = member::send_beacons(&self.node, &self.feeder) => never,
             never = member::keep_registry(&self.node, &self.feeder) => never,
-            never = fence::tell_old_site(&self.node) => never,
+            never = promotion_fence::tell_old_site(&self.node) => never,
         }
     }
 
@@ -175,7 +175,7 @@ impl Relay {
             children: children.len(),
             standbys: children
                 .iter()
-                .filter(|child| child.wish.is_standby)
+                .filter(|child| child.request.is_standby)
                 .count(),
             replicas: below.replicas,
             lagging: below.lagging,

@@ -7,7 +7,7 @@ use calamus_proto::raft::v1 as raft;
 use calamus_proto::relay::v1::refusal::Reason;
 use calamus_proto::relay::v1::{
     Down, FenceRequest, FenceResponse, GossipRequest, GossipResponse, History, IdentifyRequest,
-    SeedRequest, Up, Wish, down, gossip_request, relay_server, up,
+    SeedRequest, Up, Wish as FeedRequest, down, gossip_request, relay_server, up,
 };
 use calamus_replication::cluster::seeding::source::stream_and_hold;
 use calamus_replication::raft::addresses::check_address;
@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Relay, fence};
+use super::{Relay, promotion_fence};
 use crate::feed::hold_journal;
 use crate::follow::Command;
 use crate::history;
@@ -79,19 +79,23 @@ impl Relay {
         )))
     }
 
-    fn check_wish(&self, wish: &mut Wish, certified: Option<String>) -> Result<(), Status> {
+    fn check_feed_request(
+        &self,
+        request: &mut FeedRequest,
+        certified: Option<String>,
+    ) -> Result<(), Status> {
         if let Some(name) = certified {
-            if wish.is_standby {
+            if request.is_standby {
                 return Err(Status::permission_denied(
                     "a stand-by needs a node's certificate",
                 ));
             }
-            wish.name = name;
+            request.name = name;
         }
-        if wish.feeds || wish.is_standby || !wish.address.is_empty() {
-            check_address(&wish.address).map_err(Status::invalid_argument)?;
+        if request.feeds || request.is_standby || !request.address.is_empty() {
+            check_address(&request.address).map_err(Status::invalid_argument)?;
         }
-        self.check_name(&wish.name, false)
+        self.check_name(&request.name, false)
     }
 
     /// Where a refused replica should ask next. A stand-by of a promotion that has lost may know
@@ -140,19 +144,21 @@ impl relay_server::Relay for Service {
         let must_be_chosen = relay.must_be_chosen(&request);
         let mut messages = request.into_inner();
         let Some(Up {
-            kind: Some(up::Kind::Wish(mut wish)),
+            kind: Some(up::Kind::Wish(mut feed_request)),
         }) = in_time(messages.message()).await?
         else {
-            return Err(Status::invalid_argument("the first message must be a wish"));
+            return Err(Status::invalid_argument(
+                "the first message must be a feed request",
+            ));
         };
-        relay.check_wish(&mut wish, certified)?;
+        relay.check_feed_request(&mut feed_request, certified)?;
 
-        let is_standby = wish.is_standby;
+        let is_standby = feed_request.is_standby;
         let (outlet, stream) = mpsc::channel(WAITING_MESSAGES);
-        match relay.feeder.seat(wish, outlet.clone()) {
-            Ok(mut seat) => {
-                seat.must_be_chosen = must_be_chosen;
-                tokio::spawn(seat.feed(messages));
+        match relay.feeder.admit(feed_request, outlet.clone()) {
+            Ok(mut slot) => {
+                slot.must_be_chosen = must_be_chosen;
+                tokio::spawn(slot.feed(messages));
             }
             Err(mut refusal) => {
                 if refusal.reason() != Reason::Foreign {
@@ -240,7 +246,7 @@ impl relay_server::Relay for Service {
     async fn fence(&self, request: Request<FenceRequest>) -> Reply<FenceResponse> {
         let request = request.into_inner();
         self.0.check_cluster(&request.cluster_id)?;
-        fence::obey(&self.0, request).await?;
+        promotion_fence::obey(&self.0, request).await?;
         Ok(Response::new(FenceResponse {}))
     }
 }

@@ -7,11 +7,11 @@
 //! | --- | --- |
 //! | `search` | [`Overlay`]: when to look for a parent, and whom to ask |
 //! | `neighbours` | the other replicas that this one knows |
-//! | `places` | whom a parent takes |
+//! | `slots` | which children a parent takes, and how many |
 
 mod neighbours;
-mod places;
 mod search;
+mod slots;
 #[cfg(test)]
 mod tree_test;
 
@@ -21,8 +21,12 @@ use std::time::Duration;
 use calamus_proto::relay::v1 as wire;
 
 pub use self::neighbours::Gossip;
-pub use self::places::{Applicant, Place, Places};
 pub use self::search::{Overlay, Parents};
+#[deprecated(note = "use `ChildKind`")]
+pub use self::slots::ChildKind as Place;
+#[deprecated(note = "use `SlotLimits`")]
+pub use self::slots::SlotLimits as Places;
+pub use self::slots::{Applicant, ChildKind, SlotLimits};
 
 /// HOST:PORT, as a node advertises it.
 pub type Address = Arc<str>;
@@ -36,7 +40,7 @@ pub const DEFAULT_FEEDS: usize = 8;
 /// The most addresses that are taken from one list of a peer.
 const MAX_LISTED: usize = 32;
 
-/// A node's place in the tree.
+/// A node's position in the tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
     /// From the top of its tree down to the node itself.

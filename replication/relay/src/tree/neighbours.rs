@@ -25,7 +25,7 @@ const SHUFFLED_PASSIVE: usize = 4;
 
 /// In each turn, a replica speaks to one neighbour.
 const TURN: Duration = Duration::from_secs(2);
-/// Once in this many turns it shuffles, and tries to fill its last active places.
+/// Once in this many turns it shuffles, and tries to fill its last active slots.
 const SHUFFLE_TURNS: u32 = 30;
 
 /// A message between replicas.

@@ -10,8 +10,8 @@
 //! the rule of Plumtree (Leitão, Pereira and Rodrigues, "Epidemic Broadcast Trees", SRDS 2007),
 //! applied to a stream.
 //!
-//! A search asks the neighbours first, and the members last. A node without a free place names its
-//! children, so a search descends to a free place by a random way.
+//! A search asks the neighbours first, and the members last. A node without a free slot names its
+//! children, so a search descends to a free slot by a random way.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -81,7 +81,7 @@ pub struct Overlay {
     roots: Vec<Address>,
     neighbours: Neighbours,
     parent: Option<Parent>,
-    /// The node that the next search asks first. The parent of the last parent has a free place if
+    /// The node that the next search asks first. The parent of the last parent has a free slot if
     /// that one has died. The source of a copy keeps the frames after it.
     first_choice: Option<Address>,
     rival: Option<Rival>,
@@ -280,7 +280,7 @@ impl Overlay {
         self.neighbours.forget(address);
     }
 
-    /// Records that a candidate offers a place. Returns whether it is the parent now.
+    /// Records that a candidate offers a slot. Returns whether it is the parent now.
     pub fn welcomed(
         &mut self,
         address: Address,

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use calamus_proto::relay::v1::gossip_request::Kind;
 
-use super::{Action, Applicant, Overlay, Parents, Place, Places, Standing};
+use super::{Action, Applicant, ChildKind, Overlay, Parents, SlotLimits, Standing};
 
 fn at(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -113,25 +113,25 @@ fn all_fixed_sources_are_asked_in_their_order_before_another_copy() {
 }
 
 #[test]
-fn each_kind_of_parent_has_its_places() {
-    let count = |places: Places, place, insists| {
+fn each_kind_of_parent_has_its_slots() {
+    let count = |limits: SlotLimits, kind, insists| {
         let applicant = Applicant {
             address: "me".into(),
-            place,
+            place: kind,
             entries: 0,
             insists,
             needs_root: false,
         };
-        let admits = |taken: &usize| places.admit(&standing("it", 0), &applicant, *taken).is_ok();
+        let admits = |taken: &usize| limits.admit(&standing("it", 0), &applicant, *taken).is_ok();
         (0..1000).take_while(admits).count()
     };
-    let leader = Places::Member {
+    let leader = SlotLimits::Member {
         spares_itself: true,
     };
-    assert_eq!(count(leader, Place::Branch, false), 0);
-    assert_eq!(count(leader, Place::Branch, true), 4);
-    assert_eq!(count(leader, Place::Standby, false), 16);
-    let replica = Places::Replica { branches: 8 };
-    assert_eq!(count(replica, Place::Leaf, false), 64);
-    assert_eq!(count(replica, Place::Standby, true), 0);
+    assert_eq!(count(leader, ChildKind::Branch, false), 0);
+    assert_eq!(count(leader, ChildKind::Branch, true), 4);
+    assert_eq!(count(leader, ChildKind::Standby, false), 16);
+    let replica = SlotLimits::Replica { branches: 8 };
+    assert_eq!(count(replica, ChildKind::Leaf, false), 64);
+    assert_eq!(count(replica, ChildKind::Standby, true), 0);
 }

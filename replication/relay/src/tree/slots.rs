@@ -9,9 +9,9 @@ const LEAVES_PER_BRANCH: usize = 8;
 /// A parent may lack this many of its child's entries. It has them in a moment.
 const MOST_BEHIND: u64 = 1000;
 
-/// Each kind of child has places of its own, so that leaves never keep the tree from growing.
+/// Each kind of child has slots of its own, so that leaves never keep the tree from growing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum ChildKind {
     /// A replica that feeds others.
     Branch,
     /// One that does not.
@@ -19,18 +19,19 @@ pub enum Place {
     Standby,
 }
 
-/// A replica that asks for a place.
+/// A replica that asks for a slot.
 pub struct Applicant {
     pub address: Address,
-    pub place: Place,
+    /// The kind of slot that it asks for.
+    pub place: ChildKind,
     pub entries: u64,
     pub insists: bool,
     pub needs_root: bool,
 }
 
-/// The places of a parent.
+/// How many children of each kind a parent takes.
 #[derive(Clone, Copy, Debug)]
-pub enum Places {
+pub enum SlotLimits {
     Member {
         /// It leads other members, which should feed the replicas.
         spares_itself: bool,
@@ -40,8 +41,8 @@ pub enum Places {
     },
 }
 
-impl Places {
-    /// Decides about an applicant, while `taken` places of its kind are in use.
+impl SlotLimits {
+    /// Decides about an applicant, while `taken` slots of its kind are in use.
     ///
     /// # Errors
     /// The reason for a refusal.
@@ -51,7 +52,7 @@ impl Places {
         applicant: &Applicant,
         taken: usize,
     ) -> Result<(), &'static str> {
-        if applicant.place != Place::Leaf && own.path.contains(&applicant.address) {
+        if applicant.place != ChildKind::Leaf && own.path.contains(&applicant.address) {
             return Err("it is fed by this replica");
         }
         let has_news = own.entries > applicant.entries && !applicant.needs_root;
@@ -65,26 +66,26 @@ impl Places {
             return Err("it is too far from the members");
         }
         if taken >= self.count(applicant) {
-            return Err("it has no free place");
+            return Err("it has no free slot");
         }
         Ok(())
     }
 
     fn count(self, applicant: &Applicant) -> usize {
         match (self, applicant.place) {
-            (Places::Member { .. }, Place::Standby) => MEMBER_STANDBYS,
+            (SlotLimits::Member { .. }, ChildKind::Standby) => MEMBER_STANDBYS,
             (
-                Places::Member {
+                SlotLimits::Member {
                     spares_itself: true,
                 },
                 _,
             ) if !applicant.insists => 0,
-            (Places::Member { .. }, Place::Branch) => MEMBER_BRANCHES,
-            (Places::Member { .. }, Place::Leaf) => MEMBER_LEAVES,
-            (Places::Replica { branches }, Place::Branch) => branches,
-            (Places::Replica { branches }, Place::Leaf) => branches * LEAVES_PER_BRANCH,
+            (SlotLimits::Member { .. }, ChildKind::Branch) => MEMBER_BRANCHES,
+            (SlotLimits::Member { .. }, ChildKind::Leaf) => MEMBER_LEAVES,
+            (SlotLimits::Replica { branches }, ChildKind::Branch) => branches,
+            (SlotLimits::Replica { branches }, ChildKind::Leaf) => branches * LEAVES_PER_BRANCH,
             // A replica could forge frames, and a stand-by may become the cluster.
-            (Places::Replica { .. }, Place::Standby) => 0,
+            (SlotLimits::Replica { .. }, ChildKind::Standby) => 0,
         }
     }
 }
