@@ -12,7 +12,7 @@
 //! | [`raft`] | the binding to openraft: core, log store, state machine, network client |
 //! | `openraft_gaps` | workarounds for features that openraft lacks |
 //! | [`options`] | `NodeConfig`, and the openraft configuration derived from it |
-//! | [`groups`] | what the named databases of a node share, and what each keeps while it is closed |
+//! | [`groups`] | the consensus groups of named databases: what they share, and what each keeps while it is closed |
 //! | `transport` | the connections between nodes, their sharing, and the pulses |
 //! | `promises` | the votes and acknowledgements of peers, which reveal a rolled-back directory |
 //! | [`leader`] | transaction execution: merger, guards and operations, sessions, leases; independent of openraft |

@@ -11,7 +11,7 @@ use calamus_engine::replica::FailPoints;
 use calamus_tls::Dialer;
 use openraft::{Config, ConfigError, SnapshotPolicy, StepDownPolicy};
 
-use crate::groups::Group;
+use crate::groups::ConsensusGroup;
 use crate::leader::merger::MergerOptions;
 use crate::transport::connections::Connector;
 use crate::types;
@@ -200,7 +200,7 @@ pub struct Reach {
     overrides: Arc<BTreeMap<String, String>>,
     pub(crate) members_at: Vec<String>,
     pub(crate) dialer: Dialer,
-    pub(crate) group: Option<Group>,
+    pub(crate) group: Option<ConsensusGroup>,
 }
 
 impl Reach {
@@ -223,7 +223,7 @@ impl Reach {
     /// Makes the node a copy in `group`. Its Raft calls then use the connections that all groups
     /// share, and not the dialer. Its heartbeat interval and election timeouts are tripled.
     #[must_use]
-    pub fn in_group(self, group: Group) -> Self {
+    pub fn in_group(self, group: ConsensusGroup) -> Self {
         let group = Some(group);
         Self { group, ..self }
     }

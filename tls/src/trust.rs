@@ -27,7 +27,7 @@ pub(crate) enum Side {
 #[derive(Debug)]
 pub(crate) struct Trust {
     roots: RootCertStore,
-    /// Trusted certificates that are no authorities. As in etcd, each vouches only for itself.
+    /// Trusted certificates that are no authorities. As in etcd, each is trusted only for itself.
     pinned: Vec<CertificateDer<'static>>,
     /// All certificates of the file that have not expired.
     pub authorities: Vec<Certificate>,

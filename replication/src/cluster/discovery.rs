@@ -34,7 +34,7 @@ use tonic::{Response, Status};
 
 use super::membership::removal;
 use crate::election::leader_contact::LeaderContact;
-use crate::groups::Group;
+use crate::groups::ConsensusGroup;
 use crate::raft::addresses::{is_address, resolve_all};
 use crate::raft::core::Core;
 use crate::raft::peers::Peers;
@@ -68,7 +68,7 @@ struct Met {
 
 /// Chooses the address that overrides a member's listed one, if any. `known` is the previous
 /// choice.
-fn place(sought: &Sought, known: Option<&String>, met: &[Met]) -> Option<String> {
+fn current_address(sought: &Sought, known: Option<&String>, met: &[Met]) -> Option<String> {
     let answers_at = |address: &String| {
         met.iter()
             .any(|met| met.id == sought.id && met.at == *address)
@@ -124,7 +124,7 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
     let not_asked: BTreeSet<String> = named.difference(&ask).cloned().collect();
     met.extend(probe_all(peers, own, &not_asked).await);
 
-    record_places(peers, &sought, &met);
+    record_addresses(peers, &sought, &met);
     let reached = sought
         .iter()
         .filter(|member| met.iter().any(|met| met.id == member.id));
@@ -133,7 +133,7 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
 
 /// Takes the addresses of the nodes that have moved while `group` was closed from the default
 /// database. Later rounds probe them like any discovered address.
-pub(crate) fn adopt_moves(peers: &Peers, group: &Group) {
+pub(crate) fn adopt_moves(peers: &Peers, group: &ConsensusGroup) {
     let current = group.node_addresses();
     for (id, node) in peers.members() {
         if let Some(address) = current.get(&node.name)
@@ -147,14 +147,14 @@ pub(crate) fn adopt_moves(peers: &Peers, group: &Group) {
 }
 
 /// Updates the discovered addresses from the responses of one round.
-fn record_places(peers: &Peers, sought: &[Sought], met: &[Met]) {
+fn record_addresses(peers: &Peers, sought: &[Sought], met: &[Met]) {
     let mut found = peers.address_book.found.lock();
     for member in sought {
         if peers.has_address_override(member.id) {
             continue;
         }
         let known = found.get(&member.id);
-        let now = place(member, known, met);
+        let now = current_address(member, known, met);
         if known == now.as_ref() {
             continue;
         }
@@ -300,36 +300,39 @@ mod tests {
             id: RaftId(2),
             listed: "old:1".to_owned(),
         };
-        let place = |known: Option<&str>, met: &[Met]| {
-            place(&sought, known.map(str::to_owned).as_ref(), met)
+        let current_address = |known: Option<&str>, met: &[Met]| {
+            current_address(&sought, known.map(str::to_owned).as_ref(), met)
         };
         let at = |address: &str| Some(address.to_owned());
-        assert_eq!(place(None, &[]), None);
-        assert_eq!(place(None, &[met("new:1", 2, "new:1")]), at("new:1"));
+        assert_eq!(current_address(None, &[]), None);
         assert_eq!(
-            place(None, &[met("new:1", 3, "new:1"), met("old:1", 3, "new:1")]),
+            current_address(None, &[met("new:1", 2, "new:1")]),
+            at("new:1")
+        );
+        assert_eq!(
+            current_address(None, &[met("new:1", 3, "new:1"), met("old:1", 3, "new:1")]),
             None,
             "another node"
         );
         assert_eq!(
-            place(None, &[met("all:1", 2, "new:1")]),
+            current_address(None, &[met("all:1", 2, "new:1")]),
             None,
             "a shared name is not adopted"
         );
         assert_eq!(
-            place(None, &[met("all:1", 2, "new:1"), met("new:1", 2, "new:1")]),
+            current_address(None, &[met("all:1", 2, "new:1"), met("new:1", 2, "new:1")]),
             at("new:1")
         );
         // A copy of its directory runs elsewhere.
         assert_eq!(
-            place(
+            current_address(
                 None,
                 &[met("old:1", 2, "old:1"), met("copy:1", 2, "copy:1")]
             ),
             None
         );
         assert_eq!(
-            place(
+            current_address(
                 at("new:1").as_deref(),
                 &[met("new:1", 2, "new:1"), met("copy:1", 2, "copy:1")]
             ),
@@ -337,13 +340,13 @@ mod tests {
         );
         // It moved again, went back, or does not answer now.
         assert_eq!(
-            place(at("new:1").as_deref(), &[met("newer:1", 2, "newer:1")]),
+            current_address(at("new:1").as_deref(), &[met("newer:1", 2, "newer:1")]),
             at("newer:1")
         );
         assert_eq!(
-            place(at("new:1").as_deref(), &[met("old:1", 2, "old:1")]),
+            current_address(at("new:1").as_deref(), &[met("old:1", 2, "old:1")]),
             None
         );
-        assert_eq!(place(at("new:1").as_deref(), &[]), at("new:1"));
+        assert_eq!(current_address(at("new:1").as_deref(), &[]), at("new:1"));
     }
 }

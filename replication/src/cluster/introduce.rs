@@ -42,7 +42,7 @@ use tonic::Code;
 use super::discovery;
 use crate::consensus::StopCause;
 use crate::error::NodeError;
-use crate::groups::Group;
+use crate::groups::ConsensusGroup;
 use crate::groups::closed::is_closed;
 use crate::promises::ANSWER_LIMIT;
 use crate::raft::core::Core;
@@ -151,7 +151,7 @@ async fn find_contradiction(
     membership: &Membership,
 ) -> Option<String> {
     let group = core.config.reach.group.as_ref();
-    let closing = group.and_then(Group::closing);
+    let closing = group.and_then(ConsensusGroup::closing);
     if let Some(why) = closing.and_then(|closing| closing.contradiction(engine)) {
         return Some(why);
     }

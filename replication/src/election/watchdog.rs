@@ -13,7 +13,7 @@
 //! | is older than 30 E, in any role | the same |
 //! | completes before that | proposals are accepted again |
 //!
-//! Each sync counts by itself. A write may wait for the previous group, for a new segment and then
+//! Each sync counts by itself. A write may wait for the previous write group, for a new segment and then
 //! for its own sync, so its age would make a slow disk look hung. A disk that completes its syncs but
 //! falls ever further behind gets five times each limit, counted from its oldest write.
 //!

@@ -21,7 +21,7 @@ use tonic::server::{Grpc, UnaryService};
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-use super::{Group, Groups};
+use super::{ConsensusGroup, ConsensusGroups};
 use crate::promises::{ANSWER_LIMIT, forgotten_candidacy};
 use crate::types::{self, optional_vote};
 
@@ -75,7 +75,7 @@ impl Closing {
     }
 }
 
-impl Groups {
+impl ConsensusGroups {
     /// Records since when the node `name` has answered no call; `None` if it has answered the last.
     /// An opening copy does not wait again for a node that has had its time to answer.
     pub fn note_silence(&self, name: &str, since: Option<Instant>) {
@@ -88,7 +88,7 @@ impl Groups {
     }
 }
 
-impl Group {
+impl ConsensusGroup {
     /// Says where this node's copy is, so that [`Self::answer_closed`] can read its vote.
     pub fn set_location(&self, disk: Arc<dyn Disk>, directory: PathBuf) {
         *self.0.location.lock() = Some(Location { disk, directory });
@@ -171,7 +171,7 @@ impl Group {
     }
 }
 
-struct ClosedCopy(Group);
+struct ClosedCopy(ConsensusGroup);
 
 impl UnaryService<wire::IntroduceRequest> for ClosedCopy {
     type Response = wire::IntroduceResponse;

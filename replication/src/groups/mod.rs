@@ -36,6 +36,13 @@ use crate::transport::CertifiedName;
 use crate::transport::connections::{Connections, Connector};
 use crate::transport::pulse::NodePulses;
 
+#[doc(hidden)]
+#[deprecated(note = "use `ConsensusGroup`")]
+pub use self::ConsensusGroup as Group;
+#[doc(hidden)]
+#[deprecated(note = "use `ConsensusGroups`")]
+pub use self::ConsensusGroups as Groups;
+
 /// What the groups need to know of their node's default database.
 pub(crate) trait DefaultDatabase: Send + Sync {
     /// The address at which it reaches each node, by name.
@@ -54,9 +61,9 @@ pub(crate) trait OpenCopy: Send + Sync {
     ) -> BoxFuture<'_, Result<wire::AppendResponse, Status>>;
 }
 
-/// The groups of one node. Clones share them.
+/// The consensus groups of one node. Clones share them.
 #[derive(Clone)]
-pub struct Groups(Arc<Shared>);
+pub struct ConsensusGroups(Arc<Shared>);
 
 struct Shared {
     connector: Connector,
@@ -71,7 +78,7 @@ struct Shared {
     silent: Mutex<BTreeSet<String>>,
 }
 
-impl Groups {
+impl ConsensusGroups {
     pub(crate) fn new(
         connector: Connector,
         pulses: Arc<NodePulses>,
@@ -92,7 +99,7 @@ impl Groups {
     /// The group of the database with this catalog id. Keep it while the copy is closed: its last
     /// clone takes with it what the peers have promised.
     #[must_use]
-    pub fn group(&self, id: &str) -> Group {
+    pub fn group(&self, id: &str) -> ConsensusGroup {
         self.register(id, Arc::default())
     }
 
@@ -101,10 +108,10 @@ impl Groups {
     }
 
     /// The group with this id. A new one gets `memory`.
-    fn register(&self, id: &str, memory: Arc<Mutex<Option<Memory>>>) -> Group {
+    fn register(&self, id: &str, memory: Arc<Mutex<Option<Memory>>>) -> ConsensusGroup {
         let mut by_id = self.0.by_id.lock();
         if let Some(known) = by_id.get(id).and_then(Weak::upgrade) {
-            return Group(known);
+            return ConsensusGroup(known);
         }
         let state = Arc::new(GroupState {
             id: id.to_owned(),
@@ -114,7 +121,7 @@ impl Groups {
             location: Mutex::default(),
         });
         by_id.insert(id.to_owned(), Arc::downgrade(&state));
-        Group(state)
+        ConsensusGroup(state)
     }
 
     /// The copy of a group, if it is open.
@@ -124,9 +131,9 @@ impl Groups {
     }
 }
 
-/// One group on this node, whether its copy is open or closed. Clones share it.
+/// One consensus group on this node, whether its copy is open or closed. Clones share it.
 #[derive(Clone)]
-pub struct Group(Arc<GroupState>);
+pub struct ConsensusGroup(Arc<GroupState>);
 
 struct GroupState {
     id: String,
@@ -146,11 +153,11 @@ struct Memory {
     closing: Option<Closing>,
 }
 
-impl Group {
+impl ConsensusGroup {
     /// This group under another id on the wire. Both remember the same promises.
     #[must_use]
-    pub fn with_id(&self, id: &str) -> Group {
-        let groups = Groups(Arc::clone(&self.0.shared));
+    pub fn with_id(&self, id: &str) -> ConsensusGroup {
+        let groups = ConsensusGroups(Arc::clone(&self.0.shared));
         groups.register(id, Arc::clone(&self.0.memory))
     }
 
@@ -204,16 +211,19 @@ impl Drop for GroupState {
     }
 }
 
-impl fmt::Debug for Group {
+impl fmt::Debug for ConsensusGroup {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_tuple("Group").field(&self.id()).finish()
+        formatter
+            .debug_tuple("ConsensusGroup")
+            .field(&self.id())
+            .finish()
     }
 }
 
-impl PartialEq for Group {
+impl PartialEq for ConsensusGroup {
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 }
 
-impl Eq for Group {}
+impl Eq for ConsensusGroup {}

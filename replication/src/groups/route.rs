@@ -12,7 +12,7 @@ use calamus_proto::{DATABASE_PATH_PREFIX, MAX_MESSAGE_BYTES};
 use tonic::Status;
 use tonic::transport::{Channel, Uri};
 
-use super::Group;
+use super::ConsensusGroup;
 use crate::transport::connections::{Connections, Connector, NodeConnections};
 use crate::transport::outage::Outage;
 use crate::transport::{self, Lane};
@@ -20,14 +20,14 @@ use crate::transport::{self, Lane};
 /// One database's use of a set of connections. They close when their last route is dropped. An
 /// error says why an address is not usable.
 pub(crate) struct Route {
-    pub(crate) group: Option<Group>,
+    pub(crate) group: Option<ConsensusGroup>,
     connector: Connector,
     connections: Arc<Connections>,
 }
 
 impl Route {
     /// The route of `group`, or else one with new connections that `own` opens.
-    pub(crate) fn new(group: Option<&Group>, own: Connector) -> Self {
+    pub(crate) fn new(group: Option<&ConsensusGroup>, own: Connector) -> Self {
         let Some(group) = group else {
             return Self {
                 group: None,

@@ -6,7 +6,7 @@ use calamus_proto::v1::{
     RemoveResponse, ReplaceRequest, TransferRequest, TransferResponse,
 };
 
-use super::{Node, Standing};
+use super::{Node, NodeKind};
 use crate::cluster::membership;
 use crate::cluster::seeding::SeedFrom;
 use crate::election::transfer;
@@ -62,9 +62,9 @@ impl Node {
     /// The members of the newest membership that this node knows to be committed.
     #[must_use]
     pub fn members(&self) -> Vec<proto::Member> {
-        match &self.inner.standing {
-            Standing::Member(member) => membership::committed_members(&member.core),
-            Standing::Replica(replica) => replica.upstream.members(),
+        match &self.inner.kind {
+            NodeKind::Member(member) => membership::committed_members(&member.core),
+            NodeKind::Replica(replica) => replica.upstream.members(),
         }
     }
 

@@ -26,10 +26,10 @@ const MAX_GROUP_READS: usize = 16;
 
 pub(super) struct ColdReads {
     threads: Arc<Semaphore>,
-    newest: Mutex<Weak<Group>>,
+    newest: Mutex<Weak<ReadGroup>>,
 }
 
-struct Group {
+struct ReadGroup {
     /// `None` once the load has begun.
     prefetches: Mutex<Option<Vec<Prefetch>>>,
     loaded: OnceCell<()>,
@@ -45,7 +45,7 @@ impl Default for ColdReads {
 }
 
 impl ColdReads {
-    fn join_group(&self, prefetch: Prefetch) -> Arc<Group> {
+    fn join_group(&self, prefetch: Prefetch) -> Arc<ReadGroup> {
         let mut newest = self.newest.lock();
         if let Some(group) = newest.upgrade()
             && let Some(prefetches) = group.prefetches.lock().as_mut()
@@ -54,7 +54,7 @@ impl ColdReads {
             prefetches.push(prefetch);
             return group.clone();
         }
-        let group = Arc::new(Group {
+        let group = Arc::new(ReadGroup {
             prefetches: Mutex::new(Some(vec![prefetch])),
             loaded: OnceCell::new(),
         });

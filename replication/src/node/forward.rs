@@ -152,7 +152,7 @@ impl Forwarding {
 /// The node of the client checks its rights, but cannot do so for an extension that it does not
 /// know. An older node forwards such a one unchecked. So the leader takes extensions only from a node
 /// that has validated them, and has set that flag.
-pub(super) fn needs_vouching(txn: &TxnRequest) -> bool {
+pub(super) fn needs_system_flag(txn: &TxnRequest) -> bool {
     let mut all = txn.operations.iter().chain(&txn.otherwise);
     all.any(|one| matches!(&one.kind, Some(Kind::Layer(packed)) if packed.layer == EXTENSION_LAYER))
 }
@@ -165,7 +165,7 @@ pub async fn serve(merger: &Merger, request: ForwardRequest) -> Result<TxnRespon
             "the forwarded message holds no transaction",
         )));
     };
-    if !request.system && needs_vouching(&txn) {
+    if !request.system && needs_system_flag(&txn) {
         return Err(to_status(&TxnError::invalid(
             reason::BAD_OPERATION,
             "the node that has taken this transaction does not know all its operations; upgrade it, \

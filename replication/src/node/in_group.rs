@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::Node;
 use super::member::Member;
 use crate::consensus::Leadership;
-use crate::groups::Groups;
+use crate::groups::ConsensusGroups;
 use crate::options::NodeConfig;
 use crate::raft::peers::Peers;
 use crate::transport::pulse::{NodePulses, Times};
@@ -47,7 +47,7 @@ impl Node {
     }
 }
 
-impl Groups {
+impl ConsensusGroups {
     /// The groups beside the default database. This starts no task and opens no connection.
     #[must_use]
     pub fn of(default: &Node) -> Self {
@@ -66,11 +66,11 @@ pub(super) fn groups_beside(
     config: &NodeConfig,
     origin: Instant,
     peers: Weak<Peers>,
-) -> Groups {
+) -> ConsensusGroups {
     let identity = engine.identity();
     let (cluster, this) = (identity.cluster_id, identity.raft_id);
     let connector = config.reach.connector(cluster, this, config.connect_limit);
     let times = Times::new(&config.election_timeout, config.answer_limit);
     let pulses = NodePulses::new(identity.name, connector.clone(), times);
-    Groups::new(connector, Arc::new(pulses), origin, peers)
+    ConsensusGroups::new(connector, Arc::new(pulses), origin, peers)
 }

@@ -14,7 +14,7 @@ use calamus_proto::v1::{
 use prost::Message;
 use tokio::sync::watch;
 
-use super::{Node, Standing};
+use super::{Node, NodeKind};
 use crate::error::{NodeError, TxnError, reason};
 use crate::layer::feed::Feeding;
 use crate::layer::{CallOptions, Called, Layer, LayerError, Layers};
@@ -121,9 +121,9 @@ impl Node {
     /// Subscribes to the last log entry that this node has applied.
     #[must_use]
     pub fn applied(&self) -> watch::Receiver<Option<LogId>> {
-        match &self.inner.standing {
-            Standing::Member(member) => member.core.applied.subscribe(),
-            Standing::Replica(replica) => replica.upstream.applied(),
+        match &self.inner.kind {
+            NodeKind::Member(member) => member.core.applied.subscribe(),
+            NodeKind::Replica(replica) => replica.upstream.applied(),
         }
     }
 

@@ -9,7 +9,7 @@ use calamus_disk::histogram::Distribution;
 use calamus_disk::ids::{LogId, LogIndex, RaftId};
 use calamus_engine::tree::btree::ReadError;
 
-use super::{Node, Standing};
+use super::{Node, NodeKind};
 use crate::consensus::StopCause;
 use crate::leader::merger::BatchTimes;
 use crate::leader::sessions::layout::{FIRST_SESSION_KEY, TREE};
@@ -179,9 +179,9 @@ impl Node {
     /// The sizes and times of the batches that this node has proposed.
     #[must_use]
     pub fn batch_times(&self) -> &BatchTimes {
-        match &self.inner.standing {
-            Standing::Member(member) => member.merger.batch_times(),
-            Standing::Replica(replica) => &replica.batch_times,
+        match &self.inner.kind {
+            NodeKind::Member(member) => member.merger.batch_times(),
+            NodeKind::Replica(replica) => &replica.batch_times,
         }
     }
 

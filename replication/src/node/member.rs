@@ -31,7 +31,7 @@ use crate::cluster::seeding::state::Seeding;
 use crate::consensus::{Consensus, Leadership};
 use crate::election::Election;
 use crate::error::NodeError;
-use crate::groups::{Group, Groups, OpenCopy};
+use crate::groups::{ConsensusGroup, ConsensusGroups, OpenCopy};
 use crate::layer::Layers;
 use crate::leader::merger::Merger;
 use crate::options::NodeConfig;
@@ -50,7 +50,7 @@ pub(crate) struct Member {
     pub(super) forwarding: Forwarding,
     pub(super) change_lock: ChangeLock,
     /// The named databases beside this one. Only the default database has any.
-    pub(super) groups: Groups,
+    pub(super) groups: ConsensusGroups,
     freshness: Arc<Freshness>,
     /// When the last successful round of `Node::ensure_age` began.
     pub(super) confirmed_at: Mutex<Option<boot_time::Instant>>,
@@ -76,7 +76,7 @@ impl Member {
             .map_err(NodeError::Stopped)?;
         let groups = groups_beside(engine, config, core.started, Arc::downgrade(&core.peers));
         let group = config.reach.group.as_ref();
-        let node_pulses = Arc::clone(group.map_or(groups.pulses(), Group::pulses));
+        let node_pulses = Arc::clone(group.map_or(groups.pulses(), ConsensusGroup::pulses));
         let election = Arc::new(Election::new(&core, doubted, node_pulses));
         let late_answers = introduce(engine, &core).await?;
         election.enable(engine.vote().map(to_raft_vote)).await;
@@ -131,7 +131,7 @@ impl Member {
     }
 
     /// Answers the group's heartbeats, until the core stops or this member is dropped.
-    fn serve_heartbeats_of(&self, group: &Group) {
+    fn serve_heartbeats_of(&self, group: &ConsensusGroup) {
         let copy: Arc<dyn OpenCopy> = self.service(self.forwarder());
         group.set_open_copy(&copy);
         let core = self.core.clone();

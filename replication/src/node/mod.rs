@@ -12,7 +12,7 @@
 //! | `cold_reads` | short reads that must wait for the disk |
 //! | [`service`] | the calls of peers |
 //! | `admin`, `removal` | changes of the membership |
-//! | `in_group`, `tenancy` | what a named database needs |
+//! | `in_group`, `named_database` | what a named database needs |
 //! | `status`, `free_pages`, [`measures`] | what a node reports |
 
 mod admin;
@@ -24,6 +24,7 @@ mod in_group;
 mod layers;
 pub mod measures;
 pub(crate) mod member;
+mod named_database;
 pub mod reads;
 mod removal;
 mod replica;
@@ -33,7 +34,6 @@ mod shutdown;
 mod snapshots;
 mod status;
 mod succession;
-mod tenancy;
 mod writes;
 
 #[cfg(test)]
@@ -75,13 +75,13 @@ struct NodeParts {
     engine: Engine,
     config: NodeConfig,
     public_trees: PublicTrees,
-    standing: Standing,
+    kind: NodeKind,
     free_pages: FreePages,
     cold_reads: ColdReads,
     _feeds: Vec<Feeding>,
 }
 
-enum Standing {
+enum NodeKind {
     Member(Arc<Member>),
     Replica(Box<Replica>),
 }
@@ -130,7 +130,7 @@ impl Node {
             engine,
             config,
             public_trees,
-            standing: Standing::Member(Arc::clone(&member)),
+            kind: NodeKind::Member(Arc::clone(&member)),
             free_pages,
             cold_reads: ColdReads::default(),
             _feeds,
@@ -140,9 +140,9 @@ impl Node {
 
     /// Returns `None` on a replica.
     pub(crate) fn member(&self) -> Option<&Member> {
-        match &self.inner.standing {
-            Standing::Member(member) => Some(member),
-            Standing::Replica(_) => None,
+        match &self.inner.kind {
+            NodeKind::Member(member) => Some(member),
+            NodeKind::Replica(_) => None,
         }
     }
 
@@ -203,9 +203,9 @@ impl Node {
     /// # Panics
     /// If `period` is zero.
     pub fn next_tick(&self, period: Duration) -> tokio::time::Sleep {
-        match &self.inner.standing {
-            Standing::Member(member) => member.core.next_tick(period),
-            Standing::Replica(replica) => replica.next_tick(period),
+        match &self.inner.kind {
+            NodeKind::Member(member) => member.core.next_tick(period),
+            NodeKind::Replica(replica) => replica.next_tick(period),
         }
     }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::cold_reads::ColdReads;
 use super::free_pages::FreePages;
 use super::member::Member;
-use super::{Node, NodeParts, Standing, layers};
+use super::{Node, NodeKind, NodeParts, layers};
 use crate::consensus::Leadership;
 use crate::error::{NodeError, TxnError, reason};
 use crate::layer::Layers;
@@ -79,7 +79,7 @@ impl Node {
             cold_reads: ColdReads::default(),
             engine,
             config,
-            standing: Standing::Replica(Box::new(Replica {
+            kind: NodeKind::Replica(Box::new(Replica {
                 upstream,
                 started: Instant::now(),
                 batch_times: BatchTimes::default(),

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use super::{Node, Standing};
+use super::{Node, NodeKind};
 use crate::consensus::{Leadership, StopCause};
 use crate::election::transfer;
 use crate::error::NodeError;
@@ -27,9 +27,9 @@ impl Node {
     /// If the final checkpoint fails. The node is stopped regardless.
     #[calamus_proto::compiled_once]
     pub async fn shutdown(&self, hand_over: bool) -> Result<(), NodeError> {
-        let member = match &self.inner.standing {
-            Standing::Member(member) => member,
-            Standing::Replica(replica) => {
+        let member = match &self.inner.kind {
+            NodeKind::Member(member) => member,
+            NodeKind::Replica(replica) => {
                 replica.upstream.stop().await;
                 return self.close_engine(()).await;
             }

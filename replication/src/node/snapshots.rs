@@ -9,7 +9,7 @@ use calamus_proto::v1::{Consistency, ReadPoint, SeenTxn};
 use calamus_proto::{MAX_AGE_METADATA, OWN_TXN_METADATA};
 use tonic::metadata::MetadataMap;
 
-use super::{Node, Standing, reads};
+use super::{Node, NodeKind, reads};
 use crate::error::{TxnError, reason};
 
 impl Node {
@@ -65,9 +65,9 @@ impl Node {
     }
 
     fn local(&self) -> Result<ReadTxn, TxnError> {
-        match &self.inner.standing {
-            Standing::Member(member) => member.reads.local(),
-            Standing::Replica(replica) => {
+        match &self.inner.kind {
+            NodeKind::Member(member) => member.reads.local(),
+            NodeKind::Replica(replica) => {
                 replica.upstream.check_readable()?;
                 Ok(self.engine().read())
             }
@@ -77,9 +77,9 @@ impl Node {
     /// Waits until this node has applied every commit before the call.
     async fn barrier(&self) -> Result<(), TxnError> {
         let patience = self.inner.config.read_patience;
-        match &self.inner.standing {
-            Standing::Member(member) => member.reads.barrier(patience).await,
-            Standing::Replica(replica) => replica.upstream.barrier(patience).await,
+        match &self.inner.kind {
+            NodeKind::Member(member) => member.reads.barrier(patience).await,
+            NodeKind::Replica(replica) => replica.upstream.barrier(patience).await,
         }
     }
 
@@ -120,9 +120,9 @@ impl Node {
     }
 
     fn proven_age(&self) -> Option<Duration> {
-        match &self.inner.standing {
-            Standing::Member(member) => member.confirmed_at.lock().map(|at| at.elapsed()),
-            Standing::Replica(replica) => replica.upstream.age(),
+        match &self.inner.kind {
+            NodeKind::Member(member) => member.confirmed_at.lock().map(|at| at.elapsed()),
+            NodeKind::Replica(replica) => replica.upstream.age(),
         }
     }
 

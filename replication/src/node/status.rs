@@ -10,7 +10,7 @@ use openraft::ServerState;
 
 use super::free_pages::PageCounts;
 use super::member::Member;
-use super::{Node, Standing};
+use super::{Node, NodeKind};
 use crate::cluster::membership::removal;
 use crate::raft::view::RaftRole;
 use crate::types::members::aim_to_wire;
@@ -31,9 +31,9 @@ pub(crate) fn of(node: &Node) -> NodeStatus {
     let known = counters.free_pages.map(|free| PageCounts { all, free });
     let pages = node.inner.free_pages.count(node.engine(), known);
     let mut status = of_engine(node.engine(), &counters, pages, &damaged);
-    match &node.inner.standing {
-        Standing::Member(member) => of_member(member, status, counters, &damaged),
-        Standing::Replica(replica) => {
+    match &node.inner.kind {
+        NodeKind::Member(member) => of_member(member, status, counters, &damaged),
+        NodeKind::Replica(replica) => {
             replica.upstream.describe(&mut status);
             status
         }

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::forward::superseded;
 use super::member::Member;
-use super::{Node, Standing};
+use super::{Node, NodeKind};
 use crate::consensus::{Consensus, Leadership};
 use crate::error::{NodeError, TxnError};
 use crate::types::RaftVote;
@@ -72,9 +72,9 @@ impl Node {
     /// Subscribes to this node's leadership state.
     #[must_use]
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        match &self.inner.standing {
-            Standing::Member(member) => member.core.leadership(),
-            Standing::Replica(replica) => replica.upstream.leadership(),
+        match &self.inner.kind {
+            NodeKind::Member(member) => member.core.leadership(),
+            NodeKind::Replica(replica) => replica.upstream.leadership(),
         }
     }
 

@@ -59,8 +59,8 @@ impl Node {
                 leader: Some(leader),
                 ..
             } => {
-                let vouches = !system && forward::needs_vouching(&request);
-                if vouches {
+                let validates_here = !system && forward::needs_system_flag(&request);
+                if validates_here {
                     execute::validate(&request, &self.inner.config.merger.limits)?;
                 }
                 let applied = || self.engine().read();
@@ -69,7 +69,9 @@ impl Node {
                 }
                 let links = &member.core.peers.links;
                 links.sent(leader.raft_id, &request);
-                let answer = member.forwarding.send(&leader, *request, system || vouches);
+                let answer = member
+                    .forwarding
+                    .send(&leader, *request, system || validates_here);
                 let response = unless_superseded(self.leadership(), &leader, answer).await?;
                 links.received(leader.raft_id, &response);
                 Ok(response)

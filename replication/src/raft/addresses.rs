@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 pub async fn resolve_all(address: &str, limit: Duration) -> Vec<String> {
     let found = tokio::time::timeout(limit, tokio::net::lookup_host(address)).await;
     let found: BTreeSet<String> = match found {
-        Ok(Ok(places)) => places.map(|place| place.to_string()).collect(),
+        Ok(Ok(found)) => found.map(|socket| socket.to_string()).collect(),
         _ => BTreeSet::new(),
     };
     if found.len() > 1 {
@@ -139,15 +139,15 @@ mod tests {
 
     #[test]
     fn hints_are_bounded_and_forgotten_once_there_is_a_leader() {
-        let places = AddressBook::new(vec!["configured:1".to_owned()]);
-        places.add_hints(vec!["http://x".to_owned(), "hint:1".to_owned()]);
+        let book = AddressBook::new(vec!["configured:1".to_owned()]);
+        book.add_hints(vec!["http://x".to_owned(), "hint:1".to_owned()]);
         assert_eq!(
-            places.all(),
+            book.all(),
             BTreeSet::from(["configured:1".to_owned(), "hint:1".to_owned()])
         );
-        places.add_hints((1..1000).map(|port| format!("many:{port}")).collect());
-        assert_eq!(places.all().len(), MAX_HINTS + 1);
-        places.settled();
-        assert_eq!(places.all(), BTreeSet::from(["configured:1".to_owned()]));
+        book.add_hints((1..1000).map(|port| format!("many:{port}")).collect());
+        assert_eq!(book.all().len(), MAX_HINTS + 1);
+        book.settled();
+        assert_eq!(book.all(), BTreeSet::from(["configured:1".to_owned()]));
     }
 }

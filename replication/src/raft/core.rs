@@ -25,7 +25,7 @@ use super::state_machine::StateMachine;
 use super::stop::StopReason;
 use super::vote_saves::VoteSaves;
 use crate::consensus::Leadership;
-use crate::groups::Group;
+use crate::groups::ConsensusGroup;
 use crate::openraft_gaps::commit_notes::CommitNotes;
 use crate::openraft_gaps::role_changes;
 use crate::options::{NodeConfig, openraft_config};
@@ -138,7 +138,7 @@ impl Core {
             recheck_leadership: Arc::default(),
             leadership,
             doubted,
-            started: group.map_or_else(Instant::now, Group::timer_origin),
+            started: group.map_or_else(Instant::now, ConsensusGroup::timer_origin),
             seed_holds: holds,
             commit_notes: notes,
             vote_saves,

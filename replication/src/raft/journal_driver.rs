@@ -1,7 +1,7 @@
 //! Lets the runtime's own thread write the journal, where the kernel allows it.
 //!
 //! The runtime then hears of a finished write together with its sockets. Otherwise the journal's
-//! thread writes, which costs three more system calls for each group.
+//! thread writes, which costs three more system calls for each write group.
 
 use calamus_engine::replica::Engine;
 use tokio::io::Interest;

@@ -79,16 +79,16 @@ impl Links {
 }
 
 /// A connection on which a peer has answered.
-struct Line {
+struct PingConnection {
     address: String,
     client: RaftClient<Channel>,
 }
 
 /// Pings the other members for ever.
 pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
-    let mut lines = BTreeMap::new();
+    let mut connections = BTreeMap::new();
     loop {
-        lines = ping_round(peers, lines).await;
+        connections = ping_round(peers, connections).await;
         tokio::time::sleep(PING_INTERVAL).await;
     }
 }
@@ -98,19 +98,26 @@ pub(crate) async fn ping_now(peers: &Peers) {
     ping_round(peers, BTreeMap::new()).await;
 }
 
-async fn ping_round(peers: &Peers, mut lines: BTreeMap<RaftId, Line>) -> BTreeMap<RaftId, Line> {
+async fn ping_round(
+    peers: &Peers,
+    mut connections: BTreeMap<RaftId, PingConnection>,
+) -> BTreeMap<RaftId, PingConnection> {
     let members = peers.members().into_iter().map(|(id, _)| id);
     let others = members.filter(|id| *id != peers.this());
     let pings: Vec<_> = others
-        .map(|id| measure(peers, id, lines.remove(&id)))
+        .map(|id| measure(peers, id, connections.remove(&id)))
         .collect();
     join_all(pings).await.into_iter().flatten().collect()
 }
 
 /// Pings `peer` and records the result. Returns the connection for the next time, if the peer has
 /// answered.
-async fn measure(peers: &Peers, peer: RaftId, line: Option<Line>) -> Option<(RaftId, Line)> {
-    let answered = tokio::time::timeout(PING_LIMIT, round_trip(peers, peer, line))
+async fn measure(
+    peers: &Peers,
+    peer: RaftId,
+    connection: Option<PingConnection>,
+) -> Option<(RaftId, PingConnection)> {
+    let answered = tokio::time::timeout(PING_LIMIT, round_trip(peers, peer, connection))
         .await
         .ok()
         .flatten();
@@ -123,23 +130,27 @@ async fn measure(peers: &Peers, peer: RaftId, line: Option<Line>) -> Option<(Raf
             link.failed_pings += 1;
         }
     });
-    answered.map(|(line, _)| (peer, line))
+    answered.map(|(connection, _)| (peer, connection))
 }
 
-async fn round_trip(peers: &Peers, peer: RaftId, line: Option<Line>) -> Option<(Line, Duration)> {
+async fn round_trip(
+    peers: &Peers,
+    peer: RaftId,
+    connection: Option<PingConnection>,
+) -> Option<(PingConnection, Duration)> {
     let address = peers.way_to(peer)?;
-    let mut line = match line {
-        Some(line) if line.address == address => line,
+    let mut connection = match connection {
+        Some(connection) if connection.address == address => connection,
         _ => {
             let mut client = peers.route.probing_client(&address, PING_LIMIT).ok()?;
             // The first ping includes the handshakes, so it is not timed.
             ping(peers, peer, &mut client).await?;
-            Line { address, client }
+            PingConnection { address, client }
         }
     };
     let began = Instant::now();
-    ping(peers, peer, &mut line.client).await?;
-    Some((line, began.elapsed()))
+    ping(peers, peer, &mut connection.client).await?;
+    Some((connection, began.elapsed()))
 }
 
 /// Returns `None` unless `peer` itself answers.

@@ -40,7 +40,7 @@ pub(super) struct TestNode {
     pub(super) disk: LosingDisk,
     pub(super) node: Option<Node>,
     /// The preferred seed source, applied at the next start.
-    pub(super) wish: SeedFrom,
+    pub(super) seed_from: SeedFrom,
     runtime: Option<Runtime>,
 }
 
@@ -65,14 +65,14 @@ impl TestNode {
         let disk = LosingDisk::new();
         let engine = support::create(Arc::new(disk.clone()), &directory, &identity);
         let config = config.clone();
-        let wish = SeedFrom::Any;
+        let seed_from = SeedFrom::Any;
         let mut node = Self {
             identity,
             directory,
             config,
             disk,
             node: None,
-            wish,
+            seed_from,
             runtime: None,
         };
         node.run(engine, listener);
@@ -90,14 +90,14 @@ impl TestNode {
         let identity = engine.identity();
         let config = NodeConfig::default();
         let directory = directory.to_path_buf();
-        let wish = SeedFrom::Any;
+        let seed_from = SeedFrom::Any;
         let mut node = Self {
             identity,
             directory,
             config,
             disk,
             node: None,
-            wish,
+            seed_from,
             runtime: None,
         };
         node.run(engine, listener);
@@ -116,7 +116,7 @@ impl TestNode {
             let node = Node::start_with_layers(engine, self.config.clone(), super::layers::all())
                 .await
                 .expect("the node starts");
-            node.seed_from(self.wish.clone(), Box::new(|| ()));
+            node.seed_from(self.seed_from.clone(), Box::new(|| ()));
             let server = tonic::transport::Server::builder().add_service(node.raft_server());
             tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(incoming)));
             node

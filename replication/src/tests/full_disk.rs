@@ -130,7 +130,7 @@ fn a_full_quorum_rejects_growth_accepts_deletes_and_recovers() {
     for node in full {
         cluster.nodes[node].disk.set_space_limit(Some(0));
     }
-    // Writes before that would use up the room for deletes.
+    // Writes before that would use up the space for deletes.
     retry("the leader knows of the shortage", || {
         let space = cluster.nodes[leader].node().core().quorum_space();
         (space.level == SpaceLevel::DeletesOnly).then_some(())

@@ -29,7 +29,7 @@ use tonic::transport::Server;
 
 use super::cluster::{TIMEOUT, TREE, clean_data, retry};
 use super::support;
-use crate::groups::{Group, Groups};
+use crate::groups::{ConsensusGroup, ConsensusGroups};
 use crate::options::Reach;
 use crate::raft::peers::Lane;
 use crate::test_requests::{put, txn};
@@ -42,7 +42,7 @@ const NAMES: [&str; 3] = ["n1", "n2", "n3"];
 #[derive(Clone)]
 struct Port {
     default: Node,
-    groups: Vec<Group>,
+    groups: Vec<ConsensusGroup>,
     open: Arc<Mutex<BTreeMap<usize, Node>>>,
 }
 
@@ -90,7 +90,7 @@ impl Host {
         let engine = support::create(Arc::new(RealDisk::new()), &directory, &identity);
         let starting = Node::start(engine, NodeConfig::default());
         let default = runtime.block_on(starting).unwrap();
-        let groups = Groups::of(&default);
+        let groups = ConsensusGroups::of(&default);
         let port = Port {
             default,
             groups: (0..GROUPS)

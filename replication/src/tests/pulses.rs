@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
 use super::support::CLUSTER;
-use crate::groups::Groups;
+use crate::groups::ConsensusGroups;
 use crate::options::{NodeConfig, Reach};
 use crate::transport::CertifiedName;
 use crate::types;
@@ -287,7 +287,7 @@ fn a_pulse_without_a_vote_must_name_its_own_node_and_this_cluster() {
     );
     assert_eq!(send(CLUSTER, ""), Some(Code::FailedPrecondition));
     assert_eq!(send(CLUSTER, "n3"), Some(Code::PermissionDenied));
-    let verdicts = Groups::of(node.node()).pulses().verdicts();
+    let verdicts = ConsensusGroups::of(node.node()).pulses().verdicts();
     assert!(verdicts.borrow().is_empty());
     assert_eq!(send(CLUSTER, "n2"), None);
     assert!(verdicts.borrow().contains_key("n2"));

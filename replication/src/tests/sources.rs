@@ -249,7 +249,7 @@ fn seed_from_backups(purged: bool) {
     };
     let before = served(&cluster);
     let archive = SeedArchive::new("backups", backups, cluster.leader().engine());
-    cluster.nodes[lagging].wish = SeedFrom::Archive(Arc::new(archive));
+    cluster.nodes[lagging].seed_from = SeedFrom::Archive(Arc::new(archive));
     cluster.nodes[lagging].restart();
     is_seeded(&cluster, lagging);
     assert_eq!(

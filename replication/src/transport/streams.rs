@@ -27,11 +27,11 @@ pub(crate) fn read_ahead(
     limit_bytes: usize,
 ) -> BoxStream<'static, Inbound> {
     let (queue, queued) = mpsc::unbounded_channel();
-    let room = Arc::new(Semaphore::new(limit_bytes + MAX_MESSAGE_BYTES));
+    let capacity = Arc::new(Semaphore::new(limit_bytes + MAX_MESSAGE_BYTES));
     let reserve = move |request: wire::AppendRequest| {
         let bytes = size_of_val(&request) + request.encoded_len();
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-        match Arc::clone(&room).try_acquire_many_owned(bytes) {
+        match Arc::clone(&capacity).try_acquire_many_owned(bytes) {
             Ok(reserved) => Ok((request, reserved)),
             Err(_) => Err(Status::unavailable("too many frames wait for this copy")),
         }
@@ -60,10 +60,10 @@ pub(crate) fn until_stopped<T: Send + 'static>(
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
         let passing = async {
-            while let Ok(place) = sender.reserve().await
+            while let Ok(permit) = sender.reserve().await
                 && let Some(item) = source.next().await
             {
-                place.send(item);
+                permit.send(item);
             }
         };
         tokio::select! {

@@ -7,7 +7,7 @@
 //!
 //! - The receiver finds the queue empty and leaves its waker under one lock. A sender adds its
 //!   message, or leaves as the last one, and takes that waker under the same lock.
-//! - The receiver closes `room` before it drops the queue, and a sender checks `room` under the
+//! - The receiver closes `slots` before it drops the queue, and a sender checks `slots` under the
 //!   lock. So no message stays in a closed channel, where it would keep its caller waiting.
 //! - Messages and wakers are dropped, and wakers are called, under no lock.
 
@@ -38,7 +38,7 @@ impl Mpsc for PlainMpsc {
             receiver: None,
         };
         let channel = Arc::new(Channel {
-            room: Semaphore::new(capacity),
+            slots: Semaphore::new(capacity),
             state: Mutex::new(state),
         });
         (Sender(Arc::clone(&channel)), Receiver(channel))
@@ -50,8 +50,8 @@ impl Mpsc for PlainMpsc {
 }
 
 struct Channel<T> {
-    /// One permit for each free place. It closes with the receiver.
-    room: Semaphore,
+    /// One permit for each free slot. It closes with the receiver.
+    slots: Semaphore,
     state: Mutex<State<T>>,
 }
 
@@ -74,15 +74,15 @@ pub struct Sender<T>(Arc<Channel<T>>);
 
 impl<T> Sender<T> {
     async fn send_boxed(&self, message: Box<T>) -> Result<(), SendError<T>> {
-        let room = &self.0.room;
-        let mut place = room.try_acquire().ok();
-        if place.is_none() {
-            // Boxed, so that the future of a message that finds room stays small.
-            place = Box::pin(room.acquire()).await.ok();
+        let slots = &self.0.slots;
+        let mut permit = slots.try_acquire().ok();
+        if permit.is_none() {
+            // Boxed, so that the future of a message that finds a free slot stays small.
+            permit = Box::pin(slots.acquire()).await.ok();
         }
         let mut state = self.0.state.lock();
-        match place {
-            Some(place) if !room.is_closed() => place.forget(),
+        match permit {
+            Some(permit) if !slots.is_closed() => permit.forget(),
             _ => return Err(SendError(*message)),
         }
         state.queue.push_back(message);
@@ -150,7 +150,7 @@ impl<T> Receiver<T> {
             None => return Err(TryRecvError::Empty),
         };
         drop(state);
-        self.0.room.add_permits(1);
+        self.0.slots.add_permits(1);
         Ok(message)
     }
 
@@ -191,7 +191,7 @@ impl<T: Send> MpscReceiver<T> for Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.0.room.close();
+        self.0.slots.close();
         let mut state = self.0.state.lock();
         let left = (std::mem::take(&mut state.queue), state.receiver.take());
         drop(state);

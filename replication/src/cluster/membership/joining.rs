@@ -144,7 +144,7 @@ async fn set_node(
     change_locked(core, update, FormerVoters::Leave).await
 }
 
-/// The maximum length of a node name. `node.meta` has room for it beside two addresses.
+/// The maximum length of a node name. `node.meta` has space for it beside two addresses.
 const MAX_NAME_BYTES: usize = 512;
 
 /// Validates the name, address and raft id of a node to add.

@@ -51,18 +51,18 @@ pub(super) async fn is_alive_except_at(
     if id == peers.this() {
         return true;
     }
-    let mut places = vec![peers.address_of(node).to_owned()];
+    let mut candidates = vec![peers.address_of(node).to_owned()];
     if let Some(found) = peers.address_book.of(id)
         && found != address
-        && found != places[0]
+        && found != candidates[0]
     {
-        places.push(found);
+        candidates.push(found);
     }
-    for place in places {
-        if !is_there(peers, id, &place).await {
+    for candidate in candidates {
+        if !is_there(peers, id, &candidate).await {
             continue;
         }
-        let advertised = discovery::own_address(peers, &place).await;
+        let advertised = discovery::own_address(peers, &candidate).await;
         if advertised.is_none_or(|own| own != address) {
             return true;
         }

@@ -16,7 +16,7 @@ const NODE_BYTES: usize = 8 + 1 + 2 * 2 + 8 + 2 * 8;
 
 type Nodes<'a> = BTreeMap<u64, &'a NodeInfo>;
 
-/// Refuses a change that makes the membership too large. Room is kept for every change of roles,
+/// Refuses a change that makes the membership too large. Space is kept for every change of roles,
 /// so that promotions and removals are never refused.
 pub(super) fn check(membership: &Membership, change: &Change) -> Result<(), NodeError> {
     let mut nodes: Nodes<'_> = membership.nodes().map(|(id, node)| (*id, node)).collect();

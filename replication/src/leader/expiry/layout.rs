@@ -7,11 +7,11 @@
 //! | | `last` | the last number given to a tree |
 //! | | `N`, the name of a tree | its number |
 //! | | `#`, its number | its name |
-//! | `$leases.expiry.keys` | a *place* | the deadline, the sweep, and the key's version |
-//! | `$leases.expiry.due` | the sweep, and the place | the key if it is long, else empty |
+//! | `$leases.expiry.keys` | a *key id* | the deadline, the sweep, and the key's version |
+//! | `$leases.expiry.due` | the sweep, and the key id | the key if it is long, else empty |
 //!
-//! A place is a tree's number and a key. It has only the start of a long key, and then its hash.
-//! The last two trees always have the same places. A rename changes only the first.
+//! A key id is a tree's number and a key. It has only the start of a long key, and then its hash.
+//! The last two trees always have the same key ids. A rename changes only the first.
 
 use std::time::Duration;
 
@@ -95,73 +95,77 @@ pub(super) struct Stored {
     pub version: u64,
 }
 
-/// A key of a client's tree.
-pub(super) struct Place {
+/// A key of a client's tree, with the number of that tree.
+pub(super) struct TreeKey {
     tree_number: u64,
     pub key: Vec<u8>,
 }
 
-impl Place {
+impl TreeKey {
     /// `None` if no key of the tree has had a lifetime.
-    pub fn find(txn: &LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<Option<Place>, LayerError> {
-        Place::find_in(&**txn, tree, key)
+    pub fn find(txn: &LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<Option<TreeKey>, LayerError> {
+        TreeKey::find_in(&**txn, tree, key)
     }
 
     pub fn find_in(
         state: &impl State,
         tree: &str,
         key: &[u8],
-    ) -> Result<Option<Place>, LayerError> {
+    ) -> Result<Option<TreeKey>, LayerError> {
         let number = number_in(state.get(ROOT, &name_key(tree))?)?;
-        Ok(number.map(|tree_number| Place {
+        Ok(number.map(|tree_number| TreeKey {
             tree_number,
             key: key.to_vec(),
         }))
     }
 
-    pub fn create(txn: &mut LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<Place, LayerError> {
-        if let Some(place) = Place::find(txn, tree, key)? {
-            return Ok(place);
+    pub fn create(txn: &mut LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<TreeKey, LayerError> {
+        if let Some(tree_key) = TreeKey::find(txn, tree, key)? {
+            return Ok(tree_key);
         }
         let tree_number = number_in(txn.get(ROOT, LAST_NUMBER)?)?.unwrap_or(0) + 1;
         txn.put(ROOT, LAST_NUMBER, &tree_number.to_be_bytes())?;
         name_tree(txn, tree_number, tree)?;
-        Ok(Place {
+        Ok(TreeKey {
             tree_number,
             key: key.to_vec(),
         })
     }
 
     /// Reads an entry of [`DUE`].
-    pub fn of_due(due_key: &[u8], long_key: Vec<u8>) -> Result<Place, LayerError> {
-        let (_, place) = split_number(due_key)?;
-        let (tree_number, short_key) = split_number(place)?;
+    pub fn of_due(due_key: &[u8], long_key: Vec<u8>) -> Result<TreeKey, LayerError> {
+        let (_, key_id) = split_number(due_key)?;
+        let (tree_number, short_key) = split_number(key_id)?;
         let key = if long_key.is_empty() {
             short_key.to_vec()
         } else {
             long_key
         };
-        Ok(Place { tree_number, key })
+        Ok(TreeKey { tree_number, key })
     }
 
     /// Reads an entry of [`KEYS`]. Only [`DUE`] has all of a long key.
-    pub fn of_stored(state: &impl State, place: &[u8], value: &[u8]) -> Result<Place, LayerError> {
+    pub fn of_stored(
+        state: &impl State,
+        key_id: &[u8],
+        value: &[u8],
+    ) -> Result<TreeKey, LayerError> {
         let (_deadline, rest) = split_number(value)?;
         let (sweep, _) = split_number(rest)?;
-        let due_key = [&sweep.to_be_bytes()[..], place].concat();
+        let due_key = [&sweep.to_be_bytes()[..], key_id].concat();
         let mut long_key = Vec::new();
-        if place.len() > NUMBER_BYTES + SHORT_KEY_BYTES {
+        if key_id.len() > NUMBER_BYTES + SHORT_KEY_BYTES {
             long_key = state.value(DUE, &due_key)?.unwrap_or_default();
         }
-        Place::of_due(&due_key, long_key)
+        TreeKey::of_due(&due_key, long_key)
     }
 
-    /// The start of a key, by which its place is ordered.
+    /// The start of a key, by which its key id is ordered.
     pub fn ordered_part(key: &[u8]) -> &[u8] {
         &key[..key.len().min(SHORT_KEY_BYTES)]
     }
 
-    pub fn shares_tree_with(&self, other: &Place) -> bool {
+    pub fn shares_tree_with(&self, other: &TreeKey) -> bool {
         self.tree_number == other.tree_number
     }
 
@@ -179,6 +183,7 @@ impl Place {
         self.key.len() > SHORT_KEY_BYTES
     }
 
+    /// Its key id.
     pub fn encode(&self) -> Vec<u8> {
         let number = self.tree_number.to_be_bytes();
         if !self.is_long() {

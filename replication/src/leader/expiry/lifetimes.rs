@@ -8,7 +8,7 @@ use std::time::Duration;
 use calamus_engine::ReadTxn;
 
 use super::TTL_MILLIS;
-use super::layout::{KEYS, Place, ROOT, TIME, time_in};
+use super::layout::{KEYS, ROOT, TIME, TreeKey, time_in};
 use crate::layer::LayerError;
 use crate::leader::execute::range::KeyRange;
 
@@ -41,10 +41,10 @@ impl<'a> Lifetimes<'a> {
     /// # Errors
     /// If a page cannot be read.
     pub fn remaining_millis(&self, key: &[u8], version: u64) -> Result<Option<u64>, LayerError> {
-        let Some(place) = Place::find_in(self.state, self.tree, key)? else {
+        let Some(tree_key) = TreeKey::find_in(self.state, self.tree, key)? else {
             return Ok(None);
         };
-        let stored = place.read_in(self.state)?;
+        let stored = tree_key.read_in(self.state)?;
         let Some(stored) = stored.filter(|stored| stored.version == version) else {
             return Ok(None);
         };
@@ -60,20 +60,20 @@ impl<'a> Lifetimes<'a> {
     /// # Errors
     /// If a page cannot be read.
     pub fn any_in(&self, range: &KeyRange, max_visits: usize) -> Result<bool, LayerError> {
-        let first = Place::find_in(self.state, self.tree, Place::ordered_part(range.start()))?;
+        let first = TreeKey::find_in(self.state, self.tree, TreeKey::ordered_part(range.start()))?;
         let (Some(first), Some(mut cursor)) = (first, self.state.cursor(KEYS)?) else {
             return Ok(false);
         };
         let mut at_entry = cursor.seek(&first.encode())?;
         let mut visits = 0;
         while at_entry && visits < max_visits {
-            let place = Place::of_stored(self.state, cursor.key(), &cursor.value().to_vec()?)?;
-            let ordered = Place::ordered_part(&place.key);
+            let tree_key = TreeKey::of_stored(self.state, cursor.key(), &cursor.value().to_vec()?)?;
+            let ordered = TreeKey::ordered_part(&tree_key.key);
             let is_past_end = range.end().is_some_and(|end| ordered >= end);
-            if !place.shares_tree_with(&first) || is_past_end {
+            if !tree_key.shares_tree_with(&first) || is_past_end {
                 return Ok(false);
             }
-            if range.contains(&place.key) && self.has_lifetime(&place.key)? {
+            if range.contains(&tree_key.key) && self.has_lifetime(&tree_key.key)? {
                 return Ok(true);
             }
             visits += 1;

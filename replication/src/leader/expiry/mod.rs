@@ -30,7 +30,7 @@ use calamus_disk::ids::Term;
 use calamus_engine::txn::{Batch, BatchError};
 use calamus_engine::{ReadTxn, TreeKind};
 
-use self::layout::{DUE, End, Place, ROOT, TIME, encode_time, sweep_of, time_in};
+use self::layout::{DUE, End, ROOT, TIME, TreeKey, encode_time, sweep_of, time_in};
 use crate::layer::{Agenda, Layer, LayerError, LayerTxn, LedTime};
 use crate::version::Capability;
 
@@ -68,21 +68,21 @@ impl Layer for Expiry {
         let now = self.store_time(txn)?;
         let full = txn.record_bytes_bound() + RECORD_BYTES.min(txn.record_limit() / 2);
         let mut last_done = None;
-        for (due_key, place) in due(txn, now)? {
-            let tree = place.tree(txn)?;
+        for (due_key, tree_key) in due(txn, now)? {
+            let tree = tree_key.tree(txn)?;
             let previous_bytes = match &tree {
-                Some(tree) => txn.previous_bytes(tree, &place.key)?,
+                Some(tree) => txn.previous_bytes(tree, &tree_key.key)?,
                 None => 0,
             };
             let work_bytes = txn.record_bytes_bound() + txn.hooked_bytes() + previous_bytes;
             if last_done.is_some() && work_bytes > full {
                 break;
             }
-            if let Some(stored) = place.take(txn)?
+            if let Some(stored) = tree_key.take(txn)?
                 && let Some(tree) = tree
-                && has_version(txn, &tree, &place.key, stored.version)?
+                && has_version(txn, &tree, &tree_key.key, stored.version)?
             {
-                txn.delete(&tree, &place.key)?;
+                txn.delete(&tree, &tree_key.key)?;
             }
             last_done = Some(due_key);
         }
@@ -155,7 +155,7 @@ impl Expiry {
             .as_micros()
             .next_multiple_of(1 << allowed_micros.ilog2());
         let sweep = Duration::from_micros(sweep_micros as u64);
-        Place::create(txn, tree, key)?.write(txn, End { deadline, sweep })
+        TreeKey::create(txn, tree, key)?.write(txn, End { deadline, sweep })
     }
 
     /// `None` if the key has no lifetime.
@@ -165,10 +165,10 @@ impl Expiry {
         tree: &str,
         key: &[u8],
     ) -> Result<Option<Duration>, LayerError> {
-        let Some(place) = Place::find(txn, tree, key)? else {
+        let Some(tree_key) = TreeKey::find(txn, tree, key)? else {
             return Ok(None);
         };
-        let Some(end) = current_end(txn, tree, &place)? else {
+        let Some(end) = current_end(txn, tree, &tree_key)? else {
             return Ok(None);
         };
         let with_extra = end.deadline.saturating_sub(self.clock.now(txn.now()));
@@ -183,20 +183,20 @@ pub(super) fn is_in_use(batch: &Batch) -> Result<bool, BatchError> {
 
 /// Before a write: passes the key's lifetime on to its next version. Returns whether it has one.
 pub(super) fn keep(txn: &mut LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<bool, LayerError> {
-    let Some(place) = Place::find(txn, tree, key)? else {
+    let Some(tree_key) = TreeKey::find(txn, tree, key)? else {
         return Ok(false);
     };
-    let end = current_end(txn, tree, &place)?;
+    let end = current_end(txn, tree, &tree_key)?;
     match end {
-        Some(end) => place.write(txn, end)?,
-        None => place.clear(txn)?,
+        Some(end) => tree_key.write(txn, end)?,
+        None => tree_key.clear(txn)?,
     }
     Ok(end.is_some())
 }
 
 pub(super) fn clear(txn: &mut LayerTxn<'_>, tree: &str, key: &[u8]) -> Result<(), LayerError> {
-    match Place::find(txn, tree, key)? {
-        Some(place) => place.clear(txn),
+    match TreeKey::find(txn, tree, key)? {
+        Some(tree_key) => tree_key.clear(txn),
         None => Ok(()),
     }
 }
@@ -219,9 +219,15 @@ pub(super) fn rename(
     }
 }
 
-fn current_end(txn: &LayerTxn<'_>, tree: &str, place: &Place) -> Result<Option<End>, LayerError> {
-    match place.read(txn)? {
-        Some(stored) if has_version(txn, tree, &place.key, stored.version)? => Ok(Some(stored.end)),
+fn current_end(
+    txn: &LayerTxn<'_>,
+    tree: &str,
+    tree_key: &TreeKey,
+) -> Result<Option<End>, LayerError> {
+    match tree_key.read(txn)? {
+        Some(stored) if has_version(txn, tree, &tree_key.key, stored.version)? => {
+            Ok(Some(stored.end))
+        }
         _ => Ok(None),
     }
 }
@@ -242,7 +248,7 @@ fn has_version(
 }
 
 /// The first entries that are due, each with its key in [`DUE`].
-fn due(txn: &LayerTxn<'_>, now: Duration) -> Result<Vec<(Vec<u8>, Place)>, LayerError> {
+fn due(txn: &LayerTxn<'_>, now: Duration) -> Result<Vec<(Vec<u8>, TreeKey)>, LayerError> {
     let mut found = Vec::new();
     let Some(mut cursor) = txn.cursor(DUE)? else {
         return Ok(found);
@@ -258,8 +264,8 @@ fn due(txn: &LayerTxn<'_>, now: Duration) -> Result<Vec<(Vec<u8>, Place)>, Layer
         if !has_few {
             txn.may_take_long()?;
         }
-        let place = Place::of_due(cursor.key(), cursor.value().to_vec()?)?;
-        found.push((cursor.key().to_vec(), place));
+        let tree_key = TreeKey::of_due(cursor.key(), cursor.value().to_vec()?)?;
+        found.push((cursor.key().to_vec(), tree_key));
         at_entry = cursor.next()?;
     }
     Ok(found)

@@ -181,7 +181,7 @@ impl Held {
 }
 
 /// The held answers of one batch.
-struct Group {
+struct HeldBatch {
     /// The newest batch that they saw, until it is applied.
     saw: Option<BatchNumber>,
     /// The first quorum round that begins after their evaluation.
@@ -195,7 +195,7 @@ type ConfirmRound = BoxFuture<'static, Result<Option<LogId>, ReadIndexError>>;
 /// All answers that await confirmation.
 #[derive(Default)]
 pub(super) struct HeldAnswers {
-    groups: VecDeque<Group>,
+    batches: VecDeque<HeldBatch>,
     held_bytes: usize,
     begun: u64,
     succeeded: u64,
@@ -209,18 +209,18 @@ impl HeldAnswers {
 
     /// The number of held answers.
     pub(super) fn held(&self) -> usize {
-        self.groups.iter().map(|group| group.answers.len()).sum()
+        self.batches.iter().map(|batch| batch.answers.len()).sum()
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.groups.is_empty()
+        self.batches.is_empty()
     }
 
     /// Holds answers that were evaluated just now.
     pub(super) fn hold(&mut self, saw: Option<BatchNumber>, held_bytes: usize, answers: Vec<Held>) {
         if !answers.is_empty() {
             self.held_bytes += held_bytes;
-            self.groups.push_back(Group {
+            self.batches.push_back(HeldBatch {
                 saw,
                 round: self.begun + 1,
                 held_bytes,
@@ -231,9 +231,9 @@ impl HeldAnswers {
 
     /// Records that a batch was applied.
     pub(super) fn applied(&mut self, number: BatchNumber) {
-        for group in &mut self.groups {
-            if group.saw == Some(number) {
-                group.saw = None;
+        for batch in &mut self.batches {
+            if batch.saw == Some(number) {
+                batch.saw = None;
             }
         }
     }
@@ -244,7 +244,7 @@ impl HeldAnswers {
         let text = "the transaction read a write that was not committed; nothing was changed, \
                     send it again";
         self.fail_where(
-            |group| group.saw == Some(number),
+            |batch| batch.saw == Some(number),
             &TxnError::not_committed(reason::REFUSED, text),
         )
     }
@@ -255,11 +255,15 @@ impl HeldAnswers {
         self.fail_where(|_| true, error)
     }
 
-    fn fail_where(&mut self, which: impl Fn(&Group) -> bool, error: &TxnError) -> Vec<SessionTxn> {
+    fn fail_where(
+        &mut self,
+        which: impl Fn(&HeldBatch) -> bool,
+        error: &TxnError,
+    ) -> Vec<SessionTxn> {
         let mut unsent = Vec::new();
-        for group in self.groups.iter_mut().filter(|group| which(group)) {
-            self.held_bytes -= group.held_bytes;
-            for held in group.answers.drain(..) {
+        for batch in self.batches.iter_mut().filter(|batch| which(batch)) {
+            self.held_bytes -= batch.held_bytes;
+            for held in batch.answers.drain(..) {
                 if !held.repeated
                     && let Some(copy) = held.copy
                 {
@@ -268,14 +272,14 @@ impl HeldAnswers {
                 held.fail(error);
             }
         }
-        self.groups.retain(|group| !which(group));
+        self.batches.retain(|batch| !which(batch));
 
         if !unsent.is_empty() {
-            for group in &mut self.groups {
+            for batch in &mut self.batches {
                 let with_it = |held: &mut Held| {
                     held.repeated && held.copy.is_some_and(|copy| unsent.contains(&copy))
                 };
-                for held in group.answers.extract_if(.., with_it) {
+                for held in batch.answers.extract_if(.., with_it) {
                     held.fail(error);
                 }
             }
@@ -286,9 +290,9 @@ impl HeldAnswers {
     /// Begins a round if an answer needs one and none is running. Returns whether it did.
     pub(super) fn begin_round(&mut self, consensus: &dyn Consensus, term: Term) -> bool {
         let is_needed = self
-            .groups
+            .batches
             .back()
-            .is_some_and(|group| group.round > self.begun);
+            .is_some_and(|batch| batch.round > self.begun);
         if self.running.is_some() || !is_needed {
             return false;
         }
@@ -311,7 +315,7 @@ impl HeldAnswers {
             Err(error) => {
                 let failed = self.succeeded + 1..=self.begun;
                 let error = TxnError::from_read_index(&error);
-                Some(self.fail_where(|group| failed.contains(&group.round), &error))
+                Some(self.fail_where(|batch| failed.contains(&batch.round), &error))
             }
         }
     }
@@ -320,15 +324,15 @@ impl HeldAnswers {
     pub(super) fn send_ready(&mut self) -> usize {
         let mut sent = 0;
         let succeeded = self.succeeded;
-        let is_ready = |group: &Group| group.saw.is_none() && group.round <= succeeded;
-        for group in self.groups.iter_mut().filter(|group| is_ready(group)) {
-            sent += group.answers.len();
-            self.held_bytes -= group.held_bytes;
-            for held in group.answers.drain(..) {
+        let is_ready = |batch: &HeldBatch| batch.saw.is_none() && batch.round <= succeeded;
+        for batch in self.batches.iter_mut().filter(|batch| is_ready(batch)) {
+            sent += batch.answers.len();
+            self.held_bytes -= batch.held_bytes;
+            for held in batch.answers.drain(..) {
                 held.send();
             }
         }
-        self.groups.retain(|group| !is_ready(group));
+        self.batches.retain(|batch| !is_ready(batch));
         sent
     }
 }

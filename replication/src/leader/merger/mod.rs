@@ -40,6 +40,7 @@
 //! | `stage` | one batch, from the queue to the proposal |
 //! | `loading` | loads the missing pages of queued transactions side by side |
 //! | `chain` | batches in flight, and read-only answers that await confirmation |
+//! | `record_space` | limits a record to the space of this node and of a quorum |
 //! | `quota` | the limits of a named database |
 //! | `turns` | small batches and rests, for a backlog beside other databases |
 //! | `times` | the sizes and times of batches, and the line for a slow one |
@@ -50,7 +51,7 @@ mod loading;
 mod options;
 mod quota;
 mod read_ahead;
-mod room;
+mod record_space;
 mod stage;
 mod times;
 mod turns;
@@ -211,7 +212,7 @@ impl Merger {
         let deadline = arrived + timeout;
         read_ahead(&self.engine, &request, timeout).await?;
         if !self.inbox.try_reserve(bytes) {
-            // Boxed, so that the future of a transaction that finds room stays small.
+            // Boxed, so that the future of a transaction that finds capacity stays small.
             match Box::pin(timeout_at(deadline, self.inbox.reserve(bytes))).await {
                 Ok(true) => {}
                 Ok(false) => return Err(stopping()),

@@ -40,7 +40,9 @@ async fn writers_do_not_pass_the_bytes_together_and_can_always_delete() {
     assert_eq!(mixed.unwrap_err().reason, reason::QUOTA_EXCEEDED);
 
     rig.merger.set_quota(max_bytes, 0);
-    rig.run(write(20)).await.expect("the delete has made room");
+    rig.run(write(20))
+        .await
+        .expect("the delete has freed space");
     assert_eq!(rig.run(rig.count(1)).await, Err(error), "it was final");
     assert_eq!(rig.counted().await, 0);
 }

@@ -175,7 +175,7 @@ impl Worker {
         if self.confirm.held_bytes() >= options.held_result_bytes {
             return None;
         }
-        if !self.has_room_to_pipeline() {
+        if !self.has_space_to_pipeline() {
             return None;
         }
         Some(term)
@@ -424,7 +424,7 @@ impl Worker {
             && let Err(error) = shortage.admit(footprint)
         {
             let is_marked = execute::is_marked(&waiting.request, executed.guards_held);
-            if !is_marked || !self.has_room_for_catalog_change() {
+            if !is_marked || !self.has_space_for_catalog_change() {
                 batch.rollback_txn();
                 self.counters.refused_for_space.add(1);
                 return self.refuse(waiting, permit.as_ref(), error, answers);

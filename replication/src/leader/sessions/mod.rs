@@ -120,7 +120,7 @@ pub struct SessionLimits {
     pub remembered: usize,
     /// A larger read-only answer is remembered without its results.
     pub remembered_bytes: usize,
-    /// Acknowledged outcomes are dropped in groups of this size, because a range delete costs as
+    /// Acknowledged outcomes are dropped in runs of this size, because a range delete costs as
     /// much as several puts.
     pub drop_every: usize,
 }

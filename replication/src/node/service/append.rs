@@ -23,8 +23,8 @@ use crate::raft::space::number_of;
 use crate::transport::streams;
 use crate::types::{self, Entry, TypeConfig};
 
-/// How often a follower asks whether its engine still makes room on the disk.
-const ROOM_POLL: std::time::Duration = std::time::Duration::from_millis(5);
+/// How often a follower asks whether its engine still frees space on the disk.
+const SPACE_POLL: std::time::Duration = std::time::Duration::from_millis(5);
 
 /// The requests of one append stream, checked for the core. The first refusal ends them.
 struct Requests {
@@ -88,7 +88,7 @@ impl Requests {
         let mut request = service.append_request(message, &mut self.chain)?;
 
         while !request.entries.is_empty() && service.engine.is_making_room() {
-            tokio::time::sleep(ROOM_POLL).await;
+            tokio::time::sleep(SPACE_POLL).await;
         }
         if let Some(refusal) = service.fit(&mut request, self.budget.in_flight()) {
             if request.entries.is_empty() {
@@ -196,7 +196,7 @@ impl MemberService {
         let mut fits = 0;
         for entry in &request.entries {
             bytes += record_bytes(entry);
-            if record_bytes(entry) > 0 && !self.has_room_up_to(entry, bytes) {
+            if record_bytes(entry) > 0 && !self.has_space_up_to(entry, bytes) {
                 break;
             }
             fits += 1;
@@ -221,7 +221,7 @@ impl MemberService {
     }
 
     /// Whether this node takes `bytes` of frames that end with `last`.
-    fn has_room_up_to(&self, last: &Entry, bytes: u64) -> bool {
+    fn has_space_up_to(&self, last: &Entry, bytes: u64) -> bool {
         if self.engine.has_room_for(bytes) {
             return true;
         }

@@ -42,7 +42,7 @@ pub use self::chain_check::ChainCheck;
 use super::freshness::Freshness;
 use crate::cluster::{discovery, seeding};
 use crate::election::Election;
-use crate::groups::Groups;
+use crate::groups::ConsensusGroups;
 use crate::raft::core::Core;
 pub use crate::transport::CertifiedName;
 
@@ -61,7 +61,7 @@ pub(super) struct MemberService {
     pub core: Core,
     pub election: Arc<Election>,
     pub freshness: Arc<Freshness>,
-    pub groups: Groups,
+    pub groups: ConsensusGroups,
     pub forwarder: Forwarder,
     pub seeding: Arc<seeding::state::Seeding>,
     pub seed_pace: Arc<seeding::pace::Pace>,

@@ -15,7 +15,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use super::Times;
 use super::leads::{Lead, LeadList};
-use super::stream::{PulseStream, Seat};
+use super::stream::{PulseStream, VoterRole};
 use crate::transport::AbortOnDrop;
 use crate::transport::connections::Connector;
 use crate::types;
@@ -57,7 +57,7 @@ pub(super) fn start_thread(origin: Arc<Origin>, leads: watch::Receiver<LeadList>
 }
 
 /// A node that gets pulses.
-struct Target {
+struct PulseTarget {
     stream: Arc<PulseStream>,
     epoch: u64,
     /// Since when it votes in no database that this node leads.
@@ -65,9 +65,9 @@ struct Target {
     _task: AbortOnDrop,
 }
 
-impl Target {
-    fn start(origin: &Arc<Origin>, name: &str, seat: Seat) -> Self {
-        let stream = Arc::new(PulseStream::new(Arc::clone(origin), seat));
+impl PulseTarget {
+    fn start(origin: &Arc<Origin>, name: &str, role: VoterRole) -> Self {
+        let stream = Arc::new(PulseStream::new(Arc::clone(origin), role));
         let task = tokio::spawn(Arc::clone(&stream).keep_open(name.to_owned()));
         Self {
             stream,
@@ -85,7 +85,7 @@ impl Target {
 /// The state of the thread.
 struct Sender {
     origin: Arc<Origin>,
-    targets: BTreeMap<String, Target>,
+    targets: BTreeMap<String, PulseTarget>,
 }
 
 impl Sender {
@@ -99,8 +99,8 @@ impl Sender {
                     if changed.is_err() {
                         return;
                     }
-                    let seats = seats_by_name(&leads.borrow_and_update());
-                    self.update_targets(seats);
+                    let roles = roles_by_name(&leads.borrow_and_update());
+                    self.update_targets(roles);
                 }
             }
             if self.targets.is_empty() {
@@ -113,15 +113,15 @@ impl Sender {
         }
     }
 
-    fn update_targets(&mut self, seats: BTreeMap<String, Seat>) {
+    fn update_targets(&mut self, roles: BTreeMap<String, VoterRole>) {
         for target in self.targets.values_mut() {
             target.needless_since.get_or_insert_with(Instant::now);
         }
-        for (name, seat) in seats {
-            let start = |name: &String| Target::start(&self.origin, name, seat.clone());
+        for (name, role) in roles {
+            let start = |name: &String| PulseTarget::start(&self.origin, name, role.clone());
             let target = self.targets.entry(name).or_insert_with_key(start);
             target.needless_since = None;
-            *target.stream.seat.lock() = seat;
+            *target.stream.role.lock() = role;
         }
         // A new stream and a new vote do not wait for the next beat.
         for target in self.targets.values() {
@@ -147,7 +147,7 @@ impl Sender {
         }
     }
 
-    fn pulse_for(&self, receiver: &Target) -> wire::PulseRequest {
+    fn pulse_for(&self, receiver: &PulseTarget) -> wire::PulseRequest {
         let mut pulse = wire::PulseRequest::default();
         pulse.node.clone_from(&self.origin.name);
         pulse.epoch = receiver.epoch;
@@ -164,13 +164,13 @@ impl Sender {
         pulse.round_trip_micros = micros(round_trip.unwrap_or_default());
 
         let mut envelope = self.origin.connector.envelope.clone();
-        let seat = receiver.stream.seat.lock();
-        if let Some(vote) = &seat.lead.default_vote
+        let role = receiver.stream.role.lock();
+        if let Some(vote) = &role.lead.default_vote
             && receiver.needless_since.is_none()
         {
-            envelope.to = seat.raft_id;
+            envelope.to = role.raft_id;
             pulse.vote = Some(types::vote_to_wire(vote));
-            let unanswered = self.unanswered_by_quorum(&seat.lead);
+            let unanswered = self.unanswered_by_quorum(&role.lead);
             pulse.unanswered_micros = unanswered.map(|count| self.micros_of_pulses(count));
         }
         pulse.envelope = Some(envelope);
@@ -190,18 +190,18 @@ impl Sender {
     }
 }
 
-/// One seat of each node that needs pulses: the one in the default database, if it has that.
-fn seats_by_name(leads: &LeadList) -> BTreeMap<String, Seat> {
-    let mut seats = BTreeMap::new();
+/// One role of each node that needs pulses: the one in the default database, if it has that.
+fn roles_by_name(leads: &LeadList) -> BTreeMap<String, VoterRole> {
+    let mut roles = BTreeMap::new();
     for lead in leads.values() {
         for (&raft_id, name) in &lead.others {
-            if lead.default_vote.is_some() || !seats.contains_key(name) {
+            if lead.default_vote.is_some() || !roles.contains_key(name) {
                 let lead = Arc::clone(lead);
-                seats.insert(name.clone(), Seat { lead, raft_id });
+                roles.insert(name.clone(), VoterRole { lead, raft_id });
             }
         }
     }
-    seats
+    roles
 }
 
 fn micros(time: Duration) -> u32 {

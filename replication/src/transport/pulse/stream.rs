@@ -54,7 +54,7 @@ impl Voter {
 
 /// A node as a voter in a database that this node leads.
 #[derive(Clone)]
-pub(super) struct Seat {
+pub(super) struct VoterRole {
     pub lead: Arc<Lead>,
     pub raft_id: u64,
 }
@@ -64,18 +64,18 @@ pub(super) struct PulseStream {
     /// The origin of the times in the pulses.
     began: Instant,
     /// The database that knows the node's address.
-    pub seat: Mutex<Seat>,
+    pub role: Mutex<VoterRole>,
     pub voter: Mutex<Voter>,
     /// The newest pulse.
     pub pulse: watch::Sender<wire::PulseRequest>,
 }
 
 impl PulseStream {
-    pub(super) fn new(origin: Arc<Origin>, seat: Seat) -> Self {
+    pub(super) fn new(origin: Arc<Origin>, role: VoterRole) -> Self {
         Self {
             origin,
             began: Instant::now(),
-            seat: Mutex::new(seat),
+            role: Mutex::new(role),
             voter: Mutex::default(),
             pulse: watch::Sender::new(wire::PulseRequest::default()),
         }
@@ -104,7 +104,7 @@ impl PulseStream {
 
     /// Sends pulses on a new connection until it fails. Each answer resets `failures`.
     async fn send(&self, failures: &mut u32) -> Result<Infallible, Status> {
-        let Seat { lead, raft_id } = self.seat.lock().clone();
+        let VoterRole { lead, raft_id } = self.role.lock().clone();
         let address = (lead.way_to)(raft_id);
         let address = address.ok_or_else(|| Status::unavailable("no address is known"))?;
         let channel = self.origin.connector.connect(&address);

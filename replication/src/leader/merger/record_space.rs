@@ -17,13 +17,13 @@ impl Worker {
         batch.limit_record(self.options.record_bytes);
         let own = self.engine.frame_limit(self.chain.bytes() as u64);
         let quorum = self.consensus.quorum_frame_limit();
-        let room = usize::try_from(own.min(quorum)).unwrap_or(usize::MAX);
+        let space_bytes = usize::try_from(own.min(quorum)).unwrap_or(usize::MAX);
         self.largest_record_bytes = batch.record_limit();
-        batch.lower_record_limit(room);
+        batch.lower_record_limit(space_bytes);
     }
 
     /// Whether this node and a quorum can store a change of the catalog, although one is full.
-    pub(super) fn has_room_for_catalog_change(&self) -> bool {
+    pub(super) fn has_space_for_catalog_change(&self) -> bool {
         let bytes = self.chain.bytes() + CATALOG_RECORD_BYTES;
         self.engine.has_journal_room_for(bytes as u64)
             && self.consensus.quorum_takes_catalog_change()
@@ -32,7 +32,7 @@ impl Worker {
     /// Whether the next batch may begin before the batches in flight are applied. On a crowded disk
     /// it may not: their space is only estimated until then, and the estimate would reject
     /// transactions that fit.
-    pub(super) fn has_room_to_pipeline(&self) -> bool {
+    pub(super) fn has_space_to_pipeline(&self) -> bool {
         self.chain.is_empty() || !self.engine.is_crowded(self.chain.bytes() as u64)
     }
 
