@@ -10,7 +10,7 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use tracing::{info, warn};
 
 use super::policy::Policy;
-use super::ports::{Door, Ports};
+use super::ports::{PortRules, Ports};
 use crate::config::{Endpoint, ServeConfig};
 use crate::failure::Failure;
 
@@ -28,7 +28,7 @@ pub fn load(config: &ServeConfig) -> Result<Ports, Failure> {
         };
         let _ = setrlimit(Resource::Core, no_core);
     }
-    if let Door::Marked(tls) = &*ports.own {
+    if let PortRules::Marked(tls) = &*ports.own {
         // A wildcard has a better error of its own.
         let address = config
             .advertise
@@ -50,7 +50,7 @@ fn check_fits(material: &Material, engine: &Engine) -> Result<(), FileError> {
 /// Checks the flags against the open database. Its peers' service would let any plain connection
 /// past access control.
 pub fn check(ports: &Ports, engine: &Engine, config: &ServeConfig) -> Result<(), Failure> {
-    if let Door::Marked(tls) = &*ports.own {
+    if let PortRules::Marked(tls) = &*ports.own {
         check_fits(&tls.current(), engine)?;
     }
     // If the policy is damaged, the node must start to be repaired.
@@ -76,7 +76,7 @@ pub async fn keep_current(ports: &Ports, engine: &Engine, changed: impl Fn()) ->
     // Without --certs, the node takes any certificate as its own. The other side's handshake says
     // if it is wrong.
     let must_fit = match *ports.own {
-        Door::Marked(_) => Some(engine),
+        PortRules::Marked(_) => Some(engine),
         _ => None,
     };
     tokio::select! {

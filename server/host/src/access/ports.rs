@@ -49,9 +49,9 @@ use crate::config::etcd_tls::{items, misfit};
 use crate::config::urls::{Address, Scheme, Url, Urls};
 use crate::failure::{Exit, Failure};
 
-/// The rule by which a port lets callers in.
+/// The TLS rules by which a port lets callers in.
 #[derive(Default)]
-pub enum Door {
+pub enum PortRules {
     /// No TLS. Every caller is trusted.
     #[default]
     Open,
@@ -60,44 +60,44 @@ pub enum Door {
     /// The rules of `--certs`.
     Marked(Tls),
     /// The own port, with etcd's rules for peers.
-    Peers(PeerDoor),
+    Peers(PeerRules),
     /// An address of `--etcd-listen`, with etcd's rules for clients.
-    Clients(ClientDoor),
+    Clients(ClientRules),
 }
 
-pub struct PeerDoor {
+pub struct PeerRules {
     pub tls: Tls,
-    /// The rule for clients, if their certificates must be told from those of peers.
-    pub clients: Option<ClientDoor>,
+    /// The rules for clients, if their certificates must be told from those of peers.
+    pub clients: Option<ClientRules>,
     /// A certificate that names hosts must come from one of them.
     pub checks_address: bool,
     pub allows_plain: bool,
 }
 
 #[derive(Clone)]
-pub struct ClientDoor {
+pub struct ClientRules {
     pub tls: Option<Tls>,
     pub allows_plain: bool,
     /// The common name of a certificate is its user.
     pub names_users: bool,
 }
 
-impl Door {
+impl PortRules {
     /// Whom the port is mainly for, as a word for the log.
     pub fn kind(&self) -> &'static str {
         match self {
-            Door::Encrypted { .. } | Door::Peers(_) => "peer",
-            Door::Open | Door::Marked(_) | Door::Clients(_) => "client",
+            PortRules::Encrypted { .. } | PortRules::Peers(_) => "peer",
+            PortRules::Open | PortRules::Marked(_) | PortRules::Clients(_) => "client",
         }
     }
 
     pub fn tls(&self) -> Option<&Tls> {
         match self {
-            Door::Open => None,
-            Door::Encrypted { tls, .. } | Door::Marked(tls) | Door::Peers(PeerDoor { tls, .. }) => {
-                Some(tls)
-            }
-            Door::Clients(door) => door.tls.as_ref(),
+            PortRules::Open => None,
+            PortRules::Encrypted { tls, .. }
+            | PortRules::Marked(tls)
+            | PortRules::Peers(PeerRules { tls, .. }) => Some(tls),
+            PortRules::Clients(rules) => rules.tls.as_ref(),
         }
     }
 }
@@ -106,7 +106,7 @@ impl Door {
 #[derive(Clone)]
 pub struct ClientPort {
     pub address: Address,
-    pub door: Arc<Door>,
+    pub rules: Arc<PortRules>,
     /// The scheme that clients should use.
     pub scheme: Scheme,
     /// Whether it serves keys without TLS.
@@ -129,7 +129,7 @@ impl ClientPort {
 /// All ports of a node. The default is an own port without TLS.
 #[derive(Clone, Default)]
 pub struct Ports {
-    pub own: Arc<Door>,
+    pub own: Arc<PortRules>,
     pub foreign: Vec<ClientPort>,
     /// The addresses of `--metrics-listen`, with the TLS of those that have `https://`.
     pub metrics: Vec<(Address, Option<Tls>)>,
@@ -154,13 +154,13 @@ impl Ports {
             Some(files) => Some(Tls::load_for(files, Duty::Server, rules)?),
             None => None,
         };
-        let clients = ClientDoor {
+        let clients = ClientRules {
             tls: client_tls.clone(),
             allows_plain: false,
             names_users: flags.client_cert_auth,
         };
 
-        let own = Arc::new(own_door(config, &protocols, &clients)?);
+        let own = Arc::new(own_rules(config, &protocols, &clients)?);
         let allows_plain = config.security.allow_plain;
         let mut ports = Ports {
             own,
@@ -194,7 +194,7 @@ impl Ports {
                 next,
             ));
         }
-        let clients_have_tls = ports.foreign.iter().any(|port| port.door.tls().is_some());
+        let clients_have_tls = ports.foreign.iter().any(|port| port.rules.tls().is_some());
         ports.hides_etcd =
             clients_have_tls && ports.identifying_tls().is_none() && !config.etcd.etcd;
         Ok(ports)
@@ -202,7 +202,7 @@ impl Ports {
 
     /// The files by which the own port tells its callers apart. Without them, it trusts all.
     pub fn identifying_tls(&self) -> Option<&Tls> {
-        if matches!(*self.own, Door::Encrypted { .. }) {
+        if matches!(*self.own, PortRules::Encrypted { .. }) {
             return None;
         }
         self.own.tls()
@@ -242,7 +242,7 @@ impl Ports {
     /// The files for an address with `https://`.
     fn tls_for(&self, url: &Url) -> Result<&Tls, Failure> {
         match (&self.client_tls, &*self.own) {
-            (Some(tls), _) | (None, Door::Marked(tls)) => Ok(tls),
+            (Some(tls), _) | (None, PortRules::Marked(tls)) => Ok(tls),
             _ => Err(misfit(
                 format!("{url} has no certificate"),
                 "add --cert-file and --key-file, or use http://",
@@ -251,7 +251,11 @@ impl Ports {
     }
 
     /// As in etcd, an address that is listed with both schemes takes both kinds of connection.
-    fn client_ports(&self, urls: &[Url], clients: &ClientDoor) -> Result<Vec<ClientPort>, Failure> {
+    fn client_ports(
+        &self,
+        urls: &[Url],
+        clients: &ClientRules,
+    ) -> Result<Vec<ClientPort>, Failure> {
         let mut ports: Vec<ClientPort> = Vec::new();
         for url in urls {
             let mut port = self.client_port(url, clients)?;
@@ -263,7 +267,7 @@ impl Ports {
                 continue;
             };
             if earlier.allows_plain != port.allows_plain && clients.tls.is_some() {
-                port.door = Arc::new(Door::Clients(ClientDoor {
+                port.rules = Arc::new(PortRules::Clients(ClientRules {
                     allows_plain: true,
                     ..clients.clone()
                 }));
@@ -277,15 +281,15 @@ impl Ports {
         Ok(ports)
     }
 
-    fn client_port(&self, url: &Url, clients: &ClientDoor) -> Result<ClientPort, Failure> {
+    fn client_port(&self, url: &Url, clients: &ClientRules) -> Result<ClientPort, Failure> {
         if url.scheme == Some(Scheme::Https) {
             self.tls_for(url)?;
         }
-        let port = |door, scheme| {
+        let port = |rules, scheme| {
             let allows_plain = scheme == Scheme::Http;
             Ok(ClientPort {
                 address: url.address.clone(),
-                door,
+                rules,
                 scheme,
                 allows_plain,
                 is_for_named: false,
@@ -293,9 +297,9 @@ impl Ports {
         };
         let asks_for_plain = url.scheme == Some(Scheme::Http);
         if clients.tls.is_some() && !asks_for_plain {
-            return port(Arc::new(Door::Clients(clients.clone())), Scheme::Https);
+            return port(Arc::new(PortRules::Clients(clients.clone())), Scheme::Https);
         }
-        if matches!(*self.own, Door::Marked(_)) || !self.has_tls() {
+        if matches!(*self.own, PortRules::Marked(_)) || !self.has_tls() {
             if asks_for_plain && self.own_scheme() == Scheme::Https {
                 warn!(
                     "{url} requires TLS like every port of a node with --certs; write it with \
@@ -310,12 +314,12 @@ impl Ports {
                  https://"
             );
         }
-        let plain = ClientDoor {
+        let plain = ClientRules {
             tls: None,
             allows_plain: true,
             names_users: false,
         };
-        port(Arc::new(Door::Clients(plain)), Scheme::Http)
+        port(Arc::new(PortRules::Clients(plain)), Scheme::Http)
     }
 }
 
@@ -338,11 +342,11 @@ fn load_marked(files: Files, rules: Rules) -> Result<Tls, FileError> {
     }
 }
 
-fn own_door(
+fn own_rules(
     config: &ServeConfig,
     protocols: &Protocols,
-    clients: &ClientDoor,
-) -> Result<Door, Failure> {
+    clients: &ClientRules,
+) -> Result<PortRules, Failure> {
     let flags = &config.security.peers;
     let allows_plain = config.security.allow_plain;
     let mut rules = Rules::default();
@@ -358,18 +362,18 @@ fn own_door(
                     .with_exit(Exit::Usage),
             )
         }
-        (None, None) => Ok(Door::Open),
-        (Some(files), None) => Ok(Door::Marked(load_marked(files, rules)?)),
+        (None, None) => Ok(PortRules::Open),
+        (Some(files), None) => Ok(PortRules::Marked(load_marked(files, rules)?)),
         (None, Some(files)) => {
             let tls = Tls::load_for(files, Duty::Peer, rules)?;
             if flags.peer_trusted_ca_file.is_none() {
-                return Ok(Door::Encrypted { tls, allows_plain });
+                return Ok(PortRules::Encrypted { tls, allows_plain });
             }
             let peers_look_like_clients =
                 flags.peer_client_cert_file.is_some() || flags.has_allow_list();
             let clients = (!peers_look_like_clients).then(|| clients.clone());
             let checks_address = !flags.peer_skip_client_san_verification;
-            Ok(Door::Peers(PeerDoor {
+            Ok(PortRules::Peers(PeerRules {
                 tls,
                 clients,
                 checks_address,

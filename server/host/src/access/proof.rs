@@ -9,7 +9,7 @@ use calamus_tls::Tls;
 use calamus_tls::rustls::pki_types::CertificateDer;
 
 use super::caller::{Who, only_follows};
-use super::ports::{ClientDoor, Door, PeerDoor};
+use super::ports::{ClientRules, PeerRules, PortRules};
 
 /// The certificates that a client has presented, its own first.
 pub type Chain = Vec<CertificateDer<'static>>;
@@ -73,15 +73,15 @@ impl Checked {
 
 impl Proof {
     /// Judges a new connection. `chain` is `None` without TLS.
-    pub async fn at(door: &Door, chain: Option<Chain>, from: IpAddr) -> Proof {
-        match (door, chain) {
-            (Door::Clients(door), chain) => at_client_port(door, chain),
+    pub async fn at(rules: &PortRules, chain: Option<Chain>, from: IpAddr) -> Proof {
+        match (rules, chain) {
+            (PortRules::Clients(rules), chain) => at_client_port(rules, chain),
             (
-                Door::Encrypted {
+                PortRules::Encrypted {
                     allows_plain: false,
                     ..
                 }
-                | Door::Peers(PeerDoor {
+                | PortRules::Peers(PeerRules {
                     allows_plain: false,
                     ..
                 }),
@@ -90,17 +90,17 @@ impl Proof {
                 reason::TLS_REQUIRED,
                 "this node requires TLS: pass --tls-ca, --tls-cert and --tls-key",
             ),
-            (_, None) | (Door::Open, _) => Proof::Plain,
-            (Door::Encrypted { .. }, Some(_)) => Proof::Encrypted,
-            (Door::Marked(_), Some(chain)) if chain.is_empty() => Proof::NoCertificate,
-            (Door::Marked(tls), Some(chain)) => match Checked::new(tls, chain) {
+            (_, None) | (PortRules::Open, _) => Proof::Plain,
+            (PortRules::Encrypted { .. }, Some(_)) => Proof::Encrypted,
+            (PortRules::Marked(_), Some(chain)) if chain.is_empty() => Proof::NoCertificate,
+            (PortRules::Marked(tls), Some(chain)) => match Checked::new(tls, chain) {
                 Ok(checked) => Proof::Certificate {
                     who: Who::from(&checked.certificate),
                     checked,
                 },
                 Err(why) => Proof::BadCertificate(why),
             },
-            (Door::Peers(door), Some(chain)) => at_peer_port(door, chain, from).await,
+            (PortRules::Peers(rules), Some(chain)) => at_peer_port(rules, chain, from).await,
         }
     }
 
@@ -145,9 +145,9 @@ fn barred(reason: &'static str, why: impl Into<String>) -> Proof {
     Proof::Barred(TxnError::invalid(reason, why.into()))
 }
 
-fn at_client_port(door: &ClientDoor, chain: Option<Chain>) -> Proof {
-    match door.tls.as_ref().zip(chain) {
-        None if door.allows_plain => Proof::Client {
+fn at_client_port(rules: &ClientRules, chain: Option<Chain>) -> Proof {
+    match rules.tls.as_ref().zip(chain) {
+        None if rules.allows_plain => Proof::Client {
             user: None,
             checked: None,
             has_tls: false,
@@ -160,18 +160,18 @@ fn at_client_port(door: &ClientDoor, chain: Option<Chain>) -> Proof {
             has_tls: true,
         },
         Some((tls, chain)) => match Checked::new(tls, chain) {
-            Ok(checked) => as_client(door, checked),
+            Ok(checked) => as_client(rules, checked),
             Err(why) => barred(reason::BAD_CERTIFICATE, why),
         },
     }
 }
 
-fn as_client(door: &ClientDoor, checked: Checked) -> Proof {
+fn as_client(rules: &ClientRules, checked: Checked) -> Proof {
     if checked.certificate.is_replica {
         return Proof::Barred(only_follows());
     }
     let name = checked.certificate.holder.name();
-    let names_user = door.names_users && !name.is_empty();
+    let names_user = rules.names_users && !name.is_empty();
     let user = names_user.then(|| name.into());
     Proof::Client {
         user,
@@ -180,10 +180,10 @@ fn as_client(door: &ClientDoor, checked: Checked) -> Proof {
     }
 }
 
-async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
+async fn at_peer_port(rules: &PeerRules, chain: Chain, from: IpAddr) -> Proof {
     const NEXT: &str =
         "this port takes certificates of --peer-trusted-ca-file, such as that of --peer-cert-file";
-    if chain.is_empty() && door.allows_plain {
+    if chain.is_empty() && rules.allows_plain {
         return Proof::NoCertificate;
     }
     if chain.is_empty() {
@@ -192,12 +192,12 @@ async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
             format!("the caller has presented no certificate; {NEXT}"),
         );
     }
-    let mut checked = match Checked::new(&door.tls, chain) {
+    let mut checked = match Checked::new(&rules.tls, chain) {
         Ok(checked) => checked,
         Err(why) => return barred(reason::BAD_CERTIFICATE, format!("{why}; {NEXT}")),
     };
     let certificate = &checked.certificate;
-    if door.checks_address && !may_come_from(&certificate.hosts, from).await {
+    if rules.checks_address && !may_come_from(&certificate.hosts, from).await {
         let why = format!(
             "the certificate of {} is valid for {}, and the connection comes from {from}; add \
              that address to it, or start the node with --peer-skip-client-san-verification",
@@ -210,9 +210,9 @@ async fn at_peer_port(door: &PeerDoor, chain: Chain, from: IpAddr) -> Proof {
         let who = Who::from(certificate);
         return Proof::Certificate { who, checked };
     }
-    if let Some(clients) = &door.clients
+    if let Some(clients) = &rules.clients
         && let Some(client_tls) = &clients.tls
-        && !door
+        && !rules
             .tls
             .current()
             .trusts_as_server(&checked.chain, checked.at)

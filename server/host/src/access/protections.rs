@@ -16,7 +16,7 @@ use calamus_disk::Disk;
 use calamus_tls::Version;
 use tracing::warn;
 
-use super::ports::{Door, Ports};
+use super::ports::{PortRules, Ports};
 use crate::config::ServeConfig;
 use crate::config::etcd_tls::items;
 use crate::failure::Failure;
@@ -55,7 +55,7 @@ const KINDS: &[Kind] = &[
         name: "node-mark",
         part_of: Some("tls"),
         what: "only marked certificates as nodes (--certs)",
-        is_given: |_, ports| matches!(*ports.own, Door::Marked(_)),
+        is_given: |_, ports| matches!(*ports.own, PortRules::Marked(_)),
     },
     Kind {
         name: "peer-certificates",
@@ -159,7 +159,7 @@ fn audit_place(config: &ServeConfig) -> Option<&OsStr> {
 }
 
 fn has_client_tls(ports: &Ports) -> bool {
-    ports.client_tls.is_some() && ports.foreign.iter().any(|port| port.door.tls().is_some())
+    ports.client_tls.is_some() && ports.foreign.iter().any(|port| port.rules.tls().is_some())
 }
 
 /// Checks a value of `--drop-protection`.

@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use super::admission::Port;
 use crate::access::caller::Who;
-use crate::access::ports::{Door, Ports};
+use crate::access::ports::{PortRules, Ports};
 use crate::access::proof::{Chain, Proof};
 
 /// The longest line of a client, and of a node, which may send a chain of certificates.
@@ -105,22 +105,22 @@ impl Voucher {
 
     /// Judges the client as if it had connected to this node.
     pub async fn proof(&self, ports: &Ports) -> io::Result<Proof> {
-        let door = self.door(ports).ok_or_else(|| {
+        let rules = self.rules(ports).ok_or_else(|| {
             io::Error::other("a member forwards a client from its address for the named databases, and this node has no address of that kind")
         })?;
-        Ok(Proof::at(door, self.chain()?, self.from.ip()).await)
+        Ok(Proof::at(rules, self.chain()?, self.from.ip()).await)
     }
 
-    fn door<'a>(&self, ports: &'a Ports) -> Option<&'a Arc<Door>> {
+    fn rules<'a>(&self, ports: &'a Ports) -> Option<&'a Arc<PortRules>> {
         if !self.is_foreign {
             return Some(&ports.own);
         }
         let mut for_named = ports.foreign.iter().filter(|port| port.is_for_named);
         let alike = match self.chain {
-            Some(_) => for_named.find(|port| port.door.tls().is_some()),
+            Some(_) => for_named.find(|port| port.rules.tls().is_some()),
             None => for_named.find(|port| port.allows_plain),
         };
-        Some(&alike?.door)
+        Some(&alike?.rules)
     }
 
     fn chain(&self) -> io::Result<Option<Chain>> {

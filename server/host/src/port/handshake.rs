@@ -29,7 +29,7 @@ use super::entrance::{self, Entrance};
 use super::failed_handshakes::{self, Ends};
 use super::limits::{Limits, Place, Usage};
 use crate::access::caller::client_address;
-use crate::access::ports::Door;
+use crate::access::ports::PortRules;
 use crate::access::proof::{Chain, Proof};
 use crate::access::{Access, Event};
 
@@ -61,7 +61,7 @@ struct Shown {
 pub struct Handshakes {
     access: Arc<Access>,
     port: Port,
-    door: Arc<Door>,
+    rules: Arc<PortRules>,
     limits: Arc<Limits>,
     /// When each user's expiring certificate was last reported.
     warned: Mutex<HashMap<String, Instant>>,
@@ -71,13 +71,13 @@ impl Handshakes {
     pub fn new(
         access: Arc<Access>,
         port: Port,
-        door: Arc<Door>,
+        rules: Arc<PortRules>,
         limits: Arc<Limits>,
     ) -> Arc<Handshakes> {
         Arc::new(Handshakes {
             access,
             port,
-            door,
+            rules,
             limits,
             warned: Mutex::default(),
         })
@@ -123,7 +123,7 @@ impl Handshakes {
         let ends = Ends {
             from: address,
             at: port,
-            kind: self.door.kind(),
+            kind: self.rules.kind(),
         };
         let report = |why: &str| failed_handshakes::report(ends, why);
         let mut place = self
@@ -139,7 +139,7 @@ impl Handshakes {
         let (mut transport, shown) = self.secure(socket, ends, deadline).await?;
         let has_certificate = shown.chain.as_ref().is_some_and(|chain| !chain.is_empty());
         let proof =
-            match timeout_at(deadline, Proof::at(&self.door, shown.chain, address.ip())).await {
+            match timeout_at(deadline, Proof::at(&self.rules, shown.chain, address.ip())).await {
                 Ok(proof) => proof,
                 Err(elapsed) => {
                     report("the host names of the caller's certificate do not resolve in time");
@@ -239,7 +239,7 @@ impl Handshakes {
         ends: Ends,
         deadline: tokio::time::Instant,
     ) -> io::Result<(Box<dyn Transport>, Shown)> {
-        let Some(tls) = self.door.tls() else {
+        let Some(tls) = self.rules.tls() else {
             return Ok((Box::new(socket), Shown::default()));
         };
         let mut socket = calamus_tls::buffered(socket);

@@ -60,7 +60,7 @@ use self::handshake::Handshakes;
 use self::limits::Limits;
 use self::resume::Resumable;
 use self::router::Router;
-use crate::access::ports::Door;
+use crate::access::ports::PortRules;
 use crate::database::{Database, Grpc};
 use crate::failure::Failure;
 use crate::sockets::Listener;
@@ -115,7 +115,7 @@ impl Servers {
         &self,
         socket: Listener,
         port: Port,
-        door: Arc<Door>,
+        rules: Arc<PortRules>,
         switch: impl FnOnce(Stack) -> S,
     ) -> Result<JoinHandle<()>, Failure>
     where
@@ -138,7 +138,7 @@ impl Servers {
         let socket = socket.into_acceptor().map_err(unusable)?;
         let accepted = self.connections.clone().accept(socket);
         let incoming =
-            Handshakes::new(database.access.clone(), port, door, limits.clone()).run(accepted);
+            Handshakes::new(database.access.clone(), port, rules, limits.clone()).run(accepted);
 
         let front = switch(stack(database, &self.router, limits, drain, port));
         let most_calls = if port == Port::Own {

@@ -203,7 +203,7 @@ impl Prepared {
         }
         self.probed.database.get_or_init(|| database.clone());
 
-        let own_door = database.access.ports().own.clone();
+        let own_rules = database.access.ports().own.clone();
         let servers = Servers {
             database,
             router: Router::new(assembled.shortcuts, assembled.routes),
@@ -214,7 +214,7 @@ impl Prepared {
         let switch = |root| Switch::new(root, copies.clone());
         let mut serving = Vec::new();
         for socket in own_sockets {
-            serving.push(servers.start(socket, Port::Own, own_door.clone(), switch)?);
+            serving.push(servers.start(socket, Port::Own, own_rules.clone(), switch)?);
         }
         for (socket, foreign) in self.foreign_sockets {
             let port = if foreign.port.is_for_named {
@@ -222,7 +222,7 @@ impl Prepared {
             } else {
                 Port::Foreign
             };
-            serving.push(servers.start(socket, port, foreign.port.door, switch)?);
+            serving.push(servers.start(socket, port, foreign.port.rules, switch)?);
         }
         info!(
             name,
