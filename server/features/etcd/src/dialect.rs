@@ -8,7 +8,7 @@ use calamus_etcd::http::{Http, Probe, error_page};
 use calamus_etcd::{Etcd, Permit, Refusal, Wording};
 use calamus_host::access::calls::Call;
 use calamus_host::access::{Access, Caller};
-use calamus_host::database::{Dialect, Grpc, Manners};
+use calamus_host::database::{CallEnding, Dialect, Grpc};
 use calamus_host::port::admission::origin_of;
 use calamus_host::port::connections::Connection;
 use hyper::{HeaderMap, Request, Response, StatusCode};
@@ -45,19 +45,19 @@ impl Dialect for EtcdDialect {
     /// Errors get the [`Wording`] after which etcd's Go client continues. A node without a leader
     /// [dismisses](Etcd::dismissal) the streams of that client. A removed node refuses every call,
     /// because its data only grows older.
-    fn manners(&self, call: &Call, headers: &HeaderMap) -> Manners {
+    fn call_ending(&self, call: &Call, headers: &HeaderMap) -> CallEnding {
         let wording = Wording::of(call.path, headers);
-        let mut manners = Manners::default();
+        let mut ending = CallEnding::default();
         if wording.has_effect() {
-            manners.rewording = Some(Box::new(move |status| wording.apply(status)));
+            ending.rewording = Some(Box::new(move |status| wording.apply(status)));
         }
         if self.access.node().was_removed() {
-            manners.dismissal = Some(Box::pin(async { Refusal::STOPPED.into() }));
+            ending.dismissal = Some(Box::pin(async { Refusal::STOPPED.into() }));
         } else if wording.can_be_dismissed() {
             let etcd = self.etcd.clone();
-            manners.dismissal = Some(Box::pin(async move { etcd.dismissal().await }));
+            ending.dismissal = Some(Box::pin(async move { etcd.dismissal().await }));
         }
-        manners
+        ending
     }
 
     fn has_page(&self, path: &str) -> bool {

@@ -21,7 +21,7 @@ pub type Rewording = Box<dyn Fn(Status) -> Status + Send>;
 
 /// How one call of a foreign API must end. The default changes nothing.
 #[derive(Default)]
-pub struct Manners {
+pub struct CallEnding {
     /// It is applied to any error of the call.
     pub rewording: Option<Rewording>,
     /// It ends the call with its status as soon as it resolves.
@@ -36,7 +36,7 @@ pub trait Dialect: Send + Sync + 'static {
     fn identify(&self, call: &Call, caller: &Caller, from: IpAddr, request: &mut Request<Body>);
 
     /// Decides how a call ends, before it is admitted.
-    fn manners(&self, call: &Call, headers: &HeaderMap) -> Manners;
+    fn call_ending(&self, call: &Call, headers: &HeaderMap) -> CallEnding;
 
     /// Whether [`Self::page`] answers this path.
     fn has_page(&self, path: &str) -> bool;

@@ -35,7 +35,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use self::console::Console;
-pub use self::dialect::{Dialect, Grpc, Manners, Rewording};
+pub use self::dialect::{CallEnding, Dialect, Grpc, Rewording};
 use self::events::Events;
 pub use self::host::{ForeignPort, Host, NamedDatabases};
 pub use self::preparation::Preparation;

@@ -7,7 +7,7 @@
 //! - A stream that carries calls of its own is not ended, because those in flight would get no
 //!   outcome. It refuses new calls instead.
 //! - A search for the leader may wait for an election. It gets the drain, and answers early.
-//! - The calls of a foreign API end by the [`Manners`] that its clients need.
+//! - The calls of a foreign API end as its clients need, which a [`CallEnding`] describes.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -27,7 +27,7 @@ use tower::Service;
 use super::bodies::ResponseBody;
 use super::drain::{Drain, shutting_down};
 use crate::access::calls::{Call, Need};
-use crate::database::{Database, Manners, Rewording};
+use crate::database::{CallEnding, Database, Rewording};
 use crate::status::of_txn_error;
 
 #[derive(Clone)]
@@ -81,12 +81,14 @@ where
             return Either::Left(self.inner.call(request));
         }
 
-        let Manners {
+        let CallEnding {
             rewording,
             dismissal,
         } = match database.dialect() {
-            Some(dialect) if call.need == Need::Foreign => dialect.manners(call, request.headers()),
-            _ => Manners::default(),
+            Some(dialect) if call.need == Need::Foreign => {
+                dialect.call_ending(call, request.headers())
+            }
+            _ => CallEnding::default(),
         };
         let answer = self.inner.call(request);
         if call.stays_open || dismissal.is_some() {
