@@ -26,7 +26,7 @@ use crate::access::calls::Need;
 use crate::catalog::{Entry, EntryRules};
 use crate::peer::innermost;
 use crate::port::connections::{Connection, InFlight};
-use crate::port::entrance::{Lookup, Voucher, Way};
+use crate::port::entrance::{ForwardedIdentity, ForwardingConnection, Lookup};
 use crate::port::handshake::Origin;
 use crate::port::{ResponseBody, is_called_by_own_name};
 
@@ -128,7 +128,7 @@ impl Copies {
                 if ways.len() >= KEPT_WAYS {
                     ways.pop_first();
                 }
-                let way = Way {
+                let way = ForwardingConnection {
                     database_id: entry.id.clone(),
                     holder: holder.clone(),
                     channel: channel.clone(),
@@ -153,7 +153,7 @@ impl Copies {
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
             .http2_max_local_error_reset_streams(usize::MAX);
-        let voucher = Voucher::new(
+        let identity = ForwardedIdentity::new(
             origin.address,
             origin.entrance.port,
             &origin.proof,
@@ -164,7 +164,7 @@ impl Copies {
             .node
             .dialer()
             .clone()
-            .for_database(&voucher.line_for(&entry.id));
+            .for_database(&identity.line_for(&entry.id));
         dialer.connect(endpoint).await.ok()
     }
 }

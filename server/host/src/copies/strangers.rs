@@ -13,10 +13,10 @@
 //! | is refused by a roster that may be outdated, or there is no roster | opens to catch up |
 //!
 //! The last row keeps a new password working: only consensus can tell which entries are committed.
-//! It also takes a guest's probe if there is no roster, so that the node does not vouch for a broken
-//! copy. One opening of all copies ends that state. But while the quorum is missing, or a copy with
-//! sound files fails to open, strangers can repeat it. So a node has only a few such openings at a
-//! time.
+//! It also takes a guest's probe if there is no roster, so that the node does not report a broken
+//! copy as healthy. One opening of all copies ends that state. But while the quorum is missing, or
+//! a copy with sound files fails to open, strangers can repeat it. So a node has only a few such
+//! openings at a time.
 //!
 //! This grants nothing: the database's admission still judges each call. A node that forwards leaves
 //! all of it to the holder.

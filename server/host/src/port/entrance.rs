@@ -1,9 +1,9 @@
 //! How a connection has come in, which decides the database of its calls.
 //!
 //! A connection may begin with a line that names a database (`calamus_tls::choice`). A member that
-//! forwards a client adds a `Voucher` to that line. The voucher has what the client has shown,
-//! and no verdict: this node judges it by its own files, its own catalog and the database's own
-//! users. Only a node may vouch, and a node can do anything anyway.
+//! forwards a client adds a `ForwardedIdentity` to that line. It has what the client has shown, and
+//! no verdict: this node judges it by its own files, its own catalog and the database's own users.
+//! Only a node may forward a client, and a node can do anything anyway.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,7 +23,7 @@ use crate::access::proof::{Chain, Proof};
 
 /// The longest line of a client, and of a node, which may send a chain of certificates.
 const LINE_BYTES: usize = 256;
-const VOUCHED_LINE_BYTES: usize = 256 << 10;
+const FORWARDED_LINE_BYTES: usize = 256 << 10;
 
 pub struct Entrance {
     pub port: Port,
@@ -40,7 +40,7 @@ pub struct Entrance {
     /// Whether its client has asked for the nodes of a named database.
     pub(crate) has_asked_for_routing: AtomicBool,
     /// The connections for the databases that are elsewhere.
-    pub(crate) ways: tokio::sync::Mutex<BTreeMap<Lookup, Way>>,
+    pub(crate) ways: tokio::sync::Mutex<BTreeMap<Lookup, ForwardingConnection>>,
 }
 
 /// How a client asks for a named database.
@@ -56,15 +56,16 @@ pub(crate) enum Lookup {
 }
 
 /// A connection on which one client is forwarded.
-pub(crate) struct Way {
+pub(crate) struct ForwardingConnection {
     pub database_id: String,
     pub holder: String,
     pub channel: Channel,
 }
 
-/// What a forwarded client has shown to the member that it has reached.
+/// What a forwarded client has shown to the member that it has reached. The names of the fields
+/// are on the wire.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Voucher {
+pub(crate) struct ForwardedIdentity {
     pub from: SocketAddr,
     /// It came through a port of the kind [`Port::ForNamed`].
     is_foreign: bool,
@@ -73,13 +74,13 @@ pub(crate) struct Voucher {
     pub lookup: Option<Lookup>,
 }
 
-impl Voucher {
-    pub fn new(from: SocketAddr, port: Port, proof: &Proof, lookup: Lookup) -> Voucher {
+impl ForwardedIdentity {
+    pub fn new(from: SocketAddr, port: Port, proof: &Proof, lookup: Lookup) -> ForwardedIdentity {
         let shown = proof
             .checked()
             .map(|checked| checked.chain())
             .unwrap_or_default();
-        Voucher {
+        ForwardedIdentity {
             from,
             lookup: Some(lookup),
             is_foreign: port != Port::Own,
@@ -91,8 +92,8 @@ impl Voucher {
 
     /// The content of the line for the database with this id.
     pub fn line_for(&self, id: &str) -> String {
-        let voucher = serde_json::to_string(self).expect("strings are always JSON");
-        format!("{id} {voucher}")
+        let identity = serde_json::to_string(self).expect("strings are always JSON");
+        format!("{id} {identity}")
     }
 
     pub fn port(&self) -> Port {
@@ -140,7 +141,7 @@ impl Voucher {
 }
 
 /// Whether a caller at the own port counts as a node.
-pub(super) fn may_vouch(proof: &Proof, ports: &Ports) -> bool {
+pub(super) fn may_forward(proof: &Proof, ports: &Ports) -> bool {
     match proof {
         Proof::Certificate { who, .. } => matches!(who, Who::Node(_)),
         Proof::Plain | Proof::Encrypted => ports.identifying_tls().is_none(),
@@ -148,15 +149,15 @@ pub(super) fn may_vouch(proof: &Proof, ports: &Ports) -> bool {
     }
 }
 
-/// Reads the rest of a line, and returns its database and its voucher. The caller sends nothing
-/// more until it has the answer.
+/// Reads the rest of a line, and returns its database and any forwarded identity. The caller sends
+/// nothing more until it has the answer.
 pub(super) async fn read_line(
     transport: &mut impl Transport,
     mut line: Vec<u8>,
-    may_vouch: bool,
-) -> io::Result<(String, Option<Voucher>)> {
-    let limit = if may_vouch {
-        VOUCHED_LINE_BYTES
+    may_forward: bool,
+) -> io::Result<(String, Option<ForwardedIdentity>)> {
+    let limit = if may_forward {
+        FORWARDED_LINE_BYTES
     } else {
         LINE_BYTES
     };
@@ -173,8 +174,8 @@ pub(super) async fn read_line(
     let text = String::from_utf8_lossy(&line[1..line.len() - 1]);
     match text.split_once(' ') {
         None => Ok((text.into_owned(), None)),
-        Some((id, voucher)) if may_vouch => {
-            Ok((id.to_owned(), Some(serde_json::from_str(voucher)?)))
+        Some((id, identity)) if may_forward => {
+            Ok((id.to_owned(), Some(serde_json::from_str(identity)?)))
         }
         Some(_) => Err(io::Error::other("only a node may forward a client")),
     }
@@ -186,29 +187,34 @@ mod tests {
 
     use super::*;
 
-    async fn read(rest: &str, may_vouch: bool) -> io::Result<(String, Option<Voucher>)> {
+    async fn read(
+        rest: &str,
+        may_forward: bool,
+    ) -> io::Result<(String, Option<ForwardedIdentity>)> {
         let (mut caller, mut node) = tokio::io::duplex(1 << 16);
         caller.write_all(rest.as_bytes()).await.unwrap();
         drop(caller);
-        read_line(&mut node, b"@".to_vec(), may_vouch).await
+        read_line(&mut node, b"@".to_vec(), may_forward).await
     }
 
     #[tokio::test]
-    async fn only_a_node_may_vouch() {
+    async fn only_a_node_may_forward_a_client() {
         let from = "127.0.0.1:5".parse().unwrap();
         let lookup = Lookup::Name("shop".into());
-        let line = Voucher::new(from, Port::ForNamed, &Proof::Plain, lookup).line_for("id") + "\n";
-        let (id, voucher) = read(&line, true).await.unwrap();
-        assert_eq!((&*id, voucher.unwrap().from), ("id", from));
+        let line = ForwardedIdentity::new(from, Port::ForNamed, &Proof::Plain, lookup)
+            .line_for("id")
+            + "\n";
+        let (id, identity) = read(&line, true).await.unwrap();
+        assert_eq!((&*id, identity.unwrap().from), ("id", from));
         assert!(read(&line, false).await.is_err());
-        assert!(!may_vouch(&Proof::NoCertificate, &Ports::default()));
+        assert!(!may_forward(&Proof::NoCertificate, &Ports::default()));
     }
 
     #[tokio::test]
-    async fn the_voucher_of_an_older_release_has_no_lookup() {
+    async fn the_forwarded_identity_of_an_older_release_has_no_lookup() {
         let line = r#"id {"from":"127.0.0.1:5","is_foreign":true,"chain":null}"#;
-        let (_, voucher) = read(&format!("{line}\n"), true).await.unwrap();
-        assert_eq!(voucher.unwrap().lookup, None);
+        let (_, identity) = read(&format!("{line}\n"), true).await.unwrap();
+        assert_eq!(identity.unwrap().lookup, None);
     }
 
     #[tokio::test]

@@ -212,21 +212,21 @@ impl Handshakes {
             ));
         }
         let ports = self.access.ports();
-        let may_vouch = entrance::may_vouch(&origin.proof, ports);
-        let (database, voucher) = entrance::read_line(transport, begun, may_vouch).await?;
+        let may_forward = entrance::may_forward(&origin.proof, ports);
+        let (database, identity) = entrance::read_line(transport, begun, may_forward).await?;
         origin.entrance.database = Some(database);
-        if let Some(voucher) = voucher {
+        if let Some(identity) = identity {
             *place = self
                 .limits
-                .connect(client_address(voucher.from))
+                .connect(client_address(identity.from))
                 .ok_or(io::ErrorKind::ConnectionRefused)?;
             origin.usage = place.usage.clone();
             origin.is_surplus = place.is_surplus;
-            origin.address = voucher.from;
-            origin.proof = voucher.proof(ports).await?;
-            origin.entrance.port = voucher.port();
+            origin.address = identity.from;
+            origin.proof = identity.proof(ports).await?;
+            origin.entrance.port = identity.port();
             origin.entrance.is_forwarded = true;
-            origin.entrance.forwarded_lookup = voucher.lookup;
+            origin.entrance.forwarded_lookup = identity.lookup;
         }
         transport.write_all(&choice::ACCEPTED).await?;
         transport.flush().await
