@@ -160,7 +160,7 @@ impl Visitor for Visit {
         self.use_token();
     }
 
-    fn is_guest(&self) -> bool {
+    fn is_anonymous(&self) -> bool {
         let has_no_name = matches!(self.caller.who(), Who::Anonymous) && !self.has_bad_token();
         has_no_name && self.caller.is_trusted_by_port()
     }

@@ -23,14 +23,14 @@
 //! | flags | lets in | as |
 //! | --- | --- | --- |
 //! | `--certs` without `--cert-file`, or no TLS at all | as the own port | as the own port |
-//! | `http://`, or no scheme and no `--cert-file` | every caller | a guest |
-//! | `--cert-file` | every caller with TLS | a guest |
-//! | and `--trusted-ca-file` | a certificate of that authority | a guest |
+//! | `http://`, or no scheme and no `--cert-file` | every caller | an anonymous client |
+//! | `--cert-file` | every caller with TLS | an anonymous client |
+//! | and `--trusted-ca-file` | a certificate of that authority | an anonymous client |
 //! | and `--client-cert-auth` | the same | the user with its common name |
 //!
-//! As in etcd, a *guest* may do everything until users are switched on, and then needs a token. No
-//! certificate makes a node at such an address, and it serves only etcd's API. With `--certs`, no
-//! address is open without TLS.
+//! As in etcd, an *anonymous client* may do everything until users are switched on, and then needs
+//! a token. No certificate makes a node at such an address, and it serves only etcd's API. With
+//! `--certs`, no address is open without TLS.
 //!
 //! # TLS for clients, and an open port for peers
 //!

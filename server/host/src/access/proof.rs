@@ -27,7 +27,7 @@ pub enum Proof {
     },
     /// Why its certificate is not accepted.
     BadCertificate(String),
-    /// The rules of the clients' port have let it in. Without a user it is a guest.
+    /// The rules of the clients' port have let it in. Without a user it is anonymous.
     Client {
         user: Option<Arc<str>>,
         checked: Option<Checked>,

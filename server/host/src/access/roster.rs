@@ -21,7 +21,7 @@ use super::sign_in::SignIns;
 pub(crate) struct Roster {
     /// The version of their policy, or `None` if the copy's log may hold a newer one.
     pub version: Option<u64>,
-    /// Whether the guests of the foreign API must sign in.
+    /// Whether the anonymous clients of the foreign API must sign in.
     pub is_guarded: bool,
     cluster: ClusterId,
     users: Vec<StoredUser>,

@@ -5,7 +5,7 @@
 //!
 //! | the caller | the copy |
 //! | --- | --- |
-//! | is etcd's guest, and the database has no access control | opens |
+//! | is an anonymous client of etcd's API, and the database has no access control | opens |
 //! | asks for a probe or a file of the console | stays closed, and the node answers |
 //! | has a right password or token | opens |
 //! | has nothing, or a current roster refuses it | stays closed |
@@ -13,10 +13,10 @@
 //! | is refused by a roster that may be outdated, or there is no roster | opens to catch up |
 //!
 //! The last row keeps a new password working: only consensus can tell which entries are committed.
-//! It also takes a guest's probe if there is no roster, so that the node does not report a broken
-//! copy as healthy. One opening of all copies ends that state. But while the quorum is missing, or
-//! a copy with sound files fails to open, strangers can repeat it. So a node has only a few such
-//! openings at a time.
+//! It also takes an anonymous client's probe if there is no roster, so that the node does not
+//! report a broken copy as healthy. One opening of all copies ends that state. But while the quorum
+//! is missing, or a copy with sound files fails to open, strangers can repeat it. So a node has
+//! only a few such openings at a time.
 //!
 //! This grants nothing: the database's admission still judges each call. A node that forwards leaves
 //! all of it to the holder.
@@ -91,12 +91,12 @@ struct Stranger<'a> {
 }
 
 impl Stranger<'_> {
-    fn is_guest(&self) -> bool {
+    fn is_anonymous(&self) -> bool {
         matches!(self.origin.proof, Proof::Client { .. })
     }
 
     async fn check(&self, roster: &Roster) -> Result<(), TxnError> {
-        if self.is_guest() && !roster.is_guarded {
+        if self.is_anonymous() && !roster.is_guarded {
             return Ok(());
         }
         // etcd's clients send their old token with a sign-in.
@@ -115,8 +115,8 @@ impl Stranger<'_> {
 impl Copies {
     /// Whether a connection opens a database whatever it calls.
     pub(super) fn trusts(&self, proof: &Proof) -> bool {
-        let is_guest = matches!(proof, Proof::Client { .. });
-        proof.checked().is_some() || (self.default.access.allows_plain() && !is_guest)
+        let is_anonymous = matches!(proof, Proof::Client { .. });
+        proof.checked().is_some() || (self.default.access.allows_plain() && !is_anonymous)
     }
 
     /// Follows the table above. If the database answers, it is wished open.
@@ -135,7 +135,7 @@ impl Copies {
             password: None,
         };
         if let Some(answerer) = self.without_database(&stranger, &path, request.headers()) {
-            if !stranger.is_guest() {
+            if !stranger.is_anonymous() {
                 return Ok(answerer);
             }
             let Some(roster) = self.roster_of(copy, WAIT_LIMIT).await else {
@@ -206,7 +206,7 @@ impl Copies {
             .limits
             .admit(stranger.origin, &Caller::default(), CallKind::Single)?;
         stranger.password = password_in(request, stranger.api).await?;
-        if stranger.password.is_none() && stranger.token.is_none() && !stranger.is_guest() {
+        if stranger.password.is_none() && stranger.token.is_none() && !stranger.is_anonymous() {
             return Err(not_signed_in());
         }
         let Some(roster) = self.roster_of(copy, WAIT_LIMIT).await else {

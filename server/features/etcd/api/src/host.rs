@@ -98,7 +98,7 @@ pub trait Visitor: Send + Sync + 'static {
     fn note_message(&self) {}
 
     /// Whether the port has let the caller in without a name or a token.
-    fn is_guest(&self) -> bool {
+    fn is_anonymous(&self) -> bool {
         false
     }
 
@@ -142,8 +142,10 @@ impl Permit {
         }
     }
 
-    pub(crate) fn is_guest(&self) -> bool {
-        self.0.as_ref().is_some_and(|visitor| visitor.is_guest())
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.0
+            .as_ref()
+            .is_some_and(|visitor| visitor.is_anonymous())
     }
 
     pub(crate) fn writes_everything(&self) -> bool {

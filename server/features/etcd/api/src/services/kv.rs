@@ -289,7 +289,7 @@ impl Etcd {
         let operation = Operation::RequestTxn(txn.clone());
         check::operation(&operation, self.options().max_txn_ops)?;
         // etcd asks for a user only when it checks a key.
-        let is_open = txn == TxnRequest::default() && permit.is_guest();
+        let is_open = txn == TxnRequest::default() && permit.is_anonymous();
         let check = || {
             if is_open {
                 return Ok(None);
