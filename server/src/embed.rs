@@ -201,7 +201,7 @@ pub mod services {
         node: &Node,
         targets: Targets,
         runs: Runs,
-        wishes: SeedPreference,
+        seeding: SeedPreference,
     ) -> Result<(Routes, Health), tonic_reflection::server::Error> {
         let features = vec![
             feature_backup::feature_with(runs),
@@ -219,7 +219,7 @@ pub mod services {
             Access::plain(node),
             config,
             targets.fixed(),
-            wishes,
+            seeding,
             calls,
             console,
         );

@@ -227,21 +227,21 @@ impl Cluster for ClusterService {
         request: Request<SeedFromRequest>,
     ) -> Result<Response<SeedFromResponse>, Status> {
         described(&request);
-        let wish: PreferredSource = request
+        let source: PreferredSource = request
             .into_inner()
             .from
             .parse()
             .map_err(Status::invalid_argument)?;
-        if let PreferredSource::Place(place) = &wish {
+        if let PreferredSource::Place(place) = &source {
             return Err(Status::invalid_argument(format!(
                 "{place} is a location: use backup:TARGET with a target from this node's \
                  configuration, or pass it to `calamus serve --seed-from`"
             )));
         }
         let node = self.node.clone();
-        let wishes = self.database.seeding.clone();
+        let preference = self.database.seeding.clone();
         // This writes a file, so it must not run on a worker thread.
-        let taken = tokio::task::spawn_blocking(move || wishes.take(&node, &wish)).await;
+        let taken = tokio::task::spawn_blocking(move || preference.take(&node, &source)).await;
         taken
             .map_err(|panic| Status::internal(panic.to_string()))?
             .map_err(Status::failed_precondition)?;

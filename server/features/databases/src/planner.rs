@@ -2,7 +2,7 @@
 //!
 //! The planner acts on the leader of `default`, and remembers only timers. It makes one change at
 //! a time, each from the current catalog and guarded by the version of its entry. So neither a crash
-//! nor a former leader that still plans can undo another change. The planner only states wishes: a
+//! nor a former leader that still plans can undo another change. The planner only states goals: a
 //! copy leaves its group when that group's leader can do without it.
 
 use std::convert::Infallible;

@@ -18,8 +18,8 @@ use crate::catalog::{CopyReport, Entry, EntryRules, Stage, State, copy_state};
 use crate::database::Database;
 use crate::port::Stack;
 
-/// A copy stays open this long after the last wish has ended. So the news of a last call reaches
-/// the other nodes before they close.
+/// A copy stays open this long after the last keep-open request has ended. So the news of a last
+/// call reaches the other nodes before they close.
 pub(super) const GRACE: Duration = Duration::from_millis(1500);
 
 pub(super) struct LocalCopy {
@@ -126,8 +126,8 @@ pub(super) struct Facts {
     /// The job withdraws it before it closes the engine, so that a cancelled pass does not count.
     pub engine_to_scrub: Weak<Engine>,
     /// Until when this node needs the database, and until when any node does.
-    wished_here: Option<Instant>,
-    wished_anywhere: Option<Instant>,
+    needed_here_until: Option<Instant>,
+    needed_anywhere_until: Option<Instant>,
     /// The job that has failed, and when it is repeated.
     pub retry: Option<(Job, Instant)>,
     pub failures: u32,
@@ -142,28 +142,29 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    /// Records this node's wish. Returns whether it had none.
-    pub fn wish(&mut self, time: Duration) -> bool {
+    /// Records this node's keep-open request. Returns whether it had none.
+    pub fn keep_open(&mut self, time: Duration) -> bool {
         let now = Instant::now();
-        let is_new = self.wished_here <= Some(now);
-        self.wished_here = self.wished_here.max(Some(now + time));
-        self.wished_anywhere = self.wished_anywhere.max(self.wished_here);
+        let is_new = self.needed_here_until <= Some(now);
+        self.needed_here_until = self.needed_here_until.max(Some(now + time));
+        self.needed_anywhere_until = self.needed_anywhere_until.max(self.needed_here_until);
         is_new
     }
 
-    /// Records another node's wish. It is never passed on, or wishes would feed each other.
-    pub fn hear_wish(&mut self, time: Duration) {
-        self.wished_anywhere = self.wished_anywhere.max(Some(Instant::now() + time));
+    /// Records another node's request. It is never passed on, or the requests would renew each
+    /// other.
+    pub fn hear_keep_open(&mut self, time: Duration) {
+        self.needed_anywhere_until = self.needed_anywhere_until.max(Some(Instant::now() + time));
     }
 
-    /// What is left of this node's wish.
-    pub fn own_wish(&self, now: Instant) -> Option<Duration> {
-        self.wished_here?.checked_duration_since(now)
+    /// What is left of this node's keep-open request.
+    pub fn own_keep_open(&self, now: Instant) -> Option<Duration> {
+        self.needed_here_until?.checked_duration_since(now)
     }
 
     /// The time until the copy closes; zero if it should be closed.
     pub fn time_left(&self) -> Duration {
-        let Some(until) = self.wished_anywhere else {
+        let Some(until) = self.needed_anywhere_until else {
             return Duration::ZERO;
         };
         (until + GRACE).saturating_duration_since(Instant::now())
@@ -231,7 +232,7 @@ impl LocalCopy {
     }
 
     /// Whether any node needs the database open.
-    pub fn is_wished(&self) -> bool {
+    pub fn is_needed(&self) -> bool {
         self.facts.lock().time_left() > GRACE
     }
 

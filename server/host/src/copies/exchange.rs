@@ -1,13 +1,14 @@
 //! Tells the other nodes which databases shall be open, and that the catalog has changed.
 //!
-//! Each exchange repeats all wishes with the time that they have left. So a lost one does no harm,
-//! a restarted node soon opens what is in use, and the copies of a database close together.
+//! Each exchange repeats all keep-open requests with the time that they have left. So a lost one
+//! does no harm, a restarted node soon opens what is in use, and the copies of a database close
+//! together.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_proto::copies::v1::copies_server::{self, CopiesServer};
-use calamus_proto::copies::v1::{ExchangeRequest, ExchangeResponse, Wish};
+use calamus_proto::copies::v1::{ExchangeRequest, ExchangeResponse, Wish as KeepOpen};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -43,7 +44,7 @@ impl Copies {
             let catalog = self.store.applied();
             let mut request = ExchangeRequest {
                 catalog_version: catalog.version(),
-                wishes: self.wishes_for(&member.name, &catalog),
+                wishes: self.keep_open_requests_for(&member.name, &catalog),
                 ..ExchangeRequest::default()
             };
             unanswered_since.get_or_insert_with(Instant::now);
@@ -72,35 +73,35 @@ impl Copies {
         }
     }
 
-    fn wishes_for(&self, node: &str, catalog: &Catalog) -> Vec<Wish> {
+    fn keep_open_requests_for(&self, node: &str, catalog: &Catalog) -> Vec<KeepOpen> {
         let now = Instant::now();
-        let mut wishes = Vec::new();
+        let mut requests = Vec::new();
         for copy in self.awake.copies() {
-            if let Some(time) = copy.facts.lock().own_wish(now)
+            if let Some(time) = copy.facts.lock().own_keep_open(now)
                 && let Some(entry) = catalog.get(&copy.id)
                 && entry.holder(node).is_some()
             {
                 let millis = time.as_millis().try_into().unwrap_or(u32::MAX);
-                wishes.push(Wish {
+                requests.push(KeepOpen {
                     id: copy.id.clone(),
                     millis,
                 });
             }
         }
-        wishes
+        requests
     }
 
-    fn hear(self: &Arc<Self>, wishes: &[Wish]) {
+    fn hear(self: &Arc<Self>, requests: &[KeepOpen]) {
         let catalog = self.store.applied();
-        for wish in wishes {
-            if let Some(entry) = catalog.get(&wish.id)
+        for request in requests {
+            if let Some(entry) = catalog.get(&request.id)
                 && self.is_holder(entry)
             {
                 let copy = self.copy_of(entry);
                 copy.facts
                     .lock()
-                    .hear_wish(Duration::from_millis(wish.millis.into()));
-                self.tend(&copy);
+                    .hear_keep_open(Duration::from_millis(request.millis.into()));
+                self.start_due_job(&copy);
             }
         }
     }

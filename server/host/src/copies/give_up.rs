@@ -277,7 +277,7 @@ impl Copies {
         let addresses = self.other_addresses(entry);
         let mut redundancy = Redundancy::in_cluster(cluster_id);
         for question in 0..QUESTIONS {
-            self.wish(copy, BRIEFLY + ANSWER_LIMIT);
+            self.keep_open(copy, BRIEFLY + ANSWER_LIMIT);
             tokio::time::sleep(PAUSE_STEP * question).await;
             let mut answers = FuturesUnordered::new();
             for address in &addresses {

@@ -56,7 +56,7 @@ impl Turns {
 
 impl Copies {
     /// Starts the task of a copy, if it has a job and no task.
-    pub(super) fn tend(self: &Arc<Self>, copy: &Arc<LocalCopy>) {
+    pub(super) fn start_due_job(self: &Arc<Self>, copy: &Arc<LocalCopy>) {
         let mut facts = copy.facts.lock();
         if !facts.has_task && self.due_job(copy, &facts).is_some() {
             facts.has_task = true;

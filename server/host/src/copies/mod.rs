@@ -80,7 +80,7 @@ use crate::feature::Features;
 use crate::metrics::calls::Figures;
 use crate::port::limits::Limits;
 
-/// How often nodes exchange their wishes, and look after their copies.
+/// How often nodes exchange their keep-open requests, and check their copies.
 const TICK: Duration = Duration::from_millis(500);
 /// How long work other than a client's keeps a copy open. It is renewed at each tick.
 const BRIEFLY: Duration = Duration::from_secs(1);
@@ -238,13 +238,13 @@ impl Copies {
     }
 
     /// Opens a database on all its nodes, and keeps it open for at least `time`.
-    fn wish(self: &Arc<Self>, copy: &Arc<LocalCopy>, time: Duration) {
-        let is_new = copy.facts.lock().wish(time);
+    fn keep_open(self: &Arc<Self>, copy: &Arc<LocalCopy>, time: Duration) {
+        let is_new = copy.facts.lock().keep_open(time);
         if is_new {
             self.awake.add(copy);
             self.news.send_replace(());
         }
-        self.tend(copy);
+        self.start_due_job(copy);
     }
 
     /// The share of the places that open copies take, from 0 to 1.

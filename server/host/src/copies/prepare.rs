@@ -97,7 +97,7 @@ impl Copies {
             .await?;
         copy.facts.lock().files = Files::Present;
         self.passed(CopyStep::Listed);
-        self.wish(copy, BRIEFLY);
+        self.keep_open(copy, BRIEFLY);
         Ok(())
     }
 

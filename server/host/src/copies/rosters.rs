@@ -57,7 +57,7 @@ impl Copies {
                 return known;
             }
             copy.facts.lock().needs_roster = true;
-            self.tend(copy);
+            self.start_due_job(copy);
             timeout_at(deadline, phases.changed()).await.ok()?.ok()?;
         }
     }

@@ -25,7 +25,7 @@ impl Copies {
         let folders = self.folder_names().await;
         for name in &folders {
             if is_database_id(name) {
-                self.tend(&self.copy_with_id(name));
+                self.start_due_job(&self.copy_with_id(name));
             }
         }
         while folders.is_empty() && self.store.applied().is_empty() {
@@ -99,14 +99,14 @@ impl Copies {
                 .take_if(|(failed, _)| *failed == Job::Follow);
             // An operator waits for the release, which takes a leader.
             if entry.reserved.is_some() && self.is_holder(entry) {
-                self.wish(&copy, BRIEFLY);
+                self.keep_open(&copy, BRIEFLY);
             }
-            self.tend(&copy);
+            self.start_due_job(&copy);
             self.awake.add(&copy);
         }
         for copy in self.all() {
             if catalog.get(&copy.id).is_none() {
-                self.tend(&copy);
+                self.start_due_job(&copy);
             }
         }
         // A copy that anything still holds must stay, or its id could get a second task.

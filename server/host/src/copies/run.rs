@@ -162,7 +162,7 @@ impl Copies {
         std::future::pending().await
     }
 
-    /// Returns when no node wishes the database open, or the catalog stops this copy.
+    /// Returns when no node needs the database open, or the catalog stops this copy.
     async fn until_unwanted(self: &Arc<Self>, copy: &Arc<LocalCopy>, opened: &Entry, open: &Open) {
         let node = &open.database.node;
         let mut catalogs = self.store.subscribe();
@@ -190,15 +190,16 @@ impl Copies {
             let is_catching_up = applied != before && !*open.is_ready.borrow();
             let closes_soon = copy.facts.lock().time_left() < GRACE + BRIEFLY;
             if Arc::strong_count(&open.calls) > 1 {
-                self.wish(copy, self.idle_time());
+                self.keep_open(copy, self.idle_time());
             } else if is_catching_up || (closes_soon && self.has_work(copy, &entry, open).await) {
-                self.wish(copy, BRIEFLY);
+                self.keep_open(copy, BRIEFLY);
             }
 
             let (time_left, note) = {
                 let mut facts = copy.facts.lock();
                 if facts.time_left().is_zero() {
-                    // A call makes its wish under this lock, and then looks at the phase.
+                    // A call makes its keep-open request under this lock, and then looks at the
+                    // phase.
                     copy.phase.send_replace(Phase::Closing);
                     return;
                 }

@@ -74,7 +74,7 @@ impl Copies {
     async fn open_for_scrub(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Option<Arc<Engine>> {
         let began = Instant::now();
         loop {
-            self.wish(copy, BRIEFLY);
+            self.keep_open(copy, BRIEFLY);
             let engine = copy.facts.lock().engine_to_scrub.upgrade();
             let is_crowded = self.places.available_permits() == 0;
             let limit = if is_crowded {
@@ -108,7 +108,7 @@ impl Copies {
                 let _ = pass.await;
                 return;
             }
-            self.wish(&copy, BRIEFLY);
+            self.keep_open(&copy, BRIEFLY);
             let running = engine.scrub_status().running;
             if running != progress {
                 progress = running;

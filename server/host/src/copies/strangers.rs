@@ -1,7 +1,7 @@
 //! Keeps callers who have not signed in from opening databases, and from keeping them open.
 //!
 //! A caller with a certificate, or at a port that trusts every caller, opens its database. While no
-//! node wishes the database open, any other caller is judged by the [roster](super::rosters):
+//! node needs the database open, any other caller is judged by the [roster](super::rosters):
 //!
 //! | the caller | the copy |
 //! | --- | --- |
@@ -47,7 +47,7 @@ use crate::port::limits::CallKind;
 use crate::port::{ResponseBody, text_page};
 use crate::status::of_txn_error;
 
-/// How long a copy is wished open to catch up.
+/// How long a copy is kept open to catch up.
 const REFRESH_TIME: Duration = Duration::from_secs(2);
 /// How long a caller waits for a roster, for a turn, and for the copy to catch up.
 const WAIT_LIMIT: Duration = Duration::from_secs(4);
@@ -119,7 +119,7 @@ impl Copies {
         proof.checked().is_some() || (self.default.access.allows_plain() && !is_anonymous)
     }
 
-    /// Follows the table above. If the database answers, it is wished open.
+    /// Follows the table above. If the database answers, it is kept open.
     pub(super) async fn meet_stranger(
         self: &Arc<Self>,
         copy: &Arc<LocalCopy>,
@@ -145,7 +145,7 @@ impl Copies {
             if roster.is_guarded {
                 return Ok(answerer);
             }
-            self.wish(copy, self.idle_time());
+            self.keep_open(copy, self.idle_time());
             return Ok(Answerer::Database);
         }
         let Err(refusal) = self.open_for(&mut stranger, copy, entry, request).await else {
@@ -194,7 +194,7 @@ impl Copies {
         Some(Answerer::Given(Box::new(page.map(ResponseBody::from))))
     }
 
-    /// Wishes the copy open, or fails with the refusal that the open database would give.
+    /// Keeps the copy open, or fails with the refusal that the open database would give.
     async fn open_for(
         self: &Arc<Self>,
         stranger: &mut Stranger<'_>,
@@ -213,7 +213,7 @@ impl Copies {
             return self.begin_refresh(copy).await;
         };
         let Err(refusal) = stranger.check(&roster).await else {
-            self.wish(copy, self.idle_time());
+            self.keep_open(copy, self.idle_time());
             return Ok(());
         };
         match self.freshness(&roster, entry).await {
@@ -239,11 +239,11 @@ impl Copies {
     }
 
     async fn begin_refresh(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Result<(), TxnError> {
-        if copy.is_wished() {
+        if copy.is_needed() {
             return Ok(());
         }
         let turn = timeout(WAIT_LIMIT, self.refreshes.turns.clone().acquire_owned()).await;
-        if copy.is_wished() {
+        if copy.is_needed() {
             return Ok(());
         }
         let Ok(Ok(turn)) = turn else {
@@ -252,7 +252,7 @@ impl Copies {
             return Err(TxnError::not_committed(reason::OVERLOADED, text));
         };
         self.refreshes.count.fetch_add(1, Ordering::Relaxed);
-        self.wish(copy, REFRESH_TIME);
+        self.keep_open(copy, REFRESH_TIME);
         tokio::spawn(async move {
             tokio::time::sleep(REFRESH_TIME + GRACE).await;
             drop(turn);

@@ -245,8 +245,8 @@ impl Copies {
         let copy = self.copy_for_clients(&entry);
         if let Ok(copy) = &copy {
             if is_trusted {
-                self.wish(copy, self.idle_time());
-            } else if !copy.is_wished() {
+                self.keep_open(copy, self.idle_time());
+            } else if !copy.is_needed() {
                 let meeting = Box::pin(self.meet_stranger(copy, &entry, origin, &mut request));
                 match meeting.await? {
                     Answerer::Database => {}
@@ -280,7 +280,7 @@ impl Copies {
 
         let is_known = is_trusted || open.database.access.knows(&origin.proof, request.headers());
         if is_known && !is_trusted {
-            self.wish(&copy?, self.idle_time());
+            self.keep_open(&copy?, self.idle_time());
         }
         // A health check needs no identity, so it must not hold a place for ever.
         if !is_known || request.uri().path().starts_with("/grpc.health.") {

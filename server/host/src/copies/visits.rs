@@ -1,8 +1,8 @@
 //! Repeats failed jobs, and opens closed copies that have work.
 //!
 //! Each tick looks only at the copies that are *awake*, so the others cost no time. A copy wakes when
-//! it gets a task or a wish, or when its entry changes. All wake when the first sleeper's work is due,
-//! or when the backup schedules change.
+//! it gets a task or a keep-open request, or when its entry changes. All wake when the first
+//! sleeper's work is due, or when the backup schedules change.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -80,7 +80,7 @@ impl Copies {
 
             let mut due = Vec::new();
             for copy in self.awake.copies() {
-                self.tend(&copy);
+                self.start_due_job(&copy);
                 let mut facts = copy.facts.lock();
                 let entry = self.entry_of(&copy).unwrap_or_default();
                 match self.need_of(&entry, &mut facts, &schedules, now_micros) {
@@ -113,7 +113,7 @@ impl Copies {
             facts.last_visit = Some((Instant::now(), entry));
             facts.futile_visits = LAST_DOUBLING.min(facts.futile_visits + 1);
             drop(facts);
-            self.wish(&copy, BRIEFLY);
+            self.keep_open(&copy, BRIEFLY);
         }
     }
 

@@ -308,9 +308,9 @@ async fn add(
     let what = format!("cannot add the node at {address}");
     let node = new_node_status(client, address, &what).await?;
     // Set the source first: seeding may start as soon as the node is added.
-    if let Some(wish) = seed_from {
+    if let Some(source) = seed_from {
         let request = SeedFromRequest {
-            from: wish.to_string(),
+            from: source.to_string(),
         };
         if let Err(error) = user_peers()
             .seed_from(address.as_str(), request, STATUS_TIMEOUT)

@@ -149,7 +149,7 @@ impl Copies {
             return Ok(End::Rests);
         };
         if turn.is_some() {
-            self.wish(copy, BRIEFLY);
+            self.keep_open(copy, BRIEFLY);
         }
         let opened = self.openings.take(self.open_outsider(copy, &entry)).await?;
         let memory = with_folder(copy, Folder::standby_memory).await?;
@@ -237,7 +237,7 @@ impl Copies {
                 }
             } else if progress.is_seeding || has_received {
                 advanced_at = Instant::now();
-                self.wish(copy, BRIEFLY);
+                self.keep_open(copy, BRIEFLY);
             } else if self.sources_of(&entry) != stay.sources && advanced_at.elapsed() > BRIEFLY {
                 break;
             } else if advanced_at.elapsed() > STALL_LIMIT {
@@ -247,7 +247,7 @@ impl Copies {
             }
 
             if stay.turn.is_some() {
-                self.wish(copy, BRIEFLY);
+                self.keep_open(copy, BRIEFLY);
             }
             if copy.facts.lock().time_left().is_zero() {
                 break;
@@ -300,7 +300,7 @@ impl Copies {
         entry: &Entry,
         end: End,
     ) -> Result<(), Problem> {
-        self.wish(copy, BRIEFLY);
+        self.keep_open(copy, BRIEFLY);
         if end != End::Joins {
             self.check_group_works(copy, entry).await?;
         }
@@ -355,7 +355,7 @@ impl Copies {
         };
         self.store.amend(&copy.id, enlist).await?;
         self.passed(CopyStep::Listed);
-        self.wish(copy, BRIEFLY);
+        self.keep_open(copy, BRIEFLY);
         Ok(())
     }
 }

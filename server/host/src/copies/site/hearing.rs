@@ -93,13 +93,13 @@ impl Copies {
                 || !facts.outsider.applies_to(entry, &self.this.name);
         }
         if report.is_open {
-            facts.hear_wish(BRIEFLY);
+            facts.hear_keep_open(BRIEFLY);
         }
         compare(&mut facts.outsider, entry, node, report);
         self.note_if_needless(&mut facts.outsider, catalog, entry);
         drop(facts);
         self.awake.add(&copy);
-        self.tend(&copy);
+        self.start_due_job(&copy);
         true
     }
 

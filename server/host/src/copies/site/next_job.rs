@@ -77,9 +77,9 @@ mod tests {
         }
     }
 
-    fn wished_copy() -> Facts {
+    fn needed_copy() -> Facts {
         let mut facts = Facts::default();
-        facts.wish(Duration::from_secs(3600));
+        facts.keep_open(Duration::from_secs(3600));
         facts.files = Files::Present;
         facts.outsider.measure = Some(Measure {
             has_log: true,
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn a_standby_runs_no_copy_whatever_its_catalog_says() {
-        let mut facts = wished_copy();
+        let mut facts = needed_copy();
         let mut entry = held_here(7);
         assert_eq!(job(&facts, &entry), Some(Job::Run));
         facts.outsider.is_on_standby = true;
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn a_copy_on_another_timeline_than_its_holders_is_not_saved_yet() {
-        let mut outsider = wished_copy().outsider;
+        let mut outsider = needed_copy().outsider;
         outsider.is_on_standby = true;
         let own = outsider.measure.as_mut().unwrap().status.as_mut().unwrap();
         own.timeline = 1;
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn only_the_heir_touches_the_copy_of_an_orphan() {
-        let mut facts = wished_copy();
+        let mut facts = needed_copy();
         let mut entry = held_here(7);
         entry.orphan();
         assert_eq!(job(&facts, &entry), None);
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn after_a_takeover_no_new_copy_displaces_a_log() {
-        let mut facts = wished_copy();
+        let mut facts = needed_copy();
         let mut entry = held_here(0);
         assert_eq!(job(&facts, &entry), Some(Job::Prepare));
         entry.was_taken_over = true;

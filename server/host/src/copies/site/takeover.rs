@@ -72,7 +72,7 @@ impl Copies {
         };
         self.store.amend(&copy.id, list).await?;
         warn!("this node has promoted its copy, which continues on a new timeline");
-        self.wish(copy, BRIEFLY);
+        self.keep_open(copy, BRIEFLY);
         Ok(())
     }
 }
