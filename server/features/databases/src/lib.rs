@@ -15,7 +15,7 @@
 //! | `drops` | keeps a name until a leader that has missed the drop can no longer append |
 //! | `metrics` | the figures of all databases on the page of `default` |
 //! | `info` | an entry as operators see it |
-//! | `nodes` | the members as places for copies |
+//! | `nodes` | the members as candidates for copies |
 
 mod command;
 mod deadlines;

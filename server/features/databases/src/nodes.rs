@@ -1,12 +1,13 @@
-//! The members of the cluster as places for copies.
+//! The members of the cluster as candidates for copies.
 
 use std::collections::BTreeMap;
 
 use calamus_host::catalog::{Catalog, Entry, EntryRules, Holder, State};
 use calamus_proto::v1::{Aim, Member};
 
+/// What decides whether a member gets a copy.
 #[derive(Debug, Default)]
-pub struct Place {
+pub struct Candidate {
     pub is_voter: bool,
     pub is_observer: bool,
     pub is_live: bool,
@@ -19,7 +20,7 @@ pub struct Place {
 
 /// The members by their names.
 #[derive(Debug)]
-pub struct Nodes(pub BTreeMap<String, Place>);
+pub struct Nodes(pub BTreeMap<String, Candidate>);
 
 impl Nodes {
     /// `now` is in microseconds since 1970.
@@ -29,30 +30,30 @@ impl Nodes {
         is_live: impl Fn(&str) -> bool,
         now: u64,
     ) -> Nodes {
-        let mut places = BTreeMap::<String, Place>::new();
+        let mut candidates = BTreeMap::<String, Candidate>::new();
         for member in members {
             // A node that replaces its former self is listed twice.
-            let place = places.entry(member.name.clone()).or_default();
-            place.is_voter |= member.voter;
-            place.is_observer = member.aim() == Aim::Observer;
-            place.is_live = is_live(&member.name);
-            place.is_draining = catalog.is_draining(&member.name, now);
+            let candidate = candidates.entry(member.name.clone()).or_default();
+            candidate.is_voter |= member.voter;
+            candidate.is_observer = member.aim() == Aim::Observer;
+            candidate.is_live = is_live(&member.name);
+            candidate.is_draining = catalog.is_draining(&member.name, now);
         }
         for entry in catalog.entries() {
             if !matches!(entry.state(), State::Creating | State::Ready) {
                 continue;
             }
             for (rank, holder) in entry.wanted().enumerate() {
-                if let Some(place) = places.get_mut(&holder.node) {
-                    place.copies += 1;
-                    place.first_copies += usize::from(rank == 0);
+                if let Some(candidate) = candidates.get_mut(&holder.node) {
+                    candidate.copies += 1;
+                    candidate.first_copies += usize::from(rank == 0);
                 }
             }
         }
-        Nodes(places)
+        Nodes(candidates)
     }
 
-    pub fn get(&self, name: &str) -> Option<&Place> {
+    pub fn get(&self, name: &str) -> Option<&Candidate> {
         self.0.get(name)
     }
 
@@ -61,41 +62,46 @@ impl Nodes {
     }
 
     pub fn is_live(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|place| place.is_live)
+        self.get(name).is_some_and(|candidate| candidate.is_live)
     }
 
     /// Whether a node may keep its copies, even if it is down.
     pub fn stays(&self, name: &str) -> bool {
-        self.get(name).is_some_and(|place| !place.is_draining)
+        self.get(name)
+            .is_some_and(|candidate| !candidate.is_draining)
     }
 
     pub fn copies_on(&self, name: &str) -> usize {
-        self.get(name).map_or(0, |place| place.copies)
+        self.get(name).map_or(0, |candidate| candidate.copies)
     }
 
     /// The number of voters that stay.
     pub fn count_voters(&self) -> usize {
-        let stays = |place: &&Place| place.is_voter && !place.is_draining;
+        let stays = |candidate: &&Candidate| candidate.is_voter && !candidate.is_draining;
         self.0.values().filter(stays).count()
     }
 
     /// The voter that should get the next copy of a database.
     pub fn free_voter(&self, entry: &Entry) -> Option<&str> {
-        self.emptiest(entry, |place| place.is_voter)
+        self.emptiest(entry, |candidate| candidate.is_voter)
     }
 
     /// As [`Self::free_voter`], or else a learner: the successor of a node gets its vote only after
     /// that node's databases have moved.
     pub fn free_successor(&self, entry: &Entry) -> Option<&str> {
         self.free_voter(entry)
-            .or_else(|| self.emptiest(entry, |place| !place.is_observer))
+            .or_else(|| self.emptiest(entry, |candidate| !candidate.is_observer))
     }
 
-    fn emptiest(&self, entry: &Entry, fits: impl Fn(&Place) -> bool) -> Option<&str> {
-        let free = self.0.iter().filter(|(name, place)| {
-            place.is_live && !place.is_draining && fits(place) && entry.holder(name).is_none()
+    fn emptiest(&self, entry: &Entry, fits: impl Fn(&Candidate) -> bool) -> Option<&str> {
+        let free = self.0.iter().filter(|(name, candidate)| {
+            candidate.is_live
+                && !candidate.is_draining
+                && fits(candidate)
+                && entry.holder(name).is_none()
         });
-        let (name, _) = free.min_by_key(|(_, place)| (place.copies, place.first_copies))?;
+        let (name, _) =
+            free.min_by_key(|(_, candidate)| (candidate.copies, candidate.first_copies))?;
         Some(name)
     }
 }

@@ -45,8 +45,8 @@ impl Sites for SitesService {
             return reply(Err(TxnError::invalid(reason::INVALID, text)));
         }
         Caller::of(&request).about(|| id.clone());
-        let places = self.0.host.named().map(|named| named.lost_places(id));
-        reply(Ok(lost::stream(places.unwrap_or_default())))
+        let directories = self.0.host.named().map(|named| named.lost_directories(id));
+        reply(Ok(lost::stream(directories.unwrap_or_default())))
     }
 }
 

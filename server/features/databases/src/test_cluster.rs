@@ -45,14 +45,18 @@ impl TestCluster {
         let members: Vec<_> = names(self.members).into_iter().map(member).collect();
         let is_live = |name: &str| !self.down.contains(name);
         let mut nodes = Nodes::new(&self.catalog(), &members, is_live, self.now);
-        for (name, place) in &mut nodes.0 {
-            place.is_draining = self.draining.contains(name);
+        for (name, candidate) in &mut nodes.0 {
+            candidate.is_draining = self.draining.contains(name);
         }
         nodes
     }
 
     pub fn copies(&self) -> Vec<usize> {
-        self.nodes().0.values().map(|place| place.copies).collect()
+        self.nodes()
+            .0
+            .values()
+            .map(|candidate| candidate.copies)
+            .collect()
     }
 
     /// The wanted holders of a database, in the order of their names.

@@ -7,10 +7,10 @@ import { CallError } from "./rpc.js";
 import { EDITABLE_BYTES, Editor, jsonOf, viewer } from "./value.js";
 
 /** @typedef {import("./dom.js").Child} Child */
-/** @typedef {{tree: string, key: Uint8Array}} Place */
-/** A missing entry has no value, and version 0. @typedef {Place & {value?: Uint8Array, version: bigint}} Entry */
+/** @typedef {{tree: string, key: Uint8Array}} EntryKey */
+/** A missing entry has no value, and version 0. @typedef {EntryKey & {value?: Uint8Array, version: bigint}} Entry */
 
-/** @type {(place: Place, found?: import("./protobuf.js").Message) => Entry} */
+/** @type {(place: EntryKey, found?: import("./protobuf.js").Message) => Entry} */
 const entryAt = ({ tree, key }, found) => ({ tree, key, value: found?.value, version: found?.version ?? 0n });
 
 /** @type {(a?: Uint8Array, b?: Uint8Array) => boolean} */

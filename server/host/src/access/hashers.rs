@@ -3,7 +3,7 @@
 //! No password is refused because others wait: some clients sign in for each stream, so
 //! hundreds come at once after a restart. The limits on one client bound the length of the queue.
 //!
-//! - **Fairness.** Each address has at most [`HASHERS`] places in the common queue, so it cannot
+//! - **Fairness.** Each address has at most [`HASHERS`] slots in the common queue, so it cannot
 //!   keep others waiting.
 //! - **Equal sign-ins share a hash.** One that waited while the same name and password were found
 //!   right gets that token. It still waits for its turn and passes the throttle, and a new
@@ -29,7 +29,7 @@ pub struct Hashers(Mutex<Weak<Queue>>);
 
 struct Queue {
     hashers: Arc<Semaphore>,
-    places: Mutex<HashMap<IpAddr, Arc<Semaphore>>>,
+    slots: Mutex<HashMap<IpAddr, Arc<Semaphore>>>,
     key: hmac::Key,
     /// The last right password of each user.
     proofs: Mutex<HashMap<String, Proof>>,
@@ -64,12 +64,12 @@ impl Hashers {
             queue: self.queue(),
             arrived_at: Instant::now(),
         };
-        let place = turn.queue.places_of(from).acquire_owned().await;
+        let slot = turn.queue.slots_of(from).acquire_owned().await;
         let hasher = turn.queue.hashers.clone().acquire_owned().await;
         let done = tokio::task::spawn_blocking(move || {
             let result = work(&turn);
             drop(hasher);
-            drop(place);
+            drop(slot);
             result
         });
         done.await.map_err(|_| {
@@ -84,7 +84,7 @@ impl Hashers {
         }
         let queue = Arc::new(Queue {
             hashers: Arc::new(Semaphore::new(HASHERS)),
-            places: Mutex::default(),
+            slots: Mutex::default(),
             key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
             proofs: Mutex::default(),
         });
@@ -94,12 +94,12 @@ impl Hashers {
 }
 
 impl Queue {
-    fn places_of(&self, from: IpAddr) -> Arc<Semaphore> {
-        let mut places = self.places.lock();
-        if places.len() == places.capacity() {
-            places.retain(|_, place| Arc::strong_count(place) > 1);
+    fn slots_of(&self, from: IpAddr) -> Arc<Semaphore> {
+        let mut slots = self.slots.lock();
+        if slots.len() == slots.capacity() {
+            slots.retain(|_, slot| Arc::strong_count(slot) > 1);
         }
-        places
+        slots
             .entry(from)
             .or_insert_with(|| Arc::new(Semaphore::new(HASHERS)))
             .clone()

@@ -144,7 +144,7 @@ impl Copies {
         if facts.failures == 0 || facts.failures.is_power_of_two() {
             warn!(database = entry.name, ?job, %problem, "a copy does not work; retrying");
         }
-        // The catalog has no quorum, or the node has no place: neither is the copy's fault.
+        // The catalog has no quorum, or the node has no free slot: neither is the copy's fault.
         let doublings = if problem.is::<TxnError>() { 1 } else { 16 };
         let pause = FIRST_PAUSE * (1 << facts.failures.min(doublings));
         // Reading the roster must not hide this failure.

@@ -110,7 +110,7 @@ pub(crate) struct Copies {
     /// Whether the catalog has an entry. Each call of `default` reads this.
     has_entries: AtomicBool,
     /// One permit for each copy that may be open.
-    places: Semaphore,
+    open_slots: Semaphore,
     refreshes: Refreshes,
     /// The requests that no database counts, because they reached none.
     refusals: Figures,
@@ -148,7 +148,7 @@ impl Copies {
             by_id: Mutex::default(),
             awake: Awake::default(),
             has_entries: AtomicBool::new(false),
-            places: Semaphore::new(default.config.databases.open_databases as usize),
+            open_slots: Semaphore::new(default.config.databases.open_databases as usize),
             refusals: Figures::default(),
             refreshes: Refreshes::new(default.config.databases.open_databases),
             openings: Turns::new(8),
@@ -172,10 +172,10 @@ impl Copies {
     /// Closes all copies. With `hand_over`, those that lead transfer their leadership first.
     pub async fn stop(&self, hand_over: bool) {
         self.stop.send_replace(Some(Stop { hand_over }));
-        let all_places = self
-            .places
+        let all_slots = self
+            .open_slots
             .acquire_many(self.default.config.databases.open_databases);
-        if tokio::time::timeout(STOP_LIMIT, all_places).await.is_err() {
+        if tokio::time::timeout(STOP_LIMIT, all_slots).await.is_err() {
             tracing::warn!("some databases have not closed; the node stops without them");
         }
     }
@@ -247,10 +247,10 @@ impl Copies {
         self.start_due_job(copy);
     }
 
-    /// The share of the places that open copies take, from 0 to 1.
+    /// The share of the slots that open copies take, from 0 to 1.
     fn occupancy(&self) -> f64 {
         let all = f64::from(self.default.config.databases.open_databases);
-        1.0 - self.places.available_permits() as f64 / all
+        1.0 - self.open_slots.available_permits() as f64 / all
     }
 
     /// How long a client's call keeps its database open.
@@ -316,8 +316,8 @@ impl NamedDatabases for Copies {
         self.describe_all(catalog)
     }
 
-    fn lost_places(&self, id: &str) -> Vec<Directory> {
-        self.places_of_lost(id)
+    fn lost_directories(&self, id: &str) -> Vec<Directory> {
+        self.open_slots_of_lost(id)
     }
 
     fn unverified_openings(&self) -> u64 {

@@ -44,7 +44,7 @@ impl Copies {
         copy: &Arc<LocalCopy>,
         entry: &Arc<Entry>,
     ) -> Result<(), Problem> {
-        let _place = self.places.try_acquire().map_err(|_| {
+        let _slot = self.open_slots.try_acquire().map_err(|_| {
             let text = "it has as many open databases as --open-databases allows; try again, or raise that limit";
             TxnError::not_committed(reason::OVERLOADED, text)
         })?;

@@ -25,7 +25,7 @@ const SCRUB_TICK: Duration = Duration::from_secs(5);
 const STALL_LIMIT: Duration = Duration::from_secs(10);
 /// A copy that does not open in this time waits for the next round.
 const OPEN_LIMIT: Duration = Duration::from_secs(5);
-/// The same while stand-by copies queue for the places of `--open-databases`.
+/// The same while stand-by copies queue for the slots of `--open-databases`.
 const CROWDED_OPEN_LIMIT: Duration = Duration::from_secs(120);
 /// The pause between two looks at the copy that opens for its turn.
 const OPEN_TICK: Duration = Duration::from_millis(50);
@@ -76,7 +76,7 @@ impl Copies {
         loop {
             self.keep_open(copy, BRIEFLY);
             let engine = copy.facts.lock().engine_to_scrub.upgrade();
-            let is_crowded = self.places.available_permits() == 0;
+            let is_crowded = self.open_slots.available_permits() == 0;
             let limit = if is_crowded {
                 CROWDED_OPEN_LIMIT
             } else {

@@ -51,8 +51,8 @@ use crate::status::of_txn_error;
 const REFRESH_TIME: Duration = Duration::from_secs(2);
 /// How long a caller waits for a roster, for a turn, and for the copy to catch up.
 const WAIT_LIMIT: Duration = Duration::from_secs(4);
-/// A node has one refresh for so many of its places.
-const PLACES_PER_REFRESH: usize = 8;
+/// A node has one refresh for so many of its slots for open copies.
+const SLOTS_PER_REFRESH: usize = 8;
 
 /// The beginnings of the paths that ask whether a node works.
 const PROBES: [&str; 3] = ["/grpc.health.", "/livez", "/readyz"];
@@ -73,7 +73,7 @@ pub(super) struct Refreshes {
 
 impl Refreshes {
     pub fn new(open_databases: u32) -> Refreshes {
-        let turns = open_databases as usize / PLACES_PER_REFRESH;
+        let turns = open_databases as usize / SLOTS_PER_REFRESH;
         Refreshes {
             turns: Arc::new(Semaphore::new(turns.max(1))),
             count: AtomicU64::new(0),

@@ -282,7 +282,7 @@ impl Copies {
         if is_known && !is_trusted {
             self.keep_open(&copy?, self.idle_time());
         }
-        // A health check needs no identity, so it must not hold a place for ever.
+        // A health check needs no identity, so it must not hold a slot for ever.
         if !is_known || request.uri().path().starts_with("/grpc.health.") {
             return Ok(hand_to(&open, origin, request).await);
         }

@@ -17,7 +17,7 @@ use crate::catalog::{Entry, State};
 
 /// How many closed copies are opened for their own work in one tick.
 const VISITS_PER_TICK: usize = 4;
-/// Those openings leave the other places to clients.
+/// Those openings leave the other slots to clients.
 const VISIT_OCCUPANCY: f64 = 0.75;
 /// The pause between two visits of a copy whose entry has not changed. It doubles while they are
 /// futile, so that one sick node does not keep the databases of the others open.

@@ -55,7 +55,7 @@ pub trait NamedDatabases: Send + Sync {
     fn describe_site(&self, catalog: &Catalog) -> Result<Vec<SiteDatabase>, StorageError>;
 
     /// The directories that may hold lost transactions of the database with the valid id `id`.
-    fn lost_places(&self, id: &str) -> Vec<Directory>;
+    fn lost_directories(&self, id: &str) -> Vec<Directory>;
 
     /// How often a copy was opened because it could not judge a caller by the users that it had.
     fn unverified_openings(&self) -> u64;

@@ -27,7 +27,7 @@ use super::admission::Port;
 use super::connections::{Connection, Connections, Socket};
 use super::entrance::{self, Entrance};
 use super::failed_handshakes::{self, Ends};
-use super::limits::{Limits, Place, Usage};
+use super::limits::{ConnectionSlot, Limits, Usage};
 use crate::access::caller::client_address;
 use crate::access::ports::PortRules;
 use crate::access::proof::{Chain, Proof};
@@ -126,11 +126,11 @@ impl Handshakes {
             kind: self.rules.kind(),
         };
         let report = |why: &str| failed_handshakes::report(ends, why);
-        let mut place = self
+        let mut slot = self
             .limits
             .connect(client_address(address))
             .ok_or(io::ErrorKind::ConnectionRefused)?;
-        if place.is_surplus {
+        if slot.is_surplus {
             cut_soon(&connection, |connection| {
                 !connection.is_peer.load(Ordering::Relaxed)
             });
@@ -176,12 +176,12 @@ impl Handshakes {
         let mut origin = Origin {
             address,
             proof,
-            usage: place.usage.clone(),
-            is_surplus: place.is_surplus,
+            usage: slot.usage.clone(),
+            is_surplus: slot.is_surplus,
             entrance,
         };
         if greeting.first() == Some(&choice::MARK) {
-            let choosing = self.take_choice(&mut transport, greeting, &mut origin, &mut place);
+            let choosing = self.take_choice(&mut transport, greeting, &mut origin, &mut slot);
             timeout_at(deadline, choosing)
                 .await?
                 .inspect_err(|error| report(&error.to_string()))?;
@@ -194,7 +194,7 @@ impl Handshakes {
             transport,
             greeting,
             connection,
-            _place: place,
+            _slot: slot,
         })
     }
 
@@ -204,7 +204,7 @@ impl Handshakes {
         transport: &mut Box<dyn Transport>,
         begun: Vec<u8>,
         origin: &mut Origin,
-        place: &mut Place,
+        slot: &mut ConnectionSlot,
     ) -> io::Result<()> {
         if self.port != Port::Own {
             return Err(io::Error::other(
@@ -216,12 +216,12 @@ impl Handshakes {
         let (database, identity) = entrance::read_line(transport, begun, may_forward).await?;
         origin.entrance.database = Some(database);
         if let Some(identity) = identity {
-            *place = self
+            *slot = self
                 .limits
                 .connect(client_address(identity.from))
                 .ok_or(io::ErrorKind::ConnectionRefused)?;
-            origin.usage = place.usage.clone();
-            origin.is_surplus = place.is_surplus;
+            origin.usage = slot.usage.clone();
+            origin.is_surplus = slot.is_surplus;
             origin.address = identity.from;
             origin.proof = identity.proof(ports).await?;
             origin.entrance.port = identity.port();
@@ -384,7 +384,7 @@ pub struct Greeted {
     /// Bytes that were read, and that the server has yet to read.
     greeting: Vec<u8>,
     connection: Arc<Connection>,
-    _place: Place,
+    _slot: ConnectionSlot,
 }
 
 impl Connected for Greeted {

@@ -38,7 +38,7 @@ pub enum CallKind {
     Single,
     Stream,
     /// Clients wait for an election while their other calls are refused. So these calls must not
-    /// take the places of those.
+    /// take the slots of those.
     WaitForElection,
 }
 
@@ -122,14 +122,14 @@ pub struct Limits {
     users: Clients<String>,
 }
 
-/// A connection's place among those of its address.
-pub struct Place {
+/// A connection's slot among those of its address.
+pub struct ConnectionSlot {
     pub usage: Arc<Usage>,
     /// It came beyond the limit.
     pub is_surplus: bool,
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.usage.connections.fetch_sub(1, Relaxed);
     }
@@ -195,19 +195,19 @@ impl Limits {
     }
 
     /// Counts a new connection; `None` if it must be closed at once.
-    pub fn connect(&self, address: IpAddr) -> Option<Place> {
+    pub fn connect(&self, address: IpAddr) -> Option<ConnectionSlot> {
         let usage = self.addresses.of(&address);
         let limit = self.config.client_connections as usize;
         let before = usage.connections.fetch_add(1, Relaxed);
-        let place = Place {
+        let slot = ConnectionSlot {
             usage,
             is_surplus: before >= limit,
         };
         if before >= limit + SURPLUS_CONNECTIONS {
-            // Dropping the place takes the count back.
+            // Dropping the slot takes the count back.
             return None;
         }
-        Some(place)
+        Some(slot)
     }
 
     /// Counts a new call.

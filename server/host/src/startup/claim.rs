@@ -23,36 +23,36 @@ use crate::peer::Peers;
 
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// An unstarted member.
-pub(super) struct Place {
+/// A member that the cluster lists, and whose node has never started.
+pub(super) struct UnstartedMember {
     pub raft_id: u64,
     pub role: JoinAs,
 }
 
 /// The unstarted member at `address`, if there is one.
-pub(super) async fn find(cluster: &Joined, address: &str) -> Option<Place> {
+pub(super) async fn find(cluster: &Joined, address: &str) -> Option<UnstartedMember> {
     let unstarted = cluster
         .members
         .iter()
         .filter(|member| member.name == unstarted_name(member.raft_id));
     if let Some(member) = unstarted.clone().find(|member| member.address == address) {
-        return Some(place_of(member));
+        return Some(unstarted_member(member));
     }
     for member in unstarted {
         if is_same_address(&member.address, address).await {
-            return Some(place_of(member));
+            return Some(unstarted_member(member));
         }
     }
     None
 }
 
-fn place_of(member: &NodeStatus) -> Place {
+fn unstarted_member(member: &NodeStatus) -> UnstartedMember {
     let role = match member.aim() {
         Aim::Learner => JoinAs::Learner,
         Aim::Observer => JoinAs::Observer,
         Aim::Voter | Aim::Unspecified => JoinAs::Voter,
     };
-    Place {
+    UnstartedMember {
         raft_id: member.raft_id,
         role,
     }
@@ -74,25 +74,26 @@ async fn resolve(address: &str) -> Vec<SocketAddr> {
     }
 }
 
-/// Claims `place` through the node at `host`, and retries while the cluster has no quorum.
+/// Claims the raft id of `unstarted` through the node at `host`, and retries while the cluster has
+/// no quorum.
 ///
 /// Returns whether this node may use the raft id. It may not if the answer to its claim was lost.
 pub(super) async fn claim(
     peers: &Peers,
     host: &str,
     cluster: ClusterId,
-    place: &Place,
+    unstarted: &UnstartedMember,
     own: &FirstStart,
 ) -> Result<bool, Failure> {
     let new = AddRequest {
         name: own.name.clone(),
-        raft_id: place.raft_id,
+        raft_id: unstarted.raft_id,
         address: own.advertise.clone(),
         cluster_id: cluster.to_string(),
         ..AddRequest::default()
     };
     let request = ReplaceRequest {
-        old: unstarted_name(place.raft_id),
+        old: unstarted_name(unstarted.raft_id),
         new: Some(new),
         old_may_be_alive: false,
     };
@@ -106,7 +107,7 @@ pub(super) async fn claim(
             .await
         else {
             info!(
-                id = format!("{:x}", place.raft_id),
+                id = format!("{:x}", unstarted.raft_id),
                 "this node takes the place that the cluster lists for it"
             );
             return Ok(true);
@@ -128,7 +129,7 @@ pub(super) async fn claim(
     if failures > 0 {
         let cluster = join::ask(peers, host, RESPONSE_TIMEOUT).await?;
         let is_own =
-            |member: &NodeStatus| member.raft_id == place.raft_id && member.name == own.name;
+            |member: &NodeStatus| member.raft_id == unstarted.raft_id && member.name == own.name;
         if cluster.members.iter().any(is_own) {
             warn!("the answer of the cluster was lost, so this node joins under a new id");
             return Ok(false);

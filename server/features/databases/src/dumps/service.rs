@@ -125,11 +125,11 @@ async fn send_entries(
     while !dump.is_done() {
         let max_bytes = PART_BYTES.max(dump.next_bytes());
         let turn = async {
-            let place = sender.reserve().await.ok()?;
+            let permit = sender.reserve().await.ok()?;
             account.taken().await;
-            Some((place, account.wait_for(2 * max_bytes).await))
+            Some((permit, account.wait_for(2 * max_bytes).await))
         };
-        let (place, memory) = tokio::select! {
+        let (permit, memory) = tokio::select! {
             biased;
             Some(turn) = turn => turn,
             () = sender.closed() => return Ok(()),
@@ -139,7 +139,7 @@ async fn send_entries(
         dump = rest;
         let dumped = read?;
         if !dumped.entries.is_empty() {
-            place.send(Ok(accounted(account, memory, Part::Entries(dumped))));
+            permit.send(Ok(accounted(account, memory, Part::Entries(dumped))));
         }
     }
     Ok(())

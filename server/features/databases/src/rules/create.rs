@@ -83,7 +83,7 @@ pub fn create(
     }
     entry
         .holders
-        .sort_by_key(|holder| nodes.get(&holder.node).map(|place| place.first_copies));
+        .sort_by_key(|holder| nodes.get(&holder.node).map(|node| node.first_copies));
     Ok(entry)
 }
 

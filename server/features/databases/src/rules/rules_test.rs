@@ -82,9 +82,9 @@ fn copies_and_first_holders_are_even() {
         for _ in 0..60 {
             cluster.add("");
         }
-        for place in cluster.nodes().0.values() {
-            assert_eq!(place.copies, copies);
-            assert!(place.first_copies.abs_diff(first) <= 1, "{place:?}");
+        for candidate in cluster.nodes().0.values() {
+            assert_eq!(candidate.copies, copies);
+            assert!(candidate.first_copies.abs_diff(first) <= 1, "{candidate:?}");
         }
     }
 }

@@ -184,8 +184,8 @@ impl Copies {
         Ok(folder.has_database()? && !folder.stands_by_under(self.catalog_timeline())?)
     }
 
-    /// The places of the lost transactions of the database `id`, the older first.
-    pub(in crate::copies) fn places_of_lost(&self, id: &str) -> Vec<Directory> {
+    /// The directories of the lost transactions of the database `id`, the older first.
+    pub(in crate::copies) fn directories_of_lost(&self, id: &str) -> Vec<Directory> {
         let folder = Folder::new(self.disk.clone(), &self.default.config.dir, id);
         vec![folder.lost_directory(), folder.directory()]
     }

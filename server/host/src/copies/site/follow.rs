@@ -34,7 +34,8 @@ const FIRST_TICK: Duration = Duration::from_millis(40);
 const FRESH: Duration = Duration::from_secs(2);
 /// How long a follower may neither keep up nor advance.
 const STALL_LIMIT: Duration = Duration::from_secs(10);
-/// How long a current copy keeps its place although others wait for one. A scrub begins in this time.
+/// How long a current copy keeps its slot although others wait for one. A scrub begins in this
+/// time.
 const SHORTEST_STAY: Duration = Duration::from_secs(2);
 
 /// Why a copy stops following.
@@ -80,9 +81,9 @@ impl Copies {
             } else {
                 None
             };
-            (turn, self.places.acquire().await)
+            (turn, self.open_slots.acquire().await)
         };
-        let (turn, _place) = tokio::select! {
+        let (turn, _slot) = tokio::select! {
             biased;
             () = self.until_not_followed(copy) => return Ok(()),
             permits = permits => permits,
@@ -286,8 +287,8 @@ impl Copies {
         if std::mem::take(&mut outsider.is_needless) {
             return Ok(Some(End::IsNeedless));
         }
-        // More databases than places take turns.
-        let is_crowded = self.places.available_permits() == 0;
+        // More databases than slots take turns.
+        let is_crowded = self.open_slots.available_permits() == 0;
         let is_scrubbing = Arc::strong_count(&stay.engine) > 1;
         let has_had_turn = current_since.elapsed() > SHORTEST_STAY && !is_scrubbing;
         Ok((is_crowded && has_had_turn).then_some(End::Rests))

@@ -108,8 +108,8 @@ impl BoltReader {
         let header = Header::decode(&value)
             .filter(|header| header.kind == LEAF)
             .ok_or_else(bad)?;
-        let places = places(&value, header.count, value.len() as u64).ok_or_else(bad)?;
-        Ok(Some(Bucket::Inline(cut(&value, places))))
+        let offsets = locate_entries(&value, header.count, value.len() as u64).ok_or_else(bad)?;
+        Ok(Some(Bucket::Inline(cut(&value, offsets))))
     }
 
     /// In ascending order of keys. Ends after the first error.
@@ -156,10 +156,10 @@ impl BoltReader {
             .checked_sub(pages)
             .ok_or_else(|| damaged("a tree uses the same pages again and again"))?;
 
-        let room = pages * self.page_size;
+        let limit_bytes = pages * self.page_size;
         let table_end = HEADER + usize::from(header.count) * ELEMENT;
         let is_empty_branch = header.kind == BRANCH && header.count == 0;
-        if table_end as u64 > room || is_empty_branch {
+        if table_end as u64 > limit_bytes || is_empty_branch {
             return Err(bad("has an impossible number of elements"));
         }
         self.extend(&mut bytes, id, table_end)?;
@@ -169,11 +169,11 @@ impl BoltReader {
                 .map(|element| (&element[8..]).get_u64_le());
             return Ok(Node::Branch(children.collect()));
         }
-        let places =
-            places(&bytes, header.count, room).ok_or_else(|| bad("has a misplaced element"))?;
-        let end = places.last().map_or(0, |place| place.value.end);
+        let offsets = locate_entries(&bytes, header.count, limit_bytes)
+            .ok_or_else(|| bad("has a misplaced element"))?;
+        let end = offsets.last().map_or(0, |entry| entry.value.end);
         self.extend(&mut bytes, id, end)?;
-        Ok(Node::Leaf(cut(&bytes.into(), places)))
+        Ok(Node::Leaf(cut(&bytes.into(), offsets)))
     }
 
     /// Reads on until `bytes` has the first `length` bytes of node `id`.
@@ -254,43 +254,43 @@ impl Iterator for Walk<'_> {
 }
 
 /// Where an entry lies in its leaf.
-struct Place {
+struct EntryOffsets {
     key: Range<usize>,
     value: Range<usize>,
     is_bucket: bool,
 }
 
 /// `None` unless the entries follow the table and each other without gaps, as bbolt writes them,
-/// within `room` bytes.
-fn places(leaf: &[u8], count: u16, room: u64) -> Option<Vec<Place>> {
+/// within `limit_bytes` bytes.
+fn locate_entries(leaf: &[u8], count: u16, limit_bytes: u64) -> Option<Vec<EntryOffsets>> {
     let mut end = HEADER + usize::from(count) * ELEMENT;
     let table = leaf.get(HEADER..end)?;
-    let mut places = Vec::with_capacity(count.into());
+    let mut offsets = Vec::with_capacity(count.into());
     for (index, mut element) in table.chunks(ELEMENT).enumerate() {
         let is_bucket = element.get_u32_le() & IS_BUCKET != 0;
         let start = (HEADER + index * ELEMENT).checked_add(element.get_u32_le() as usize)?;
         let key = start..start.checked_add(element.get_u32_le() as usize)?;
         let value = key.end..key.end.checked_add(element.get_u32_le() as usize)?;
-        if start != end || value.end as u64 > room {
+        if start != end || value.end as u64 > limit_bytes {
             return None;
         }
         end = value.end;
-        places.push(Place {
+        offsets.push(EntryOffsets {
             key,
             value,
             is_bucket,
         });
     }
-    Some(places)
+    Some(offsets)
 }
 
-fn cut(leaf: &Bytes, places: Vec<Place>) -> Vec<Entry> {
-    let entry = |place: Place| Entry {
-        key: leaf.slice(place.key),
-        value: leaf.slice(place.value),
-        is_bucket: place.is_bucket,
+fn cut(leaf: &Bytes, offsets: Vec<EntryOffsets>) -> Vec<Entry> {
+    let cut_out = |entry: EntryOffsets| Entry {
+        key: leaf.slice(entry.key),
+        value: leaf.slice(entry.value),
+        is_bucket: entry.is_bucket,
     };
-    places.into_iter().map(entry).collect()
+    offsets.into_iter().map(cut_out).collect()
 }
 
 /// Up to 512 bytes from `offset`.
