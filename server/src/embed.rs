@@ -5,29 +5,32 @@
 pub mod backup {
     /// Converts the engine's types to protocol messages.
     pub mod describe {
-        pub use calamus_host::places::describe::{
+        pub use calamus_host::backups::describe::{
             backup, catalog, done, log_id, newest, progress, stage,
         };
     }
 
     /// The errors of backup requests.
     pub mod error {
-        pub use calamus_host::places::error::RunError;
+        pub use calamus_host::backups::error::RunError;
     }
 
     /// The backup store for S3-compatible buckets.
     pub mod object {
         #[doc(hidden)]
         #[deprecated(note = "use `RetryPolicy`")]
-        pub use calamus_host::places::object::RetryPolicy as Patience;
-        pub use calamus_host::places::object::{
+        pub use calamus_host::backups::object::RetryPolicy as Patience;
+        pub use calamus_host::backups::object::{
             BucketStore, PIECE_BYTES, PIECES_UNDER_WAY, RetryPolicy,
         };
     }
 
     /// Backup locations, and their names in a node's configuration.
     pub mod targets {
-        pub use calamus_host::places::targets::{PlaceUrl, Targets};
+        #[doc(hidden)]
+        #[deprecated(note = "use `BackupLocation`")]
+        pub use calamus_host::backups::targets::BackupLocation as PlaceUrl;
+        pub use calamus_host::backups::targets::{BackupLocation, Targets};
     }
 
     pub use feature_backup::{runs, schedule};
@@ -51,10 +54,10 @@ pub mod config {
 
     /// The backup targets of a configuration file.
     pub mod file {
-        pub use calamus_host::config::file::Settings;
-        pub use calamus_host::places::settings::{
+        pub use calamus_host::backups::settings::{
             BackupSettings, ScheduleSettings, TargetSettings,
         };
+        pub use calamus_host::config::file::Settings;
     }
 }
 
@@ -177,10 +180,10 @@ pub mod services {
     use std::sync::Arc;
 
     use calamus_host::access::Access;
+    use calamus_host::backups::targets::Targets;
     use calamus_host::config::ServeConfig;
     use calamus_host::database::Database;
     use calamus_host::feature::{Assembled, calls_of, console_of};
-    use calamus_host::places::targets::Targets;
     pub use calamus_host::port::health::Health;
     use calamus_host::seeding::SeedPreference;
     use calamus_replication::Node;

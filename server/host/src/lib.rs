@@ -25,7 +25,7 @@
 //! | [`version`] | asks the nodes what they support, and raises the version of a database |
 //! | [`peer`] | calls to other nodes: status, membership, addresses, clocks |
 //! | [`status`] | errors as gRPC statuses |
-//! | [`places`] | directories and buckets that hold backups, from which a node can be seeded |
+//! | [`backups`] | directories and buckets that hold backups, from which a node can be seeded |
 //! | [`process`] | signals, the log, non-blocking output, automatic restart |
 //! | [`scratch`] | temporary directories that a killed process does not leave for long |
 //! | [`text`] | text files as editors save them |
@@ -33,6 +33,7 @@
 //! | [`failure`] | exit codes and errors for people |
 
 pub mod access;
+pub mod backups;
 pub mod catalog;
 pub mod config;
 mod copies;
@@ -43,7 +44,6 @@ mod launch;
 pub mod metrics;
 pub mod names;
 pub mod peer;
-pub mod places;
 pub mod port;
 pub mod process;
 pub mod scratch;
@@ -55,3 +55,6 @@ pub mod startup;
 pub mod status;
 pub mod text;
 pub mod version;
+
+#[doc(hidden)]
+pub use self::backups as places;

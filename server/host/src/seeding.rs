@@ -21,9 +21,9 @@ use calamus_replication::cluster::seeding::SeedFrom;
 use calamus_replication::cluster::seeding::archive::SeedArchive;
 use tracing::{info, warn};
 
+use crate::backups::targets::{BackupLocation, CurrentTargets, Targets};
 use crate::config::PreferredSource;
 use crate::failure::Failure;
-use crate::places::targets::{CurrentTargets, PlaceUrl, Targets};
 use calamus_engine::small_file;
 
 /// The file that stores the preference.
@@ -96,15 +96,15 @@ impl SeedPreference {
             PreferredSource::Leader => SeedFrom::Leader,
             PreferredSource::Node(name) => SeedFrom::Node(name.clone()),
             PreferredSource::Target(name) => {
-                let place = self
+                let location = self
                     .targets
                     .borrow()
-                    .place(name)
+                    .location(name)
                     .cloned()
                     .map_err(|error| error.to_string())?;
-                self.archive(node, source, &place)?
+                self.archive(node, source, &location)?
             }
-            PreferredSource::Place(place) => self.archive(node, source, place)?,
+            PreferredSource::Place(location) => self.archive(node, source, location)?,
         };
         self.persist(source).map_err(|error| error.to_string())?;
         info!(from = %source, "preferred seed source set");
@@ -117,9 +117,9 @@ impl SeedPreference {
         &self,
         node: &Node,
         source: &PreferredSource,
-        place: &PlaceUrl,
+        location: &BackupLocation,
     ) -> Result<SeedFrom, String> {
-        let store = place.open().map_err(|failure| failure.to_string())?;
+        let store = location.open().map_err(|failure| failure.to_string())?;
         let backups = Backups::new(store, BackupOptions::default());
         let archive = SeedArchive::new(source.to_string(), backups, node.engine());
         Ok(SeedFrom::Archive(Arc::new(archive)))

@@ -18,7 +18,7 @@ use calamus_replication::NodeError;
 use calamus_replication::error::{Outcome, TxnError, reason};
 use tonic::{Code, Status};
 
-use crate::places::error::RunError;
+use crate::backups::error::RunError;
 
 /// The status for a failed transaction or read.
 #[must_use]

@@ -5,10 +5,10 @@ use std::path::Path;
 use calamus_commands::credentials::warn;
 use calamus_commands::words;
 use calamus_engine::{Disk, ReadTxn};
+use calamus_host::backups::folders;
+use calamus_host::backups::targets::BackupLocation;
 use calamus_host::catalog::{self, Catalog, Entry, EntryRules, State, on_disk};
 use calamus_host::failure::Failure;
-use calamus_host::places::folders;
-use calamus_host::places::targets::PlaceUrl;
 
 /// The catalog in a restored state of `default`.
 pub fn read_catalog(state: &ReadTxn) -> Result<Catalog, Failure> {
@@ -34,7 +34,7 @@ pub fn names_of(entries: &[&Entry]) -> Vec<String> {
 }
 
 /// The names of the ready databases that have no folder in the location.
-pub fn without_backup(catalog: &Catalog, at: &PlaceUrl) -> Result<Vec<String>, Failure> {
+pub fn without_backup(catalog: &Catalog, at: &BackupLocation) -> Result<Vec<String>, Failure> {
     let mut entries = ready(catalog);
     if !entries.is_empty() {
         let folders = folders::all(at)?;
@@ -44,7 +44,7 @@ pub fn without_backup(catalog: &Catalog, at: &PlaceUrl) -> Result<Vec<String>, F
 }
 
 /// Names the databases [`without_backup`], if the location can be listed.
-pub fn warn_of_missing_backups(catalog: &Catalog, at: &PlaceUrl) {
+pub fn warn_of_missing_backups(catalog: &Catalog, at: &BackupLocation) {
     let names = without_backup(catalog, at).unwrap_or_default();
     if !names.is_empty() {
         warn(&format!(
@@ -56,7 +56,7 @@ pub fn warn_of_missing_backups(catalog: &Catalog, at: &PlaceUrl) {
 }
 
 /// The sorted names of the databases that have a folder in the location, if it can be listed.
-pub fn names_at(at: &PlaceUrl) -> Vec<String> {
+pub fn names_at(at: &BackupLocation) -> Vec<String> {
     let folders = folders::all(at).unwrap_or_default();
     let parsed = folders.iter().filter_map(|folder| folders::parse(folder));
     let mut names: Vec<String> = parsed.map(|(name, _)| name.to_owned()).collect();
@@ -65,7 +65,7 @@ pub fn names_at(at: &PlaceUrl) -> Vec<String> {
 }
 
 /// After a restore of `default` alone: names the other databases of the catalog and the location.
-pub fn warn_of_unrestored(catalog: &Catalog, from: &PlaceUrl) {
+pub fn warn_of_unrestored(catalog: &Catalog, from: &BackupLocation) {
     let mut names = names_of(&ready(catalog));
     names.extend(names_at(from));
     names.sort();

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use calamus_engine::replica::{Engine, LogIndex, Pin};
 use calamus_engine::space::SpaceLevel;
-use calamus_host::places::targets::{CurrentTargets, Targets};
+use calamus_host::backups::targets::{CurrentTargets, Targets};
 use calamus_replication::Node;
 use tracing::warn;
 

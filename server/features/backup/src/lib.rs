@@ -14,8 +14,8 @@
 //! | `restore_failure` | explains a failed restore |
 //! | `coverage` | names the databases of a backed-up catalog that a command has not covered |
 //!
-//! [`calamus_host::places`] opens the directories and buckets. [`calamus_engine::backup`] describes
-//! the backups themselves, and why a restore is correct.
+//! [`calamus_host::backups`] opens the directories and buckets. [`calamus_engine::backup`]
+//! describes the backups themselves, and why a restore is correct.
 
 mod command;
 mod coverage;
@@ -38,13 +38,13 @@ use std::time::Duration;
 use calamus_engine::replica::Engine;
 use calamus_host::access::calls::Need::Right;
 use calamus_host::access::calls::{Call, call};
+use calamus_host::backups::targets::Targets;
 use calamus_host::config::ServeConfig;
 use calamus_host::console_page;
 use calamus_host::database::Database;
 use calamus_host::database::console::ConsolePage;
 use calamus_host::failure::Failure;
 use calamus_host::feature::{Feature, Features, Outcome, Running, chosen};
-use calamus_host::places::targets::Targets;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::v1::Privilege::Backup;
 use calamus_proto::v1::backup_server::BackupServer;

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_engine::backup::Catalog;
-use calamus_host::places::error::RunError;
-use calamus_host::places::slots::{Slots, Work};
-use calamus_host::places::targets::Targets;
+use calamus_host::backups::error::RunError;
+use calamus_host::backups::slots::{Slots, Work};
+use calamus_host::backups::targets::Targets;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
@@ -67,7 +67,7 @@ impl Listings {
         target: &str,
         answered: Arc<Notify>,
     ) -> Result<Catalog, RunError> {
-        let key = (target.to_owned(), targets.place(target)?.to_string());
+        let key = (target.to_owned(), targets.location(target)?.to_string());
         let new = || Arc::new(Semaphore::new(THREADS_PER_TARGET));
         let threads = match &self.of_node {
             Some(slots) => slots.of(Work::Listing, target),

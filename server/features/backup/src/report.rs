@@ -8,7 +8,7 @@ use calamus_host::peer::clock;
 use calamus_proto::v1::{NodeActivity, NodeStatus, StatusResponse};
 
 use crate::runs::Runs;
-use crate::schedule::{care, record, rest};
+use crate::schedule::{record, rest, upkeep};
 
 pub struct BackupReport {
     pub runs: Runs,
@@ -29,19 +29,19 @@ impl Report for BackupReport {
                 labels(&[("target", name)]),
                 plan,
                 record,
-                care::local(engine, name, &plan.care),
+                upkeep::local(engine, name, &plan.care),
             )
         });
         let scheduled: Vec<_> = scheduled.collect();
         macro_rules! by_target {
             ($(
-                $name:literal = |$plan:pat, $record:pat, $care:pat_param| $value:expr,
+                $name:literal = |$plan:pat, $record:pat, $upkeep:pat_param| $value:expr,
                 $help:literal;
             )*) => {
                 $(page.each(
                     $name,
                     $help,
-                    scheduled.iter().map(|(target, $plan, $record, $care)| (target, $value)),
+                    scheduled.iter().map(|(target, $plan, $record, $upkeep)| (target, $value)),
                 );)*
             };
         }
@@ -62,12 +62,12 @@ impl Report for BackupReport {
                 "When the newest scheduled full backup began; 0 before the first.";
             "calamus_backup_failing" = |_, record, _| record.failed_micros > 0,
                 "1 if the last scheduled backup failed.";
-            "calamus_backup_expiry_failing" = |_, _, care| !care.expiry_error.is_empty(),
+            "calamus_backup_expiry_failing" = |_, _, upkeep| !upkeep.expiry_error.is_empty(),
                 "1 if old backups could not be removed after the last one.";
             "calamus_restore_test_timestamp_seconds" =
-                |_, _, care| unix(care.tested_micros.unwrap_or(0)),
+                |_, _, upkeep| unix(upkeep.tested_micros.unwrap_or(0)),
                 "When the last test restore ended; 0 before the first.";
-            "calamus_restore_test_failing" = |_, _, care| !care.test_error.is_empty(),
+            "calamus_restore_test_failing" = |_, _, upkeep| !upkeep.test_error.is_empty(),
                 "1 if the last test restore failed.";
         }
         page.one(
@@ -78,7 +78,7 @@ impl Report for BackupReport {
     }
 
     fn add_to_node_status(&self, database: &Database, status: &mut NodeStatus) {
-        status.backup_care = care::all(database.node.engine(), &database.targets.borrow());
+        status.backup_care = upkeep::all(database.node.engine(), &database.targets.borrow());
     }
 
     async fn add_to_cluster_status(&self, database: &Database, status: &mut StatusResponse) {
@@ -94,14 +94,14 @@ impl Report for BackupReport {
         let targets = database.targets.borrow().clone();
         let states = targets.scheduled().map(|(name, plan)| {
             let record = record::local(engine, name);
-            let care = care::local(engine, name, &plan.care);
+            let upkeep = upkeep::local(engine, name, &plan.care);
             BackupState {
                 target: name.to_owned(),
                 is_saved: rest::is_saved(&database.node, name, &record),
                 success_micros: record.success_micros,
                 is_failing: record.failed_micros > 0,
-                is_test_failing: !care.test_error.is_empty(),
-                is_expiry_failing: !care.expiry_error.is_empty(),
+                is_test_failing: !upkeep.test_error.is_empty(),
+                is_expiry_failing: !upkeep.expiry_error.is_empty(),
             }
         });
         states.collect()

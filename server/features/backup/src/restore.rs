@@ -19,11 +19,11 @@ use calamus_commands::interrupt;
 use calamus_commands::words::{self, moment, parse_moment};
 use calamus_engine::backup::{BackupId, NewNode, RestoreOptions, RestorePoint, RestoreReport};
 use calamus_engine::{Disk, ReadTxn, RealDisk, TxnId};
+use calamus_host::backups::targets::BackupLocation;
 use calamus_host::catalog::Catalog;
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::names::node_name;
-use calamus_host::places::targets::PlaceUrl;
 use calamus_host::startup::refill;
 use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::{CreateDatabaseRequest, DatabaseSource};
@@ -45,7 +45,7 @@ use crate::restore_failure::{explain, explain_for_all};
 pub struct RestoreArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URL", required_unless_present = "new_name")]
-    from: Option<PlaceUrl>,
+    from: Option<BackupLocation>,
     /// The new node's directory. It must be empty or not exist, unless --replace is given.
     #[arg(long, value_name = "DIR", required_unless_present = "new_name")]
     #[arg(value_parser = calamus_host::config::node_dir::parser())]
@@ -192,7 +192,7 @@ fn options(args: &RestoreArgs) -> RestoreOptions {
     options
 }
 
-fn into_directory(args: &RestoreArgs, from: &PlaceUrl, to: &Path) -> Result<Exit, Failure> {
+fn into_directory(args: &RestoreArgs, from: &BackupLocation, to: &Path) -> Result<Exit, Failure> {
     let scope = Scope::of(args.all_databases, args.credentials.database())?;
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::new());
     let backups = command::open(from, args.credentials.database(), &args.key)?;

@@ -28,10 +28,10 @@ use calamus_engine::backup::{
     BackupId, Backups, ChainError, NewNode, RestoreError, RestoreOptions, RestorePoint, StoreError,
 };
 use calamus_engine::{Disk, StorageError};
+use calamus_host::backups::folders;
+use calamus_host::backups::targets::BackupLocation;
 use calamus_host::catalog::{Catalog, Entry, EntryRules, on_disk, recovery};
 use calamus_host::failure::Failure;
-use calamus_host::places::folders;
-use calamus_host::places::targets::PlaceUrl;
 use serde_json::{Value, json};
 
 use crate::command::{self, KeyFlags, Part};
@@ -43,7 +43,7 @@ const UNFINISHED: &str = "databases.restoring";
 /// What all databases of one restore share.
 pub struct RestoreAll<'a> {
     pub disk: &'a Arc<dyn Disk>,
-    pub from: &'a PlaceUrl,
+    pub from: &'a BackupLocation,
     pub key: &'a KeyFlags,
     pub to: &'a Path,
     pub node: NewNode<'a>,

@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use calamus_engine::backup::{ChainError, RestoreError, StoreError};
+use calamus_host::backups::targets::BackupLocation;
 use calamus_host::failure::{Exit, Failure};
-use calamus_host::places::targets::PlaceUrl;
 
 use crate::command;
 
 /// As [`explain`], without the advice of `--replace`, which `--all-databases` excludes.
-pub fn explain_for_all(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Failure {
+pub fn explain_for_all(from: &BackupLocation, to: &Path, error: &RestoreError) -> Failure {
     let failure = explain(from, to, error);
     if matches!(error, RestoreError::NotEmpty { .. }) {
         return failure.with_next(
@@ -19,7 +19,7 @@ pub fn explain_for_all(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Fail
     failure
 }
 
-pub fn explain(from: &PlaceUrl, to: &Path, error: &RestoreError) -> Failure {
+pub fn explain(from: &BackupLocation, to: &Path, error: &RestoreError) -> Failure {
     let what = format!("cannot restore the backups at {from} to {}", to.display());
     let (next, exit) = match error {
         RestoreError::NoBackup

@@ -20,12 +20,12 @@ use calamus_engine::backup::{
     BackupError, Backups, ChainError, Followed, Follower, Keep, StoreError,
 };
 use calamus_engine::replica::Engine;
+use calamus_host::backups::describe;
+use calamus_host::backups::error::RunError;
+use calamus_host::backups::targets::BackupLocation;
 use calamus_host::database::Database;
 use calamus_host::database::events::{Events, Kind};
 use calamus_host::peer::clock::machine_micros;
-use calamus_host::places::describe;
-use calamus_host::places::error::RunError;
-use calamus_host::places::targets::PlaceUrl;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::{
     BackupDone, BackupKind, BackupProgress, BackupRun, BackupRunEnd, BackupSaved, BackupTrouble,
@@ -69,18 +69,18 @@ struct RunsState {
 struct Running {
     status: BackupRun,
     /// Where it writes; `None` if that is unknown.
-    place: Option<PlaceUrl>,
+    location: Option<BackupLocation>,
 }
 
 impl RunsState {
     /// The run that a new one must wait for: it has the same target, or may write to the same
-    /// place.
-    fn in_the_way(&self, target: &str, place: Option<&PlaceUrl>) -> Option<&Running> {
+    /// location.
+    fn in_the_way(&self, target: &str, location: Option<&BackupLocation>) -> Option<&Running> {
         self.now
             .iter()
-            .find(|running| match (&running.place, place) {
+            .find(|running| match (&running.location, location) {
                 (Some(theirs), Some(ours)) => {
-                    running.status.target == target || theirs.is_same_place(ours)
+                    running.status.target == target || theirs.is_same_location(ours)
                 }
                 _ => true,
             })
@@ -138,31 +138,31 @@ impl Runs {
         self.start(target, None, kind, Box::new(cancelled))
     }
 
-    /// Like [`Self::begin`], for a run that writes to `place`. Runs to other targets and places may
-    /// proceed beside it.
+    /// Like [`Self::begin`], for a run that writes to `location`. Runs to other targets and
+    /// locations may proceed beside it.
     pub(crate) fn begin_in(
         &self,
         target: &str,
-        place: &PlaceUrl,
+        location: &BackupLocation,
         kind: RunKind,
         cancelled: impl Fn() -> bool + Send + 'static,
     ) -> Result<Run, RunError> {
-        self.start(target, Some(place), kind, Box::new(cancelled))
+        self.start(target, Some(location), kind, Box::new(cancelled))
     }
 
     /// Whether [`Self::begin_in`] would have to wait for another run.
-    pub(crate) fn is_busy(&self, target: &str, place: &PlaceUrl) -> bool {
+    pub(crate) fn is_busy(&self, target: &str, location: &BackupLocation) -> bool {
         self.0
             .state
             .lock()
-            .in_the_way(target, Some(place))
+            .in_the_way(target, Some(location))
             .is_some()
     }
 
     fn start(
         &self,
         target: &str,
-        place: Option<&PlaceUrl>,
+        location: Option<&BackupLocation>,
         kind: RunKind,
         cancelled: Box<dyn Fn() -> bool + Send>,
     ) -> Result<Run, RunError> {
@@ -170,7 +170,7 @@ impl Runs {
         if state.ending {
             return Err(RunError::Ending);
         }
-        if let Some(other) = state.in_the_way(target, place) {
+        if let Some(other) = state.in_the_way(target, location) {
             return Err(RunError::Busy {
                 target: other.status.target.clone(),
             });
@@ -185,7 +185,7 @@ impl Runs {
         };
         state.now.push(Running {
             status,
-            place: place.cloned(),
+            location: location.cloned(),
         });
         let end = BackupRunEnd {
             target,
@@ -559,10 +559,10 @@ mod tests {
     }
 
     #[test]
-    fn runs_exclude_each_other_only_in_one_target_or_place() {
+    fn runs_exclude_each_other_only_in_one_target_or_location() {
         let runs = Runs::default();
-        let begin = |target, place: &str| {
-            runs.begin_in(target, &place.parse().unwrap(), RunKind::Full, || false)
+        let begin = |target, location: &str| {
+            runs.begin_in(target, &location.parse().unwrap(), RunKind::Full, || false)
         };
         let first = begin("a", "/a").unwrap();
         let second = begin("b", "/b").unwrap();

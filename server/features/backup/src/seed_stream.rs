@@ -14,8 +14,8 @@ use calamus_engine::backup::BackupError;
 use calamus_engine::replica::seed::SeedChunk;
 use calamus_engine::replica::{Engine, Frame, LogId, LogIndex, RateLimiter, TailNext};
 use calamus_engine::tree::page::PAGE_BYTES;
-use calamus_host::places::describe::log_id;
-use calamus_host::places::error::RunError;
+use calamus_host::backups::describe::log_id;
+use calamus_host::backups::error::RunError;
 use calamus_host::status::of_run_error;
 use calamus_proto::v1::backup_stream_chunk::Chunk;
 use calamus_proto::v1::{

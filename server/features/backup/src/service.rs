@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use calamus_commands::words;
 use calamus_host::access::Caller;
+use calamus_host::backups::describe;
+use calamus_host::backups::slots::Work;
+use calamus_host::backups::targets::{BackupLocation, CurrentTargets, Targets};
 use calamus_host::database::Host;
 use calamus_host::peer::clock;
-use calamus_host::places::describe;
-use calamus_host::places::slots::Work;
-use calamus_host::places::targets::{CurrentTargets, PlaceUrl, Targets};
 use calamus_host::status::of_run_error;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::backup_server::Backup;
@@ -104,10 +104,15 @@ impl BackupService {
         }
     }
 
-    async fn status_of(&self, targets: &Targets, name: &str, place: &PlaceUrl) -> BackupTarget {
+    async fn status_of(
+        &self,
+        targets: &Targets,
+        name: &str,
+        location: &BackupLocation,
+    ) -> BackupTarget {
         let mut target = BackupTarget {
             name: name.to_owned(),
-            url: place.to_string(),
+            url: location.to_string(),
             ..BackupTarget::default()
         };
         let listed = self
@@ -156,15 +161,15 @@ impl Backup for BackupService {
         let (sender, receiver) = mpsc::channel(EVENTS);
         let node = self.node.clone();
         let targets = self.targets.borrow().clone();
-        let place = targets
-            .place(&request.target)
+        let location = targets
+            .location(&request.target)
             .map_err(|error| of_run_error(&error))?;
         let slot = self.take_slot(&request.target)?;
         let client = sender.clone();
         let is_abandoned = move || client.is_closed();
         let begun = self
             .runs
-            .begin_in(&request.target, place, request.kind(), is_abandoned);
+            .begin_in(&request.target, location, request.kind(), is_abandoned);
         let run = begun.map_err(|error| of_run_error(&error))?;
         tokio::task::spawn_blocking(move || {
             serve_run(run, &node, &targets, &request, &sender);
@@ -195,7 +200,7 @@ impl Backup for BackupService {
         let targets = self.targets.borrow().clone();
         let statuses = targets
             .iter()
-            .map(|(name, place)| self.status_of(&targets, name, place));
+            .map(|(name, location)| self.status_of(&targets, name, location));
         let targets = futures::future::join_all(statuses).await;
         let running = self.runs.now();
         let last = self.runs.last();

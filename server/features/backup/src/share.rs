@@ -5,9 +5,9 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use calamus_engine::backup::Catalog;
+use calamus_host::backups::slots::{Slots, Work};
+use calamus_host::backups::targets::Targets;
 use calamus_host::database::Database;
-use calamus_host::places::slots::{Slots, Work};
-use calamus_host::places::targets::Targets;
 use parking_lot::Mutex;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinError;

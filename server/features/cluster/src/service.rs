@@ -232,9 +232,9 @@ impl Cluster for ClusterService {
             .from
             .parse()
             .map_err(Status::invalid_argument)?;
-        if let PreferredSource::Place(place) = &source {
+        if let PreferredSource::Place(location) = &source {
             return Err(Status::invalid_argument(format!(
-                "{place} is a location: use backup:TARGET with a target from this node's \
+                "{location} is a location: use backup:TARGET with a target from this node's \
                  configuration, or pass it to `calamus serve --seed-from`"
             )));
         }

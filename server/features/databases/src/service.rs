@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use calamus_host::access::Caller;
 use calamus_host::access::first_user::first_policy;
+use calamus_host::backups::{folders, restore};
 use calamus_host::catalog::{
     Catalog, Change, Entry, EntryRules, State, begin_incarnation, loses_claim,
 };
 use calamus_host::database::{Database, NamedDatabases};
-use calamus_host::places::{folders, restore};
 use calamus_host::service::{Reply, reply};
 use calamus_host::version::Upkeep;
 use calamus_proto::DEFAULT_DATABASE;
@@ -190,7 +190,7 @@ impl DatabasesService {
     }
 
     fn check_target(&self, name: &str) -> Result<(), TxnError> {
-        match self.database.targets.borrow().place(name) {
+        match self.database.targets.borrow().location(name) {
             Ok(_) => Ok(()),
             Err(error) => Err(TxnError::invalid(reason::NO_SUCH_TARGET, error.to_string())),
         }

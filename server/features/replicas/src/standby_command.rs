@@ -180,7 +180,7 @@ async fn promote(args: &SiteArgs, is_confirmed: bool, even_if_alive: bool) -> Ou
     if plan.is_promoted {
         return print_end(args, "All nodes of --to are voters.\n").await;
     }
-    let done = "The promotion is complete. Give the backups a new place, and take a full one.\n\
+    let done = "The promotion is complete. Give the backups a new location, and take a full one.\n\
                 Repeat recent changes of users, rights and revoked replicas, which may be lost.\n\
                 Each old member becomes a stand-by when it is reached.\n\
                 Then ask each for the lost changes: calamus standby lost HOST:PORT --all-databases\n";

@@ -17,10 +17,10 @@ use calamus_tls::Version;
 use tracing::warn;
 
 use super::ports::{PortRules, Ports};
+use crate::backups::targets::Targets;
 use crate::config::ServeConfig;
 use crate::config::etcd_tls::items;
 use crate::failure::Failure;
-use crate::places::targets::Targets;
 use calamus_engine::small_file;
 
 const FILE: &str = "protections";
@@ -216,9 +216,9 @@ impl Protections {
     /// A target that is absent writes nothing in the clear. Its key stays remembered, in case it
     /// returns without one.
     fn with_targets(mut self, config: &ServeConfig, targets: &Targets) -> Result<Self, Failure> {
-        for (target, place) in targets.iter() {
+        for (target, location) in targets.iter() {
             let name = format!("{ENCRYPTION}{target}");
-            if place.key.is_some() {
+            if location.key.is_some() {
                 self.now.insert(name);
             } else {
                 self.now.remove(&name);

@@ -35,11 +35,11 @@ use serde::de::DeserializeOwned;
 use toml::{Spanned, Table, Value};
 
 use super::flags::{self, WrittenFlag};
+use crate::backups::keys::KeySource;
+use crate::backups::settings::{BackupSettings, UpkeepSettings, WholeTarget};
+use crate::backups::targets::Targets;
 use crate::failure::Failure;
 use crate::names::node_name;
-use crate::places::keys::KeySource;
-use crate::places::settings::{BackupSettings, CareSettings, WholeTarget};
-use crate::places::targets::Targets;
 use crate::text::decode_text;
 
 const MAX_BYTES: usize = 1 << 20;
@@ -70,7 +70,7 @@ impl Settings {
 pub struct ConfigFile {
     pub flags: Vec<WrittenFlag>,
     pub settings: Settings,
-    care: BTreeMap<String, CareSettings>,
+    upkeep: BTreeMap<String, UpkeepSettings>,
     /// The settings of the targets as written, for `calamus config show`.
     pub target_lines: Vec<Setting>,
 }
@@ -132,7 +132,7 @@ impl ConfigFile {
             file.flags = flags::read(declared, written)?;
         }
 
-        for (name, WholeTarget(settings, care)) in targets_in(declared, text)? {
+        for (name, WholeTarget(settings, upkeep)) in targets_in(declared, text)? {
             node_name(&name).map_err(|why| {
                 format!(
                     "the target `{name}`: {}",
@@ -140,7 +140,7 @@ impl ConfigFile {
                 )
             })?;
             file.settings.backup.targets.insert(name.clone(), settings);
-            file.care.insert(name, care);
+            file.upkeep.insert(name, upkeep);
         }
         for (name, entries) in targets_in::<BTreeMap<String, Spanned<Value>>>(declared, text)? {
             for (key, value) in entries {
@@ -179,7 +179,7 @@ impl ConfigFile {
     }
 
     pub fn targets(&self) -> Targets {
-        Targets::with_care(&self.settings.backup, &self.care)
+        Targets::with_upkeep(&self.settings.backup, &self.upkeep)
     }
 }
 
@@ -268,7 +268,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::places::settings::ScheduleSettings;
+    use crate::backups::settings::ScheduleSettings;
 
     fn parse(text: &str) -> Result<Settings, String> {
         ConfigFile::parse(Some(&flags::of_host()), text).map(|file| file.settings)
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_have_names_and_places() {
+    fn targets_have_names_and_locations() {
         let text = "[backup.targets.cold]\nurl = \"s3://cold/a\"\n[backup.targets.near]\nurl = \
              \"/var/backups\"\n";
         let targets = parse(text).unwrap().backup.targets;

@@ -8,7 +8,7 @@ use clap::builder::FalseyValueParser;
 use clap::{Args, value_parser};
 
 use super::{Endpoint, EndpointList};
-use crate::places::targets::Targets;
+use crate::backups::targets::Targets;
 
 const LONGEST_DELAY: Duration = Duration::from_secs(365 * 86_400);
 

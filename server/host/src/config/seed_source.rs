@@ -2,8 +2,8 @@
 
 use std::str::FromStr;
 
+use crate::backups::targets::BackupLocation;
 use crate::names::{member_name, node_name};
-use crate::places::targets::PlaceUrl;
 
 /// The source that a node tries first when it needs seeding.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -18,7 +18,7 @@ pub enum PreferredSource {
     /// The backups in a configured target.
     Target(String),
     /// The backups at a URL.
-    Place(PlaceUrl),
+    Place(BackupLocation),
 }
 
 impl std::fmt::Display for PreferredSource {
@@ -28,7 +28,7 @@ impl std::fmt::Display for PreferredSource {
             Self::Leader => write!(f, "leader"),
             Self::Node(name) => write!(f, "node:{name}"),
             Self::Target(name) => write!(f, "backup:{name}"),
-            Self::Place(place) => write!(f, "backup:{place}"),
+            Self::Place(location) => write!(f, "backup:{location}"),
         }
     }
 }
@@ -42,7 +42,9 @@ impl FromStr for PreferredSource {
             None if text == "leader" => Ok(Self::Leader),
             Some(("node", name)) => Ok(Self::Node(member_name(name)?)),
             // Target names follow the rules for node names, so only a URL contains a slash.
-            Some(("backup", place)) if place.contains('/') => Ok(Self::Place(place.parse()?)),
+            Some(("backup", location)) if location.contains('/') => {
+                Ok(Self::Place(location.parse()?))
+            }
             Some(("backup", name)) => Ok(Self::Target(node_name(name)?)),
             _ => Err(format!(
                 "`{text}` is not a seed source; use `any`, `leader`, `node:NAME`, or \

@@ -22,9 +22,9 @@ use super::copy::{Files, Job, LocalCopy};
 use super::give_up::with_folder;
 use super::jobs::{Problem, blocking};
 use super::{BRIEFLY, Copies};
+use crate::backups::restore;
 use crate::catalog::{Entry, EntryRules, Founding, State};
 use crate::config::overrides::CopyStep;
-use crate::places::restore;
 use crate::startup::new_raft_id;
 use crate::version;
 

@@ -22,11 +22,11 @@ use super::jobs::{Problem, blocking};
 use super::open::{Running, set_quota};
 use super::{BRIEFLY, Copies, TICK};
 use crate::access::Roster;
+use crate::backups::targets::Targets;
 use crate::catalog::{Entry, EntryRules, State, loses_claim};
 use crate::config::overrides::CopyStep;
 use crate::database::Database;
 use crate::launch::{run_tasks, why_stopped};
-use crate::places::targets::Targets;
 use crate::port::health::Health;
 use crate::version::Upkeep;
 

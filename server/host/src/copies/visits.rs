@@ -167,8 +167,11 @@ impl Copies {
         let targets = self.default.targets.borrow();
         let mut text = String::new();
         for (name, plan) in targets.scheduled() {
-            let place = targets.place(name).expect("it is listed");
-            text += &format!("{name} at {place} every {} s;", plan.interval().as_secs());
+            let location = targets.location(name).expect("it is listed");
+            text += &format!(
+                "{name} at {location} every {} s;",
+                plan.interval().as_secs()
+            );
         }
         text
     }

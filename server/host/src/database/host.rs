@@ -11,11 +11,11 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::{BackupState, Database};
 use crate::access::ports::ClientPort;
+use crate::backups::slots::Slots;
 use crate::catalog::{Catalog, CopyReport, Departure, Neighbours, Store};
 use crate::config::urls::Address;
 use crate::metrics::calls::Figures;
 use crate::metrics::memory::Memory;
-use crate::places::slots::Slots;
 use crate::service::read_pool::ReadPool;
 
 /// A survey opens a connection to every member, and any user may ask for one.

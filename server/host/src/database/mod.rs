@@ -42,9 +42,9 @@ pub use self::preparation::Preparation;
 pub use self::report::{BackupState, Report};
 use crate::access::Access;
 use crate::access::calls::CallTable;
+use crate::backups::targets::CurrentTargets;
 use crate::config::{MonitoringConfig, ServeConfig};
 use crate::metrics::calls::Calls;
-use crate::places::targets::CurrentTargets;
 use crate::seeding::SeedPreference;
 use crate::service::layers::LayerCalls;
 

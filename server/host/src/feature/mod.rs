@@ -17,11 +17,11 @@ use clap::{ArgMatches, Command, Subcommand};
 pub use self::running::{Assembled, Running};
 use crate::access::calls::{Call, CallTable};
 use crate::access::protections;
+use crate::backups::targets::Targets;
 use crate::config::{ServeConfig, flags};
 use crate::database::Database;
 use crate::database::console::{Console, ConsolePage};
 use crate::failure::{Exit, Failure};
-use crate::places::targets::Targets;
 
 /// How a command has ended.
 pub type Outcome = Result<Exit, Failure>;

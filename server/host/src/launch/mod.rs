@@ -22,11 +22,11 @@ use tokio::sync::watch;
 
 pub(crate) use self::tasks::{run_tasks, why_stopped};
 use crate::access::Access;
+use crate::backups::targets::Targets;
 use crate::config::ServeConfig;
 use crate::database::{Database, Host};
 use crate::failure::Failure;
 use crate::feature::{Feature, calls_of, console_of, layers_of};
-use crate::places::targets::Targets;
 use crate::seeding::SeedPreference;
 use crate::startup::consensus;
 

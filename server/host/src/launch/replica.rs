@@ -11,9 +11,9 @@ use calamus_relay::role::{Memory, Role};
 use calamus_replication::layer::Layers;
 
 use crate::access::OldRights;
+use crate::backups::targets::Targets;
 use crate::config::ServeConfig;
 use crate::failure::Failure;
-use crate::places::targets::Targets;
 use crate::startup::first_start::FirstStart;
 use crate::startup::replica::{backups, decide, directory_of};
 

@@ -11,13 +11,13 @@ use tokio::sync::{Notify, watch};
 use tracing::{error, info, warn};
 
 use crate::access::protections::Protections;
+use crate::backups::targets::Targets;
 use crate::config::ServeConfig;
 use crate::config::file::ConfigFile;
 use crate::config::flags::{self, Variables};
 use crate::database::Database;
 use crate::failure::Failure;
 use crate::feature::Features;
-use crate::places::targets::Targets;
 use crate::process::log;
 
 fn is_reloadable(setting: &Setting) -> bool {

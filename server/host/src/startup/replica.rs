@@ -23,11 +23,11 @@ use super::directory::{self, DirectoryState};
 use super::existing::{Existing, open_existing};
 use super::{Opened, home, join_timeout, listen, open_error, options};
 use crate::access::ports::Ports;
+use crate::backups::folders;
+use crate::backups::targets::{BackupLocation, Targets};
 use crate::config::{PreferredSource, ServeConfig};
 use crate::failure::{Exit, Failure};
 use crate::peer::Peers;
-use crate::places::folders;
-use crate::places::targets::{PlaceUrl, Targets};
 
 pub fn directory_of(config: &ServeConfig, disk: &Arc<dyn Disk>) -> Directory {
     Directory {
@@ -103,9 +103,9 @@ pub async fn turn_to_database(
         config.replica.memory = Some(memory);
     }
     if let Some(folder) = config.replica.backup_folder()
-        && let Some(PreferredSource::Place(place)) = &mut config.node.seed_from
+        && let Some(PreferredSource::Place(location)) = &mut config.node.seed_from
     {
-        *place = place.for_database(&folder);
+        *location = location.for_database(&folder);
     }
     Ok(())
 }
@@ -123,9 +123,9 @@ async fn find_catalog_id(
         Ok(None) => "the sources serve another database".to_owned(),
         Err(why) => why,
     };
-    if let Some(place) = seed_place(config, configured)?.cloned() {
+    if let Some(location) = seed_location(config, configured)?.cloned() {
         let name = memory.database_name().to_owned();
-        let found = tokio::task::spawn_blocking(move || folders::find(&place, &name)).await;
+        let found = tokio::task::spawn_blocking(move || folders::find(&location, &name)).await;
         if let Ok(Ok(folder)) = found
             && let Some((_, id)) = folders::parse(&folder)
         {
@@ -244,27 +244,27 @@ pub fn check_certificate(config: &ServeConfig, ports: &Ports) -> Result<(), Fail
 }
 
 /// The location that `--seed-from` names.
-fn seed_place<'a>(
+fn seed_location<'a>(
     config: &'a ServeConfig,
     targets: &'a Targets,
-) -> Result<Option<&'a PlaceUrl>, Failure> {
-    let place = match &config.seed_from {
-        Some(PreferredSource::Place(place)) => place,
+) -> Result<Option<&'a BackupLocation>, Failure> {
+    let location = match &config.seed_from {
+        Some(PreferredSource::Place(location)) => location,
         Some(PreferredSource::Target(name)) => targets
-            .place(name)
+            .location(name)
             .map_err(|error| misfit(&error.to_string(), "check --seed-from and --config"))?,
         _ => return Ok(None),
     };
-    Ok(Some(place))
+    Ok(Some(location))
 }
 
 /// The backups of `--seed-from`.
 pub fn backups(config: &ServeConfig, targets: &Targets) -> Result<Option<Arc<Backups>>, Failure> {
-    let Some(place) = seed_place(config, targets)? else {
+    let Some(location) = seed_location(config, targets)? else {
         return Ok(None);
     };
     Ok(Some(Arc::new(Backups::new(
-        place.open()?,
+        location.open()?,
         BackupOptions::default(),
     ))))
 }

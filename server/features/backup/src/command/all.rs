@@ -8,9 +8,9 @@ use std::io::{Write, stderr};
 use calamus_commands::common::print;
 use calamus_commands::credentials::warn;
 use calamus_commands::{interrupt, words};
+use calamus_host::backups::folders;
+use calamus_host::backups::targets::BackupLocation;
 use calamus_host::failure::{Exit, Failure};
-use calamus_host::places::folders;
-use calamus_host::places::targets::PlaceUrl;
 use calamus_proto::DEFAULT_DATABASE;
 use clap::Args;
 use serde_json::{Value, json};
@@ -177,7 +177,7 @@ pub fn report_failure(database: &str, failure: &Failure) {
 
 /// Runs `work` for `default`, and then for each folder of the location.
 pub fn in_location(
-    at: &PlaceUrl,
+    at: &BackupLocation,
     json: bool,
     mut work: impl FnMut(&str) -> Result<Part, Failure>,
 ) -> Result<Summary, Failure> {
@@ -191,7 +191,7 @@ pub fn in_location(
 }
 
 /// Names the other databases of a location, if it can be listed.
-pub fn warn_of_folders(at: &PlaceUrl) {
+pub fn warn_of_folders(at: &BackupLocation) {
     let names = coverage::names_at(at);
     if !names.is_empty() {
         warn_of_others(&words::names(&names));

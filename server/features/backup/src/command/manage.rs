@@ -16,13 +16,13 @@ use calamus_engine::backup::{
     BackupId, ChainError, ExpireReport, Keep, RestoreError, RestoreOptions, VerifyReport,
 };
 use calamus_engine::{Disk, ReadTxn, RealDisk};
+use calamus_host::backups::keys::{Key, KeySource};
+use calamus_host::backups::targets::BackupLocation;
+use calamus_host::backups::{describe, folders};
 use calamus_host::catalog::Catalog;
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::clock;
-use calamus_host::places::keys::{Key, KeySource};
-use calamus_host::places::targets::PlaceUrl;
-use calamus_host::places::{describe, folders};
 use calamus_host::scratch::ScratchDir;
 use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::{ListBackupsRequest, ListBackupsResponse};
@@ -32,7 +32,7 @@ use serde_json::{Value, json};
 use super::all::{AllFlag, Part, Scope, in_location, warn_of_folders};
 use super::remote::{Remote, in_cluster};
 use super::run::CHECK_STATUS;
-use super::{CHECK_PLACE, DatabaseFlag, KeyFlags, advice, open, with_folders};
+use super::{CHECK_LOCATION, DatabaseFlag, KeyFlags, advice, open, with_folders};
 use crate::coverage;
 
 /// Options of `backup list`.
@@ -46,7 +46,7 @@ pub struct ListArgs {
         required_unless_present = "node",
         conflicts_with = "node"
     )]
-    at: Option<PlaceUrl>,
+    at: Option<BackupLocation>,
     /// Ask this node to list the backups in its --target.
     #[arg(long, value_name = "HOST:PORT", requires = "target")]
     node: Option<Endpoint>,
@@ -84,7 +84,7 @@ pub fn list(args: &ListArgs) -> Result<Exit, Failure> {
 
 /// Runs `work` for the chosen database of a location, or for all, and prints the result.
 fn run_at(
-    at: &PlaceUrl,
+    at: &BackupLocation,
     all: &AllFlag,
     chosen: Option<&str>,
     json: bool,
@@ -101,7 +101,7 @@ fn run_at(
     part.print(json)
 }
 
-fn list_at(at: &PlaceUrl, database: &str, key: &KeyFlags) -> Result<Part, Failure> {
+fn list_at(at: &BackupLocation, database: &str, key: &KeyFlags) -> Result<Part, Failure> {
     let backups = open(at, Some(database), key)?;
     let catalog = backups.list().map_err(|error| unreadable(at, &error))?;
     let found = describe::catalog(&catalog);
@@ -124,7 +124,7 @@ fn list_part(found: &ListBackupsResponse) -> Part {
 }
 
 /// Says why a location may have no backup.
-fn warn_of_no_backup(at: &PlaceUrl, database: &str) {
+fn warn_of_no_backup(at: &BackupLocation, database: &str) {
     let at = folders::locate(at, database).unwrap_or_else(|_| at.clone());
     let is_missing = at.directory().is_some_and(|directory| !directory.is_dir());
     let why = if is_missing {
@@ -153,7 +153,7 @@ fn of_target(remote: &Remote<'_>, target: &str) -> Result<Part, Failure> {
     Ok(list_part(&remote.receive(response)))
 }
 
-fn unreadable(at: &PlaceUrl, error: &ChainError) -> Failure {
+fn unreadable(at: &BackupLocation, error: &ChainError) -> Failure {
     Failure::new(
         format!("cannot read the backups at {at}"),
         error,
@@ -166,7 +166,7 @@ fn unreadable(at: &PlaceUrl, error: &ChainError) -> Failure {
 pub struct VerifyArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URL")]
-    at: PlaceUrl,
+    at: BackupLocation,
     #[command(flatten)]
     of: DatabaseFlag,
     #[command(flatten)]
@@ -233,7 +233,7 @@ fn verify_one(
         let next = if let RestoreError::Chain(error) = &error {
             advice(error)
         } else {
-            CHECK_PLACE
+            CHECK_LOCATION
         };
         Failure::new(
             format!("cannot verify the backups at {}", args.at),
@@ -330,7 +330,7 @@ fn verify_json(args: &VerifyArgs, report: &VerifyReport) -> Value {
 pub struct ExpireArgs {
     /// The backup location: a directory, file:///DIR or s3://BUCKET/PREFIX.
     #[arg(long, value_name = "URL")]
-    at: PlaceUrl,
+    at: BackupLocation,
     #[command(flatten)]
     of: DatabaseFlag,
     #[command(flatten)]

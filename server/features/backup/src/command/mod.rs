@@ -19,10 +19,10 @@ use std::sync::Once;
 
 use calamus_commands::credentials::{DATABASE_VARIABLE, database_name, warn};
 use calamus_engine::backup::{BackupOptions, Backups, ChainError, StoreError};
+use calamus_host::backups::folders;
+use calamus_host::backups::keys::KeySource;
+use calamus_host::backups::targets::BackupLocation;
 use calamus_host::failure::{Exit, Failure};
-use calamus_host::places::folders;
-use calamus_host::places::keys::KeySource;
-use calamus_host::places::targets::PlaceUrl;
 use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::RunKind;
 use clap::{Arg, Args, Subcommand};
@@ -123,20 +123,24 @@ fn name_or_folder(text: &str) -> Result<String, String> {
 /// Opens the backups of a database in a location.
 ///
 /// # Errors
-/// See [`folders::locate`] and [`PlaceUrl::open`].
-pub fn open(place: &PlaceUrl, database: Option<&str>, key: &KeyFlags) -> Result<Backups, Failure> {
-    let mut place = folders::locate(place, database.unwrap_or(DEFAULT_DATABASE))?;
-    place.key = KeySource::of(key.key_file.clone(), key.key_command.clone())
+/// See [`folders::locate`] and [`BackupLocation::open`].
+pub fn open(
+    location: &BackupLocation,
+    database: Option<&str>,
+    key: &KeyFlags,
+) -> Result<Backups, Failure> {
+    let mut location = folders::locate(location, database.unwrap_or(DEFAULT_DATABASE))?;
+    location.key = KeySource::of(key.key_file.clone(), key.key_command.clone())
         .map_err(|next| Failure::new("two keys are named", "", next).with_exit(Exit::Usage))?;
-    if let Some(warning) = place.key.as_ref().and_then(KeySource::exposure) {
+    if let Some(warning) = location.key.as_ref().and_then(KeySource::exposure) {
         static WARNED: Once = Once::new();
         WARNED.call_once(|| warn(&warning));
     }
-    Ok(Backups::new(place.open()?, BackupOptions::default()))
+    Ok(Backups::new(location.open()?, BackupOptions::default()))
 }
 
 /// The advice for an unreadable location.
-const CHECK_PLACE: &str =
+const CHECK_LOCATION: &str =
     "check the URL, the permissions and, for a bucket, the AWS_ environment variables";
 
 /// The advice for a location that gives this error. An error about the key has its own.
@@ -144,6 +148,6 @@ pub fn advice(error: &ChainError) -> &'static str {
     if matches!(error, ChainError::Store(StoreError::Key(_))) {
         ""
     } else {
-        CHECK_PLACE
+        CHECK_LOCATION
     }
 }

@@ -13,9 +13,9 @@ use calamus_commands::credentials::{CredentialFlags, warn};
 use calamus_commands::table;
 use calamus_commands::words::{self, non_empty};
 use calamus_engine::backup::BackupError;
+use calamus_host::backups::slots::Work;
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};
-use calamus_host::places::slots::Work;
 use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::{

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
+use calamus_host::backups::error::RunError;
+use calamus_host::backups::settings::ScheduleSettings;
 use calamus_host::peer::clock;
-use calamus_host::places::error::RunError;
-use calamus_host::places::settings::ScheduleSettings;
 use calamus_proto::v1::RunKind;
 use tokio::time::Instant;
 

@@ -27,12 +27,13 @@
 //! a manual backup to it. Records carry the cluster id, so a restored cluster ignores those of the
 //! old cluster.
 //!
-//! Each target has a loop of its own, and reaches its place only from blocking threads. So a hung
-//! place delays no other.
+//! Each target has a loop of its own, and reaches its location only from blocking threads. So a
+//! hung location delays no other.
 //!
-//! A record names no place, because nodes may reach one place by different paths. Instead, each
-//! node lists a place when it first meets it, at its start or after a reload. If it finds none of
-//! the backups that the record tells of, it clears the record, so that a backup is due at once.
+//! A record names no location, because nodes may reach one location by different paths. Instead,
+//! each node lists a location when it first meets it, at its start or after a reload. If it finds
+//! none of the backups that the record tells of, it clears the record, so that a backup is due at
+//! once.
 //!
 //! | file | job |
 //! | --- | --- |
@@ -40,11 +41,10 @@
 //! | `due` | the table above, as functions |
 //! | `silence` | how long a claim has been unchanged, across restarts |
 //! | `turn` | one backup, from its claim to its result |
-//! | `care` | test restores and expiry, in turns of their own |
+//! | `upkeep` | test restores and expiry, in turns of their own |
 //! | `rest` | whether a named database has changed, and when it must be open |
-//! | `notes` | stores the results of `care` and the counts of `silence` |
+//! | `notes` | stores the results of `upkeep` and the counts of `silence` |
 
-pub(crate) mod care;
 mod due;
 mod keep_for;
 mod notes;
@@ -52,15 +52,16 @@ pub mod record;
 pub(crate) mod rest;
 mod silence;
 mod turn;
+pub(crate) mod upkeep;
 
 use std::collections::HashSet;
 use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
-use calamus_host::places::settings::BackupSettings;
-use calamus_host::places::slots::Work;
-use calamus_host::places::targets::{CurrentTargets, PlaceUrl, Plan, Targets};
+use calamus_host::backups::settings::BackupSettings;
+use calamus_host::backups::slots::Work;
+use calamus_host::backups::targets::{BackupLocation, CurrentTargets, Plan, Targets};
 use calamus_proto::v1::{Consistency, RunKind};
 use calamus_replication::{Leadership, Node};
 use futures::StreamExt;
@@ -107,8 +108,8 @@ struct TargetTimers {
     tested: Option<std::time::Instant>,
     /// When this node last finished an expiry, with any result.
     expired: Option<Instant>,
-    /// The place that this node has compared with the record.
-    place: Option<PlaceUrl>,
+    /// The location that this node has compared with the record.
+    location: Option<BackupLocation>,
 }
 
 /// Takes scheduled backups until the node stops.
@@ -120,7 +121,7 @@ pub async fn keep(
 ) -> Infallible {
     let mut settings = settings.clone();
     for (name, target) in &mut settings.targets {
-        target.url = targets.place(name).unwrap_or(&target.url).clone();
+        target.url = targets.location(name).unwrap_or(&target.url).clone();
     }
     keep_current(
         node,
@@ -131,28 +132,28 @@ pub async fn keep(
     .await
 }
 
-/// As [`keep`], with targets that may change. `home` is the default place for test restores.
+/// As [`keep`], with targets that may change. `home` is the default directory for test restores.
 pub(crate) async fn keep_current(
     node: &Node,
     home: &Path,
     current: CurrentTargets,
     runs: &Runs,
 ) -> Infallible {
-    care::clear_scratch(node, home);
-    let mut tended = HashSet::new();
+    upkeep::clear_scratch(node, home);
+    let mut started = HashSet::new();
     let mut loops = FuturesUnordered::new();
     let mut reloads = current.clone();
     loop {
         let targets = reloads.borrow_and_update().clone();
         for (target, plan) in targets.scheduled() {
-            if !tended.insert(target.clone()) {
+            if !started.insert(target.clone()) {
                 continue;
             }
             // The default database clears it for all.
             if let Some(test_dir) = &plan.care.test_dir
                 && runs.share().is_none()
             {
-                care::clear_scratch(node, test_dir);
+                upkeep::clear_scratch(node, test_dir);
             }
             loops.push(keep_target(node, home, &current, target.clone(), runs));
         }
@@ -177,7 +178,7 @@ async fn keep_target(
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         tick.tick().await;
-        timers.tend(node, home, current, &target, runs).await;
+        timers.do_due_work(node, home, current, &target, runs).await;
     }
 }
 
@@ -186,12 +187,12 @@ async fn keep_target(
 enum Chore {
     Backup(RunKind),
     /// A test restore, an expiry, or both.
-    Care,
+    Upkeep,
 }
 
 impl TargetTimers {
     /// Does what is due for one target, if this node gets the claim.
-    async fn tend(
+    async fn do_due_work(
         &mut self,
         node: &Node,
         home: &Path,
@@ -203,14 +204,14 @@ impl TargetTimers {
         let plan = targets.plan(target).filter(|plan| plan.schedule.is_set())?;
         let known = VersionedRecord::read(node, target).await?;
         let mut known = self
-            .compare_place(node, &targets, target, known, runs)
+            .compare_location(node, &targets, target, known, runs)
             .await?;
         if let Some(share) = runs.share() {
             share.note_look_at(target);
         }
         let unchanged_for = self.silence.measure(node, target, &known).await;
         let chore = self.chore_to_claim(node, target, plan, &known, unchanged_for)?;
-        if runs.is_busy(target, targets.place(target).ok()?) {
+        if runs.is_busy(target, targets.location(target).ok()?) {
             return None;
         }
         let _slot = match runs.share() {
@@ -253,7 +254,7 @@ impl TargetTimers {
         let is_test_due = self.is_test_due(node, target, plan, &known.record);
         let began = std::time::Instant::now();
         // Work that was cut short, or whose result is lost, stays due.
-        let is_done = care::look_after(node, home, current, target, known, is_test_due).await;
+        let is_done = upkeep::take_turn(node, home, current, target, known, is_test_due).await;
         if !is_done {
             return None;
         }
@@ -264,9 +265,9 @@ impl TargetTimers {
         Some(())
     }
 
-    /// Clears a record that tells of backups in another place. Returns the record if the schedule
-    /// can go by it.
-    async fn compare_place(
+    /// Clears a record that tells of backups in another location. Returns the record if the
+    /// schedule can go by it.
+    async fn compare_location(
         &mut self,
         node: &Node,
         targets: &Targets,
@@ -274,18 +275,18 @@ impl TargetTimers {
         known: VersionedRecord,
         runs: &Runs,
     ) -> Option<VersionedRecord> {
-        let place = targets.place(target).ok()?;
-        if self.place.as_ref() == Some(place) {
+        let location = targets.location(target).ok()?;
+        if self.location.as_ref() == Some(location) {
             return Some(known);
         }
-        // A running backup may be the first in this place, or have begun in the old one.
+        // A running backup may be the first in this location, or have begun in the old one.
         if known.record.running.is_some() {
             return Some(known);
         }
         if known.record.success_micros.is_some() {
             let listing = share::list(runs.share(), targets.clone(), target.to_owned());
             let listed = listing.await.ok()?;
-            let is_new_place = match listed {
+            let is_new_location = match listed {
                 Some(catalog) => {
                     let ends = catalog
                         .chains
@@ -294,10 +295,10 @@ impl TargetTimers {
                     ends.max()
                         .is_none_or(|end| rest::is_outdated(node, target, end))
                 }
-                // At a start, an unreadable place is more likely down than new.
-                None => self.place.is_some(),
+                // At a start, an unreadable location is more likely down than new.
+                None => self.location.is_some(),
             };
-            if is_new_place {
+            if is_new_location {
                 let cleared = Record {
                     cluster_id: known.record.cluster_id.clone(),
                     ..Record::default()
@@ -305,22 +306,22 @@ impl TargetTimers {
                 known.replace(node, target, cleared).await.ok()??;
                 warn!(
                     backup_target = target,
-                    "no backup was found in this target's place; a full one is due"
+                    "no backup was found in this target's location; a full one is due"
                 );
-                care::forget(node, target, &targets.plan(target)?.care).await;
+                upkeep::forget(node, target, &targets.plan(target)?.upkeep).await;
                 *self = TargetTimers {
-                    place: Some(place.clone()),
+                    location: Some(location.clone()),
                     ..TargetTimers::default()
                 };
                 return None;
             }
         }
 
-        if self.place.is_some() {
+        if self.location.is_some() {
             self.own = OwnTurns::default();
             self.tested = None;
         }
-        self.place = Some(place.clone());
+        self.location = Some(location.clone());
         Some(known)
     }
 
@@ -331,14 +332,15 @@ impl TargetTimers {
         if record.success_micros.is_none() {
             return false;
         }
-        let results = care::local(node.engine(), target, &plan.care);
-        care::is_due(&results, every, node.wall_clock().micros(), self.tested)
+        let results = upkeep::local(node.engine(), target, &plan.care);
+        upkeep::is_due(&results, every, node.wall_clock().micros(), self.tested)
     }
 
-    fn is_care_due(&self, node: &Node, target: &str, plan: &Plan, record: &Record) -> bool {
-        let results = care::local(node.engine(), target, &plan.care);
+    fn is_upkeep_due(&self, node: &Node, target: &str, plan: &Plan, record: &Record) -> bool {
+        let results = upkeep::local(node.engine(), target, &plan.care);
         let since_own = self.expired.map(|at| at.elapsed());
-        let is_expiry_due = plan.care.expires() && care::is_expiry_due(&results, record, since_own);
+        let is_expiry_due =
+            plan.care.expires() && upkeep::is_expiry_due(&results, record, since_own);
         is_expiry_due || self.is_test_due(node, target, plan, record)
     }
 
@@ -358,7 +360,7 @@ impl TargetTimers {
             self.own,
         ) {
             Some(kind) if !rest::is_saved(node, target, &known.record) => Chore::Backup(kind),
-            _ if self.is_care_due(node, target, plan, &known.record) => Chore::Care,
+            _ if self.is_upkeep_due(node, target, plan, &known.record) => Chore::Upkeep,
             _ => return None,
         };
 

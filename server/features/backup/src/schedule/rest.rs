@@ -15,15 +15,15 @@
 use std::time::Duration;
 
 use calamus_engine::replica::Engine;
+use calamus_host::backups::settings::ScheduleSettings;
 use calamus_host::database::Database;
 use calamus_host::peer::clock;
-use calamus_host::places::settings::ScheduleSettings;
 use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Add, Operation, TxnRequest};
 use calamus_replication::Node;
 
 use super::record::{self, Record};
-use super::{LEADER_DELAY, LEASE, care, notes};
+use super::{LEADER_DELAY, LEASE, notes, upkeep};
 use crate::runs::Runs;
 
 const OWN_TXNS: &str = "/own-txns";
@@ -86,7 +86,7 @@ fn saved(engine: &Engine, target: &str) -> Option<Changes> {
     notes::read(engine, &saved_key(target))
 }
 
-/// Whether a place whose backups end at `end_txn` lacks changes that count as saved in `target`.
+/// Whether a location whose backups end at `end_txn` lacks changes that count as saved in `target`.
 pub(super) fn is_outdated(node: &Node, target: &str, end_txn: u64) -> bool {
     may_close(node) && saved(node.engine(), target).is_some_and(|saved| end_txn < saved.txn_id)
 }
@@ -109,7 +109,7 @@ pub(crate) fn is_saved(node: &Node, target: &str, record: &Record) -> bool {
         |now: Changes| saved(node.engine(), target).is_some_and(|saved| saved.count == now.count);
     has_succeeded
         && changes(node).is_some_and(is_unchanged)
-        && !care::is_unsound(node.engine(), target)
+        && !upkeep::is_unsound(node.engine(), target)
 }
 
 /// The time until backups need this database open; `None` if they never do.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use calamus_host::places::error::RunError;
-use calamus_host::places::targets::Targets;
+use calamus_host::backups::error::RunError;
+use calamus_host::backups::targets::Targets;
 use calamus_proto::v1::backup_event::Event;
 use calamus_proto::v1::{BackupKind, RunKind};
 use calamus_replication::Node;
@@ -116,8 +116,8 @@ impl<'t> Turn<'t> {
         kind: RunKind,
         rate: Option<u64>,
     ) -> TurnResult {
-        let place = targets.place(self.target)?;
-        let mut run = runs.begin_in(self.target, place, kind, self.is_over())?;
+        let location = targets.location(self.target)?;
+        let mut run = runs.begin_in(self.target, location, kind, self.is_over())?;
         let engine = self.node.engine().clone();
         let targets = targets.clone();
         let target = self.target.to_owned();

@@ -402,14 +402,14 @@ fn security_json(one: &Security) -> Value {
 /// The state of all scheduled backups, with their tests and expiry.
 pub(crate) fn backup_lines(found: &StatusResponse, asked: &NodeStatus) -> String {
     let mut text: String = found.backups.iter().map(backup_line).collect();
-    for care in &asked.backup_care {
+    for upkeep in &asked.backup_care {
         let BackupCare {
             target,
             tested_at,
             tested_by,
             test_error,
             expiry_error,
-        } = care;
+        } = upkeep;
         if let Some(at) = tested_at {
             let age = (asked.clock_micros() / 1_000_000).saturating_sub(*at);
             let result = if test_error.is_empty() {
@@ -451,10 +451,10 @@ fn backup_line(backup: &ScheduledBackup) -> String {
 }
 
 fn backup_json(backup: &ScheduledBackup, asked: &NodeStatus) -> Value {
-    let care = asked
+    let upkeep = asked
         .backup_care
         .iter()
-        .find(|care| care.target == backup.target)
+        .find(|upkeep| upkeep.target == backup.target)
         .cloned()
         .unwrap_or_default();
     let word = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
@@ -466,10 +466,10 @@ fn backup_json(backup: &ScheduledBackup, asked: &NodeStatus) -> Value {
         "last_full_at": backup.last_full_at,
         "made_by": word(&backup.made_by),
         "error": word(&backup.error),
-        "tested_at": care.tested_at,
-        "tested_by": word(&care.tested_by),
-        "test_error": word(&care.test_error),
-        "expiry_error": word(&care.expiry_error),
+        "tested_at": upkeep.tested_at,
+        "tested_by": word(&upkeep.tested_by),
+        "test_error": word(&upkeep.test_error),
+        "expiry_error": word(&upkeep.expiry_error),
     })
 }
 

@@ -19,9 +19,9 @@ pub enum RunError {
         /// The configured targets.
         known: Vec<String>,
     },
-    /// Another run to the same target or place is in progress.
+    /// Another run to the same target or location is in progress.
     #[error(
-        "this node is already running a backup to `{target}`; to each place, only one runs at a \
+        "this node is already running a backup to `{target}`; to each location, only one runs at a \
          time: wait for it or cancel it"
     )]
     Busy {

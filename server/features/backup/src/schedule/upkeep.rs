@@ -26,9 +26,9 @@ use calamus_engine::care::check_directory;
 use calamus_engine::replica::{Engine, SpaceLevel};
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_engine::{Disk, RealDisk};
+use calamus_host::backups::settings::UpkeepSettings;
+use calamus_host::backups::targets::{CurrentTargets, Plan, Targets};
 use calamus_host::peer::clock;
-use calamus_host::places::settings::CareSettings;
-use calamus_host::places::targets::{CurrentTargets, Plan, Targets};
 use calamus_host::scratch::{self, ScratchDir};
 use calamus_proto::v1::BackupCare;
 use calamus_replication::Node;
@@ -81,14 +81,14 @@ pub(super) fn is_unsound(engine: &Engine, target: &str) -> bool {
     })
 }
 
-/// The results in this node's applied state, as far as `care` still asks for them.
-pub fn local(engine: &Engine, target: &str, care: &CareSettings) -> Results {
+/// The results in this node's applied state, as far as `upkeep` still asks for them.
+pub fn local(engine: &Engine, target: &str, upkeep: &UpkeepSettings) -> Results {
     let cluster_id = engine.identity().cluster_id.to_string();
     let found = notes::read::<Results>(engine, target);
     let mut results = found
         .filter(|found| found.cluster_id == cluster_id)
         .unwrap_or_default();
-    if care.test_every.is_none() {
+    if upkeep.test_every.is_none() {
         results = Results {
             expiry_error: results.expiry_error,
             expired_after_micros: results.expired_after_micros,
@@ -97,13 +97,13 @@ pub fn local(engine: &Engine, target: &str, care: &CareSettings) -> Results {
             ..Results::default()
         };
     }
-    if !care.expires() {
+    if !upkeep.expires() {
         results.expiry_error.clear();
     }
     // This makes an expiry due, so the operator soon learns what a changed setting will remove.
     if results
         .keep_for
-        .is_some_and(|known| known.wanted != care.keep_for)
+        .is_some_and(|known| known.wanted != upkeep.keep_for)
     {
         results.expired_after_micros = None;
     }
@@ -156,7 +156,7 @@ pub(super) fn clear_scratch(node: &Node, parent: &Path) {
 
 /// Tests the newest chain if `is_test_due`, removes old chains, and records the results. Returns
 /// `false` if the work did not begin, was cut short, or could not be recorded.
-pub(super) async fn look_after(
+pub(super) async fn take_turn(
     node: &Node,
     home: &Path,
     current: &CurrentTargets,
@@ -192,7 +192,7 @@ pub(super) async fn look_after(
         home: home.to_owned(),
         period: plan.schedule.full_every.unwrap_or_default(),
         newest_micros,
-        care: plan.care,
+        upkeep: plan.care,
         is_over: Box::new(is_over),
     };
 
@@ -259,9 +259,9 @@ pub(super) fn is_due(
     }
 }
 
-/// Drops the results for a target, whose place holds none of the backups that they describe.
-pub(super) async fn forget(node: &Node, target: &str, care: &CareSettings) {
-    if care.is_set() {
+/// Drops the results for a target, whose location holds none of the backups that they describe.
+pub(super) async fn forget(node: &Node, target: &str, upkeep: &UpkeepSettings) {
+    if upkeep.is_set() {
         store(node, target, &Results::default()).await;
     }
 }
@@ -323,7 +323,7 @@ struct Job {
     engine: Engine,
     clock: WallClock,
     target: String,
-    care: CareSettings,
+    upkeep: UpkeepSettings,
     /// The directory for a test restore, if one is due.
     test_in: Option<PathBuf>,
     /// The node's directory.
@@ -358,12 +358,12 @@ impl Job {
             results.test_error = tested.err().unwrap_or_default();
         }
 
-        if self.care.expires() {
+        if self.upkeep.expires() {
             if results.keep_for.is_none() {
                 // Version 0.1 does not record the time with which it has expired.
                 let has_expired = results.expired_after_micros.is_some();
                 let in_force = if has_expired {
-                    self.care.keep_for
+                    self.upkeep.keep_for
                 } else {
                     None
                 };
@@ -443,7 +443,7 @@ impl Job {
     fn expire(&self, backups: &Backups, results: &mut Results) -> Result<(), String> {
         let keep_for = results.keep_for.get_or_insert_default();
         let plan = |age| self.expire_by(backups, age, true);
-        let notice = keep_for.update(self.care.keep_for, self.clock.micros(), plan)?;
+        let notice = keep_for.update(self.upkeep.keep_for, self.clock.micros(), plan)?;
         let age = keep_for.in_force;
         let expired = self.expire_unless_read(backups, age, results);
         notice.map_or(expired, Err)
@@ -456,7 +456,7 @@ impl Job {
         dry_run: bool,
     ) -> Result<ExpireReport, String> {
         let mut keep = Keep::default();
-        keep.chains = self.care.keep_chains.map(usize::from);
+        keep.chains = self.upkeep.keep_chains.map(usize::from);
         keep.age = age;
         backups
             .expire_by_period(keep, self.period, dry_run)
@@ -502,7 +502,7 @@ impl Job {
         let planned = expire(true)?;
         if planned.kept.is_empty() && self.newest_micros.is_some() {
             return Err(
-                "the place holds none of the backups that were made; check that its disk is \
+                "the location holds none of the backups that were made; check that its disk is \
                  mounted"
                     .to_owned(),
             );

@@ -6,8 +6,8 @@
 //! | `s3://BUCKET`, `s3://BUCKET/PREFIX` | an S3-compatible bucket, see [`super::object`] |
 //!
 //! URLs are parsed when the node starts, so a malformed URL is rejected before the first backup is
-//! due. Parsing and [`PlaceUrl::open`] do not access the location; a missing location shows on
-//! first use.
+//! due. Parsing and [`BackupLocation::open`] do not access the location; a missing location shows
+//! on first use.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -29,12 +29,12 @@ use super::encrypted::EncryptedStore;
 use super::error::RunError;
 use super::keys::KeySource;
 use super::object::{BucketStore, RetryPolicy};
-use super::settings::{BackupSettings, CareSettings, ScheduleSettings, TargetSettings};
+use super::settings::{BackupSettings, ScheduleSettings, TargetSettings, UpkeepSettings};
 use crate::failure::Failure;
 
 /// The backup locations in the node's configuration, by name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Targets(BTreeMap<String, (PlaceUrl, Plan)>);
+pub struct Targets(BTreeMap<String, (BackupLocation, Plan)>);
 
 /// The targets of a running node, which a reload replaces.
 pub type CurrentTargets = watch::Receiver<Targets>;
@@ -43,7 +43,7 @@ pub type CurrentTargets = watch::Receiver<Targets>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
     pub schedule: ScheduleSettings,
-    pub care: CareSettings,
+    pub care: UpkeepSettings,
 }
 
 impl Plan {
@@ -62,14 +62,17 @@ impl Targets {
     /// Collects the targets of a configuration.
     #[must_use]
     pub fn new(settings: &BackupSettings) -> Self {
-        Self::with_care(settings, &BTreeMap::new())
+        Self::with_upkeep(settings, &BTreeMap::new())
     }
 
-    pub fn with_care(settings: &BackupSettings, care: &BTreeMap<String, CareSettings>) -> Self {
+    pub fn with_upkeep(
+        settings: &BackupSettings,
+        upkeep: &BTreeMap<String, UpkeepSettings>,
+    ) -> Self {
         let target = |(name, target): (&String, &TargetSettings)| {
             let plan = Plan {
                 schedule: target.schedule(),
-                care: care.get(name).cloned().unwrap_or_default(),
+                care: upkeep.get(name).cloned().unwrap_or_default(),
             };
             (name.clone(), (target.url.clone(), plan))
         };
@@ -80,8 +83,8 @@ impl Targets {
     #[must_use]
     pub fn for_database(&self, folder: &str) -> Targets {
         let mut targets = self.clone();
-        for (place, _) in targets.0.values_mut() {
-            *place = place.for_database(folder);
+        for (location, _) in targets.0.values_mut() {
+            *location = location.for_database(folder);
         }
         targets
     }
@@ -92,8 +95,8 @@ impl Targets {
     }
 
     /// The names and locations, sorted by name.
-    pub fn iter(&self) -> impl Iterator<Item = (&String, &PlaceUrl)> {
-        self.0.iter().map(|(name, (place, _))| (name, place))
+    pub fn iter(&self) -> impl Iterator<Item = (&String, &BackupLocation)> {
+        self.0.iter().map(|(name, (location, _))| (name, location))
     }
 
     /// The targets that have a schedule.
@@ -117,18 +120,21 @@ impl Targets {
     ///
     /// # Errors
     /// [`RunError::NoTarget`].
-    pub fn place(&self, name: &str) -> Result<&PlaceUrl, RunError> {
+    pub fn location(&self, name: &str) -> Result<&BackupLocation, RunError> {
         let missing = || RunError::NoTarget {
             name: name.to_owned(),
             known: self.0.keys().cloned().collect(),
         };
-        self.0.get(name).map(|(place, _)| place).ok_or_else(missing)
+        self.0
+            .get(name)
+            .map(|(location, _)| location)
+            .ok_or_else(missing)
     }
 
     /// Opens the backups in a target. New ones are dated by this machine's clock.
     ///
     /// # Errors
-    /// See [`Self::place`] and [`PlaceUrl::open`].
+    /// See [`Self::location`] and [`BackupLocation::open`].
     pub fn open(&self, name: &str, bytes_per_second: Option<u64>) -> Result<Backups, RunError> {
         self.open_with_clock(name, bytes_per_second, WallClock::system())
     }
@@ -140,7 +146,7 @@ impl Targets {
         bytes_per_second: Option<u64>,
         wall: WallClock,
     ) -> Result<Backups, RunError> {
-        let store = self.place(name)?.open().map_err(RunError::Place)?;
+        let store = self.location(name)?.open().map_err(RunError::Place)?;
         let clock = BackupClock {
             system: SystemClock::default(),
             wall,
@@ -153,7 +159,7 @@ impl Targets {
 
 /// The URL of a backup location, and the source of its key if it is encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PlaceUrl {
+pub struct BackupLocation {
     text: String,
     kind: StoreKind,
     is_of_named_database: bool,
@@ -166,7 +172,7 @@ enum StoreKind {
     Bucket { bucket: String, prefix: String },
 }
 
-impl PlaceUrl {
+impl BackupLocation {
     /// Opens the store at this location.
     ///
     /// # Errors
@@ -191,17 +197,17 @@ impl PlaceUrl {
     }
 
     /// The location of a named database within this one. The caller has checked `folder`.
-    pub(crate) fn for_database(&self, folder: &str) -> PlaceUrl {
+    pub(crate) fn for_database(&self, folder: &str) -> BackupLocation {
         let below = format!("{DATABASES}{folder}");
-        let mut place = self.clone();
-        place.is_of_named_database = true;
-        place.text = format!("{}/{below}", self.text.trim_end_matches('/'));
-        match &mut place.kind {
+        let mut location = self.clone();
+        location.is_of_named_database = true;
+        location.text = format!("{}/{below}", self.text.trim_end_matches('/'));
+        match &mut location.kind {
             StoreKind::Directory(path) => path.push(below),
             StoreKind::Bucket { prefix, .. } if prefix.is_empty() => *prefix = below,
             StoreKind::Bucket { prefix, .. } => *prefix = format!("{prefix}/{below}"),
         }
-        place
+        location
     }
 
     /// The names in the folder of the named databases. It blocks.
@@ -225,7 +231,7 @@ impl PlaceUrl {
     }
 
     /// Whether both name the same directory or prefix.
-    pub fn is_same_place(&self, other: &PlaceUrl) -> bool {
+    pub fn is_same_location(&self, other: &BackupLocation) -> bool {
         self.kind == other.kind
     }
 
@@ -239,13 +245,13 @@ impl PlaceUrl {
     }
 }
 
-impl std::fmt::Display for PlaceUrl {
+impl std::fmt::Display for BackupLocation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-impl FromStr for PlaceUrl {
+impl FromStr for BackupLocation {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -351,7 +357,7 @@ mod tests {
             ("s3://cold/", bucket("cold", "")),
             ("s3://cold/calamus/eu-1/", bucket("cold", "calamus/eu-1")),
         ] {
-            let parsed: PlaceUrl = text.parse().expect(text);
+            let parsed: BackupLocation = text.parse().expect(text);
             assert_eq!((&parsed.kind, parsed.to_string()), (&kind, text.to_owned()));
         }
     }
@@ -369,7 +375,7 @@ mod tests {
             ("s3://cold/a?region=x", "more than a path"),
             ("s3://cold/a//b", "empty part"),
         ] {
-            let error = bad.parse::<PlaceUrl>().expect_err(bad);
+            let error = bad.parse::<BackupLocation>().expect_err(bad);
             assert!(
                 error.contains(why) && error.contains("s3://BUCKET/PREFIX"),
                 "{bad}: {error}"

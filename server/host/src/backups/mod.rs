@@ -1,5 +1,5 @@
-//! The places that hold backups. The host needs them to check its configuration, and to seed a node
-//! from a backup. Taking backups is a feature.
+//! The locations that hold backups. The host needs them to check its configuration, and to seed a
+//! node from a backup. Taking backups is a feature.
 //!
 //! | file | job |
 //! | --- | --- |
@@ -12,7 +12,9 @@
 //! | `encrypted`, `keys` | the encryption of a store |
 //! | `describe` | converts the engine's types to protocol messages |
 //! | `error` | the errors of backup requests |
+//! | `compat` | the methods of earlier releases |
 
+mod compat;
 pub mod describe;
 mod encrypted;
 pub mod error;

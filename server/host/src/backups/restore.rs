@@ -17,7 +17,7 @@ use calamus_proto::v1::DatabaseSource;
 use calamus_replication::cluster::membership;
 
 use super::folders;
-use super::targets::{PlaceUrl, Targets};
+use super::targets::{BackupLocation, Targets};
 use crate::failure::Failure;
 
 /// Restores `source` into `dir`, and blocks meanwhile. `targets` are those of `default`.
@@ -37,7 +37,7 @@ pub fn into_directory(
     is_wanted: &dyn Fn() -> bool,
 ) -> Result<(), Failure> {
     let options = options_of(source, options)?;
-    let (place, backups) = open(source, targets)?;
+    let (location, backups) = open(source, targets)?;
     let new_node = NewNode {
         name: &node.name,
         listen: &node.listen,
@@ -54,7 +54,7 @@ pub fn into_directory(
     let report = backups
         .restore(disk, dir, new_node, &options, &mut proceed)
         .map_err(failed)?;
-    tracing::info!(from = %place, txn = report.restored.txn_id, "restored a database");
+    tracing::info!(from = %location, txn = report.restored.txn_id, "restored a database");
     Ok(())
 }
 
@@ -75,11 +75,11 @@ pub fn is_of_cluster(
     Ok(oldest.is_some_and(|chain| chain.full().cluster_id().to_string() == cluster_id))
 }
 
-fn open(source: &DatabaseSource, targets: &Targets) -> Result<(PlaceUrl, Backups), Failure> {
-    let target = targets.place(&source.target).map_err(failed)?;
-    let place = folders::locate(target, &source.database)?;
-    let backups = Backups::new(place.open()?, BackupOptions::default());
-    Ok((place, backups))
+fn open(source: &DatabaseSource, targets: &Targets) -> Result<(BackupLocation, Backups), Failure> {
+    let target = targets.location(&source.target).map_err(failed)?;
+    let location = folders::locate(target, &source.database)?;
+    let backups = Backups::new(location.open()?, BackupOptions::default());
+    Ok((location, backups))
 }
 
 fn options_of(source: &DatabaseSource, engine: EngineOptions) -> Result<RestoreOptions, Failure> {

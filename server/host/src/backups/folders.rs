@@ -5,7 +5,7 @@
 
 use calamus_proto::{DEFAULT_DATABASE, check_database_name, is_database_id};
 
-use super::targets::PlaceUrl;
+use super::targets::BackupLocation;
 use crate::failure::Failure;
 
 /// The most folders that an error names.
@@ -18,26 +18,27 @@ pub fn parse(folder: &str) -> Option<(&str, &str)> {
     is_valid.then_some((name, id))
 }
 
-/// The location of `database`, which is `default`, a name or a folder, within `place`. It blocks.
+/// The location of `database`, which is `default`, a name or a folder, within `location`. It
+/// blocks.
 ///
 /// # Errors
 /// See [`find`].
-pub fn locate(place: &PlaceUrl, database: &str) -> Result<PlaceUrl, Failure> {
+pub fn locate(location: &BackupLocation, database: &str) -> Result<BackupLocation, Failure> {
     if database == DEFAULT_DATABASE {
-        return Ok(place.clone());
+        return Ok(location.clone());
     }
     if parse(database).is_some() {
-        return Ok(place.for_database(database));
+        return Ok(location.for_database(database));
     }
-    Ok(place.for_database(&find(place, database)?))
+    Ok(location.for_database(&find(location, database)?))
 }
 
 /// The sorted folders of all named databases, also of dropped ones. It blocks.
 ///
 /// # Errors
 /// If the location is unreadable.
-pub fn all(place: &PlaceUrl) -> Result<Vec<String>, Failure> {
-    let mut folders = place.database_folders()?;
+pub fn all(location: &BackupLocation) -> Result<Vec<String>, Failure> {
+    let mut folders = location.database_folders()?;
     folders.retain(|folder| parse(folder).is_some());
     folders.sort();
     Ok(folders)
@@ -47,11 +48,11 @@ pub fn all(place: &PlaceUrl) -> Result<Vec<String>, Failure> {
 ///
 /// # Errors
 /// If the name is invalid, the location is unreadable, or it has not exactly one such folder.
-pub fn find(place: &PlaceUrl, name: &str) -> Result<String, Failure> {
-    let what = format!("cannot find the database's backups at {place}");
+pub fn find(location: &BackupLocation, name: &str) -> Result<String, Failure> {
+    let what = format!("cannot find the database's backups at {location}");
     check_database_name(name)
         .map_err(|why| Failure::new(&what, why, "give a name, or a folder NAME.ID"))?;
-    let mut folders = all(place)?;
+    let mut folders = all(location)?;
     folders.retain(|folder| parse(folder).is_some_and(|(found, _)| found == name));
     folders.truncate(MOST_SHOWN);
     match &folders[..] {
@@ -76,7 +77,7 @@ mod tests {
     #[test]
     fn a_name_finds_its_only_folder_and_nothing_leaves_the_location() {
         let root = tempfile::tempdir().unwrap();
-        let place: PlaceUrl = root.path().to_str().unwrap().parse().unwrap();
+        let location: BackupLocation = root.path().to_str().unwrap().parse().unwrap();
         let path_of = |folder: &str| root.path().join("databases").join(folder);
         let [first, second, other] = [("a", 1), ("a", 2), ("ab", 3)].map(|(name, id)| {
             let folder = format!("{name}.{id:032x}");
@@ -85,7 +86,7 @@ mod tests {
             folder
         });
         let found = |database: &str| {
-            locate(&place, database).map(|place| place.directory().unwrap().to_owned())
+            locate(&location, database).map(|location| location.directory().unwrap().to_owned())
         };
         assert_eq!(found("default").unwrap(), root.path());
         assert_eq!(found("ab").unwrap(), path_of(&other));
@@ -101,6 +102,6 @@ mod tests {
         ] {
             assert!(found(bad).is_err(), "{bad}");
         }
-        assert!(place.open().unwrap().list("").unwrap().is_empty());
+        assert!(location.open().unwrap().list("").unwrap().is_empty());
     }
 }

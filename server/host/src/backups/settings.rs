@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::Error;
 
 use super::keys::KeySource;
-use super::targets::PlaceUrl;
+use super::targets::BackupLocation;
 
 /// The `[backup]` table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -25,7 +25,7 @@ pub struct BackupSettings {
 #[serde(try_from = "WrittenTarget")]
 pub struct TargetSettings {
     /// The directory or bucket, with its key.
-    pub url: PlaceUrl,
+    pub url: BackupLocation,
     /// The interval between scheduled full backups; `None` schedules none.
     pub full_every: Option<Duration>,
     /// The interval between scheduled incremental backups; `None` schedules none.
@@ -38,8 +38,8 @@ pub struct TargetSettings {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct WrittenTarget {
-    #[serde(deserialize_with = "place")]
-    url: PlaceUrl,
+    #[serde(deserialize_with = "location")]
+    url: BackupLocation,
     key_file: Option<PathBuf>,
     key_command: Option<String>,
     #[serde(default, deserialize_with = "duration")]
@@ -57,7 +57,7 @@ struct WrittenTarget {
 
 /// The expiry and the test restores of a target.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct CareSettings {
+pub struct UpkeepSettings {
     pub keep_chains: Option<NonZeroUsize>,
     pub keep_for: Option<Duration>,
     pub test_every: Option<Duration>,
@@ -65,7 +65,7 @@ pub struct CareSettings {
     pub test_dir: Option<PathBuf>,
 }
 
-impl CareSettings {
+impl UpkeepSettings {
     pub fn expires(&self) -> bool {
         self.keep_chains.is_some() || self.keep_for.is_some()
     }
@@ -79,7 +79,7 @@ impl CareSettings {
 /// gain fields.
 #[derive(Deserialize)]
 #[serde(try_from = "WrittenTarget")]
-pub(crate) struct WholeTarget(pub TargetSettings, pub CareSettings);
+pub(crate) struct WholeTarget(pub TargetSettings, pub UpkeepSettings);
 
 impl TryFrom<WrittenTarget> for TargetSettings {
     type Error = &'static str;
@@ -105,20 +105,20 @@ impl TryFrom<WrittenTarget> for WholeTarget {
             test_every,
             test_dir,
         } = written;
-        let care = CareSettings {
+        let upkeep = UpkeepSettings {
             keep_chains,
             keep_for,
             test_every,
             test_dir,
         };
 
-        let mut paths = key_file.iter().chain(&care.test_dir);
+        let mut paths = key_file.iter().chain(&upkeep.test_dir);
         if paths.any(|path| path.is_relative()) {
             return Err(
                 "key_file or test_dir is relative to the working directory; use an absolute path",
             );
         }
-        if care.is_set() && full_every.or(incremental_every).is_none() {
+        if upkeep.is_set() && full_every.or(incremental_every).is_none() {
             return Err(
                 "expiry and tests follow scheduled backups; add full_every or incremental_every",
             );
@@ -132,7 +132,7 @@ impl TryFrom<WrittenTarget> for WholeTarget {
                 incremental_every,
                 limit_mib_s,
             },
-            care,
+            upkeep,
         ))
     }
 }
@@ -181,14 +181,14 @@ fn duration<'de, D: serde::Deserializer<'de>>(
     }
 }
 
-fn place<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<PlaceUrl, D::Error> {
-    let place: PlaceUrl = String::deserialize(deserializer)?
+fn location<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<BackupLocation, D::Error> {
+    let location: BackupLocation = String::deserialize(deserializer)?
         .parse()
         .map_err(Error::custom)?;
-    match place.directory() {
+    match location.directory() {
         Some(path) if path.is_relative() => Err(Error::custom(format!(
-            "`{place}` is relative to the working directory; use an absolute path"
+            "`{location}` is relative to the working directory; use an absolute path"
         ))),
-        _ => Ok(place),
+        _ => Ok(location),
     }
 }
