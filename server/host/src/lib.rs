@@ -4,9 +4,9 @@
 //! them. What the calls do is the business of the [features](feature), none of which it imports.
 //! This crate is a part of `calamus-server`, and its API may change in any release.
 //!
-//! Each room imports only from the rooms below it:
+//! Each module imports only from the modules below it:
 //!
-//! | room | job |
+//! | module | job |
 //! | --- | --- |
 //! | [`serve`] | the life of one node: start, background tasks, reload, shutdown. Read this first |
 //! | `copies` | this node's copies of the databases besides `default`: routing, opening, closing, moving |

@@ -87,7 +87,7 @@ pub trait Kind: Default + Send + 'static {
     }
 
     /// One bounded step of its own work in the background. It must check that there is any, and
-    /// that the quota has room for it. Returns whether it has done any.
+    /// that the quota has space for it. Returns whether it has done any.
     fn upkeep(_txn: &mut LayerTxn<'_>, _index: &Index<Self>) -> Result<bool, LayerError> {
         Ok(false)
     }

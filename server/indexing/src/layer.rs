@@ -245,7 +245,7 @@ fn decode<M: Message + Default>(bytes: Bytes) -> Result<M, LayerError> {
 /// Does one step of an index's background work, and returns whether it did.
 ///
 /// [`Kind::upkeep`], such as a fold of a text index, comes first. If no upkeep is due, or the quota has
-/// no room for it, an unfinished build indexes its next documents.
+/// no space for it, an unfinished build indexes its next documents.
 fn advance<K: Kind>(
     txn: &mut LayerTxn<'_>,
     index: Index<K>,
@@ -308,7 +308,7 @@ fn create<K: Kind>(
             );
             return Err(LayerError::invalid(reason::INDEX_EXISTS, text));
         }
-        None => check_room::<K>(txn, definition.tree())?,
+        None => check_capacity::<K>(txn, definition.tree())?,
     }
     if !may_upgrade {
         txn.require(Capability::Indexes)?;
@@ -351,7 +351,7 @@ pub(crate) fn validate<K: Kind>(definition: &K::Definition) -> Result<(), LayerE
     K::validate(definition).map_err(|text| LayerError::invalid(reason::BAD_DEFINITION, text))
 }
 
-fn check_room<K: Kind>(txn: &LayerTxn<'_>, tree: &str) -> Result<(), LayerError> {
+fn check_capacity<K: Kind>(txn: &LayerTxn<'_>, tree: &str) -> Result<(), LayerError> {
     if txn
         .tree_info(tree)?
         .is_some_and(|tree| tree.kind != TreeKind::Plain)

@@ -274,7 +274,7 @@ fn explain(dir: &Path, error: impl Into<RestoreError>) -> Failure {
     let next = match error {
         RestoreError::Locked(_) => "stop the member that runs there first",
         RestoreError::Differs(_) | RestoreError::Open(_) => DAMAGED,
-        _ => "check the disk, which needs room for a second data file, and start again",
+        _ => "check the disk, which needs space for a second data file, and start again",
     };
     cannot(dir, error, next)
 }

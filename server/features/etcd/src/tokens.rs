@@ -122,7 +122,7 @@ impl Tokens {
             self.has_unstored.notify_one();
         }
         if remembered.is_none() {
-            uses.make_room(now_micros);
+            uses.forget_expired(now_micros);
         }
         uses.deadlines.insert(prefix, deadline);
         true
@@ -212,7 +212,7 @@ fn keys_to_sweep(snapshot: &ReadTxn, from: &[u8]) -> Result<Vec<Vec<u8>>, LayerE
 
 impl Uses {
     /// Forgets expired tokens before the map would grow.
-    fn make_room(&mut self, now_micros: u64) {
+    fn forget_expired(&mut self, now_micros: u64) {
         let deadlines = &mut self.deadlines;
         if deadlines.len() < deadlines.capacity() {
             return;

@@ -30,7 +30,7 @@ use tonic::Status;
 
 use crate::get::INLINE_BYTES;
 use crate::kv::KvService;
-use crate::value_scan::{Room, ValueScan};
+use crate::value_scan::{ChunkLimits, ValueScan};
 
 /// The approximate size of the keys and values in one message. A larger entry is sent alone.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -235,11 +235,12 @@ impl Scan {
     /// exceeds `max_bytes`.
     fn next_chunk(&mut self, txn: &ReadTxn, max_bytes: usize) -> Result<Vec<Entry>, ReadError> {
         if let Some(values) = &mut self.values {
-            let room = Room {
+            let chunk_limits = ChunkLimits {
                 bytes: max_bytes,
                 entries: self.left.unwrap_or(u64::MAX),
             };
-            let (entries, is_last) = values.next_chunk(txn, &self.tree, &self.range, room)?;
+            let (entries, is_last) =
+                values.next_chunk(txn, &self.tree, &self.range, chunk_limits)?;
             self.left = self.left.map(|left| left - entries.len() as u64);
             self.done = is_last || self.left == Some(0);
             return Ok(entries);

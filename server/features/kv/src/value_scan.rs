@@ -22,7 +22,7 @@ pub struct ValueScan {
 }
 
 /// What one chunk may hold.
-pub struct Room {
+pub struct ChunkLimits {
     /// The chunk ends with the entry that reaches this size. An entry has at most 4 KiB.
     pub bytes: usize,
     pub entries: u64,
@@ -59,7 +59,7 @@ impl ValueScan {
         txn: &ReadTxn,
         tree: &str,
         range: &KeyRange,
-        room: Room,
+        chunk_limits: ChunkLimits,
     ) -> Result<(Vec<Entry>, bool), ReadError> {
         let mut entries = Vec::new();
         let mut bytes = 0;
@@ -77,7 +77,7 @@ impl ValueScan {
             let mut is_at_value = values.seek(&from)?;
             while is_at_value {
                 let value = Bytes::copy_from_slice(values.value());
-                if bytes >= room.bytes || entries.len() as u64 >= room.entries {
+                if bytes >= chunk_limits.bytes || entries.len() as u64 >= chunk_limits.entries {
                     self.next = Some((key, value));
                     return Ok((entries, false));
                 }
@@ -126,7 +126,12 @@ mod tests {
             let mut found = Vec::new();
             loop {
                 let (chunk, is_last) = scan
-                    .next_chunk(&database.read(), "t", &range, Room { bytes, entries })
+                    .next_chunk(
+                        &database.read(),
+                        "t",
+                        &range,
+                        ChunkLimits { bytes, entries },
+                    )
                     .unwrap();
                 assert!(chunk.len() as u64 <= entries);
                 found.extend(

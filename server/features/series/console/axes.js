@@ -69,25 +69,25 @@ function multiples(step, low, high) {
 }
 
 /**
- * An axis with some room around two finite values.
+ * An axis with some margin around two finite values.
  * @type {(least: number, most: number) => Axis}
  */
 export function valueAxis(least, most) {
   const magnitude = Math.max(Math.abs(least), Math.abs(most));
-  let room = most / 20 - least / 20;
+  let margin = most / 20 - least / 20;
   // Ticks need values that a double can tell apart.
-  if (room <= magnitude * 1e-14) room = magnitude / 10;
-  if (room < 1e-300) room = 1;
-  const low = Math.max(least - room, -Number.MAX_VALUE);
-  const high = Math.min(most + room, Number.MAX_VALUE);
+  if (margin <= magnitude * 1e-14) margin = magnitude / 10;
+  if (margin < 1e-300) margin = 1;
+  const low = Math.max(least - margin, -Number.MAX_VALUE);
+  const high = Math.min(most + margin, Number.MAX_VALUE);
   const step = roundUp(high / VALUE_TICKS - low / VALUE_TICKS);
   return { low, high, ticks: multiples(step, low, high).map((at) => ({ at, text: formatValue(at, 15) })) };
 }
 
 /** @type {(first: number, last: number, mostTicks: number) => Axis} */
 export function timeAxis(first, last, mostTicks) {
-  const room = first < last ? 0 : MINUTE;
-  const [low, high] = [first - room, last + room];
+  const margin = first < last ? 0 : MINUTE;
+  const [low, high] = [first - margin, last + margin];
   const leastStep = Math.max(1, (high - low) / mostTicks);
   const step = leastStep < SECOND ? roundUp(leastStep) : TIME_STEPS.find((step) => step >= leastStep);
   const ticks = step ? multiples(step, low, high).map(clockTick) : monthTicks(low, high, leastStep / MONTH);

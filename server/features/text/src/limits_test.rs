@@ -8,7 +8,7 @@ use crate::rig_test::{Leader, definition, query};
 use crate::store::{SEGMENTS, Segment, TAIL};
 
 #[test]
-fn folds_wait_for_room_in_the_quota_but_deleted_words_go() {
+fn folds_wait_for_space_in_the_quota_but_deleted_words_go() {
     let mut leader = Leader::with_index(&[], "");
     for key in ["a", "b"] {
         leader.put(key, "wren").unwrap();
@@ -30,7 +30,7 @@ fn folds_wait_for_room_in_the_quota_but_deleted_words_go() {
 }
 
 #[test]
-fn an_index_that_waits_for_room_leaves_its_turn_to_the_next() {
+fn an_index_that_waits_for_space_leaves_its_turn_to_the_next() {
     let mut leader = Leader::with_index(&[], "");
     let mut waiting = definition(&[], "");
     waiting.tree = "other".to_owned();

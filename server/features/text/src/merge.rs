@@ -20,8 +20,8 @@ const LIVE_PER_DEAD: u64 = 3;
 const BLOCK_COST_BYTES: u64 = 48;
 
 /// Adds a merge to the agenda, if one is due among the segments after those of the running merges.
-/// `has_room` tells whether so many further bytes may be stored.
-pub fn plan(agenda: &mut Agenda, segments: &[Segment], has_room: impl Fn(u64) -> bool) {
+/// `has_space` tells whether so many further bytes may be stored.
+pub fn plan(agenda: &mut Agenda, segments: &[Segment], has_space: impl Fn(u64) -> bool) {
     let lane = agenda.merges.len() + 1;
     if lane >= LANES.len() {
         return;
@@ -31,7 +31,7 @@ pub fn plan(agenda: &mut Agenda, segments: &[Segment], has_room: impl Fn(u64) ->
         .last()
         .map_or(0, |merge| merge.output.last_number);
     let taken = segments.partition_point(|segment| segment.last_number <= taken_up_to);
-    let inputs = choose(&segments[taken..], has_room);
+    let inputs = choose(&segments[taken..], has_space);
     let (Some(first), Some(last)) = (inputs.first(), inputs.last()) else {
         return;
     };
@@ -50,8 +50,8 @@ pub fn plan(agenda: &mut Agenda, segments: &[Segment], has_room: impl Fn(u64) ->
     });
 }
 
-fn choose(segments: &[Segment], has_room: impl Fn(u64) -> bool) -> &[Segment] {
-    let fits = |inputs: &[Segment]| has_room(inputs.iter().map(live_bytes).sum());
+fn choose(segments: &[Segment], has_space: impl Fn(u64) -> bool) -> &[Segment] {
+    let fits = |inputs: &[Segment]| has_space(inputs.iter().map(live_bytes).sum());
     let weight = |segment: &Segment| segment.bytes.max(SMALL_BYTES);
     let mut later_weight: u64 = segments.iter().map(weight).sum();
     for (place, segment) in segments.iter().enumerate() {

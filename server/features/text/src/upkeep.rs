@@ -17,7 +17,7 @@
 //! Postings can be larger than their tail, so folds wait while the database is beyond its quota. A merge
 //! of several segments begins only if its output fits. It then runs to its end, which frees its inputs.
 //!
-//! A segment with many dead documents is written again even without room. Nothing else frees their
+//! A segment with many dead documents is written again even without space. Nothing else frees their
 //! postings, so mere updates would otherwise fill the quota for ever.
 
 use std::ops::Bound::{Included, Unbounded};

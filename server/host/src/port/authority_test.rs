@@ -69,11 +69,11 @@ fn connection(requests: &[Vec<u8>]) -> Vec<u8> {
 fn filtered(bytes: &[u8], read_bytes: usize) -> io::Result<Vec<u8>> {
     let mut mender = Mender::default();
     let mut output = Vec::new();
-    let mut room = [0; 50];
+    let mut space = [0; 50];
     for received in bytes.chunks(read_bytes) {
         let in_place = mender.mend(received)?;
         output.extend_from_slice(&received[..in_place]);
-        let mut buffer = ReadBuf::new(&mut room);
+        let mut buffer = ReadBuf::new(&mut space);
         while mender.take_ready(&mut buffer) {
             output.extend_from_slice(buffer.filled());
             buffer.clear();

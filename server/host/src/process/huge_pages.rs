@@ -2,8 +2,8 @@
 //! plain replica.
 //!
 //! The allocator asks for pages of 2 MiB, which makes a busy node faster. Their unused parts take
-//! 60 MiB or more, and a small budget has no room for that. Each open database adds large queues that
-//! it hardly touches, and huge pages would make all of them resident.
+//! 60 MiB or more, and a small budget has no space for that. Each open database adds large queues
+//! that it hardly touches, and huge pages would make all of them resident.
 
 /// The smallest memory budget with which a node keeps huge pages, in MiB.
 const LEAST_BUDGET_MIB: u32 = 1024;

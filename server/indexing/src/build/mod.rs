@@ -1,7 +1,7 @@
 //! One step of a build. Other writers wait for it, so it takes only milliseconds.
 //!
 //! A step that takes the database beyond its quota fails the build, and gives up its pages. A build
-//! that waited for room instead would keep the database full, and all writers out.
+//! that waited for space instead would keep the database full, and all writers out.
 //!
 //! | file | job |
 //! | --- | --- |

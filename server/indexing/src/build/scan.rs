@@ -9,7 +9,7 @@ const STEP_BYTES: usize = 1 << 20;
 /// It also ends once their JSON has taken so many [steps](crate::Work) to parse.
 const PARSING_STEPS: u64 = 400_000;
 /// If a record may have less than this, as on a small disk, the steps shrink with it.
-const ROOMY_RECORD_BYTES: usize = 8 << 20;
+const LARGE_RECORD_BYTES: usize = 8 << 20;
 
 pub struct Scanned<K: Kind> {
     /// Each with its key.
@@ -26,7 +26,7 @@ pub fn next_documents<K: Kind>(
     index: &mut Index<K>,
     start: &[u8],
 ) -> Result<Scanned<K>, LayerError> {
-    let shrink = ROOMY_RECORD_BYTES.div_ceil(txn.record_limit());
+    let shrink = LARGE_RECORD_BYTES.div_ceil(txn.record_limit());
     let mut documents = Vec::new();
     let mut end = start.to_vec();
     let mut at_entry = false;

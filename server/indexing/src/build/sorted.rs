@@ -164,7 +164,7 @@ impl Runs {
         let bytes_before = run.bytes;
         run.add(changes);
 
-        // There must be room for another such step, and for the changes during the inserts.
+        // There must be space for another such step, and for the changes during the inserts.
         let after_next_step = run.bytes + (run.bytes - bytes_before);
         let wanted_bytes = after_next_step + after_next_step / 2;
         let most_bytes = RUN_BYTES.checked_shr(index.stored.lost_runs).unwrap_or(0);

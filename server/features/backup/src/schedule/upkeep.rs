@@ -305,7 +305,7 @@ fn is_same_disk(one: &Path, other: &Path) -> bool {
 }
 
 /// Checks that a restore of so many pages fits into the `free_bytes` of `parent`.
-fn check_room(parent: &Path, free_bytes: u64, pages: u64) -> Result<(), String> {
+fn check_space(parent: &Path, free_bytes: u64, pages: u64) -> Result<(), String> {
     let needed_bytes = pages * PAGE_BYTES as u64 + JOURNAL_BYTES;
     if free_bytes >= needed_bytes {
         return Ok(());
@@ -392,7 +392,7 @@ impl Job {
         if is_same_disk(parent, &self.home) {
             free_bytes = free_bytes.min(self.engine.space().growth_bytes);
         }
-        check_room(parent, free_bytes, self.engine.status().page_count)?;
+        check_space(parent, free_bytes, self.engine.status().page_count)?;
         Ok(scratch)
     }
 
@@ -567,7 +567,7 @@ mod tests {
 
     #[test]
     fn a_test_needs_little_more_space_than_its_data() {
-        let check = |pages| check_room(Path::new("/scratch"), 20 << 20, pages);
+        let check = |pages| check_space(Path::new("/scratch"), 20 << 20, pages);
         assert_eq!(check(1280), Ok(()));
         assert!(check(2560).unwrap_err().contains("needs 28"));
     }

@@ -132,7 +132,7 @@ impl Checked {
 }
 
 fn copy_failed(error: io::Error) -> Failure {
-    let next = "set TMPDIR to a folder with room for the export";
+    let next = "set TMPDIR to a folder with space for the export";
     Failure::new("cannot keep a temporary copy of the export", error, next)
 }
 

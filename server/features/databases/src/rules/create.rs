@@ -68,7 +68,7 @@ pub fn create(
         return Err(TxnError::invalid(reason::DATABASE_EXISTS, text));
     }
     catalog.check_claims(draft)?;
-    check_room(catalog)?;
+    check_capacity(catalog)?;
 
     let mut entry = draft.clone();
     entry.created_micros = now;
@@ -87,7 +87,7 @@ pub fn create(
     Ok(entry)
 }
 
-fn check_room(catalog: &Catalog) -> Result<(), TxnError> {
+fn check_capacity(catalog: &Catalog) -> Result<(), TxnError> {
     if catalog.entries().len() >= MAX_DATABASES {
         let text = format!(
             "a cluster has at most {MAX_DATABASES} databases, including dropped ones; delete some \

@@ -90,7 +90,7 @@ async fn save_snapshot(
 }
 
 pub(super) fn cannot_write(folder: &Path, error: &io::Error) -> Failure {
-    let next = "check that the directory exists, has room for the snapshot, and that this user \
+    let next = "check that the directory exists, has space for the snapshot, and that this user \
                 may write to it";
     Failure::new(
         format!("cannot write a file in {}", folder.display()),

@@ -39,7 +39,7 @@ pub(super) struct ClusterFlags {
 #[derive(Debug, Args)]
 pub(super) struct SourceFlags {
     /// Instead of FILE: take a snapshot from the etcd at http://HOST:PORT or https://HOST:PORT. It
-    /// needs room in TMPDIR.
+    /// needs space in TMPDIR.
     #[arg(long, value_parser = source_url, help_heading = "A running etcd", value_name = "URL")]
     from: Option<SourceUrl>,
     /// Trust the authorities in this PEM file. An https URL needs it.

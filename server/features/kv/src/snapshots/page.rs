@@ -133,7 +133,9 @@ impl Wanted {
             }
         }
         // A reader that has its limit does not depend on what follows.
-        if entries.len() == self.limit && self.has_room_after(range, &entries[self.limit - 1].key) {
+        if entries.len() == self.limit
+            && self.can_have_key_after(range, &entries[self.limit - 1].key)
+        {
             return Ok(Page::Whole(self.first_part(state, range, entries)));
         }
         Ok(Page::Whole(self.answer(
@@ -145,7 +147,7 @@ impl Wanted {
     }
 
     /// Whether the range could surely hold a further key, in the order of the read.
-    fn has_room_after(&self, range: &KeyRange, key: &[u8]) -> bool {
+    fn can_have_key_after(&self, range: &KeyRange, key: &[u8]) -> bool {
         if self.reverse {
             return range.start() < key;
         }

@@ -66,7 +66,7 @@ pub fn run(
         Some(collection) => collection,
         None => Collection::create(txn)?,
     };
-    check_room(&collection)?;
+    check_capacity(&collection)?;
 
     let expired_before_ms = retention::note_append(&mut collection, &checked.samples, wall_ms(txn));
 
@@ -91,7 +91,7 @@ pub fn run(
     })
 }
 
-fn check_room(collection: &Collection) -> Result<(), TxnError> {
+fn check_capacity(collection: &Collection) -> Result<(), TxnError> {
     if collection.inbox_bytes < MAX_INBOX_BYTES && collection.inbox_chunks() < MAX_INBOX_CHUNKS {
         return Ok(());
     }

@@ -106,8 +106,8 @@ impl Step<'_, '_> {
         let (new, _) = split_at_time(samples, end);
 
         let target = match (&previous, &next) {
-            (Some(block), _) if first <= block.last || block.has_room() => block,
-            (_, Some(block)) if block.has_room() => block,
+            (Some(block), _) if first <= block.last || block.has_space() => block,
+            (_, Some(block)) if block.has_space() => block,
             _ => {
                 self.put_blocks(series, Block::pack(new, previous.as_ref()))?;
                 return Ok(new.len());

@@ -112,13 +112,13 @@ impl Step<'_, '_> {
         let Some(mut cursor) = self.txn.cursor(inbox)? else {
             return Ok(oldest);
         };
-        let room = self.record_room();
+        let bytes_left = self.record_bytes_left();
         let mut at_entry = cursor.first()?;
         while at_entry {
             let (sequence, group) = read_pair_key(cursor.key())?;
             let has_enough = oldest.bytes >= SPREAD_BYTES
                 || sequence >= self.collection.inbox_start + SPREAD_CHUNKS
-                || oldest.record_bytes() > room;
+                || oldest.record_bytes() > bytes_left;
             if has_enough {
                 oldest.end_sequence = sequence;
                 break;

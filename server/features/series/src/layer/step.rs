@@ -70,11 +70,11 @@ impl SeriesLayer {
 
 impl Step<'_, '_> {
     pub fn is_over(&self) -> bool {
-        self.budget.is_spent() || self.record_room() == 0
+        self.budget.is_spent() || self.record_bytes_left() == 0
     }
 
     /// The bytes that the step may still add to the record.
-    pub fn record_room(&self) -> usize {
+    pub fn record_bytes_left(&self) -> usize {
         self.record_end
             .saturating_sub(self.txn.record_bytes_bound())
     }

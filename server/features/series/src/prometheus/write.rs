@@ -7,7 +7,7 @@
 //! write for a time wins, so the appends that had committed change nothing.
 //!
 //! A sender drops a request after 400. So the valid series are committed before an invalid one is
-//! reported. In the same way, a collection that has no room for new series still gets the samples
+//! reported. In the same way, a collection that has no space for new series still gets the samples
 //! of its old ones.
 //!
 //! A repeated request begins with its first append again. If it has more appends than the database's

@@ -114,7 +114,7 @@ impl Output {
         Ok(())
     }
 
-    /// Whether the page has room for the item at `time`. If not, the page stops there.
+    /// Whether the page has space for the item at `time`. If not, the page stops there.
     fn admit(&mut self, time: i64) -> bool {
         if self.is_full() {
             self.stopped_at.get_or_insert(time);

@@ -140,7 +140,7 @@ impl Block {
     }
 
     /// Whether later samples should extend it, instead of starting another block.
-    pub fn has_room(&self) -> bool {
+    pub fn has_space(&self) -> bool {
         self.count() < self.capacity() / 2
     }
 

@@ -15,7 +15,7 @@ use crate::store::layout::key_fits;
 use crate::store::log::position_of;
 use crate::store::{Change, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record, State, Trees};
 
-/// Leaves room for any number of jumps.
+/// Leaves space for any number of jumps.
 const MAX_REVISION: i64 = 1 << 62;
 
 pub(super) fn run(

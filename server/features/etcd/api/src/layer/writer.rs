@@ -29,7 +29,7 @@ pub(super) struct Writer<'a, 'b> {
     pub txn: &'a mut LayerTxn<'b>,
     pub state: &'a mut State,
     /// What is left of the response, in bytes.
-    room: usize,
+    bytes_left: usize,
     /// How many single operations have run.
     pub singles: u32,
     pub postponed: Vec<Postponed>,
@@ -52,12 +52,12 @@ struct Part {
 impl Part {
     /// Counts a key, unless the part is full.
     fn take(&mut self, key: &[u8], record: &Record) -> bool {
-        let has_room = self.keys < PART_KEYS && self.bytes < PART_BYTES;
-        if has_room {
+        let has_space = self.keys < PART_KEYS && self.bytes < PART_BYTES;
+        if has_space {
             self.keys += 1;
             self.bytes += key.len() + record.bytes();
         }
-        has_room
+        has_space
     }
 }
 
@@ -73,7 +73,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         Writer {
             txn,
             state,
-            room: RESPONSE_BYTES,
+            bytes_left: RESPONSE_BYTES,
             singles: 0,
             postponed: Vec::new(),
             range_budget: may_postpone.then(|| Budget::strict(is_short, RANGE_BYTES)),
@@ -98,7 +98,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         if self.postponed.is_empty() {
             let budget = self.range_budget.as_ref().unwrap_or(&self.budget);
             let view = View::new(&**self.txn, self.revision(), &self.deferred, budget);
-            let found = view.range(&range, self.revision(), &mut self.room);
+            let found = view.range(&range, self.revision(), &mut self.bytes_left);
             if !self.range_budget.as_ref().is_some_and(Budget::is_spent) {
                 return found;
             }
@@ -244,8 +244,8 @@ impl<'a, 'b> Writer<'a, 'b> {
             let record = view
                 .stored(&key)?
                 .ok_or_else(|| LayerError::unreadable(LEASED, "it names a missing key"))?;
-            let has_room = part.take(&key, &record);
-            if !has_room {
+            let has_space = part.take(&key, &record);
+            if !has_space {
                 return Ok((found, false));
             }
             found.push((key, record));

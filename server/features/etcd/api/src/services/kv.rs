@@ -235,9 +235,10 @@ impl Etcd {
                 check,
                 move |view, state, tally| {
                     state.check_revision(request.revision)?;
-                    let mut room = RESPONSE_BYTES;
+                    let mut bytes_left = RESPONSE_BYTES;
                     let count = etcd.lists().count(&request, state);
-                    let page = view.page(&request, state.revision, count, &mut room, tally)?;
+                    let page =
+                        view.page(&request, state.revision, count, &mut bytes_left, tally)?;
                     etcd.lists().note(&request, state, &page);
                     Ok(page)
                 },
@@ -485,7 +486,7 @@ fn answer_reads(
         &txn.failure
     };
 
-    let mut room = RESPONSE_BYTES;
+    let mut bytes_left = RESPONSE_BYTES;
     let mut responses = Vec::new();
     for range in branch.iter().filter_map(range_of) {
         state.check_txn_revision(range.revision)?;
@@ -493,7 +494,7 @@ fn answer_reads(
             revision: state.revision,
             ..ResponseHeader::default()
         });
-        let found = view.metered_range(range, state.revision, &mut room, tally)?;
+        let found = view.metered_range(range, state.revision, &mut bytes_left, tally)?;
         responses.push(ResponseOp {
             response: Some(Done::ResponseRange(RangeResponse { header, ..found })),
         });

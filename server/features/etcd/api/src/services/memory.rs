@@ -172,10 +172,10 @@ impl Etcd {
         if spans.is_empty() {
             return Ok(true);
         }
-        let room = account.largest_answer().min(LARGEST_READ_BYTES);
+        let limit_bytes = account.largest_answer().min(LARGEST_READ_BYTES);
         let snapshot = self.load_applied().await?;
         let fits = self.read(snapshot, move |view, state| {
-            fit(view, state.revision, &spans, room)
+            fit(view, state.revision, &spans, limit_bytes)
         });
         Box::pin(fits).await
     }
@@ -269,25 +269,25 @@ fn returned_deletes(operation: &Operation) -> Vec<Span> {
     }
 }
 
-/// Whether a response with the pairs of `spans` takes at most `room` bytes of memory.
+/// Whether a response with the pairs of `spans` takes at most `limit_bytes` bytes of memory.
 fn fit(
     view: &View<'_, ReadTxn>,
     revision: i64,
     spans: &[Span],
-    room: usize,
+    limit_bytes: usize,
 ) -> Result<bool, LayerError> {
     const FRAMING_BYTES: usize = 48;
     let mut bytes = 0;
     for span in spans {
         view.scan(span, revision, |key, record| {
             bytes += memory_of(1, key.len() + record.value.len() + FRAMING_BYTES);
-            if bytes > room {
+            if bytes > limit_bytes {
                 return Ok(ControlFlow::Break(()));
             }
             Ok(ControlFlow::Continue(()))
         })?;
     }
-    Ok(bytes <= room)
+    Ok(bytes <= limit_bytes)
 }
 
 fn returns_keys(operation: &Operation) -> bool {

@@ -92,8 +92,8 @@ pub(super) async fn snapshot(
     let build_file = move || {
         // The thread goes on even if the client leaves.
         let _memory = memory;
-        let room_bytes = || builder.node().engine().space().growth_bytes;
-        build(&builder, snapshot, accounts, &room_bytes)
+        let spare_bytes = || builder.node().engine().space().growth_bytes;
+        build(&builder, snapshot, accounts, &spare_bytes)
     };
     let file = etcd.on_thread(build_file).await?;
     let left = file.metadata().map_err(scratch_failed)?.len();

@@ -17,8 +17,8 @@ use crate::rig::{Rig, delete_prefix, put};
 use crate::snapshot::SnapshotFile;
 
 /// The compacted revision of a new file, and its versions as "key revision size".
-fn saved(rig: &Rig, snapshot: Snapshot, room_bytes: u64) -> (i64, Vec<String>) {
-    let file = build(&rig.etcd, snapshot, Accounts::default(), &|| room_bytes).unwrap();
+fn saved(rig: &Rig, snapshot: Snapshot, spare_bytes: u64) -> (i64, Vec<String>) {
+    let file = build(&rig.etcd, snapshot, Accounts::default(), &|| spare_bytes).unwrap();
     let file = SnapshotFile::open(file).unwrap();
     let mut versions = Vec::new();
     for version in file.versions() {
@@ -33,11 +33,11 @@ fn saved(rig: &Rig, snapshot: Snapshot, room_bytes: u64) -> (i64, Vec<String>) {
 }
 
 #[tokio::test]
-async fn a_snapshot_has_the_history_since_the_compaction_if_the_disk_has_room() {
+async fn a_snapshot_has_the_history_since_the_compaction_if_the_disk_has_space() {
     for has_deltas in [false, true] {
         let rig = Rig::start(Options::default(), has_deltas).await;
-        let has = |room_bytes, compacted, versions: &str| {
-            let found = saved(&rig, rig.etcd.applied().unwrap(), room_bytes);
+        let has = |spare_bytes, compacted, versions: &str| {
+            let found = saved(&rig, rig.etcd.applied().unwrap(), spare_bytes);
             assert_eq!((found.0, &*found.1.join(", ")), (compacted, versions));
         };
         rig.run(async {

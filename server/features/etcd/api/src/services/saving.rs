@@ -28,20 +28,20 @@ use crate::front::{Etcd, Snapshot};
 use crate::snapshot::{Contents, SnapshotWriter};
 use crate::store::{Budget, LOG};
 
-/// Blocks. `room_bytes` measures what the disk can still spare.
+/// Blocks. `spare_bytes` measures what the disk can still spare.
 pub(super) fn build(
     etcd: &Etcd,
     snapshot: Snapshot,
     accounts: Accounts,
-    room_bytes: &dyn Fn() -> u64,
+    spare_bytes: &dyn Fn() -> u64,
 ) -> Result<File, Status> {
     let contents = contents_of(&snapshot, accounts)?;
-    let mut outcome = write(etcd, snapshot, &contents, room_bytes);
+    let mut outcome = write(etcd, snapshot, &contents, spare_bytes);
     if let Err(status) = &outcome
         && let Some(why) = why_history_is_omitted(status)
     {
         let (snapshot, contents) = omit_history(etcd, contents.accounts.clone(), why)?;
-        outcome = write(etcd, snapshot, &contents, room_bytes);
+        outcome = write(etcd, snapshot, &contents, spare_bytes);
     }
     if let Err(status) = &outcome
         && is_history_unreadable(status)
@@ -108,12 +108,12 @@ fn contents_of(snapshot: &Snapshot, accounts: Accounts) -> Result<Contents, Stat
     })
 }
 
-/// Fails with [`Refusal::NO_SPACE`] before the history takes more room than it leaves.
+/// Fails with [`Refusal::NO_SPACE`] before the history takes more space than it leaves.
 fn write(
     etcd: &Etcd,
     snapshot: Snapshot,
     contents: &Contents,
-    room_bytes: &dyn Fn() -> u64,
+    spare_bytes: &dyn Fn() -> u64,
 ) -> Result<File, Status> {
     let mut writer = SnapshotWriter::new(scratch(etcd)?);
     let mut pages = Pages::all(snapshot, contents.compacted);
@@ -127,7 +127,7 @@ fn write(
     while !changes.is_done() {
         let page = changes.next(etcd)?;
         written_bytes += page.iter().map(Version::encoded_len).sum::<usize>() as u64;
-        if has_history && written_bytes > room_bytes() {
+        if has_history && written_bytes > spare_bytes() {
             return Err(Refusal::NO_SPACE.into());
         }
         for version in page {

@@ -33,13 +33,13 @@ pub(crate) struct Postponed {
 }
 
 impl<T: Trees> View<'_, T> {
-    /// Adds the postponed ranges to the leader's response. They may take `room` bytes.
+    /// Adds the postponed ranges to the leader's response. They may take `bytes_left` bytes.
     pub fn complete(
         &self,
         response: &mut ResponseOp,
         all: &[Postponed],
         state: &State,
-        mut room: usize,
+        mut bytes_left: usize,
         tally: &mut Tally,
     ) -> Result<(), LayerError> {
         let mut singles = singles_of(response);
@@ -50,7 +50,7 @@ impl<T: Trees> View<'_, T> {
             }
             state.check_revision(postponed.range.revision)?;
             let view = self.before(Position { revision, sub });
-            let found = view.metered_range(&postponed.range, revision, &mut room, tally)?;
+            let found = view.metered_range(&postponed.range, revision, &mut bytes_left, tally)?;
             match singles.get_mut(postponed.place as usize) {
                 Some(Response::ResponseRange(range)) => {
                     let header = range.header;

@@ -82,15 +82,15 @@ impl Dropped {
 }
 
 impl<T: Trees> View<'_, T> {
-    /// Answers a request whose revision is checked, without a header. `room` is what is left of the
-    /// response, in bytes.
+    /// Answers a request whose revision is checked, without a header. `bytes_left` is what is left
+    /// of the response, in bytes.
     pub fn range(
         &self,
         request: &RangeRequest,
         current: i64,
-        room: &mut usize,
+        bytes_left: &mut usize,
     ) -> Result<RangeResponse, LayerError> {
-        self.metered_range(request, current, room, &mut Tally::default())
+        self.metered_range(request, current, bytes_left, &mut Tally::default())
     }
 
     /// Like [`Self::range`], and counts the memory. Once the tally's meter is short, the response
@@ -99,10 +99,10 @@ impl<T: Trees> View<'_, T> {
         &self,
         request: &RangeRequest,
         current: i64,
-        room: &mut usize,
+        bytes_left: &mut usize,
         tally: &mut Tally,
     ) -> Result<RangeResponse, LayerError> {
-        self.page(request, current, None, room, tally)
+        self.page(request, current, None, bytes_left, tally)
     }
 
     /// Like [`Self::metered_range`], for a caller that may know how many keys the range has.
@@ -111,7 +111,7 @@ impl<T: Trees> View<'_, T> {
         request: &RangeRequest,
         current: i64,
         known_count: Option<i64>,
-        room: &mut usize,
+        bytes_left: &mut usize,
         tally: &mut Tally,
     ) -> Result<RangeResponse, LayerError> {
         let span = Span::new(&request.key, &request.range_end);
@@ -188,7 +188,7 @@ impl<T: Trees> View<'_, T> {
                 kvs.truncate(limit + 1);
                 bytes = kvs.iter().map(size).sum();
             }
-            if bytes > *room {
+            if bytes > *bytes_left {
                 Err(Refusal::RESPONSE_TOO_LARGE.into())
             } else {
                 Ok(ControlFlow::Continue(()))
@@ -210,7 +210,7 @@ impl<T: Trees> View<'_, T> {
             }
         }
         bytes = kvs.iter().map(size).sum();
-        *room = room.saturating_sub(bytes);
+        *bytes_left = bytes_left.saturating_sub(bytes);
         tally.earlier_bytes += memory_of(kvs.len(), bytes);
         let count = if is_whole {
             seen

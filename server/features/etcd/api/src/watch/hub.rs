@@ -26,7 +26,7 @@ const MAILBOX_BYTES: usize = 4 << 20;
 /// A mailbox with older mail gives up its changes. So all mailboxes together share only the newest
 /// changes.
 pub(super) const MAIL_LIFE: Duration = Duration::from_secs(1);
-/// An empty mailbox keeps room for so many letters.
+/// An empty mailbox keeps space for so many letters.
 const KEPT_LETTERS: usize = 16;
 
 /// Identifies a watcher within the node. Its `watch_id` may be used again.
@@ -81,16 +81,16 @@ impl Mailbox {
         Some((letter.token, letter.mail))
     }
 
-    /// Returns `false`, and keeps nothing, if there is no room for `bytes`.
+    /// Returns `false`, and keeps nothing, if there is no space for `bytes`.
     fn put(&self, letter: Letter) -> bool {
         let (letters, held) = &mut *self.letters.lock();
-        let has_room = letter.bytes == 0 || *held < MAILBOX_BYTES;
-        if has_room {
+        let has_space = letter.bytes == 0 || *held < MAILBOX_BYTES;
+        if has_space {
             *held += letter.bytes;
             letters.push_back(letter);
             self.arrived.notify_one();
         }
-        has_room
+        has_space
     }
 
     fn has_stale_changes(&self, now: Instant) -> bool {

@@ -113,7 +113,7 @@ impl Outlet {
             Way::Paced { pieces, window } => {
                 self.etcd.proposals().add(Counted::WatchResponses, 1);
                 let piece = begin_message(&response, 0)?;
-                let permit = self.room(window, piece.len(), None).await;
+                let permit = self.wait_for_window(window, piece.len(), None).await;
                 pieces
                     .send(Ok(Piece::new(piece, permit)))
                     .map_err(|_| gone())
@@ -176,7 +176,7 @@ impl Outlet {
         let mut left_bytes = piece.len() + fragment.encoded_bytes;
         while left_bytes > 0 {
             let length = left_bytes.min(PIECE_BYTES);
-            let permit = self.room(window, length, Some(sending)).await;
+            let permit = self.wait_for_window(window, length, Some(sending)).await;
             piece.reserve_exact(length - piece.len());
             sending.batch.fill(&mut piece, length);
             while piece.len() < length {
@@ -190,8 +190,8 @@ impl Outlet {
         Ok(())
     }
 
-    /// Waits until the window has room for a piece.
-    async fn room(
+    /// Waits until the window has space for a piece.
+    async fn wait_for_window(
         &self,
         window: &Arc<Semaphore>,
         bytes: usize,

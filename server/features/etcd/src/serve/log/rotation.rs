@@ -118,7 +118,7 @@ impl RotatedFile {
         Ok(())
     }
 
-    /// Removes before it compresses, so that a full disk gets room.
+    /// Removes before it compresses, so that a full disk gets space.
     fn tidy(&self, now: NaiveDateTime) -> io::Result<()> {
         let Limits {
             age_days,

@@ -151,7 +151,7 @@ fn push_field(out: &mut Vec<u8>, opening: &[u8], bytes: &[u8]) {
     out.extend_from_slice(opening);
     if let Ok(text) = str::from_utf8(bytes) {
         if text.len() > LONG_TEXT_BYTES {
-            // With room for the rest of the line. Doubling would take several times as much.
+            // With space for the rest of the line. Doubling would take several times as much.
             out.reserve_exact(escaped_bytes(text) + 64);
         }
         out.extend_from_slice(b"\":");

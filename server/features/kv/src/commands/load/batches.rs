@@ -85,7 +85,7 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub fn has_room(&self, document: &Document, limits: Limits) -> bool {
+    pub fn has_space(&self, document: &Document, limits: Limits) -> bool {
         self.documents.len() < limits.documents
             && self.weight + document.weight() <= limits.bytes as u64
     }
@@ -273,8 +273,8 @@ impl Batches {
                     return Ok(window);
                 }
                 end = window.end;
-                let has_room = runs.add(window, more);
-                if !has_room {
+                let has_space = runs.add(window, more);
+                if !has_space {
                     break;
                 }
             }
@@ -311,7 +311,7 @@ impl Batches {
                 self.keys.note_loaded(&document.key, document.line);
                 continue;
             }
-            if !batch.documents.is_empty() && !batch.has_room(&document, self.limits) {
+            if !batch.documents.is_empty() && !batch.has_space(&document, self.limits) {
                 self.kept = Some((document, place));
                 break;
             }
@@ -432,7 +432,7 @@ mod tests {
                 ..Document::default()
             };
             let mut batch = Batch::default();
-            while batch.has_room(&document(), Limits::new(2_000, 8)) {
+            while batch.has_space(&document(), Limits::new(2_000, 8)) {
                 batch.push(document());
             }
             batch.documents.len()

@@ -15,7 +15,7 @@ use crate::commands::dump::format::{LIFETIMES_FORMAT, MULTI_VALUE_FORMAT, PLAIN_
 
 /// Enough for the definitions of all indexes of a tree.
 const MAX_SHORT_BYTES: usize = 256 << 10;
-/// The largest value as text and as hex digits, and room for the rest of its line.
+/// The largest value as text and as hex digits, and space for the rest of its line.
 const MAX_DECODED_BYTES: usize = 3 * MAX_VALUE_BYTES + MAX_SHORT_BYTES;
 const FORM: &str = "with --entries, lines are as `calamus dump` or `calamus scan --json` write \
                     them; load documents with --key FIELD";

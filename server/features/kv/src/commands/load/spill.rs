@@ -64,7 +64,7 @@ impl Runs {
         self.runs.is_empty()
     }
 
-    /// Adds a window. With `more`, tries to move it to a file, and returns whether there is room
+    /// Adds a window. With `more`, tries to move it to a file, and returns whether there is space
     /// for another window. Without temporary space the window stays in memory, which only makes the
     /// merge smaller.
     pub fn add(&mut self, window: Window, more: bool) -> bool {

@@ -89,7 +89,7 @@ impl Window {
         for place in self.order() {
             let document = std::mem::take(&mut self.documents[place]);
             match batches.last_mut() {
-                Some(batch) if batch.has_room(&document, limits) => batch.push(document),
+                Some(batch) if batch.has_space(&document, limits) => batch.push(document),
                 _ => {
                     let mut batch = Batch {
                         end: self.start,
