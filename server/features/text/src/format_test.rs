@@ -11,7 +11,7 @@ use rand::prelude::*;
 use crate::document::Document;
 use crate::kind::Text;
 use crate::rig_test::{Leader, definition, query, seeded};
-use crate::store::{self, Agenda, KEYS, Merge, PARTS, Segment};
+use crate::store::{self, Agenda, KEYS, Merge, PARTS, PostingSegment};
 use crate::upkeep;
 
 type Entry = (&'static str, Vec<u8>, Vec<u8>);
@@ -116,10 +116,10 @@ fn the_bytes_of_the_trees() {
 
     let merge = Merge {
         first_input: 2,
-        output: Segment {
+        output: PostingSegment {
             lane: 3,
             dead: 4,
-            ..Segment::default()
+            ..PostingSegment::default()
         },
         next_term: b"e\0".to_vec(),
         next_number: 5,
@@ -127,7 +127,7 @@ fn the_bytes_of_the_trees() {
     let agenda = Agenda {
         last_segment_id: 1,
         merges: vec![merge],
-        retired: vec![Segment::default()],
+        retired: vec![PostingSegment::default()],
     };
     let golden = b"\x08\x01\x12\x0e\x08\x02\x12\x04\x10\x03\x30\x04\x1a\x02e\0\x20\x05\x1a\x00";
     assert_eq!(agenda.encode_to_vec(), golden);

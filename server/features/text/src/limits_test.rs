@@ -5,7 +5,7 @@ use std::time::Duration;
 use calamus_client::Op;
 
 use crate::rig_test::{Leader, definition, query};
-use crate::store::{SEGMENTS, Segment, TAIL};
+use crate::store::{PostingSegment, SEGMENTS, TAIL};
 
 #[test]
 fn folds_wait_for_space_in_the_quota_but_deleted_words_go() {
@@ -19,7 +19,7 @@ fn folds_wait_for_space_in_the_quota_but_deleted_words_go() {
         .unwrap();
     leader.rig.quota_bytes = 1;
     leader.settle(1);
-    let segments = Segment::all(&leader.rig.read(), &leader.index()).unwrap();
+    let segments = PostingSegment::all(&leader.rig.read(), &leader.index()).unwrap();
     assert_eq!((segments[0].live, segments[0].dead), (1, 0));
     assert_eq!(leader.count(TAIL), 1);
     assert_eq!(leader.search(&query("wren")).unwrap().total, 2);

@@ -9,7 +9,7 @@ use crate::kind::TextIndex;
 use crate::store::chunk::{Block, Writer};
 use crate::store::live::Live;
 use crate::store::reader::Reader;
-use crate::store::{Agenda, LANES, Merge, SEGMENTS, Segment};
+use crate::store::{Agenda, LANES, Merge, PostingSegment, SEGMENTS};
 
 const GROWTH: u64 = 4;
 /// Smaller segments count as this large, so that there are only a few of them.
@@ -21,7 +21,7 @@ const BLOCK_COST_BYTES: u64 = 48;
 
 /// Adds a merge to the agenda, if one is due among the segments after those of the running merges.
 /// `has_space` tells whether so many further bytes may be stored.
-pub fn plan(agenda: &mut Agenda, segments: &[Segment], has_space: impl Fn(u64) -> bool) {
+pub fn plan(agenda: &mut Agenda, segments: &[PostingSegment], has_space: impl Fn(u64) -> bool) {
     let lane = agenda.merges.len() + 1;
     if lane >= LANES.len() {
         return;
@@ -36,12 +36,12 @@ pub fn plan(agenda: &mut Agenda, segments: &[Segment], has_space: impl Fn(u64) -
         return;
     };
     agenda.last_segment_id += 1;
-    let output = Segment {
+    let output = PostingSegment {
         id: agenda.last_segment_id,
         lane: lane as u32,
         last_number: last.last_number,
         live: live_documents(inputs),
-        ..Segment::default()
+        ..PostingSegment::default()
     };
     agenda.merges.push(Merge {
         first_input: first.last_number,
@@ -50,9 +50,9 @@ pub fn plan(agenda: &mut Agenda, segments: &[Segment], has_space: impl Fn(u64) -
     });
 }
 
-fn choose(segments: &[Segment], has_space: impl Fn(u64) -> bool) -> &[Segment] {
-    let fits = |inputs: &[Segment]| has_space(inputs.iter().map(live_bytes).sum());
-    let weight = |segment: &Segment| segment.bytes.max(SMALL_BYTES);
+fn choose(segments: &[PostingSegment], has_space: impl Fn(u64) -> bool) -> &[PostingSegment] {
+    let fits = |inputs: &[PostingSegment]| has_space(inputs.iter().map(live_bytes).sum());
+    let weight = |segment: &PostingSegment| segment.bytes.max(SMALL_BYTES);
     let mut later_weight: u64 = segments.iter().map(weight).sum();
     for (place, segment) in segments.iter().enumerate() {
         later_weight -= weight(segment);
@@ -67,12 +67,12 @@ fn choose(segments: &[Segment], has_space: impl Fn(u64) -> bool) -> &[Segment] {
 }
 
 /// About the size of a segment without its deleted documents.
-fn live_bytes(segment: &Segment) -> u64 {
+fn live_bytes(segment: &PostingSegment) -> u64 {
     let documents = (segment.live + segment.dead).max(1);
     segment.bytes.div_ceil(documents) * segment.live
 }
 
-fn live_documents(segments: &[Segment]) -> u64 {
+fn live_documents(segments: &[PostingSegment]) -> u64 {
     segments.iter().map(|segment| segment.live).sum()
 }
 
@@ -81,7 +81,7 @@ pub fn advance(
     txn: &mut LayerTxn<'_>,
     index: &TextIndex,
     agenda: &mut Agenda,
-    segments: Vec<Segment>,
+    segments: Vec<PostingSegment>,
     step_bytes: u64,
 ) -> Result<bool, LayerError> {
     let Some(mut merge) = agenda.merges.pop() else {
@@ -109,8 +109,8 @@ fn replace(
     txn: &mut LayerTxn<'_>,
     index: &TextIndex,
     agenda: &mut Agenda,
-    inputs: &[Segment],
-    mut output: Segment,
+    inputs: &[PostingSegment],
+    mut output: PostingSegment,
 ) -> Result<(), LayerError> {
     for input in inputs {
         txn.delete(&index.part(SEGMENTS), &input.last_number.to_be_bytes())?;
@@ -138,7 +138,7 @@ fn copy(
     state: &impl State,
     index: &TextIndex,
     merge: &Merge,
-    segments: &[Segment],
+    segments: &[PostingSegment],
     writer: &mut Writer,
     step_bytes: u64,
 ) -> Result<Option<Block>, LayerError> {
@@ -169,7 +169,7 @@ impl<'a> Input<'a> {
     fn resume(
         state: &'a impl State,
         index: &TextIndex,
-        segment: &Segment,
+        segment: &PostingSegment,
         merge: &Merge,
     ) -> Result<Option<Self>, LayerError> {
         let mut reader = Reader::stored(state, index, segment)?;

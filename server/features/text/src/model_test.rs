@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::analysis::Analysis;
 use crate::kind::TextIndex;
 use crate::rig_test::{Leader, definition, keys, query, seeded};
-use crate::store::{Agenda, LANES, Record, Segment, TAIL};
+use crate::store::{Agenda, LANES, PostingSegment, Record, TAIL};
 use crate::upkeep;
 
 /// The first ones are drawn most often.
@@ -302,7 +302,7 @@ fn agrees_with_fts5(has_arrays: bool) {
     leader.run([Op::delete_range("t", ..)]).unwrap();
     leader.settle(1);
     assert!(
-        Segment::all(&leader.rig.read(), &leader.index())
+        PostingSegment::all(&leader.rig.read(), &leader.index())
             .unwrap()
             .is_empty()
     );

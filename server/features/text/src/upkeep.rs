@@ -29,7 +29,7 @@ use crate::document::stride;
 use crate::kind::TextIndex;
 use crate::merge;
 use crate::store::tail::Portion;
-use crate::store::{self, Agenda, Record, Segment, TAIL, Totals, live};
+use crate::store::{self, Agenda, PostingSegment, Record, TAIL, Totals, live};
 
 /// The tail is folded when it has this size or this age.
 const DUE_BYTES: u64 = 256 << 10;
@@ -45,7 +45,7 @@ const REMOVED_CHUNKS: usize = 8000;
 
 pub fn is_due(state: &impl State, index: &TextIndex, now: Duration) -> Result<bool, LayerError> {
     let mut agenda = Agenda::load(state, index)?;
-    merge::plan(&mut agenda, &Segment::all(state, index)?, |_| true);
+    merge::plan(&mut agenda, &PostingSegment::all(state, index)?, |_| true);
     let has_tasks = !agenda.merges.is_empty() || !agenda.retired.is_empty();
     Ok(has_tasks || is_fold_due(&Totals::load(state, index)?, now))
 }
@@ -76,7 +76,7 @@ pub fn step(
         return Ok(true);
     }
 
-    let segments = Segment::all(txn.state(), index)?;
+    let segments = PostingSegment::all(txn.state(), index)?;
     merge::plan(&mut agenda, &segments, |bytes| {
         txn.check_quota(bytes).is_ok()
     });
@@ -114,11 +114,11 @@ fn fold(
     let inverted = portion.invert(stride(&index.definition), |_| true, FOLD_STEPS);
     portion.truncate(inverted.documents);
     let last_number = *portion.numbers.last().expect("a portion has a document");
-    let mut segment = Segment {
+    let mut segment = PostingSegment {
         id,
         last_number,
         live: portion.numbers.len() as u64,
-        ..Segment::default()
+        ..PostingSegment::default()
     };
     segment.append(txn, index, &inverted.chunks)?;
     segment.save(txn, index)?;
@@ -136,7 +136,7 @@ fn fold(
 fn remove_retired(
     txn: &mut LayerTxn<'_>,
     index: &TextIndex,
-    retired: &mut Vec<Segment>,
+    retired: &mut Vec<PostingSegment>,
 ) -> Result<(), LayerError> {
     let mut allowance = REMOVED_CHUNKS;
     while let Some(segment) = retired.last() {

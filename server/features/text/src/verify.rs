@@ -14,7 +14,7 @@ use crate::kind::TextIndex;
 use crate::store::live::Live;
 use crate::store::reader::Reader;
 use crate::store::{
-    self, Agenda, KEYS, NUMBERS, Numbered, Record, Segment, TAIL, Totals, chunk, tail,
+    self, Agenda, KEYS, NUMBERS, Numbered, PostingSegment, Record, TAIL, Totals, chunk, tail,
 };
 
 #[derive(Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ struct Summary {
 }
 
 pub fn faults(state: &ReadTxn, index: &TextIndex) -> Result<Vec<String>, LayerError> {
-    let segments = Segment::all(state, index)?;
+    let segments = PostingSegment::all(state, index)?;
     let mut faults = Vec::new();
     let wanted = summarise_tree(state, index, &segments, &mut faults)?;
     let found = summarise_index(state, index, &segments)?;
@@ -83,7 +83,7 @@ pub fn faults(state: &ReadTxn, index: &TextIndex) -> Result<Vec<String>, LayerEr
 fn summarise_tree(
     state: &ReadTxn,
     index: &TextIndex,
-    segments: &[Segment],
+    segments: &[PostingSegment],
     faults: &mut Vec<String>,
 ) -> Result<Summary, LayerError> {
     let mut summary = Summary {
@@ -127,7 +127,7 @@ fn summarise_tree(
 fn summarise_index(
     state: &ReadTxn,
     index: &TextIndex,
-    segments: &[Segment],
+    segments: &[PostingSegment],
 ) -> Result<Summary, LayerError> {
     let totals = Totals::load(state, index)?;
     let mut summary = Summary {
@@ -154,7 +154,7 @@ fn summarise_index(
 fn add_segment(
     state: &ReadTxn,
     index: &TextIndex,
-    segment: &Segment,
+    segment: &PostingSegment,
     digest: &mut Digest,
 ) -> Result<(), LayerError> {
     let mut reader = Reader::stored(state, index, segment)?;

@@ -10,7 +10,9 @@ use prost::Message;
 
 use crate::document::Document;
 use crate::kind::TextIndex;
-use crate::store::{self, KEYS, NUMBERS, Numbered, Record, Segment, TAIL, Totals, live, tail};
+use crate::store::{
+    self, KEYS, NUMBERS, Numbered, PostingSegment, Record, TAIL, Totals, live, tail,
+};
 
 /// Each search reads the whole tail, so puts are refused while it is larger.
 pub const MAX_TAIL_BYTES: u64 = 4 << 20;
@@ -113,7 +115,7 @@ fn remove(
     totals.words = totals.words.saturating_sub(known.length);
     txn.delete(&index.part(NUMBERS), &number)?;
 
-    if let Some(mut segment) = Segment::holding(txn.state(), index, known.number)? {
+    if let Some(mut segment) = PostingSegment::holding(txn.state(), index, known.number)? {
         segment.live = segment.live.saturating_sub(1);
         segment.dead += 1;
         segment.save(txn, index)?;

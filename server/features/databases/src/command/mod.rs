@@ -56,7 +56,7 @@ enum DatabaseCommand {
     /// Drops a database. Its files are kept for a while, so that the drop can be undone.
     Drop {
         #[command(flatten)]
-        target: Target,
+        target: ChosenDatabase,
         /// How long to keep the files: a day by default, and 0 deletes them now. For a database that
         /// is dropped already, it can only shorten the time.
         #[arg(long, value_parser = keep_time, value_name = "TIME")]
@@ -68,7 +68,7 @@ enum DatabaseCommand {
     /// Brings a dropped database back.
     Undrop {
         #[command(flatten)]
-        target: Target,
+        target: ChosenDatabase,
         /// Give it this name, if another database has taken its own.
         #[arg(long = "as", value_parser = database_name, value_name = "NEW")]
         new_name: Option<String>,
@@ -76,7 +76,7 @@ enum DatabaseCommand {
     /// Moves the copies of a database to other nodes while it serves.
     Move {
         #[command(flatten)]
-        target: Target,
+        target: ChosenDatabase,
         /// All nodes that shall hold a copy. The cluster then no longer moves it for balance.
         #[arg(
             long,
@@ -92,7 +92,7 @@ enum DatabaseCommand {
     /// Changes the quotas of a database, or its routes for etcd's API. What is not given stays.
     Set {
         #[command(flatten)]
-        target: Target,
+        target: ChosenDatabase,
         #[command(flatten)]
         settings: Settings,
         /// Remove all its routes, except those that this command gives.
@@ -104,7 +104,7 @@ enum DatabaseCommand {
 }
 
 #[derive(Debug, Args)]
-struct Target {
+struct ChosenDatabase {
     /// The database's name or id.
     #[arg(value_parser = name_or_id)]
     name: String,
@@ -214,7 +214,11 @@ async fn list(args: &ClientArgs, name: Option<&str>) -> Outcome {
     print(text, Exit::Done)
 }
 
-async fn drop_database(target: &Target, keep: Option<Duration>, is_confirmed: bool) -> Outcome {
+async fn drop_database(
+    target: &ChosenDatabase,
+    keep: Option<Duration>,
+    is_confirmed: bool,
+) -> Outcome {
     let job = Job::new(&target.client, "drop", &target.name);
     if !is_confirmed && !question::can_ask() {
         let unasked = Failure::new(job.what, "there is no terminal to ask on", "add --yes");
@@ -261,7 +265,7 @@ async fn way_past_silent_holders(client: &Client, id: &str) -> Option<String> {
     ))
 }
 
-async fn undrop(target: &Target, new_name: Option<&str>) -> Outcome {
+async fn undrop(target: &ChosenDatabase, new_name: Option<&str>) -> Outcome {
     let job = Job::new(&target.client, "bring back", &target.name);
     let client = job.connect().await?;
     let returned = client.undrop_database(&target.name, new_name).await;
@@ -285,7 +289,7 @@ async fn warn_of_unguarded(client: &Client, databases: &[DatabaseInfo]) {
     }
 }
 
-async fn move_database(target: &Target, nodes: &[String]) -> Outcome {
+async fn move_database(target: &ChosenDatabase, nodes: &[String]) -> Outcome {
     let job = Job::new(&target.client, "move", &target.name);
     let client = job.connect().await?;
     let nodes: Vec<_> = nodes.iter().map(String::as_str).collect();
@@ -298,7 +302,7 @@ async fn move_database(target: &Target, nodes: &[String]) -> Outcome {
     job.report(moving.await, show::summary)
 }
 
-async fn set(target: &Target, settings: &Settings, clears_routes: bool) -> Outcome {
+async fn set(target: &ChosenDatabase, settings: &Settings, clears_routes: bool) -> Outcome {
     let job = Job::new(&target.client, "change", &target.name);
     let changes_routes = clears_routes || settings.has_routes();
     if !changes_routes && settings.max_bytes().is_none() && settings.max_writes.is_none() {

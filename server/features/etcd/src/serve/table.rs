@@ -32,7 +32,7 @@ pub enum Fate {
 }
 
 /// Flags with the same fate.
-pub struct Group {
+pub struct FlagGroup {
     pub fate: Fate,
     pub flags: &'static [(&'static str, Kind)],
 }
@@ -104,8 +104,8 @@ pub const ALL_TLS: &[(&str, Kind)] = &[
     ("cipher-suites", Text),
 ];
 
-pub const GROUPS: &[Group] = &[
-    Group {
+pub const GROUPS: &[FlagGroup] = &[
+    FlagGroup {
         fate: Fate::Translated,
         flags: &[
             ("config-file", Text),
@@ -145,19 +145,19 @@ pub const GROUPS: &[Group] = &[
             ("debug", Switch),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Translated,
         flags: CLIENT_TLS,
     },
-    Group {
+    FlagGroup {
         fate: Fate::Translated,
         flags: PEER_TLS,
     },
-    Group {
+    FlagGroup {
         fate: Fate::Translated,
         flags: ALL_TLS,
     },
-    Group {
+    FlagGroup {
         fate: Fate::Translated,
         flags: &[
             ("auto-tls", Switch),
@@ -168,7 +168,7 @@ pub const GROUPS: &[Group] = &[
             ("host-whitelist", Text),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless(
             "Calamus manages its journal and its file in the data directory by itself",
         ),
@@ -189,11 +189,11 @@ pub const GROUPS: &[Group] = &[
             ("experimental-txn-mode-write-with-shared-buffer", Switch),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless("every write is synced"),
         flags: &[("unsafe-no-fsync", Switch)],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless(
             "Calamus always checks its data, and compares it between the members",
         ),
@@ -204,7 +204,7 @@ pub const GROUPS: &[Group] = &[
             ("experimental-initial-corrupt-check", Switch),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless(
             "Calamus has none of these switches, and an idle lease ends even if leaders change",
         ),
@@ -214,7 +214,7 @@ pub const GROUPS: &[Group] = &[
             ("experimental-enable-lease-checkpoint-persist", Switch),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless(
             "the consensus takes its timing from the election timeout, and keeps its checks on",
         ),
@@ -227,7 +227,7 @@ pub const GROUPS: &[Group] = &[
             ("experimental-wait-cluster-ready-timeout", Duration),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless(
             "Calamus has its own settings for connections, and its own limits on one client",
         ),
@@ -240,7 +240,7 @@ pub const GROUPS: &[Group] = &[
             ("experimental-set-member-localaddr", Switch),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless("the JSON gateway is always on, and checks callers as gRPC does"),
         flags: &[
             ("enable-grpc-gateway", Switch),
@@ -248,18 +248,18 @@ pub const GROUPS: &[Group] = &[
             ("client-key-file", Text),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless("Calamus chooses the cost of password hashes"),
         flags: &[("bcrypt-cost", Number)],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless("use --log-level and --warning-unary-request-duration"),
         flags: &[
             ("log-package-levels", Text),
             ("warning-apply-duration", Duration),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless(
             "Calamus has one set of metrics, and neither Go's profiles nor distributed tracing",
         ),
@@ -273,7 +273,7 @@ pub const GROUPS: &[Group] = &[
             ("distributed-tracing-sampling-rate", Number),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless("they concern the move between versions of etcd"),
         flags: &[
             ("downgrade-check-time", Duration),
@@ -282,7 +282,7 @@ pub const GROUPS: &[Group] = &[
             ("experimental-enable-v2v3", Text),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless("they apply only to discovery and to the proxy"),
         flags: &[
             ("discovery-fallback", Text),
@@ -307,7 +307,7 @@ pub const GROUPS: &[Group] = &[
             ("proxy-read-timeout", Number),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Meaningless("etcd ignores them too"),
         flags: &[
             ("cluster-active-size", Obsolete),
@@ -327,7 +327,7 @@ pub const GROUPS: &[Group] = &[
             ("test.outputdir", Obsolete),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Refused {
             harmless: &[],
             why: "without discovery, each member would found a cluster of its own",
@@ -339,7 +339,7 @@ pub const GROUPS: &[Group] = &[
             ("discovery-endpoints", Text),
         ],
     },
-    Group {
+    FlagGroup {
         fate: Fate::Refused {
             harmless: &["off"],
             why: "the node would keep data of its own instead of passing requests on",

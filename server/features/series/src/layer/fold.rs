@@ -8,7 +8,7 @@ use crate::budget::cost;
 use crate::selection::Position;
 use crate::store::block::Block;
 use crate::store::collection::Tree;
-use crate::store::unfolded::{Fold, Group, GroupSamples, series_of};
+use crate::store::unfolded::{Fold, GroupSamples, SeriesGroup, series_of};
 use crate::store::{Sample, SeriesId, keep_last_writes, pair_key, split_at_time, within};
 use crate::time::ALL_TIMES;
 
@@ -20,7 +20,7 @@ impl Step<'_, '_> {
     pub fn needs_fold(&mut self, group: u64, end_sequence: u64) -> Result<bool, LayerError> {
         self.budget.spend(2 * cost::READ);
         let groups = self.collection.tree(Tree::Groups);
-        if Group::find(self.txn.state(), &groups, group)?
+        if SeriesGroup::find(self.txn.state(), &groups, group)?
             .fold
             .is_some()
         {
@@ -36,7 +36,7 @@ impl Step<'_, '_> {
     pub fn fold(&mut self, group: u64) -> Result<(), LayerError> {
         let hot = self.collection.tree(Tree::Hot);
         let groups = self.collection.tree(Tree::Groups);
-        let mut record = Group::find(self.txn.state(), &groups, group)?;
+        let mut record = SeriesGroup::find(self.txn.state(), &groups, group)?;
         let fold = record.fold.take().unwrap_or(Fold {
             end_sequence: self.collection.inbox_start,
             series: series_of(group).start,

@@ -12,7 +12,7 @@ use prost::Message;
 use super::step::Step;
 use crate::budget::cost;
 use crate::store::collection::{Collection, Tree};
-use crate::store::unfolded::Group;
+use crate::store::unfolded::SeriesGroup;
 use crate::store::{INLINE_BYTES, pair_key, read_pair_key};
 
 /// The inbox is spread when it reaches either size, and one spread takes no more.
@@ -132,7 +132,7 @@ impl Step<'_, '_> {
     fn add_to_group(&mut self, group: u64, entries: &[HotEntry]) -> Result<(), LayerError> {
         let hot = self.collection.tree(Tree::Hot);
         let groups = self.collection.tree(Tree::Groups);
-        let mut record = Group::find(self.txn.state(), &groups, group)?;
+        let mut record = SeriesGroup::find(self.txn.state(), &groups, group)?;
         for entry in entries {
             self.txn
                 .put(&hot, &pair_key(group, entry.sequence), &entry.chunks)?;

@@ -7,7 +7,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::block::Block;
 use super::collection::Collection;
 use super::summary::Summary;
-use super::unfolded::{ChunkWriter, Group, GroupSamples};
+use super::unfolded::{ChunkWriter, GroupSamples, SeriesGroup};
 use super::{INLINE_BYTES, Sample, labels, time_key};
 use crate::time::ALL_TIMES;
 
@@ -82,7 +82,7 @@ fn records_have_their_golden_bytes() {
             .contains("version 2")
     );
 
-    let group = Group::decode(&[8, 1, 18, 6, 8, 2, 16, 3, 24, 7][..]).unwrap();
+    let group = SeriesGroup::decode(&[8, 1, 18, 6, 8, 2, 16, 3, 24, 7][..]).unwrap();
     let fold = group.fold.unwrap();
     assert_eq!(
         (group.hot_bytes, fold.end_sequence, fold.series, fold.time),

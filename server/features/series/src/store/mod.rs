@@ -8,7 +8,7 @@
 //! $series.N.tags     hash, series     -> nothing
 //! $series.N.inbox    sequence, group  -> a chunk of samples
 //! $series.N.hot      group, sequence  -> chunks of samples; the sequence is that of the first
-//! $series.N.groups   group            -> `Group`
+//! $series.N.groups   group            -> `SeriesGroup`
 //! $series.N.blocks   series, time     -> a block that begins at that time
 //! $series.N.rollups  series, hour     -> the `Summary` of that hour's expired samples
 //! ```

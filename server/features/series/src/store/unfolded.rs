@@ -43,7 +43,7 @@ fn place_of(series: SeriesId) -> u8 {
 
 /// The record of a group that has chunks in the hot area, as protobuf.
 #[derive(Message)]
-pub struct Group {
+pub struct SeriesGroup {
     #[prost(uint64, tag = "1")]
     pub hot_bytes: u64,
     #[prost(message, optional, tag = "2")]
@@ -63,10 +63,10 @@ pub struct Fold {
     pub time: i64,
 }
 
-impl Group {
-    pub fn find(state: &impl State, tree: &str, group: u64) -> Result<Group, LayerError> {
+impl SeriesGroup {
+    pub fn find(state: &impl State, tree: &str, group: u64) -> Result<SeriesGroup, LayerError> {
         let stored = state.value(tree, &group.to_be_bytes())?.unwrap_or_default();
-        Group::decode(&stored[..]).map_err(|_| malformed("a group"))
+        SeriesGroup::decode(&stored[..]).map_err(|_| malformed("a group"))
     }
 }
 

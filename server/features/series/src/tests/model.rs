@@ -13,7 +13,7 @@ use super::sqlite::{Model, RollupRow, SampleRow, label};
 use crate::budget::Budget;
 use crate::layer::Task;
 use crate::store::collection::{Tree, entries};
-use crate::store::unfolded::Group;
+use crate::store::unfolded::SeriesGroup;
 use crate::time::{DAY_MS, HOUR_MS, MINUTE_MS};
 
 /// Matchers, and the same in SQL.
@@ -60,7 +60,7 @@ fn every_answer_agrees_with_sqlite() {
 
             let state = history.leader.rig.read();
             let collection = history.leader.collection();
-            let group = Group::find(&state, &collection.tree(Tree::Groups), 0).unwrap();
+            let group = SeriesGroup::find(&state, &collection.tree(Tree::Groups), 0).unwrap();
             during_folds += u64::from(group.fold.is_some());
             with_stored_rollups += entries(&state, &collection.tree(Tree::Rollups))
                 .unwrap()

@@ -28,7 +28,7 @@ use crate::kind::{TextIndex, older_analysis};
 use crate::store::live::Live;
 use crate::store::reader::Reader;
 use crate::store::tail::Portion;
-use crate::store::{self, KEYS, NUMBERS, Record, Segment, TAIL, Totals};
+use crate::store::{self, KEYS, NUMBERS, PostingSegment, Record, TAIL, Totals};
 use crate::write;
 
 const DEFAULT_LIMIT: u32 = 10;
@@ -137,7 +137,7 @@ fn segments<'a>(
     work: &'a Work,
 ) -> Result<Vec<Source<'a>>, LayerError> {
     let mut sources = Vec::new();
-    for segment in Segment::all(state, index)? {
+    for segment in PostingSegment::all(state, index)? {
         let reader = Reader::stored(state, index, &segment)?;
         sources.push(Source::new(reader, work, segment.dead > 0));
     }

@@ -6,7 +6,7 @@
 //! | `.keys` | a document's key | [`Numbered`] |
 //! | `.numbers` | a document's number | its key |
 //! | `.tail` | a document's number | its [terms](crate::document), until it is folded |
-//! | `.segments` | the last number of a segment | [`Segment`] |
+//! | `.segments` | the last number of a segment | [`PostingSegment`] |
 //! | `.live` | a number divided by 512 | [a bit](live) for each folded document that still exists |
 //! | `.postings0` to `.postings3` | a segment's id, a term, a number | a [chunk] of postings |
 //!
@@ -67,7 +67,7 @@ pub struct Numbered {
 
 /// The postings of all documents after the previous segment, up to `last_number`. They never change.
 #[derive(Clone, Copy, Message)]
-pub struct Segment {
+pub struct PostingSegment {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(uint32, tag = "2")]
@@ -95,7 +95,7 @@ pub struct Agenda {
     pub merges: Vec<Merge>,
     /// Replaced segments, whose chunks are still to be removed.
     #[prost(message, repeated, tag = "3")]
-    pub retired: Vec<Segment>,
+    pub retired: Vec<PostingSegment>,
 }
 
 /// A running merge of the segments whose last numbers are from `first_input` to that of `output`.
@@ -105,7 +105,7 @@ pub struct Merge {
     pub first_input: u64,
     /// Its `live` counts the documents at the start of the merge.
     #[prost(message, required, tag = "2")]
-    pub output: Segment,
+    pub output: PostingSegment,
     /// All postings before this term and number are copied.
     #[prost(bytes = "vec", tag = "3")]
     pub next_term: Vec<u8>,
@@ -131,7 +131,7 @@ impl Counted for Numbered {
     }
 }
 
-impl Counted for Segment {
+impl Counted for PostingSegment {
     fn counts(&self) -> impl Iterator<Item = u64> {
         [self.bytes, self.live, self.dead].into_iter()
     }
@@ -176,9 +176,9 @@ impl Numbered {
     }
 }
 
-impl Segment {
+impl PostingSegment {
     /// In the order of their numbers.
-    pub fn all(state: &impl State, index: &TextIndex) -> Result<Vec<Segment>, LayerError> {
+    pub fn all(state: &impl State, index: &TextIndex) -> Result<Vec<PostingSegment>, LayerError> {
         let mut cursor = cursor(state, index, SEGMENTS)?;
         let mut segments = Vec::new();
         while cursor.next()? {
@@ -192,7 +192,7 @@ impl Segment {
         state: &impl State,
         index: &TextIndex,
         number: u64,
-    ) -> Result<Option<Segment>, LayerError> {
+    ) -> Result<Option<PostingSegment>, LayerError> {
         let mut cursor = cursor(state, index, SEGMENTS)?;
         if !cursor.seek(&number.to_be_bytes())? {
             return Ok(None);

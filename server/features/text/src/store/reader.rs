@@ -2,7 +2,7 @@
 
 use calamus_replication::layer::{LayerError, State};
 
-use super::Segment;
+use super::PostingSegment;
 use super::chunk::{self, Block, Chunk, Header, malformed};
 use crate::kind::TextIndex;
 
@@ -21,7 +21,7 @@ impl<'a> Reader<'a> {
     pub fn stored(
         state: &'a impl State,
         index: &TextIndex,
-        segment: &Segment,
+        segment: &PostingSegment,
     ) -> Result<Self, LayerError> {
         let mut cursor = super::cursor(state, index, segment.part()?)?;
         let id = segment.id.to_be_bytes();

@@ -24,7 +24,7 @@ pub(super) async fn is_missing(client: &Client, tree: &str) -> bool {
 }
 
 /// The tree of a load.
-pub(super) struct Target<'a> {
+pub(super) struct TargetTree<'a> {
     pub client: &'a Client,
     pub tree: &'a str,
     pub is_new: bool,
@@ -32,7 +32,7 @@ pub(super) struct Target<'a> {
     pub give_up: Duration,
 }
 
-impl Target<'_> {
+impl TargetTree<'_> {
     /// Attaches `summary.attached`, and notes the outcome in the summary.
     pub async fn attach(&self, summary: &mut Summary) {
         let attached = std::mem::take(&mut summary.attached);

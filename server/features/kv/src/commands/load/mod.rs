@@ -41,7 +41,7 @@ use calamus_host::failure::{Exit, Failure};
 use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
-use self::attach::Target;
+use self::attach::TargetTree;
 use self::batches::{Batches, Limits};
 use self::keys::Keys;
 use self::position::{Position, PrefixHash};
@@ -236,7 +236,7 @@ async fn load(
     if matches!(reader, Reader::Entries { .. }) && !position.creates_tree {
         position.creates_tree = attach::is_missing(client, &args.tree).await;
     }
-    let target = Target {
+    let target = TargetTree {
         client,
         tree: &args.tree,
         is_new: position.creates_tree,
