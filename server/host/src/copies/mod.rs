@@ -60,7 +60,7 @@ use std::time::Duration;
 use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::Timeline;
-use calamus_engine::replica::{Commons, NodeIdentity};
+use calamus_engine::replica::{NodeIdentity, SharedResources};
 use calamus_proto::v1::SiteDatabase;
 use calamus_relay::role::Directory;
 use calamus_replication::groups::Groups;
@@ -101,7 +101,7 @@ pub(crate) struct Copies {
     features: Features,
     disk: Arc<dyn Disk>,
     limits: Arc<Limits>,
-    commons: Commons,
+    shared: SharedResources,
     groups: Groups,
     store: Store,
     neighbours: Neighbours,
@@ -141,7 +141,7 @@ impl Copies {
             features,
             disk,
             limits,
-            commons: Commons::of(node.engine()),
+            shared: SharedResources::of(node.engine()),
             groups: Groups::of(node),
             store: Store::new(node.clone()),
             neighbours: Neighbours::new(node.clone()),

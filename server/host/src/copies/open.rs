@@ -44,7 +44,7 @@ impl Copies {
         if !copy.folder.has_database()? {
             return Ok(None);
         }
-        match self.commons.open(&copy.folder.path) {
+        match self.shared.open(&copy.folder.path) {
             Ok((engine, _)) => Ok(Some(engine)),
             Err(error) => {
                 if open_error::is_damage(&error) {

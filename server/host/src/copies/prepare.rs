@@ -178,7 +178,7 @@ impl Copies {
             state == Some(State::Creating) && !self.is_stopping()
         };
         let targets = self.default.targets.borrow().clone();
-        let options = self.commons.options();
+        let options = self.shared.options();
         restore::into_directory(
             source,
             &targets,
@@ -202,9 +202,9 @@ impl Copies {
             raft_id: RaftId(new_raft_id()),
             ..self.this.clone()
         };
-        let commons = self.commons.clone();
+        let shared = self.shared.clone();
         let path = copy.folder.path.clone();
-        let create = move || commons.create(&path, &identity, database_id).map(Found::of);
+        let create = move || shared.create(&path, &identity, database_id).map(Found::of);
         Ok(blocking(create).await?.ids)
     }
 }
