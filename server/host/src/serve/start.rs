@@ -20,7 +20,7 @@ use crate::config::ServeConfig;
 use crate::config::faults::{self, FaultGate};
 use crate::config::file::ConfigFile;
 use crate::copies::{Copies, Switch};
-use crate::database::{ForeignPort, Host};
+use crate::database::{Database, ForeignPort, Host};
 use crate::failure::Failure;
 use crate::feature::{Assembled, Feature, Features, calls_of};
 use crate::launch::{Launch, LaunchError, Launched};
@@ -136,24 +136,12 @@ impl Prepared {
         } = opened;
         let own_sockets = listeners::own(listening.socket, &self.config.ports.further_own)
             .inspect_err(|_| engine.close())?;
-        if let Err(failure) = self.claim_directory(&engine) {
-            engine.close();
-            return Err(failure);
-        }
+        self.claim_directory(&engine)
+            .inspect_err(|_| engine.close())?;
         let name = engine.identity().name;
 
         let limits = Limits::new(&self.config);
-        let counted = self.connections.clone();
-        let host = Host {
-            foreign_ports: self
-                .foreign_sockets
-                .iter()
-                .map(|(_, port)| port.clone())
-                .collect(),
-            memory: Some(limits.memory()),
-            count_connections: Box::new(move || counted.count()),
-            ..Host::default()
-        };
+        let host = self.host(&limits);
         let clock = AgreedClock::default();
         let launch = Launch {
             engine,
@@ -165,45 +153,23 @@ impl Prepared {
             clock: clock.wall_clock(),
             group: None,
         };
-        let beyond_loopback = own_sockets.iter().any(|socket| !socket.bound.is_local());
-        let access_of = |node: &Node, config: &ServeConfig| {
-            Access::new(
-                node,
-                self.ports,
-                self.audit,
-                &config.security,
-                beyond_loopback,
-            )
-        };
+        let access_of = access_control(self.ports, self.audit, &own_sockets);
         let launched = launch.start(&mut self.features, access_of).await;
         let Launched {
             database,
             set_targets,
             has_new_role,
         } = launched.map_err(cannot_launch)?;
-
-        let node = database.node.clone();
         if has_new_role {
             first_start = None;
         }
-        if database.access.status().exposed {
-            warn!("{EXPOSED}");
-        }
-        if !node.is_replica() {
-            let given = database.config.seed_from.as_ref();
-            database.seeding.at_start(&node, given)?;
-        }
-        reload::apply_at_start(&database);
+        apply_settings(&database)?;
+
         let copies = (!database.config.replica.is_plain())
             .then(|| Copies::new(&database, self.program, disk.clone(), limits.clone()));
-        let mut assembled = Assembled::start(&database, self.features).await?;
-        if let Some(copies) = &copies {
-            assembled.routes = assembled.routes.add_service(copies.server());
-            assembled.tasks.push(Box::pin(copies.clone().run()));
-        }
+        let assembled = start_features(&database, self.features, copies.as_ref()).await?;
         self.probed.database.get_or_init(|| database.clone());
 
-        let own_rules = database.access.ports().own.clone();
         let servers = Servers {
             database,
             router: Router::new(assembled.shortcuts, assembled.routes),
@@ -211,26 +177,13 @@ impl Prepared {
             limits,
             drain: Drain::default(),
         };
-        let switch = |root| Switch::new(root, copies.clone());
-        let mut serving = Vec::new();
-        for socket in own_sockets {
-            serving.push(servers.start(socket, Port::Own, own_rules.clone(), switch)?);
-        }
-        for (socket, foreign) in self.foreign_sockets {
-            let port = if foreign.port.is_for_named {
-                Port::ForNamed
-            } else {
-                Port::Foreign
-            };
-            serving.push(servers.start(socket, port, foreign.port.rules, switch)?);
-        }
-        info!(
-            name,
-            listen = listening.listen,
-            advertise = listening.advertise,
-            "listening"
-        );
-        output::say(&format!("calamus: {name} listens on {}", listening.listen));
+        let serving = serve_ports(
+            &servers,
+            own_sockets,
+            &mut self.foreign_sockets,
+            copies.as_ref(),
+        )?;
+        announce(&name, &listening.listen, &listening.advertise);
 
         Ok(Started {
             servers,
@@ -255,6 +208,87 @@ impl Prepared {
         }
         write_pid(&*self.disk, &self.config)
     }
+
+    /// What all databases of this node share.
+    fn host(&self, limits: &Limits) -> Host {
+        let counted = self.connections.clone();
+        Host {
+            foreign_ports: self
+                .foreign_sockets
+                .iter()
+                .map(|(_, port)| port.clone())
+                .collect(),
+            memory: Some(limits.memory()),
+            count_connections: Box::new(move || counted.count()),
+            ..Host::default()
+        }
+    }
+}
+
+/// Makes the access control of `default`, once its consensus runs.
+fn access_control(
+    ports: Ports,
+    audit: Audit,
+    own_sockets: &[Listener],
+) -> impl FnOnce(&Node, &ServeConfig) -> Arc<Access> + use<> {
+    let beyond_loopback = own_sockets.iter().any(|socket| !socket.bound.is_local());
+    move |node, config| Access::new(node, ports, audit, &config.security, beyond_loopback)
+}
+
+/// Warns of an exposed port, and applies the settings that need a running database.
+fn apply_settings(database: &Arc<Database>) -> Result<(), Failure> {
+    if database.access.status().exposed {
+        warn!("{EXPOSED}");
+    }
+    if !database.node.is_replica() {
+        let given = database.config.seed_from.as_ref();
+        database.seeding.at_start(&database.node, given)?;
+    }
+    reload::apply_at_start(database);
+    Ok(())
+}
+
+/// Starts the features of `default`, and adds the service and the task of the other databases.
+async fn start_features(
+    database: &Arc<Database>,
+    features: Vec<Box<dyn Feature>>,
+    copies: Option<&Arc<Copies>>,
+) -> Result<Assembled, Failure> {
+    let mut assembled = Assembled::start(database, features).await?;
+    if let Some(copies) = copies {
+        assembled.routes = assembled.routes.add_service(copies.server());
+        assembled.tasks.push(Box::pin(copies.clone().run()));
+    }
+    Ok(assembled)
+}
+
+/// Serves the node's own sockets, and then the foreign ones. Returns the task of each.
+fn serve_ports(
+    servers: &Servers,
+    own_sockets: Vec<Listener>,
+    foreign_sockets: &mut Vec<(Listener, ForeignPort)>,
+    copies: Option<&Arc<Copies>>,
+) -> Result<Vec<JoinHandle<()>>, Failure> {
+    let own_rules = &servers.database.access.ports().own;
+    let switch = |root| Switch::new(root, copies.cloned());
+    let mut serving = Vec::new();
+    for socket in own_sockets {
+        serving.push(servers.start(socket, Port::Own, own_rules.clone(), switch)?);
+    }
+    for (socket, foreign) in foreign_sockets.drain(..) {
+        let port = if foreign.port.is_for_named {
+            Port::ForNamed
+        } else {
+            Port::Foreign
+        };
+        serving.push(servers.start(socket, port, foreign.port.rules, switch)?);
+    }
+    Ok(serving)
+}
+
+fn announce(name: &str, listen: &str, advertise: &str) {
+    info!(name, listen, advertise, "listening");
+    output::say(&format!("calamus: {name} listens on {listen}"));
 }
 
 const EXPOSED: &str = "this node listens beyond loopback and takes connections without TLS: any \
