@@ -10,7 +10,7 @@ use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, Timeline};
 use calamus_engine::OpenError;
-use calamus_engine::care::read_directory;
+use calamus_engine::offline::read_directory;
 use calamus_engine::replica::Engine;
 use calamus_proto::is_database_id;
 

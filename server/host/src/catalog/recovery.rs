@@ -35,7 +35,7 @@ use calamus_disk::ids::Timeline;
 use calamus_engine::backup::{
     NewNode, OnProgress, RecoverReport, RestoreError, SurvivorReport, SystemClock, recover_as,
 };
-use calamus_engine::care::read_directory;
+use calamus_engine::offline::read_directory;
 use calamus_engine::replica::NodeIdentity;
 use calamus_engine::{EngineOptions, small_file};
 use calamus_replication::cluster::membership;

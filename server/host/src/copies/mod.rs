@@ -317,7 +317,7 @@ impl NamedDatabases for Copies {
     }
 
     fn lost_directories(&self, id: &str) -> Vec<Directory> {
-        self.open_slots_of_lost(id)
+        self.directories_of_lost(id)
     }
 
     fn unverified_openings(&self) -> u64 {

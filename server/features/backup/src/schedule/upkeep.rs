@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 use calamus_engine::backup::{
     BackupProgress, Backups, ExpireReport, Keep, NewNode, RestoreError, RestoreOptions,
 };
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use calamus_engine::replica::{Engine, SpaceLevel};
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_engine::{Disk, RealDisk};
