@@ -320,49 +320,71 @@ impl Engine {
         lock: Arc<dyn Send + Sync>,
         started: Instant,
     ) -> Result<(Self, RecoveryReport), OpenError> {
+        let (core, recovered) = Core::recover(secondary, disk, directory, options, lock)?;
+        core.fit_to_disk();
+        for slot in &recovered.mended_slots {
+            note_repaired_slot(&core.store(), slot, FoundBy::Recovery);
+        }
+        if options.applies_at_open && !options.fail_points.is_set("recovery.stops_before_target") {
+            apply_committed(&core, recovered.commit)?;
+        }
+
+        let report = recovered.into_report(started);
+        log_opened(&core.directory, &report);
+
+        if !core.options.background {
+            core.manage_space(&core.store())?;
+        }
+        let tasks = Arc::new(BackgroundTasks::start(&core)?);
+        let engine = Self {
+            core,
+            _tasks: tasks,
+        };
+        Ok((engine, report))
+    }
+}
+
+impl Core {
+    /// Opens the files of a locked directory, and recovers them up to the checkpoint target.
+    fn recover(
+        secondary: Option<Secondary>,
+        disk: Arc<dyn Disk>,
+        directory: &Path,
+        options: EngineOptions,
+        lock: Arc<dyn Send + Sync>,
+    ) -> Result<(Arc<Self>, Recovered), OpenError> {
         let (meta, value) = open_slots(&*disk, &Paths::meta(directory), SLOT_BYTES, decode_meta)?;
         let (vote_file, vote) = open_slots(
             &*disk,
             &Paths::vote(directory),
             VOTE_SLOT_BYTES,
-            |file, payload| Vote::decode(payload).map_err(|what| bad_payload(file, what)),
+            decode_vote,
         )?;
-        let mended_slots: Vec<SlotDamage> = [&meta, &vote_file]
-            .into_iter()
-            .filter_map(|file| file.mended().cloned())
-            .collect();
+        let mended_slots = mended_slots_of([&meta, &vote_file]);
 
         let counters = Arc::new(Counters::default());
         let pool = secondary
             .as_ref()
             .map_or_else(Pool::resident, Secondary::pool);
-        let cache = match &secondary {
-            Some(secondary) => secondary.cache.clone(),
-            None => options.cache_capacity().map(PageCache::new),
-        };
+        let cache = page_cache(secondary.as_ref(), &options);
         let resources = StoreResources {
             counters: counters.clone(),
             lock: lock.clone(),
             pool: pool.clone(),
             cache: cache.clone(),
         };
-        let opened = open_store(&disk, directory, &value, &options, resources)?;
-        if matches!(opened.decision, Decision::Clean { .. }) {
-            let page_count = opened.store.readers.newest().superblock.page_count;
-            opened.store.data.expect_pages(page_count)?;
-        }
-        // Not earlier: if this generation cannot be opened, another one may hold the only copy of
-        // the data.
-        remove_other_generations(&*disk, directory, value.generation)?;
-        let reserve_bytes = options.space.reserve_bytes;
-        let reserve = match &secondary {
-            Some(secondary) => secondary.reserve.clone(),
-            None => Arc::new(Reserve::open(disk.clone(), directory, reserve_bytes)?),
-        };
+        let opened = open_only_generation(&disk, directory, &value, &options, resources)?;
+        let reserve = open_reserve(secondary.as_ref(), &disk, directory, &options)?;
         opened.store.journal.enable_retries(reserve.clone());
 
-        let checkpointed = LogLength::after(value.checkpoint.log_id);
-        let core = Arc::new(Core {
+        let recovered = Recovered {
+            decision: opened.decision,
+            checkpointed: LogLength::after(value.checkpoint.log_id),
+            commit: opened.commit,
+            cut_bytes: opened.cut_bytes,
+            mended_slots,
+        };
+        let core = Arc::new(Self {
             disk,
             directory: directory.to_path_buf(),
             options,
@@ -400,47 +422,101 @@ impl Engine {
             member: OnceLock::new(),
             lock,
         });
-
-        if let Some(secondary) = &core.secondary {
-            let join = || LedgerMember::join(secondary.shared.clone(), &core);
-            core.member.get_or_init(join);
-        } else {
-            core.trim_reserve(&core.store());
-        }
-        core.fit_sizes(&core.store());
-        for slot in &mended_slots {
-            note_repaired_slot(&core.store(), slot, FoundBy::Recovery);
-        }
-        if options.applies_at_open && !options.fail_points.is_set("recovery.stops_before_target") {
-            apply_committed(&core, opened.commit)?;
-        }
-
-        let report = RecoveryReport {
-            decision: opened.decision,
-            replayed_frames: opened.commit.0 - checkpointed.0,
-            cut_bytes: opened.cut_bytes,
-            mended_slots,
-            took: started.elapsed(),
-        };
-        tracing::info!(
-            directory = %core.directory.display(),
-            replayed_frames = report.replayed_frames,
-            cut_bytes = report.cut_bytes,
-            took = ?report.took,
-            "opened"
-        );
-        tracing::debug!(?report, "recovery");
-
-        if !core.options.background {
-            core.manage_space(&core.store())?;
-        }
-        let tasks = Arc::new(BackgroundTasks::start(&core)?);
-        let engine = Self {
-            core,
-            _tasks: tasks,
-        };
-        Ok((engine, report))
+        Ok((core, recovered))
     }
+
+    /// Fits the sizes to the disk for the first time. Before that, a secondary engine joins the
+    /// ledger, and any other engine trims its reserve.
+    fn fit_to_disk(&self) {
+        if let Some(secondary) = &self.secondary {
+            let join = || LedgerMember::join(secondary.shared.clone(), self);
+            self.member.get_or_init(join);
+        } else {
+            self.trim_reserve(&self.store());
+        }
+        self.fit_sizes(&self.store());
+    }
+}
+
+/// What recovery has found, before it applies the frames after the checkpoint target.
+struct Recovered {
+    decision: Decision,
+    checkpointed: LogLength,
+    commit: LogLength,
+    cut_bytes: u64,
+    mended_slots: Vec<SlotDamage>,
+}
+
+impl Recovered {
+    fn into_report(self, started: Instant) -> RecoveryReport {
+        RecoveryReport {
+            decision: self.decision,
+            replayed_frames: self.commit.0 - self.checkpointed.0,
+            cut_bytes: self.cut_bytes,
+            mended_slots: self.mended_slots,
+            took: started.elapsed(),
+        }
+    }
+}
+
+fn log_opened(directory: &Path, report: &RecoveryReport) {
+    tracing::info!(
+        directory = %directory.display(),
+        replayed_frames = report.replayed_frames,
+        cut_bytes = report.cut_bytes,
+        took = ?report.took,
+        "opened"
+    );
+    tracing::debug!(?report, "recovery");
+}
+
+fn mended_slots_of(files: [&SlotFile; 2]) -> Vec<SlotDamage> {
+    files
+        .into_iter()
+        .filter_map(|file| file.mended().cloned())
+        .collect()
+}
+
+/// A secondary engine uses the page cache of the default engine.
+fn page_cache(secondary: Option<&Secondary>, options: &EngineOptions) -> Option<Arc<PageCache>> {
+    match secondary {
+        Some(secondary) => secondary.cache.clone(),
+        None => options.cache_capacity().map(PageCache::new),
+    }
+}
+
+/// A secondary engine uses the reserve of the default engine.
+fn open_reserve(
+    secondary: Option<&Secondary>,
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    options: &EngineOptions,
+) -> Result<Arc<Reserve>, OpenError> {
+    if let Some(secondary) = secondary {
+        return Ok(secondary.reserve.clone());
+    }
+    let reserve = Reserve::open(disk.clone(), directory, options.space.reserve_bytes)?;
+    Ok(Arc::new(reserve))
+}
+
+/// Opens the generation that `meta` names, checks that no pages are missing, and removes all other
+/// generations.
+fn open_only_generation(
+    disk: &Arc<dyn Disk>,
+    directory: &Path,
+    meta: &NodeMeta,
+    options: &EngineOptions,
+    resources: StoreResources,
+) -> Result<OpenedStore, OpenError> {
+    let opened = open_store(disk, directory, meta, options, resources)?;
+    if matches!(opened.decision, Decision::Clean { .. }) {
+        let page_count = opened.store.readers.newest().superblock.page_count;
+        opened.store.data.expect_pages(page_count)?;
+    }
+    // Not earlier: if this generation cannot be opened, another one may hold the only copy of the
+    // data.
+    remove_other_generations(&**disk, directory, meta.generation)?;
+    Ok(opened)
 }
 
 /// Locks a directory exclusively.
@@ -492,6 +568,10 @@ fn decode_meta(file: &Path, payload: &[u8]) -> Result<NodeMeta, OpenError> {
     })
 }
 
+fn decode_vote(file: &Path, payload: &[u8]) -> Result<Option<Vote>, OpenError> {
+    Vote::decode(payload).map_err(|what| bad_payload(file, what))
+}
+
 fn open_slots<T>(
     disk: &dyn Disk,
     file: &Path,
@@ -513,7 +593,7 @@ pub(crate) fn read_meta(disk: &dyn Disk, directory: &Path) -> Result<NodeMeta, O
     let vote_file = Paths::vote(directory);
     let meta = read(&meta_file, SLOT_BYTES)?;
     let vote = read(&vote_file, VOTE_SLOT_BYTES)?;
-    Vote::decode(&vote.payload).map_err(|what| bad_payload(&vote_file, what))?;
+    decode_vote(&vote_file, &vote.payload)?;
     decode_meta(&meta_file, &meta.payload)
 }
 
