@@ -29,8 +29,9 @@ pub mod backup {
     pub mod targets {
         #[doc(hidden)]
         #[deprecated(note = "use `BackupLocation`")]
-        pub use calamus_host::backups::targets::BackupLocation as PlaceUrl;
-        pub use calamus_host::backups::targets::{BackupLocation, Targets};
+        pub use calamus_host::backups::location::BackupLocation as PlaceUrl;
+        pub use calamus_host::backups::location::BackupLocation;
+        pub use calamus_host::backups::targets::Targets;
     }
 
     pub use feature_backup::{runs, schedule};

@@ -21,7 +21,8 @@ use calamus_replication::cluster::seeding::SeedFrom;
 use calamus_replication::cluster::seeding::archive::SeedArchive;
 use tracing::{info, warn};
 
-use crate::backups::targets::{BackupLocation, CurrentTargets, Targets};
+use crate::backups::location::BackupLocation;
+use crate::backups::targets::{CurrentTargets, Targets};
 use crate::config::PreferredSource;
 use crate::failure::Failure;
 use calamus_engine::small_file;

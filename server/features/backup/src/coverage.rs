@@ -6,7 +6,7 @@ use calamus_commands::credentials::warn;
 use calamus_commands::words;
 use calamus_engine::{Disk, ReadTxn};
 use calamus_host::backups::folders;
-use calamus_host::backups::targets::BackupLocation;
+use calamus_host::backups::location::BackupLocation;
 use calamus_host::catalog::{self, Catalog, Entry, EntryRules, State, on_disk};
 use calamus_host::failure::Failure;
 

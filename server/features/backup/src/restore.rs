@@ -19,7 +19,7 @@ use calamus_commands::interrupt;
 use calamus_commands::words::{self, moment, parse_moment};
 use calamus_engine::backup::{BackupId, NewNode, RestoreOptions, RestorePoint, RestoreReport};
 use calamus_engine::{Disk, ReadTxn, RealDisk, TxnId};
-use calamus_host::backups::targets::BackupLocation;
+use calamus_host::backups::location::BackupLocation;
 use calamus_host::catalog::Catalog;
 use calamus_host::config::Endpoint;
 use calamus_host::failure::{Exit, Failure};

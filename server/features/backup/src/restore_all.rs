@@ -29,7 +29,7 @@ use calamus_engine::backup::{
 };
 use calamus_engine::{Disk, StorageError};
 use calamus_host::backups::folders;
-use calamus_host::backups::targets::BackupLocation;
+use calamus_host::backups::location::BackupLocation;
 use calamus_host::catalog::{Catalog, Entry, EntryRules, on_disk, recovery};
 use calamus_host::failure::Failure;
 use serde_json::{Value, json};

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use calamus_engine::backup::{ChainError, RestoreError, StoreError};
-use calamus_host::backups::targets::BackupLocation;
+use calamus_host::backups::location::BackupLocation;
 use calamus_host::failure::{Exit, Failure};
 
 use crate::command;

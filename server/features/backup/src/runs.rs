@@ -22,7 +22,7 @@ use calamus_engine::backup::{
 use calamus_engine::replica::Engine;
 use calamus_host::backups::describe;
 use calamus_host::backups::error::RunError;
-use calamus_host::backups::targets::BackupLocation;
+use calamus_host::backups::location::BackupLocation;
 use calamus_host::database::Database;
 use calamus_host::database::events::{Events, Kind};
 use calamus_host::peer::clock::machine_micros;

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::error::RunError;
+use super::location::BackupLocation;
 use super::settings::{BackupSettings, UpkeepSettings};
-use super::targets::{BackupLocation, Targets};
+use super::targets::Targets;
 
 impl Targets {
     #[deprecated(note = "use `with_upkeep`")]

@@ -5,7 +5,7 @@
 
 use calamus_proto::{DEFAULT_DATABASE, check_database_name, is_database_id};
 
-use super::targets::BackupLocation;
+use super::location::BackupLocation;
 use crate::failure::Failure;
 
 /// The most folders that an error names.

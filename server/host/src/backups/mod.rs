@@ -4,7 +4,8 @@
 //! | file | job |
 //! | --- | --- |
 //! | `settings` | the targets as the configuration file has them |
-//! | `targets` | backup locations, and their names |
+//! | `targets` | the locations by their names |
+//! | `location` | a directory or a bucket, and its URL |
 //! | `folders` | where the backups of named databases are |
 //! | `restore` | builds a named database from backups |
 //! | `slots` | how many named databases work at a target at once |
@@ -20,6 +21,7 @@ mod encrypted;
 pub mod error;
 pub mod folders;
 pub mod keys;
+pub mod location;
 pub mod object;
 pub mod restore;
 pub mod settings;

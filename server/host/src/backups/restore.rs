@@ -17,7 +17,8 @@ use calamus_proto::v1::DatabaseSource;
 use calamus_replication::cluster::membership;
 
 use super::folders;
-use super::targets::{BackupLocation, Targets};
+use super::location::BackupLocation;
+use super::targets::Targets;
 use crate::failure::Failure;
 
 /// Restores `source` into `dir`, and blocks meanwhile. `targets` are those of `default`.

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use serde::de::Error;
 
 use super::keys::KeySource;
-use super::targets::BackupLocation;
+use super::location::BackupLocation;
 
 /// The `[backup]` table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]

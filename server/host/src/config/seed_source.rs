@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use crate::backups::targets::BackupLocation;
+use crate::backups::location::BackupLocation;
 use crate::names::{member_name, node_name};
 
 /// The source that a node tries first when it needs seeding.

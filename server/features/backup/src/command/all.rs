@@ -9,7 +9,7 @@ use calamus_commands::common::print;
 use calamus_commands::credentials::warn;
 use calamus_commands::{interrupt, words};
 use calamus_host::backups::folders;
-use calamus_host::backups::targets::BackupLocation;
+use calamus_host::backups::location::BackupLocation;
 use calamus_host::failure::{Exit, Failure};
 use calamus_proto::DEFAULT_DATABASE;
 use clap::Args;

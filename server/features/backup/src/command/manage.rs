@@ -17,7 +17,7 @@ use calamus_engine::backup::{
 };
 use calamus_engine::{Disk, ReadTxn, RealDisk};
 use calamus_host::backups::keys::{Key, KeySource};
-use calamus_host::backups::targets::BackupLocation;
+use calamus_host::backups::location::BackupLocation;
 use calamus_host::backups::{describe, folders};
 use calamus_host::catalog::Catalog;
 use calamus_host::config::Endpoint;

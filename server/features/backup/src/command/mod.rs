@@ -21,7 +21,7 @@ use calamus_commands::credentials::{DATABASE_VARIABLE, database_name, warn};
 use calamus_engine::backup::{BackupOptions, Backups, ChainError, StoreError};
 use calamus_host::backups::folders;
 use calamus_host::backups::keys::KeySource;
-use calamus_host::backups::targets::BackupLocation;
+use calamus_host::backups::location::BackupLocation;
 use calamus_host::failure::{Exit, Failure};
 use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::v1::RunKind;

@@ -59,9 +59,10 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
+use calamus_host::backups::location::BackupLocation;
 use calamus_host::backups::settings::BackupSettings;
 use calamus_host::backups::slots::Work;
-use calamus_host::backups::targets::{BackupLocation, CurrentTargets, Plan, Targets};
+use calamus_host::backups::targets::{CurrentTargets, Plan, Targets};
 use calamus_proto::v1::{Consistency, RunKind};
 use calamus_replication::{Leadership, Node};
 use futures::StreamExt;
