@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use calamus_disk::ids::Term;
 use calamus_host::access::Caller;
-use calamus_host::access::caller::Who;
+use calamus_host::access::who::Who;
 use calamus_host::catalog::Departure;
 use calamus_host::config::PreferredSource;
 use calamus_host::database::Database;

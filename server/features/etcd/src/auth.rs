@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use calamus_etcd::{Etcd, Refusal, Span, Visitor, status_of, through_failover};
-use calamus_host::access::caller::Who;
 use calamus_host::access::confirm::wait_for_members;
 use calamus_host::access::policy::{Policy, Stored, StoredUser};
+use calamus_host::access::who::Who;
 use calamus_host::access::{Access, change};
 use calamus_host::status::of_node_error;
 use calamus_proto::etcd::etcdserverpb::auth_server::Auth;

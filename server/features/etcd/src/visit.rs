@@ -13,9 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use calamus_etcd::{KEYS, Refusal, Span, Visitor, status_of};
-use calamus_host::access::caller::{Who, foreign_token_of};
+use calamus_host::access::caller::foreign_token_of;
 use calamus_host::access::policy::{Policy, StoredUser};
 use calamus_host::access::rights::{Action, Rights};
+use calamus_host::access::who::Who;
 use calamus_host::access::{Access, Caller};
 use calamus_proto::v1::{Privilege, Range};
 use calamus_replication::error::{TxnError, reason};

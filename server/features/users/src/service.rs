@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use calamus_host::access::caller::Who;
 use calamus_host::access::confirm::{status_of, wait_for_members};
 use calamus_host::access::policy::{Policy, StoredUser};
+use calamus_host::access::who::Who;
 use calamus_host::access::{Access, Caller, change};
 use calamus_host::status::{of_node_error, of_txn_error};
 use calamus_proto::v1::auth_server::Auth;

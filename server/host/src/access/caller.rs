@@ -9,7 +9,6 @@ use std::task::Context;
 use calamus_proto::v1::Consistency;
 use calamus_proto::{ROUTING_METADATA, TOKEN_METADATA};
 use calamus_replication::error::{Outcome, TxnError, reason};
-use calamus_tls::{Certificate, Holder};
 use tokio::sync::futures::OwnedNotified;
 use tonic::codegen::http::HeaderMap;
 
@@ -20,44 +19,9 @@ pub use super::proof::Proof;
 
 use super::Access;
 use super::rights::{Rights, Verdict};
+use super::sign_in::bad_token;
 pub use super::sign_in::foreign_token_of;
-use super::sign_in::{Token, bad_token};
-
-#[derive(Clone)]
-pub enum Who {
-    Anonymous,
-    /// With its name, unless all nodes share the certificate.
-    Node(Option<Arc<str>>),
-    Certificate(Arc<str>),
-    Token(Arc<Token>),
-    /// Only the calls of the relay admit it.
-    Replica(Arc<str>),
-}
-
-impl From<&Certificate> for Who {
-    fn from(certificate: &Certificate) -> Who {
-        match &certificate.holder {
-            holder if certificate.is_replica => Who::Replica(holder.name().into()),
-            Holder::Node(name) => Who::Node(Some(name.as_str().into())),
-            Holder::AnyNode => Who::Node(None),
-            Holder::User(name) => Who::Certificate(name.as_str().into()),
-            Holder::Authority(_) => Who::Anonymous,
-        }
-    }
-}
-
-impl Who {
-    /// The name, and how it was proved.
-    pub fn describe(&self) -> (&str, &'static str) {
-        match self {
-            Who::Anonymous => ("", "nothing"),
-            Who::Node(name) => (name.as_deref().unwrap_or(calamus_tls::NODE_MARK), "node"),
-            Who::Certificate(name) => (name, "certificate"),
-            Who::Replica(name) => (name, "replica"),
-            Who::Token(token) => (&token.claims.user, "token"),
-        }
-    }
-}
+use super::who::{Who, only_follows};
 
 /// The part of an address that one client controls: an IPv6 host usually has a whole /64.
 pub fn client_address(address: SocketAddr) -> IpAddr {
@@ -488,11 +452,6 @@ fn unknown_user(name: &str) -> TxnError {
         "the certificate names {name:?}, who is not a user; `calamus user add` creates one"
     );
     TxnError::invalid(reason::UNKNOWN_USER, text)
-}
-
-pub(super) fn only_follows() -> TxnError {
-    let text = "a replica's certificate allows following a cluster, and nothing else; use a user's certificate or a token";
-    TxnError::invalid(reason::PERMISSION_DENIED, text)
 }
 
 fn etcd_is_hidden() -> TxnError {

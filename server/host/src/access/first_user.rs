@@ -18,9 +18,9 @@ use calamus_replication::Node;
 use calamus_replication::error::{TxnError, reason};
 use prost::Message;
 
-use super::caller::Who;
 use super::password::Verifier;
 use super::policy::{Policy, Stored};
+use super::who::Who;
 use super::{Access, Caller, change};
 
 /// The encoded policy with which a database begins. `admin` is its first user, or empty for the

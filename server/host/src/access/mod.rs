@@ -5,7 +5,8 @@
 //! calls          how a feature declares its gRPC calls, and what each needs
 //! ports          which port has TLS, and whom it lets in
 //! proof          what one connection has proved there
-//! caller         the identity behind one call, and its checks
+//! who            the identity that a caller has proved
+//! caller         the checks of one call
 //! policy         users and roles, as stored in the tree `$auth`
 //! change         changes to them
 //! first_user     the policy with which a named database begins
@@ -62,6 +63,7 @@ pub mod rights;
 mod roster;
 mod sign_in;
 mod throttle;
+pub mod who;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -78,11 +80,12 @@ use tokio::sync::Notify;
 pub use self::audit::{Audit, Event};
 pub use self::caller::Caller;
 pub use self::old_rights::OldRights;
+pub use self::password::Token;
 use self::policy::Policy;
 use self::ports::Ports;
 pub(crate) use self::roster::Roster;
+pub use self::sign_in::MAX_USER_BYTES;
 use self::sign_in::SignIns;
-pub use self::sign_in::{MAX_USER_BYTES, Token};
 pub(crate) use self::sign_in::{bad_token, token_in};
 use crate::config::security::SecurityConfig;
 use crate::failure::Failure;

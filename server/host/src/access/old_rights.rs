@@ -6,8 +6,8 @@ use calamus_proto::v1::Privilege;
 use calamus_replication::error::{TxnError, reason};
 
 use super::Access;
-use super::caller::Who;
 use super::calls::{Call, Need};
+use super::who::Who;
 
 #[derive(Clone, Copy)]
 pub enum OldRights {

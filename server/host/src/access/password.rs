@@ -125,6 +125,12 @@ impl Claims {
     }
 }
 
+/// A token whose signature is right. It holds while its user has this key.
+pub struct Token {
+    pub claims: Claims,
+    pub public_key: Vec<u8>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

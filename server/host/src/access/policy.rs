@@ -18,9 +18,9 @@ use calamus_proto::v1::{
 use calamus_replication::error::{TxnError, reason};
 use prost::Message;
 
+use super::password::Token;
 use super::password::Verifier;
 use super::rights::{Area, Rights};
-use super::sign_in::Token;
 
 pub const TREE: &str = "$auth";
 pub const KEY: &[u8] = b"policy";

@@ -8,8 +8,8 @@ use calamus_replication::error::{TxnError, reason};
 use calamus_tls::Tls;
 use calamus_tls::rustls::pki_types::CertificateDer;
 
-use super::caller::{Who, only_follows};
 use super::ports::{ClientRules, PeerRules, PortRules};
+use super::who::{Who, only_follows};
 
 /// The certificates that a client has presented, its own first.
 pub type Chain = Vec<CertificateDer<'static>>;

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::Access;
 use super::hashers::{Hashers, Issued, Turn};
-use super::password::{Claims, PASSWORD_BYTES, Verifier};
+use super::password::{Claims, PASSWORD_BYTES, Token, Verifier};
 use super::policy::Policy;
 use super::proof::Proof;
 use super::throttle::{Attempt, Throttle};
@@ -29,12 +29,6 @@ const REPEAT_PAUSE: Duration = Duration::from_millis(50);
 pub const MAX_USER_BYTES: usize = 1024;
 /// A token is a signature, an expiry and a user's name, in hex.
 const MAX_TOKEN_BYTES: usize = 2 * (72 + MAX_USER_BYTES);
-
-/// A token whose signature is right. It holds while its user has this key.
-pub struct Token {
-    pub claims: Claims,
-    pub public_key: Vec<u8>,
-}
 
 pub struct SignIns {
     cluster: ClusterId,

@@ -16,8 +16,8 @@ use slab::Slab;
 use tonic::Code;
 use tonic::body::Body;
 
-use crate::access::caller::Who;
 use crate::access::calls::{Call, CallTable, Need};
+use crate::access::who::Who;
 
 /// A call is long from this time on.
 const LONG: Duration = Duration::from_secs(1);

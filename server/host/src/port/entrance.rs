@@ -17,9 +17,9 @@ use tokio::io::AsyncReadExt;
 use tonic::transport::Channel;
 
 use super::admission::Port;
-use crate::access::caller::Who;
 use crate::access::ports::{PortRules, Ports};
 use crate::access::proof::{Chain, Proof};
+use crate::access::who::Who;
 
 /// The longest line of a client, and of a node, which may send a chain of certificates.
 const LINE_BYTES: usize = 256;

@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 
 use super::handshake::Origin;
 use crate::access::Caller;
-use crate::access::caller::Who;
+use crate::access::who::Who;
 use crate::config::ServeConfig;
 use crate::config::security::ClientLimits;
 use crate::metrics::memory::Memory;

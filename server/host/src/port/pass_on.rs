@@ -30,8 +30,9 @@ use tonic::transport::Channel;
 use tower::{Service, ServiceExt};
 
 use crate::access::Caller;
-use crate::access::caller::{PASSED_ON_METADATA, Who};
+use crate::access::caller::PASSED_ON_METADATA;
 use crate::access::calls::Call;
+use crate::access::who::Who;
 use crate::database::Database;
 use crate::status::of_txn_error;
 

@@ -5,7 +5,7 @@ use calamus_replication::error::TxnError;
 use ring::digest::{SHA256, digest};
 
 use crate::access::Caller;
-use crate::access::caller::Who;
+use crate::access::who::Who;
 
 /// The caller as the owner of a session or lease: 64 bits of the SHA-256 of its name, or 0 unless
 /// it is a user.
