@@ -1,20 +1,10 @@
 //! How an entry gives up its name or a route. `copies/incarnations.rs` argues why that is safe.
 
 use calamus_proto::copies::v1::Reserved;
-use calamus_proto::v1::EtcdRoutes;
 use calamus_replication::error::{TxnError, reason};
 
+use super::entry::name_and_routes;
 use super::{Claim, Entry, State};
-
-pub(super) fn name_and_routes(name: &str, etcd: Option<&EtcdRoutes>) -> Vec<Claim> {
-    let mut claims = vec![Claim::Name(name.to_owned())];
-    if let Some(etcd) = etcd {
-        claims.extend(etcd.ports.iter().copied().map(Claim::Port));
-        claims.extend(etcd.server_names.iter().cloned().map(Claim::ServerName));
-        claims.extend(etcd.certificates.iter().cloned().map(Claim::Certificate));
-    }
-    claims
-}
 
 /// What an earlier incarnation may still serve, so that no other database can have it yet.
 pub(super) fn reserved_by(entry: &Entry) -> Vec<Claim> {
@@ -64,6 +54,8 @@ pub(super) fn still_reserved(entry: &Entry, what: &str) -> TxnError {
 
 #[cfg(test)]
 mod tests {
+    use calamus_proto::v1::EtcdRoutes;
+
     use prost::Message;
 
     use super::*;

@@ -8,7 +8,8 @@
 
 use std::fmt;
 
-use super::claims::name_and_routes;
+use calamus_proto::v1::EtcdRoutes;
+
 use super::{Entry, Holder, Stage, State, Takeover};
 
 /// Something by which callers find a database. At most one entry has it.
@@ -146,6 +147,16 @@ impl EntryRules for Entry {
     fn backup_folder(&self) -> String {
         format!("{}.{}", self.name, self.id)
     }
+}
+
+pub(super) fn name_and_routes(name: &str, etcd: Option<&EtcdRoutes>) -> Vec<Claim> {
+    let mut claims = vec![Claim::Name(name.to_owned())];
+    if let Some(etcd) = etcd {
+        claims.extend(etcd.ports.iter().copied().map(Claim::Port));
+        claims.extend(etcd.server_names.iter().cloned().map(Claim::ServerName));
+        claims.extend(etcd.certificates.iter().cloned().map(Claim::Certificate));
+    }
+    claims
 }
 
 #[cfg(test)]
