@@ -12,11 +12,7 @@ use calamus_replication::layer::PublicTrees;
 use prost::Message;
 
 use crate::kv::KvService;
-use crate::scan;
-
-/// The largest value that is copied on the worker thread of the call. Larger values go to the read
-/// pool, because the workers also run the consensus.
-pub const INLINE_BYTES: usize = 64 << 10;
+use crate::reads::{self, INLINE_BYTES};
 
 /// Runs a get. Before it copies a value above [`INLINE_BYTES`], it awaits `turn` and then the
 /// memory, without a snapshot.
@@ -33,8 +29,8 @@ pub async fn run(
         ..
     } = request;
     let consistency = consistency(request.consistency)?;
-    scan::check_tree_name(node, &tree)?;
-    scan::check_key(&key)?;
+    reads::check_tree_name(node, &tree)?;
+    reads::check_key(&key)?;
     let (txn, mut point) = node
         .read_at_least(consistency, at_least.unwrap_or_default())
         .await?;
@@ -109,14 +105,14 @@ fn find(
     key: &Bytes,
     max_bytes: usize,
 ) -> Result<Lookup, TxnError> {
-    let Some(found) = txn.get(tree, key).map_err(scan::read_failed)? else {
-        scan::check_tree_exists(txn, tree)?;
+    let Some(found) = txn.get(tree, key).map_err(reads::read_failed)? else {
+        reads::check_tree_exists(txn, tree)?;
         return Ok(Lookup::Copied(None));
     };
     if found.value.len() > max_bytes {
         return Ok(Lookup::TooLarge(found.value.len()));
     }
-    let stored = found.value.to_vec().map_err(scan::read_failed)?;
+    let stored = found.value.to_vec().map_err(reads::read_failed)?;
     let value = public.value_of(tree, stored.into());
     Ok(Lookup::Copied(Some(Entry {
         key: key.clone(),

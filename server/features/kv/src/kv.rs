@@ -23,7 +23,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Streaming};
 
 use crate::value_scan::ValueScan;
-use crate::{get, permitted, scan, txn_memory, txn_stream};
+use crate::{get, permitted, reads, scan, txn_memory, txn_stream};
 
 const PAGE: u64 = calamus_engine::tree::page::PAGE_BYTES as u64;
 
@@ -168,7 +168,7 @@ impl KvService {
         // The number of trees is unbounded, so list them in the read pool.
         let listed = self.reads.run(move || txn.trees()).await?;
         let mut trees: Vec<_> = listed
-            .map_err(scan::read_failed)?
+            .map_err(reads::read_failed)?
             .into_iter()
             .filter(|(name, _)| request.include_system || !name.starts_with('$'))
             .map(|(name, state)| TreeDescription {

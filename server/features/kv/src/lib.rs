@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `kv`, `ranges`, `values`, `snapshots`, `leases`, `lease_list`, `tree_dump` | the services |
 //! | `get`, `scan`, `value_scan` | reads, in chunks that fit the memory budget |
+//! | `reads` | the checks, errors and sizes that all reads share |
 //! | `txn_stream` | many transactions and gets on one stream |
 //! | `permitted`, `withheld` | the checks of a transaction, and the results that a user may not see |
 //! | `txn_memory` | the memory of a transaction's answer |
@@ -19,6 +20,7 @@ mod metrics;
 mod page;
 mod permitted;
 mod ranges;
+mod reads;
 mod scan;
 mod snapshots;
 mod tree_dump;

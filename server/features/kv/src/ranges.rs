@@ -15,7 +15,7 @@ use calamus_replication::leader::execute::range::KeyRange;
 use tonic::Request;
 
 use crate::kv::KvService;
-use crate::scan;
+use crate::reads;
 
 /// A key with more values than this, or more bytes of them, is deleted in parts of its own.
 const PART_VALUES: usize = 100_000;
@@ -42,27 +42,27 @@ impl Ranges for KvService {
 
 impl KvService {
     async fn first_part(&self, request: SplitRequest) -> Result<SplitResponse, TxnError> {
-        scan::check_tree_name(&self.node, &request.tree)?;
-        let whole = scan::check_range(request.range.as_ref(), "the range is malformed")?;
+        reads::check_tree_name(&self.node, &request.tree)?;
+        let whole = reads::check_range(request.range.as_ref(), "the range is malformed")?;
         let (txn, _) = self.node.read(Consistency::Linearizable).await?;
         let read = move || {
             let indexes = index_count(&txn, &request.tree)?;
-            split(&txn, request, &whole, indexes).map_err(scan::read_failed)
+            split(&txn, request, &whole, indexes).map_err(reads::read_failed)
         };
         self.reads.run(read).await?
     }
 
     async fn count_keys(&self, request: CountRequest) -> Result<CountResponse, TxnError> {
-        scan::check_tree_name(&self.node, &request.tree)?;
-        let range = scan::check_range(request.range.as_ref(), "the range to count")?;
+        reads::check_tree_name(&self.node, &request.tree)?;
+        let range = reads::check_range(request.range.as_ref(), "the range to count")?;
         let seen = request.at_least.unwrap_or_default();
         let consistency = consistency(request.consistency)?;
         let (txn, point) = self.node.read_at_least(consistency, seen).await?;
         let count = move || {
-            scan::check_tree_exists(&txn, &request.tree)?;
+            reads::check_tree_exists(&txn, &request.tree)?;
             let (start, end) = range.bounds();
             txn.count_range(&request.tree, start, end)
-                .map_err(scan::read_failed)
+                .map_err(reads::read_failed)
         };
         Ok(CountResponse {
             keys: self.reads.run(count).await??.unwrap_or(0),

@@ -17,19 +17,20 @@ use calamus_host::service::memory::memory_of;
 use calamus_host::service::read_pool::ReadPool;
 use calamus_host::status::of_txn_error;
 use calamus_memory::{Account, FREE_BYTES, Reservation};
-use calamus_proto::v1::{Entry, Range, ReadPoint, ScanRequest, ScanResponse};
-use calamus_replication::Node;
-use calamus_replication::error::{TxnError, reason};
+use calamus_proto::v1::{Entry, ReadPoint, ScanRequest, ScanResponse};
+use calamus_replication::error::TxnError;
 use calamus_replication::layer::PublicTrees;
 use calamus_replication::leader::execute::range::KeyRange;
-use calamus_replication::leader::execute::validate::{self, Limits};
 use prost::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::get::INLINE_BYTES;
 use crate::kv::KvService;
+use crate::reads::{
+    ENTRY_OVERHEAD_BYTES, INLINE_BYTES, check_range, check_tree_exists, check_tree_name,
+    read_failed,
+};
 use crate::value_scan::{ChunkLimits, ValueScan};
 
 /// The approximate size of the keys and values in one message. A larger entry is sent alone.
@@ -40,9 +41,6 @@ const INLINE_ENTRIES: u64 = 32;
 /// How often a scan with a stalled client checks whether its snapshot has expired. The engine waits
 /// until an expired snapshot is dropped.
 const EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The size charged per entry in addition to its key and value. Twice a chunk's size is then its
-/// memory.
-pub(super) const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// The response stream of a scan.
 pub type ScanStream = ReceiverStream<Result<ScanResponse, Status>>;
@@ -319,64 +317,6 @@ impl Scan {
                 }
             }
         }
-    }
-}
-
-/// Rejects a tree name that clients may not read.
-pub fn check_tree_name(node: &Node, tree: &str) -> Result<(), TxnError> {
-    if node.public_trees().contains(tree) {
-        return Ok(());
-    }
-    validate::check_tree(tree)
-        .map(|_| ())
-        .map_err(|(word, text)| TxnError::invalid(word, text))
-}
-
-/// Rejects a malformed range. `what` begins the message.
-pub fn check_range(range: Option<&Range>, what: &str) -> Result<KeyRange, TxnError> {
-    KeyRange::from_message(range)
-        .map_err(|(word, text)| TxnError::invalid(word, format!("{what}: {text}")))
-}
-
-/// Rejects an invalid key.
-pub fn check_key(key: &[u8]) -> Result<(), TxnError> {
-    validate::check_key(key, &Limits::default())
-        .map(|_| ())
-        .map_err(|(word, text)| TxnError::invalid(word, text))
-}
-
-/// Rejects a read from a tree that does not exist.
-pub fn check_tree_exists(txn: &ReadTxn, tree: &str) -> Result<(), TxnError> {
-    if txn.tree(tree).map_err(read_failed)?.is_some() {
-        return Ok(());
-    }
-    let message = format!(
-        "there is no tree {tree:?}; the first put creates a tree, and ListTrees lists all trees"
-    );
-    Err(TxnError::invalid(reason::NO_SUCH_TREE, message))
-}
-
-/// Converts an engine read error for the client.
-pub fn read_failed(error: ReadError) -> TxnError {
-    match error {
-        ReadError::Expired => TxnError::not_committed(
-            reason::READER_EXPIRED,
-            format!(
-                "the read was aborted: {error}; read again from the last key, with a lower limit"
-            ),
-        ),
-        ReadError::OtherKind(_) => TxnError::invalid(
-            reason::TREE_KIND,
-            "this is a multi-value tree; read it with `calamus values list`, or Values.List; \
-             nothing was read",
-        ),
-        other => TxnError::not_committed(
-            reason::STORAGE,
-            format!(
-                "this node cannot read its pages: {other}; use another node, and run `calamus \
-                 check` here"
-            ),
-        ),
     }
 }
 

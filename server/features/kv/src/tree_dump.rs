@@ -18,6 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Status};
 
 use crate::kv::KvService;
+use crate::reads;
 use crate::scan::{self, Scan};
 use crate::value_scan::ValueScan;
 
@@ -46,8 +47,8 @@ async fn start(
     account: Account,
     request: TreeDumpRequest,
 ) -> Result<Chunks, TxnError> {
-    scan::check_tree_name(node, &request.tree)?;
-    let range = scan::check_range(request.range.as_ref(), "the range to dump")?;
+    reads::check_tree_name(node, &request.tree)?;
+    let range = reads::check_range(request.range.as_ref(), "the range to dump")?;
     let mut scan = scan_of(&request, &range)?;
     scan.public = node.public_trees().clone();
     let (state, read_point) = node.read(consistency(request.consistency)?).await?;
@@ -55,7 +56,7 @@ async fn start(
     let snapshot = state.clone();
     let tree = request.tree.clone();
     let read = move || {
-        scan::check_tree_exists(&snapshot, &tree)?;
+        reads::check_tree_exists(&snapshot, &tree)?;
         facts(&snapshot, &tree, &range).map_err(TxnError::from)
     };
     let facts = reads.run(read).await??;

@@ -12,7 +12,7 @@ use calamus_replication::error::{TxnError, reason};
 use calamus_replication::leader::execute::range::KeyRange;
 use tonic::Request;
 
-use crate::scan::{ENTRY_OVERHEAD_BYTES, read_failed};
+use crate::reads::{ENTRY_OVERHEAD_BYTES, read_failed};
 
 /// The place of a scan between its chunks.
 #[derive(Clone, Default)]

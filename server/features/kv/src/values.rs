@@ -13,7 +13,7 @@ use prost::Message;
 use tonic::Request;
 
 use crate::kv::KvService;
-use crate::scan;
+use crate::reads;
 
 /// A page ends once it has this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -40,9 +40,9 @@ impl KvService {
         account: &Account,
         request: ListValuesRequest,
     ) -> Result<ListValuesResponse, TxnError> {
-        scan::check_tree_name(&self.node, &request.tree)?;
-        let keys = scan::check_range(request.keys.as_ref(), "the range of keys")?;
-        let values = scan::check_range(request.values.as_ref(), "the range of values")?;
+        reads::check_tree_name(&self.node, &request.tree)?;
+        let keys = reads::check_range(request.keys.as_ref(), "the range of keys")?;
+        let values = reads::check_range(request.values.as_ref(), "the range of values")?;
         let seen = request.at_least.unwrap_or_default();
         let consistency = consistency(request.consistency)?;
         let (txn, point) = self.node.read_at_least(consistency, seen).await?;
@@ -56,7 +56,7 @@ impl KvService {
             FREE_BYTES / MEMORY_FACTOR
         };
         let read = move || {
-            scan::check_tree_exists(&txn, &request.tree)?;
+            reads::check_tree_exists(&txn, &request.tree)?;
             Ok::<_, TxnError>(page(&txn, &request, &keys, &values, page_bytes))
         };
         let page = self.reads.run(read).await??;
@@ -66,7 +66,7 @@ impl KvService {
                 "this tree has one value under each key; read it with a get or a scan; nothing \
                  was read",
             ),
-            other => scan::read_failed(other),
+            other => reads::read_failed(other),
         })?;
         account.queue(memory, || page.encoded_len());
         Ok(ListValuesResponse {

@@ -12,7 +12,7 @@ use calamus_replication::leader::execute::digest_of;
 use calamus_replication::leader::execute::range::KeyRange;
 use calamus_replication::leader::execute::validate::{MAX_SCAN_ENTRIES, check_tree};
 
-use crate::scan::{ENTRY_OVERHEAD_BYTES, check_key, check_range, read_failed};
+use crate::reads::{ENTRY_OVERHEAD_BYTES, check_key, check_range, read_failed};
 
 /// A request that is well formed.
 pub struct Wanted {
