@@ -9,7 +9,7 @@ use calamus_proto::v1::{DatabaseInfo, DatabaseState, StatusResponse};
 use serde_json::{Value, json};
 use tonic::Status;
 
-use super::status::leader;
+use super::node_status::leader;
 use super::version::versioned_node;
 
 const TROUBLES_SHOWN: usize = 10;

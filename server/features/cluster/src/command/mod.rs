@@ -9,6 +9,7 @@
 //! waits for them, and exits with code 4 on a timeout.
 
 mod databases;
+pub(super) mod node_status;
 mod recover;
 pub(super) mod rows;
 pub(super) mod status;

@@ -5,7 +5,7 @@ use std::iter;
 use calamus_commands::table::{self, position, role_word};
 use calamus_proto::v1::{Aim, NodeStatus, Role};
 
-use super::status::{lag, version};
+use super::node_status::{lag, version};
 
 /// The maximum line length of the narrow table, in characters.
 const WIDTH: usize = 80;

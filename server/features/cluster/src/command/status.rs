@@ -12,7 +12,7 @@ use calamus_commands::unguarded;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::{self, clock};
 use calamus_proto::v1::{
-    Aim, BackupCare, DatabaseInfo, DescribeVersionResponse, NodeStatus, Position, Quorum, Role,
+    Aim, BackupCare, DatabaseInfo, DescribeVersionResponse, NodeStatus, Position, Quorum,
     ScheduledBackup, Security, StatusResponse, security,
 };
 use calamus_tls::{Certificate, WARN_BEFORE_EXPIRY};
@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use super::databases::{self, Listed};
+use super::node_status::{lag, version};
 use super::{STATUS_TIMEOUT, rows, unreachable_advice, version};
 
 /// The delay before the next endpoint is also asked, while earlier endpoints have not responded.
@@ -160,28 +161,6 @@ pub(crate) async fn first_answer<'c, T, F: Future<Output = Result<T, Status>>>(
         .map_err(|last| refusal.get().cloned().unwrap_or(last))
 }
 
-/// The number of entries by which a node lags the leader; `None` if either is unreachable.
-pub(super) fn lag(node: &NodeStatus, members: &[NodeStatus]) -> Option<u64> {
-    let leader = leader(members)?;
-    if node.unreachable {
-        return None;
-    }
-    Some(last_index(leader).saturating_sub(last_index(node)))
-}
-
-/// The leader with the highest term among the nodes that responded.
-pub(crate) fn leader(members: &[NodeStatus]) -> Option<&NodeStatus> {
-    members
-        .iter()
-        .filter(|node| node.role() == Role::Leader)
-        .max_by_key(|node| node.term)
-}
-
-/// The index of a node's last log entry, or 0 if its log is empty.
-pub(super) fn last_index(node: &NodeStatus) -> u64 {
-    node.last_log.as_ref().map_or(0, |at| at.index)
-}
-
 /// The number of working voters, derived from the number of tolerated failures.
 fn working(quorum: &Quorum) -> i64 {
     i64::from(quorum.tolerates) + i64::from(quorum.voters / 2 + 1)
@@ -279,14 +258,6 @@ fn show(
     text += &backup_lines(&found, &asked);
     text += &listed.map(databases::to_lines).unwrap_or_default();
     print(if wide { text } else { rows::fold(&text) }, Exit::Done)
-}
-
-pub(super) fn version(node: &NodeStatus) -> &str {
-    if node.version.is_empty() {
-        "0.1.0"
-    } else {
-        &node.version
-    }
 }
 
 /// The versions of the nodes that answer and, if they differ, what that means.
@@ -553,6 +524,8 @@ pub(super) fn aim_word(aim: Aim) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use calamus_proto::v1::Role;
+
     use super::*;
 
     #[test]

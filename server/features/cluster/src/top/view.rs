@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::Snapshot;
-use crate::command::{rows, status};
+use crate::command::{node_status, rows, status};
 
 const FRAMES_SHOWN: usize = 6;
 
@@ -19,7 +19,7 @@ pub fn lines(snapshot: &Snapshot, width: usize) -> Vec<String> {
     } else {
         &status.members
     };
-    let leader = status::leader(members)
+    let leader = node_status::leader(members)
         .and_then(|leader| activities.iter().find(|one| one.name == leader.name));
     let head = match leader {
         Some(leader) => format!(

@@ -11,7 +11,8 @@ use clap::Args;
 use serde_json::json;
 
 use self::named::NamedWait;
-use super::status::{NOTICE_DELAY, ask_any, last_index, leader, refused};
+use super::node_status::{last_index, leader};
+use super::status::{NOTICE_DELAY, ask_any, refused};
 use super::{POLL_INTERVAL, WaitTime};
 
 /// The most unmet conditions that a message names. JSON has all.
