@@ -16,6 +16,7 @@
 //! | `metrics`, `work_metrics` | the metrics under etcd's names |
 //! | `ready` | the lines of the log that scripts wait for |
 //! | `directory`, `takeover` | a data directory of etcd, and a start on one |
+//! | `pair_limits` | the pairs that are too long to take over or import |
 //! | `serve` | `calamus etcd serve`: a node by etcd's own flags |
 //! | `command` | `calamus etcd import` and `export` |
 
@@ -32,6 +33,7 @@ mod members;
 mod metrics;
 mod node_host;
 mod options;
+mod pair_limits;
 mod passwords;
 mod ready;
 mod retired;

@@ -20,24 +20,6 @@ use crate::store::KEYS;
 /// After this time, etcd asks for a read index again.
 const SLOW_READ: Duration = Duration::from_millis(500);
 
-/// What a node's [layer](crate::EtcdLayer) has done while the node led. Work is counted before its
-/// commit, so the next leader may count the last of it again.
-#[derive(Debug, Default)]
-#[non_exhaustive]
-pub struct LeaderCounts {
-    /// The leases that have expired.
-    pub expired_leases: AtomicU64,
-    /// The time of the last compaction, in seconds since 1970; 0 before the first.
-    pub compacted_at_seconds: AtomicU64,
-    /// The changes that were removed from the history.
-    pub swept_changes: AtomicU64,
-    /// The time of each part of that removal, in milliseconds.
-    pub sweep_millis: Histogram,
-    /// The time from each compaction to the end of its removal, in milliseconds. Compactions that
-    /// overlap count as one.
-    pub compaction_millis: Histogram,
-}
-
 /// The figures of one node, as far as it has applied the log.
 #[derive(Clone, Copy, Debug, Default)]
 #[non_exhaustive]

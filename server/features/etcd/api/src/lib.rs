@@ -51,10 +51,10 @@ use bytes::Bytes;
 
 pub use copies::STATE_KINDS;
 pub use error::{Refusal, status_of};
-pub use figures::{Counted, Figures, LeaderCounts, ProposalCounts};
+pub use figures::{Counted, Figures, ProposalCounts};
 pub use front::{Etcd, Options, through_failover};
 pub use host::{Host, MemberChange, Permit, Rights, Visitor};
-pub use layer::{EtcdLayer, Reply, Request, Retention};
+pub use layer::{EtcdLayer, LeaderCounts, Reply, Request, Retention};
 pub use quota::Sizes;
 pub use services::{MemberCheck, status_of_shortage};
 pub use span::Span;

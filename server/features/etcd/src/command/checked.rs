@@ -5,7 +5,6 @@ use std::io;
 use std::path::Path;
 
 use calamus_commands::credentials::warn;
-use calamus_etcd::key_fits;
 use calamus_etcd::snapshot::{Contents, SnapshotError, SnapshotFile};
 use calamus_host::failure::Failure;
 use calamus_proto::etcd::mvccpb::KeyValue;
@@ -13,10 +12,7 @@ use serde_json::json;
 
 use super::Report;
 use crate::directory::check_is_complete;
-use crate::flags::MAX_REQUEST_KIB;
-
-/// The largest request that a node can be set to take.
-const MAX_VALUE_BYTES: usize = (MAX_REQUEST_KIB as usize) << 10;
+use crate::pair_limits::{is_too_long, too_long};
 
 /// A snapshot that has been read from end to end.
 pub(super) struct Checked {
@@ -113,40 +109,6 @@ impl Checked {
         });
         (text, document)
     }
-}
-
-/// The refusal of a pair that [`is_too_long`].
-pub fn too_long(pair: &KeyValue) -> Failure {
-    let KeyValue {
-        key,
-        value,
-        mod_revision,
-        ..
-    } = pair;
-    let (part, bytes, which) = if key_fits(key) {
-        ("value", value.len(), "with values above 4,000 KiB")
-    } else {
-        (
-            "key",
-            key.len(),
-            "above 2,032 bytes (a zero byte counts twice)",
-        )
-    };
-    let start = key[..key.len().min(80)].escape_ascii();
-    let why = format!("the {part} at \"{start}...\" of revision {mod_revision} has {bytes} bytes");
-    let next = format!(
-        "in etcd, delete all keys {which}, write any other key, run `etcdctl compact \
-             --physical` at the new revision, and take a new snapshot"
-    );
-    Failure::new(
-        format!("the snapshot has a {part} that is too long"),
-        why,
-        next,
-    )
-}
-
-pub fn is_too_long(kv: &KeyValue) -> bool {
-    !key_fits(&kv.key) || kv.value.len() > MAX_VALUE_BYTES
 }
 
 /// Whether a file of this length ends with a SHA-256. `etcdctl` goes by the same rule.

@@ -16,7 +16,7 @@
 //! | `bar` | the progress bar |
 
 mod bar;
-pub mod checked;
+mod checked;
 mod download;
 mod export;
 mod flags;

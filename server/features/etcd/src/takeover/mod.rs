@@ -57,7 +57,7 @@ pub use self::folder::MemberFolder;
 pub use self::guard::refuse_without_flags;
 pub use self::task::start;
 use crate::accounts;
-use crate::command::checked::{is_too_long, too_long};
+use crate::pair_limits::{is_too_long, too_long};
 
 const MANUAL: &str = "docs/operations/etcd-disasters.md";
 const BY_SNAPSHOT: &str = "start etcd itself once more, stop its clients, put any key, and stop all \

@@ -18,9 +18,9 @@ use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_replication::layer::{LayerError, LedTime};
 
 use super::ages::Ages;
+use super::counts::LeaderCounts;
 use super::writer::Writer;
 use crate::error::Refusal;
-use crate::figures::LeaderCounts;
 use crate::store::layout::mark;
 use crate::store::{LOG, MARKS, Position, State};
 

@@ -11,9 +11,9 @@ use calamus_proto::etcd::etcdserverpb::{
 use calamus_replication::layer::{IdleTimes, LayerError, LayerTxn, LeaseClock};
 
 use super::Revoke;
+use super::counts::LeaderCounts;
 use super::writer::Writer;
 use crate::error::Refusal;
-use crate::figures::LeaderCounts;
 use crate::store::{Budget, IDLE, LEASES, View};
 
 /// In seconds, as etcd has them by default.

@@ -34,6 +34,7 @@
 
 mod ages;
 mod compaction;
+mod counts;
 mod import;
 mod jump;
 mod leases;
@@ -63,13 +64,13 @@ use calamus_replication::version::Capability;
 
 pub use self::compaction::Retention;
 use self::compaction::{Compactor, HistorySize, Stopwatch};
+pub use self::counts::LeaderCounts;
 use self::leases::Clocks;
 pub(crate) use self::request::{Command, Revoke};
 pub use self::request::{Reply, Request};
 use self::writer::Writer;
 use crate::KEYS;
 use crate::error::Refusal;
-use crate::figures::LeaderCounts;
 use crate::store::layout::TRAILER_BYTES;
 use crate::store::{Budget, FORMAT_WITH_DELTAS, FORMAT_WITH_PARTS, LEASES, State, View};
 
