@@ -8,7 +8,7 @@ use calamus_proto::v1::{IndexDefinition, TextIndexDefinition};
 use calamus_replication::layer::{LayerError, LayerTxn, State};
 use prost::Message;
 
-use crate::{Index, Work};
+use crate::{Flaw, Index, Work};
 
 /// A kind of index. Only [`Kind::needs_upkeep`] has a memory, which lasts as long as the process.
 pub trait Kind: Default + Send + 'static {
@@ -119,15 +119,6 @@ type AddAll<K> =
     fn(&mut LayerTxn<'_>, &Index<K>, &[(Vec<u8>, <K as Kind>::Document)]) -> Result<(), LayerError>;
 type Entries = Vec<(Bytes, Bytes)>;
 type Insert<K> = fn(&mut LayerTxn<'_>, &Index<K>, &[u8], &[u8]) -> Result<(), LayerError>;
-
-/// Why an index cannot hold a value.
-#[derive(Debug, PartialEq, Eq)]
-pub enum Flaw {
-    /// It is no document at all, so `skip_other_values` applies. The text begins like "it is not".
-    OtherValue(String),
-    /// The text names the field, what is wrong with it, and what to do.
-    Field(String),
-}
 
 /// What the definitions of all kinds have.
 pub trait Definition: Message + Default + Clone + PartialEq + 'static {

@@ -9,6 +9,7 @@
 //! | `hook` | keeps the indexes of a tree through its changes |
 //! | `build` | the steps of a build |
 //! | `json` | finds the values of fields |
+//! | `flaw` | why an index cannot hold a value |
 //! | `survey` | finds the fields that no document has |
 //! | `work` | limits the work of queries |
 //! | `service` | the calls that all kinds have |
@@ -35,6 +36,7 @@
 mod build;
 mod catalog;
 pub mod commands;
+mod flaw;
 mod hook;
 pub mod json;
 mod kind;
@@ -47,7 +49,8 @@ mod work;
 
 pub use self::build::NodeBudget;
 pub use self::catalog::Index;
-pub use self::kind::{Build, Definition, Flaw, Kind, Sorting};
+pub use self::flaw::Flaw;
+pub use self::kind::{Build, Definition, Kind, Sorting};
 pub use self::layer::{IndexLayer, Request};
 pub use self::state::state_kind;
 pub use self::work::Work;

@@ -23,6 +23,7 @@ use parking_lot::Mutex;
 
 use crate::history::changes::{Changes, State};
 use crate::history::figures::Figures;
+use crate::sample::Sample;
 
 /// Rates reach back to the oldest of this many samples.
 const SAMPLES: usize = 3;
@@ -38,20 +39,6 @@ struct Kept {
     /// The newest first.
     recent: VecDeque<Sample>,
     history: Figures,
-}
-
-/// The counters behind the rates, and the sizes, at one moment.
-#[derive(Clone)]
-pub struct Sample {
-    pub at: Instant,
-    pub applied_txn: u64,
-    pub generation: u64,
-    pub failures: u64,
-    pub txns: Distribution,
-    pub gets: Distribution,
-    pub syncs: Distribution,
-    pub data_bytes: u64,
-    pub free_disk_bytes: Option<u64>,
 }
 
 fn sample(database: &Database, engine: &EngineStatus) -> Sample {

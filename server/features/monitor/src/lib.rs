@@ -6,6 +6,7 @@
 mod activity;
 mod command;
 mod history;
+mod sample;
 mod service;
 
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use calamus_disk::histogram::Distribution;
 use calamus_host::metrics::process;
 use calamus_proto::v1::{HistoryPoint, HistorySpan};
 
-use crate::activity::Sample;
+use crate::sample::Sample;
 
 const HOUR: Duration = Duration::from_secs(3600);
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);

@@ -1,0 +1,19 @@
+//! One reading of the counters, from which the activity and the history both take their rates.
+
+use std::time::Instant;
+
+use calamus_disk::histogram::Distribution;
+
+/// The counters behind the rates, and the sizes, at one moment.
+#[derive(Clone)]
+pub struct Sample {
+    pub at: Instant,
+    pub applied_txn: u64,
+    pub generation: u64,
+    pub failures: u64,
+    pub txns: Distribution,
+    pub gets: Distribution,
+    pub syncs: Distribution,
+    pub data_bytes: u64,
+    pub free_disk_bytes: Option<u64>,
+}
