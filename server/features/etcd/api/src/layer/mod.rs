@@ -29,6 +29,7 @@
 //! | `leases` | grants, renewals, expiry |
 //! | `compaction` | when history is given up, and its removal |
 //! | `ages` | how old the revisions are |
+//! | `counts` | what the leader has done, for the metrics |
 //! | `import` | the steps of an import |
 //! | `jump` | where the revision continues after a restore or an import |
 
