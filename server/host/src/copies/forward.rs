@@ -26,8 +26,7 @@ use crate::access::calls::Need;
 use crate::catalog::{Entry, EntryRules};
 use crate::peer::innermost;
 use crate::port::connections::{Connection, InFlight};
-use crate::port::entrance::{ForwardedIdentity, ForwardingConnection, Lookup};
-use crate::port::handshake::Origin;
+use crate::port::entrance::{ForwardedIdentity, ForwardingConnection, Lookup, Origin};
 use crate::port::{ResponseBody, is_called_by_own_name};
 
 const CONNECT_LIMIT: Duration = Duration::from_secs(1);

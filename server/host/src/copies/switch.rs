@@ -40,11 +40,10 @@ use crate::access::proof::Proof;
 use crate::access::who::Who;
 use crate::catalog::{Catalog, Claim, Entry, State, no_such_database};
 use crate::metrics::calls::Ending;
-use crate::port::admission::{PUBLIC_SERVICES, Port, origin_of};
+use crate::port::admission::{PUBLIC_SERVICES, origin_of};
 use crate::port::connections::InFlight;
 use crate::port::drain::shutting_down;
-use crate::port::entrance::Lookup;
-use crate::port::handshake::Origin;
+use crate::port::entrance::{Lookup, Origin, Port};
 use crate::port::{ResponseBody, Stack, text_page};
 use crate::status::of_txn_error;
 

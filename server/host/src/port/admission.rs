@@ -25,9 +25,9 @@ use tonic::{Code, Status};
 use tower::Service;
 
 use super::bodies::{Admitted, RequestBody, ResponseBody};
-use super::connections::{Connection, InFlight};
+use super::connections::{Connection, InFlight, cut_soon};
+use super::entrance::{Origin, Port};
 use super::gzip;
-use super::handshake::{Origin, cut_soon};
 use super::limits::{CallKind, Limits};
 use super::pass_on::{Passage, WayUp};
 use crate::access::Caller;
@@ -56,16 +56,6 @@ struct Gate {
     port: Port,
     /// Set on a replica.
     way_up: Option<Arc<WayUp>>,
-}
-
-/// What a port serves.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Port {
-    Own,
-    /// Only the foreign API, and health checks.
-    Foreign,
-    /// The same, for the databases besides `default`.
-    ForNamed,
 }
 
 impl<S> Admission<S> {

@@ -31,9 +31,11 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
 
-use super::handshake::Origin;
+use super::entrance::Origin;
 use crate::sockets::{Acceptor, Stream};
 
+/// How long a refused connection stays, so that its first calls are told why.
+const GRACE: Duration = Duration::from_secs(2);
 /// A node warns at its start if its limit of open files is below this.
 const LOW_LIMIT: u64 = 4096;
 /// A quarter of the limit is reserved, clamped to this range and to half of the limit.
@@ -435,4 +437,17 @@ impl Link for Connection {
         Connection::cut(self);
         true
     }
+}
+
+/// Ends a connection after a short delay, if `still` holds then.
+pub fn cut_soon(connection: &Arc<Connection>, still: fn(&Connection) -> bool) {
+    let connection = Arc::downgrade(connection);
+    tokio::spawn(async move {
+        tokio::time::sleep(GRACE).await;
+        if let Some(connection) = connection.upgrade()
+            && still(&connection)
+        {
+            connection.cut();
+        }
+    });
 }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncReadExt;
 use tonic::transport::Channel;
 
-use super::admission::Port;
+use super::usage::Usage;
 use crate::access::ports::{PortRules, Ports};
 use crate::access::proof::{Chain, Proof};
 use crate::access::who::Who;
@@ -24,6 +24,26 @@ use crate::access::who::Who;
 /// The longest line of a client, and of a node, which may send a chain of certificates.
 const LINE_BYTES: usize = 256;
 const FORWARDED_LINE_BYTES: usize = 256 << 10;
+
+/// What a port serves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Port {
+    Own,
+    /// Only the foreign API, and health checks.
+    Foreign,
+    /// The same, for the databases besides `default`.
+    ForNamed,
+}
+
+/// Where a connection comes from, and what it has proved.
+pub struct Origin {
+    pub address: SocketAddr,
+    pub proof: Proof,
+    pub usage: Arc<Usage>,
+    /// It came beyond the limit of its address.
+    pub is_surplus: bool,
+    pub entrance: Entrance,
+}
 
 pub struct Entrance {
     pub port: Port,

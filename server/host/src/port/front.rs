@@ -33,6 +33,7 @@ use tower::{Layer, Service};
 use super::admission::origin_of;
 use super::bodies::ResponseBody;
 use super::gateway::Gateway;
+use super::page_response;
 use super::{pages, post};
 use crate::access::caller::Proof;
 use crate::database::Database;
@@ -108,7 +109,7 @@ where
 }
 
 fn forbidden(why: &str) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
-    let page = pages::text(StatusCode::FORBIDDEN, why);
+    let page = page_response::text(StatusCode::FORBIDDEN, why);
     std::future::ready(Ok(page.map(full))).boxed()
 }
 
@@ -117,7 +118,7 @@ fn full(content: Bytes) -> Body {
 }
 
 pub(crate) fn text_page(status: StatusCode, line: &str) -> Response<ResponseBody> {
-    pages::text(status, line).map(|content| full(content).into())
+    page_response::text(status, line).map(|content| full(content).into())
 }
 
 pub(crate) fn is_called_by_own_name(database: &Database, request: &Request<Body>) -> bool {

@@ -23,11 +23,10 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::transport::server::Connected;
 
-use super::admission::Port;
-use super::connections::{Connection, Connections, Socket};
-use super::entrance::{self, Entrance};
+use super::connections::{Connection, Connections, Socket, cut_soon};
+use super::entrance::{self, Entrance, Origin, Port};
 use super::failed_handshakes::{self, Ends};
-use super::limits::{ConnectionSlot, Limits, Usage};
+use super::limits::{ConnectionSlot, Limits};
 use crate::access::caller::client_address;
 use crate::access::ports::PortRules;
 use crate::access::proof::{Chain, Proof};
@@ -37,19 +36,7 @@ use crate::access::{Access, Event};
 const TLS_HANDSHAKE: u8 = 0x16;
 /// The first bytes of an HTTP/2 connection.
 const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// How long a refused connection stays, so that its first calls are told why.
-const GRACE: Duration = Duration::from_secs(2);
 const WARN_INTERVAL: Duration = Duration::from_secs(86_400);
-
-/// Where a connection comes from, and what it has proved.
-pub struct Origin {
-    pub address: SocketAddr,
-    pub proof: Proof,
-    pub usage: Arc<Usage>,
-    /// It came beyond the limit of its address.
-    pub is_surplus: bool,
-    pub entrance: Entrance,
-}
 
 /// What a caller has shown in the TLS handshake; nothing without TLS.
 #[derive(Default)]
@@ -363,19 +350,6 @@ fn cut_if_distrusted(connection: &Connection) {
         tracing::info!(%address, why, "ending a connection");
         connection.cut();
     }
-}
-
-/// Ends a connection after a short delay, if `still` holds then.
-pub fn cut_soon(connection: &Arc<Connection>, still: fn(&Connection) -> bool) {
-    let connection = Arc::downgrade(connection);
-    tokio::spawn(async move {
-        tokio::time::sleep(GRACE).await;
-        if let Some(connection) = connection.upgrade()
-            && still(&connection)
-        {
-            connection.cut();
-        }
-    });
 }
 
 /// A connection after its handshake.

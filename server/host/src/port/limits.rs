@@ -8,16 +8,16 @@ use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use calamus_memory::{Budget, Client};
 use calamus_replication::error::{TxnError, reason};
 use parking_lot::Mutex;
 
-use super::handshake::Origin;
+use super::entrance::Origin;
+use super::usage::{Unsent, Usage};
 use crate::access::Caller;
 use crate::access::who::Who;
 use crate::config::ServeConfig;
@@ -29,8 +29,6 @@ use crate::metrics::memory::Memory;
 const SURPLUS_CONNECTIONS: usize = 64;
 /// The answers of a client may take this many times `--client-mib`.
 const ANSWER_FACTOR: usize = 4;
-/// The unread HTTP pages of one address. A browser asks for about twenty at once.
-const PAGES: usize = 64;
 
 /// Each kind of call is counted by itself.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,57 +38,6 @@ pub enum CallKind {
     /// Clients wait for an election while their other calls are refused. So these calls must not
     /// take the slots of those.
     WaitForElection,
-}
-
-/// What one client holds.
-#[derive(Default)]
-pub struct Usage {
-    connections: AtomicUsize,
-    calls: AtomicUsize,
-    streams: AtomicUsize,
-    waits_for_election: AtomicUsize,
-    request_bytes: AtomicUsize,
-    /// Set by the first call.
-    memory: OnceLock<Arc<Client>>,
-    pages: AtomicUsize,
-}
-
-impl Usage {
-    /// Whether anything but the table refers to it. Unread answers outlive their calls.
-    fn is_in_use(self: &Arc<Self>) -> bool {
-        if Arc::strong_count(self) > 1 {
-            return true;
-        }
-        self.memory
-            .get()
-            .is_some_and(|client| Arc::strong_count(client) > 1)
-    }
-
-    /// Counts a request for an HTTP page; `None` if this address has too many unread.
-    pub fn begin_page(self: &Arc<Self>) -> Option<PageTicket> {
-        let before = self.pages.fetch_add(1, Relaxed);
-        let ticket = PageTicket(self.clone());
-        (before < PAGES).then_some(ticket)
-    }
-}
-
-/// One page's share of its address's usage.
-pub struct PageTicket(Arc<Usage>);
-
-impl PageTicket {
-    /// Counts the page until the transport drops its content.
-    pub fn send(self, message: Bytes) -> Bytes {
-        Bytes::from_owner(Unsent {
-            message,
-            _held: self,
-        })
-    }
-}
-
-impl Drop for PageTicket {
-    fn drop(&mut self) {
-        self.0.pages.fetch_sub(1, Relaxed);
-    }
 }
 
 /// The usage of each client. Idle clients are dropped whenever the table has doubled.
@@ -334,16 +281,5 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         self.counter().fetch_sub(1, Relaxed);
         self.release(self.bytes.load(Relaxed));
-    }
-}
-
-struct Unsent {
-    message: Bytes,
-    _held: PageTicket,
-}
-
-impl AsRef<[u8]> for Unsent {
-    fn as_ref(&self) -> &[u8] {
-        &self.message
     }
 }

@@ -3,17 +3,17 @@
 //! ```text
 //! connections   accepts a connection, within the limit of open files
 //! handshake     TLS, and the greeting of HTTP/2; `authority` and `hpack` mend its headers
-//! entrance      what the connection says about its database; `copies/switch.rs` decides
+//! entrance      where the connection comes from, and its database; `copies/switch.rs` decides
 //! drain         serves the connection, until a shutdown ends it
 //! front         tells gRPC from pages: `pages`, `probes`, `gateway`, `post`
 //! resume        ends a call so that its client resumes it
-//! admission     checks the call, its caller and its `limits`; `bodies` count its bytes
+//! admission     checks the call, its caller and its `limits`; `bodies` count its `usage`
 //! gzip          decompresses its messages, before they are counted
 //! router        hands it to its service, or on a replica to a member: `pass_on`
 //! ```
 //!
 //! `listeners` and `metrics_listener` bind the addresses besides the node's own, and `health`
-//! reports whether the node reaches a quorum.
+//! reports whether the node reaches a quorum. `page_response` gives each page its headers.
 
 pub mod admission;
 mod authority;
@@ -32,12 +32,14 @@ mod incoming;
 pub mod limits;
 pub mod listeners;
 pub mod metrics_listener;
+mod page_response;
 mod pages;
 pub mod pass_on;
 pub mod post;
 mod probes;
 mod resume;
 pub mod router;
+pub mod usage;
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -49,10 +51,11 @@ use tonic::body::Body;
 use tonic::transport::Server;
 use tower::{Service, ServiceExt};
 
-use self::admission::{Admission, Port};
+use self::admission::Admission;
 pub use self::bodies::ResponseBody;
 use self::connections::Connections;
 use self::drain::Drain;
+use self::entrance::Port;
 use self::front::Front;
 pub(crate) use self::front::{is_called_by_own_name, text_page};
 use self::gateway::Gateway;

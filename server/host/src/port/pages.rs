@@ -2,25 +2,18 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use calamus_replication::error::reason;
 use hyper::header::{self, HeaderValue};
-use hyper::{Method, Request, Response, StatusCode};
+use hyper::{Method, Request, StatusCode};
 
 use super::admission::origin_of;
+use super::page_response::{Page, page, text};
 use super::probes;
 use crate::access::Caller;
 use crate::access::caller::Proof;
 use crate::access::calls::{ForeignApi, SCRAPE};
 use crate::database::Database;
 use crate::metrics::exposition::Format;
-
-pub type Page = Response<Bytes>;
-
-/// The console loads nothing from elsewhere, runs no text as code, and is shown in no other page.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src \
-                      'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors \
-                      'none'; require-trusted-types-for 'script'";
 
 /// Answers a request on the node's own port. Past its address's limit, the answer has no content to
 /// hold.
@@ -132,19 +125,4 @@ pub async fn metrics(database: &Arc<Database>, request: &Request<()>) -> Page {
             "the metrics cannot be read now; the node's log may say why",
         ),
     }
-}
-
-pub fn text(status: StatusCode, line: &str) -> Page {
-    page(status, "text/plain; charset=utf-8", format!("{line}\n"))
-}
-
-fn page(status: StatusCode, content_type: &'static str, content: impl Into<Bytes>) -> Page {
-    Response::builder()
-        .status(status)
-        .header(header::CONTENT_TYPE, content_type)
-        .header(header::CONTENT_SECURITY_POLICY, POLICY)
-        .header(header::X_CONTENT_TYPE_OPTIONS, "nosniff")
-        .header(header::CACHE_CONTROL, "no-store")
-        .body(content.into())
-        .expect("the headers are valid")
 }

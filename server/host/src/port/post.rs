@@ -29,7 +29,7 @@ use tonic::{Code, Status};
 use tower::{Service, ServiceExt, service_fn};
 
 use super::bodies::ResponseBody;
-use super::pages;
+use super::page_response;
 use crate::access::calls::{Call, Post};
 use crate::service::Reply;
 
@@ -154,7 +154,7 @@ fn check_status(headers: &HeaderMap) -> Result<(), Status> {
 }
 
 fn error_page(status: StatusCode, why: &str) -> Response<Body> {
-    let mut page = pages::text(status, why);
+    let mut page = page_response::text(status, why);
     page.headers_mut()
         .insert(ALLOW, HeaderValue::from_static("POST"));
     page.map(|content| Body::new(Full::new(content)))

@@ -5,7 +5,7 @@
 
 use hyper::{Request, StatusCode};
 
-use super::pages::{Page, text};
+use super::page_response::{Page, text};
 use crate::access::calls::ForeignApi;
 use crate::database::Database;
 
