@@ -34,7 +34,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use toml::{Spanned, Table, Value};
 
-use super::flags::{self, WrittenFlag};
+use super::written_flags::{self, WrittenFlag};
 use crate::backups::keys::KeySource;
 use crate::backups::settings::{BackupSettings, UpkeepSettings, WholeTarget};
 use crate::backups::targets::Targets;
@@ -129,7 +129,7 @@ impl ConfigFile {
         });
         let mut file = ConfigFile::default();
         if let Some(declared) = declared {
-            file.flags = flags::read(declared, written)?;
+            file.flags = written_flags::read(declared, written)?;
         }
 
         for (name, WholeTarget(settings, upkeep)) in targets_in(declared, text)? {
@@ -148,12 +148,12 @@ impl ConfigFile {
                 let shown = if key == "key_command" {
                     Some("(not shown)".into())
                 } else {
-                    flags::scalar(value.get_ref())
+                    written_flags::scalar(value.get_ref())
                 };
                 file.target_lines.push(Setting {
                     name: format!("backup.targets.{name}.{key}"),
                     value: shown.unwrap_or_default(),
-                    source: flags::in_file(line_at(text, value.span().start)),
+                    source: written_flags::in_file(line_at(text, value.span().start)),
                 });
             }
         }
@@ -222,7 +222,7 @@ fn describe(declared: Option<&Command>, error: &toml::de::Error, text: &str) -> 
     let line = text.lines().nth(number - 1).unwrap_or_default();
     let setting = line.split_once('=').map(|(name, _)| name.trim());
     if let Some(name) = setting
-        && declared.is_some_and(|declared| flags::exists(declared, name))
+        && declared.is_some_and(|declared| written_flags::exists(declared, name))
         && is_unknown_field(error)
     {
         return format!("line {number} ({name}): a flag must stand above the first `[table]`");
@@ -271,7 +271,7 @@ mod tests {
     use crate::backups::settings::ScheduleSettings;
 
     fn parse(text: &str) -> Result<Settings, String> {
-        ConfigFile::parse(Some(&flags::of_host()), text).map(|file| file.settings)
+        ConfigFile::parse(Some(&crate::config::flags::of_host()), text).map(|file| file.settings)
     }
 
     #[test]

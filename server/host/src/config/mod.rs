@@ -22,6 +22,7 @@ pub mod security;
 mod seed_source;
 mod sizes;
 pub mod urls;
+mod written_flags;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
