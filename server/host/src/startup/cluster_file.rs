@@ -21,7 +21,7 @@ use calamus_replication::Node;
 use serde::{Deserialize, Serialize};
 use tracing::warn;
 
-use super::refill;
+use super::aside;
 use calamus_engine::small_file;
 
 /// The name of the file.
@@ -139,7 +139,7 @@ pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -
         if !refilled && is_caught_up(node, this).await {
             let disk = Arc::clone(disk);
             let directory = directory.to_path_buf();
-            let log = move || refill::log_removable_folders(&*disk, &directory);
+            let log = move || aside::log_removable_folders(&*disk, &directory);
             if let Err(why) = run_blocking(log).await {
                 warn!(why, "cannot look for damaged files that were set aside");
             }

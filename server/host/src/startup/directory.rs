@@ -18,7 +18,7 @@ use rustix::fs::{Access, AtFlags, CWD, accessat};
 use rustix::io::Errno;
 
 use super::first_start::{self, FirstStartFile};
-use super::{cluster_file, refill};
+use super::{aside, cluster_file};
 use crate::failure::Failure;
 use calamus_engine::small_file;
 
@@ -117,7 +117,7 @@ pub fn inspect(disk: &dyn Disk, directory: &Path) -> Result<DirectoryState, Fail
     }
 
     let is_harmless = |name: &str| {
-        HARMLESS.contains(&name) || refill::is_aside(name) || belongs_to_file_system(name)
+        HARMLESS.contains(&name) || aside::is_aside(name) || belongs_to_file_system(name)
     };
     match names.iter().find(|name| !is_harmless(name)) {
         None => Ok(DirectoryState::New),

@@ -11,7 +11,7 @@
 //! - **No database**: bind the socket, query the cluster to join, write `first-start` and `home`,
 //!   and create the database.
 //! - **A database that is too damaged to open** (`refill.rs`): if the peers can seed the node, set
-//!   the files aside and continue with no database.
+//!   the files aside (`aside.rs`) and continue with no database.
 //!
 //! A replica has steps of its own ([`replica`]).
 //!
@@ -19,6 +19,7 @@
 //! `founding.rs` founds one together with other new nodes. A node that joins takes the place of an
 //! unstarted member at its address (`claim.rs`).
 
+mod aside;
 mod claim;
 pub mod cluster_file;
 pub(crate) mod consensus;

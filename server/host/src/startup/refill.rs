@@ -45,8 +45,9 @@ use calamus_disk::{Disk, FailPoints};
 use calamus_engine::OpenError;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
-use tracing::{info, warn};
+use tracing::warn;
 
+use super::aside::free_name;
 use super::cluster_file::{self, ClusterFile};
 use super::directory::is_generation;
 use super::first_start::{self, FirstStart, FirstStartFile, How};
@@ -61,8 +62,6 @@ use calamus_engine::small_file;
 
 /// The marker file that exists while files are being set aside.
 const MARK: &str = "setting-aside";
-/// The prefix of the numbered folders that hold damaged files.
-const ASIDE: &str = "damaged-";
 /// The space for the first journal segments, which seeding needs in addition to the pages.
 const JOURNAL_BYTES: u64 = 16 << 20;
 const PAGE_BYTES: u64 = 8192;
@@ -330,33 +329,6 @@ fn move_all(disk: &dyn Disk, dir: &Path, mark: RefillMarker) -> Result<FirstStar
 /// Whether `name` holds the node's data, identity or vote. All other files stay in place.
 fn is_engine_file(name: &str) -> bool {
     is_generation(name) || matches!(name, "node.meta" | "vote")
-}
-
-/// Whether `name` is a folder of damaged files.
-pub fn is_aside(name: &str) -> bool {
-    name.strip_prefix(ASIDE)
-        .is_some_and(|rest| rest.parse::<u64>().is_ok())
-}
-
-fn free_name(disk: &dyn Disk, dir: &Path) -> Result<String, StorageError> {
-    let taken = disk.list_dir(dir)?;
-    let names = (1u64..).map(|number| format!("{ASIDE}{number}"));
-    Ok(names
-        .into_iter()
-        .find(|name| !taken.contains(name))
-        .expect("there is always another number"))
-}
-
-/// Logs that each folder of damaged files can be removed. Call this once the node has caught up.
-pub fn log_removable_folders(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
-    for name in disk.list_dir(dir)?.iter().filter(|name| is_aside(name)) {
-        let folder = dir.join(name);
-        info!(
-            folder = %folder.display(),
-            "this node has caught up; the damaged files in this folder can be removed"
-        );
-    }
-    Ok(())
 }
 
 /// Takes the engine's directory lock, so that two processes never set the same files aside.
