@@ -3,15 +3,15 @@
 
 use calamus_engine::replica::Engine;
 use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{Operation, Put, TxnRequest};
+use calamus_proto::v1::{Add, Operation, Put, TxnRequest};
 use calamus_replication::Node;
 use calamus_replication::error::TxnError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::rest;
-
 pub(super) const TREE: &str = "$backup-care";
+/// The key that counts the schedule's own transactions. `rest` tells the others by it.
+pub(super) const OWN_TXNS: &str = "/own-txns";
 
 /// The value in this node's applied state; `None` if it is missing or unreadable.
 pub(super) fn read<T: DeserializeOwned>(engine: &Engine, key: &str) -> Option<T> {
@@ -37,7 +37,25 @@ pub(super) async fn write(node: &Node, key: &str, value: &impl Serialize) -> Res
         }],
         ..TxnRequest::default()
     };
-    node.system_txn(rest::counted(node, request))
-        .await
-        .map(drop)
+    node.system_txn(counted(node, request)).await.map(drop)
+}
+
+/// As `Database::may_close`, for a schedule, which also runs on a bare node.
+pub(super) fn may_close(node: &Node) -> bool {
+    node.dialer().database().is_some()
+}
+
+/// Marks a transaction as the schedule's own.
+pub(super) fn counted(node: &Node, mut request: TxnRequest) -> TxnRequest {
+    if may_close(node) {
+        let add = Add {
+            tree: TREE.to_owned(),
+            key: OWN_TXNS.into(),
+            amount: 1,
+        };
+        request.operations.push(Operation {
+            kind: Some(Kind::Add(add)),
+        });
+    }
+    request
 }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 #[doc(hidden)]
 #[deprecated(note = "use `Claim` and `VersionedRecord`")]
 pub use self::{Claim as Running, VersionedRecord as Known};
-use super::rest;
+use super::notes;
 
 const TREE: &str = "$backup";
 
@@ -131,7 +131,7 @@ impl VersionedRecord {
             ..TxnRequest::default()
         };
 
-        let response = node.system_txn(rest::counted(node, request)).await?;
+        let response = node.system_txn(notes::counted(node, request)).await?;
         if !response.guards_held {
             return Ok(None);
         }

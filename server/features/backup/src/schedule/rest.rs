@@ -18,15 +18,12 @@ use calamus_engine::replica::Engine;
 use calamus_host::backups::settings::ScheduleSettings;
 use calamus_host::database::Database;
 use calamus_host::peer::clock;
-use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{Add, Operation, TxnRequest};
 use calamus_replication::Node;
 
+use super::notes::{self, OWN_TXNS, may_close};
 use super::record::{self, Record};
-use super::{LEADER_DELAY, LEASE, notes, upkeep};
+use super::{LEADER_DELAY, LEASE, upkeep};
 use crate::runs::Runs;
-
-const OWN_TXNS: &str = "/own-txns";
 
 /// How long an opening waits for the schedule's first look at a target, which may hang.
 const LOOK_PATIENCE: Duration = Duration::from_secs(10);
@@ -35,26 +32,6 @@ const TURN_PATIENCE: Duration = Duration::from_secs(90);
 const _: () = assert!(LEASE.as_secs() + LEADER_DELAY.as_secs() < TURN_PATIENCE.as_secs());
 /// How long a database may stay closed after that, or after a failure.
 const PAUSE: Duration = Duration::from_secs(15 * 60);
-
-/// As [`Database::may_close`], for a schedule, which also runs on a bare node.
-fn may_close(node: &Node) -> bool {
-    node.dialer().database().is_some()
-}
-
-/// Marks a transaction as the schedule's own.
-pub(super) fn counted(node: &Node, mut request: TxnRequest) -> TxnRequest {
-    if may_close(node) {
-        let add = Add {
-            tree: notes::TREE.to_owned(),
-            key: OWN_TXNS.into(),
-            amount: 1,
-        };
-        request.operations.push(Operation {
-            kind: Some(Kind::Add(add)),
-        });
-    }
-    request
-}
 
 /// One state of a named database.
 #[derive(serde::Serialize, serde::Deserialize)]
