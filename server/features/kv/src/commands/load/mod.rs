@@ -11,6 +11,7 @@
 //! - The position file advances only over batches that are *all* acknowledged.
 
 mod attach;
+mod batch;
 mod batches;
 mod beginning;
 mod document;
@@ -42,7 +43,8 @@ use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use self::attach::TargetTree;
-use self::batches::{Batches, Limits};
+use self::batch::Limits;
+use self::batches::Batches;
 use self::keys::Keys;
 use self::position::{Position, PrefixHash};
 use self::reader::{Reader, Reading};

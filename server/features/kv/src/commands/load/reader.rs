@@ -6,7 +6,7 @@ use calamus_commands::input::{Buffer, Diagnosis, Documents, InputError, InputSou
 use calamus_commands::spreadsheet::{MULTI_VALUE_COLUMN, PLAIN_COLUMN, unguard};
 use calamus_engine::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, TreeKind};
 
-use super::batches::Document;
+use super::batch::Document;
 use super::beginning::Beginning;
 use super::document;
 use super::entries::{self, Line};

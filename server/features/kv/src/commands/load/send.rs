@@ -25,7 +25,8 @@ use indicatif::ProgressBar;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 
-use super::batches::{Batch, Batches, Document, PENDING_BYTES};
+use super::batch::{Batch, Document, PENDING_BYTES};
+use super::batches::Batches;
 use super::keys::Keys;
 use super::position::{Position, PrefixHash};
 use super::summary::SameKey;

@@ -14,7 +14,7 @@ use std::num::NonZeroU64;
 use bytes::Bytes;
 use calamus_commands::input::TextOffset;
 
-use super::batches::Document;
+use super::batch::Document;
 use super::window::Window;
 
 /// The most runs in one merge. With windows of 128 MiB, their files take at most 2 GiB.

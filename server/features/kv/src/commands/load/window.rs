@@ -6,15 +6,13 @@
 
 use calamus_commands::input::TextOffset;
 
-use super::batches::{Batch, Document, Limits};
+use super::batch::{Batch, Document, Limits, OVERHEAD_BYTES};
 
 /// The start of a file is sent as it is: a small file gains nothing, and a large one shows progress
 /// at once.
 pub(super) const UNSORTED_BYTES: u64 = 1 << 20;
 /// The memory of one window.
 pub(super) const MEMORY_BYTES: u64 = 128 << 20;
-/// The memory that a document takes besides its key and value, roughly.
-pub(super) const OVERHEAD_BYTES: u64 = 160;
 /// Documents of this size have pages of their own, so their order saves no writes.
 const LARGE_BYTES: u64 = 64 << 10;
 /// This many documents with adjacent keys stay in the order of the file. Strictly ascending keys
