@@ -122,7 +122,7 @@ impl JournalHold {
     fn has_space(&self, from: LogIndex) -> bool {
         let space = self.engine.space();
         space.level == SpaceLevel::Normal
-            && self.engine.journal_bytes_from(from) <= space.room_bytes()
+            && self.engine.journal_bytes_from(from) <= space.available_bytes()
     }
 
     async fn watch_space_during<T>(&mut self, work: impl Future<Output = T>) -> T {

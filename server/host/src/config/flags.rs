@@ -1,12 +1,12 @@
-//! The flags of `calamus serve` in the configuration file, and where each value in force comes
-//! from.
+//! Combines the flags of `calamus serve` with those in the configuration file, and says where each
+//! value in force comes from.
 //!
 //! clap's declarations are the only list of flags. The file's values are checked by clap's own
 //! parsers, and then become its defaults. So a new flag works in the file at once, and a flag
 //! overrides its variable, which overrides the file.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use calamus_proto::v1::Setting;
 use clap::parser::ValueSource;
@@ -126,6 +126,8 @@ fn setting(arg: &Arg, matches: &ArgMatches, file: &ConfigFile) -> Option<Setting
 
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
 
     fn resolved(text: &str, flags: &[&str]) -> ServeConfig {

@@ -33,8 +33,7 @@ use tower::{Layer, Service};
 use super::admission::origin_of;
 use super::bodies::ResponseBody;
 use super::gateway::Gateway;
-use super::page_response;
-use super::{pages, post};
+use super::{page_response, pages, post};
 use crate::access::caller::Proof;
 use crate::database::Database;
 

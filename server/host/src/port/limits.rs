@@ -17,7 +17,7 @@ use calamus_replication::error::{TxnError, reason};
 use parking_lot::Mutex;
 
 use super::entrance::Origin;
-use super::usage::{Unsent, Usage};
+use super::usage::Usage;
 use crate::access::Caller;
 use crate::access::who::Who;
 use crate::config::ServeConfig;

@@ -61,9 +61,9 @@ impl Drop for PageTicket {
     }
 }
 
-pub(super) struct Unsent {
-    pub message: Bytes,
-    pub _held: PageTicket,
+struct Unsent {
+    message: Bytes,
+    _held: PageTicket,
 }
 
 impl AsRef<[u8]> for Unsent {

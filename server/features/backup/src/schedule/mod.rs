@@ -309,7 +309,7 @@ impl TargetTimers {
                     backup_target = target,
                     "no backup was found in this target's location; a full one is due"
                 );
-                upkeep::forget(node, target, &targets.plan(target)?.upkeep).await;
+                upkeep::forget(node, target, &targets.plan(target)?.care).await;
                 *self = TargetTimers {
                     location: Some(location.clone()),
                     ..TargetTimers::default()
