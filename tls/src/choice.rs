@@ -10,7 +10,7 @@ use std::io;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::dial::{BoxError, Rejected, Transport};
+use crate::transport::{BoxError, Rejected, Transport};
 
 /// The first byte of the line. No request of HTTP begins with it.
 pub const MARK: u8 = b'@';

@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
-use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::codegen::BoxFuture;
@@ -14,24 +13,10 @@ use tonic::transport::{Channel, Endpoint};
 use tower::Service;
 
 use crate::certificate::Certificate;
+use crate::host_name::server_name;
 use crate::material::Tls;
 use crate::rules::Duty;
-use crate::verify::server_name;
-
-/// A connection, with or without TLS.
-pub trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Transport for T {}
-
-/// Buffers the reads of a socket below TLS. rustls alone would make a system call for every 4 KiB.
-pub fn buffered<T: AsyncRead>(socket: T) -> BufReader<T> {
-    BufReader::with_capacity(32 << 10, socket)
-}
-
-/// The source of a connection error that a retry cannot mend: the other side has no acceptable
-/// certificate.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct Rejected(pub(crate) String);
+use crate::transport::{BoxError, Rejected, Transport, buffered};
 
 /// A further check of a server's trusted certificate. It returns the reason for a refusal.
 pub type ServerCheck = Arc<dyn Fn(&Certificate) -> Result<(), String> + Send + Sync>;
@@ -258,7 +243,6 @@ impl Dialer {
 }
 
 type Connected = TokioIo<Box<dyn Transport>>;
-pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 impl Source {
     async fn config(self) -> Arc<ClientConfig> {

@@ -8,6 +8,8 @@
 //! | `provider` | the cryptography: `ring`, and P-521 |
 //! | `rules` | what a set of files is for, and limits on names, versions and cipher suites |
 //! | `stand_in`, `der` | lets webpki check X.509 version 1, and holders that are marked as authorities |
+//! | `host_name` | whether a certificate is valid for a host |
+//! | `transport` | a connection, and the errors of opening one |
 //! | `trust` | whether a chain is trusted, and in words why not |
 //! | `verify` | the checks within a handshake |
 //! | `material` | [`Tls`]: the contents of a set of files, which can be read again |
@@ -25,18 +27,21 @@ pub mod choice;
 mod der;
 mod dial;
 pub mod files;
+mod host_name;
 mod material;
 #[cfg(feature = "pki")]
 pub mod pki;
 mod provider;
 mod rules;
 mod stand_in;
+mod transport;
 mod trust;
 mod verify;
 
 pub use certificate::{Certificate, Holder, NODE_MARK, REPLICA_MARK, WARN_BEFORE_EXPIRY, date};
-pub use dial::{Dialer, Rejected, ServerCheck, Transport, buffered};
+pub use dial::{Dialer, ServerCheck};
 pub use files::{FileError, Files};
-pub use material::{Material, Role, Tls};
-pub use rules::{Duty, Protocols, Rules, Version};
+pub use material::{Material, Tls};
+pub use rules::{Duty, Protocols, Role, Rules, Version};
 pub use rustls;
+pub use transport::{Rejected, Transport, buffered};

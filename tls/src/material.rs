@@ -14,23 +14,15 @@ use rustls::{ClientConfig, Error, ServerConfig};
 
 use crate::certificate::{Certificate, Holder, NODE_MARK};
 use crate::files::{self, FileError, Files};
+use crate::host_name::is_valid_for_host;
 use crate::provider::load_key;
-use crate::rules::{Duty, Rules};
+use crate::rules::{Duty, Role, Rules};
 use crate::stand_in::StandIn;
 use crate::trust::{Side, Trust};
-use crate::verify::{ClientCheck, NodeCheck, is_valid_for_host};
+use crate::verify::{ClientCheck, NodeCheck};
 
 const HTTP2: &[u8] = b"h2";
 const RENEW: &str = "renew it with `calamus pki renew`, or at the authority that issued it";
-
-/// The part that a process plays.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
-    /// It accepts connections, and calls its peers. It needs a node's certificate.
-    Node,
-    /// It calls nodes, with or without a certificate.
-    Client,
-}
 
 /// The current contents of a set of files. Clones share them.
 #[derive(Clone)]

@@ -28,7 +28,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::certificate::{Certificate, Holder, NODE_MARK, REPLICA_MARK};
 use crate::der::{self, OCTET_STRING, SEQUENCE};
 use crate::files::{self, AUTHORITIES, CERTIFICATE, FileError, KEY};
-use crate::verify::server_name;
+use crate::host_name::server_name;
 
 /// The name of the authority's key in its directory.
 pub const AUTHORITY_KEY: &str = "ca.key";

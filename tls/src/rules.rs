@@ -5,8 +5,16 @@ use std::sync::Arc;
 use rustls::crypto::CryptoProvider;
 use rustls::{ALL_VERSIONS, SupportedCipherSuite, SupportedProtocolVersion};
 
-use crate::material::Role;
 use crate::provider::PROVIDER;
+
+/// The part that a process plays.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Role {
+    /// It accepts connections, and calls its peers. It needs a node's certificate.
+    Node,
+    /// It calls nodes, with or without a certificate.
+    Client,
+}
 
 /// The use of a set of files. It extends [`Role`] by the two sets that etcd has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -12,10 +12,10 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 use crate::certificate::{Certificate, date};
 use crate::files::{self, FileError};
+use crate::host_name::is_valid_for_host;
 use crate::provider::PROVIDER;
 use crate::rules::{Duty, Rules};
 use crate::stand_in::StandIn;
-use crate::verify::is_valid_for_host;
 
 /// The end of a connection at which a certificate is presented.
 #[derive(Clone, Copy)]

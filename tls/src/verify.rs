@@ -11,38 +11,19 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::verify_server_name;
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
 };
 
-use crate::dial::Rejected;
+use crate::host_name::is_valid_for;
 use crate::provider::PROVIDER;
 use crate::rules::Duty;
 use crate::stand_in::StandIn;
+use crate::transport::Rejected;
 use crate::trust::{Side, Trust};
-
-fn is_valid_for(der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
-    let stand_in = StandIn::of(der);
-    ParsedCertificate::try_from(&stand_in.der)
-        .and_then(|parsed| verify_server_name(&parsed, host))
-        .is_ok()
-}
-
-pub(crate) fn is_valid_for_host(der: &CertificateDer<'_>, host: &str) -> bool {
-    server_name(host).is_some_and(|host| is_valid_for(der, &host))
-}
-
-/// The name to verify for a host, which may be an IPv6 address in brackets with a zone.
-pub(crate) fn server_name(host: &str) -> Option<ServerName<'static>> {
-    let host = host.trim_matches(['[', ']']);
-    let without_zone = host.split('%').next().unwrap_or(host);
-    ServerName::try_from(without_zone.to_owned()).ok()
-}
 
 /// The checks of the handshake's own signatures, which are the same on both sides.
 macro_rules! signature_checks {
