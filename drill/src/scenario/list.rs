@@ -4,7 +4,7 @@ use calamus_harness::Result;
 use futures::future::LocalBoxFuture;
 
 use super::{
-    Condition, Stage, calm, changes, cuts, disks, kills, lost_parent, lost_site, retries, secure,
+    Condition, Stage, changes, cuts, disks, endure, kills, lost_parent, lost_site, retries, secure,
     sizes,
 };
 
@@ -136,7 +136,7 @@ macro_rules! scenarios {
                 standard: false,
                 rounds: 1,
                 topology: $calm_topology,
-                script: |stage| Box::pin(calm::endure(stage, Condition::$condition)),
+                script: |stage| Box::pin(endure::endure(stage, Condition::$condition)),
                 measure: Some(Measure::Calm(Condition::$condition)),
             },)*
         ]

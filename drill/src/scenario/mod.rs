@@ -8,7 +8,8 @@
 //! list      the scenarios by name
 //! stage     the interface for scripts
 //! kills, cuts, disks, changes   the scripts, by kind of fault
-//! calm      the script that counts elections while no node fails; `spinners` loads the machine
+//! endure    the script that counts elections while no node fails
+//! calm      its conditions and measurements; `spinners` loads the machine
 //! sizes     the script that grows and shrinks a cluster
 //! secure    the script that moves a cluster to TLS, and replaces its certificates
 //! lost_parent, lost_site   the scripts for replicas and for stand-by nodes
@@ -24,6 +25,7 @@ mod changes;
 mod check;
 mod cuts;
 mod disks;
+mod endure;
 mod kills;
 mod list;
 mod lost_parent;
