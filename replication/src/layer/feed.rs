@@ -67,15 +67,15 @@ fn feed(
     stop: &AtomicBool,
 ) -> Result<(), Box<dyn std::error::Error>> {
     let state = engine.read();
-    let mut place = engine.feed_after(state.txn_id())?;
+    let mut position = engine.feed_after(state.txn_id())?;
     reader.reset(&state);
     drop(state);
-    let mut tail = engine.tail(place.next());
+    let mut tail = engine.tail(position.next());
     while !stop.load(Ordering::Relaxed) {
         match tail.next_within(PAUSE)? {
             TailNext::Frame(frame) => {
                 let frame = FrameChanges::decode(frame)?;
-                let changes = place.take(&frame)?;
+                let changes = position.take(&frame)?;
                 if !changes.is_empty() {
                     reader.changed(frame.trees(), changes);
                 }

@@ -95,6 +95,7 @@ mod agenda;
 mod call;
 mod clock;
 pub(crate) mod erased;
+mod error;
 pub(crate) mod feed;
 mod hook;
 mod idle;
@@ -115,14 +116,14 @@ use std::time::Duration;
 
 use calamus_disk::ids::Term;
 use calamus_engine::ReadTxn;
-use calamus_engine::tree::btree::ReadError;
-use calamus_engine::txn::{Batch, BatchError};
+use calamus_engine::txn::Batch;
 use prost::Message;
 
 pub use self::agenda::Agenda;
 pub use self::call::CallOptions;
 pub use self::clock::LeaseClock;
 use self::erased::Slot;
+pub use self::error::LayerError;
 pub use self::feed::FeedReader;
 pub use self::hook::{Hook, INDEXED_TREES, TreeChange, index_count};
 pub use self::idle::IdleTimes;
@@ -134,7 +135,6 @@ pub use self::public::{PublicTree, PublicTrees};
 pub use self::state::State;
 pub use self::txn::LayerTxn;
 pub(crate) use self::txn::check_quota_bytes;
-use crate::error::{TxnError, reason};
 
 /// A feature that runs inside the leader's batches; see the [module](self).
 ///
@@ -221,60 +221,6 @@ pub trait Layer: Send + 'static {
     /// Called once on every node. The reader gets all committed changes, on a thread of its own.
     fn reader(&mut self) -> Option<Box<dyn FeedReader>> {
         None
-    }
-}
-
-/// Why a layer did not complete a request.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum LayerError {
-    /// The caller gets exactly this error.
-    #[error(transparent)]
-    Refused(#[from] TxnError),
-    /// A tree could not be read or written.
-    #[error(transparent)]
-    Storage(#[from] BatchError),
-    /// See [`LayerTxn::may_take_long`].
-    #[error("the request needs a thread of its own")]
-    TakesLong,
-}
-
-impl LayerError {
-    /// A final refusal with the reason [`reason::LAYER_REFUSED`].
-    pub fn refused(message: impl Into<String>) -> Self {
-        TxnError::invalid(reason::LAYER_REFUSED, message).into()
-    }
-
-    /// A final refusal with one of the words of [`reason`].
-    pub fn invalid(reason: &'static str, message: impl Into<String>) -> Self {
-        TxnError::invalid(reason, message).into()
-    }
-
-    /// An entry of `tree` is not what the layer writes.
-    pub fn unreadable(tree: &str, what: impl std::fmt::Display) -> Self {
-        let text =
-            format!("the tree {tree} cannot be read: {what}; was it written by a later version?");
-        TxnError::not_committed(reason::STORAGE, text).into()
-    }
-}
-
-impl From<ReadError> for LayerError {
-    fn from(error: ReadError) -> Self {
-        Self::Storage(error.into())
-    }
-}
-
-impl From<LayerError> for TxnError {
-    fn from(error: LayerError) -> Self {
-        match error {
-            LayerError::Refused(error) => error,
-            LayerError::Storage(BatchError::Read(ReadError::Expired)) => {
-                Self::not_committed(reason::READER_EXPIRED, error.to_string())
-            }
-            LayerError::Storage(_) | LayerError::TakesLong => {
-                Self::not_committed(reason::STORAGE, error.to_string())
-            }
-        }
     }
 }
 

@@ -1,17 +1,13 @@
 //! What the node of a named database needs to open and to close; see [`crate::groups`].
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 
-use calamus_engine::replica::Engine;
 use tokio::time::Instant;
 
 use super::Node;
-use super::member::Member;
+use super::member::{Member, groups_beside};
 use crate::consensus::Leadership;
 use crate::groups::ConsensusGroups;
-use crate::options::NodeConfig;
-use crate::raft::peers::Peers;
-use crate::transport::pulse::{NodePulses, Times};
 
 impl Node {
     /// Elects a leader at once after an opening. Each copy passes its own `rank`, and rank 0 tries
@@ -57,20 +53,4 @@ impl ConsensusGroups {
         let config = &default.inner.config;
         groups_beside(default.engine(), config, Instant::now(), Weak::new())
     }
-}
-
-/// An empty set of groups. They connect as the database of `engine` does, and find nodes where its
-/// `peers` are. Their timers count from `origin`.
-pub(super) fn groups_beside(
-    engine: &Engine,
-    config: &NodeConfig,
-    origin: Instant,
-    peers: Weak<Peers>,
-) -> ConsensusGroups {
-    let identity = engine.identity();
-    let (cluster, this) = (identity.cluster_id, identity.raft_id);
-    let connector = config.reach.connector(cluster, this, config.connect_limit);
-    let times = Times::new(&config.election_timeout, config.answer_limit);
-    let pulses = NodePulses::new(identity.name, connector.clone(), times);
-    ConsensusGroups::new(connector, Arc::new(pulses), origin, peers)
 }

@@ -13,7 +13,7 @@ use super::{Node, NodeKind};
 use crate::consensus::StopCause;
 use crate::leader::merger::BatchTimes;
 use crate::leader::sessions::layout::{FIRST_SESSION_KEY, TREE};
-use crate::raft::links;
+use crate::raft::ping;
 use crate::raft::view::RaftRole;
 use crate::timings::FrameTrace;
 
@@ -62,13 +62,13 @@ impl Node {
         let Some(member) = self.member() else {
             return std::future::pending().await;
         };
-        links::ping_members(&member.core.peers).await
+        ping::ping_members(&member.core.peers).await
     }
 
     /// Pings each other member once. A silent one makes this take seconds.
     pub async fn ping_members_now(&self) {
         if let Some(member) = self.member() {
-            links::ping_now(&member.core.peers).await;
+            ping::ping_now(&member.core.peers).await;
         }
     }
 

@@ -20,7 +20,6 @@ use tonic::Status;
 
 use super::forward::{self, Forwarding};
 use super::freshness::Freshness;
-use super::in_group::groups_beside;
 use super::reads::Reads;
 use super::service::{Forwarder, MemberService, RaftService};
 use crate::cluster;
@@ -36,7 +35,9 @@ use crate::layer::Layers;
 use crate::leader::merger::Merger;
 use crate::options::NodeConfig;
 use crate::raft::core::Core;
+use crate::raft::peers::Peers;
 use crate::raft::{heartbeats, journal_driver};
+use crate::transport::pulse::{NodePulses, Times};
 use crate::types::to_raft_vote;
 
 pub(crate) struct Member {
@@ -196,4 +197,20 @@ async fn serve_forwarded(
         Some(merger) => forward::serve(&merger, request).await,
         None => Err(Status::unavailable("this node is stopping")),
     }
+}
+
+/// An empty set of groups. They connect as the database of `engine` does, and find nodes where its
+/// `peers` are. Their timers count from `origin`.
+pub(super) fn groups_beside(
+    engine: &Engine,
+    config: &NodeConfig,
+    origin: tokio::time::Instant,
+    peers: Weak<Peers>,
+) -> ConsensusGroups {
+    let identity = engine.identity();
+    let (cluster, this) = (identity.cluster_id, identity.raft_id);
+    let connector = config.reach.connector(cluster, this, config.connect_limit);
+    let times = Times::new(&config.election_timeout, config.answer_limit);
+    let pulses = NodePulses::new(identity.name, connector.clone(), times);
+    ConsensusGroups::new(connector, Arc::new(pulses), origin, peers)
 }

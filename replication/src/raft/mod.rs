@@ -8,10 +8,12 @@
 //! | `read_index` | the entry that a linearizable read waits for |
 //! | `view` | role, leader, membership and progress, as openraft reports them |
 //! | `stop`, `timers`, `purge` | the end of the consensus, the timers of its tasks, and purges of the log |
+//! | `stop_reason` | why the consensus has stopped |
 //! | `log_store` | the journal as openraft's log |
 //! | `journal_driver` | writes the journal from the runtime's thread |
 //! | `state_machine` | the engine's pages as openraft's state machine |
 //! | [`client`], `snapshot` | requests to peers: appends, heartbeats and votes; seeding instructions |
+//! | `peer_positions`, `seed_holds` | the best sources for a seeding, and the log that it still needs |
 //! | `conflict_hints` | where the logs of a new leader's voters end |
 //! | `heartbeats` | the timer of a leader's heartbeats |
 //! | `rounds` | quorum rounds, which confirm the leader for a read |
@@ -20,7 +22,7 @@
 //! | `space` | the free space that peers have reported |
 //! | `clearance` | keeps a starting node out of the consensus until its directory is checked |
 //! | `lost_writes` | stops a follower whose leader lacks entries that it has applied |
-//! | `vote_saves`, `links` | the latency of saving a vote, and the traffic with each peer |
+//! | `vote_saves`, `links`, `ping` | the latency of saving a vote, and the traffic and round trips with each peer |
 //!
 //! # Network rules
 //!
@@ -49,15 +51,19 @@ pub(crate) mod journal_driver;
 pub(crate) mod links;
 pub(crate) mod log_store;
 pub(crate) mod lost_writes;
+mod peer_positions;
 pub mod peers;
+pub(crate) mod ping;
 mod purge;
 pub(crate) mod questions;
 mod read_index;
 pub(crate) mod rounds;
-pub(crate) mod snapshot;
+mod seed_holds;
+mod snapshot;
 pub(crate) mod space;
 pub(crate) mod state_machine;
-pub(crate) mod stop;
+mod stop;
+pub(crate) mod stop_reason;
 mod timers;
 pub(crate) mod view;
 pub(crate) mod vote_saves;

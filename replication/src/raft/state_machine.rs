@@ -34,7 +34,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_engine::engine::Prefetch;
 use calamus_engine::journal::{Frame, FrameKind};
@@ -48,7 +47,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::sync::watch;
 
 use super::log_store::{READ_BYTES, REPAIR_TIMEOUT, SwitchGate, when_repaired};
-use super::stop::StopReason;
+use super::stop_reason::{StopReason, cause_of_storage};
 use crate::consensus::{MANY_PAGES, StopCause};
 use crate::disk_reads;
 use crate::timings::Timings;
@@ -82,14 +81,6 @@ fn cause_of(error: &ApplyError) -> StopCause {
         ApplyError::Storage(error) => cause_of_storage(error),
         ApplyError::PageDiffers { .. } | ApplyError::DigestDiffers { .. } => StopCause::Damage,
         _ => StopCause::Other,
-    }
-}
-
-pub(super) fn cause_of_storage(error: &StorageError) -> StopCause {
-    if error.damage().is_some() {
-        StopCause::Damage
-    } else {
-        StopCause::Other
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::ids::Term;
 use calamus_disk::{Disk, LosingDisk, RealDisk};
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_harness::ports::free_address;
 use calamus_proto::v1 as proto;

@@ -19,7 +19,7 @@ use super::support;
 use crate::options::NodeConfig;
 use crate::raft::log_store::SwitchGate;
 use crate::raft::state_machine::{Seeded, StateMachine, Ticket, meta_of};
-use crate::raft::stop::StopReason;
+use crate::raft::stop_reason::StopReason;
 use crate::raft::view::RaftRole;
 use crate::types::to_log_id;
 

@@ -28,7 +28,7 @@ use tokio::sync::{oneshot, watch};
 use super::support;
 use crate::raft::log_store::{LogReader, LogStore, SwitchGate};
 use crate::raft::state_machine::{Declaration, StateMachine, Ticket, meta_of};
-use crate::raft::stop::StopReason;
+use crate::raft::stop_reason::StopReason;
 use crate::types::{
     Entry, RaftLogId, RaftVote, SnapshotMeta, StoredMembership, TypeConfig, to_log_id,
 };

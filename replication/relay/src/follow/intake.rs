@@ -90,7 +90,7 @@ impl Intake {
             }
         }
         let bytes: usize = frames.iter().map(Frame::frame_bytes).sum();
-        if !engine.has_room_for(bytes as u64) {
+        if !engine.has_space_for(bytes as u64) {
             return Err(Trouble::Waiting(
                 "its disk is full; free some space".to_owned(),
             ));

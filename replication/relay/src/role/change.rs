@@ -15,9 +15,9 @@
 
 use calamus_engine::backup::Promotion;
 use calamus_engine::replica::{
-    ApplyError, Engine, FailPoints, Frame, FrameKind, LogId, LogIndex, Payload, Term, Vote,
+    Engine, FailPoints, Frame, FrameKind, LogId, LogIndex, Payload, Term, Vote,
 };
-use calamus_engine::{BatchError, ReadError, StorageError, small_file};
+use calamus_engine::{StorageError, small_file};
 use calamus_proto::relay::v1 as wire;
 use calamus_proto::v1::Standby;
 use calamus_proto::{TERMS_PER_ERA, era_of};
@@ -27,7 +27,7 @@ use calamus_replication::leader::merger::WallClock;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::{Directory, Memory, Role, lost, new_raft_id};
+use super::{ChangeError, Directory, Memory, Role, lost, new_raft_id};
 use crate::disk_work::READ_BYTES;
 use crate::history::{self, Fork};
 use crate::registry;
@@ -90,21 +90,6 @@ enum Subject {
     Node,
     /// The copy of a named database. The fence of `default` stops its former members too.
     Copy,
-}
-
-/// Why a change is not complete. The next start tries again.
-#[derive(Debug, thiserror::Error)]
-pub enum ChangeError {
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    #[error(transparent)]
-    Apply(#[from] ApplyError),
-    #[error(transparent)]
-    Batch(#[from] BatchError),
-    #[error(transparent)]
-    Read(#[from] ReadError),
-    #[error("the log cannot be read: {0}")]
-    Log(String),
 }
 
 impl Directory {

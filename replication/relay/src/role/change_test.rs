@@ -5,7 +5,7 @@ use std::sync::Arc;
 use calamus_disk::{CrashChoice, SimDisk};
 use calamus_engine::EngineOptions;
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use calamus_engine::replica::{
     ClusterId, DatabaseId, Engine, Frame, FrameKind, JournalMode, LogId, LogIndex, OpenMode, Term,
     Timeline, Vote,

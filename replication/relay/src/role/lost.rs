@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use calamus_disk::ids::PAGE_BYTES;
 use calamus_engine::backup::{BackupOptions, Backups, DirectoryStore};
-use calamus_engine::replica::feed::{FeedError, FeedPlace, FrameChanges};
+use calamus_engine::replica::feed::{FeedError, FeedPosition, FrameChanges};
 use calamus_engine::replica::{DiskFile, Engine, LogIndex, OpenMode};
 use calamus_engine::{StorageError, TxnId};
 use calamus_replication::layer::PublicTrees;
@@ -75,17 +75,17 @@ pub(crate) fn save(
         disk.sync_dir(path)?;
         return Ok(disk.exists(&whole)?);
     }
-    let (place, is_whole) = match engine.feed_after(TxnId(fork.shared_txn)) {
+    let (position, is_whole) = match engine.feed_after(TxnId(fork.shared_txn)) {
         Err(FeedError::NotHeld { .. }) => (engine.feed_oldest(), false),
-        place => (place, true),
+        position => (position, true),
     };
-    let place = place.map_err(unreadable)?;
+    let position = position.map_err(unreadable)?;
     let kept = Kept {
         surely: surely_kept(engine, fork),
         at_most: fork.kept_entries,
     };
     let name = if is_whole { whole } else { partial };
-    write_file(directory, &name, engine, public, kept, place)?;
+    write_file(directory, &name, engine, public, kept, position)?;
     Ok(is_whole)
 }
 
@@ -106,12 +106,12 @@ pub(super) fn save_unapplied(
     if disk.exists(&name)? {
         return Ok(disk.sync_dir(path)?);
     }
-    let place = engine.feed_after(applied.txn_id).map_err(unreadable)?;
+    let position = engine.feed_after(applied.txn_id).map_err(unreadable)?;
     let nothing = Kept {
         surely: 0,
         at_most: 0,
     };
-    write_file(directory, &name, engine, public, nothing, place)
+    write_file(directory, &name, engine, public, nothing, position)
 }
 
 /// Takes a full backup into the node's directory, unless that was done before. It blocks.
@@ -129,7 +129,7 @@ pub(crate) fn save_database(
         return Ok(disk.sync_dir(&folder.join(&chain.full().id))?);
     }
     let pages = engine.read().view().superblock.page_count;
-    if !engine.has_room_for(u64::from(pages) * PAGE_BYTES as u64) {
+    if !engine.has_space_for(u64::from(pages) * PAGE_BYTES as u64) {
         return Err("its disk is too full; free some space".into());
     }
     // A backup has only durable frames.
@@ -142,18 +142,18 @@ pub(crate) fn save_database(
     Ok(())
 }
 
-/// Writes the changes from `place` on to the file `name`, if there are any.
+/// Writes the changes from `position` on to the file `name`, if there are any.
 fn write_file(
     directory: &Directory,
     name: &Path,
     engine: &Engine,
     public: &PublicTrees,
     kept: Kept,
-    place: FeedPlace,
+    position: FeedPosition,
 ) -> Result<(), ChangeError> {
     let Directory { disk, path } = directory;
     let _pin = engine
-        .pin("lost transactions", place.next(), u64::MAX)
+        .pin("lost transactions", position.next(), u64::MAX)
         .map_err(unreadable)?;
 
     let unfinished = path.join(UNFINISHED);
@@ -161,7 +161,7 @@ fn write_file(
         disk.remove_file(&unfinished)?;
     }
     let file = disk.open(&unfinished, OpenMode::CreateNew)?;
-    let bytes = write_changes(&file, engine, public, kept, place)?;
+    let bytes = write_changes(&file, engine, public, kept, position)?;
     if bytes == 0 {
         disk.remove_file(&unfinished)?;
         return Ok(());
@@ -194,18 +194,18 @@ fn write_changes(
     engine: &Engine,
     public: &PublicTrees,
     kept: Kept,
-    mut place: FeedPlace,
+    mut position: FeedPosition,
 ) -> Result<u64, ChangeError> {
     let end = history::end_of(engine).next_index();
     let applied = engine.applied().txn_id;
     let mut report = LostLines::new(public, engine.read());
     let mut written = 0;
-    while place.next() < end {
+    while position.next() < end {
         let mut lines = String::new();
-        for frame in engine.read_frames(place.next(), end, READ_BYTES)? {
+        for frame in engine.read_frames(position.next(), end, READ_BYTES)? {
             let index = frame.log_id().index.0;
             let frame = FrameChanges::decode(frame).map_err(unreadable)?;
-            let changes = place.take(&frame).map_err(unreadable)?;
+            let changes = position.take(&frame).map_err(unreadable)?;
             if index < kept.surely {
                 continue;
             }

@@ -9,6 +9,7 @@
 mod change;
 #[cfg(test)]
 mod change_test;
+mod error;
 pub(crate) mod lost;
 mod lost_lines;
 
@@ -21,7 +22,8 @@ use calamus_proto::DEFAULT_DATABASE;
 use calamus_tls::Dialer;
 use serde::{Deserialize, Serialize};
 
-pub use self::change::{Change, ChangeError};
+pub use self::change::Change;
+pub use self::error::ChangeError;
 pub use self::lost::PREFIX as LOST_PREFIX;
 use crate::history::Fork;
 pub use crate::history::forks;

@@ -22,7 +22,7 @@ use futures::future::join_all;
 
 use super::{
     Change, ChangeLock, ChangeProgress, FormerVoters, change_locked, ensure_leader, ids_named,
-    is_in_force, removal,
+    is_in_force, liveness,
 };
 use crate::error::NodeError;
 use crate::raft::core::Core;
@@ -207,7 +207,7 @@ pub(super) async fn dead_voters_to_remove(
 
 async fn answers_now(core: &Core, membership: &Membership, id: u64) -> bool {
     let node = membership.get_node(&id).expect("a voter is a member");
-    removal::is_alive(&core.peers, RaftId(id), node).await
+    liveness::is_alive(&core.peers, RaftId(id), node).await
 }
 
 /// Whether a voter is this node or has responded recently.

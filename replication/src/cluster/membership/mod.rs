@@ -7,7 +7,9 @@
 //! | `promotion` | promotes learners and replaces members |
 //! | `leaving` | removes members and demotes voters |
 //! | `unstarted` | members that are listed before their node exists |
-//! | `removal` | probes liveness and notifies removed nodes |
+//! | `removal` | notifies removed nodes |
+//! | `liveness` | probes whether a member is alive |
+//! | `request` | validates the request to add a node |
 //!
 //! # Rules
 //!
@@ -39,8 +41,10 @@
 
 mod joining;
 mod leaving;
+mod liveness;
 mod promotion;
 pub(crate) mod removal;
+mod request;
 mod size;
 mod unstarted;
 
@@ -62,12 +66,12 @@ use crate::raft::view::RaftRole;
 use crate::types::{Aim, Membership, NodeInfo};
 
 pub(crate) use self::joining::add;
-#[doc(hidden)]
-pub use self::joining::check_name;
 pub(crate) use self::leaving::{observe, remove};
 #[cfg(test)]
 pub(crate) use self::promotion::PROMOTION_TICK;
 pub(crate) use self::promotion::{promote, promote_learners, replace};
+#[doc(hidden)]
+pub use self::request::check_name;
 pub(crate) use self::unstarted::of_voters;
 pub use self::unstarted::{is_unstarted, unstarted_name};
 pub use crate::types::codec;

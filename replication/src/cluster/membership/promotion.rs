@@ -12,7 +12,7 @@ use calamus_proto::v1::{AddRequest, PromoteRequest, ReplaceRequest};
 use super::leaving::{answers, dead_voters_to_remove, removal_of};
 use super::{
     Change, ChangeLock, ChangeProgress, FormerVoters, change, change_locked, check_cluster,
-    ensure_leader, ids_named, is_in_force, removal, unstarted,
+    ensure_leader, ids_named, is_in_force, liveness, unstarted,
 };
 use crate::error::NodeError;
 use crate::raft::core::Core;
@@ -85,7 +85,7 @@ pub(crate) async fn replace(
         .new
         .as_ref()
         .ok_or_else(|| NodeError::Invalid("the request names no replacement node".to_owned()))?;
-    super::joining::check_request(new)?;
+    super::request::check_request(new)?;
     check_cluster(core.peers.cluster(), new)?;
     if unstarted::keeps_raft_id(core.membership().membership(), request, new) {
         unstarted::amend(core, lock, &request.old, new).await?;
@@ -174,7 +174,7 @@ async fn check_old(
     let in_flight = new.is_some_and(|new| new.replaces == Some(old));
     if request.old_may_be_alive
         || in_flight
-        || !removal::is_alive(&core.peers, RaftId(old), node).await
+        || !liveness::is_alive(&core.peers, RaftId(old), node).await
     {
         return Ok(());
     }
@@ -362,7 +362,7 @@ async fn has_live_namesake(core: &Core, membership: &Membership, learner: u64) -
         .nodes()
         .filter(|(id, node)| Some(node.name.as_str()) == name && **id != learner);
     for (id, node) in namesakes {
-        if removal::is_alive(&core.peers, RaftId(*id), node).await {
+        if liveness::is_alive(&core.peers, RaftId(*id), node).await {
             return true;
         }
     }

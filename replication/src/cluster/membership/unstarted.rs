@@ -123,7 +123,7 @@ pub(crate) fn of_voters(voters: &[Member]) -> Result<Membership, NodeError> {
             address: voter.address.clone(),
             ..AddRequest::default()
         };
-        super::joining::check_request(&request)?;
+        super::request::check_request(&request)?;
         let info = NodeInfo {
             name: request.name,
             address: request.address,

@@ -3,7 +3,6 @@
 use calamus_engine::tree::btree::ReadError;
 use calamus_engine::txn::BatchError;
 
-use super::RunError;
 use crate::error::{TxnError, reason};
 use crate::layer::LayerError;
 
@@ -11,6 +10,25 @@ const OTHER_KIND: &str = "the tree is of the other kind: add_value, remove_value
                           get_values, has_value and lacks_value need a multi-value tree, and put, \
                           get, scan, add, put_next and a guard on the value need a plain one; use \
                           another operation or tree";
+
+/// Why a transaction was rolled back.
+#[derive(Debug, Clone, PartialEq)]
+pub enum RunError {
+    /// It failed on the current state.
+    Failed(TxnError),
+    /// It does not fit in this batch, but may fit in a batch of its own.
+    TooLarge(TxnError),
+}
+
+impl RunError {
+    /// The error to return to the client if the transaction is not retried.
+    #[must_use]
+    pub fn into_error(self) -> TxnError {
+        match self {
+            Self::Failed(error) | Self::TooLarge(error) => error,
+        }
+    }
+}
 
 /// A failure of one transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -46,11 +46,12 @@ use self::text::{key_text, kind_name};
 use self::validate::{MAX_SCAN_ENTRIES, NUMBER_BYTES};
 use super::layers::Hosted;
 use crate::consensus::CATALOG_TREE;
-use crate::error::{TxnError, reason};
+use crate::error::reason;
 use crate::layer::erased::Setting;
 use crate::version::{self, Capability};
 
 pub use checks::{digest_of, digest_of_matches, digest_of_page};
+pub use fault::RunError;
 pub(crate) use fault::{batch_fault, batch_run_error};
 pub(crate) use probe::probe;
 pub use reads::MAX_READ_STEPS;
@@ -139,25 +140,6 @@ pub(super) fn deletes_or_reads(operation: &Operation) -> bool {
                 | Kind::Scan(_)
         )
     )
-}
-
-/// Why a transaction was rolled back.
-#[derive(Debug, Clone, PartialEq)]
-pub enum RunError {
-    /// It failed on the current state.
-    Failed(TxnError),
-    /// It does not fit in this batch, but may fit in a batch of its own.
-    TooLarge(TxnError),
-}
-
-impl RunError {
-    /// The error to return to the client if the transaction is not retried.
-    #[must_use]
-    pub fn into_error(self) -> TxnError {
-        match self {
-            Self::Failed(error) | Self::TooLarge(error) => error,
-        }
-    }
 }
 
 /// Begins a transaction on the batch and runs it. Leaves it open on success and rolls it back on

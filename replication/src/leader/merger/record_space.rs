@@ -25,7 +25,7 @@ impl Worker {
     /// Whether this node and a quorum can store a change of the catalog, although one is full.
     pub(super) fn has_space_for_catalog_change(&self) -> bool {
         let bytes = self.chain.bytes() + CATALOG_RECORD_BYTES;
-        self.engine.has_journal_room_for(bytes as u64)
+        self.engine.has_journal_space_for(bytes as u64)
             && self.consensus.quorum_takes_catalog_change()
     }
 

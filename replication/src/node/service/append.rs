@@ -87,7 +87,7 @@ impl Requests {
             .sum();
         let mut request = service.append_request(message, &mut self.chain)?;
 
-        while !request.entries.is_empty() && service.engine.is_making_room() {
+        while !request.entries.is_empty() && service.engine.is_freeing_space() {
             tokio::time::sleep(SPACE_POLL).await;
         }
         if let Some(refusal) = service.fit(&mut request, self.budget.in_flight()) {
@@ -189,7 +189,7 @@ impl MemberService {
             _ => 0,
         };
         let all: u64 = request.entries.iter().map(record_bytes).sum();
-        if all == 0 || self.engine.has_room_for(all + in_flight as u64) {
+        if all == 0 || self.engine.has_space_for(all + in_flight as u64) {
             return None;
         }
         let mut bytes = in_flight as u64;
@@ -222,19 +222,19 @@ impl MemberService {
 
     /// Whether this node takes `bytes` of frames that end with `last`.
     fn has_space_up_to(&self, last: &Entry, bytes: u64) -> bool {
-        if self.engine.has_room_for(bytes) {
+        if self.engine.has_space_for(bytes) {
             return true;
         }
-        last.frame.as_ref().is_some_and(changes_catalog) && self.engine.has_journal_room_for(bytes)
+        last.frame.as_ref().is_some_and(changes_catalog) && self.engine.has_journal_space_for(bytes)
     }
 
     /// The bytes that this node reports as available; `raft/space.rs` has the rule.
     fn available_bytes(&self, space: &Space) -> u64 {
         if space.level != SpaceLevel::Full {
-            return space.room_bytes();
+            return space.available_bytes();
         }
         let record_bytes = CATALOG_RECORD_BYTES as u64;
-        if self.engine.has_journal_room_for(record_bytes) {
+        if self.engine.has_journal_space_for(record_bytes) {
             return record_bytes;
         }
         0

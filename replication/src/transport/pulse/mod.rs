@@ -12,10 +12,13 @@
 //! | `leads` | what this node leads, and so which nodes get its pulses |
 //! | `send` | the sender's thread |
 //! | `stream` | the stream to one node, and the count of its answers |
+//! | `lead`, `origin` | one database that this node leads; this node and the times of its pulses |
 //! | `detector` | the receiver's verdict on one node, and its limit, without clocks or tasks |
 
 mod detector;
+mod lead;
 mod leads;
+mod origin;
 mod send;
 mod stream;
 
@@ -23,7 +26,6 @@ mod stream;
 mod detector_test;
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::time::Duration;
 
 use calamus_proto::raft::v1 as wire;
@@ -33,38 +35,16 @@ use tokio::time::Instant;
 
 use self::detector::{Detector, Pulse};
 pub(crate) use self::detector::{Verdict, WHOLE_QUORUM};
+pub(crate) use self::lead::Lead;
+pub(crate) use self::leads::LeadGuard;
 use self::leads::Leads;
-pub(crate) use self::leads::{Lead, LeadGuard};
-use self::send::Origin;
+use self::origin::Origin;
+pub(crate) use self::origin::Times;
 use super::connections::Connector;
 use crate::types::RaftVote;
 
-/// The pulses in one minimum election timeout.
-const PULSES_PER_TIMEOUT: u32 = 10;
-/// Shorter intervals would take ordinary delays of the scheduler for failures.
-const SHORTEST_INTERVAL: Duration = Duration::from_millis(50);
 /// The most nodes that have a detector. The pulses of further nodes are only answered.
 const MAX_DETECTORS: usize = 1024;
-
-/// The times of the pulses. They follow the settings of the default database.
-#[derive(Clone, Copy)]
-pub(crate) struct Times {
-    /// The time between two pulses.
-    pub interval: Duration,
-    /// A longer gap is an outage, and says nothing about ordinary delays.
-    pub longest_gap: Duration,
-    answer_limit: Duration,
-}
-
-impl Times {
-    pub(crate) fn new(election_timeout: &Range<Duration>, answer_limit: Duration) -> Self {
-        Self {
-            interval: (election_timeout.start / PULSES_PER_TIMEOUT).max(SHORTEST_INTERVAL),
-            longest_gap: election_timeout.end,
-            answer_limit,
-        }
-    }
-}
 
 /// The pulses that one node sends and receives. Nodes go by name, because a node has another raft
 /// id in each database. This holds no consensus and no engine, so it delays no shutdown.

@@ -9,30 +9,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_proto::raft::v1 as wire;
-use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 
-use super::Times;
-use super::leads::{Lead, LeadList};
+use super::lead::{Lead, LeadList};
+use super::origin::Origin;
 use super::stream::{PulseStream, VoterRole};
 use crate::transport::AbortOnDrop;
-use crate::transport::connections::Connector;
 use crate::types;
 use crate::types::quorum::of_quorum;
 
 /// A node gets pulses for this many of the longest gaps after the last lead in which it votes. The
 /// copies of an idle database close one after another, and must not suspect their leader meanwhile.
 const LINGER_GAPS: u32 = 2;
-
-/// The node that sends.
-pub(super) struct Origin {
-    pub name: String,
-    pub connector: Connector,
-    pub times: Times,
-    /// Held while a lead begins or the thread ends, so that no lead is left without a thread.
-    pub thread_change: Mutex<()>,
-}
 
 /// Starts a thread that runs until no node needs pulses, or `leads` has no sender.
 pub(super) fn start_thread(origin: Arc<Origin>, leads: watch::Receiver<LeadList>) {

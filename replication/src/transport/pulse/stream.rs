@@ -10,8 +10,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status};
 
-use super::leads::Lead;
-use super::send::Origin;
+use super::lead::Lead;
+use super::origin::Origin;
 use crate::transport::client_on;
 
 /// The longest pause before a broken stream is opened again, in intervals.
