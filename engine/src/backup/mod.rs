@@ -19,7 +19,7 @@
 //!
 //! **A reader never sees half a backup.** Objects appear atomically ([`BackupStore`]), and a backup
 //! exists only once its manifest does, which is written last. `writer.rs`, `follow.rs` and
-//! `catalog.rs` describe a crash at each step.
+//! `expiry.rs` describe a crash at each step.
 //!
 //! **Histories never mix.** A manifest holds the database, cluster and timeline, the hash of every
 //! part, and the hash of the parent's manifest. A restore creates a new cluster on a new timeline,
@@ -32,7 +32,7 @@
 //! | `writer`, `follow` | write full, incremental and continuous backups |
 //! | `reader` | read a backup and check it against its manifest |
 //! | `restore/` | restore, verify or seed from a chain; recover a cluster from a surviving node |
-//! | `catalog` | list and expire backups |
+//! | `catalog`, `expiry` | list backups; remove those that are no longer kept |
 //! | `locks` | keep an expiry from removing what is being read |
 //! | `id`, `manifest`, `chunk` | formats: names, JSON objects, parts and chunks |
 //! | `store` | the object store interface, and its implementation for directories |
@@ -41,6 +41,7 @@
 mod catalog;
 mod chunk;
 mod error;
+mod expiry;
 mod follow;
 mod id;
 mod locks;
@@ -85,8 +86,9 @@ mod survivor_test;
 use std::sync::Arc;
 
 pub use calamus_disk::LockMode;
-pub use catalog::{Backup, BackupProblem, Catalog, Chain, ExpireReport, Keep, Leftover};
+pub use catalog::{Backup, BackupProblem, Catalog, Chain, Leftover};
 pub use error::{BackupError, ChainError, RestoreError};
+pub use expiry::{ExpireReport, Keep};
 pub use follow::{Followed, Follower};
 pub use id::BackupId;
 pub use manifest::{BackupKind, FORMAT_VERSION, Manifest, Membership, Parent, PartInfo, Position};
