@@ -3,16 +3,16 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::{LogIndex, PageNumber, TxnId};
+use calamus_disk::ids::{LogIndex, PageNumber};
 
 use super::ScrubReport;
-use super::repair::{repair_from_cache, zero_free_pages};
+use super::repair::{
+    checkpointed_page_count, repair_from_cache, repair_or_register, zero_free_pages,
+};
 use crate::engine::Core;
-use crate::journal::BadPart;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamagedPart, FoundBy};
 use crate::store::slots::SlotDamage;
-use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page};
 
 /// Pages per read, 1 MiB.
@@ -151,7 +151,7 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
     if meta.generation != store.generation || meta.checkpoint_running() {
         return Ok(false);
     }
-    let Some(page_count) = page_count(store, meta.checkpoint.txn_id)? else {
+    let Some(page_count) = checkpointed_page_count(store, meta.checkpoint.txn_id)? else {
         return Ok(false);
     };
 
@@ -185,23 +185,6 @@ fn check_digest(core: &Core, store: &Store, pause: Pause<'_>) -> Result<bool, Pa
     Ok(false)
 }
 
-/// The page count of the finished checkpoint, read from page 0 in the file; `None` if that page is
-/// damaged or belongs to another state.
-pub(super) fn page_count(store: &Store, checkpointed: TxnId) -> Result<Option<u32>, StorageError> {
-    if store.data.register().has_page(PageNumber(0)) {
-        return Ok(None);
-    }
-    let page = match store.data.read_or_note(PageNumber(0), FoundBy::Scrub) {
-        Ok(Some(page)) => page,
-        Ok(None) | Err(StorageError::DamagedPage { .. }) => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    let superblock = Superblock::decode(&page)
-        .ok()
-        .filter(|superblock| superblock.txn_id == checkpointed);
-    Ok(superblock.map(|superblock| superblock.page_count))
-}
-
 fn journal(
     core: &Core,
     store: &Store,
@@ -232,29 +215,6 @@ fn journal(
         report.frames += piece.frames;
         report.bytes += piece.bytes;
         pause_or_cancel(core, store, pause, piece.bytes)?;
-    }
-    Ok(())
-}
-
-/// Rewrites the bad parts of the journal that this node can rebuild, and registers the others.
-pub(super) fn repair_or_register(store: &Store, bad: Vec<BadPart>) -> Result<(), StorageError> {
-    for BadPart {
-        part,
-        error,
-        rebuilt,
-    } in bad
-    {
-        let damage = Damage::new(part, &error, FoundBy::Scrub);
-        let mended = match rebuilt {
-            Some(rebuilt) => store.journal.write_rebuilt(rebuilt)?,
-            None => false,
-        };
-        if mended {
-            store.data.register().clear(part, "rebuilt");
-            store.data.register().note_repaired(&damage);
-        } else {
-            store.data.register().note(damage);
-        }
     }
     Ok(())
 }

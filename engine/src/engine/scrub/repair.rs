@@ -26,13 +26,12 @@
 //! rewrites frames itself.
 
 use calamus_disk::error::StorageError;
-use calamus_disk::ids::PageNumber;
+use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::pass;
 use crate::engine::{Core, Engine};
-use crate::journal::Frame;
+use crate::journal::{BadPart, Frame};
 use crate::store::Store;
-use crate::store::damage::{Damage, DamageCounts, DamagedPart};
+use crate::store::damage::{Damage, DamageCounts, DamagedPart, FoundBy};
 use crate::store::versions::Image;
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{PAGE_BYTES, Page, checksum};
@@ -172,7 +171,7 @@ impl Engine {
         }
         store.data.register().clear(part, "written again");
         // A bad disk block also damages the frame's neighbours, which the next start needs too.
-        pass::repair_or_register(&store, store.journal.scrub_around(index)?)?;
+        repair_or_register(&store, store.journal.scrub_around(index)?)?;
         Ok(())
     }
 
@@ -266,7 +265,7 @@ fn offer(core: &Core, store: &Store, number: PageNumber, page: &Page) -> Result<
     }
 
     // The page count is in page 0. If that is the damaged page, take the count from the copy.
-    let page_count = match pass::page_count(store, meta.checkpoint.txn_id)? {
+    let page_count = match checkpointed_page_count(store, meta.checkpoint.txn_id)? {
         Some(page_count) => page_count,
         None if number == PageNumber(0) => match Superblock::decode(page) {
             Ok(superblock) if superblock.txn_id == meta.checkpoint.txn_id => superblock.page_count,
@@ -342,6 +341,49 @@ pub(super) fn zero_free_pages(core: &Core, store: &Store) -> Result<(), StorageE
             && !store.versions.has_any(number)
         {
             write(core, store, number, &Page::zeroed())?;
+        }
+    }
+    Ok(())
+}
+
+/// The page count of the finished checkpoint, read from page 0 in the file; `None` if that page is
+/// damaged or belongs to another state.
+pub(super) fn checkpointed_page_count(
+    store: &Store,
+    checkpointed: TxnId,
+) -> Result<Option<u32>, StorageError> {
+    if store.data.register().has_page(PageNumber(0)) {
+        return Ok(None);
+    }
+    let page = match store.data.read_or_note(PageNumber(0), FoundBy::Scrub) {
+        Ok(Some(page)) => page,
+        Ok(None) | Err(StorageError::DamagedPage { .. }) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let superblock = Superblock::decode(&page)
+        .ok()
+        .filter(|superblock| superblock.txn_id == checkpointed);
+    Ok(superblock.map(|superblock| superblock.page_count))
+}
+
+/// Rewrites the bad parts of the journal that this node can rebuild, and registers the others.
+pub(super) fn repair_or_register(store: &Store, bad: Vec<BadPart>) -> Result<(), StorageError> {
+    for BadPart {
+        part,
+        error,
+        rebuilt,
+    } in bad
+    {
+        let damage = Damage::new(part, &error, FoundBy::Scrub);
+        let mended = match rebuilt {
+            Some(rebuilt) => store.journal.write_rebuilt(rebuilt)?,
+            None => false,
+        };
+        if mended {
+            store.data.register().clear(part, "rebuilt");
+            store.data.register().note_repaired(&damage);
+        } else {
+            store.data.register().note(damage);
         }
     }
     Ok(())
