@@ -7,6 +7,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `open`, `recovery` | create a directory; open it after a shutdown or a crash |
+//! | `paths`, `error` | the names of its files; why it cannot be opened |
 //! | `write`, `memory` | the write path: check free space and memory, begin a batch, append, apply |
 //! | `prefetch` | load the pages of batches and frames side by side |
 //! | `driver` | let an event loop write the journal |
@@ -21,11 +22,13 @@
 mod background;
 pub(crate) mod checkpoint;
 mod driver;
+mod error;
 mod fitting;
 mod log;
 mod memory;
 mod open;
 mod options;
+mod paths;
 mod prefetch;
 mod purge;
 #[doc(hidden)]
@@ -75,17 +78,18 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 
 pub use checkpoint::CheckpointReport;
 pub use driver::JournalDriver;
+pub use error::OpenError;
 pub(crate) use log::VOTE_SLOT_BYTES;
 pub use log::{LogState, Vote};
-pub use open::{OpenError, RecoveryReport};
 pub(crate) use open::{
-    Paths, StoreResources, open_store, read_meta, remove_other_generations, take_lock,
-    take_read_lock,
+    StoreResources, open_store, read_meta, remove_other_generations, take_lock, take_read_lock,
 };
 pub use options::EngineOptions;
+pub(crate) use paths::Paths;
 #[doc(hidden)]
 pub use prefetch::Prefetch;
 pub use purge::{Pin, PinError, PinInfo};
+pub use recovery::report::RecoveryReport;
 pub use shared::SharedResources;
 #[doc(hidden)]
 #[deprecated(note = "use `SharedResources`")]

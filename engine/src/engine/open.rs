@@ -1,10 +1,10 @@
 //! Creates and opens a directory. Opening runs the steps of [recovery](super::recovery).
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{DatabaseId, Digest, Generation, LogId, PageNumber, Timeline, TxnId};
@@ -13,13 +13,14 @@ use parking_lot::Mutex;
 
 use super::background::BackgroundTasks;
 use super::log::{VOTE_SLOT_BYTES, Vote};
+use super::paths::{Paths, parse_generation};
 use super::purge::Pins;
 use super::recovery::decide::LogLength;
 use super::recovery::replay::{for_each_frame, replay_blindly};
-use super::recovery::{Decision, DirectoryDamage, Observed, decide};
+use super::recovery::{Decision, Observed, decide};
 use super::scrub::{Scrub, note_repaired_slot};
 use super::shared::{LedgerMember, Secondary};
-use super::{Core, CurrentStore, Engine, EngineOptions, MetaFile};
+use super::{Core, CurrentStore, Engine, EngineOptions, MetaFile, OpenError, RecoveryReport};
 use crate::journal::CHAIN_START;
 use crate::journal::{Journal, JournalMode, JournalOptions, LogEnd, ReadFrom};
 use crate::pool::Pool;
@@ -27,143 +28,11 @@ use crate::space::Reserve;
 use crate::store::damage::FoundBy;
 use crate::store::meta::{NodeIdentity, NodeMeta, SLOT_BYTES};
 use crate::store::slots::{SlotDamage, SlotFile};
-use crate::store::{
-    AppliedState, ApplyError, Counters, DataFile, Home, PageCache, Store, StoreLimits, View,
-};
+use crate::store::{AppliedState, Counters, DataFile, Home, PageCache, Store, StoreLimits, View};
 use crate::tree::alloc::{Allocator, BitmapPages};
 use crate::tree::btree::{PageRef, ReadError, TreeState};
 use crate::tree::page::superblock::Superblock;
 use crate::tree::page::{Page, checksum};
-
-/// Why a directory could not be created or opened. Recovery may already have written to the
-/// directory.
-#[derive(Debug, Clone, thiserror::Error)]
-#[non_exhaustive]
-pub enum OpenError {
-    /// A disk operation failed.
-    #[error(transparent)]
-    Storage(#[from] StorageError),
-    /// The directory already holds a database.
-    #[error("{} holds a database already; start it without flags for a new one, or choose another \
-             directory", .0.display())]
-    Exists(PathBuf),
-    /// The directory holds no database.
-    #[error("{} holds no database; create one, or check the path", .0.display())]
-    Missing(PathBuf),
-    /// Another process has locked the directory.
-    #[error("{} is in use by another process; stop that one first", .0.display())]
-    Locked(PathBuf),
-    /// `node.meta` or `vote` cannot be read from either of its slots.
-    #[error(
-        "{} cannot be read: {what}. The node's vote or checkpoint is lost. If it is part of a \
-         cluster, move its directory away and let it join again, under a new raft id",
-        file.display()
-    )]
-    Meta {
-        /// The file.
-        file: PathBuf,
-        /// What is wrong.
-        what: String,
-    },
-    /// The files of the directory contradict each other.
-    #[error("{} is damaged: {damage}. If this node is part of a cluster, move its directory away and \
-             let it join again", directory.display())]
-    Damaged {
-        /// The directory.
-        directory: PathBuf,
-        /// What was found.
-        damage: DirectoryDamage,
-    },
-    /// A durable part of the journal is damaged.
-    #[error("the journal in {} is damaged: {what}. If this node is part of a cluster, move its \
-             directory away and let it join again", directory.display())]
-    JournalDamaged {
-        /// The directory.
-        directory: PathBuf,
-        /// The damage and its location.
-        what: String,
-    },
-    /// Replay found that this replica has diverged.
-    #[error(transparent)]
-    Replay(#[from] ApplyError),
-    /// An option is out of range.
-    #[error("bad option: {0}")]
-    Options(String),
-}
-
-impl OpenError {
-    /// Whether a file has a format version that this program does not know. That is not damage:
-    /// the program that wrote the file can open it.
-    #[must_use]
-    pub fn is_unknown_format(&self) -> bool {
-        match self {
-            Self::Storage(error) | Self::Replay(ApplyError::Storage(error)) => {
-                error.is_unknown_format()
-            }
-            Self::Replay(ApplyError::NewerFormat { .. }) => true,
-            _ => false,
-        }
-    }
-}
-
-/// The result of recovery.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct RecoveryReport {
-    /// The action that recovery chose.
-    #[doc(hidden)]
-    pub decision: Decision,
-    /// Frames replayed after the checkpoint.
-    pub replayed_frames: u64,
-    /// Bytes of an incomplete group that were truncated from the end of the journal.
-    pub cut_bytes: u64,
-    /// Damaged slots of `node.meta` and `vote` that were restored from the other slot.
-    pub mended_slots: Vec<SlotDamage>,
-    /// How long opening took.
-    pub took: Duration,
-}
-
-/// The files of a directory.
-pub(crate) struct Paths;
-
-impl Paths {
-    pub(crate) fn meta(directory: &Path) -> PathBuf {
-        directory.join("node.meta")
-    }
-
-    pub(crate) fn vote(directory: &Path) -> PathBuf {
-        directory.join("vote")
-    }
-
-    pub(crate) fn lock(directory: &Path) -> PathBuf {
-        directory.join("lock")
-    }
-
-    pub(crate) fn generation(directory: &Path, generation: Generation) -> PathBuf {
-        directory.join(format!("g{generation}"))
-    }
-
-    /// The highest generation that has an entry in `directory`, complete or not.
-    pub(crate) fn highest_generation(
-        disk: &dyn Disk,
-        directory: &Path,
-    ) -> Result<Option<Generation>, StorageError> {
-        let names = disk.list_dir(directory)?;
-        Ok(names.iter().filter_map(|name| parse_generation(name)).max())
-    }
-
-    pub(crate) fn data(generation: &Path) -> PathBuf {
-        generation.join("data")
-    }
-
-    pub(crate) fn journal(generation: &Path) -> PathBuf {
-        generation.join("journal")
-    }
-}
-
-fn parse_generation(name: &str) -> Option<Generation> {
-    name.strip_prefix('g')?.parse().ok().map(Generation)
-}
 
 /// The pages and the state of an empty database. They are the same on every node.
 fn first_pages(database_id: DatabaseId) -> (Vec<Box<Page>>, AppliedState) {

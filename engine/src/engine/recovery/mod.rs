@@ -12,6 +12,7 @@
 pub mod decide;
 pub(crate) mod in_place;
 pub(crate) mod replay;
+pub(super) mod report;
 
 #[cfg(test)]
 mod cache_test;
