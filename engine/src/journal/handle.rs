@@ -12,10 +12,10 @@ use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::format::{FRAME_HEADER_BYTES, Frame, LogEnd, MAX_PAYLOAD_BYTES, span};
+use crate::journal::shared::{Shared, Signal};
 use crate::journal::state::{Done, InOrder, Job, JournalState, JournalStats};
-use crate::journal::tasks::{self, Signal};
-use crate::journal::writer::{SegmentWriter, Shared};
-use crate::journal::{JournalMode, JournalOptions, reader, spare};
+use crate::journal::writer::SegmentWriter;
+use crate::journal::{JournalMode, JournalOptions, reader, spare, tasks};
 use crate::pool::Pool;
 use crate::space::Reserve;
 use crate::space::retry::{Retrier, Shortage};

@@ -25,6 +25,7 @@
 //! | `state` | the queue, the frame index and the cache, under one lock |
 //! | `writer` | drains the queue: writes, syncs, runs callbacks |
 //! | `queued` | does the same for small groups on a thread that must not wait |
+//! | `shared` | the locks and wake-ups that handles and tasks share |
 //! | `spare` | prepares and recycles segment files |
 //! | `allocation` | how much of a segment takes space on the disk |
 //! | `tasks` | runs the writer and the spares in the background |
@@ -130,6 +131,7 @@ mod queued;
 mod reader;
 mod rebuild;
 mod scrub;
+mod shared;
 mod shrink;
 mod spare;
 mod state;

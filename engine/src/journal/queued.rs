@@ -20,8 +20,9 @@ use calamus_disk::WriteQueue;
 use calamus_disk::error::StorageError;
 
 use crate::journal::format::Frame;
+use crate::journal::shared::{PoisonOnPanic, Shared};
 use crate::journal::state::{Completions, Work, Written};
-use crate::journal::writer::{GroupLayout, PoisonOnPanic, SegmentWriter, Shared};
+use crate::journal::writer::{GroupLayout, SegmentWriter};
 use crate::journal::{Drainer, Journal};
 
 /// A group that has left the journal's queue, and is not known to be durable.

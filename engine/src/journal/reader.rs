@@ -19,8 +19,8 @@ use calamus_disk::{BLOCK_BYTES, DiskFile};
 
 use crate::journal::Journal;
 use crate::journal::format::{FRAME_HEADER_BYTES, Frame, FrameHeader, span};
+use crate::journal::shared::Shared;
 use crate::journal::state::{IndexEntry, JournalState};
-use crate::journal::writer::Shared;
 use crate::misses;
 
 /// The most bytes to read from disk at once, unless a single frame is larger.

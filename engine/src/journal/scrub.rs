@@ -33,8 +33,8 @@ use crate::journal::format::{
 };
 use crate::journal::reader::decode;
 use crate::journal::rebuild::{self, BlockId, Unit};
+use crate::journal::shared::Shared;
 use crate::journal::state::{IndexEntry, JournalState};
-use crate::journal::writer::Shared;
 use crate::journal::{Drainer, Journal};
 
 /// The result of scrubbing one run of frames.

@@ -40,8 +40,8 @@ use parking_lot::MutexGuard;
 use crate::journal::JournalMode;
 use crate::journal::allocation::AllocationSizes;
 use crate::journal::format::{segment_path, spare_number, spare_path};
+use crate::journal::shared::Shared;
 use crate::journal::state::JournalState;
-use crate::journal::writer::Shared;
 use crate::space::retry::{Retrier, Shortage};
 
 /// The most spares to keep. It matches what one checkpoint purges: four segments, plus those

@@ -11,48 +11,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::{Condvar, MutexGuard, WaitTimeoutResult};
-
+use crate::journal::shared::{PoisonOnPanic, Shared};
 use crate::journal::spare;
-use crate::journal::state::JournalState;
-use crate::journal::writer::{PoisonOnPanic, Shared};
-use crate::pool::{Pool, TaskSlot};
+use crate::pool::Pool;
 
 /// After this long without work, the writer task attests the end.
 const IDLE: Duration = Duration::from_millis(50);
 /// Whenever its queue is empty, a frugal journal evicts applied frames until its cache has this size.
 const RESTING_CACHE_BYTES: usize = 384 << 10;
-
-/// A condition variable that also wakes a task.
-#[derive(Default)]
-pub(super) struct Signal {
-    threads: Condvar,
-    task: TaskSlot,
-}
-
-impl Signal {
-    pub fn notify_one(&self) {
-        self.threads.notify_one();
-        self.task.wake();
-    }
-
-    pub fn notify_all(&self) {
-        self.threads.notify_all();
-        self.task.wake();
-    }
-
-    pub fn wait(&self, state: &mut MutexGuard<'_, JournalState>) {
-        self.threads.wait(state);
-    }
-
-    pub fn wait_for(
-        &self,
-        state: &mut MutexGuard<'_, JournalState>,
-        timeout: Duration,
-    ) -> WaitTimeoutResult {
-        self.threads.wait_for(state, timeout)
-    }
-}
 
 pub(super) fn start(shared: &Arc<Shared>, pool: &Arc<Pool>) -> std::io::Result<()> {
     shared.wake.task.set(pool.add(shared, write)?);

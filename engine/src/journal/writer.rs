@@ -39,14 +39,13 @@
 //! file, is ignored.
 
 use std::io::IoSlice;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::JournalPosition;
 use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode, WriteQueue};
-use parking_lot::{Condvar, Mutex};
 
 use crate::journal::format::{
     FRAME_HEADER_BYTES, Frame, GROUP_BLOCK_BYTES, Geometry, GroupBlock, GroupKind, LogEnd,
@@ -54,33 +53,10 @@ use crate::journal::format::{
     span,
 };
 use crate::journal::queued::TakenGroup;
-use crate::journal::state::{
-    Completions, JournalState, Segment, TruncationPoint, Work, Written, panicked,
-};
-use crate::journal::tasks::Signal;
+use crate::journal::shared::{PoisonOnPanic, Shared};
+use crate::journal::state::{Completions, Segment, TruncationPoint, Work, Written};
 use crate::journal::{JournalOptions, spare};
 use crate::space::retry::Retrier;
-
-/// The data that the journal's handles and tasks share.
-pub(super) struct Shared {
-    pub disk: Arc<dyn Disk>,
-    pub directory: PathBuf,
-    pub options: JournalOptions,
-    /// Whether it is one of many on its pool, and so saves memory and space at the cost of speed.
-    pub is_frugal: bool,
-    pub geometry: Geometry,
-    pub state: Mutex<JournalState>,
-    /// Locked before `state`, never after it.
-    pub writer: Mutex<SegmentWriter>,
-    /// Wakes the writer task, and a closing thread that waits for a drain.
-    pub wake: Signal,
-    /// Wakes the spare task, and a writer that waits for a spare.
-    pub spare_wake: Signal,
-    /// Tails wait here for committed, durable frames.
-    pub progress: Condvar,
-    /// Retries I/O during a shortage of space, file handles or memory. Shared with `writer`.
-    pub retrier: Arc<Retrier>,
-}
 
 impl Shared {
     /// Whether a test has set the fail point that runs a group's callbacks before its sync.
@@ -89,16 +65,6 @@ impl Shared {
         self.options
             .fail_points
             .is_set("journal.acknowledge_before_sync")
-    }
-
-    /// Stops the journal. Fails `completions` first, then all queued jobs.
-    pub fn poison(&self, error: &StorageError, mut completions: Completions) {
-        tracing::error!(%error, directory = %self.directory.display(), "the journal stops");
-        let mut later = self.state.lock().poison(error);
-        self.spare_wake.notify_all();
-        self.progress.notify_all();
-        completions.complete(Err(error));
-        later.complete(Err(error));
     }
 
     /// Makes this thread the drainer. Returns `false` if a drain is in progress.
@@ -242,23 +208,6 @@ fn attest(shared: &Shared, writer: &mut SegmentWriter) -> Result<(), StorageErro
         shared.state.lock().stats.attests += 1;
     }
     Ok(())
-}
-
-/// Stops the journal if one of its tasks or a draining caller panics, so that every callback still
-/// runs.
-pub(super) struct PoisonOnPanic<'a>(pub &'a Shared);
-
-impl PoisonOnPanic<'_> {
-    /// `thread::panicking` cannot replace this: a thread may commit successfully while it unwinds.
-    pub fn disarm(self) {
-        std::mem::forget(self);
-    }
-}
-
-impl Drop for PoisonOnPanic<'_> {
-    fn drop(&mut self) {
-        self.0.poison(&panicked(), Completions::default());
-    }
 }
 
 static PADDING: [u8; BLOCK_BYTES as usize] = [0; BLOCK_BYTES as usize];
