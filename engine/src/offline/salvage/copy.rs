@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use calamus_disk::Disk;
-use calamus_disk::ids::{NEVER_REACHED, TxnId};
+use calamus_disk::ids::{NEVER_REACHED, PageNumber, TxnId};
 
 use crate::database::Database;
 use crate::engine::EngineOptions;
@@ -13,7 +13,6 @@ use crate::tree::btree::multi::check_value;
 use crate::tree::btree::{TreeKind, check_entry};
 use crate::txn::{DropProgress, is_derived};
 
-use super::walk::FoundItem;
 use super::{Lost, SalvageError, SalvageReport};
 
 /// The size at which a transaction is committed: bytes of keys and values, or number of entries.
@@ -23,6 +22,14 @@ const TXN_ENTRIES: usize = 4096;
 const TXN_FREED_PAGES: u64 = 10_000;
 /// A higher version is damage, and would leave the new database no txn ids.
 const MAX_VERSION: TxnId = TxnId(NEVER_REACHED / 2);
+
+/// What the copier takes.
+pub(super) enum FoundItem<'k> {
+    /// An entry of a plain tree, with its page and its version.
+    Entry(PageNumber, &'k [u8], &'k [u8], TxnId),
+    /// A key of a multi-value tree, and one of its values.
+    Value(&'k [u8], &'k [u8]),
+}
 
 struct PendingEntry {
     tree: String,

@@ -4,7 +4,7 @@
 //! outside its bounds. The walk records each hole with the key range that its parents define. In a
 //! multi-value tree, it walks each key's tree of values in the same way.
 
-use calamus_disk::ids::{PageNumber, TxnId};
+use calamus_disk::ids::PageNumber;
 
 use crate::offline::verify::{PageNumberSet, page_damage};
 use crate::tree::btree::multi::check_bare;
@@ -14,16 +14,9 @@ use crate::tree::btree::overflow::{run_page, run_pages};
 use crate::tree::btree::{MAX_HEIGHT, PageRef, PageSource, TreeKind, TreeState};
 use crate::tree::page::{PAGE_HEADER_BYTES, PageKind};
 
-use super::copy::Copier;
+use super::copy::{Copier, FoundItem};
 use super::owner::{Hole, Owner};
 use super::{Lost, SalvageError, SalvageReport};
-
-pub(super) enum FoundItem<'k> {
-    /// An entry of a plain tree, with its page and its version.
-    Entry(PageNumber, &'k [u8], &'k [u8], TxnId),
-    /// A key of a multi-value tree, and one of its values.
-    Value(&'k [u8], &'k [u8]),
-}
 
 type Sink<'f> = &'f mut dyn FnMut(FoundItem<'_>) -> Result<(), SalvageError>;
 
