@@ -9,8 +9,9 @@ use std::hint::black_box;
 
 use calamus_disk::ids::PageNumber;
 
+use super::key_order::compare;
 use super::node::{BRANCH, CellPayload, LEAF, Node, PageDefect, head_of};
-use super::search::{checked_height, compare, entry_of};
+use super::search::{checked_height, entry_of};
 use super::{Entry, PageRef, PageSource, ReadError, TreeKind, TreeState, damaged};
 use crate::tree::raw::{CACHE_LINE_BYTES, prefetch};
 

@@ -8,16 +8,17 @@
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
+use super::holding::{Owned, read_holding};
 use super::node::{
     self, BODY_BYTES, BRANCH, Cell, CellPayload, LEAF, MAX_INLINE_CELL_BYTES, Node, PageDefect,
     SLOT_BYTES, overflows, separator,
 };
-use super::overflow::{Holding, Owned, fill_run, reserve_run, reuse_run, run_pages};
+use super::overflow::{fill_run, reserve_run, reuse_run, run_pages};
 use super::rebalance::{Reach, rebalance, spill_to_sibling};
-use super::remove::subtract;
 use super::search::{Path, Step, checked_height, descend, descend_branches};
 use super::{
     MAX_HEIGHT, PageStore, ReadError, TreeKind, TreeState, change, check_entry, damaged, read_node,
+    subtract,
 };
 use crate::tree::page::Page;
 
@@ -309,18 +310,6 @@ fn replace_payload<'v, S: PageStore + ?Sized>(
     }
     old.release(store, tree, leaf.page)?;
     Ok((old_version, write_payload(store, tree, key, value)?))
-}
-
-/// Returns the version of an entry, and the pages and values that it owns.
-pub(super) fn read_holding<S: PageStore + ?Sized>(
-    store: &S,
-    kind: TreeKind,
-    leaf: Step,
-) -> Result<(TxnId, Holding), ReadError> {
-    read_node(store, leaf.page, LEAF, |node| {
-        let cell = node.leaf_cell(usize::from(leaf.slot))?;
-        Ok((cell.version, Holding::of(kind, &cell)?))
-    })
 }
 
 /// Inserts a cell at `slot` of the last page of `path`, splitting pages upwards as needed.

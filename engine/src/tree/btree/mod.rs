@@ -19,13 +19,15 @@
 //! | file | role |
 //! | --- | --- |
 //! | `state` | the root, height and counts of a tree |
+//! | `key_order` | comparing keys |
 //! | `node` | the page layout; reading and changing one page |
 //! | `search` | descent, `get`, `locate` |
 //! | `get_many` | lookups of many keys, whose cache misses overlap |
 //! | `insert` | insertion, ordered appends, page splits |
 //! | `remove` | removal of an entry, a range or a whole tree |
 //! | `rebalance` | merging siblings, and moving cells between them |
-//! | `overflow`, `value` | pages that an entry owns; reading values |
+//! | `holding` | the pages and values that an entry owns |
+//! | `overflow`, `value` | the pages of a long value; reading values |
 //! | `cursor`, `range` | traversal of a tree; iterating over, counting and dividing a range |
 //! | [`multi`] | trees with many values per key |
 //! | `settle` | moving pages towards the start of the file |
@@ -36,7 +38,9 @@
 mod check;
 mod cursor;
 mod get_many;
+mod holding;
 mod insert;
+mod key_order;
 pub mod multi;
 pub(crate) mod node;
 pub(crate) mod overflow;
@@ -308,4 +312,18 @@ fn change<S: PageStore + ?Sized, T>(
     apply: impl FnOnce(&mut Page) -> Result<T, PageDefect>,
 ) -> Result<T, ReadError> {
     apply(store.page_mut(number)?).map_err(|damage| damaged(store, number, damage))
+}
+
+/// Decreases one of a tree's counts. Counts come from disk, so an underflow is reported as damage
+/// of page `number`.
+fn subtract<S: PageStore + ?Sized>(
+    store: &S,
+    number: PageNumber,
+    count: &mut u64,
+    by: u64,
+) -> Result<(), ReadError> {
+    *count = count
+        .checked_sub(by)
+        .ok_or_else(|| damaged(store, number, PageDefect("the tree's counts are too low")))?;
+    Ok(())
 }

@@ -51,8 +51,8 @@ use calamus_disk::ids::{PageNumber, TxnId};
 use calamus_disk::le::{self, u32_at, u64_at};
 
 use super::MAX_KEY_BYTES;
+use super::key_order::compare;
 use super::multi::payload::Values;
-use super::search::compare;
 use crate::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 use crate::tree::raw::prefetch;
 

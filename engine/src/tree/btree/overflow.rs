@@ -1,5 +1,3 @@
-//! The pages that an entry owns besides its cell: an overflow run, or a tree of values.
-//!
 //! An overflow run stores a value that is too long for a leaf in consecutive pages:
 //!
 //! ```text
@@ -13,10 +11,8 @@
 
 use calamus_disk::ids::PageNumber;
 
-use super::multi::payload::Values;
-use super::node::{BODY_BYTES, CellPayload, LeafCell, PageDefect};
-use super::remove::{free_tree, subtract};
-use super::{PageRef, PageSource, PageStore, ReadError, TreeKind, TreeState, damaged};
+use super::node::{BODY_BYTES, PageDefect};
+use super::{PageRef, PageSource, PageStore, ReadError, damaged};
 use crate::tree::page::{PAGE_HEADER_BYTES, PageKind};
 
 /// The value bytes that one page of a run holds.
@@ -93,66 +89,4 @@ pub(crate) fn fill_run<S: PageStore + ?Sized>(
         page.bytes_mut()[PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + chunk.len()].copy_from_slice(chunk);
     }
     Ok(())
-}
-
-/// Pages that only an entry refers to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Owned {
-    /// The cell holds everything.
-    Nothing,
-    /// An overflow run: its first page, and the value's length in bytes.
-    Run(PageNumber, u32),
-    /// A tree of values.
-    Values(TreeState),
-}
-
-impl Owned {
-    pub(super) fn pages(&self) -> u64 {
-        match self {
-            Self::Nothing => 0,
-            Self::Run(_, length) => u64::from(run_pages(*length as usize)),
-            Self::Values(tree) => tree.pages,
-        }
-    }
-}
-
-/// The contribution of an entry to the counts of its tree.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Holding {
-    pub(super) owned: Owned,
-    /// The number of values in a multi-value tree; 0 in a plain tree.
-    pub(super) values: u64,
-}
-
-impl Holding {
-    pub(super) fn of(kind: TreeKind, cell: &LeafCell<'_>) -> Result<Self, PageDefect> {
-        let (owned, values) = match (kind, cell.payload) {
-            (TreeKind::Plain, CellPayload::Inline(_)) => (Owned::Nothing, 0),
-            (TreeKind::Plain, CellPayload::Overflow(first, length)) => {
-                (Owned::Run(first, length), 0)
-            }
-            (TreeKind::Multi, _) => match cell.multi_values()? {
-                Values::List(list) => (Owned::Nothing, list.count() as u64),
-                Values::Tree(tree) => (Owned::Values(tree), tree.entries),
-            },
-        };
-        Ok(Self { owned, values })
-    }
-
-    /// Frees the pages of an entry in leaf `number`, and subtracts its pages and values from the
-    /// tree's counts.
-    pub(super) fn release<S: PageStore + ?Sized>(
-        self,
-        store: &mut S,
-        tree: &mut TreeState,
-        number: PageNumber,
-    ) -> Result<(), ReadError> {
-        match self.owned {
-            Owned::Nothing => {}
-            Owned::Run(first, length) => store.free(first, run_pages(length as usize))?,
-            Owned::Values(mut values) => free_tree(store, &mut values)?,
-        }
-        subtract(store, number, &mut tree.pages, self.owned.pages())?;
-        subtract(store, number, &mut tree.values, self.values)
-    }
 }

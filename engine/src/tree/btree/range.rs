@@ -5,8 +5,9 @@ use std::ops::{Bound, RangeBounds};
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::cursor::{CursorState, KeyValue};
+use super::holding::{Holding, Owned};
 use super::node::{LEAF, Node, PageDefect};
-use super::overflow::{Holding, Owned, run_pages};
+use super::overflow::run_pages;
 use super::search::checked_height;
 use super::{Cursor, PageSource, ReadError, TreeKind, TreeState, Value, damaged, is_empty_range};
 

@@ -18,9 +18,8 @@ use super::node::{
     self, BODY_BYTES, BRANCH, Cell, LEAF, Node, PageDefect, SLOT_BYTES, SPARSE_BYTES,
     UNDERFULL_BYTES, separator,
 };
-use super::remove::subtract;
 use super::search::Step;
-use super::{PageStore, ReadError, TreeState, change, damaged, read_node};
+use super::{PageStore, ReadError, TreeState, change, damaged, read_node, subtract};
 use crate::tree::page::Page;
 
 /// How far up a path to rebalance.

@@ -7,12 +7,11 @@ use std::ops::{Bound, Range};
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::insert::read_holding;
+use super::holding::{Holding, Owned, read_holding};
 use super::node::{self, LEAF, PageDefect};
-use super::overflow::{Holding, Owned};
 use super::rebalance::{Reach, lower_root, rebalance};
 use super::search::{Path, checked_height, descend};
-use super::{PageStore, ReadError, TreeState, change, damaged, read_node};
+use super::{PageStore, ReadError, TreeState, change, damaged, read_node, subtract};
 
 /// Removes an entry, frees the pages that it owns, and returns its version.
 pub fn remove<S: PageStore + ?Sized>(
@@ -227,18 +226,4 @@ fn free_held<S: PageStore + ?Sized>(
         holding.release(store, tree, number)?;
     }
     subtract(store, number, &mut tree.entries, slots.len() as u64)
-}
-
-/// Decreases one of a tree's counts. Counts come from disk, so an underflow is reported as damage
-/// of page `number`.
-pub(super) fn subtract<S: PageStore + ?Sized>(
-    store: &S,
-    number: PageNumber,
-    count: &mut u64,
-    by: u64,
-) -> Result<(), ReadError> {
-    *count = count
-        .checked_sub(by)
-        .ok_or_else(|| damaged(store, number, PageDefect("the tree's counts are too low")))?;
-    Ok(())
 }

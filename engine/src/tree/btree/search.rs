@@ -1,7 +1,5 @@
 //! Finding a key.
 
-use std::cmp::Ordering;
-
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::node::{BRANCH, CellPayload, LEAF, LeafCell, Node, PageDefect};
@@ -68,21 +66,6 @@ impl Path {
         self.steps[self.height - 1].slot = slot as u16;
         Ok(found.is_ok())
     }
-}
-
-/// Compares keys a word at a time. For short keys, calling `memcmp` costs more than the comparison.
-#[inline]
-pub(super) fn compare(mut left: &[u8], mut right: &[u8]) -> Ordering {
-    while let (Some((a, left_rest)), Some((b, right_rest))) =
-        (left.split_first_chunk(), right.split_first_chunk())
-    {
-        if a != b {
-            return u64::from_be_bytes(*a).cmp(&u64::from_be_bytes(*b));
-        }
-        left = left_rest;
-        right = right_rest;
-    }
-    left.iter().cmp(right)
 }
 
 /// Returns the height of a non-empty tree, or an error if a damaged state has an impossible height.
@@ -266,22 +249,5 @@ pub fn locate_at<S: PageSource + ?Sized>(
         Ok(found)
     } else {
         locate(source, tree, key)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::collection::vec;
-    use proptest::prelude::*;
-
-    proptest! {
-        #[test]
-        fn keys_compare_like_slices(
-            prefix in vec(any::<u8>(), 0..20),
-            ends in [vec(0..3_u8, 0..12), vec(0..3_u8, 0..12)],
-        ) {
-            let [left, right] = ends.map(|end| [prefix.clone(), end].concat());
-            prop_assert_eq!(super::compare(&left, &right), left.cmp(&right));
-        }
     }
 }

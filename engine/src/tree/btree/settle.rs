@@ -5,10 +5,10 @@
 
 use calamus_disk::ids::PageNumber;
 
-use super::insert::read_holding;
+use super::holding::{Holding, Owned, read_holding};
 use super::multi::payload::encode_tree;
 use super::node::{self, BRANCH, Cell, CellPayload, LEAF};
-use super::overflow::{Holding, Owned, run_page, run_pages};
+use super::overflow::{run_page, run_pages};
 use super::search::{Path, Step, descend};
 use super::{PageSource, PageStore, ReadError, TreeKind, TreeState, change, read_node};
 use crate::tree::page::Page;

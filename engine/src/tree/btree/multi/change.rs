@@ -10,11 +10,11 @@ use super::payload::{
 use super::read::place_of;
 use crate::tree::btree::insert::{insert_value, put_new_cell, replace_cell};
 use crate::tree::btree::node::{Cell, CellPayload, LEAF};
-use crate::tree::btree::remove::{free_tree, remove_cell, remove_entries, remove_entry, subtract};
+use crate::tree::btree::remove::{free_tree, remove_cell, remove_entries, remove_entry};
 use crate::tree::btree::search::{Path, Step, descend, find};
 use crate::tree::btree::{
     KeyError, MAX_KEY_BYTES, PageSource, PageStore, ReadError, TreeKind, TreeState, check_entry,
-    key_after_leaf, read_node,
+    key_after_leaf, read_node, subtract,
 };
 
 /// Checks the length of a value for a multi-value tree. The limits are those of a key.
