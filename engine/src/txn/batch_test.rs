@@ -7,8 +7,8 @@ use std::sync::Arc;
 use calamus_disk::ids::{DatabaseId, PageNumber};
 use calamus_disk::{Disk, SimDisk};
 
+use super::MAX_NAMES;
 use super::pages::MAX_FREED_PAGES;
-use super::trees::MAX_NAMES;
 use super::{Batch, BatchError, PAGES_PER_RECORD};
 use crate::engine::rig_test::{commit, create, identity, options};
 use crate::engine::{Engine, EngineOptions};

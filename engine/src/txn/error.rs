@@ -2,7 +2,7 @@
 
 use calamus_disk::error::StorageError;
 
-use super::trees::{MAX_NAME_BYTES, MAX_NAMES};
+use super::{MAX_NAME_BYTES, MAX_NAMES};
 use crate::space::DiskFull;
 use crate::tree::btree::{MAX_KEY_BYTES, MAX_VALUE_BYTES, ReadError, TreeKind};
 

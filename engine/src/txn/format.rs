@@ -26,7 +26,6 @@
 use calamus_disk::ids::{DatabaseId, PageNumber, TxnId};
 
 use super::batch::Batch;
-use super::indexed::INDEXED_TREES;
 use super::read::ReadTxn;
 use crate::tree::btree::{PageSource, ReadError};
 use crate::tree::page::superblock::{self, Superblock};
@@ -37,6 +36,10 @@ pub const FIRST: u32 = superblock::FIRST_FORMAT;
 pub const INDEXED: u32 = 4;
 /// The newest format that this program knows.
 pub const NEWEST: u32 = superblock::NEWEST_FORMAT;
+
+/// The system tree that has a key for each indexed tree. Creating it raises the format of the
+/// database for good.
+pub const INDEXED_TREES: &str = "$indexed";
 
 /// Creating this tree raises the format to [`NEWEST`]. A later batch may drop it.
 pub const NEWEST_MARKER: &str = "$.version.5";

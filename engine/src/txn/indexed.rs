@@ -10,14 +10,10 @@
 
 use super::batch::Batch;
 use super::error::BatchError;
-use super::format;
+use super::format::{self, INDEXED_TREES};
 use super::operations::PendingValue;
 use crate::store::record::OperationKind;
 use crate::tree::btree::{PageSource, ReadError};
-
-/// The system tree that has a key for each indexed tree. Creating it raises the format of the
-/// database for good.
-pub const INDEXED_TREES: &str = "$indexed";
 
 /// Whether a tree holds only what a leader can compute again from other trees.
 pub(crate) fn is_derived(tree: &str) -> bool {

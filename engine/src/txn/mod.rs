@@ -50,13 +50,20 @@ mod write_cursor_test;
 pub use crate::store::{ops, record};
 pub use batch::{Batch, PAGES_PER_RECORD, Savepoint};
 pub use error::BatchError;
+pub use format::INDEXED_TREES;
 pub use in_place::{Reserved, WriteCursor};
-pub use indexed::INDEXED_TREES;
 pub(crate) use indexed::{has_indexed_format, is_derived};
 pub use pages::{BatchPages, MAX_FREED_PAGES};
 pub(crate) use read::byte_bounds;
 pub use read::{ReadTxn, Snapshot, Tree, TreeView};
 pub use seal::Staged;
+pub use trees::TreeInfo;
 pub(crate) use trees::list as list_trees;
-pub use trees::{MAX_NAME_BYTES, MAX_NAMES, TreeInfo};
 pub use write::DropProgress;
+
+/// The longest name of a tree, in bytes.
+pub const MAX_NAME_BYTES: usize = 255;
+
+/// The maximum number of tree names in a record. An operation refers to its tree by a 16-bit index,
+/// and the highest index means no tree.
+pub const MAX_NAMES: usize = u16::MAX as usize;

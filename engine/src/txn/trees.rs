@@ -9,10 +9,8 @@ use calamus_disk::ids::TxnId;
 
 use super::error::BatchError;
 use super::pages::BatchPages;
+use super::{MAX_NAME_BYTES, MAX_NAMES};
 use crate::tree::btree::{self, Cursor, Edge, PageSource, ReadError, TreeKind, TreeState};
-
-/// The longest name of a tree, in bytes.
-pub const MAX_NAME_BYTES: usize = 255;
 
 /// Looks up a tree in the tree of trees.
 pub fn find<S: PageSource + ?Sized>(
@@ -304,10 +302,6 @@ fn require<'a>(
         Err(BatchError::other_kind(state.kind, name))
     }
 }
-
-/// The maximum number of tree names in a record. An operation refers to its tree by a 16-bit index,
-/// and the highest index means no tree.
-pub const MAX_NAMES: usize = u16::MAX as usize;
 
 /// The name table of a record, in order of first use.
 #[derive(Default)]
