@@ -259,13 +259,6 @@ impl Engine {
         segment_bytes == 0 || self.core.can_store(&store, bytes)
     }
 
-    #[doc(hidden)]
-    #[deprecated(note = "use `has_journal_space_for`")]
-    #[must_use]
-    pub fn has_journal_room_for(&self, bytes: u64) -> bool {
-        self.has_journal_space_for(bytes)
-    }
-
     /// The size of the largest frame that may be made now, in bytes, unless the level rejects it.
     /// It is less than the largest frame of the format only on a small disk. `in_flight` is as for
     /// [`Self::short_of_space`]. Call that first: it notices a disk that has just become small.
