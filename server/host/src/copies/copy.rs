@@ -232,7 +232,7 @@ impl LocalCopy {
     }
 
     /// Whether any node needs the database open.
-    pub fn is_needed(&self) -> bool {
+    pub fn is_kept_open(&self) -> bool {
         self.facts.lock().time_left() > GRACE
     }
 

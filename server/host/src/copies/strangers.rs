@@ -238,11 +238,11 @@ impl Copies {
     }
 
     async fn begin_refresh(self: &Arc<Self>, copy: &Arc<LocalCopy>) -> Result<(), TxnError> {
-        if copy.is_needed() {
+        if copy.is_kept_open() {
             return Ok(());
         }
         let turn = timeout(WAIT_LIMIT, self.refreshes.turns.clone().acquire_owned()).await;
-        if copy.is_needed() {
+        if copy.is_kept_open() {
             return Ok(());
         }
         let Ok(Ok(turn)) = turn else {

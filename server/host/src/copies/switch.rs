@@ -245,7 +245,7 @@ impl Copies {
         if let Ok(copy) = &copy {
             if is_trusted {
                 self.keep_open(copy, self.idle_time());
-            } else if !copy.is_needed() {
+            } else if !copy.is_kept_open() {
                 let meeting = Box::pin(self.meet_stranger(copy, &entry, origin, &mut request));
                 match meeting.await? {
                     Answerer::Database => {}

@@ -161,7 +161,7 @@ impl ForwardedIdentity {
 }
 
 /// Whether a caller at the own port counts as a node.
-pub(super) fn may_forward(proof: &Proof, ports: &Ports) -> bool {
+pub(super) fn may_send_identity(proof: &Proof, ports: &Ports) -> bool {
     match proof {
         Proof::Certificate { who, .. } => matches!(who, Who::Node(_)),
         Proof::Plain | Proof::Encrypted => ports.identifying_tls().is_none(),
@@ -174,9 +174,9 @@ pub(super) fn may_forward(proof: &Proof, ports: &Ports) -> bool {
 pub(super) async fn read_line(
     transport: &mut impl Transport,
     mut line: Vec<u8>,
-    may_forward: bool,
+    may_send_identity: bool,
 ) -> io::Result<(String, Option<ForwardedIdentity>)> {
-    let limit = if may_forward {
+    let limit = if may_send_identity {
         FORWARDED_LINE_BYTES
     } else {
         LINE_BYTES
@@ -194,7 +194,7 @@ pub(super) async fn read_line(
     let text = String::from_utf8_lossy(&line[1..line.len() - 1]);
     match text.split_once(' ') {
         None => Ok((text.into_owned(), None)),
-        Some((id, identity)) if may_forward => {
+        Some((id, identity)) if may_send_identity => {
             Ok((id.to_owned(), Some(serde_json::from_str(identity)?)))
         }
         Some(_) => Err(io::Error::other("only a node may forward a client")),
@@ -209,12 +209,12 @@ mod tests {
 
     async fn read(
         rest: &str,
-        may_forward: bool,
+        may_send_identity: bool,
     ) -> io::Result<(String, Option<ForwardedIdentity>)> {
         let (mut caller, mut node) = tokio::io::duplex(1 << 16);
         caller.write_all(rest.as_bytes()).await.unwrap();
         drop(caller);
-        read_line(&mut node, b"@".to_vec(), may_forward).await
+        read_line(&mut node, b"@".to_vec(), may_send_identity).await
     }
 
     #[tokio::test]
@@ -227,7 +227,7 @@ mod tests {
         let (id, identity) = read(&line, true).await.unwrap();
         assert_eq!((&*id, identity.unwrap().from), ("id", from));
         assert!(read(&line, false).await.is_err());
-        assert!(!may_forward(&Proof::NoCertificate, &Ports::default()));
+        assert!(!may_send_identity(&Proof::NoCertificate, &Ports::default()));
     }
 
     #[tokio::test]

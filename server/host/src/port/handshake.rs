@@ -199,8 +199,8 @@ impl Handshakes {
             ));
         }
         let ports = self.access.ports();
-        let may_forward = entrance::may_forward(&origin.proof, ports);
-        let (database, identity) = entrance::read_line(transport, begun, may_forward).await?;
+        let may_send_identity = entrance::may_send_identity(&origin.proof, ports);
+        let (database, identity) = entrance::read_line(transport, begun, may_send_identity).await?;
         origin.entrance.database = Some(database);
         if let Some(identity) = identity {
             *slot = self
