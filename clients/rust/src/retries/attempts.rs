@@ -35,10 +35,71 @@ pub(super) struct Plan<'a> {
     pub purpose: Purpose,
     pub if_unknown: IfUnknown,
     pub end: Instant,
-    /// A node to avoid in the first attempt.
+    /// A node to avoid in the next attempt.
     pub exclude: Option<String>,
     /// Receives the address of each attempt, so that a hedged read can pick another node.
     pub asked: Option<&'a Mutex<String>>,
+}
+
+/// What one call remembers from attempt to attempt.
+struct Progress<'a> {
+    plan: Plan<'a>,
+    begun: Instant,
+    /// The time that must remain for another attempt. A last attempt with no time for a response
+    /// would turn a known outcome into an unknown one.
+    least_time: Duration,
+    /// The time limit of an attempt that can be repeated. Each timeout doubles it.
+    attempt_timeout: Duration,
+    tries: Tries,
+    /// The consecutive redirects that the call has followed.
+    redirects: u32,
+    /// The failures by which the backoff has grown.
+    failures: u32,
+}
+
+/// How a call continues after a failed attempt.
+enum Next {
+    GiveUp,
+    FollowRedirect,
+    BackOff(Duration),
+}
+
+impl<'a> Progress<'a> {
+    fn new(plan: Plan<'a>, attempt_timeout: Duration) -> Progress<'a> {
+        let begun = Instant::now();
+        let least_time = MIN_ATTEMPT.min(plan.end.saturating_duration_since(begun) / 4);
+        Progress {
+            plan,
+            begun,
+            least_time,
+            attempt_timeout,
+            tries: Tries::default(),
+            redirects: 0,
+            failures: 0,
+        }
+    }
+
+    /// Counts an attempt, and returns its time limit.
+    fn begin_attempt(&mut self) -> Duration {
+        self.tries.attempts += 1;
+        let left = self.plan.end.saturating_duration_since(Instant::now());
+        match self.plan.if_unknown {
+            IfUnknown::Repeat => left.min(self.attempt_timeout),
+            IfUnknown::Stop => left,
+        }
+    }
+
+    fn count_failure(&mut self, error: &AttemptError) {
+        self.tries.count_failure(error);
+        if error.failure.reason == TIMEOUT {
+            self.attempt_timeout = self.attempt_timeout.saturating_mul(2);
+        }
+    }
+
+    /// Whether another attempt can begin after `wait`.
+    fn has_time_after(&self, wait: Duration) -> bool {
+        Instant::now() + wait + self.least_time < self.plan.end
+    }
 }
 
 impl Retrier {
@@ -48,111 +109,116 @@ impl Retrier {
         plan: Plan<'_>,
         call: &impl Fn(Connection, Duration) -> F,
     ) -> Done<T> {
-        let Plan {
-            purpose,
-            if_unknown,
-            end,
-            exclude: mut failed,
-            asked,
-        } = plan;
-        let from = if purpose == Purpose::Read {
-            self.options.read_from
-        } else {
-            ReadFrom::Leader
-        };
-        let discovery = &self.discovery;
-        let max_age_ms = if purpose == Purpose::Read {
-            self.max_age_ms
-        } else {
-            None
-        };
+        let max_age_ms = self.max_age_ms.filter(|_| plan.purpose == Purpose::Read);
         let call = &move |node: Connection, budget| call(node.with_max_age_ms(max_age_ms), budget);
-        // A last attempt with no time for a response would turn a known outcome into an unknown
-        // one.
-        let begun = Instant::now();
-        let least = MIN_ATTEMPT.min(end.saturating_duration_since(begun) / 4);
-        let mut tries = Tries::default();
-        let mut redirects = 0;
-        let mut failures = 0;
-        let mut attempt_timeout = self.options.attempt_timeout;
+        let mut progress = Progress::new(plan, self.options.attempt_timeout);
 
-        discovery.keep_fresh();
+        self.discovery.keep_fresh();
         loop {
-            let term = discovery.elections.term();
-            let left = end.saturating_duration_since(Instant::now());
-            let budget = match if_unknown {
-                IfUnknown::Repeat => left.min(attempt_timeout),
-                IfUnknown::Stop => left,
-            };
-            tries.attempts += 1;
-            let picked = discovery.pick(from, failed.as_deref(), purpose);
-            let (address, result) = match picked {
+            let term = self.discovery.elections.term();
+            let budget = progress.begin_attempt();
+            let (address, result) = match self.pick(&progress.plan) {
                 Ok(address) => {
-                    if let Some(asked) = asked {
-                        let mut asked = asked.lock().unwrap_or_else(PoisonError::into_inner);
-                        address.clone_into(&mut asked);
-                    }
+                    let if_unknown = progress.plan.if_unknown;
                     let result = self.attempt(&address, term, budget, if_unknown, call).await;
                     (address, result)
                 }
                 Err(error) => (String::new(), Err(error)),
             };
             let mut error = match result {
-                Ok(value) => return Ok((value, tries)),
+                Ok(value) => return Ok((value, progress.tries)),
                 Err(error) => error,
             };
-            tracing::debug!(
-                address,
-                reason = error.failure.reason,
-                unknown = error.unknown,
-                "attempt failed"
-            );
 
-            error.failure.attempts = tries.attempts;
-            discovery.explain(&mut error.failure, &address);
-            tries.count_failure(&error);
-            if error.failure.reason == TIMEOUT {
-                attempt_timeout = attempt_timeout.saturating_mul(2);
-            }
-            self.learn_about_node(&error, &address);
-            let redirected = self.learn_about_leader(&error, &address);
-
-            let is_unsafe_to_repeat = error.unknown && if_unknown == IfUnknown::Stop;
-            if !error.retryable || is_unsafe_to_repeat {
-                return Err((error, tries));
-            }
-            discovery.diagnostics.refused(&error.failure.message);
-
-            // If the leader rejects a write temporarily, retry there. After a worse failure, let
-            // another node forward the write. A read always moves to another node, because this one
-            // may be seeding or lagging.
-            let reads = purpose == Purpose::Read;
-            let is_unusable = error.broken || error.is_foreign();
-            if reads && !is_unusable {
-                discovery.avoid(&address, Avoided::ByReads);
-            }
-            let moves_on = reads || is_unusable || error.unknown;
-            failed = if moves_on { Some(address) } else { None };
-
-            if redirected && redirects < REDIRECTS {
-                redirects += 1;
-                continue;
-            }
-            redirects = 0;
-            failures = if self.may_be_opening(&error, begun) {
-                1
-            } else {
-                failures + 1
+            let wait = match self.after_failure(&mut progress, &mut error, address) {
+                Next::GiveUp => return Err((error, progress.tries)),
+                Next::FollowRedirect => continue,
+                Next::BackOff(wait) => wait,
             };
-            let wait = self.options.backoff.wait(failures, &mut rand::rng());
-            if Instant::now() + wait + least >= end {
-                return Err((error, tries));
-            }
-            Box::pin(self.back_off(wait, term, begun)).await;
-            if Instant::now() + least >= end {
-                return Err((error, tries));
+            Box::pin(self.back_off(wait, term, progress.begun)).await;
+            if !progress.has_time_after(Duration::ZERO) {
+                return Err((error, progress.tries));
             }
         }
+    }
+
+    /// Chooses the node of the next attempt.
+    fn pick(&self, plan: &Plan<'_>) -> Result<String, AttemptError> {
+        let from = if plan.purpose == Purpose::Read {
+            self.options.read_from
+        } else {
+            ReadFrom::Leader
+        };
+        let exclude = plan.exclude.as_deref();
+        let address = self.discovery.pick(from, exclude, plan.purpose)?;
+        if let Some(asked) = plan.asked {
+            let mut asked = asked.lock().unwrap_or_else(PoisonError::into_inner);
+            address.clone_into(&mut asked);
+        }
+        Ok(address)
+    }
+
+    /// Records an attempt that has failed at `address`, and decides how the call continues.
+    fn after_failure(
+        &self,
+        progress: &mut Progress<'_>,
+        error: &mut AttemptError,
+        address: String,
+    ) -> Next {
+        tracing::debug!(
+            address,
+            reason = error.failure.reason,
+            unknown = error.unknown,
+            "attempt failed"
+        );
+        error.failure.attempts = progress.tries.attempts;
+        self.discovery.explain(&mut error.failure, &address);
+        progress.count_failure(error);
+        self.learn_about_node(error, &address);
+        let redirected = self.learn_about_leader(error, &address);
+
+        let is_unsafe_to_repeat = error.unknown && progress.plan.if_unknown == IfUnknown::Stop;
+        if !error.retryable || is_unsafe_to_repeat {
+            return Next::GiveUp;
+        }
+        self.discovery.diagnostics.refused(&error.failure.message);
+        progress.plan.exclude = self.node_to_avoid(progress.plan.purpose, error, address);
+
+        if redirected && progress.redirects < REDIRECTS {
+            progress.redirects += 1;
+            return Next::FollowRedirect;
+        }
+        progress.redirects = 0;
+        progress.failures = if self.may_be_opening(error, progress.begun) {
+            1
+        } else {
+            progress.failures + 1
+        };
+        let backoff = &self.options.backoff;
+        let wait = backoff.wait(progress.failures, &mut rand::rng());
+        if progress.has_time_after(wait) {
+            Next::BackOff(wait)
+        } else {
+            Next::GiveUp
+        }
+    }
+
+    /// If the leader rejects a write temporarily, the call retries there. After a worse failure,
+    /// another node forwards the write. A read always moves to another node, because this one may be
+    /// seeding or lagging.
+    fn node_to_avoid(
+        &self,
+        purpose: Purpose,
+        error: &AttemptError,
+        address: String,
+    ) -> Option<String> {
+        let reads = purpose == Purpose::Read;
+        let is_unusable = error.broken || error.is_foreign();
+        if reads && !is_unusable {
+            self.discovery.avoid(&address, Avoided::ByReads);
+        }
+        let moves_on = reads || is_unusable || error.unknown;
+        moves_on.then_some(address)
     }
 
     fn may_be_opening(&self, error: &AttemptError, begun: Instant) -> bool {
