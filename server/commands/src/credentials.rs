@@ -103,6 +103,21 @@ impl CredentialFlags {
         Ok(Some(password))
     }
 
+    /// The same user's credentials for the database `name`. `password` is that of `--user`.
+    pub(crate) fn for_database(
+        &self,
+        name: &str,
+        password: Option<&str>,
+    ) -> Result<Credentials, Failure> {
+        let mut flags = self.clone();
+        flags.chosen_database = Some(name.to_owned());
+        let credentials = Credentials::from(flags.dialer()?);
+        Ok(match (flags.user, password) {
+            (Some(user), Some(password)) => credentials.with_password(user, password),
+            _ => credentials,
+        })
+    }
+
     /// The database that the flag or its variable names; `None` for `default`.
     pub fn database(&self) -> Option<&str> {
         let name = self.chosen_database.as_deref();

@@ -75,6 +75,18 @@ impl DataArgs {
         self.client.connect(options).await
     }
 
+    /// As [`Self::open_client`], for another database of the cluster that `current` has found. A
+    /// topology file describes one database, so the nodes that `current` knows take its place.
+    pub(crate) async fn open_client_beside(&self, current: &Client) -> Result<Client, Failure> {
+        let mut args = self.clone();
+        if args.topology.take().is_some() {
+            let nodes = current.topology().nodes;
+            let addresses = nodes.iter().filter_map(|node| node.address.parse().ok());
+            args.client.endpoints = addresses.collect();
+        }
+        args.open_client().await
+    }
+
     /// Converts a read error. With `--json`, also prints it.
     pub fn read_failed(&self, what: &str, error: &ReadError) -> Failure {
         self.client

@@ -7,6 +7,7 @@ use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::Outcome;
 use futures::FutureExt;
 use futures::future::LocalBoxFuture;
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 
 use crate::common::block_on;
@@ -17,13 +18,18 @@ static CONNECTION: OnceLock<Connection> = OnceLock::new();
 /// A client, and the runtime that drives its sockets.
 pub(crate) struct Connection {
     pub runtime: Runtime,
-    pub client: Client,
+    client: Mutex<Client>,
 }
 
 impl Connection {
-    /// Makes all later data commands of this process use this connection.
-    pub fn keep(self) -> &'static Connection {
-        CONNECTION.get_or_init(|| self)
+    /// Makes all later data commands of this process use `client`.
+    pub fn keep(runtime: Runtime, client: Client) -> &'static Connection {
+        let client = Mutex::new(client);
+        CONNECTION.get_or_init(|| Connection { runtime, client })
+    }
+
+    pub fn client(&self) -> Client {
+        self.client.lock().clone()
     }
 }
 
@@ -34,7 +40,13 @@ pub fn is_in_shell() -> bool {
 
 /// The shell's client; `None` outside a shell.
 pub(crate) fn client() -> Option<Client> {
-    CONNECTION.get().map(|kept| kept.client.clone())
+    CONNECTION.get().map(Connection::client)
+}
+
+/// Gives the shell another client. Panics outside a shell.
+pub(crate) fn replace_client(client: Client) {
+    let kept = CONNECTION.get().expect("this process is a shell");
+    *kept.client.lock() = client;
 }
 
 /// Runs a data command. In a shell, it uses the shell's connection, and Ctrl-C drops it at its next

@@ -12,6 +12,7 @@ use calamus_host::feature::Outcome;
 use clap::{Arg, ArgMatches, Command};
 
 use super::{Innermost, is_script};
+use crate::credentials::DATABASE_VARIABLE;
 use crate::kept;
 
 /// These commands pass their environment on to another program, so they get no password in it.
@@ -43,6 +44,17 @@ impl Children {
         }
     }
 
+    pub fn password(&self) -> Option<&str> {
+        self.password.as_deref()
+    }
+
+    /// Sends later commands to the database `name`. The topology file is not that database's.
+    pub fn use_database(&mut self, name: &str) {
+        self.variables
+            .insert(DATABASE_VARIABLE.into(), Some(name.into()));
+        self.variables.insert("CALAMUS_TOPOLOGY".into(), None);
+    }
+
     /// Whether the shell decides the value of this flag.
     pub fn inherit(&self, flag: &Arg) -> bool {
         flag.get_env()
@@ -71,9 +83,10 @@ impl Children {
         let mut child = process::Command::new(own_program()?);
         child.arg0("calamus").args(words);
         for (variable, value) in &self.variables {
-            if let Some(value) = value {
-                child.env(variable, value);
-            }
+            match value {
+                Some(value) => child.env(variable, value),
+                None => child.env_remove(variable),
+            };
         }
         // Not every command reads a topology file, and its default endpoints may be another cluster's.
         if self.has_topology

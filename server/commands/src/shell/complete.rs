@@ -55,21 +55,21 @@ impl Completer for Completion {
 
 impl Completion {
     fn choices(&self, earlier: &[String], begun: &str) -> Vec<String> {
-        let place = Place::after(&self.parser, earlier);
-        if let Some(flag) = place.open_flag {
-            return self.values(flag, &place);
+        let next = NextWord::after(&self.parser, earlier);
+        if let Some(flag) = next.open_flag {
+            return self.values(flag, &next);
         }
-        if begun.starts_with('-') && !place.flags_ended {
-            let flags = place.command.get_arguments();
+        if begun.starts_with('-') && !next.flags_ended {
+            let flags = next.command.get_arguments();
             let visible = flags.filter(|flag| !flag.is_hide_set());
             let names = visible.filter_map(Arg::get_long);
             return names.map(|name| format!("--{name}")).collect();
         }
-        if let Some(argument) = place.command.get_positionals().nth(place.positionals) {
-            return self.values(argument, &place);
+        if let Some(argument) = next.command.get_positionals().nth(next.positionals) {
+            return self.values(argument, &next);
         }
 
-        let commands = place.command.get_subcommands();
+        let commands = next.command.get_subcommands();
         let visible = commands.filter(|command| !command.is_hide_set());
         let mut names: Vec<_> = visible.map(Command::get_name).collect();
         if earlier.is_empty() {
@@ -79,7 +79,7 @@ impl Completion {
         names.into_iter().map(str::to_owned).collect()
     }
 
-    fn values(&self, argument: &Arg, place: &Place<'_>) -> Vec<String> {
+    fn values(&self, argument: &Arg, next: &NextWord<'_>) -> Vec<String> {
         if argument.get_id() != "tree" {
             let values = argument.get_possible_values();
             return values.iter().map(|one| one.get_name().to_owned()).collect();
@@ -87,14 +87,14 @@ impl Completion {
         // Other users choose these names. None may steer the terminal, or act as a flag.
         let mut names = self.trees();
         names.retain(|name| !name.contains(char::is_control));
-        names.retain(|name| place.flags_ended || !name.starts_with('-'));
+        names.retain(|name| next.flags_ended || !name.starts_with('-'));
         names
     }
 
     fn trees(&self) -> Vec<String> {
-        let Connection { runtime, client } = self.connection;
+        let client = self.connection.client();
         let listing = async { tokio::time::timeout(TREES_TIMEOUT, client.list_trees()).await };
-        match runtime.block_on(listing) {
+        match self.connection.runtime.block_on(listing) {
             Ok(Ok(trees)) => trees.into_iter().map(|tree| tree.name).collect(),
             _ => Vec::new(),
         }
@@ -102,7 +102,7 @@ impl Completion {
 }
 
 /// Where the next word is in the grammar of the commands.
-struct Place<'a> {
+struct NextWord<'a> {
     command: &'a Command,
     /// The number of the command's positional arguments so far.
     positionals: usize,
@@ -112,18 +112,18 @@ struct Place<'a> {
     flags_ended: bool,
 }
 
-impl<'a> Place<'a> {
-    fn after(program: &'a Command, words: &[String]) -> Place<'a> {
-        let mut place = Place {
+impl<'a> NextWord<'a> {
+    fn after(program: &'a Command, words: &[String]) -> NextWord<'a> {
+        let mut next = NextWord {
             command: program,
             positionals: 0,
             open_flag: None,
             flags_ended: false,
         };
         for word in words {
-            place.pass(word);
+            next.pass(word);
         }
-        place
+        next
     }
 
     fn pass(&mut self, word: &str) {

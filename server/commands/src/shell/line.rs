@@ -7,7 +7,8 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 
 use super::child::Children;
-use super::{EXIT_WORDS, Innermost, NOT_IN_A_SHELL, is_script};
+use super::{EXIT_WORDS, Innermost, NOT_IN_A_SHELL, database, is_script};
+use crate::data::DataArgs;
 
 const PROGRAM: &str = "calamus";
 /// The parser compares an unknown name with each command's, which takes long for a line of data.
@@ -34,8 +35,8 @@ pub(super) struct Interpreter {
     pub parser: Command,
     pub dispatch: fn(&ArgMatches) -> Outcome,
     pub children: Children,
-    /// Whether each command that takes `--json` gets it.
-    pub json: bool,
+    /// The shell's own flags.
+    pub data: DataArgs,
 }
 
 /// Splits a line as a POSIX shell does, but expands nothing. A leading `calamus` is dropped.
@@ -52,10 +53,20 @@ pub(super) fn is_exit(line: &str) -> bool {
     matches!(&words[..], [only] if EXIT_WORDS.contains(&only.as_str()))
 }
 
+/// Whether the line tries to change the database, even if it is malformed.
+pub(super) fn is_use(line: &str) -> bool {
+    first_word(line) == Some(database::USE)
+}
+
+fn first_word(line: &str) -> Option<&str> {
+    let words = line.split_whitespace();
+    let mut unquoted = words.map(|word| word.trim_matches(['"', '\'']));
+    unquoted.find(|word| *word != PROGRAM)
+}
+
 impl Interpreter {
     pub fn begins_with_command(&self, line: &str) -> bool {
-        let name = line.split_whitespace().find(|word| *word != PROGRAM);
-        name.is_some_and(|name| self.parser.find_subcommand(name).is_some())
+        first_word(line).is_some_and(|name| self.parser.find_subcommand(name).is_some())
     }
 
     /// Runs a line, and reports its failure on stderr.
@@ -81,7 +92,10 @@ impl Interpreter {
             Ok(given) => given,
             Err(message) => return Ok(show(&message)),
         };
-        if self.json {
+        if let Some(name) = database::named_by(&given) {
+            return self.use_database(name);
+        }
+        if self.data.json() {
             self.add_json_flag(&mut words, &mut given);
         }
 
@@ -95,6 +109,12 @@ impl Interpreter {
         } else {
             self.children.run(name, &words)
         }
+    }
+
+    fn use_database(&mut self, name: &str) -> Outcome {
+        database::change_to(name, &self.data, self.children.password())?;
+        self.children.use_database(name);
+        Ok(Exit::Done)
     }
 
     fn parse(&mut self, words: &[String]) -> Result<ArgMatches, clap::Error> {
@@ -123,7 +143,11 @@ impl Interpreter {
         if let Some(flag) = command.typed().find(|flag| self.children.inherit(flag)) {
             let flag = flag.get_long().unwrap_or_default();
             let why = format!("--{flag} would change the shell's connection");
-            return Err(refused(&why, "give that flag to `calamus shell` itself"));
+            let next = match flag {
+                "database" => "change the database with `use NAME`",
+                _ => "give that flag to `calamus shell` itself",
+            };
+            return Err(refused(&why, next));
         }
         if command.reads_stdin() && is_script() {
             let why = "the command would read stdin, which holds the script";

@@ -10,10 +10,12 @@
 //! | `script` | reading lines from a pipe or a file |
 //! | `complete` | what Tab offers |
 //! | `line` | parsing a line, and deciding where it runs |
+//! | `database` | the command `use` |
 //! | `child` | running a command in a process of its own |
 
 mod child;
 mod complete;
+mod database;
 mod line;
 mod prompt;
 mod script;
@@ -34,12 +36,13 @@ use crate::kept::Connection;
 const EXIT_WORDS: [&str; 2] = ["exit", "quit"];
 /// The commands that have no use for the shell's cluster, and must not inherit its credentials.
 const NOT_IN_A_SHELL: [&str; 5] = ["shell", "serve", "dev", "drill", "drill-node"];
+const OWN_COMMANDS: &str = "In the shell, `use NAME` changes the database, and `exit` ends it.";
 
 /// Run commands over one connection, with history and completion.
 ///
 /// Type commands without `calamus`. Tab completes commands, flags and trees. Ctrl-C ends the
-/// running command, and Ctrl-D or `exit` ends the shell. If stdin is not a terminal, it is a script
-/// with one command on each line.
+/// running command, and Ctrl-D or `exit` ends the shell. `use NAME` changes the database. If stdin
+/// is not a terminal, it is a script with one command on each line.
 #[derive(Debug, Args)]
 pub struct ShellArgs {
     /// Continue a script after a command whose exit code is not 0.
@@ -69,14 +72,19 @@ pub fn run(
     let password = args.data.credentials().apply_and_get_password()?;
     let client = runtime.block_on(args.data.open_client())?;
     ctrl_c::catch();
-    let connection = Connection { runtime, client }.keep();
+    let connection = Connection::keep(runtime, client);
 
+    let exit_codes = parser.get_after_help().unwrap_or_default();
+    let after_help = format!("{OWN_COMMANDS}\n\n{exit_codes}");
+    parser = parser
+        .subcommand(database::command())
+        .after_help(after_help);
     parser.build();
     let interpreter = Interpreter {
         children: Children::new(&parser, given, password),
         parser,
         dispatch,
-        json: args.data.json(),
+        data: args.data.clone(),
     };
     if is_script() {
         script::run(interpreter, connection, args.keep_going)

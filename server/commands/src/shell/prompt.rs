@@ -35,13 +35,9 @@ pub(super) fn run(
     let mut history = HistoryFile(history_path().filter(|_| saves_history));
     history.access(|path| load(&mut editor, path));
     output::complain(GREETING);
-    let prompt = match chosen_database() {
-        Some(name) => format!("calamus/{name}> "),
-        None => PROMPT.to_owned(),
-    };
 
     loop {
-        let text = match editor.readline(prompt.as_str()) {
+        let text = match editor.readline(prompt().as_str()) {
             Ok(text) => text,
             Err(ReadlineError::Interrupted) => continue,
             Err(ReadlineError::Eof) => return Ok(Exit::Done),
@@ -70,6 +66,13 @@ pub(super) fn run(
         if lines.next().is_some() {
             warn("the remaining lines were not run");
         }
+    }
+}
+
+fn prompt() -> String {
+    match chosen_database() {
+        Some(name) => format!("calamus/{name}> "),
+        None => PROMPT.to_owned(),
     }
 }
 

@@ -7,12 +7,12 @@ use calamus_host::feature::Outcome;
 use calamus_host::process::output;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, BufReader};
 
-use super::line::{Interpreter, is_exit};
+use super::line::{Interpreter, is_exit, is_use};
 use crate::ctrl_c;
 use crate::kept::{Connection, interrupted};
 
 const BYTE_ORDER_MARK: char = '\u{feff}';
-/// Room for the largest value, in hex digits or with escapes.
+/// Enough for the largest value, in hex digits or with escapes.
 const MAX_LINE_BYTES: u64 = 32 << 20;
 
 pub(super) fn run(
@@ -49,6 +49,10 @@ pub(super) fn run(
         }
 
         let why = format!("line {number} ended with exit code {}", exit as u8);
+        if is_use(line) {
+            let next = "the lines before it have run; those after it are for the other database";
+            return Err(Failure::new("the script has stopped", why, next).with_exit(exit));
+        }
         if !keep_going {
             let next = "the lines before it have run; --keep-going also runs those after it";
             return Err(Failure::new("the script has stopped", why, next).with_exit(exit));

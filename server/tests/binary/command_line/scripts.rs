@@ -118,3 +118,34 @@ fn a_command_without_a_topology_file_reaches_the_cluster_of_the_shell() {
     shell.args(["shell", "--topology", text(&file), "--endpoints", &nowhere]);
     assert!(checked(0, &feed(shell, "status")).contains(&bed.node.address));
 }
+
+#[test]
+fn use_changes_the_database_of_all_later_commands() {
+    let bed = Bed::new();
+    bed.works("database create shop");
+    let file = bed.temp.path().join("topology.json");
+    let with_topology = format!("shell --topology {}", text(&file));
+    // With a time limit of its own, a command runs in a child.
+    let script = "put t k first\nuse shop\nput t k second\nget t k --timeout 30\n\
+                  use default\nget t k\nget t k --timeout 30";
+    for shell in ["shell", &with_topology] {
+        let printed = checked(0, &feed(bed.command(shell), script));
+        let values = printed.lines().filter(|line| !line.contains("committed"));
+        assert_eq!(values.collect::<String>(), "secondfirstfirst", "{shell}");
+        assert_eq!(bed.works("scan t"), "k\tfirst\n");
+        assert_eq!(bed.works("scan t --database shop"), "k\tsecond\n");
+    }
+}
+
+#[test]
+fn a_failed_use_stops_even_a_script_that_keeps_going() {
+    let bed = Bed::new();
+    bed.works("put t k v");
+    for (code, line) in [(1, "use missing"), (2, "use"), (2, "calamus use 'open")] {
+        let script = format!("{line}\nput t k wrong");
+        let output = feed(bed.command("shell --keep-going"), script);
+        assert_eq!(checked(code, &output), "");
+        assert!(stderr(&output).contains("line 1 ended"), "{output:?}");
+    }
+    assert_eq!(bed.works("scan t"), "k\tv\n");
+}
