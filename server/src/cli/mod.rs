@@ -3,6 +3,7 @@
 mod about;
 mod groups;
 mod reference;
+mod serve_help;
 mod status;
 
 use std::panic::AssertUnwindSafe;
@@ -71,7 +72,7 @@ struct Given(AssertUnwindSafe<ArgMatches>);
 impl Subcommand for Given {
     fn augment_subcommands(program: Command) -> Command {
         let mut program = NodeCommand::augment_subcommands(program)
-            .mut_subcommands(|serve| FEATURES.add_flags(serve));
+            .mut_subcommands(|serve| serve_help::arrange(FEATURES.add_flags(serve)));
         program = OwnCommand::augment_subcommands(program);
         for feature in FEATURES.create() {
             program = feature.commands(program);
