@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 use calamus_disk::ids::{Digest, LogId, LogIndex, PageNumber};
 use calamus_disk::{Disk, RealDisk};
-use calamus_engine::care::{DirectoryReport, OfflineState, check_directory};
 use calamus_engine::journal::{FrameInfo, inspect};
+use calamus_engine::offline::{DirectoryReport, OfflineState, check_directory};
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_harness::compare::difference;
 

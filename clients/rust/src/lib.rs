@@ -15,9 +15,9 @@
 //!   error. [`Client::connect_and_report`] takes a callback.
 //!
 //! # The sources
-//! Each room imports only from the rooms below it, and names them by their own paths.
+//! Each module imports only from the modules below it, and names them by their own paths.
 //!
-//! | room | job |
+//! | module | job |
 //! | --- | --- |
 //! | `api` | what applications call: trees, transactions, scans, sessions, watches, leases, layers |
 //! | `retries` | turns attempts into a call: the retry loop, hedged reads, deadlines |

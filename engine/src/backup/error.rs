@@ -105,7 +105,7 @@ pub enum BackupError {
     /// The store holds backups from the other side of a forced promotion.
     #[error(
         "the backups in this place belong to another timeline of this cluster, because a stand-by \
-         was promoted by force; keep them, and choose a new place"
+         was promoted by force; keep them, and choose a new location"
     )]
     OtherTimeline,
 }

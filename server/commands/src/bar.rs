@@ -4,7 +4,7 @@ use std::io::IsTerminal;
 use std::ops::ControlFlow;
 
 use calamus_engine::backup::BackupProgress;
-use calamus_host::places::describe;
+use calamus_host::backups::describe;
 use calamus_proto::v1;
 use indicatif::{ProgressBar, ProgressStyle};
 

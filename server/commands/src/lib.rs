@@ -4,9 +4,9 @@
 //! logs and errors go to stderr. An error says what happened, why, and what to do next. This crate
 //! is a part of `calamus-server`, and its API may change in any release.
 //!
-//! Each room imports only from the rooms below it:
+//! Each module imports only from the modules below it:
 //!
-//! | room | job |
+//! | module | job |
 //! | --- | --- |
 //! | [`serve`] | `calamus serve` |
 //! | [`shell`] | `calamus shell` |

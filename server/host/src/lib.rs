@@ -55,6 +55,3 @@ pub mod startup;
 pub mod status;
 pub mod text;
 pub mod version;
-
-#[doc(hidden)]
-pub use self::backups as places;

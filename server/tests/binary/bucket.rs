@@ -11,7 +11,7 @@ use calamus_engine::backup::{
     BackupOptions, BackupProgress, BackupStore, Backups, DirectoryStore, NewNode, RestoreOptions,
     StoreError,
 };
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use calamus_engine::{Database, EngineOptions};
 use calamus_server::backup::object::{BucketStore, PIECE_BYTES, RetryPolicy};
 use rand::rngs::StdRng;

@@ -1,4 +1,4 @@
-//! No import points upward: not between the crates of the server, and not between the rooms of the
+//! No import points upward: not between the crates of the server, and not between the modules of the
 //! host, the commands, the client, replication and the relay.
 //!
 //! The compiler lets a crate import only what its manifest lists, so the first test reads the
@@ -43,43 +43,42 @@ fn no_crate_of_the_server_knows_a_feature_but_the_server_itself() {
 }
 
 #[test]
-fn the_rooms_of_the_host_import_only_downward() {
-    check_rooms(&server().join("host/src"));
+fn the_modules_of_the_host_import_only_downward() {
+    check_modules(&server().join("host/src"));
 }
 
 #[test]
-fn the_rooms_of_the_commands_import_only_downward() {
-    check_rooms(&server().join("commands/src"));
+fn the_modules_of_the_commands_import_only_downward() {
+    check_modules(&server().join("commands/src"));
 }
 
 #[test]
-fn the_rooms_of_the_client_import_only_downward() {
-    check_rooms(&server().join("../clients/rust/src"));
+fn the_modules_of_the_client_import_only_downward() {
+    check_modules(&server().join("../clients/rust/src"));
 }
 
 #[test]
 fn the_modules_of_replication_import_only_downward() {
-    check_rooms(&server().join("../replication/src"));
+    check_modules(&server().join("../replication/src"));
 }
 
 #[test]
-fn the_rooms_of_the_relay_import_only_downward() {
-    check_rooms(&server().join("../replication/relay/src"));
+fn the_modules_of_the_relay_import_only_downward() {
+    check_modules(&server().join("../replication/relay/src"));
 }
 
 #[test]
-fn each_way_to_name_a_room_is_found() {
+fn each_way_to_name_a_module_is_found() {
     let source = "use crate::a::X;\n// crate::b\nfn f() { super::super::c::g(); super::d(); }\n\
                   use crate::{e, f};\n#[cfg(test)]\nmod tests { use crate::g; }";
-    assert_eq!(named_rooms(source, 2), ["a", "", "c"]);
+    assert_eq!(named_modules(source, 2), ["a", "", "c"]);
 }
 
-/// The rooms of a crate from top to bottom, as the table in its `lib.rs` lists them.
-fn rooms_of(sources: &Path) -> Vec<String> {
+/// The modules of a crate from top to bottom, as the table in its `lib.rs` lists them.
+fn modules_of(sources: &Path) -> Vec<String> {
     let lib = fs::read_to_string(sources.join("lib.rs")).unwrap();
     let (_, table) = lib
-        .split_once("//! | room |")
-        .or_else(|| lib.split_once("//! | module |"))
+        .split_once("//! | module |")
         .expect("a table of modules");
     let rows = table
         .lines()
@@ -95,8 +94,8 @@ fn is_test(module: &str) -> bool {
     names.any(|name| name == "tests" || name.starts_with("test_") || name.ends_with("_test"))
 }
 
-fn check_rooms(sources: &Path) {
-    let rooms = rooms_of(sources);
+fn check_modules(sources: &Path) {
+    let modules = modules_of(sources);
     let mut faults = Vec::new();
     let mut imports = 0;
     let mut paths = entries(sources);
@@ -105,43 +104,43 @@ fn check_rooms(sources: &Path) {
             paths.extend(entries(&path));
             continue;
         }
-        let module = path.strip_prefix(sources).unwrap().with_extension("");
-        let module = module.to_str().unwrap().trim_end_matches("/mod");
-        let room = module.split('/').next().unwrap();
-        if ["lib", "compat"].contains(&room) || is_test(module) {
+        let inner_path = path.strip_prefix(sources).unwrap().with_extension("");
+        let inner_path = inner_path.to_str().unwrap().trim_end_matches("/mod");
+        let module = inner_path.split('/').next().unwrap();
+        if ["lib", "compat"].contains(&module) || is_test(inner_path) {
             continue;
         }
-        let Some(place) = rooms.iter().position(|listed| listed == room) else {
-            panic!("the table in lib.rs lacks the room {room}");
+        let Some(rank) = modules.iter().position(|listed| listed == module) else {
+            panic!("the table in lib.rs lacks the module {module}");
         };
         let source = fs::read_to_string(&path).unwrap();
-        for named in named_rooms(&source, module.split('/').count()) {
+        for named in named_modules(&source, inner_path.split('/').count()) {
             imports += 1;
-            if !rooms[place..].contains(&named) {
-                faults.push(format!("{module} imports `crate::{named}`"));
+            if !modules[rank..].contains(&named) {
+                faults.push(format!("{inner_path} imports `crate::{named}`"));
             }
         }
     }
     assert!(imports > 20, "only {imports} imports were found");
     assert!(
         faults.is_empty(),
-        "import a later room, by its own path: {faults:#?}"
+        "import a later module, by its own path: {faults:#?}"
     );
 }
 
-/// The first segment of each path from the crate's root, in a module that is `depth` below it.
-fn named_rooms(source: &str, depth: usize) -> Vec<String> {
+/// The first segment of each path from the crate's root, in a inner_path that is `depth` below it.
+fn named_modules(source: &str, depth: usize) -> Vec<String> {
     let product = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let lines = product
         .lines()
         .filter(|line| !line.trim_start().starts_with("//"));
     let code = lines.collect::<Vec<_>>().join("\n");
-    let mut rooms = Vec::new();
+    let mut modules = Vec::new();
     for root in ["crate::".to_owned(), "super::".repeat(depth)] {
         for rest in code.split(&root).skip(1) {
             let is_in_name = |character: &char| character.is_alphanumeric() || *character == '_';
-            rooms.push(rest.chars().take_while(is_in_name).collect());
+            modules.push(rest.chars().take_while(is_in_name).collect());
         }
     }
-    rooms
+    modules
 }

@@ -156,7 +156,8 @@ fn the_tutorial_shows_its_whole_program() {
             shown.extend(lines);
         }
     }
-    let file = std::fs::read_to_string(project().join("clients/rust/examples/tutorial.rs")).unwrap();
+    let file =
+        std::fs::read_to_string(project().join("clients/rust/examples/tutorial.rs")).unwrap();
     let mut program: Vec<_> = file.lines().collect();
     for lines in [&mut shown, &mut program] {
         lines.retain(|line| !line.is_empty() && !line.starts_with("//!"));

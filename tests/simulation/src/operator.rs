@@ -13,7 +13,7 @@ use calamus_client::{Client, TxnError};
 use calamus_disk::ids::LogIndex;
 use calamus_disk::{Disk, SimDisk};
 use calamus_engine::backup::{NewNode, RestoreError, RestoreOptions};
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use tokio::time::sleep;
 
 use crate::cluster::{Member, backups, cluster, directory};

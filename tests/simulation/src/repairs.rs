@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::{BLOCK_BYTES, CrashChoice, Disk, OpenMode, SimDisk};
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use calamus_engine::store::damage::DamagedPart;
 use calamus_host::catalog::EntryRules;
 use tokio::time::{Instant, sleep};

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use calamus_client::{Client, Op, Txn};
 use calamus_disk::{CrashChoice, Disk, SimDisk};
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use calamus_engine::store::AppliedState;
 use calamus_proto::era_of;
 use rand::seq::SliceRandom;

@@ -354,7 +354,7 @@ impl Pair {
         for node in &mut self.nodes {
             node.close();
             let report =
-                calamus_engine::care::check_directory(&node.disk, &node.directory, &mut |_| {})
+                calamus_engine::offline::check_directory(&node.disk, &node.directory, &mut |_| {})
                     .map_err(failed("check the directory"))?;
             if !report.is_clean() {
                 return Err(wrong(format!("the directory is not clean: {report:?}")));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use calamus_disk::Disk;
 use calamus_disk::ids::LogIndex;
 use calamus_engine::EngineOptions;
-use calamus_engine::care::verify::check_pages;
+use calamus_engine::offline::verify::check_pages;
 use calamus_engine::replica::{Engine, Vote};
 
 use super::{Failure, failed, wrong};

@@ -7,8 +7,8 @@ use std::sync::Once;
 
 use calamus_disk::ids::{LogId, RaftId, Term, TxnId};
 use calamus_disk::{CrashChoice, SimDisk};
-use calamus_engine::care::check_directory;
 use calamus_engine::journal::{Frame, FrameKind};
+use calamus_engine::offline::check_directory;
 use calamus_engine::replica::Engine;
 use calamus_engine::{Batch, BatchError, ReadTxn, TreeInfo, TreeKind};
 
@@ -75,7 +75,7 @@ pub fn classify(base: &Base, disk: &SimDisk, may_be_stale: bool) -> Result<Outco
     let checked = checked.map_err(|panic| format!("the check panics: {panic}"))?;
     let sound = checked
         .as_ref()
-        .is_ok_and(calamus_engine::care::DirectoryReport::is_clean);
+        .is_ok_and(calamus_engine::offline::DirectoryReport::is_clean);
     let live = copy();
     let opened = caught(|| open(&live)).map_err(|panic| format!("opening panics: {panic}"))?;
     let without_assertion = |verdict| {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use calamus_disk::ids::{LogId, LogIndex, PageNumber, Term};
 use calamus_engine::backup::Promotion;
-use calamus_engine::care::{PageContent, inspect_page, read_directory, salvage};
+use calamus_engine::offline::{PageContent, inspect_page, read_directory, salvage};
 use calamus_engine::replica::{Frame, FrameKind};
 use calamus_engine::tree::btree::PageSource;
 use calamus_engine::txn::INDEXED_TREES;

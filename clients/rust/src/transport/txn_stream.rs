@@ -263,8 +263,8 @@ impl Multiplexer {
         streams.series.add_call();
         streams.open.retain(|stream| !stream.queue.is_closed());
 
-        let has_room = |stream: &StreamHandle| stream.free_slots.available_permits() >= slots;
-        if !streams.open.iter().any(has_room) {
+        let has_slots = |stream: &StreamHandle| stream.free_slots.available_permits() >= slots;
+        if !streams.open.iter().any(has_slots) {
             let is_busy = in_flight > 1 || streams.series.calls > SERIES_CALLS;
             let wanted = open == OpenStream::Always || is_busy;
             if !wanted || streams.open.len() >= MAX_STREAMS || self.failed_recently(node) {
@@ -274,7 +274,7 @@ impl Multiplexer {
                 .open
                 .push(StreamHandle::open(node, self.failures.clone()));
         }
-        let stream = streams.open.iter().find(|stream| has_room(stream))?;
+        let stream = streams.open.iter().find(|stream| has_slots(stream))?;
         // Another runtime may be paused, and the stream's task with it.
         if stream.runtime != Handle::current().id() {
             return None;

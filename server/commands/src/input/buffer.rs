@@ -174,12 +174,12 @@ impl Buffer {
     }
 
     /// As [`Buffer::read_more`], for a caller that gives up once the rest exceeds `max_bytes`. A
-    /// long rest gets all its room at once, because each move would hold it twice.
+    /// long rest gets all its memory at once, because each move would hold it twice.
     pub(super) fn read_towards(&mut self, max_bytes: usize) -> Result<bool, InputError> {
         if self.rest().len() > MAX_GROWTH_BYTES {
-            let room = max_bytes + MAX_GROWTH_BYTES + CHUNK_BYTES;
+            let capacity = max_bytes + MAX_GROWTH_BYTES + CHUNK_BYTES;
             self.bytes
-                .reserve_exact(room.saturating_sub(self.bytes.len()));
+                .reserve_exact(capacity.saturating_sub(self.bytes.len()));
         }
         self.read_more()
     }

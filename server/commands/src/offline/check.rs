@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use calamus_disk::Disk;
-use calamus_engine::care::{DirectoryReport, Finding, check_directory, read_directory};
+use calamus_engine::offline::{DirectoryReport, Finding, check_directory, read_directory};
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::{Features, Verified};
 use clap::Args;

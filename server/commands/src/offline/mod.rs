@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, RealDisk};
 use calamus_engine::OpenError;
-use calamus_engine::care::verify::Progress;
+use calamus_engine::offline::verify::Progress;
 use calamus_engine::replica::Engine;
 use calamus_host::failure::{Exit, Failure};
 use calamus_proto::DEFAULT_DATABASE;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use calamus_disk::ids::PageNumber;
-use calamus_engine::care::{PageContent, PageReport, inspect_page};
+use calamus_engine::offline::{PageContent, PageReport, inspect_page};
 use calamus_engine::tree::page::PageKind;
 use calamus_host::failure::{Exit, Failure};
 use clap::Args;

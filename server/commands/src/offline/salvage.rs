@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use calamus_disk::{Disk, RealDisk, belongs_to_file_system, create_dir_durable};
 use calamus_engine::TreeKind;
-use calamus_engine::care::{Lost, SalvageError, SalvageReport, salvage_until};
+use calamus_engine::offline::{Lost, SalvageError, SalvageReport, salvage_until};
 use calamus_host::catalog::on_disk::PARENT;
 use calamus_host::failure::{Exit, Failure};
 use calamus_host::feature::{Features, state_of};

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use calamus_engine::replica::feed::FeedPlace;
+use calamus_engine::replica::feed::FeedPosition;
 
 use crate::shared::SharedFrame;
 
@@ -15,12 +15,12 @@ const CHANGE_BYTES: usize = 256;
 /// they must be few.
 pub const READS_AT_ONCE: usize = 2;
 
-/// The memory of a turn with these frames, for a watcher at `place`.
-pub fn memory_of(frames: &[Arc<SharedFrame>], place: &FeedPlace) -> usize {
-    let mut place = place.clone();
+/// The memory of a turn with these frames, for a watcher at `cursor`.
+pub fn memory_of(frames: &[Arc<SharedFrame>], cursor: &FeedPosition) -> usize {
+    let mut cursor = cursor.clone();
     let mut bytes = 0;
     for frame in frames {
-        let changes = place.take(&frame.changes).map_or(0, <[_]>::len);
+        let changes = cursor.take(&frame.changes).map_or(0, <[_]>::len);
         bytes += FRAME_COPIES * frame.bytes() + CHANGE_BYTES * changes;
     }
     bytes

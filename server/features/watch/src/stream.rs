@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_engine::TxnId;
-use calamus_engine::replica::feed::{FeedError, FeedPlace, FrameChanges};
+use calamus_engine::replica::feed::{FeedError, FeedPosition, FrameChanges};
 use calamus_engine::replica::{Engine, Timeline};
 use calamus_host::status::of_txn_error;
 use calamus_memory::{Account, Reservation};
@@ -309,32 +309,32 @@ impl Watcher {
         self.check_readable().await?;
         let last_applied = self.node.engine().applied().log_id.unwrap_or_default();
         let era = era_of(last_applied.term.0);
-        let mut place = self
+        let mut cursor = self
             .blocking(move |engine| resolve_start(engine, &start))
             .await??;
         let mut reached = self.tip.reached();
         let begin = WatchBegin {
             position: Some(WatchPosition {
-                timeline: place.timeline().0,
-                ..position(self.node.engine(), place.through())
+                timeline: cursor.timeline().0,
+                ..position(self.node.engine(), cursor.through())
             }),
             node: self.node.engine().identity().name,
             applied_txn: self.node.engine().applied().txn_id.0,
         };
-        let mut last_sent = place.through().0;
+        let mut last_sent = cursor.through().0;
         let mut turn_start = last_sent;
         self.send(Event::Begin(begin)).await?;
 
         let mut beat = Instant::now() + self.heartbeat;
         loop {
-            self.passed.set(place.through().0);
-            let (frames, memory) = self.next_turn(&mut place, &mut reached, beat).await?;
+            self.passed.set(cursor.through().0);
+            let (frames, memory) = self.next_turn(&mut cursor, &mut reached, beat).await?;
             check_era(&frames, era)?;
             let before = last_sent;
             match &self.outlet {
                 Outlet::Single(_) => {
                     for frame in frames {
-                        let new = place.take(&frame.changes).map_err(ended)?.len();
+                        let new = cursor.take(&frame.changes).map_err(ended)?.len();
                         self.send_singly(&frame, new, &mut last_sent).await?;
                     }
                     self.end_turn(memory).await?;
@@ -345,12 +345,12 @@ impl Watcher {
                     // waiting.
                     let read_bytes: usize = frames.iter().map(|frame| frame.bytes()).sum();
                     let full = read_bytes >= READ_BYTES;
-                    self.send_batches(sender, &mut place, frames, &mut last_sent)
+                    self.send_batches(sender, &mut cursor, frames, &mut last_sent)
                         .await?;
                     self.end_turn(memory).await?;
                     if !full {
-                        let txns = place.through().0 - turn_start;
-                        turn_start = place.through().0;
+                        let txns = cursor.through().0 - turn_start;
+                        turn_start = cursor.through().0;
                         let pause = self.pace.after_turn(txns, last_sent != before);
                         self.tip.pause(pause).await;
                     }
@@ -362,7 +362,7 @@ impl Watcher {
             }
             if Instant::now() >= beat {
                 self.check_readable().await?;
-                last_sent = place.through().0;
+                last_sent = cursor.through().0;
                 let progress = WatchProgress {
                     txn_id: last_sent,
                     read_point: Some(self.node.local_point()),
@@ -386,15 +386,15 @@ impl Watcher {
     /// memory for the new ones.
     async fn next_turn(
         &self,
-        place: &mut FeedPlace,
+        cursor: &mut FeedPosition,
         reached: &mut watch::Receiver<TipPosition>,
         beat: Instant,
     ) -> Result<(Vec<Arc<SharedFrame>>, Reservation), StreamEnd> {
         self.account.taken().await;
         let mut memory = Reservation::default();
         loop {
-            let frames = self.next_frames(place, reached, beat).await?;
-            let bytes = memory_of(&frames, place).min(self.account.largest_answer());
+            let frames = self.next_frames(cursor, reached, beat).await?;
+            let bytes = memory_of(&frames, cursor).min(self.account.largest_answer());
             if self.account.try_cover(&mut memory, bytes) {
                 memory.shrink(bytes);
                 return Ok((frames, memory));
@@ -424,7 +424,7 @@ impl Watcher {
     /// commit or for `beat` and returns an empty list.
     async fn next_frames(
         &self,
-        place: &mut FeedPlace,
+        cursor: &mut FeedPosition,
         reached: &mut watch::Receiver<TipPosition>,
         beat: Instant,
     ) -> Result<Vec<Arc<SharedFrame>>, StreamEnd> {
@@ -432,10 +432,10 @@ impl Watcher {
         if ended == Some(TipEnded::Closed) {
             return Err(stopping());
         }
-        match self.tip.lookup(place.next(), READ_BYTES) {
+        match self.tip.lookup(cursor.next(), READ_BYTES) {
             RingLookup::Frames(frames) => Ok(frames),
             RingLookup::Older => {
-                let from = place.clone();
+                let from = cursor.clone();
                 let _reading = self.reads.clone().acquire_owned().await;
                 let frames = self.blocking(move |engine| read(engine, &from)).await??;
                 // Frames before the tip are always readable unless the journal is closed.
@@ -465,7 +465,7 @@ impl Watcher {
     async fn send_batches(
         &self,
         sender: &BatchSender,
-        place: &mut FeedPlace,
+        cursor: &mut FeedPosition,
         frames: Vec<Arc<SharedFrame>>,
         last_sent: &mut u64,
     ) -> Result<(), StreamEnd> {
@@ -480,7 +480,7 @@ impl Watcher {
             while bytes < READ_BYTES
                 && let Some(frame) = frames.next()
             {
-                let new = place.take(&frame.changes).map_err(ended)?.len();
+                let new = cursor.take(&frame.changes).map_err(ended)?.len();
                 let batch = self
                     .convert(&frame, move |frame, filter| frame.batch(filter, new))
                     .await?;
@@ -595,7 +595,7 @@ fn position(engine: &Engine, txn_id: TxnId) -> WatchPosition {
 }
 
 /// Resolves the start position in this node's journal.
-fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPlace, StreamEnd> {
+fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPosition, StreamEnd> {
     let Start::After(after) = start else {
         return engine.feed_oldest().map_err(|error| of_feed(engine, error));
     };
@@ -631,7 +631,7 @@ fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPlace, StreamEnd>
 }
 
 /// Reads and decodes frames from the journal.
-fn read(engine: &Engine, from: &FeedPlace) -> Result<Vec<Arc<SharedFrame>>, StreamEnd> {
+fn read(engine: &Engine, from: &FeedPosition) -> Result<Vec<Arc<SharedFrame>>, StreamEnd> {
     let frames = engine
         .committed_frames(from, READ_BYTES)
         .map_err(|error| of_feed(engine, error))?;

@@ -17,10 +17,10 @@ const STORED_ROWS: usize = 9;
 #[test]
 fn a_stored_dump_of_version_1_is_loaded() {
     let bed = BackupBed::new("");
-    let (_n1, place) = lone_node(&bed, "n1");
-    place.ok(&format!("database load {STORED}"));
+    let (_n1, remote) = lone_node(&bed, "n1");
+    remote.ok(&format!("database load {STORED}"));
     for row in &ROWS[..STORED_ROWS] {
-        (row.check)(&place, TREE);
+        (row.check)(&remote, TREE);
     }
 }
 
@@ -57,28 +57,28 @@ fn a_large_dump_is_loaded_whole_or_not_at_all() {
 #[test]
 fn a_load_into_its_own_database_repeats_no_site_of_counters_and_no_revision() {
     let bed = BackupBed::new("");
-    let (n1, place) = lone_node(&bed, "n1");
+    let (n1, remote) = lone_node(&bed, "n1");
     let file = path(&bed, "all");
     let later = path(&bed, "later");
-    place.ok("counter add views home 1");
-    block_on(put_into_etcd(&place));
-    place.ok(&format!("database dump {file}"));
-    place.ok("counter add views home 10");
-    std::fs::write(&later, place.ok("counter export views")).unwrap();
+    remote.ok("counter add views home 1");
+    block_on(put_into_etcd(&remote));
+    remote.ok(&format!("database dump {file}"));
+    remote.ok("counter add views home 10");
+    std::fs::write(&later, remote.ok("counter export views")).unwrap();
 
-    place.refuses(&format!("database load {file}"), "has counters");
-    place.ok("counter drop views --yes");
+    remote.refuses(&format!("database load {file}"), "has counters");
+    remote.ok("counter drop views --yes");
     let revoked = block_on(async {
         LeaseClient::new(channel(&n1.address))
             .lease_revoke(LeaseRevokeRequest { id: 7 })
             .await
     });
     let last_revision = revoked.unwrap().into_inner().header.unwrap().revision;
-    place.ok(&format!("database load {file}"));
+    remote.ok(&format!("database load {file}"));
 
-    place.ok("counter add views home 100");
-    place.ok(&format!("counter merge views {later}"));
-    assert_eq!(place.ok("counter get views home"), "111\n");
+    remote.ok("counter add views home 100");
+    remote.ok(&format!("counter merge views {later}"));
+    assert_eq!(remote.ok("counter get views home"), "111\n");
     let range = RangeRequest {
         key: "pod".into(),
         ..RangeRequest::default()

@@ -12,23 +12,23 @@ use crate::common::{BackupBed, Node, run, stderr, stdout};
 
 /// A database that commands can ask.
 #[derive(Clone)]
-struct Place {
+struct Remote {
     address: String,
     database: &'static str,
 }
 
-impl Place {
-    fn of(node: &Node) -> Place {
-        Place {
+impl Remote {
+    fn of(node: &Node) -> Remote {
+        Remote {
             address: node.address.clone(),
             database: "default",
         }
     }
 
     /// Creates a database beside this one.
-    fn create(&self, database: &'static str) -> Place {
+    fn create(&self, database: &'static str) -> Remote {
         self.ok(&format!("database create {database}"));
-        Place {
+        Remote {
             database,
             ..self.clone()
         }
@@ -58,10 +58,10 @@ impl Place {
     }
 }
 
-fn lone_node(bed: &BackupBed, name: &str) -> (Node, Place) {
+fn lone_node(bed: &BackupBed, name: &str) -> (Node, Remote) {
     let node = bed.bootstrap(name, &["--etcd"]);
-    let place = Place::of(&node);
-    (node, place)
+    let remote = Remote::of(&node);
+    (node, remote)
 }
 
 fn path(bed: &BackupBed, name: &str) -> String {

@@ -9,7 +9,7 @@ use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
 use calamus_proto::etcd::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest};
 use calamus_replication::layer::{OnDump, StateKind};
 
-use super::Place;
+use super::Remote;
 use crate::common::{channel, wait_for};
 
 /// The tree of a client that has all state which belongs to a tree.
@@ -18,9 +18,9 @@ pub const TREE: &str = "users";
 pub struct Row {
     /// The tree of its [`StateKind`].
     pub declared_as: &'static str,
-    pub make: fn(&Place),
+    pub make: fn(&Remote),
     /// Panics unless the state is there, if the client's tree has this name.
-    pub check: fn(&Place, &str),
+    pub check: fn(&Remote, &str),
     /// A command that writes `FILE` or stdout, and one that reads `FILE`.
     pub export: Option<[&'static str; 2]>,
     /// What the dump of [`TREE`] or its own export says, if that leaves a part out.
@@ -39,12 +39,12 @@ impl Row {
 pub const ROWS: &[Row] = &[
     Row {
         declared_as: "$leases.expiry",
-        make: |place| {
-            place.ok(r#"put users ann {"mail":"a@example.org","job":"rowing"} --ttl 100h"#);
+        make: |remote| {
+            remote.ok(r#"put users ann {"mail":"a@example.org","job":"rowing"} --ttl 100h"#);
         },
-        check: |place, tree| {
+        check: |remote, tree| {
             let left =
-                humantime::parse_duration(place.ok(&format!("ttl {tree} ann")).trim()).unwrap();
+                humantime::parse_duration(remote.ok(&format!("ttl {tree} ann")).trim()).unwrap();
             assert!(
                 left.abs_diff(Duration::from_hours(100)) < Duration::from_hours(1),
                 "{left:?}"
@@ -56,21 +56,24 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         declared_as: "$leases",
-        make: |place| {
-            let lease = place.ok("lease grant 100h");
-            place.ok(&format!(
+        make: |remote| {
+            let lease = remote.ok("lease grant 100h");
+            remote.ok(&format!(
                 r#"put users bob {{"mail":"b@example.org"}} --lease {}"#,
                 lease.trim()
             ));
         },
-        check: |place, tree| {
-            let listed = place.ok("lease list");
+        check: |remote, tree| {
+            let listed = remote.ok("lease list");
             let lease = listed
                 .split_whitespace()
                 .find(|word| word.parse::<u64>().is_ok());
-            place.ok(&format!("get {tree} bob"));
-            place.ok(&format!("lease revoke {}", lease.unwrap()));
-            assert_eq!(place.run(&format!("get {tree} bob")).status.code(), Some(4));
+            remote.ok(&format!("get {tree} bob"));
+            remote.ok(&format!("lease revoke {}", lease.unwrap()));
+            assert_eq!(
+                remote.run(&format!("get {tree} bob")).status.code(),
+                Some(4)
+            );
         },
         export: None,
         export_says: Some("lease"),
@@ -78,10 +81,10 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         declared_as: "$previous",
-        make: |place| drop(place.ok("keep-previous users")),
-        check: |place, tree| {
+        make: |remote| drop(remote.ok("keep-previous users")),
+        check: |remote, tree| {
             assert_eq!(
-                place.ok(&format!("keep-previous {tree}")),
+                remote.ok(&format!("keep-previous {tree}")),
                 "nothing to change\n"
             )
         },
@@ -91,9 +94,9 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         declared_as: "$index",
-        make: |place| drop(place.ok("index create users by_mail mail --unique")),
-        check: |place, tree| {
-            let found = place.ok(&format!("index query {tree} by_mail --keys"));
+        make: |remote| drop(remote.ok("index create users by_mail mail --unique")),
+        check: |remote, tree| {
+            let found = remote.ok(&format!("index query {tree} by_mail --keys"));
             assert!(found.starts_with("ann\n"), "{found}");
         },
         export: Some(["index export users", "index import FILE"]),
@@ -103,8 +106,8 @@ pub const ROWS: &[Row] = &[
     Row {
         declared_as: "$indexed",
         make: |_| {},
-        check: |place, tree| {
-            place.refuses(
+        check: |remote, tree| {
+            remote.refuses(
                 &format!(r#"put {tree} eve {{"mail":"a@example.org"}}"#),
                 "by_mail",
             )
@@ -115,10 +118,10 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         declared_as: "$text",
-        make: |place| drop(place.ok("text create users jobs job --language english")),
-        check: |place, tree| {
+        make: |remote| drop(remote.ok("text create users jobs job --language english")),
+        check: |remote, tree| {
             assert_eq!(
-                place.ok(&format!("text search {tree} jobs rows --keys")),
+                remote.ok(&format!("text search {tree} jobs rows --keys")),
                 "ann\n"
             )
         },
@@ -128,28 +131,28 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         declared_as: "$counters",
-        make: |place| drop(place.ok("counter add views home 100")),
-        check: |place, _| assert_eq!(place.ok("counter add views home 1"), "101\n"),
+        make: |remote| drop(remote.ok("counter add views home 100")),
+        check: |remote, _| assert_eq!(remote.ok("counter add views home 1"), "101\n"),
         export: Some(["counter export views", "counter merge views FILE"]),
         export_says: None,
         lost: &[&["views", "home", r#""value":"100""#]],
     },
     Row {
         declared_as: "$series",
-        make: |place| {
-            place.ok(r#"series add weather temp{city="Oslo"} -3.5 --at 2024-01-01"#);
-            place.ok(r#"series add weather temp{city="Oslo"} 77.25 --at 2024-06-01"#);
-            place.ok("series retention weather --samples 10d --rollups forever --at-once");
+        make: |remote| {
+            remote.ok(r#"series add weather temp{city="Oslo"} -3.5 --at 2024-01-01"#);
+            remote.ok(r#"series add weather temp{city="Oslo"} 77.25 --at 2024-06-01"#);
+            remote.ok("series retention weather --samples 10d --rollups forever --at-once");
         },
-        check: |place, _| {
-            let samples = place.ok("series query weather");
+        check: |remote, _| {
+            let samples = remote.ok("series query weather");
             assert!(samples.contains("77.25"), "{samples}");
-            let rollups = place.ok("series query weather --by day");
+            let rollups = remote.ok("series query weather --by day");
             assert!(
                 rollups.contains("77.25") && rollups.contains("-3.5"),
                 "{rollups}"
             );
-            assert!(place.ok("series retention weather").contains("10d"));
+            assert!(remote.ok("series retention weather").contains("10d"));
         },
         export: Some(["series export weather", "series import weather FILE"]),
         export_says: Some("retention"),
@@ -157,8 +160,8 @@ pub const ROWS: &[Row] = &[
     },
     Row {
         declared_as: "$etcd",
-        make: |place| block_on(put_into_etcd(place)),
-        check: |place, _| {
+        make: |remote| block_on(put_into_etcd(remote)),
+        check: |remote, _| {
             // After a salvage, the revision jumps first.
             let range = RangeRequest {
                 key: "pod".into(),
@@ -166,7 +169,7 @@ pub const ROWS: &[Row] = &[
             };
             let found = wait_for("etcd's API answers", || {
                 block_on(async {
-                    KvClient::new(channel(&place.address))
+                    KvClient::new(channel(&remote.address))
                         .range(range.clone())
                         .await
                         .ok()
@@ -184,8 +187,8 @@ pub const ROWS: &[Row] = &[
     },
 ];
 
-pub async fn put_into_etcd(place: &Place) {
-    let channel = channel(&place.address);
+pub async fn put_into_etcd(remote: &Remote) {
+    let channel = channel(&remote.address);
     let grant = LeaseGrantRequest {
         ttl: 360_000,
         id: 7,
@@ -203,18 +206,18 @@ pub async fn put_into_etcd(place: &Place) {
     KvClient::new(channel).put(put).await.unwrap();
 }
 
-pub fn make_all(place: &Place) {
-    place.ok("values add tags ann early tall");
+pub fn make_all(remote: &Remote) {
+    remote.ok("values add tags ann early tall");
     for row in ROWS {
-        (row.make)(place);
+        (row.make)(remote);
     }
 }
 
-pub fn check_all(place: &Place) {
-    assert_eq!(place.ok("values list tags").lines().count(), 2);
+pub fn check_all(remote: &Remote) {
+    assert_eq!(remote.ok("values list tags").lines().count(), 2);
     for row in ROWS {
         println!("checking {}", row.declared_as);
-        (row.check)(place, TREE);
+        (row.check)(remote, TREE);
     }
 }
 

@@ -5,16 +5,16 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::table::{ROWS, TREE, check_all, make_all};
-use super::{Place, lone_node, path};
+use super::{Remote, lone_node, path};
 use crate::common::{BackupBed, Node, run, run_json, run_ok, stderr, stdout, wait_for};
 
 #[test]
 fn every_layer_declares_its_state() {
     let bed = BackupBed::new("");
-    let (mut node, place) = lone_node(&bed, "n1");
-    make_all(&place);
-    place.create("shop");
-    let report = place.ok(&format!("database dump {} --json", path(&bed, "all")));
+    let (mut node, remote) = lone_node(&bed, "n1");
+    make_all(&remote);
+    remote.create("shop");
+    let report = remote.ok(&format!("database dump {} --json", path(&bed, "all")));
     let report: Value = serde_json::from_str(&report).unwrap();
     assert_eq!(
         report["left_out"],
@@ -62,7 +62,7 @@ fn a_delayed_replica() {
     let (_n2, target) = lone_node(&bed, "n2");
     make_all(&source);
     let replica = bed.node("late", &["--replica-of", &n1.address, "--delay", "1h"]);
-    let late = Place::of(&replica);
+    let late = Remote::of(&replica);
     source.ok("drop users --yes");
 
     let file = path(&bed, "all");
@@ -122,22 +122,22 @@ fn a_salvage() {
         &"0".repeat(32),
     ]);
     let node = Node::start(saved.as_ref(), &["--listen", "127.0.0.1:0", "--etcd"]);
-    check_all(&Place::of(&node));
+    check_all(&Remote::of(&node));
 }
 
 #[test]
 fn a_rename() {
     let bed = BackupBed::new("");
-    let (_n1, place) = lone_node(&bed, "n1");
-    make_all(&place);
+    let (_n1, remote) = lone_node(&bed, "n1");
+    make_all(&remote);
     let file = path(&bed, "rename.json");
     let rename = r#"{"operations": [{"rename_tree": {"tree": "users", "new_name": "staff"}}]}"#;
     std::fs::write(&file, rename).unwrap();
-    place.ok(&format!("txn {file}"));
+    remote.ok(&format!("txn {file}"));
 
     for row in ROWS {
         let follows = row.kind().rename == OnRename::Follows;
-        (row.check)(&place, if follows { "staff" } else { TREE });
+        (row.check)(&remote, if follows { "staff" } else { TREE });
     }
 }
 
@@ -185,7 +185,7 @@ fn the_report_of_lost_writes() {
             .unwrap(),
     )
     .unwrap();
-    let new_site = Place::of(&standby);
+    let new_site = Remote::of(&standby);
     new_site.ok(&format!("counter merge views {counts} --timeout 60"));
     assert_eq!(new_site.ok("counter get views home"), "100\n");
 }

@@ -10,23 +10,23 @@ use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 
 use super::etcd_files::{LOG, log_file, message, write_member};
 use super::force::FORCE;
-use super::{Bed, Seat, initial_cluster, ready, voters};
+use super::{Bed, Identity, initial_cluster, ready, voters};
 use crate::common::{LIMIT, content, run, run_ok, stderr, text};
 
 const WAITS: &str = "waiting for a majority";
 
 impl Bed {
-    fn restore(&self, own: &Seat, all: &[&Seat], keys: &[&str]) {
+    fn restore(&self, own: &Identity, all: &[&Identity], keys: &[&str]) {
         let _ = fs::remove_dir_all(self.path(own.name).join("member"));
         write_member(&self.path(own.name), own, all, keys, &[]);
     }
 
     #[track_caller]
-    fn assert_refuses(&self, seat: &Seat, words: &str) {
-        let before = content(&self.path(seat.name));
-        let log = self.refusal(seat, &[]);
+    fn assert_refuses(&self, identity: &Identity, words: &str) {
+        let before = content(&self.path(identity.name));
+        let log = self.refusal(identity, &[]);
         assert!(log.contains(words), "{log}");
-        assert!(content(&self.path(seat.name)) == before);
+        assert!(content(&self.path(identity.name)) == before);
     }
 }
 
@@ -48,8 +48,8 @@ async fn local_count(address: &str) -> Option<(i64, i64)> {
 #[ignore = "long"]
 async fn the_folder_member_is_all_that_counts() {
     let bed = Bed::new();
-    let a = Seat::new("a");
-    let default = Seat::new("default");
+    let a = Identity::new("a");
+    let default = Identity::new("default");
     write_member(&bed.path("a"), &default, &[&default], &["k"], &[]);
     fs::write(bed.path("a/member_id"), "of a chart").unwrap();
     let original = fs::read(bed.path("a/member/snap/db")).unwrap();
@@ -85,8 +85,8 @@ async fn the_folder_member_is_all_that_counts() {
 #[ignore = "long"]
 async fn only_members_of_one_restore_form_a_cluster() {
     let bed = Bed::new();
-    let seats = ["a", "b", "c"].map(Seat::new);
-    let all @ [a, b, c] = seats.each_ref();
+    let identities = ["a", "b", "c"].map(Identity::new);
+    let all @ [a, b, c] = identities.each_ref();
     bed.restore(a, &all, &["k"]);
     bed.restore(b, &all, &["k"]);
     bed.restore(c, &all, &["other"]);
@@ -122,10 +122,10 @@ async fn only_members_of_one_restore_form_a_cluster() {
 #[ignore = "long"]
 async fn stopped_members_continue_with_the_best_log_of_a_majority() {
     let bed = Bed::new();
-    let seats = ["a", "b", "c"].map(Seat::new);
-    let all @ [a, b, c] = seats.each_ref();
-    let stop_etcd = |seat: &Seat, logged: &[&str]| {
-        write_member(&bed.path(seat.name), seat, &all, &["k"], logged);
+    let identities = ["a", "b", "c"].map(Identity::new);
+    let all @ [a, b, c] = identities.each_ref();
+    let stop_etcd = |identity: &Identity, logged: &[&str]| {
+        write_member(&bed.path(identity.name), identity, &all, &["k"], logged);
     };
     stop_etcd(b, &["1"]);
     bed.spawn(b, &[]).wait_for_log(WAITS);
@@ -137,8 +137,8 @@ async fn stopped_members_continue_with_the_best_log_of_a_majority() {
     let _first = bed.spawn(a, &[&initial_cluster(&[a])]);
     let _second = bed.start(b, &["--initial-cluster-state=existing"]);
     let _late = bed.start(c, &[]);
-    for seat in all {
-        assert_eq!(local_count(&seat.client).await, Some((3, 4)));
+    for identity in all {
+        assert_eq!(local_count(&identity.client).await, Some((3, 4)));
     }
     voters(a.channel(), 3).await;
 }
@@ -148,12 +148,12 @@ async fn stopped_members_continue_with_the_best_log_of_a_majority() {
 async fn no_kill_shows_a_part_of_the_data() {
     const KEYS: i64 = 10_000;
     let bed = Bed::new();
-    let seats = ["a", "b"].map(Seat::new);
-    let all = seats.each_ref();
+    let identities = ["a", "b"].map(Identity::new);
+    let all = identities.each_ref();
     let keys: Vec<String> = (0..KEYS).map(|number| number.to_string()).collect();
     let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-    for seat in all {
-        bed.restore(seat, &all, &keys);
+    for identity in all {
+        bed.restore(identity, &all, &keys);
     }
     let whole = (KEYS, KEYS + 1);
     let done = "ready to serve";
@@ -164,12 +164,12 @@ async fn no_kill_shows_a_part_of_the_data() {
         "is taken over",
         done,
     ] {
-        let processes = all.map(|seat| bed.spawn(seat, &[]));
+        let processes = all.map(|identity| bed.spawn(identity, &[]));
         let wait = Wait::until(moment);
         loop {
             let logs = processes[0].read_log() + &processes[1].read_log();
-            for seat in all {
-                assert_eq!(local_count(&seat.peer).await.unwrap_or(whole), whole);
+            for identity in all {
+                assert_eq!(local_count(&identity.peer).await.unwrap_or(whole), whole);
             }
             if logs.contains(moment) || logs.contains(done) {
                 break;
@@ -177,10 +177,10 @@ async fn no_kill_shows_a_part_of_the_data() {
             wait.pause().await.unwrap();
         }
     }
-    let mut processes = all.map(|seat| bed.spawn(seat, &[]));
+    let mut processes = all.map(|identity| bed.spawn(identity, &[]));
     processes.iter_mut().for_each(ready);
-    for seat in all {
-        assert_eq!(local_count(&seat.client).await, Some(whole));
+    for identity in all {
+        assert_eq!(local_count(&identity.client).await, Some(whole));
     }
 }
 
@@ -188,7 +188,7 @@ async fn no_kill_shows_a_part_of_the_data() {
 #[ignore = "long"]
 async fn a_survivor_with_a_separate_and_torn_log_is_forced_into_a_cluster() {
     let bed = Bed::new();
-    let [a, b, c] = ["a", "b", "c"].map(Seat::new);
+    let [a, b, c] = ["a", "b", "c"].map(Identity::new);
     write_member(&bed.path("a"), &a, &[&a, &b, &c], &["k"], &["late"]);
     let mut log = File::options()
         .append(true)
@@ -214,7 +214,7 @@ async fn a_survivor_with_a_separate_and_torn_log_is_forced_into_a_cluster() {
 #[test]
 fn an_unsafe_takeover_changes_nothing() {
     let bed = Bed::new();
-    let [a, mut b] = ["a", "b"].map(Seat::new);
+    let [a, mut b] = ["a", "b"].map(Identity::new);
     let peer = TcpListener::bind("127.0.0.1:0").unwrap();
     b.peer = peer.local_addr().unwrap().to_string();
     let dir = bed.path("a");
@@ -256,7 +256,7 @@ fn an_unsafe_takeover_changes_nothing() {
 #[ignore = "long"]
 async fn a_folder_that_is_set_aside_is_imported_by_hand_unless_it_lags() {
     let bed = Bed::new();
-    let a = Seat::new("a");
+    let a = Identity::new("a");
     write_member(&bed.path("lagging"), &a, &[&a], &["k"], &["late"]);
     bed.restore(&a, &[&a], &["k"]);
     fs::rename(bed.path("a/member"), bed.path("a/member.etcd")).unwrap();
@@ -280,7 +280,7 @@ async fn a_folder_that_is_set_aside_is_imported_by_hand_unless_it_lags() {
 #[test]
 fn keys_of_v2_and_the_alarm_corrupt_prevent_a_takeover() {
     let bed = Bed::new();
-    let a = Seat::new("a");
+    let a = Identity::new("a");
     bed.restore(&a, &[&a], &["k"]);
     let log = |request| {
         fs::write(bed.path("a").join(LOG), log_file(&a, &[&a], vec![request])).unwrap();
@@ -300,18 +300,19 @@ fn keys_of_v2_and_the_alarm_corrupt_prevent_a_takeover() {
 #[ignore = "long"]
 async fn no_recovery_serves_an_unfinished_takeover() {
     let bed = Bed::new();
-    let seats = ["a", "b", "c"].map(Seat::new);
-    let all @ [a, b, c] = seats.each_ref();
+    let identities = ["a", "b", "c"].map(Identity::new);
+    let all @ [a, b, c] = identities.each_ref();
     bed.restore(a, &all, &["k"]);
     bed.restore(b, &all, &["k"]);
     fs::write(bed.path("b/member/fenced"), "this stalls the takeover").unwrap();
-    let heirs = [a, b].map(|seat| bed.spawn(seat, &[]));
+    let heirs = [a, b].map(|identity| bed.spawn(identity, &[]));
     heirs[0].wait_for_log("are fenced");
     let mut empty = bed.spawn(c, &[&initial_cluster(&all)]);
     let wait = Wait::until("the empty member has joined");
     let noted = bed.path("c/member/calamus/cluster");
-    let first_start = |seat: &Seat| bed.path(seat.name).join("member/calamus/first-start");
-    while !noted.exists() || all.iter().any(|seat| first_start(seat).exists()) {
+    let first_start =
+        |identity: &Identity| bed.path(identity.name).join("member/calamus/first-start");
+    while !noted.exists() || all.iter().any(|identity| first_start(identity).exists()) {
         wait.pause().await.unwrap();
     }
     empty.stop(rustix::process::Signal::USR1);
@@ -321,10 +322,10 @@ async fn no_recovery_serves_an_unfinished_takeover() {
     assert!(bed.refusal(c, &[FORCE]).contains(refusal));
     let noted: serde_json::Value = serde_json::from_slice(&fs::read(noted).unwrap()).unwrap();
     let accept = format!("--i-accept-loss={}", noted["cluster_id"].as_str().unwrap());
-    for seat in [a, c] {
-        let dir = bed.path(seat.name);
+    for identity in [a, c] {
+        let dir = bed.path(identity.name);
         run_ok(&["cluster", "recover", "--dir", text(&dir), &accept]);
-        assert!(bed.refusal(seat, &[]).contains(refusal));
+        assert!(bed.refusal(identity, &[]).contains(refusal));
     }
     fs::remove_dir_all(bed.path("a/member/calamus")).unwrap();
     let _survivor = bed.start(a, &[FORCE]);

@@ -10,7 +10,7 @@ use calamus_proto::etcd::mvccpb::KeyValue;
 use prost::encoding::{bytes, uint64};
 use serde_json::json;
 
-use super::Seat;
+use super::Identity;
 
 pub const LOG: &str = "member/wal/0000000000000000-0000000000000000.wal";
 const HASH_BYTES: u64 = 32;
@@ -27,13 +27,19 @@ pub fn message(numbers: &[(u32, u64)], blobs: &[(u32, Vec<u8>)]) -> Vec<u8> {
     encoded
 }
 
-fn id_of(seat: &Seat) -> u64 {
-    member_id(vec![&seat.peer_url()], "etcd-cluster")
+fn id_of(identity: &Identity) -> u64 {
+    member_id(vec![&identity.peer_url()], "etcd-cluster")
 }
 
 /// Writes the directory of `own`. Its `db` has the keys `saved`, and only its log has `logged`.
 /// Without those, it is as after `etcdutl snapshot restore`.
-pub fn write_member(dir: &Path, own: &Seat, all: &[&Seat], saved: &[&str], logged: &[&str]) {
+pub fn write_member(
+    dir: &Path,
+    own: &Identity,
+    all: &[&Identity],
+    saved: &[&str],
+    logged: &[&str],
+) {
     fs::create_dir_all(dir.join("member/snap")).unwrap();
     fs::create_dir_all(dir.join("member/wal")).unwrap();
     write_db(&dir.join("member/snap/db"), saved);
@@ -74,14 +80,14 @@ fn write_db(path: &Path, keys: &[&str]) {
         .unwrap();
 }
 
-fn snap_file(all: &[&Seat]) -> Vec<u8> {
-    let voters: Vec<_> = all.iter().map(|seat| (1, id_of(seat))).collect();
+fn snap_file(all: &[&Identity]) -> Vec<u8> {
+    let voters: Vec<_> = all.iter().map(|identity| (1, id_of(identity))).collect();
     let base = message(&[], &[(1, message(&voters, &[]))]);
     let snap = message(&[], &[(2, base)]);
     message(&[(1, crc32c::crc32c(&snap).into())], &[(2, snap)])
 }
 
-pub fn log_file(own: &Seat, all: &[&Seat], requests: Vec<Vec<u8>>) -> Vec<u8> {
+pub fn log_file(own: &Identity, all: &[&Identity], requests: Vec<Vec<u8>>) -> Vec<u8> {
     let [ids_record, entry_record, state_record] = [1, 2, 3];
     let cluster = id_of(all[0]);
     let mut records = vec![(ids_record, message(&[(1, id_of(own)), (2, cluster)], &[]))];
@@ -90,9 +96,9 @@ pub fn log_file(own: &Seat, all: &[&Seat], requests: Vec<Vec<u8>>) -> Vec<u8> {
         let entry = message(&[(1, kind), (2, term), (3, index)], &[(4, data)]);
         records.push((entry_record, entry));
     };
-    for seat in all {
-        let member = json!({"id": id_of(seat), "name": seat.name, "peerURLs": [seat.peer_url()]});
-        let addition = message(&[(3, id_of(seat))], &[(4, member.to_string().into())]);
+    for identity in all {
+        let member = json!({"id": id_of(identity), "name": identity.name, "peerURLs": [identity.peer_url()]});
+        let addition = message(&[(3, id_of(identity))], &[(4, member.to_string().into())]);
         append(1, 1, addition);
     }
     for request in requests {

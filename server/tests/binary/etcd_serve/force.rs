@@ -8,7 +8,7 @@ use rustix::process::Signal;
 
 use super::members::{EXISTING, add, promote};
 use super::removal::assert_exits_as_removed;
-use super::{Bed, Seat, initial_cluster, members_when, voters};
+use super::{Bed, Identity, initial_cluster, members_when, voters};
 use crate::common::Process;
 
 pub const FORCE: &str = "--force-new-cluster";
@@ -19,17 +19,20 @@ fn copy(bed: &Bed, from: &str, to: &str) {
     assert!(copy.status().unwrap().success());
 }
 
-async fn revision(seat: &Seat) -> i64 {
+async fn revision(identity: &Identity) -> i64 {
     let request = RangeRequest {
         key: "any".into(),
         ..RangeRequest::default()
     };
-    let answer = KvClient::new(seat.channel()).range(request).await.unwrap();
+    let answer = KvClient::new(identity.channel())
+        .range(request)
+        .await
+        .unwrap();
     answer.into_inner().header.unwrap().revision
 }
 
 /// Adds `new` to the cluster of `first` as a learner, and starts it. Returns its id too.
-pub async fn start_learner(bed: &Bed, first: &Seat, new: &Seat) -> (Process, u64) {
+pub async fn start_learner(bed: &Bed, first: &Identity, new: &Identity) -> (Process, u64) {
     let added = add(first.channel(), &new.peer_url(), true).await.unwrap();
     let process = bed.start(new, &[&initial_cluster(&[first, new]), EXISTING]);
     (process, added.id)
@@ -39,7 +42,7 @@ pub async fn start_learner(bed: &Bed, first: &Seat, new: &Seat) -> (Process, u64
 #[ignore = "long"]
 async fn a_survivor_that_lags_repeats_no_revision_and_turns_the_old_member_away() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     let first = bed.start(&a, &[]);
     a.put("kept").await;
     let (mut learner, _) = start_learner(&bed, &a, &b).await;
@@ -72,7 +75,7 @@ async fn a_survivor_that_lags_repeats_no_revision_and_turns_the_old_member_away(
 #[ignore = "long"]
 async fn a_flag_that_is_left_on_drops_the_others_only_after_their_loss() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     let mut first = bed.start(&a, &[FORCE]);
     let (second, id) = start_learner(&bed, &a, &b).await;
     promote(a.channel(), id).await;
@@ -101,7 +104,7 @@ async fn a_flag_that_is_left_on_drops_the_others_only_after_their_loss() {
 #[ignore = "long"]
 async fn a_copy_becomes_a_cluster_under_another_name_and_address() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     let mut original = bed.start(&a, &[]);
     a.put("k").await;
     original.stop(Signal::TERM);
@@ -119,7 +122,7 @@ async fn a_copy_becomes_a_cluster_under_another_name_and_address() {
 #[ignore = "long"]
 async fn only_the_copy_of_a_single_member_starts_without_the_flag() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     bed.start(&a, &[]).stop(Signal::TERM);
     copy(&bed, "a", "single");
     let mut first = bed.start(&a, &["--name=another-host"]);

@@ -2,7 +2,7 @@
 
 use rustix::process::Signal;
 
-use super::{Bed, Seat, initial_cluster, members_when, ready, voters};
+use super::{Bed, Identity, initial_cluster, members_when, ready, voters};
 
 const WAITS: &str = "waiting for a majority";
 
@@ -10,22 +10,24 @@ const WAITS: &str = "waiting for a majority";
 #[ignore = "long"]
 async fn members_that_start_at_once_found_one_cluster_and_keep_it() {
     let bed = Bed::new();
-    let seats = ["a", "b", "c"].map(Seat::new);
-    let list = initial_cluster(&seats.each_ref());
+    let identities = ["a", "b", "c"].map(Identity::new);
+    let list = initial_cluster(&identities.each_ref());
     let start_all = || {
-        let mut processes = seats.each_ref().map(|seat| bed.spawn(seat, &[&list]));
+        let mut processes = identities
+            .each_ref()
+            .map(|identity| bed.spawn(identity, &[&list]));
         processes.iter_mut().for_each(ready);
         processes
     };
     let processes = start_all();
-    let ids = voters(seats[0].channel(), 3).await;
-    seats[0].put("k").await;
+    let ids = voters(identities[0].channel(), 3).await;
+    identities[0].put("k").await;
     drop(processes);
 
     let _processes = start_all();
-    for seat in &seats {
-        assert_eq!(voters(seat.channel(), 3).await, ids);
-        assert!(seat.has("k").await);
+    for identity in &identities {
+        assert_eq!(voters(identity.channel(), 3).await, ids);
+        assert!(identity.has("k").await);
     }
 }
 
@@ -33,7 +35,7 @@ async fn members_that_start_at_once_found_one_cluster_and_keep_it() {
 #[ignore = "long"]
 async fn any_majority_serves_and_a_late_member_takes_its_place() {
     let bed = Bed::new();
-    let [a, b, c] = ["a", "b", "c"].map(Seat::new);
+    let [a, b, c] = ["a", "b", "c"].map(Identity::new);
     let list = initial_cluster(&[&a, &b, &c]);
     // Each of the two proposes while the other is down, so one must give way.
     let mut alone = bed.spawn(&c, &[&list]);
@@ -70,11 +72,13 @@ async fn any_majority_serves_and_a_late_member_takes_its_place() {
 #[ignore = "long"]
 async fn a_wiped_member_founds_no_second_cluster() {
     let bed = Bed::new();
-    let seats = ["a", "b", "c"].map(Seat::new);
-    let list = initial_cluster(&seats.each_ref());
-    let mut processes = seats.each_ref().map(|seat| bed.spawn(seat, &[&list]));
+    let identities = ["a", "b", "c"].map(Identity::new);
+    let list = initial_cluster(&identities.each_ref());
+    let mut processes = identities
+        .each_ref()
+        .map(|identity| bed.spawn(identity, &[&list]));
     processes.iter_mut().for_each(ready);
-    let [a, b, c] = &seats;
+    let [a, b, c] = &identities;
     voters(a.channel(), 3).await;
     a.put("k").await;
     drop(processes);
@@ -82,7 +86,7 @@ async fn a_wiped_member_founds_no_second_cluster() {
     std::fs::remove_dir_all(bed.path("a")).unwrap();
     let mut wiped = bed.spawn(a, &[&list]);
     wiped.wait_for_log(WAITS);
-    let _others = [b, c].map(|seat| bed.spawn(seat, &[&list]));
+    let _others = [b, c].map(|identity| bed.spawn(identity, &[&list]));
     ready(&mut wiped);
     assert!(a.has("k").await);
     voters(a.channel(), 3).await;
@@ -92,7 +96,7 @@ async fn a_wiped_member_founds_no_second_cluster() {
 #[ignore = "long"]
 async fn a_member_with_another_token_stays_out() {
     let bed = Bed::new();
-    let [a, b, c] = ["a", "b", "c"].map(Seat::new);
+    let [a, b, c] = ["a", "b", "c"].map(Identity::new);
     let list = initial_cluster(&[&a, &b, &c]);
     let mut stranger = bed.spawn(&a, &[&list, "--initial-cluster-token=other"]);
     stranger.wait_for_log(WAITS);
@@ -114,17 +118,17 @@ async fn a_member_with_another_token_stays_out() {
 #[ignore = "long"]
 async fn a_new_token_rebuilds_a_cluster_in_place() {
     let bed = Bed::new();
-    let seats = ["a", "b"].map(Seat::new);
-    let all @ [a, b] = seats.each_ref();
+    let identities = ["a", "b"].map(Identity::new);
+    let all @ [a, b] = identities.each_ref();
     let list = initial_cluster(&all);
-    let mut old = all.map(|seat| bed.spawn(seat, &[&list]));
+    let mut old = all.map(|identity| bed.spawn(identity, &[&list]));
     old.iter_mut().for_each(ready);
     a.put("k").await;
 
-    let rebuild = |seat: &Seat, process| {
+    let rebuild = |identity: &Identity, process| {
         drop(process);
-        std::fs::remove_dir_all(bed.path(seat.name)).unwrap();
-        bed.spawn(seat, &[&list, "--initial-cluster-token=new"])
+        std::fs::remove_dir_all(bed.path(identity.name)).unwrap();
+        bed.spawn(identity, &[&list, "--initial-cluster-token=new"])
     };
     let [old_a, old_b] = old;
     let mut first = rebuild(a, old_a);
@@ -137,13 +141,13 @@ async fn a_new_token_rebuilds_a_cluster_in_place() {
 #[test]
 fn a_list_that_does_not_fit_the_member_changes_nothing() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     assert!(
         bed.refusal(&a, &[&initial_cluster(&[&b])])
             .contains("no member called a")
     );
     assert!(
-        bed.refusal(&a, &[&initial_cluster(&[&Seat::new("a"), &b])])
+        bed.refusal(&a, &[&initial_cluster(&[&Identity::new("a"), &b])])
             .contains("this node advertises")
     );
     assert!(

@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 
 use super::etcd_files::write_member;
 use super::members::{EXISTING, add, promote};
-use super::{Bed, Seat, members_when, ready, voters};
+use super::{Bed, Identity, members_when, ready, voters};
 use crate::common::{LIMIT, Process, free_address, text, wait_for};
 use crate::etcd::put_request;
 
@@ -23,7 +23,7 @@ fn fixture(name: &str) -> PathBuf {
 }
 
 struct Machine {
-    seat: Seat,
+    identity: Identity,
     /// kubeadm listens for clients on loopback too.
     loopback: String,
     metrics: String,
@@ -32,22 +32,22 @@ struct Machine {
 impl Machine {
     fn new(name: &'static str) -> Machine {
         Machine {
-            seat: Seat::new(name),
+            identity: Identity::new(name),
             loopback: free_address(),
             metrics: free_address(),
         }
     }
 
     fn peer_url(&self) -> String {
-        format!("https://{}", self.seat.peer)
+        format!("https://{}", self.identity.peer)
     }
 
     /// Runs the command of the manifest. `cluster` has the members so far, this one included.
     fn spawn(&self, bed: &Bed, cluster: &[&Machine]) -> Process {
-        let Seat { name, client, .. } = &self.seat;
+        let Identity { name, client, .. } = &self.identity;
         let listed: Vec<_> = cluster
             .iter()
-            .map(|one| format!("{}={}", one.seat.name, one.peer_url()))
+            .map(|one| format!("{}={}", one.identity.name, one.peer_url()))
             .collect();
         let file = |flag: &str, name: &str| format!("--{flag}={}", text(&fixture(name)));
         let mut command = bed.etcd();
@@ -148,7 +148,7 @@ async fn init_and_two_joins_need_only_another_program() {
         assert!(voters(through, index + 1).await.contains(&added.id));
     }
     for machine in all {
-        let url = format!("https://{}", machine.seat.client);
+        let url = format!("https://{}", machine.identity.client);
         members_when(machine.channel(), |members| {
             members.iter().any(|member| member.client_ur_ls == [&*url])
         })
@@ -157,7 +157,7 @@ async fn init_and_two_joins_need_only_another_program() {
             (machine.passes_probe("/livez") && machine.passes_probe("/readyz")).then_some(())
         });
     }
-    let without_tls = KvClient::new(all[0].seat.channel())
+    let without_tls = KvClient::new(all[0].identity.channel())
         .put(put_request("k", "v"))
         .await;
     assert!(without_tls.is_err());
@@ -174,7 +174,7 @@ async fn init_and_two_joins_need_only_another_program() {
 async fn the_manifest_starts_on_a_snapshot_that_was_restored_without_flags() {
     let bed = Bed::new();
     let machine = Machine::new("cp1");
-    let default = Seat::new("default");
+    let default = Identity::new("default");
     write_member(&bed.path("cp1"), &default, &[&default], &["k"], &[]);
     let _process = machine.start(&bed, &[&machine]);
     assert!(machine.has("k").await);

@@ -5,7 +5,7 @@ use std::path::Path;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use super::{Bed, READY, Seat, initial_cluster, members_when, ready};
+use super::{Bed, Identity, READY, initial_cluster, members_when, ready};
 use crate::common::{text, wait_for};
 use crate::operate::get;
 
@@ -29,22 +29,29 @@ fn read(path: &Path) -> String {
 #[tokio::test]
 async fn a_member_logs_json_to_each_output_and_serves_once_it_says_so() {
     let bed = Bed::new();
-    let seat = Seat::new("a");
+    let identity = Identity::new("a");
     let file = bed.path("logs/etcd.log");
     let outputs = format!("--log-outputs=stdout,{}", text(&file));
-    let mut process = bed.spawn(&seat, &[&outputs, "--enable-log-rotation"]);
+    let mut process = bed.spawn(&identity, &[&outputs, "--enable-log-rotation"]);
     process.line(READY, |line| {
         (entries(line)[0]["msg"] == READY).then_some(())
     });
 
-    let members = members_when(seat.channel(), |_| true).await;
-    assert_eq!(members[0].client_ur_ls, [format!("http://{}", seat.client)]);
-    seat.put("k").await;
-    let (_, metrics) = get(&seat.client, "/metrics");
+    let members = members_when(identity.channel(), |_| true).await;
+    assert_eq!(
+        members[0].client_ur_ls,
+        [format!("http://{}", identity.client)]
+    );
+    identity.put("k").await;
+    let (_, metrics) = get(&identity.client, "/metrics");
     assert!(metrics.contains("\netcd_mvcc_put_total 1\n"));
-    let vars: Value = serde_json::from_str(&get(&seat.client, "/debug/vars").1).unwrap();
+    let vars: Value = serde_json::from_str(&get(&identity.client, "/debug/vars").1).unwrap();
     assert_eq!(vars["raft.status"]["id"], format!("{:x}", members[0].id));
-    assert!(get(&seat.client, "/debug/pprof/heap").1.contains("perf"));
+    assert!(
+        get(&identity.client, "/debug/pprof/heap")
+            .1
+            .contains("perf")
+    );
 
     wait_for(READY, || read(&file).contains(READY).then_some(()));
     process.stop(Signal::TERM);
@@ -57,7 +64,7 @@ async fn a_member_logs_json_to_each_output_and_serves_once_it_says_so() {
 #[test]
 fn a_failed_start_is_a_line_of_the_log() {
     let bed = Bed::new();
-    let seat = Seat::new("a");
+    let identity = Identity::new("a");
     let missing = bed.path("no/file");
     for flags in [
         ["--config-file", text(&missing)],
@@ -68,20 +75,20 @@ fn a_failed_start_is_a_line_of_the_log() {
             "--log-outputs=/dev/null",
         ],
     ] {
-        let last = entries(&bed.refusal(&seat, &flags)).pop().unwrap();
+        let last = entries(&bed.refusal(&identity, &flags)).pop().unwrap();
         assert_eq!(last["level"], "error");
         assert!(last["error"].is_string() && last["next"].is_string());
     }
     let flags = ["--log-format=console", "--initial-cluster-state=old"];
-    assert!(bed.refusal(&seat, &flags).contains("Z\terror\t"));
+    assert!(bed.refusal(&identity, &flags).contains("Z\terror\t"));
 }
 
 #[tokio::test]
 #[ignore = "long"]
 async fn members_have_any_names_and_none_is_ready_without_a_quorum() {
     let bed = Bed::new();
-    let a = Seat::new("[::1]:2380 \"zürich\"/1");
-    let b = Seat::new("long.".repeat(50).leak());
+    let a = Identity::new("[::1]:2380 \"zürich\"/1");
+    let b = Identity::new("long.".repeat(50).leak());
     let list = initial_cluster(&[&a, &b]);
     let mut first = bed.spawn(&a, &[&list]);
     first.wait_for_log("waiting for");

@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::{Bed, Seat, initial_cluster, members_when, voters};
+use super::{Bed, Identity, initial_cluster, members_when, voters};
 use crate::common::{free_address, wait_for};
 
 pub const EXISTING: &str = "--initial-cluster-state=existing";
@@ -50,7 +50,7 @@ pub async fn promote(channel: Channel, id: u64) {
     }
 }
 
-async fn update(through: &Seat, id: u64, url: &str) -> Result<Vec<Member>, Status> {
+async fn update(through: &Identity, id: u64, url: &str) -> Result<Vec<Member>, Status> {
     let request = MemberUpdateRequest {
         id,
         peer_ur_ls: vec![url.to_owned()],
@@ -73,7 +73,7 @@ fn assert_refused<T: std::fmt::Debug>(answer: Result<T, Status>, expected: Refus
 #[ignore = "long"]
 async fn a_learner_keeps_its_id_and_waits_for_its_promotion() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     let _first = bed.start(&a, &[]);
     a.put("k").await;
     let added = add(a.channel(), &b.peer_url(), true).await.unwrap();
@@ -108,7 +108,7 @@ async fn a_learner_keeps_its_id_and_waits_for_its_promotion() {
 
     // A voter that is added later shows that the leader has had its turn to promote, and has
     // remembered no refused call.
-    let c = Seat::new("c");
+    let c = Identity::new("c");
     let voter = add(b.channel(), &c.peer_url(), false).await.unwrap();
     assert!(!voter.is_learner);
     let _third = bed.start(&c, &[&initial_cluster(&[&a, &b, &c]), EXISTING]);
@@ -135,7 +135,7 @@ async fn a_learner_keeps_its_id_and_waits_for_its_promotion() {
 #[ignore = "long"]
 async fn changes_are_refused_with_the_errors_of_etcd() {
     let bed = Bed::new();
-    let [a, b, c, d] = ["a", "b", "c", "d"].map(Seat::new);
+    let [a, b, c, d] = ["a", "b", "c", "d"].map(Identity::new);
     let _first = bed.start(&a, &[]);
     let own_id = voters(a.channel(), 1).await[0];
     let remove = async |id| a.cluster().member_remove(MemberRemoveRequest { id }).await;
@@ -200,7 +200,7 @@ async fn changes_are_refused_with_the_errors_of_etcd() {
 #[ignore = "long"]
 async fn a_member_moves_by_an_update_before_or_after_its_start() {
     let bed = Bed::new();
-    let [a, mut b] = ["a", "b"].map(Seat::new);
+    let [a, mut b] = ["a", "b"].map(Identity::new);
     let _first = bed.start(&a, &[]);
     let id = add(a.channel(), &format!("http://{}", free_address()), true)
         .await
@@ -231,7 +231,7 @@ async fn a_member_moves_by_an_update_before_or_after_its_start() {
 #[ignore = "long"]
 async fn a_running_member_does_not_undo_its_update() {
     let bed = Bed::new();
-    let a = Seat::new("a");
+    let a = Identity::new("a");
     let mut first = bed.start(&a, &[]);
     let id = voters(a.channel(), 1).await[0];
     let alias = a.peer_url().replace("127.0.0.1", "localhost");
@@ -254,7 +254,7 @@ async fn a_running_member_does_not_undo_its_update() {
 #[ignore = "long"]
 async fn a_wiped_learner_returns_under_a_new_id_and_is_listed_once() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     let _first = bed.start(&a, &[]);
     let old_id = add(a.channel(), &b.peer_url(), true).await.unwrap().id;
     let flags = [&initial_cluster(&[&a, &b]), EXISTING];
@@ -275,7 +275,7 @@ async fn a_wiped_learner_returns_under_a_new_id_and_is_listed_once() {
 #[ignore = "long"]
 async fn only_the_strict_check_refuses_a_member_while_another_is_down() {
     let bed = Bed::new();
-    let [a, b, c, d] = ["a", "b", "c", "d"].map(Seat::new);
+    let [a, b, c, d] = ["a", "b", "c", "d"].map(Identity::new);
     let list = initial_cluster(&[&a, &b, &c]);
     let _strict = bed.spawn(&a, &[&list]);
     let _lenient = bed.spawn(&b, &[&list, "--strict-reconfig-check=false"]);

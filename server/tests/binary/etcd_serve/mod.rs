@@ -33,15 +33,15 @@ struct Bed {
 }
 
 /// The name and the addresses of a member.
-struct Seat {
+struct Identity {
     name: &'static str,
     peer: String,
     client: String,
 }
 
-impl Seat {
-    fn new(name: &'static str) -> Seat {
-        Seat {
+impl Identity {
+    fn new(name: &'static str) -> Identity {
+        Identity {
             name,
             peer: free_address(),
             client: free_address(),
@@ -83,10 +83,10 @@ impl Seat {
 }
 
 /// The flag that lists these members.
-fn initial_cluster(seats: &[&Seat]) -> String {
-    let entries: Vec<String> = seats
+fn initial_cluster(identities: &[&Identity]) -> String {
+    let entries: Vec<String> = identities
         .iter()
-        .map(|seat| format!("{}={}", seat.name, seat.peer_url()))
+        .map(|identity| format!("{}={}", identity.name, identity.peer_url()))
         .collect();
     format!("--initial-cluster={}", entries.join(","))
 }
@@ -116,20 +116,20 @@ impl Bed {
         command
     }
 
-    fn command(&self, seat: &Seat, flags: &[&str]) -> Command {
-        let client_url = format!("http://{}", seat.client);
+    fn command(&self, identity: &Identity, flags: &[&str]) -> Command {
+        let client_url = format!("http://{}", identity.client);
         let mut command = self.etcd();
         command.args([
             "--name",
-            seat.name,
+            identity.name,
             "--data-dir",
-            text(&self.path(seat.name)),
+            text(&self.path(identity.name)),
         ]);
         command.args([
             "--listen-peer-urls",
-            &seat.peer_url(),
+            &identity.peer_url(),
             "--initial-advertise-peer-urls",
-            &seat.peer_url(),
+            &identity.peer_url(),
         ]);
         command
             .args([
@@ -150,19 +150,19 @@ impl Bed {
         )
     }
 
-    fn spawn(&self, seat: &Seat, flags: &[&str]) -> Process {
-        self.run(self.command(seat, flags))
+    fn spawn(&self, identity: &Identity, flags: &[&str]) -> Process {
+        self.run(self.command(identity, flags))
     }
 
-    fn start(&self, seat: &Seat, flags: &[&str]) -> Process {
-        let mut process = self.spawn(seat, flags);
+    fn start(&self, identity: &Identity, flags: &[&str]) -> Process {
+        let mut process = self.spawn(identity, flags);
         ready(&mut process);
         process
     }
 
     /// Starts a member that must refuse to run, and returns its log.
-    fn refusal(&self, seat: &Seat, flags: &[&str]) -> String {
-        let mut process = self.spawn(seat, flags);
+    fn refusal(&self, identity: &Identity, flags: &[&str]) -> String {
+        let mut process = self.spawn(identity, flags);
         assert!(!process.wait().success());
         process.read_log()
     }

@@ -21,7 +21,7 @@ use tonic::client::GrpcService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::{Bed, Seat, members_when, ready, voters};
+use super::{Bed, Identity, members_when, ready, voters};
 use crate::common::{Node, channel, free_address, run_ok};
 use crate::etcd::put_request;
 
@@ -34,8 +34,12 @@ async fn ask(mut stream: impl calamus_tls::Transport, line: &str, headers: &str)
     response
 }
 
-async fn call_compressed(seat: &Seat, method: &str, message: impl Message) -> Response<Body> {
-    call_with(seat.channel(), method, gzip(message)).await
+async fn call_compressed(
+    identity: &Identity,
+    method: &str,
+    message: impl Message,
+) -> Response<Body> {
+    call_with(identity.channel(), method, gzip(message)).await
 }
 
 fn gzip(message: impl Message) -> Vec<u8> {
@@ -62,8 +66,8 @@ async fn call_with(mut channel: Channel, method: &str, content: Vec<u8>) -> Resp
 #[ignore = "long"]
 async fn members_make_their_own_certificates_and_a_client_can_pin_one() {
     let bed = Bed::new();
-    let (a, b) = (Seat::new("a"), Seat::new("b"));
-    let spawn = |seat: &Seat| {
+    let (a, b) = (Identity::new("a"), Identity::new("b"));
+    let spawn = |identity: &Identity| {
         let flags = [
             "--auto-tls",
             "--peer-auto-tls",
@@ -71,11 +75,11 @@ async fn members_make_their_own_certificates_and_a_client_can_pin_one() {
                 "--initial-cluster=a=https://{},b=https://{}",
                 a.peer, b.peer
             ),
-            &format!("--listen-peer-urls=https://{}", seat.peer),
-            &format!("--initial-advertise-peer-urls=https://{}", seat.peer),
-            &format!("--listen-client-urls=https://{}", seat.client),
+            &format!("--listen-peer-urls=https://{}", identity.peer),
+            &format!("--initial-advertise-peer-urls=https://{}", identity.peer),
+            &format!("--listen-client-urls=https://{}", identity.client),
         ];
-        bed.spawn(seat, &flags)
+        bed.spawn(identity, &flags)
     };
     let mut members = [spawn(&a), spawn(&b)];
     members.iter_mut().for_each(ready);
@@ -98,7 +102,7 @@ async fn a_cluster_grows_over_unix_sockets_and_restarts_on_their_stale_files() {
     let sockets = tempfile::tempdir_in("/tmp").unwrap();
     let path = |name: &str| sockets.path().join(name);
     let start = |name: &'static str, number: u8, flags: &[&str]| {
-        let mut command = bed.command(&Seat::new(name), flags);
+        let mut command = bed.command(&Identity::new(name), flags);
         command.current_dir(&sockets).args([
             format!("--listen-peer-urls=unix://localhost:{number}"),
             format!("--initial-advertise-peer-urls=unix://localhost:{number}"),
@@ -152,12 +156,17 @@ async fn a_cluster_grows_over_unix_sockets_and_restarts_on_their_stale_files() {
 #[tokio::test]
 async fn compressed_calls_and_streams_are_served_within_the_limits_of_plain_ones() {
     let bed = Bed::new();
-    let seat = Seat::new("a");
-    let _member = bed.start(&seat, &["--max-request-bytes=200000"]);
+    let identity = Identity::new("a");
+    let _member = bed.start(&identity, &["--max-request-bytes=200000"]);
 
-    call_compressed(&seat, "KV/Put", put_request("fits", "v".repeat(150_000))).await;
-    assert!(seat.has("fits").await);
-    let refusal = call_compressed(&seat, "KV/Put", put_request("k", "v".repeat(250_000))).await;
+    call_compressed(
+        &identity,
+        "KV/Put",
+        put_request("fits", "v".repeat(150_000)),
+    )
+    .await;
+    assert!(identity.has("fits").await);
+    let refusal = call_compressed(&identity, "KV/Put", put_request("k", "v".repeat(250_000))).await;
     let status = Status::from_header_map(refusal.headers()).unwrap();
     assert!(status.message().contains("too large"), "{status}");
 
@@ -168,7 +177,7 @@ async fn compressed_calls_and_streams_are_served_within_the_limits_of_plain_ones
     let request = WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(create)),
     };
-    let mut stream = call_compressed(&seat, "Watch/Watch", request).await;
+    let mut stream = call_compressed(&identity, "Watch/Watch", request).await;
     let first = stream.frame().await.unwrap().unwrap().into_data().unwrap();
     assert!(WatchResponse::decode(&first[5..]).unwrap().created);
 }
@@ -177,14 +186,14 @@ async fn compressed_calls_and_streams_are_served_within_the_limits_of_plain_ones
 #[ignore = "long"]
 async fn a_replica_passes_a_compressed_write_on_and_refuses_a_damaged_one_for_good() {
     let bed = Bed::new();
-    let seat = Seat::new("a");
-    let _member = bed.start(&seat, &[]);
+    let identity = Identity::new("a");
+    let _member = bed.start(&identity, &[]);
     let flags = [
         "--name=r",
         "--listen=127.0.0.1:0",
         "--etcd",
         "--replica-of",
-        &seat.peer,
+        &identity.peer,
     ];
     let replica = Node::start(&bed.path("r"), &flags);
 
@@ -194,7 +203,7 @@ async fn a_replica_passes_a_compressed_write_on_and_refuses_a_damaged_one_for_go
         gzip(put_request("k", "v")),
     )
     .await;
-    assert!(seat.has("k").await);
+    assert!(identity.has("k").await);
     let refusal = call_with(channel(&replica.address), "KV/Put", b"plain".to_vec()).await;
     let status = Status::from_header_map(refusal.headers()).unwrap();
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
@@ -203,11 +212,14 @@ async fn a_replica_passes_a_compressed_write_on_and_refuses_a_damaged_one_for_go
 #[tokio::test]
 async fn the_lists_of_peer_urls_hosts_and_sites_hold() {
     let bed = Bed::new();
-    let seat = Seat::new("a");
+    let identity = Identity::new("a");
     let further = free_address();
-    let peers = format!("--listen-peer-urls=http://{further},{}", seat.peer_url());
+    let peers = format!(
+        "--listen-peer-urls=http://{further},{}",
+        identity.peer_url()
+    );
     let _member = bed.start(
-        &seat,
+        &identity,
         &[&peers, "--host-whitelist=db,::1", "--cors=https://app"],
     );
     run_ok(&["cluster", "status", "--endpoints", &further]);
@@ -217,7 +229,7 @@ async fn the_lists_of_peer_urls_hosts_and_sites_hold() {
         ("GET /metrics", "host: other", 421),
         ("GET /livez", "host: other", 421),
     ] {
-        let stream = TcpStream::connect(&seat.client).await.unwrap();
+        let stream = TcpStream::connect(&identity.client).await.unwrap();
         let response = ask(stream, request, host).await;
         assert!(
             response.starts_with(&format!("HTTP/1.1 {status}")),
@@ -240,7 +252,7 @@ async fn the_lists_of_peer_urls_hosts_and_sites_hold() {
         ),
         ("GET", "host: db\r\nupgrade: WebSocket", 501, "or use gRPC"),
     ] {
-        let stream = TcpStream::connect(&seat.client).await.unwrap();
+        let stream = TcpStream::connect(&identity.client).await.unwrap();
         let response = ask(
             stream,
             &format!("{method} /v3/cluster/member/list"),

@@ -4,7 +4,7 @@ use std::os::unix::net::UnixDatagram;
 
 use rustix::process::Signal;
 
-use super::{Bed, Seat, ready};
+use super::{Bed, Identity, ready};
 use crate::common::{LIMIT, calamus, run_ok, stderr, stdout, text};
 
 #[test]
@@ -30,8 +30,8 @@ fn it_prints_its_version_and_its_flags_as_etcd() {
 #[ignore = "long"]
 async fn it_runs_in_a_unit_of_systemd_by_variables_and_then_by_a_file() {
     let bed = Bed::new();
-    let seat = Seat::new("a");
-    let client_url = format!("http://{}", seat.client);
+    let identity = Identity::new("a");
+    let client_url = format!("http://{}", identity.client);
     let manager = UnixDatagram::bind(bed.path("notify")).unwrap();
     manager.set_read_timeout(Some(LIMIT)).unwrap();
     let mut command = bed.etcd();
@@ -40,14 +40,14 @@ async fn it_runs_in_a_unit_of_systemd_by_variables_and_then_by_a_file() {
         .env("ETCD_NAME", "a")
         .env("ETCD_DATA_DIR", bed.path("a/default"));
     command
-        .env("ETCD_LISTEN_PEER_URLS", seat.peer_url())
+        .env("ETCD_LISTEN_PEER_URLS", identity.peer_url())
         .env("ETCD_LISTEN_CLIENT_URLS", &client_url);
     command.env("ETCD_SNAPSHOT_COUNT", "10000");
     let mut process = bed.run(command);
     let mut message = [0; 64];
     let length = manager.recv(&mut message).unwrap();
     assert_eq!(&message[..length], b"READY=1");
-    seat.put("k").await;
+    identity.put("k").await;
     process.signal(Signal::HUP);
     process.wait_for_log("the configuration was reloaded");
     process.stop(Signal::TERM);
@@ -61,7 +61,7 @@ async fn it_runs_in_a_unit_of_systemd_by_variables_and_then_by_a_file() {
     let settings = [
         "name: a".to_owned(),
         format!("data-dir: {}", text(&bed.path("a/default"))),
-        format!("listen-peer-urls: {}", seat.peer_url()),
+        format!("listen-peer-urls: {}", identity.peer_url()),
         format!("listen-client-urls: {client_url}"),
     ];
     std::fs::write(&file, settings.join("\n")).unwrap();
@@ -69,5 +69,5 @@ async fn it_runs_in_a_unit_of_systemd_by_variables_and_then_by_a_file() {
     command.env("CALAMUS_RESERVE_MIB", "8");
     let mut process = bed.run(command);
     ready(&mut process);
-    assert!(seat.has("k").await);
+    assert!(identity.has("k").await);
 }

@@ -12,7 +12,7 @@ use tonic::{Code, Streaming};
 
 use super::force::start_learner;
 use super::members::promote;
-use super::{Bed, Seat, voters};
+use super::{Bed, Identity, voters};
 use crate::common::{LIMIT, Node, Process, channel, run_ok};
 use crate::etcd::{next, watch_request};
 
@@ -22,7 +22,7 @@ pub fn assert_exits_as_removed(mut process: Process) {
     assert!(process.read_log().contains("permanently removed"));
 }
 
-async fn remove(through: &Seat, id: u64) {
+async fn remove(through: &Identity, id: u64) {
     let mut cluster = through.cluster();
     let wait = Wait::until("the member is removed");
     while let Err(status) = cluster.member_remove(MemberRemoveRequest { id }).await {
@@ -46,7 +46,7 @@ async fn error_of<T>(mut stream: Streaming<T>) -> Code {
 #[ignore = "long"]
 async fn a_removed_leader_exits_and_does_so_at_each_start() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     let leader = bed.start(&a, &["--strict-reconfig-check=false"]);
     let leader_id = voters(a.channel(), 1).await[0];
     let (_second, id) = start_learner(&bed, &a, &b).await;
@@ -62,7 +62,7 @@ async fn a_removed_leader_exits_and_does_so_at_each_start() {
 #[ignore = "long"]
 async fn a_member_that_was_frozen_during_its_removal_exits() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     let _first = bed.start(&a, &[]);
     let (learner, id) = start_learner(&bed, &a, &b).await;
     learner.signal(Signal::STOP);
@@ -76,7 +76,7 @@ async fn a_member_that_was_frozen_during_its_removal_exits() {
 #[ignore = "long"]
 async fn a_removed_node_that_keeps_running_ends_the_streams_of_both_apis() {
     let bed = Bed::new();
-    let [a, b] = ["a", "b"].map(Seat::new);
+    let [a, b] = ["a", "b"].map(Identity::new);
     let _first = bed.start(&a, &[]);
     a.put("k").await;
     let flags = format!(

@@ -155,7 +155,7 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
     assert!(ok(&format!("{promote} --yes")).contains("leads already"));
     refused(
         &format!("backup full --target near --node {}", b2.address),
-        "choose a new place\n  next: change the target's `url`",
+        "choose a new location\n  next: change the target's `url`",
     );
 
     let new = client

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::{CrashChoice, Disk};
-use calamus_engine::care::check_directory;
+use calamus_engine::offline::check_directory;
 use calamus_engine::small_file;
 use calamus_host::catalog::{Entry, EntryRules, State};
 use serde::Deserialize;

@@ -57,13 +57,13 @@ class Stream(Generic[M]):
         requests: asyncio.Queue[Message | None],
     ) -> None:
         messages: Inbox[M | Failure | None] = Inbox()
-        room = asyncio.Semaphore(0)
+        credit = asyncio.Semaphore(0)
 
         async def pump() -> None:
             try:
                 async for message in call:
                     messages.put(message)
-                    await room.acquire()
+                    await credit.acquire()
                 messages.put(None)
             except grpc.RpcError as error:
                 messages.put(classify(error, node))
@@ -73,7 +73,7 @@ class Stream(Generic[M]):
             requests.put_nowait(None)
             messages.put(cancelled(node))
 
-        self._call, self._requests, self._messages, self._room = call, requests, messages, room
+        self._call, self._requests, self._messages, self._credit = call, requests, messages, credit
         self._owner = Owner()
         self._pump = tasks.spawn(pump())
         self._pump.add_done_callback(clean_up)
@@ -85,7 +85,7 @@ class Stream(Generic[M]):
 
     async def read(self, seconds: float) -> M | None:
         message = await self._messages.get(seconds)
-        self._room.release()
+        self._credit.release()
         if isinstance(message, Failure):
             raise message
         return message

@@ -101,14 +101,14 @@ class Stream(Generic[M]):
 
     def __init__(self, node: str, call: "grpc._CallIterator[M]", requests: queue.SimpleQueue[Message | None]) -> None:
         messages: Inbox[M | Failure | None] = Inbox()
-        room = threading.Semaphore(0)
+        credit = threading.Semaphore(0)
         owner = Owner()
 
         def pump() -> None:
             try:
                 for message in call:
                     messages.put(message)
-                    room.acquire()
+                    credit.acquire()
                 messages.put(None)
             except grpc.RpcError as error:
                 messages.put(classify(error, node))
@@ -118,9 +118,9 @@ class Stream(Generic[M]):
                 return
             call.cancel()
             requests.put(None)
-            room.release()
+            credit.release()
 
-        self._requests, self._messages, self._room = requests, messages, room
+        self._requests, self._messages, self._credit = requests, messages, credit
         # `pump` and `stop` do not refer to the stream, so dropping it ends the call.
         self._stop = weakref.finalize(self, stop)
         threading.Thread(target=pump, name="calamus-stream", daemon=True).start()
@@ -130,7 +130,7 @@ class Stream(Generic[M]):
 
     async def read(self, seconds: float) -> M | None:
         message = await self._messages.get(seconds)
-        self._room.release()
+        self._credit.release()
         if isinstance(message, Failure):
             raise message
         return message
