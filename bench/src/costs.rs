@@ -16,7 +16,8 @@ use tokio::task::JoinSet;
 
 use crate::Common;
 use crate::calamus::{self, Calamus, TREE, kv, put_request};
-use crate::report::median;
+use crate::cases::Case;
+use crate::report::Ratios;
 use crate::workload::{PUTS, Target, Workload, WorkloadResult};
 
 /// The timeout for watchers to catch up after the load stops.
@@ -161,19 +162,12 @@ impl Watchers {
     }
 }
 
-/// The results of one mode.
-struct ModeResult {
+/// A mode, with its results in all rounds together.
+struct Totals {
     mode: Mode,
     measured: WorkloadResult,
-    rates: Vec<f64>,
-    /// Transactions delivered to watchers over all rounds.
+    /// Transactions delivered to watchers.
     events: u64,
-}
-
-impl ModeResult {
-    fn median_rate(&self) -> f64 {
-        median(self.rates.clone())
-    }
 }
 
 /// Runs each mode and prints its median rate and the ratio to plain puts.
@@ -185,54 +179,42 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
     let modes = [Mode::Plain, Mode::InSessions]
         .into_iter()
         .chain(args.watchers.iter().map(|count| Mode::Watched(*count)));
-    let empty = |mode| ModeResult {
+    let empty = |mode| Totals {
         mode,
         measured: WorkloadResult::new(),
-        rates: Vec::new(),
         events: 0,
     };
-    let mut lines: Vec<ModeResult> = modes.map(empty).collect();
+    let mut all: Vec<Totals> = modes.map(empty).collect();
     let length = Duration::from_secs(args.seconds);
     // Create the tree before the watchers start.
     calamus.store("warm".into(), "up".into()).await?;
-    for round in 0..args.rounds {
-        // Rotate the order, so that leftover background work affects all modes equally.
-        lines.rotate_left(1);
-        for line in &mut lines {
+
+    let mut case = Case::new(workload.name, args.rounds.into())
+        .rotating_from(1)
+        .ratios(Ratios::OthersToFirst)
+        .dividing_medians();
+    for totals in &mut all {
+        case.add(totals.mode.name(), totals);
+    }
+    let mut table = case
+        .measure(async |totals, round| {
             let (measured, events) =
-                measure(&calamus, line.mode, &workload, length, u64::from(round) + 1).await?;
-            ensure!(
-                measured.errors == 0,
-                "{}: {:?}",
-                line.mode.name(),
-                measured.first_error
-            );
-            line.rates.push(measured.operations_a_second());
-            line.measured.add(&measured);
-            line.events += events;
-        }
+                measure(&calamus, totals.mode, &workload, length, round + 1).await?;
+            measured.ensure_no_errors()?;
+            totals.measured.add(&measured);
+            totals.events += events;
+            Ok([("op/s", measured.operations_a_second())].into())
+        })
+        .await?;
+    for (column, totals) in table.columns.iter_mut().zip(all) {
+        let delivered = totals.events as f64 / totals.measured.seconds;
+        column.figures.add("p50 ms", totals.measured.quantile(0.5));
+        column.figures.add("p99 ms", totals.measured.quantile(0.99));
+        column
+            .figures
+            .add("transactions a second to watchers", delivered);
     }
-    while !matches!(lines[0].mode, Mode::Plain) {
-        lines.rotate_left(1);
-    }
-    let plain = lines[0].median_rate();
-    println!(
-        "{}, three nodes, median of {} rounds of {} s",
-        workload.name, args.rounds, args.seconds
-    );
-    for line in &lines {
-        let rate = line.median_rate();
-        let measured = &line.measured;
-        println!(
-            "{:<14} {rate:>8.0} op/s   x {:.2}   p50 {:>6.2} ms   p99 {:>6.2} ms   {:>9.0} \
-             transactions a second to watchers",
-            line.mode.name(),
-            rate / plain,
-            measured.quantile(0.5),
-            measured.quantile(0.99),
-            line.events as f64 / measured.seconds,
-        );
-    }
+    table.print();
     Ok(())
 }
 

@@ -17,7 +17,9 @@ use rand::{Rng, SeedableRng};
 
 use crate::Common;
 use crate::calamus::{self, Calamus};
+use crate::cases::Case;
 use crate::process::output;
+use crate::report::{Figures, Ratios};
 
 const KEY_BYTES: usize = 16;
 const VALUE_BYTES: usize = 500;
@@ -44,44 +46,46 @@ type Make = fn(u64, &mut SmallRng) -> (Vec<u8>, Vec<u8>);
 /// Measures each format on a new cluster, and prints the rates.
 pub async fn run(args: DumpArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
-    let bytes = args.entries * (KEY_BYTES + VALUE_BYTES) as u64;
-    let rate = |seconds: f64| bytes as f64 / 1e6 / seconds;
-    println!(
-        "{} entries, {:.0} MB of keys and values, nodes: {}",
-        args.entries,
-        bytes as f64 / 1e6,
-        args.nodes
-    );
-    println!("format    file MB   dump MB/s   load MB/s   disk MB/s");
+    let title = format!("{} entries, nodes: {}", args.entries, args.nodes);
+    let mut case = Case::new(title, 1).ratios(Ratios::None);
     for (format, make) in [("entries", random_bytes as Make), ("csv", random_text)] {
-        let dir = args.common.temp_dir()?;
-        let disk = rate(write_and_sync(&dir.path().join("probe"), bytes)?);
-        let calamus = Calamus::start(&binary, dir.path(), args.nodes.into()).await?;
-        fill(&calamus.client, args.entries, make).await?;
-        let file = dir.path().join("dump");
-        let timed = async |name: &str, before: &[&str], after: &[&str]| {
-            let mut command = clean_command(&binary);
-            command
-                .arg(name)
-                .args(before)
-                .arg(&file)
-                .args(["--endpoints", &calamus.cluster.addresses().join(",")]);
-            let began = Instant::now();
-            output(command, after)
-                .await
-                .map(|_| rate(began.elapsed().as_secs_f64()))
-        };
-        let dump = timed("dump", &["original"], &["--format", format]).await?;
-        let load = timed("load", &[], &["--tree", "copy", "--entries"]).await?;
-        compare(&calamus.client, args.entries).await?;
-        let file_megabytes = fs::metadata(&file)?.len() as f64 / 1e6;
-        println!("{format:<8} {file_megabytes:>8.0} {dump:>11.1} {load:>11.1} {disk:>11.1}");
+        case.add(format, (format, make));
     }
+    case.run(async |&mut (format, make), _| measure(&args, &binary, format, make).await)
+        .await?;
     println!(
         "Every byte of both copies is equal. A load writes each byte twice on each node: journal \
          and data file."
     );
     Ok(())
+}
+
+async fn measure(args: &DumpArgs, binary: &Path, format: &str, make: Make) -> Result<Figures> {
+    let bytes = args.entries * (KEY_BYTES + VALUE_BYTES) as u64;
+    let megabytes = bytes as f64 / 1e6;
+    let dir = args.common.temp_dir()?;
+    let disk_seconds = write_and_sync(&dir.path().join("probe"), bytes)?;
+    let calamus = Calamus::start(binary, dir.path(), args.nodes.into()).await?;
+    fill(&calamus.client, args.entries, make).await?;
+    let file = dir.path().join("dump");
+    let timed = async |name: &str, before: &[&str], after: &[&str]| {
+        let mut command = clean_command(binary);
+        command.arg(name).args(before).arg(&file);
+        command.args(["--endpoints", &calamus.cluster.addresses().join(",")]);
+        let began = Instant::now();
+        output(command, after).await?;
+        anyhow::Ok(began.elapsed().as_secs_f64())
+    };
+    let dump_seconds = timed("dump", &["original"], &["--format", format]).await?;
+    let load_seconds = timed("load", &[], &["--tree", "copy", "--entries"]).await?;
+    compare(&calamus.client, args.entries).await?;
+    Ok(Figures::from([
+        ("MB of keys and values", megabytes),
+        ("MB of the file", fs::metadata(&file)?.len() as f64 / 1e6),
+        ("dump MB/s", megabytes / dump_seconds),
+        ("load MB/s", megabytes / load_seconds),
+        ("disk MB/s", megabytes / disk_seconds),
+    ]))
 }
 
 fn random_bytes(number: u64, rng: &mut SmallRng) -> (Vec<u8>, Vec<u8>) {

@@ -1,5 +1,5 @@
-//! Benchmarks Calamus and compares it with other systems (rivals). A *mark* is a figure of a
-//! summary. Some counts, sizes and times of recovery have a limit, and speeds have none.
+//! Benchmarks Calamus and compares it with other systems (rivals). A benchmark reports figures and
+//! has no goals. It fails if a result is wrong.
 //!
 //! ```text
 //! cluster       puts and gets on three nodes, compared with etcd and PostgreSQL
@@ -29,9 +29,9 @@
 //! etcd          an etcd cluster and its client
 //! postgres      a PostgreSQL primary with two standbys, and its client
 //! process       resource usage and output of a process
-//! cases         runs the cases of `layers`, `databases` and `large`
+//! cases         the runner, which alternates the rounds of a case
 //! scrape        reads a node's metrics
-//! report        prints results and marks
+//! report        figures, and the table that prints them
 //! ```
 
 mod allocations;

@@ -14,10 +14,13 @@ use rustix::process::Signal;
 
 use crate::Common;
 use crate::calamus::{self, Calamus};
+use crate::cases::Case;
+use crate::report::{Combine, Figures};
 use crate::workload::{PUTS, Workload};
 
 const ROUND: Duration = Duration::from_millis(100);
-const ROUNDS_PER_SCRAPE: usize = 10;
+const ROUNDS_PER_SCRAPE: u64 = 10;
+const RATE: &str = "mean op/s";
 
 /// Options of `metrics`.
 #[derive(Clone, Debug, clap::Args)]
@@ -37,35 +40,20 @@ pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
     plan.flags.push(format!("--config={}", config.display()));
     let calamus = Arc::new(Calamus::form(plan).await?);
     for (name, streamed) in [("256 clients", false), ("256 by stream", true)] {
-        let workload = Workload {
-            clients: 256,
-            ..PUTS
-        };
-        let mut pairs = Vec::new();
-        for round in 0..args.rounds as usize {
-            let mut pair = [0.0; 2];
-            for is_on in [round % 2 == 0, round % 2 == 1] {
+        let mut case = Case::new(format!("put 256 B, {name}"), args.rounds.into()).rotating_from(0);
+        case.add("with metrics", true);
+        case.add("without", false);
+        let table = case
+            .measure(async |&mut is_on, round| {
                 switch(&calamus, &config, is_on).await?;
-                let load = async {
-                    let seed = (2 * round + usize::from(is_on)) as u64;
-                    if streamed {
-                        workload.run(&calamus.shared(), ROUND, seed).await
-                    } else {
-                        workload.run(&calamus, ROUND, seed).await
-                    }
-                };
-                let (measured, ()) = tokio::try_join!(
-                    load,
-                    scrape_in_round(&calamus, is_on && round % ROUNDS_PER_SCRAPE == 0)
-                )?;
-                measured.ensure_no_errors()?;
-                pair[usize::from(is_on)] = measured.operations_a_second();
-            }
-            pairs.push(pair);
-        }
-        let (ratio, error) = compare(&pairs);
+                measure(&calamus, streamed, is_on, round).await
+            })
+            .await?;
+        table.print();
+        let ratio = table.ratio(RATE, 0, 1);
+        let error = error(table.figures(0).values(RATE), table.figures(1).values(RATE));
         println!(
-            "put 256 B, {name:<14} with metrics x {ratio:.3} (95 %: {:.3} to {:.3})",
+            " 95 % confidence: {:.3} to {:.3}",
             ratio - error,
             ratio + error
         );
@@ -73,15 +61,39 @@ pub async fn run(args: MetricsArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The ratio of the sums of `[without, with]`, and twice its standard error.
-fn compare(pairs: &[[f64; 2]]) -> (f64, f64) {
-    let [without, with] = [0, 1].map(|side| pairs.iter().map(|pair| pair[side]).sum::<f64>());
-    let ratio = with / without;
-    let squares: f64 = pairs
-        .iter()
-        .map(|[without, with]| (with - ratio * without).powi(2))
-        .sum();
-    (ratio, 2.0 * squares.sqrt() / without)
+async fn measure(
+    calamus: &Arc<Calamus>,
+    streamed: bool,
+    is_on: bool,
+    round: u64,
+) -> anyhow::Result<Figures> {
+    let workload = Workload {
+        clients: 256,
+        ..PUTS
+    };
+    let seed = 2 * round + u64::from(is_on);
+    let load = async {
+        if streamed {
+            workload.run(&calamus.shared(), ROUND, seed).await
+        } else {
+            workload.run(calamus, ROUND, seed).await
+        }
+    };
+    let is_due = is_on && round.is_multiple_of(ROUNDS_PER_SCRAPE);
+    let (measured, ()) = tokio::try_join!(load, scrape_in_round(calamus, is_due))?;
+    measured.ensure_no_errors()?;
+    let mut figures = Figures::default();
+    figures.add_as(Combine::Mean, RATE, measured.operations_a_second());
+    Ok(figures)
+}
+
+/// Twice the standard error of the ratio of the sums.
+fn error(with: &[f64], without: &[f64]) -> f64 {
+    let sum_without: f64 = without.iter().sum();
+    let ratio = with.iter().sum::<f64>() / sum_without;
+    let pairs = with.iter().zip(without);
+    let squares = pairs.map(|(with, without)| (with - ratio * without).powi(2));
+    2.0 * squares.sum::<f64>().sqrt() / sum_without
 }
 
 /// Turns the metrics of all nodes on or off, and waits until that is in force.
@@ -124,9 +136,6 @@ async fn scrape(address: &str) -> anyhow::Result<bool> {
 
 #[test]
 fn the_error_is_the_scatter_around_the_ratio() {
-    assert_eq!(compare(&[[100.0, 50.0], [300.0, 150.0]]), (0.5, 0.0));
-    assert_eq!(
-        compare(&[[100.0, 110.0], [100.0, 90.0], [100.0, 110.0], [100.0, 90.0]]),
-        (1.0, 0.1)
-    );
+    assert_eq!(error(&[50.0, 150.0], &[100.0, 300.0]), 0.0);
+    assert_eq!(error(&[110.0, 90.0, 110.0, 90.0], &[100.0; 4]), 0.1);
 }

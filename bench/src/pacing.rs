@@ -12,6 +12,9 @@ use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 
+use crate::cases::Case;
+use crate::report::{Figures, Ratios};
+
 const TREE: &str = "t";
 
 #[derive(Clone, Debug, clap::Args)]
@@ -42,21 +45,21 @@ pub fn run(args: &PacingArgs) -> Result<()> {
         args.entries > 0 && args.seconds > 0.0,
         "entries and seconds must be greater than 0"
     );
-    println!(
-        "{:<34} {:>9} {:>10} {:>10} {:>10} {:>10} {:>12}",
-        "commits", "number", "p50 us", "p99 us", "p99.9 us", "max ms", "checkpoints"
-    );
+    let mut case = Case::new("commits", 1).ratios(Ratios::None);
     for (name, checkpoints) in [
         ("no checkpoint", PacingMode::None),
         ("paced", PacingMode::Paced),
         ("at full speed", PacingMode::FullSpeed),
     ] {
-        part(args, name, checkpoints)?;
+        case.add(name, (name, checkpoints));
     }
+    let table =
+        case.measure_blocking(|&mut (name, checkpoints), _| part(args, name, checkpoints))?;
+    table.print();
     Ok(())
 }
 
-fn part(args: &PacingArgs, name: &str, checkpoints: PacingMode) -> Result<()> {
+fn part(args: &PacingArgs, name: &str, checkpoints: PacingMode) -> Result<Figures> {
     let within = args
         .dir
         .clone()
@@ -134,19 +137,18 @@ fn part(args: &PacingArgs, name: &str, checkpoints: PacingMode) -> Result<()> {
         done
     })?;
     let finished = database.engine().status().checkpoints - before;
-    for (what, times) in [("", &between), (", beside a checkpoint", &during)] {
+    let mut figures = Figures::from([("checkpoints", finished as f64)]);
+    for (when, times) in [("", &between), (", beside a checkpoint", &during)] {
         if !times.is_empty() {
-            println!(
-                "{:<34} {:>9} {:>10} {:>10} {:>10} {:>10.1} {:>12}",
-                format!("{name}{what}"),
-                times.len(),
-                times.value_at_quantile(0.5),
-                times.value_at_quantile(0.99),
-                times.value_at_quantile(0.999),
-                times.max() as f64 / 1e3,
-                finished
-            );
+            figures.add(format!("number{when}"), times.len() as f64);
+            for (name, share) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
+                figures.add(
+                    format!("{name} us{when}"),
+                    times.value_at_quantile(share) as f64,
+                );
+            }
+            figures.add(format!("max ms{when}"), times.max() as f64 / 1e3);
         }
     }
-    Ok(())
+    Ok(figures)
 }

@@ -9,6 +9,9 @@ use std::time::Instant;
 use anyhow::Result;
 use calamus_engine::Database;
 
+use crate::cases::Case;
+use crate::report::{Figures, Ratios};
+
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReadersArgs {
     /// Parent of the temporary data directory.
@@ -106,17 +109,19 @@ pub fn run(args: ReadersArgs) -> Result<()> {
     let database = Database::open(home.path())?;
     database.write(|txn| txn.create_tree("t"))?;
     let held: Vec<_> = (0..args.held).map(|_| database.read()).collect();
-    println!(
-        "{:<8} {:>12} {:>12} {:>12} {:>14}",
-        "threads", "open at once", "open ns", "drop ns", "one by one ns"
-    );
-    for threads in [1, 2] {
-        let nanos = measure_threads(&database, threads, args.rounds, args.batch.max(1));
-        let at_once = held.len() + threads * args.batch.max(1);
-        println!(
-            "{threads:<8} {at_once:>12} {:>12.0} {:>12.0} {:>14.0}",
-            nanos.open, nanos.drop, nanos.both
-        );
-    }
+    let batch = args.batch.max(1);
+    let mut case = Case::new("read transactions", 1).ratios(Ratios::None);
+    case.add("1 thread", 1);
+    case.add("2 threads", 2);
+    let table = case.measure_blocking(|&mut threads, _| {
+        let nanos = measure_threads(&database, threads, args.rounds, batch);
+        Ok(Figures::from([
+            ("open at once", (held.len() + threads * batch) as f64),
+            ("open ns", nanos.open),
+            ("drop ns", nanos.drop),
+            ("one by one ns", nanos.both),
+        ]))
+    })?;
+    table.print();
     Ok(())
 }

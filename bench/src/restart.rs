@@ -14,6 +14,7 @@ use rustix::process::Signal;
 
 use crate::Common;
 use crate::calamus::{self, Calamus, get_request, kv};
+use crate::report::Figures;
 
 /// Options of `restart`.
 #[derive(Clone, Debug, clap::Args)]
@@ -56,8 +57,12 @@ pub async fn run(args: RestartArgs) -> anyhow::Result<()> {
     cluster.terminate(node, Signal::TERM).await?;
     let stopping = began.elapsed();
     let back = time_restart(cluster, node).await?;
-    print_line("clean restart", args.data_mib, "of data", back);
-    println!("the stop before it took {:.2} s", stopping.as_secs_f64());
+    let clean = Figures::from([
+        ("MiB of data", args.data_mib as f64),
+        ("seconds", back.as_secs_f64()),
+        ("seconds of the stop before it", stopping.as_secs_f64()),
+    ]);
+    clean.print("a clean restart");
 
     // Page versions in memory also trigger checkpoints.
     let flags =
@@ -80,18 +85,12 @@ pub async fn run(args: RestartArgs) -> anyhow::Result<()> {
         "only {replayed} bytes of journal are left to replay"
     );
     let back = time_restart(cluster, node).await?;
-    print_line(
-        "restart after kill -9",
-        replayed >> 20,
-        "of journal to replay",
-        back,
-    );
+    let killed = Figures::from([
+        ("MiB of journal to replay", (replayed >> 20) as f64),
+        ("seconds", back.as_secs_f64()),
+    ]);
+    killed.print("a restart after kill -9");
     Ok(())
-}
-
-fn print_line(what: &str, mib: u64, of: &str, took: Duration) {
-    let seconds = took.as_secs_f64();
-    println!("{what}, {mib} MiB {of}: {seconds:.2} s");
 }
 
 /// Writes `count` values of 64 KiB, starting at key number `from`.

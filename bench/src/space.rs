@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use calamus_disk::RealDisk;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
@@ -16,6 +16,9 @@ use calamus_engine::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 use calamus_engine::{Database, EngineOptions};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
+
+use crate::cases::Case;
+use crate::report::{Figures, Ratios};
 
 const TREE: &str = "t";
 
@@ -84,14 +87,12 @@ const MIXES: [OperationMix; 5] = [
 ];
 
 pub fn run(args: &SpaceArgs) -> Result<()> {
-    println!(
-        "{:<24} {:>9} {:>12} {:>12} {:>8} {:>8} {:>8} {:>10}",
-        "mix", "entries", "live MB", "written MB", "loaded", "file", "disk", "op/s"
-    );
+    let mut case = Case::new("random changes", 1).ratios(Ratios::None);
     for mix in MIXES {
-        println!("{}", run_mix(args, &mix)?);
+        case.add(mix.name, mix);
     }
-    println!("{}", find_runs()?);
+    case.measure_blocking(|mix, _| run_mix(args, mix))?.print();
+    find_runs()?.print("allocations in 100 GB, with every other page free");
     Ok(())
 }
 
@@ -105,7 +106,7 @@ fn file_bytes(database: &Database, dir: &std::path::Path) -> Result<(u64, u64)> 
     Ok((metadata.len(), metadata.blocks() * 512))
 }
 
-fn run_mix(args: &SpaceArgs, mix: &OperationMix) -> Result<String> {
+fn run_mix(args: &SpaceArgs, mix: &OperationMix) -> Result<Figures> {
     let within = args
         .dir
         .clone()
@@ -171,17 +172,15 @@ fn run_mix(args: &SpaceArgs, mix: &OperationMix) -> Result<String> {
     }
     let seconds = began.elapsed().as_secs_f64();
     let (length, blocks) = file_bytes(&database, dir.path())?;
-    Ok(format!(
-        "{:<24} {:>9} {:>12.1} {:>12.1} {:>8.2} {:>8.2} {:>8.2} {:>10.0}",
-        mix.name,
-        entries.len(),
-        live as f64 / 1e6,
-        written as f64 / 1e6,
-        loaded,
-        length as f64 / live as f64,
-        blocks as f64 / live as f64,
-        operations as f64 / seconds
-    ))
+    Ok(Figures::from([
+        ("entries", entries.len() as f64),
+        ("live MB", live as f64 / 1e6),
+        ("written MB", written as f64 / 1e6),
+        ("file against live, once loaded", loaded),
+        ("file against live", length as f64 / live as f64),
+        ("disk against live", blocks as f64 / live as f64),
+        ("op/s", operations as f64 / seconds),
+    ]))
 }
 
 /// The bitmaps of a file in memory.
@@ -217,7 +216,7 @@ impl BitmapPages for Bitmaps {
 }
 
 /// Times allocations in a 100 GB file in which every other page is free.
-fn find_runs() -> Result<String> {
+fn find_runs() -> Result<Figures> {
     const ROUNDS: u32 = 100_000;
     let page_count = u32::try_from(100_000_000_000 / PAGE_BYTES as u64)? | 1;
     let mut pages = Bitmaps(HashMap::new());
@@ -250,16 +249,17 @@ fn find_runs() -> Result<String> {
         times.push(began.elapsed());
     }
     times.sort_unstable();
-    let quantile = |q: f64| times[((times.len() - 1) as f64 * q) as usize].as_nanos();
-    Ok(format!(
-        "100 GB, every other page free: loaded in {:.1} ms, first run of 33 pages {:.1} ms, then \
-         1, 3 or 33 pages p50 {} ns, p99 {} ns, max {} ns; {} bitmap words searched per \
-         allocation",
-        loaded.as_secs_f64() * 1e3,
-        first.as_secs_f64() * 1e3,
-        quantile(0.5),
-        quantile(0.99),
-        times.last().context("no rounds ran")?.as_nanos(),
-        (allocator.searched_words() - before) / u64::from(ROUNDS)
-    ))
+    let quantile = |q: f64| times[((times.len() - 1) as f64 * q) as usize].as_nanos() as f64;
+    let searched_words = (allocator.searched_words() - before) / u64::from(ROUNDS);
+    Ok(Figures::from([
+        ("ms to load the bitmaps", loaded.as_secs_f64() * 1e3),
+        (
+            "ms for the first run of 33 pages",
+            first.as_secs_f64() * 1e3,
+        ),
+        ("then 1, 3 or 33 pages, p50 ns", quantile(0.5)),
+        ("p99 ns", quantile(0.99)),
+        ("max ns", quantile(1.0)),
+        ("bitmap words searched for each", searched_words as f64),
+    ]))
 }

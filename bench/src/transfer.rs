@@ -18,6 +18,7 @@ use tokio::time::sleep_until;
 
 use crate::Common;
 use crate::calamus::{self, Calamus, TREE};
+use crate::report::{Figures, Ratios, Table};
 
 /// Clients of the load, and the connections that they share.
 const CLIENTS: usize = 64;
@@ -172,19 +173,16 @@ pub async fn run(args: TransferArgs) -> anyhow::Result<()> {
         ensure!(after < next, "a transfer took {:?}", after - asked);
         others.extend(longest_gap(&acknowledged, after, next));
     }
-    println!(
-        "{whole:.0} puts a second at most, {rate:.0} a second while leadership moved {} times",
-        args.count
-    );
-    for (what, mut found) in [("stall by a transfer", stalls), ("without one", others)] {
+    let rates = Figures::from([("at most", whole), ("while leadership moved", rate)]);
+    rates.print("puts a second");
+    let mut table = Table::new(format!("stalls in {} transfers", args.count), Ratios::None);
+    for (name, mut found) in [("by a transfer", stalls), ("without one", others)] {
         found.sort_by(f64::total_cmp);
-        println!(
-            "{what:<20} p50 {:>7.1} ms   p99 {:>7.1} ms   max {:>7.1} ms",
-            quantile(&found, 0.5),
-            quantile(&found, 0.99),
-            quantile(&found, 1.0)
-        );
+        let shares = [("p50 ms", 0.5), ("p99 ms", 0.99), ("max ms", 1.0)];
+        let figures = shares.map(|(figure, share)| (figure, quantile(&found, share)));
+        table.add(name, figures.into());
     }
+    table.print();
     Ok(())
 }
 

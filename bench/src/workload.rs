@@ -13,6 +13,8 @@ use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
 use tokio::time::Instant;
 
+use crate::report::Figures;
+
 /// Enough distinct values that a page or frame holds few duplicates.
 const DISTINCT_VALUES: usize = 64;
 
@@ -133,6 +135,14 @@ impl WorkloadResult {
         } else {
             self.quantile(0.99)
         }
+    }
+
+    pub fn latencies(&self) -> Figures {
+        Figures::from([
+            ("p50 ms", self.quantile(0.5)),
+            ("p99 ms", self.quantile(0.99)),
+            ("max ms", self.quantile(1.0)),
+        ])
     }
 
     /// Milliseconds.

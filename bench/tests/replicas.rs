@@ -13,6 +13,9 @@ fn simulate() -> String {
 #[test]
 fn the_same_seeds_print_the_same_figures() {
     let printed = simulate();
-    assert_eq!(printed.matches("reached").count(), 3, "{printed}");
+    let row = printed.lines().find(|line| line.contains("greatest depth"));
+    let cell = row.and_then(|row| row.split_whitespace().last());
+    let depth = cell.and_then(|cell| cell.parse::<u32>().ok());
+    assert!(matches!(depth, Some(1..=12)), "{printed}");
     assert_eq!(printed, simulate());
 }

@@ -22,8 +22,9 @@ use serde_json::json;
 
 use crate::Common;
 use crate::calamus::{self, Calamus};
+use crate::cases::Case;
 use crate::process::output;
-use crate::report::{Mark, print_line, print_marks};
+use crate::report::Figures;
 use crate::workload::{PUTS, Workload};
 
 const WORKLOAD: Workload = Workload {
@@ -31,6 +32,9 @@ const WORKLOAD: Workload = Workload {
     clients: 256,
     ..PUTS
 };
+
+/// The ways to call, and whether each uses a stream.
+const WAYS: [(&str, bool); 2] = [("one call each", false), ("by stream", true)];
 
 /// Options of `allocations`.
 #[derive(Clone, Debug, clap::Args)]
@@ -55,38 +59,37 @@ pub struct AllocationsArgs {
     json: bool,
 }
 
-/// The means of a transaction.
-struct Effort {
-    way: &'static str,
-    allocations: f64,
-    copied_bytes: f64,
-}
-
-/// Prints the counts, and the marks if there is a baseline.
+/// Prints the counts, and their ratios if there is a baseline.
 pub async fn run(args: AllocationsArgs) -> Result<()> {
     let library = args
         .library
         .clone()
         .map_or_else(|| calamus::build("release", "libcalamus_server.rlib"), Ok)?;
-    let ours = measure("calamus", &library, &args).await?;
-    let Some(baseline) = &args.baseline else {
-        return Ok(());
-    };
-    let mut marks = Vec::new();
-    for (ours, theirs) in ours.iter().zip(measure("baseline", baseline, &args).await?) {
-        let mark =
-            |what, found| Mark::figure(format!("{}, {what} against the baseline", ours.way), found);
-        marks.push(mark("allocations", ours.allocations / theirs.allocations));
-        marks.push(mark(
-            "copied bytes",
-            ours.copied_bytes / theirs.copied_bytes,
-        ));
+    let title = format!("{}; a transaction on the leader", WORKLOAD.name);
+    let mut case = Case::new(title, 1);
+    case.add("calamus", ("calamus", &library));
+    if let Some(baseline) = &args.baseline {
+        case.add("baseline", ("baseline", baseline));
     }
-    print_marks(args.json, &marks);
+    let table = case
+        .measure(async |(system, library), _| measure(system, library, &args).await)
+        .await?;
+    if !args.json {
+        table.print();
+    } else if args.baseline.is_some() {
+        let mut summary = Figures::default();
+        for (way, _) in WAYS {
+            for count in ["allocations", "copied bytes"] {
+                let ratio = table.ratio(&format!("{way}, {count}"), 0, 1);
+                summary.add(format!("{way}, {count} against the baseline"), ratio);
+            }
+        }
+        summary.print_summary(args.json);
+    }
     Ok(())
 }
 
-async fn measure(system: &str, library: &Path, args: &AllocationsArgs) -> Result<Vec<Effort>> {
+async fn measure(system: &str, library: &Path, args: &AllocationsArgs) -> Result<Figures> {
     let dir = Common {
         dir: args.dir.clone(),
         binary: None,
@@ -96,8 +99,8 @@ async fn measure(system: &str, library: &Path, args: &AllocationsArgs) -> Result
     // With all keys present, a faster node does not work on a larger tree.
     calamus::fill(&calamus.client, &WORKLOAD).await?;
     let length = Duration::from_secs(args.seconds);
-    let mut efforts = Vec::new();
-    for (way, streamed) in [("one call each", false), ("by stream", true)] {
+    let mut figures = Figures::default();
+    for (way, streamed) in WAYS {
         calamus.refresh().await?;
         let leader = calamus.leader().await?;
         let before = counts(leader.process_id)?;
@@ -113,23 +116,18 @@ async fn measure(system: &str, library: &Path, args: &AllocationsArgs) -> Result
         );
         let [allocations, allocated_bytes, copied_bytes] =
             [0, 1, 2].map(|counter| (after[counter] - before[counter]) / measured.answered as f64);
-        let text = format!(
-            "{system:<8} {}, {way:<13} {allocations:>6.1} allocations of {allocated_bytes:>6.0} B \
-             in all, {copied_bytes:>6.0} B copied, a transaction on the leader",
-            WORKLOAD.name
-        );
-        let value = json!({
-            "system": system, "way": way, "transactions": measured.answered, "allocations": allocations,
-            "allocated_bytes": allocated_bytes, "copied_bytes": copied_bytes,
-        });
-        print_line(args.json, &text, &value);
-        efforts.push(Effort {
-            way,
-            allocations,
-            copied_bytes,
-        });
+        if args.json {
+            let line = json!({
+                "system": system, "way": way, "transactions": measured.answered, "allocations": allocations,
+                "allocated_bytes": allocated_bytes, "copied_bytes": copied_bytes,
+            });
+            println!("{line}");
+        }
+        figures.add(format!("{way}, allocations"), allocations);
+        figures.add(format!("{way}, allocated bytes"), allocated_bytes);
+        figures.add(format!("{way}, copied bytes"), copied_bytes);
     }
-    Ok(efforts)
+    Ok(figures)
 }
 
 /// Builds `node.rs` on a server library, and returns the binary.

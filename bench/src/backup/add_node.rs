@@ -17,8 +17,8 @@ use tokio::task::JoinSet;
 use super::BackupArgs;
 use super::node::{LIMIT, remove_node, start, wait_until_caught_up};
 use crate::calamus::Calamus;
+use crate::cases::Case;
 use crate::etcd::Etcd;
-use crate::report::Mark;
 use crate::workload::Target;
 
 const CLIENTS: u64 = 32;
@@ -32,13 +32,8 @@ struct Entries {
     value_bytes: usize,
 }
 
-/// Runs the benchmark in `home` and appends its mark.
-pub async fn run(
-    args: &BackupArgs,
-    home: &Path,
-    binary: &Path,
-    marks: &mut Vec<Mark>,
-) -> Result<()> {
+/// Runs the benchmark in `home`.
+pub async fn run(args: &BackupArgs, home: &Path, binary: &Path) -> Result<()> {
     let count = ((args.add_node_mib << 20) / args.value_bytes as u64).max(1);
     let entries = Entries {
         count,
@@ -46,48 +41,26 @@ pub async fn run(
     };
     let ours = Arc::new(Calamus::start(binary, home, 2).await?);
     entries.put_into(&ours).await?;
-    let rival = match args.vs {
-        None => None,
-        Some(_) => Some(Arc::new(
-            Etcd::start(home, 2, args.rival_snapshot_count).await?,
-        )),
-    };
-    if let Some(rival) = &rival {
-        entries.put_into(rival).await?;
+    let title = format!("adding a third node, {} MiB", args.add_node_mib);
+    let mut case = Case::new(title, args.rounds)
+        .rotating_from(0)
+        .dividing_medians();
+    case.add("calamus", None);
+    if args.vs.is_some() {
+        let etcd = Arc::new(Etcd::start(home, 2, args.rival_snapshot_count).await?);
+        entries.put_into(&etcd).await?;
+        case.add("etcd", Some(etcd));
     }
-    let mut our_seconds = Vec::new();
-    let mut rivals = Vec::new();
-    for round in 0..args.rounds {
-        // Alternate which system runs first.
-        for turn in 0..2 {
-            // Flush earlier writes so that they do not disturb the measurement.
-            tokio::task::spawn_blocking(rustix::fs::sync).await?;
-            if (turn + round) % 2 == 0 {
-                our_seconds.push(add_ours(&ours, home, binary, entries).await?);
-            } else if let Some(rival) = &rival {
-                rivals.push(add_rival(rival, entries).await?);
-            }
-        }
-    }
-    let ours = line("calamus, a third node", args.add_node_mib, &mut our_seconds);
-    if rival.is_some() {
-        let found = ours / line("etcd, a third node", args.add_node_mib, &mut rivals);
-        let what = "adding a third node, time against etcd".to_owned();
-        marks.push(Mark::figure(what, found));
-    }
-    Ok(())
-}
-
-/// Prints the times and returns their median.
-fn line(what: &str, mib: u64, all: &mut [f64]) -> f64 {
-    let each: Vec<String> = all.iter().map(|seconds| format!("{seconds:.2}")).collect();
-    all.sort_by(f64::total_cmp);
-    let median = all[all.len() / 2];
-    println!(
-        "{what:<30} {median:>7.2} s for {mib} MiB   (rounds: {} s)",
-        each.join(", ")
-    );
-    median
+    case.run(async |etcd, _| {
+        // Flush earlier writes so that they do not disturb the measurement.
+        tokio::task::spawn_blocking(rustix::fs::sync).await?;
+        let seconds = match etcd {
+            Some(etcd) => add_rival(etcd, entries).await?,
+            None => add_ours(&ours, home, binary, entries).await?,
+        };
+        Ok([("seconds", seconds)].into())
+    })
+    .await
 }
 
 impl Entries {

@@ -14,81 +14,77 @@ use calamus_engine::backup::{
 };
 
 use super::memory::Peak;
-use super::{BackupArgs, CopyStats, data, fill_in_child, growth_mark, line, writers};
-use crate::report::Mark;
+use super::{BackupArgs, CopyStats, against_copy, data, fill_in_child, writers};
+use crate::cases::Case;
+use crate::report::{Figures, Ratios};
 
-/// Runs the benchmarks in `home` and appends their marks.
-pub fn run(args: &BackupArgs, home: &Path, marks: &mut Vec<Mark>) -> Result<()> {
+enum Operation {
+    Copy,
+    Backup,
+    /// It restores the backup of the same round.
+    Restore,
+}
+
+/// Runs the benchmarks in `home`.
+pub fn run(args: &BackupArgs, home: &Path) -> Result<()> {
     let directory = home.join("database");
     fill_in_child(args, &directory)?;
     let mut data = data::Data::open(&directory, args.data_mib << 20, args.value_bytes)?;
-    println!(
-        "{} MB of data in {} entries of {} bytes",
-        data.file_bytes()? / 1_000_000,
-        data.entries,
-        args.value_bytes
-    );
+    println!("{} entries of {} bytes", data.entries, args.value_bytes);
 
-    let mut copies = Vec::new();
-    let mut fulls = Vec::new();
-    let mut restores = Vec::new();
-    for round in 0..args.rounds {
-        copies.push(measured(|| data.copy(&home.join("copy")))?);
-        let place = home.join(format!("backups-{round}"));
-        fulls.push(measured(|| {
-            Ok(full(&data.database, &backups(&place, None))?.raw_bytes)
-        })?);
-        let restored = home.join("restored");
-        restores.push(measured(|| restore(&backups(&place, None), &restored))?);
-        std::fs::remove_dir_all(&restored)?;
-        if round + 1 < args.rounds {
-            std::fs::remove_dir_all(&place)?;
+    let last_round = args.rounds - 1;
+    let folder_of = |round: u64| home.join(format!("backups-{round}"));
+    let mut case = against_copy(args, data.file_bytes()?);
+    case.add("copy", Operation::Copy);
+    case.add("backup", Operation::Backup);
+    case.add("restore", Operation::Restore);
+    let table = case.measure_blocking(|operation, round| {
+        let folder = folder_of(round);
+        match operation {
+            Operation::Copy => measured(|| data.copy(&home.join("copy"))),
+            Operation::Backup => {
+                measured(|| Ok(full(&data.database, &backups(&folder, None))?.raw_bytes))
+            }
+            Operation::Restore => {
+                let restored = home.join("restored");
+                let figures = measured(|| restore(&backups(&folder, None), &restored))?;
+                std::fs::remove_dir_all(&restored)?;
+                if round != last_round {
+                    std::fs::remove_dir_all(&folder)?;
+                }
+                Ok(figures)
+            }
         }
-    }
-    let copy = line("copy and sync", &mut copies);
-    let mut ratio = |what: &str, found| {
-        marks.push(Mark::figure(what, found));
-    };
-    ratio(
-        "full backup, MB/s against the copy",
-        line("full backup, not compressed", &mut fulls) / copy,
-    );
-    ratio(
-        "restore, MB/s against the copy",
-        line("restore, verified", &mut restores) / copy,
-    );
-    for (what, all) in [("full backup", &fulls), ("restore", &restores)] {
-        marks.push(growth_mark(what, all.iter().map(|took| took.rss_growth)));
-    }
-    marks.push(increment(
-        &mut data,
-        &backups(&home.join(format!("backups-{}", args.rounds - 1)), None),
-    )?);
+    })?;
+    table.print();
+    let sizes = increment(&mut data, &backups(&folder_of(last_round), None))?;
+    sizes.print("an increment after 1 % changed");
     if args.writers > 0 {
-        marks.extend(measure_writers(args, &data, &home.join("beside"))?);
+        measure_writers(args, &data, &home.join("beside"))?;
     }
     Ok(())
 }
 
 /// Measures the time and memory of `work`, which returns the number of bytes it processed.
-fn measured(work: impl FnOnce() -> Result<u64>) -> Result<CopyStats> {
+fn measured(work: impl FnOnce() -> Result<u64>) -> Result<Figures> {
     let peak = Peak::of(std::process::id())?;
     let began = Instant::now();
     let bytes = work()?;
     let seconds = began.elapsed().as_secs_f64();
-    Ok(CopyStats {
+    let stats = CopyStats {
         bytes,
         seconds,
         rss_growth: peak.growth(),
-    })
+    };
+    Ok(stats.figures())
 }
 
-fn backups(place: &Path, bytes_per_second: Option<u64>) -> Backups {
+fn backups(folder: &Path, bytes_per_second: Option<u64>) -> Backups {
     let mut options = BackupOptions::default();
     options.compress = false;
     options.bytes_per_second = bytes_per_second;
     Backups::new(
-        Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), place)),
+        Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), folder)),
         options,
     )
 }
@@ -114,7 +110,7 @@ fn restore(backups: &Backups, to: &Path) -> Result<u64> {
 }
 
 /// Compares the sizes of a full backup and an incremental backup after 1 % of the entries change.
-fn increment(data: &mut data::Data, backups: &Backups) -> Result<Mark> {
+fn increment(data: &mut data::Data, backups: &Backups) -> Result<Figures> {
     let stored = full(&data.database, backups)?.stored_bytes;
     data.change_one_in(100)?;
     let report = backups.incremental(data.database.engine(), &mut |_| ControlFlow::Continue(()))?;
@@ -127,41 +123,44 @@ fn increment(data: &mut data::Data, backups: &Backups) -> Result<Mark> {
         .backup
         .context("no incremental backup was created")?
         .stored_bytes;
-    println!(
-        "increment after 1 % changed      {} MB, the full backup {} MB",
-        moved / 1_000_000,
-        stored / 1_000_000
-    );
-    let what = "increment after 1 % changed, bytes against the full backup".to_owned();
-    Ok(Mark::at_most(what, moved as f64 / stored as f64, 0.03))
+    Ok(Figures::from([
+        ("MB", moved as f64 / 1e6),
+        ("MB of the full backup", stored as f64 / 1e6),
+        ("against the full backup", moved as f64 / stored as f64),
+    ]))
 }
 
 /// Measures writers during an unlimited backup and during each rate-limited backup.
 ///
 /// Each baseline runs for the minimum duration of its rate-limited backup. A shorter baseline would
 /// overstate the rate, because writers are faster before the first checkpoint.
-fn measure_writers(args: &BackupArgs, data: &data::Data, place: &Path) -> Result<Vec<Mark>> {
-    let backup = |limit: Option<u64>| full(&data.database, &backups(place, limit)).map(drop);
+fn measure_writers(args: &BackupArgs, data: &data::Data, folder: &Path) -> Result<()> {
+    let backup = |limit: Option<u64>| full(&data.database, &backups(folder, limit)).map(drop);
     let during_backup = |limit: Option<u64>| -> Result<writers::WriterStats> {
         let written = writers::run_during(data, args.writers, || backup(limit))?;
-        std::fs::remove_dir_all(place)?;
+        std::fs::remove_dir_all(folder)?;
         Ok(written)
     };
-    during_backup(None)?.print("beside a full backup");
-    let mut marks = Vec::new();
+    let unlimited = during_backup(None)?.figures();
+    unlimited.print("writers beside a full backup");
     for mib_a_second in &args.limit_mib_s {
         let limit = mib_a_second << 20;
-        let pages = Duration::from_secs((data.file_bytes()? / limit.max(1)).max(1));
-        let alone = writers::run_during(data, args.writers, || {
-            std::thread::sleep(pages);
+        let length = Duration::from_secs((data.file_bytes()? / limit.max(1)).max(1));
+        let pause = || {
+            std::thread::sleep(length);
             Ok(())
+        };
+        let mut case = Case::new("writers", 1).ratios(Ratios::OthersToFirst);
+        case.add("alone", None);
+        case.add(format!("beside {mib_a_second} MiB/s"), Some(limit));
+        let table = case.measure_blocking(|limit, _| {
+            let written = match limit {
+                None => writers::run_during(data, args.writers, pause)?,
+                Some(_) => during_backup(*limit)?,
+            };
+            Ok(written.figures())
         })?;
-        alone.print("writers alone");
-        let name = format!("beside one of {mib_a_second} MiB/s");
-        let limited = during_backup(Some(limit))?;
-        limited.print(&name);
-        let what = format!("writers {name}, commits against alone");
-        marks.push(Mark::figure(what, limited.a_second() / alone.a_second()));
+        table.print();
     }
-    Ok(marks)
+    Ok(())
 }

@@ -31,11 +31,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
 
-use crate::report::Mark;
+use crate::cases::Case;
+use crate::report::{Combine, Figures, Ratios};
 use crate::{Common, calamus, until_ended};
-
-/// The allowed growth of anonymous memory for a backup, a restore or either side of seeding.
-const RSS_MARK_BYTES: f64 = (96 << 20) as f64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum Part {
@@ -67,7 +65,7 @@ pub struct BackupArgs {
     value_bytes: usize,
     /// Number of rounds. Medians are reported.
     #[arg(long, default_value_t = 3)]
-    rounds: usize,
+    rounds: u64,
     /// Concurrent writers during backup and seeding. 0 skips these measurements.
     #[arg(long, default_value_t = 4)]
     writers: usize,
@@ -95,6 +93,13 @@ impl CopyStats {
     fn mb_a_second(&self) -> f64 {
         self.bytes as f64 / 1e6 / self.seconds
     }
+
+    fn figures(&self) -> Figures {
+        let mut figures = Figures::from([("MB/s", self.mb_a_second()), ("seconds", self.seconds)]);
+        let growth_mb = self.rss_growth as f64 / 1e6;
+        figures.add_as(Combine::Most, "most growth of RssAnon, MB", growth_mb);
+        figures
+    }
 }
 
 pub fn run(args: &BackupArgs) -> Result<()> {
@@ -115,10 +120,9 @@ pub fn run(args: &BackupArgs) -> Result<()> {
                 only == part
             })
     };
-    let mut marks = Vec::new();
     if wanted(Part::Backup) {
         let folder = folder("alone")?;
-        alone::run(args, &folder, &mut marks)?;
+        alone::run(args, &folder)?;
         std::fs::remove_dir_all(folder)?;
     }
     if wanted(Part::Seeding) || wanted(Part::AddNode) {
@@ -126,16 +130,15 @@ pub fn run(args: &BackupArgs) -> Result<()> {
         until_ended(async {
             if wanted(Part::Seeding) {
                 let folder = folder("seeding")?;
-                seeding::run(args, &folder, &binary, &mut marks).await?;
+                seeding::run(args, &folder, &binary).await?;
                 std::fs::remove_dir_all(folder)?;
             }
             if wanted(Part::AddNode) {
-                add_node::run(args, &folder("add-node")?, &binary, &mut marks).await?;
+                add_node::run(args, &folder("add-node")?, &binary).await?;
             }
             Ok(())
         })?;
     }
-    marks.iter().for_each(|mark| println!("{}", mark.text()));
     Ok(())
 }
 
@@ -173,27 +176,9 @@ fn fill_in_child(args: &BackupArgs, directory: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Prints the median run and returns its rate in MB/s.
-fn line(what: &str, all: &mut [CopyStats]) -> f64 {
-    all.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
-    let median = &all[all.len() / 2];
-    let most = all
-        .iter()
-        .map(|took| took.rss_growth)
-        .max()
-        .unwrap_or_default();
-    println!(
-        "{what:<30} {:>7.2} s {:>8.0} MB/s   RssAnon grew by at most {} MB",
-        median.seconds,
-        median.mb_a_second(),
-        most / 1_000_000
-    );
-    median.mb_a_second()
-}
-
-/// Compares the largest memory growth with the limit.
-fn growth_mark(what: &str, growths: impl Iterator<Item = u64>) -> Mark {
-    let what = format!("{what}, growth of RssAnon against 96 MiB");
-    let found = growths.max().unwrap_or_default() as f64 / RSS_MARK_BYTES;
-    Mark::at_most(what, found, 1.0)
+/// A case whose first contender is a plain copy of `bytes`, with which the others are compared.
+fn against_copy<C>(args: &BackupArgs, bytes: u64) -> Case<C> {
+    let title = format!("{} MB of data", bytes / 1_000_000);
+    let case = Case::new(title, args.rounds);
+    case.ratios(Ratios::OthersToFirst).dividing_medians()
 }

@@ -18,8 +18,9 @@ use calamus_harness::Node;
 use super::clients::Clients;
 use super::memory::Peak;
 use super::node::{self, remove_node, wait_until_caught_up, wait_until_leading};
-use super::{BackupArgs, CopyStats, data, fill_in_child, growth_mark, line, tcp, writers};
-use crate::report::Mark;
+use super::writers::WriterStats;
+use super::{BackupArgs, CopyStats, against_copy, data, fill_in_child, tcp};
+use crate::report::{Combine, Figures, Ratios, Table};
 
 /// How long writers are measured while no seeding runs.
 const BASELINE_DURATION: Duration = Duration::from_secs(5);
@@ -36,59 +37,36 @@ struct Testbed<'b> {
     source: Node,
 }
 
-/// Runs the benchmarks in `home` and appends their marks.
-pub async fn run(
-    args: &BackupArgs,
-    home: &Path,
-    binary: &Path,
-    marks: &mut Vec<Mark>,
-) -> Result<()> {
+/// Runs the benchmarks in `home`.
+pub async fn run(args: &BackupArgs, home: &Path, binary: &Path) -> Result<()> {
     let mut source = Node::new(home, "n1")?;
     let entries = fill(args, home, binary, source.directory(), source.address())?;
     node::start(&mut source, binary, &[]).await?;
     wait_until_leading(&mut source).await?;
-    println!(
-        "{} MB of data to seed a node with",
-        data::file_bytes(source.directory())? / 1_000_000
-    );
+    let mut case = against_copy(args, data::file_bytes(source.directory())?);
     let mut bed = Testbed {
         binary,
         home,
         source,
     };
 
-    let mut copies = Vec::new();
-    let mut seedings = Vec::new();
-    let mut source_growths = Vec::new();
-    for _ in 0..args.rounds {
-        copies.push(bed.copy().await?);
-        let seeded = bed.seed().await?;
-        seedings.push(seeded.took);
-        source_growths.push(seeded.source_growth);
-    }
-    let copy = line("copy through TCP, and sync", &mut copies);
-    let found = line("seeding, verified", &mut seedings) / copy;
-    println!(
-        "{:<30} RssAnon grew by at most {} MB",
-        "its source",
-        source_growths.iter().max().unwrap_or(&0) / 1_000_000
-    );
-    marks.push(Mark::figure("seeding, MB/s against TCP", found));
-    marks.push(growth_mark(
-        "the receiver of a seeding",
-        seedings.iter().map(|took| took.rss_growth),
-    ));
-    marks.push(growth_mark(
-        "the source of a seeding",
-        source_growths.into_iter(),
-    ));
+    case.add("copy through TCP", false);
+    case.add("seeding", true);
+    case.run(async |&mut is_seeding, _| {
+        if is_seeding {
+            bed.seed().await
+        } else {
+            Ok(bed.copy().await?.figures())
+        }
+    })
+    .await?;
     if args.writers > 0 {
         let clients = Clients {
             count: args.writers,
             entries,
             value_bytes: args.value_bytes,
         };
-        measure_clients(args, bed, clients, marks).await?;
+        measure_clients(args, bed, clients).await?;
     }
     Ok(())
 }
@@ -102,12 +80,12 @@ fn fill(
     address: &str,
 ) -> Result<u64> {
     let database = home.join("filled");
-    let place = home.join("place");
+    let backups = home.join("backups");
     fill_in_child(args, &database)?;
     let filled = data::Data::open(&database, args.data_mib << 20, args.value_bytes)?;
     let mut options = BackupOptions::default();
     options.compress = false;
-    let store = Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), &place));
+    let store = Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), &backups));
     let on_progress = &mut |_| std::ops::ControlFlow::Continue(());
     Backups::new(store, options).full(filled.database.engine(), on_progress)?;
     let entries = filled.entries;
@@ -117,7 +95,7 @@ fn fill(
     restore
         .arg("restore")
         .arg("--from")
-        .arg(&place)
+        .arg(&backups)
         .arg("--to")
         .arg(directory);
     let restored = restore
@@ -128,7 +106,7 @@ fn fill(
         restored.status.success(),
         "cannot restore the source node: {stderr}"
     );
-    std::fs::remove_dir_all(&place)?;
+    std::fs::remove_dir_all(&backups)?;
     Ok(entries)
 }
 
@@ -153,10 +131,13 @@ impl Testbed<'_> {
     }
 
     /// Adds a node, waits until it catches up, then removes it.
-    async fn seed(&mut self) -> Result<Seeded> {
+    async fn seed(&mut self) -> Result<Figures> {
         let (node, seeded) = self.add().await?;
         remove_node(node, self.source.address()).await?;
-        Ok(seeded)
+        let mut figures = seeded.took.figures();
+        let growth_mb = seeded.source_growth as f64 / 1e6;
+        figures.add_as(Combine::Most, "the same on the source", growth_mb);
+        Ok(figures)
     }
 
     async fn add(&mut self) -> Result<(Node, Seeded)> {
@@ -204,20 +185,17 @@ impl Testbed<'_> {
 
 /// Measures clients alone, during unlimited seeding, with the new follower, and during rate-limited
 /// seeding.
-async fn measure_clients(
-    args: &BackupArgs,
-    mut bed: Testbed<'_>,
-    clients: Clients,
-    marks: &mut Vec<Mark>,
-) -> Result<()> {
+async fn measure_clients(args: &BackupArgs, mut bed: Testbed<'_>, clients: Clients) -> Result<()> {
     let address = bed.source.address().to_owned();
+    let mut table = Table::new("clients", Ratios::OthersToFirst);
     let (alone, ()) = clients.run_during(&address, pause()).await?;
-    alone.print("clients alone");
+    table.add("alone", alone.figures());
     let (unlimited, _, node) = seed_under_load(&mut bed, clients, &address).await?;
-    unlimited.print("beside a seeding");
+    table.add("beside a seeding", unlimited.figures());
     // Separate the cost of replicating to the new node from the cost of seeding it.
     let (following, ()) = clients.run_during(&address, pause()).await?;
-    following.print("beside a node that follows");
+    table.add("beside a follower", following.figures());
+    table.print();
     remove_node(node, &address).await?;
     let Some(limit) = args.seed_limit_mib_s else {
         return Ok(());
@@ -225,19 +203,20 @@ async fn measure_clients(
     bed.restart_limited(limit).await?;
     let (limited, took, node) = seed_under_load(&mut bed, clients, &address).await?;
     remove_node(node, &address).await?;
-    let name = format!("beside a seeding of {limit} MiB/s");
-    limited.print(&name);
+    let mut figures = limited.figures();
+    figures.add(
+        "commits against alone",
+        limited.a_second() / alone.a_second(),
+    );
+    figures.add(
+        "commits against beside a follower",
+        limited.a_second() / following.a_second(),
+    );
+    figures.print(format!("clients beside a seeding of {limit} MiB/s"));
     ensure!(
         took.mb_a_second() <= (limit << 20) as f64 / 1e6,
         "the limit of {limit} MiB/s was exceeded"
     );
-    for (than, other) in [
-        ("alone", &alone),
-        ("beside a node that follows", &following),
-    ] {
-        let what = format!("clients {name}, commits against {than}");
-        marks.push(Mark::figure(what, limited.a_second() / other.a_second()));
-    }
     Ok(())
 }
 
@@ -252,7 +231,7 @@ async fn seed_under_load(
     bed: &mut Testbed<'_>,
     clients: Clients,
     address: &str,
-) -> Result<(writers::WriterStats, CopyStats, Node)> {
+) -> Result<(WriterStats, CopyStats, Node)> {
     let (written, (node, seeded)) = clients.run_during(address, bed.add()).await?;
     Ok((written, seeded.took, node))
 }

@@ -9,6 +9,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::data::{Data, TREE};
+use crate::report::Figures;
 
 /// The combined results of all writers.
 pub struct WriterStats {
@@ -26,14 +27,13 @@ impl WriterStats {
         self.latency.value_at_quantile(quantile) as f64 / 1000.0
     }
 
-    pub fn print(&self, name: &str) {
-        println!(
-            "{name:<30} {:>7.2} s {:>8.0} commits/s   p50 {:.0} us   p99 {:.0} us",
-            self.seconds,
-            self.a_second(),
-            self.micros(0.5),
-            self.micros(0.99)
-        );
+    pub fn figures(&self) -> Figures {
+        Figures::from([
+            ("commits a second", self.a_second()),
+            ("seconds", self.seconds),
+            ("p50 us", self.micros(0.5)),
+            ("p99 us", self.micros(0.99)),
+        ])
     }
 }
 

@@ -15,7 +15,7 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::calamus::Calamus;
-use crate::report::print_line;
+use crate::report::Figures;
 use crate::workload::{PUTS, Target, Workload};
 
 /// The time for each limit.
@@ -25,6 +25,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// Measures and prints the limits. The cluster must be idle.
 pub async fn print(calamus: &Arc<Calamus>, dir: &Path, json: bool) -> Result<()> {
+    let mut figures = Figures::default();
     for (limit, found, unit) in [
         (
             "empty gRPC call, 1 client",
@@ -48,13 +49,16 @@ pub async fn print(calamus: &Arc<Calamus>, dir: &Path, json: bool) -> Result<()>
         ),
         ("copy through a socket", socket_copy()? / 1e6, "MB/s"),
     ] {
-        let text = format!("machine   {limit:<25} {found:>9.0} {unit}");
-        print_line(
-            json,
-            &text,
-            &json!({ "limit": limit, "found": found, "unit": unit }),
-        );
+        if json {
+            println!(
+                "{}",
+                json!({ "limit": limit, "found": found, "unit": unit })
+            );
+        } else {
+            figures.add(format!("{limit}, {unit}"), found);
+        }
     }
+    figures.print("the machine");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! The results of one row on one system, as text and as JSON.
+//! The results of one row on one system, as figures and as JSON.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,7 @@ use serde_json::json;
 
 use super::rows::ClusterRow;
 use crate::process::{ThreadTimes, Usage};
+use crate::report::Figures;
 use crate::watchers::Delivery;
 use crate::workload::WorkloadResult;
 
@@ -68,82 +69,67 @@ impl Line {
         }
     }
 
-    /// The rate of each round, divided by the other line's.
-    pub fn rate_ratios(&self, other: &Line) -> Vec<f64> {
-        let pairs = self.rates.iter().zip(&other.rates);
-        pairs.map(|(ours, theirs)| ours / theirs).collect()
-    }
-
-    /// The CPU time of an operation, by process and thread.
-    fn cpu_text(&self) -> String {
-        let each = |seconds: f64| format!("{:.1}", seconds * 1e6 / self.measured.answered as f64);
-        let mut text = format!(
-            "\n         CPU us an operation: load generator {}",
-            each(self.load_cpu_seconds)
-        );
-        for (node, (usage, threads)) in (1..).zip(self.usage.iter().zip(&self.threads)) {
-            let busiest = threads.busiest().into_iter().take(THREADS_SHOWN);
-            let busiest: Vec<String> = busiest
-                .map(|(name, seconds)| format!("{name} {}", each(seconds)))
-                .collect();
-            text += &format!("\n           node {node} {}", each(usage.cpu_seconds));
-            text.extend((!busiest.is_empty()).then(|| format!(" ({})", busiest.join(", "))));
+    /// The figures of all rounds together.
+    pub fn figures(&self) -> Figures {
+        let measured = &self.measured;
+        let mut figures = Figures::from([
+            ("op/s", measured.operations_a_second()),
+            ("p50 ms", measured.quantile(0.5)),
+            ("p99 ms", measured.quantile(0.99)),
+            ("errors", measured.errors as f64),
+            ("elections", self.elections as f64),
+        ]);
+        if let Some(checkpoints) = self.checkpoints {
+            figures.add("checkpoints", checkpoints as f64);
         }
-        text
-    }
-
-    pub fn text(&self) -> String {
-        let m = &self.measured;
-        let cpu: Vec<String> = self
-            .usage
-            .iter()
-            .map(|usage| format!("{:.1}", usage.cpu_seconds))
-            .collect();
-        let written: Vec<String> = self
-            .usage
-            .iter()
-            .map(|usage| mb(usage.written_bytes))
-            .collect();
-        let files: Vec<String> = self
-            .files
-            .iter()
-            .map(|(kind, bytes)| format!("{kind} {}", mb(*bytes)))
-            .collect();
-        let checkpoints = self
-            .checkpoints
-            .map_or("-".to_owned(), |count| count.to_string());
-        let mut text = format!(
-            "{:<9} {:<25} {:>9.0} op/s   p50 {:>8.2} ms   p99 {:>8.2} ms\n         keys {}, \
-             checkpoints {checkpoints}, elections {}, written MB by node {}, on disk MB {}, CPU s \
-             by node {}, RssAnon MB max {}",
-            self.system,
-            self.row.workload.name,
-            m.operations_a_second(),
-            m.quantile(0.5),
-            m.quantile(0.99),
-            self.row.workload.keys,
-            self.elections,
-            written.join(" "),
-            files.join(", "),
-            cpu.join(" "),
-            mb(self.rss_anon_most),
-        );
-        text += &self.cpu_text();
         if let Some(Delivery { lag, catch_up }) = &self.delivery {
-            let p50 = lag.quantile(0.5);
-            let p99 = lag.quantile(0.99);
-            let last = catch_up.as_millis();
-            text += &format!(
-                "\n         watchers' lag p50 {p50:.1} ms, p99 {p99:.1} ms, at the end {last} ms"
-            );
+            figures.add("watchers' lag, p50 ms", lag.quantile(0.5));
+            figures.add("watchers' lag, p99 ms", lag.quantile(0.99));
+            figures.add("watchers' lag at the end, ms", catch_up.as_millis() as f64);
         }
-        if let Some(error) = &m.first_error {
-            text.push_str(&format!(
-                "\n         {} ERRORS, the first: {error}",
-                m.errors
-            ));
+        let load_micros = self.micros_each(self.load_cpu_seconds);
+        figures.add("load generator, CPU us an operation", load_micros);
+        for (node, usage, _) in self.nodes_by_load() {
+            let micros = self.micros_each(usage.cpu_seconds);
+            figures.add(format!("{node}, CPU us an operation"), micros);
+            figures.add(format!("{node}, CPU s"), usage.cpu_seconds);
+            figures.add(format!("{node}, MB written"), mb(usage.written_bytes));
         }
-        text
+        figures.add("RssAnon MB, at most", mb(self.rss_anon_most));
+        for (kind, bytes) in &self.files {
+            figures.add(format!("MB on disk, {kind}"), mb(*bytes));
+        }
+        figures
+    }
+
+    /// Each system has other threads, so they are not rows of the table.
+    pub fn print_threads(&self) {
+        for (node, _, threads) in self.nodes_by_load() {
+            let mut texts = Vec::new();
+            for (name, seconds) in threads.busiest().into_iter().take(THREADS_SHOWN) {
+                texts.push(format!("{name} {:.1}", self.micros_each(seconds)));
+            }
+            if !texts.is_empty() {
+                let texts = texts.join(", ");
+                println!(" CPU us by thread, {}, {node}: {texts}", self.system);
+            }
+        }
+    }
+
+    /// In this order, a row of the table compares nodes that have the same role.
+    fn nodes_by_load(&self) -> [(&'static str, &Usage, &ThreadTimes); 3] {
+        let names = ["busiest node", "second node", "third node"];
+        let seconds = self.usage.map(|usage| usage.cpu_seconds);
+        let mut nodes = [0, 1, 2];
+        nodes.sort_by(|&one, &other| seconds[other].total_cmp(&seconds[one]));
+        std::array::from_fn(|rank| {
+            let node = nodes[rank];
+            (names[rank], &self.usage[node], &self.threads[node])
+        })
+    }
+
+    fn micros_each(&self, seconds: f64) -> f64 {
+        seconds * 1e6 / self.measured.answered as f64
     }
 
     pub fn json(&self) -> serde_json::Value {
@@ -165,6 +151,6 @@ impl Line {
     }
 }
 
-fn mb(bytes: u64) -> String {
-    format!("{:.1}", bytes as f64 / 1e6)
+fn mb(bytes: u64) -> f64 {
+    bytes as f64 / 1e6
 }

@@ -7,13 +7,11 @@
 //! line      the results of one row on one system
 //! limits    what the machine can do without a database
 //! summary   the ratios between the lines
-//! marks     the figures that compare different rows
 //! plot      latency against load
 //! ```
 
 mod limits;
 mod line;
-mod marks;
 mod plot;
 mod rows;
 mod subject;
@@ -27,12 +25,13 @@ use anyhow::{Context, ensure};
 
 use crate::Common;
 use crate::calamus::{self, Calamus};
+use crate::cases::Case;
 use crate::etcd::Etcd;
 use crate::postgres::Postgres;
+use crate::report::mib;
 use line::Line;
 use rows::{CURVE, ClusterRow, ROWS};
 use subject::{Subject, System};
-use summary::Summary;
 
 // The names of the systems.
 const CALAMUS: &str = "calamus";
@@ -99,7 +98,7 @@ pub struct ClusterArgs {
     common: Common,
 }
 
-/// Runs the loads and prints lines, ratios and marks.
+/// Runs the loads, and prints a table for each, and a summary.
 pub async fn run(args: ClusterArgs) -> anyhow::Result<()> {
     let chosen = |row: &ClusterRow| {
         args.only
@@ -118,22 +117,24 @@ pub async fn run(args: ClusterArgs) -> anyhow::Result<()> {
     {
         limits::print(calamus, dir.path(), args.json).await?;
     }
-    let mut summary = Summary::new(args.json);
+    let mut lines = Vec::new();
     let rows: &[ClusterRow] = if args.plot.is_some() { &CURVE } else { &ROWS };
     for row in rows.iter().copied().filter(chosen) {
-        summary.row(&measure(&subjects, row, &args).await?);
+        lines.extend(measure(&subjects, row, &args).await?);
     }
     if let Some(file) = &args.plot {
         let systems: Vec<&str> = subjects.iter().map(|subject| subject.name).collect();
-        let image = plot::draw(&systems, &summary.lines)?;
+        let image = plot::draw(&systems, &lines)?;
         std::fs::write(file, image).with_context(|| format!("cannot write {}", file.display()))?;
     }
-    summary.end(
-        subjects
-            .iter()
-            .find(|subject| subject.name == CALAMUS)
-            .map(Subject::peak_memory),
-    );
+    let mut summary = summary::of(&lines);
+    if let Some(ours) = subjects.iter().find(|subject| subject.name == CALAMUS) {
+        summary.add(
+            "RssAnon of a node, MiB, throughout",
+            mib(ours.peak_memory()),
+        );
+    }
+    summary.print_summary(args.json);
     Ok(())
 }
 
@@ -176,7 +177,7 @@ async fn start(args: &ClusterArgs, dir: &Path) -> anyhow::Result<Vec<Subject>> {
     Ok(subjects)
 }
 
-/// Runs all rounds of a row, and returns a line for each system.
+/// Runs all rounds of a row, prints them, and returns a line for each system.
 async fn measure(
     subjects: &[Subject],
     row: ClusterRow,
@@ -201,19 +202,30 @@ async fn measure(
             turns.push((subject, Line::new(name, yardstick)));
         }
     }
-    let count = turns.len();
     let mut length = args
         .millis
         .map_or(Duration::from_secs(args.seconds), Duration::from_millis);
     if row.is_large {
         length *= LARGE_STRETCH;
     }
-    for round in 0..args.rounds as usize {
-        // Rotate which system runs first, so that leftover background work affects all equally.
-        for turn in 0..count {
-            let (subject, line) = &mut turns[(round + turn) % count];
-            subject.measure(line, length, round as u64 + 1).await?;
-        }
+    let title = format!("{}; {} keys", row.workload.name, row.workload.keys);
+    let mut case = Case::new(title, args.rounds.into()).rotating_from(0);
+    for (subject, line) in &mut turns {
+        case.add(line.system, (*subject, line));
     }
-    Ok(turns.into_iter().map(|(_, line)| line).collect())
+    let mut table = case
+        .measure(async |(subject, line), round| subject.measure(line, length, round + 1).await)
+        .await?;
+
+    let lines: Vec<Line> = turns.into_iter().map(|(_, line)| line).collect();
+    if args.json {
+        summary::print_json(&lines);
+    } else {
+        for (column, line) in table.columns.iter_mut().zip(&lines) {
+            column.figures.append(line.figures());
+        }
+        table.print();
+        lines.iter().for_each(Line::print_threads);
+    }
+    Ok(lines)
 }

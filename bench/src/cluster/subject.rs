@@ -16,6 +16,7 @@ use crate::calamus::{self, Calamus};
 use crate::etcd::{self, Etcd};
 use crate::postgres::{self, Postgres};
 use crate::process::{ThreadTimes, Usage, disk_usage, family, rss_anon, usage};
+use crate::report::Figures;
 use crate::watchers::{self, Delivery};
 use crate::workload::{Workload, WorkloadResult};
 
@@ -262,13 +263,13 @@ impl Subject {
         all
     }
 
-    /// Runs one round of the line's row, and adds the results to the line.
+    /// Runs one round of the line's row, adds the results to the line, and returns its rate.
     pub async fn measure(
         &self,
         line: &mut Line,
         length: Duration,
         seed: u64,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Figures> {
         self.system.prepare(&line.row.workload).await?;
         self.memory.take_recent_peak();
         let (term, checkpoints) = self.system.term_and_checkpoints().await?;
@@ -293,6 +294,6 @@ impl Subject {
         }
         line.files = self.files();
         line.rss_anon_most = line.rss_anon_most.max(self.memory.take_recent_peak());
-        Ok(())
+        Ok([("op/s of a round", measured.operations_a_second())].into())
     }
 }

@@ -26,22 +26,23 @@ use serde_json::json;
 
 use crate::Common;
 use crate::calamus;
-use crate::report::{Mark, print_line, print_marks};
+use crate::report::{Figures, Ratios, Table};
 use crate::workload::PUTS;
 pub use client::{ClientArgs, run_client};
 use client::{ClientProcess, LOADS};
 use meters::{COPIED_BYTES, INSTRUCTIONS, Meter, Method, SWITCHES, SYSTEM_CALLS, WRITTEN_BYTES};
 
-const COLUMNS: [&str; 5] = [
+const KINDS: [&str; 5] = [
     INSTRUCTIONS,
     SYSTEM_CALLS,
     SWITCHES,
     COPIED_BYTES,
     WRITTEN_BYTES,
 ];
+const ROLES: [&str; 3] = ["leader", "follower", "client"];
 const FOLLOWERS: f64 = 2.0;
 
-/// The count for one operation, by load, role and column. The followers have their mean.
+/// The count for one operation, by load, role and kind. The followers have their mean.
 type Counts = BTreeMap<[&'static str; 3], f64>;
 
 /// Options of `counts`.
@@ -57,25 +58,29 @@ pub struct CountsArgs {
     common: Common,
 }
 
-/// Prints the counts and the marks.
+/// Prints the counts, and those of a lone put on all nodes together.
 pub async fn run(args: CountsArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
     let mut counts = measure(Method::Native, &binary, &args.common).await?;
     if !args.no_instructions {
         counts.extend(measure(Method::Callgrind, &binary, &args.common).await?);
     }
-    print(&counts, args.json);
+    for (workload, _) in LOADS {
+        if args.json {
+            print_json(&counts, workload.name);
+        } else {
+            print_table(&counts, workload.name);
+        }
+    }
 
     let lone_put = LOADS[0].0.name;
-    let marks = [(SYSTEM_CALLS, 25.0), (SWITCHES, 12.0)].map(|(column, bound)| {
-        let of = |role| counts[&[lone_put, role, column]];
-        let what = format!(
-            "{lone_put}, {} of the three nodes",
-            column.replace('_', " ")
-        );
-        Mark::at_most(what, of("leader") + FOLLOWERS * of("follower"), bound)
-    });
-    print_marks(args.json, &marks);
+    let mut summary = Figures::default();
+    for kind in [SYSTEM_CALLS, SWITCHES] {
+        let of = |role| counts[&[lone_put, role, kind]];
+        let name = format!("{lone_put}, {} of the three nodes", kind.replace('_', " "));
+        summary.add(name, of("leader") + FOLLOWERS * of("follower"));
+    }
+    summary.print_summary(args.json);
     Ok(())
 }
 
@@ -103,16 +108,16 @@ async fn measure(method: Method, binary: &Path, common: &Common) -> Result<Count
     let mut counts = Counts::new();
     // The first patch of a page hashes all of it, so streamed puts are the warm-up.
     client.send(1).await?;
-    for (place, (workload, calls)) in (0..).zip(LOADS) {
+    for (number, (workload, calls)) in (0..).zip(LOADS) {
         let mut meters = Vec::new();
         for (_, pid, _) in &processes {
             meters.push(Meter::start(method, *pid).await?);
         }
-        client.send(place).await?;
+        client.send(number).await?;
         let operations = workload.clients as f64 * calls as f64;
         for ((role, _, in_role), meter) in processes.iter().zip(meters) {
-            for (column, count) in meter.stop(dir, place + 1).await? {
-                let mean = counts.entry([workload.name, role, column]).or_default();
+            for (kind, count) in meter.stop(dir, number + 1).await? {
+                let mean = counts.entry([workload.name, role, kind]).or_default();
                 *mean += count as f64 / operations / in_role;
             }
         }
@@ -125,25 +130,26 @@ async fn measure(method: Method, binary: &Path, common: &Common) -> Result<Count
     Ok(counts)
 }
 
-fn print(counts: &Counts, json: bool) {
-    if !json {
-        let heads = COLUMNS.map(|column| format!("{:>15}", column.replace('_', " ")));
-        println!("{:<29}{}", "one operation", heads.concat());
-    }
-    for load in LOADS.map(|(workload, _)| workload.name) {
-        for role in ["leader", "follower", "client"] {
-            let mut text = format!("{load:<20} {role:<8}");
-            let mut value = json!({ "workload": load, "role": role });
-            for column in COLUMNS {
-                let count = counts.get(&[load, role, column]);
-                value[column] = json!(count);
-                text += &match count {
-                    Some(count) if *count < 100.0 => format!("{count:>15.2}"),
-                    Some(count) => format!("{count:>15.0}"),
-                    None => format!("{:>15}", "-"),
-                };
+fn print_table(counts: &Counts, load: &'static str) {
+    let mut table = Table::new(format!("{load}, one operation"), Ratios::None);
+    for role in ROLES {
+        let mut figures = Figures::default();
+        for kind in KINDS {
+            if let Some(count) = counts.get(&[load, role, kind]) {
+                figures.add(kind.replace('_', " "), *count);
             }
-            print_line(json, &text, &value);
         }
+        table.add(role, figures);
+    }
+    table.print();
+}
+
+fn print_json(counts: &Counts, load: &'static str) {
+    for role in ROLES {
+        let mut line = json!({ "workload": load, "role": role });
+        for kind in KINDS {
+            line[kind] = json!(counts.get(&[load, role, kind]));
+        }
+        println!("{line}");
     }
 }

@@ -11,18 +11,15 @@ use tokio::process::Command;
 use super::fault::Fault;
 use super::nodes::Nodes;
 use super::options::DatabasesArgs;
-use crate::cases::Marks;
-use crate::report::{Mark, median};
+use crate::cases::Case;
 
 const NAMED: &str = "shop";
-const MAX_MEDIAN_SECONDS: f64 = 0.45;
 
 pub async fn run(
     args: &DatabasesArgs,
     binary: &Path,
     nodes: &mut Nodes,
     fault: Fault,
-    marks: &mut Marks,
 ) -> Result<()> {
     let names = [NAMED.to_owned()];
     nodes.create(NAMED).await?;
@@ -34,8 +31,9 @@ pub async fn run(
         put.args(database.map(|name| format!("--database={name}")));
         repeat_until_success(&mut put).await?;
 
-        let mut seconds = Vec::new();
-        for _ in 0..args.rounds {
+        let mut case = Case::new(format!("the leader is {}", fault.participle()), args.rounds);
+        case.add(label, database);
+        case.run(async |database, _| {
             let leaders = nodes.settled_leaders().await?;
             let victim = match database {
                 Some(_) => leaders.0[0].context("the database has no leader")?,
@@ -44,16 +42,11 @@ pub async fn run(
             let began = Instant::now();
             fault.begin(&mut nodes.cluster, victim).await?;
             repeat_until_success(&mut put).await?;
-            let took = began.elapsed().as_secs_f64();
-            println!(
-                "the leader of {label} was {}: the put took {took:.2} s",
-                fault.participle()
-            );
-            seconds.push(took);
+            let seconds = began.elapsed().as_secs_f64();
             fault.end(nodes, victim, &names).await?;
-        }
-        let what = format!("median seconds of a put into {label}");
-        marks.add(Mark::at_most(what, median(seconds), MAX_MEDIAN_SECONDS));
+            Ok([("seconds of a put", seconds)].into())
+        })
+        .await?;
     }
     nodes.compare_digests(&names).await
 }

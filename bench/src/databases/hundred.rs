@@ -14,21 +14,15 @@ use super::largest;
 use super::nodes::{NODES, Nodes, pids};
 use super::options::DatabasesArgs;
 use super::store::Store;
-use super::writers::{Window, Writers, cut_all, print_sum, stop_and_verify};
-use crate::cases::Marks;
+use super::writers::{Window, Writers, cut_all, stop_and_verify, sum_of};
+use crate::cases::Case;
 use crate::process::{rss_anon, thread_count};
-use crate::report::{Mark, median, mib};
+use crate::report::{Combine, Figures, Ratios, Table, median, mib};
 
 const DATABASES: u64 = 100;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
-/// After this time, the memory must stay level for as long again.
+/// A run of twice this length compares the memory at its end with that at this time.
 const WARM_UP: Duration = Duration::from_secs(20 * 60);
-/// A database starves if it gets less than this part of the median rate.
-const LEAST_SHARE: f64 = 0.5;
-/// It also starves if it pauses for longer than this.
-const MAX_PAUSE_SECONDS: f64 = 2.0;
-/// After the loss of a node, all databases write again within this time.
-const MAX_FAILOVER_SECONDS: f64 = 1.0;
 
 /// Databases under load.
 struct Busy {
@@ -82,8 +76,9 @@ async fn term(client: &Client) -> Result<u64> {
     highest.context("a database has no members")
 }
 
-pub async fn steady(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> Result<()> {
-    let lone_rate = rate_of_lone_client(args, nodes).await?;
+pub async fn steady(args: &DatabasesArgs, nodes: &Nodes) -> Result<()> {
+    let mut table = Table::new("puts", Ratios::OthersToFirst);
+    table.add("a lone client", lone_client(args, nodes).await?);
     let busy = Busy::start(args, nodes).await?;
     nodes.settled_leaders().await?;
     let first_terms = busy.sum_of_terms(nodes).await?;
@@ -105,29 +100,31 @@ pub async fn steady(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> R
         );
     }
     let windows = cut_all(&busy.writers);
-    let rate = print_sum("together", &windows).operations_a_second();
-    marks.add(Mark::figure("rate against a lone client", rate / lone_rate));
+    table.add("all databases", sum_of(&windows));
+    table.print();
+
+    let mut figures = fairness(&windows);
     if let Some(warm_mib) = warm_mib
         && length >= 2 * WARM_UP
     {
         let growth = total_anonymous_mib(nodes)? / warm_mib;
-        marks.add(Mark::at_most("memory against minute 20", growth, 1.05));
+        figures.add("memory against minute 20", growth);
     }
-    marks.add_all(fairness(&windows));
-    let what = format!("elections in {length:?}");
-    marks.add(Mark::at_most(what, elections as f64, 0.0));
-    marks.add(nodes.leaders().await?.evenness());
+    figures.add("elections", elections as f64);
+    let unevenness = nodes.leaders().await?.unevenness_percent();
+    figures.add("% between a node's leaders and an even share", unevenness);
+    figures.print(format!("the databases in {length:?}"));
     busy.end(nodes).await
 }
 
-/// The puts a second of one caller in `default`.
-async fn rate_of_lone_client(args: &DatabasesArgs, nodes: &Nodes) -> Result<f64> {
+/// The puts of one caller in `default`.
+async fn lone_client(args: &DatabasesArgs, nodes: &Nodes) -> Result<Figures> {
     let mut writers = Writers::new("default", Store::Calamus(nodes.admin.clone()));
     writers.start(1);
     sleep(args.round_length()).await;
     let window = writers.cut();
     stop_and_verify(&mut [writers]).await?;
-    Ok(print_sum("a lone client", &[window]).operations_a_second())
+    Ok(sum_of(&[window]))
 }
 
 fn total_anonymous_mib(nodes: &Nodes) -> Result<f64> {
@@ -152,7 +149,7 @@ async fn describe(nodes: &Nodes) -> Result<String> {
     ))
 }
 
-fn fairness(windows: &[Window]) -> Vec<Mark> {
+fn fairness(windows: &[Window]) -> Figures {
     let mut rates = Vec::new();
     let mut pauses = Vec::new();
     for window in windows {
@@ -161,45 +158,41 @@ fn fairness(windows: &[Window]) -> Vec<Mark> {
     }
     let lowest = rates.iter().copied().fold(f64::INFINITY, f64::min);
     let share = lowest / median(rates);
-    vec![
-        Mark::at_least("lowest rate against the median", share, LEAST_SHARE),
-        Mark::at_most("seconds without a put", largest(pauses), MAX_PAUSE_SECONDS),
-    ]
+    Figures::from([
+        ("lowest rate against the median", share),
+        ("most seconds without a put", largest(pauses)),
+    ])
 }
 
-pub async fn lose_node(
-    args: &DatabasesArgs,
-    nodes: &mut Nodes,
-    fault: Fault,
-    marks: &mut Marks,
-) -> Result<()> {
+pub async fn lose_node(args: &DatabasesArgs, nodes: &mut Nodes, fault: Fault) -> Result<()> {
     let busy = Busy::start(args, nodes).await?;
     // The first victim also leads the catalog.
     let first_victim = nodes.cluster.leader().await?;
-    let mut seconds = Vec::new();
-    for round in 0..args.rounds as usize {
-        let victim = (first_victim + round) % NODES;
+    let mut case = Case::new("a lost node", args.rounds);
+    case.add(fault.participle(), fault);
+    case.run(async |&mut fault, round| {
+        let victim = (first_victim + round as usize) % NODES;
         nodes.settled_leaders().await?;
         let terms = busy.sum_of_terms(nodes).await?;
-        seconds.push(time_failover(nodes, fault, victim, &busy.writers).await?);
+        let mut figures = time_failover(nodes, fault, victim, &busy.writers).await?;
         // More elections than the victim has led databases are split votes or wrong suspicions.
         let elections = busy.sum_of_terms(nodes).await?.abs_diff(terms);
-        println!("that took {elections} elections");
+        figures.add("elections", elections as f64);
         fault.end(nodes, victim, &busy.names).await?;
-    }
-    let what = "seconds until all write again";
-    marks.add(Mark::at_most(what, largest(seconds), MAX_FAILOVER_SECONDS));
+        Ok(figures)
+    })
+    .await?;
     busy.end(nodes).await
 }
 
-/// Returns the seconds from the signal until each database has acknowledged a put in which the
+/// Measures the time from the signal until each database has acknowledged a put in which the
 /// victim can have had no part.
 async fn time_failover(
     nodes: &mut Nodes,
     fault: Fault,
     victim: usize,
     all: &[Writers],
-) -> Result<f64> {
+) -> Result<Figures> {
     let began = Instant::now();
     fault.begin(&mut nodes.cluster, victim).await?;
     cut_all(all);
@@ -215,12 +208,9 @@ async fn time_failover(
         seconds.push((answered - began).as_secs_f64());
     }
     let slowest = largest(seconds.iter().copied());
-    println!(
-        "{} was {}: half of the databases wrote again after {:.2} s, all after {slowest:.2} s",
-        nodes.cluster.name(victim),
-        fault.participle(),
-        median(seconds)
-    );
-    print_sum("meanwhile", &cut_all(all));
-    Ok(slowest)
+    let mut figures = Figures::default();
+    figures.add_as(Combine::Most, "most seconds until all write again", slowest);
+    figures.add("seconds until half of them write again", median(seconds));
+    figures.append(sum_of(&cut_all(all)));
+    Ok(figures)
 }

@@ -13,9 +13,8 @@ use super::nodes::{NODES, Nodes, pids};
 use super::options::DatabasesArgs;
 use super::store::Store;
 use super::writers::Entries;
-use crate::cases::Marks;
 use crate::process::{disk_usage, rss_anon, thread_count, usage};
-use crate::report::{Mark, median, mib};
+use crate::report::{Figures, Ratios, Table, mib};
 use crate::workload::WorkloadResult;
 
 const IDLE_DATABASES: u64 = 1000;
@@ -24,75 +23,62 @@ const CONCURRENT_CREATES: usize = 4;
 /// tokio ends a blocking thread after ten seconds without work.
 const THREADS_LINGER: Duration = Duration::from_secs(12);
 
+const THREADS: &str = "threads";
+const MEMORY: &str = "anonymous MiB";
+const PROCESSOR: &str = "% of a core";
+
 /// What a node uses while it has no calls.
-struct Rest {
-    threads: f64,
-    anonymous_mib: f64,
-    core_percent: f64,
-}
-
-impl Rest {
-    async fn of(pid: u32, seconds: u64) -> Result<Rest> {
-        let began = Instant::now();
-        let before = usage(pid)?;
-        let mut threads = Vec::new();
-        for _ in 0..seconds {
-            sleep(Duration::from_secs(1)).await;
-            threads.push(thread_count(pid)? as f64);
-        }
-        let cpu_seconds = usage(pid)?.cpu_seconds - before.cpu_seconds;
-        Ok(Rest {
-            threads: median(threads),
-            anonymous_mib: mib(rss_anon(pid)?),
-            core_percent: cpu_seconds / began.elapsed().as_secs_f64() * 100.0,
-        })
+async fn use_at_rest(pid: u32, seconds: u64) -> Result<Figures> {
+    let began = Instant::now();
+    let before = usage(pid)?;
+    let mut figures = Figures::default();
+    for _ in 0..seconds {
+        sleep(Duration::from_secs(1)).await;
+        figures.add(THREADS, thread_count(pid)? as f64);
     }
+    let cpu_seconds = usage(pid)?.cpu_seconds - before.cpu_seconds;
+    figures.add(MEMORY, mib(rss_anon(pid)?));
+    figures.add(
+        PROCESSOR,
+        cpu_seconds / began.elapsed().as_secs_f64() * 100.0,
+    );
+    Ok(figures)
 }
 
-pub async fn costs(args: &DatabasesArgs, nodes: &mut Nodes, marks: &mut Marks) -> Result<()> {
+pub async fn costs(args: &DatabasesArgs, nodes: &mut Nodes) -> Result<()> {
     let names = args.names(IDLE_DATABASES);
     let without = observe(args, nodes, 0).await?;
     populate(nodes, &names).await?;
     nodes.wait_until_closed().await?;
     let with = observe(args, nodes, names.len()).await?;
 
-    let total = |figure: fn(&Rest) -> f64| largest(with.iter().map(figure));
-    let further = |figure: fn(&Rest) -> f64| {
-        largest((0..NODES).map(|node| figure(&with[node]) - figure(&without[node])))
-    };
-    marks.add_all(vec![
-        Mark::at_most("further threads", further(|rest| rest.threads), 0.0),
-        Mark::at_most("further MiB", further(|rest| rest.anonymous_mib), 64.0),
-        Mark::at_most("MiB in all", total(|rest| rest.anonymous_mib), 64.0),
-        Mark::at_most(
-            "further % of a core",
-            further(|rest| rest.core_percent),
-            1.0,
-        ),
-        Mark::at_most("% of a core in all", total(|rest| rest.core_percent), 1.0),
-    ]);
-    let disk_mib_each = most_disk_mib(nodes)? / names.len() as f64;
-    marks.add(Mark::at_most("MiB of disk each", disk_mib_each, 1.0));
-    let seconds = slowest_start(nodes).await?;
-    marks.add(Mark::at_most("seconds from start to ready", seconds, 2.0));
+    let mut worst = Figures::default();
+    for name in [THREADS, MEMORY, PROCESSOR] {
+        let total = |node| with.figures(node).get(name);
+        let further = |node| total(node) - without.figures(node).get(name);
+        worst.add(format!("{name}, further"), largest((0..NODES).map(further)));
+        worst.add(format!("{name}, in all"), largest((0..NODES).map(total)));
+    }
+    worst.add(
+        "MiB of disk for each database",
+        most_disk_mib(nodes)? / names.len() as f64,
+    );
+    worst.add("seconds from start to ready", slowest_start(nodes).await?);
+    worst.print("the worst node");
     verify(nodes, names.iter().step_by(10)).await
 }
 
-/// Measures all nodes at the same time.
-async fn observe(args: &DatabasesArgs, nodes: &Nodes, databases: usize) -> Result<Vec<Rest>> {
+/// Measures all nodes at the same time, and prints a column for each.
+async fn observe(args: &DatabasesArgs, nodes: &Nodes, databases: usize) -> Result<Table> {
     sleep(THREADS_LINGER).await;
     let pids = pids(nodes.cluster.nodes())?;
-    let rests = try_join_all(pids.into_iter().map(|pid| Rest::of(pid, args.seconds))).await?;
-    for (node, rest) in rests.iter().enumerate() {
-        println!(
-            "{} with {databases:>4} databases: {} threads, {:.1} MiB anonymous, {:.2} % of a core",
-            nodes.cluster.name(node),
-            rest.threads,
-            rest.anonymous_mib,
-            rest.core_percent
-        );
+    let rests = try_join_all(pids.into_iter().map(|pid| use_at_rest(pid, args.seconds))).await?;
+    let mut table = Table::new(format!("with {databases} databases"), Ratios::None);
+    for (node, figures) in rests.into_iter().enumerate() {
+        table.add(nodes.cluster.name(node), figures);
     }
-    Ok(rests)
+    table.print();
+    Ok(table)
 }
 
 /// Creates the databases with one entry each. Earlier ones close meanwhile.
@@ -139,33 +125,31 @@ async fn slowest_start(nodes: &mut Nodes) -> Result<f64> {
     Ok(largest(seconds))
 }
 
-pub async fn create_and_open(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> Result<()> {
+pub async fn create_and_open(args: &DatabasesArgs, nodes: &Nodes) -> Result<()> {
     let names = args.names(TIMED_DATABASES);
-    let create_ms = p99_ms(&names, async |name| nodes.create(name).await).await?;
-    marks.add(Mark::at_most("p99 ms until ready", create_ms, 500.0));
+    let mut table = Table::new(format!("{} databases", names.len()), Ratios::None);
+    let creating = time_each(&names, async |name| nodes.create(name).await).await?;
+    table.add("until ready", creating);
 
     nodes.wait_until_closed().await?;
     // Connecting may open the database, so it is part of the time.
-    let write_ms = p99_ms(&names, async |name| connect_and_put(nodes, name).await).await?;
-    let what = "p99 ms of the first write to a closed one";
-    marks.add(Mark::at_most(what, write_ms, 250.0));
+    let writing = time_each(&names, async |name| connect_and_put(nodes, name).await).await?;
+    table.add("first write to a closed one", writing);
+    table.print();
 
     nodes.wait_until_closed().await?;
     verify(nodes, names.iter()).await
 }
 
 /// Times a step for one database after the other.
-async fn p99_ms(names: &[String], step: impl AsyncFn(&str) -> Result<()>) -> Result<f64> {
+async fn time_each(names: &[String], step: impl AsyncFn(&str) -> Result<()>) -> Result<Figures> {
     let mut times = WorkloadResult::new();
     for name in names {
         let began = Instant::now();
         step(name).await?;
         times.record(began.elapsed());
     }
-    let [p50, p99, most] = [0.5, 0.99, 1.0].map(|quantile| times.quantile(quantile));
-    let count = names.len();
-    println!("{count} databases: p50 {p50:.0} ms, p99 {p99:.0} ms, at most {most:.0} ms");
-    Ok(p99)
+    Ok(times.latencies())
 }
 
 async fn connect_and_put(nodes: &Nodes, name: &str) -> Result<()> {

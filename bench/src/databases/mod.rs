@@ -33,92 +33,86 @@ use std::path::Path;
 use anyhow::Result;
 
 use crate::calamus;
-use crate::cases::{Marks, run_cases};
+use crate::cases::run_cases;
 use crate::layers::instructions::{self, Setup, Variant};
 use fault::Fault;
 use nodes::{Mode, with_nodes};
-use options::Case;
+use options::CaseName;
 pub use options::DatabasesArgs;
 
 pub async fn run(args: DatabasesArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
-    run_cases(&args.only, async |case, marks| {
-        run_case(case, &args, &binary, marks).await
+    run_cases(&args.only, async |case| {
+        run_case(case, &args, &binary).await
     })
     .await
 }
 
-async fn run_case(
-    case: Case,
-    args: &DatabasesArgs,
-    binary: &Path,
-    marks: &mut Marks,
-) -> Result<()> {
+async fn run_case(case: CaseName, args: &DatabasesArgs, binary: &Path) -> Result<()> {
     match case {
-        Case::Idle => {
+        CaseName::Idle => {
             with_nodes(args, binary, Mode::Closing, async |nodes| {
-                idle::costs(args, nodes, marks).await
+                idle::costs(args, nodes).await
             })
             .await
         }
-        Case::Create => {
+        CaseName::Create => {
             with_nodes(args, binary, Mode::Closing, async |nodes| {
-                idle::create_and_open(args, nodes, marks).await
+                idle::create_and_open(args, nodes).await
             })
             .await
         }
-        Case::Quiet => {
+        CaseName::Quiet => {
             with_nodes(args, binary, Mode::Open, async |nodes| {
-                quiet::run(args, nodes, marks).await
+                quiet::run(args, nodes).await
             })
             .await
         }
-        Case::Ten => ten::run(args, binary, Mode::Open, marks).await,
-        Case::TenEtcdApi => ten::run(args, binary, Mode::OpenToEtcd, marks).await,
-        Case::Hundred => {
+        CaseName::Ten => ten::run(args, binary, Mode::Open).await,
+        CaseName::TenEtcdApi => ten::run(args, binary, Mode::OpenToEtcd).await,
+        CaseName::Hundred => {
             with_nodes(args, binary, Mode::Open, async |nodes| {
-                hundred::steady(args, nodes, marks).await
+                hundred::steady(args, nodes).await
             })
             .await
         }
-        Case::Kill => {
+        CaseName::Kill => {
             with_nodes(args, binary, Mode::Open, async |nodes| {
-                hundred::lose_node(args, nodes, Fault::Kill, marks).await
+                hundred::lose_node(args, nodes, Fault::Kill).await
             })
             .await
         }
-        Case::Freeze => {
+        CaseName::Freeze => {
             with_nodes(args, binary, Mode::Open, async |nodes| {
-                hundred::lose_node(args, nodes, Fault::Freeze, marks).await
+                hundred::lose_node(args, nodes, Fault::Freeze).await
             })
             .await
         }
-        Case::FrozenPut => {
+        CaseName::FrozenPut => {
             with_nodes(args, binary, Mode::Open, async |nodes| {
-                command::run(args, binary, nodes, Fault::Freeze, marks).await
+                command::run(args, binary, nodes, Fault::Freeze).await
             })
             .await
         }
-        Case::CutOffPut => {
+        CaseName::CutOffPut => {
             with_nodes(args, binary, Mode::Proxied, async |nodes| {
-                command::run(args, binary, nodes, Fault::CutOff, marks).await
+                command::run(args, binary, nodes, Fault::CutOff).await
             })
             .await
         }
-        Case::Overload => {
+        CaseName::Overload => {
             with_nodes(args, binary, Mode::Open, async |nodes| {
-                overload::run(args, nodes, marks).await
+                overload::run(args, nodes).await
             })
             .await
         }
-        Case::Instructions => {
+        CaseName::Instructions => {
             let setup = Setup {
                 common: &args.common,
                 scale: args.scale,
                 before: args.before.as_deref(),
             };
-            marks.add_all(instructions::run(&setup, binary, &[Variant::OneDatabase]).await?);
-            Ok(())
+            instructions::run(&setup, binary, &[Variant::OneDatabase]).await
         }
     }
 }

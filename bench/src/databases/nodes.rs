@@ -14,7 +14,6 @@ use tokio::time::sleep;
 use super::largest;
 use super::options::DatabasesArgs;
 use crate::calamus;
-use crate::report::Mark;
 
 pub const NODES: usize = 3;
 /// So many databases run against as many clusters of etcd.
@@ -160,12 +159,12 @@ impl Nodes {
         Ok(Leaders(leaders))
     }
 
-    /// Waits until the leaders are even and stay in place. After [`LIMIT`] it takes them as they are.
+    /// Waits until the leaders are even and do not move. After [`LIMIT`] it takes them as they are.
     pub async fn settled_leaders(&self) -> Result<Leaders> {
         let began = Instant::now();
         let mut changed = began;
         let mut leaders = self.leaders().await?;
-        while changed.elapsed() < CALM_TIME || !leaders.evenness().reached() {
+        while changed.elapsed() < CALM_TIME || !leaders.are_even() {
             if began.elapsed() > LIMIT {
                 println!("the leaders have not settled");
                 break;
@@ -236,17 +235,21 @@ impl Leaders {
         counts
     }
 
-    pub fn evenness(&self) -> Mark {
-        let share = self.0.len() as f64 / NODES as f64;
+    /// The greatest distance between a node's leaders and an even share, in percent of that share.
+    pub fn unevenness_percent(&self) -> f64 {
+        let share = self.even_share();
         let distance = largest(self.counts().map(|count| (f64::from(count) - share).abs()));
+        distance / share * 100.0
+    }
+
+    fn are_even(&self) -> bool {
         // Even the best spread can be two thirds of a database off, which matters if there are few.
-        let unavoidable_percent = (67.0 / share).ceil();
-        let what = "% between a node's leaders and an even share";
-        Mark::at_most(
-            what,
-            distance / share * 100.0,
-            unavoidable_percent.max(10.0),
-        )
+        let unavoidable_percent = (67.0 / self.even_share()).ceil();
+        self.unevenness_percent() <= unavoidable_percent.max(10.0)
+    }
+
+    fn even_share(&self) -> f64 {
+        self.0.len() as f64 / NODES as f64
     }
 }
 
@@ -258,7 +261,7 @@ mod tests {
     fn leaders_are_even_within_a_tenth_or_as_far_as_possible() {
         let is_even = |counts: [usize; NODES]| {
             let leaders = (0..NODES).flat_map(|node| vec![Some(node); counts[node]]);
-            Leaders(leaders.collect()).evenness().reached()
+            Leaders(leaders.collect()).are_even()
         };
         assert!(is_even([36, 33, 31]));
         assert!(!is_even([37, 32, 31]));

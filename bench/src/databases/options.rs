@@ -9,7 +9,7 @@ use crate::Common;
 use crate::cases::Scale;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Case {
+pub enum CaseName {
     /// 1,000 idle databases
     Idle,
     /// Creating a database, and the first write to a closed one
@@ -46,7 +46,7 @@ pub enum Rival {
 pub struct DatabasesArgs {
     /// Run only these cases, separated by commas. By default all run.
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub(super) only: Vec<Case>,
+    pub(super) only: Vec<CaseName>,
     /// Also run on this system.
     #[arg(long, value_enum)]
     pub(super) vs: Option<Rival>,
@@ -65,7 +65,7 @@ pub struct DatabasesArgs {
     /// Number of rounds, and of faults.
     #[arg(long, default_value_t = 3, value_parser = value_parser!(u64).range(1..=100))]
     pub(super) rounds: u64,
-    /// Seconds of `hundred`. From 2400 on, it also checks that the memory stays level.
+    /// Seconds of `hundred`. From 2400 on, it also reports the growth of the memory after minute 20.
     #[arg(long, default_value_t = 600, value_parser = value_parser!(u64).range(1..=86_400))]
     pub(super) hundred_seconds: u64,
     /// Callers of each database in `ten` and `ten-etcd-api`.

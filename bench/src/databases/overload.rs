@@ -10,10 +10,10 @@ use tokio::time::sleep;
 use super::nodes::Nodes;
 use super::options::DatabasesArgs;
 use super::store::Store;
-use super::writers::{Writers, print_sum, stop_and_verify};
-use crate::cases::Marks;
+use super::writers::{P50, P99, RATE, Writers, stop_and_verify, sum_of};
+use crate::cases::Case;
 use crate::layers::load::WARM_UP;
-use crate::report::{Mark, median};
+use crate::report::{Combine, Figures, Ratios};
 
 const QUIET: &str = "quiet";
 const FLOODED: &str = "flooded";
@@ -27,26 +27,33 @@ static QUIET_RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     built.expect("a runtime with one thread starts")
 });
 
-pub async fn run(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> Result<()> {
+pub async fn run(args: &DatabasesArgs, nodes: &Nodes) -> Result<()> {
     let quiet = start_quiet(nodes).await?;
     let mut flood = prepare_flood(args, nodes).await?;
     nodes.settled_leaders().await?;
 
-    let mut ratios = Vec::new();
-    for _ in 0..args.rounds {
-        let alone_ms = p99_ms(args, "alone", &quiet).await?;
+    let title = match args.overload_quota {
+        0 => "a lone caller; no quota".to_owned(),
+        quota => format!("a lone caller; a quota of {quota} writes a second"),
+    };
+    let mut case = Case::new(title, args.rounds).ratios(Ratios::OthersToFirst);
+    case.add("alone", false);
+    case.add("beside the flood", true);
+    case.run(async |&mut is_flooded, _| {
+        if !is_flooded {
+            return measure(args, &quiet).await;
+        }
         flood.cut();
         flood.start(args.overload_clients);
-        let beside_ms = p99_ms(args, "beside the flood", &quiet).await?;
-        print_sum("the flood", &[flood.cut()]);
+        let mut figures = measure(args, &quiet).await?;
+        let of_flood = sum_of(&[flood.cut()]);
+        for name in [RATE, P50, P99] {
+            figures.add(format!("the flood's {name}"), of_flood.get(name));
+        }
         flood.stop().await?;
-        ratios.push(beside_ms / alone_ms);
-    }
-    let what = match args.overload_quota {
-        0 => "p99 against alone, without a quota".to_owned(),
-        quota => format!("p99 against alone, with a quota of {quota} writes a second"),
-    };
-    marks.add(Mark::at_most(what, median(ratios), 3.0));
+        Ok(figures)
+    })
+    .await?;
     stop_and_verify(&mut [quiet, flood]).await?;
     nodes.compare_digests(&[QUIET.into(), FLOODED.into()]).await
 }
@@ -70,15 +77,15 @@ async fn prepare_flood(args: &DatabasesArgs, nodes: &Nodes) -> Result<Writers> {
     Ok(Writers::new(FLOODED, Store::Calamus(client)))
 }
 
-async fn p99_ms(args: &DatabasesArgs, label: &str, quiet: &Writers) -> Result<f64> {
+async fn measure(args: &DatabasesArgs, quiet: &Writers) -> Result<Figures> {
     sleep(WARM_UP).await;
     quiet.cut();
     sleep(args.round_length()).await;
     let window = quiet.cut();
     // A lone caller that is stuck adds at most one latency, which the p99 would not show.
-    let pause = window.longest_pause;
-    let puts = print_sum(label, &[window]);
-    println!("its longest pause was {pause:.1?}");
-    ensure!(!puts.latency.is_empty(), "no put was acknowledged");
-    Ok(puts.quantile(0.99))
+    let pause_ms = window.longest_pause.as_secs_f64() * 1e3;
+    let mut figures = sum_of(&[window]);
+    ensure!(figures.get(RATE) > 0.0, "no put was acknowledged");
+    figures.add_as(Combine::Most, "the longest pause, ms", pause_ms);
+    Ok(figures)
 }

@@ -10,9 +10,8 @@ use super::nodes::{NODES, Nodes, pids};
 use super::options::DatabasesArgs;
 use super::store::Store;
 use super::writers::Entries;
-use crate::cases::Marks;
 use crate::counts::meters::Perf;
-use crate::report::Mark;
+use crate::report::Figures;
 
 const DATABASES: u64 = 12;
 const SHARING_DATABASES: usize = 2 * NODES;
@@ -64,7 +63,7 @@ impl Rates {
     }
 }
 
-pub async fn run(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> Result<()> {
+pub async fn run(args: &DatabasesArgs, nodes: &Nodes) -> Result<()> {
     let without = Rates::at_rest(args, nodes).await?;
     // Once each node leads a database, the pulses and heartbeats that all of them share are flowing.
     for number in 0..SHARING_DATABASES {
@@ -81,28 +80,33 @@ pub async fn run(args: &DatabasesArgs, nodes: &Nodes, marks: &mut Marks) -> Resu
     let quiet = Rates::during(nodes, put_each_second(&databases, args.seconds)).await?;
 
     let count = databases.len() as f64;
-    println!(
-        "system calls a second: {:.0} with `default` alone, {:.0} with {SHARING_DATABASES} databases, {:.0} with {count} more, {:.0} with their puts",
-        without.calls, with_few.calls, idle.calls, quiet.calls
-    );
-    let all = count + SHARING_DATABASES as f64;
-    let average = (idle.calls - without.calls) / all;
-    println!("with its part of the pulses, each of the {all} idle ones makes {average:.0}");
-    let of_idle = (idle.calls - with_few.calls) / count;
-    marks.add(Mark::at_most(
-        "calls a second of a further idle one",
-        of_idle,
-        30.0,
+    let in_all = Figures::from([
+        ("with `default` alone", without.calls),
+        ("with the first databases", with_few.calls),
+        ("with the further ones", idle.calls),
+        ("with their puts", quiet.calls),
+    ]);
+    in_all.print(format!(
+        "system calls a second; {SHARING_DATABASES} first and {count} further databases"
     ));
+
+    let all = count + SHARING_DATABASES as f64;
     let puts_a_second = count * args.seconds as f64 / quiet.seconds;
     let of_put = |rate: fn(&Rates) -> f64| (rate(&quiet) - rate(&idle)).max(0.0) / puts_a_second;
-    let calls = of_put(|rates| rates.calls);
-    let writes = of_put(|rates| rates.writes);
-    let reads = of_put(|rates| rates.reads);
-    println!("a put: {calls:.0} system calls, {writes:.2} writes, {reads:.2} reads");
-    // Now and then, a put begins a segment.
-    marks.add(Mark::at_most("writes of a put", writes.round(), 6.0));
-    marks.add(Mark::at_most("reads of a put", reads.round(), 0.0));
+    let of_one = Figures::from([
+        (
+            "calls a second of a further idle one",
+            (idle.calls - with_few.calls) / count,
+        ),
+        (
+            "the same with its part of the pulses",
+            (idle.calls - without.calls) / all,
+        ),
+        ("calls of a put", of_put(|rates| rates.calls)),
+        ("writes of a put", of_put(|rates| rates.writes)),
+        ("reads of a put", of_put(|rates| rates.reads)),
+    ]);
+    of_one.print("one database");
 
     for (entries, store) in &databases {
         entries.verify(store, 1 + args.seconds).await?;

@@ -11,52 +11,37 @@ use futures::future::try_join_all;
 use tokio::time::sleep;
 
 use super::nodes::{COMPARED_DATABASES, Mode, NODES, Nodes, pids, with_nodes};
-use super::options::DatabasesArgs;
+use super::options::{DatabasesArgs, Rival};
 use super::store::Store;
-use super::writers::{Writers, cut_all, print_sum, stop_and_verify};
-use crate::cases::Marks;
+use super::writers::{RATE, Writers, cut_all, stop_and_verify, sum_of};
+use crate::cases::Case;
 use crate::etcd::{self, Etcd};
 use crate::process::{pss, rss_anon};
-use crate::report::{Mark, median, mib};
+use crate::report::{Figures, mib};
 
 const WARM_UP: Duration = Duration::from_secs(2);
 const MEMORY_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The figures of all databases and processes of one system together.
-struct Turn {
-    puts_a_second: f64,
-    peak_anonymous_mib: f64,
-}
-
-pub async fn run(args: &DatabasesArgs, binary: &Path, mode: Mode, marks: &mut Marks) -> Result<()> {
+pub async fn run(args: &DatabasesArgs, binary: &Path, mode: Mode) -> Result<()> {
     let names = args.names(COMPARED_DATABASES);
-    println!(
+    let title = format!(
         "{} databases with {} callers each",
         names.len(),
         args.ten_clients
     );
-    let mut rate_ratios = Vec::new();
-    let mut memory_ratios = Vec::new();
-    for _ in 0..args.rounds {
-        let ours = with_nodes(args, binary, mode, async |nodes| {
-            calamus_turn(args, nodes, mode, &names).await
-        })
-        .await?;
-        if args.vs.is_some() {
-            let theirs = etcd_turn(args, &names).await?;
-            rate_ratios.push(ours.puts_a_second / theirs.puts_a_second);
-            memory_ratios.push(ours.peak_anonymous_mib / theirs.peak_anonymous_mib);
+    let mut case = Case::new(title, args.rounds);
+    case.add("calamus", None);
+    if args.vs.is_some() {
+        case.add("etcd", args.vs);
+    }
+    case.run(async |rival, _| match rival {
+        Some(Rival::Etcd) => etcd_turn(args, &names).await,
+        None => {
+            let turn = async |nodes: &mut Nodes| calamus_turn(args, nodes, mode, &names).await;
+            with_nodes(args, binary, mode, turn).await
         }
-    }
-    if args.vs.is_none() {
-        println!("the marks need --vs etcd");
-        return Ok(());
-    }
-    marks.add_all(vec![
-        Mark::figure("puts against etcd", median(rate_ratios)),
-        Mark::at_most("anonymous memory against etcd", median(memory_ratios), 0.25),
-    ]);
-    Ok(())
+    })
+    .await
 }
 
 async fn calamus_turn(
@@ -64,15 +49,15 @@ async fn calamus_turn(
     nodes: &Nodes,
     mode: Mode,
     names: &[String],
-) -> Result<Turn> {
-    let (label, writers) = if mode == Mode::OpenToEtcd {
-        ("calamus, etcd's API", create_for_etcd(nodes, names).await?)
+) -> Result<Figures> {
+    let writers = if mode == Mode::OpenToEtcd {
+        create_for_etcd(nodes, names).await?
     } else {
-        ("calamus, Rust client", create(nodes, names).await?)
+        create(nodes, names).await?
     };
-    let turn = measure(args, label, writers, &pids(nodes.cluster.nodes())?).await?;
+    let figures = measure(args, writers, &pids(nodes.cluster.nodes())?).await?;
     nodes.compare_digests(names).await?;
-    Ok(turn)
+    Ok(figures)
 }
 
 async fn create(nodes: &Nodes, names: &[String]) -> Result<Vec<Writers>> {
@@ -110,7 +95,7 @@ async fn create_for_etcd(nodes: &Nodes, names: &[String]) -> Result<Vec<Writers>
     Ok(all)
 }
 
-async fn etcd_turn(args: &DatabasesArgs, names: &[String]) -> Result<Turn> {
+async fn etcd_turn(args: &DatabasesArgs, names: &[String]) -> Result<Figures> {
     let home = args.common.temp_dir()?;
     let starts = names.iter().map(|_| Etcd::start(home.path(), NODES, None));
     let clusters = try_join_all(starts).await?;
@@ -122,15 +107,11 @@ async fn etcd_turn(args: &DatabasesArgs, names: &[String]) -> Result<Turn> {
         all.push(Writers::new(name, Store::EtcdApi(channel)));
         processes.extend(pids(members)?);
     }
-    measure(args, "etcd", all, &processes).await
+    measure(args, all, &processes).await
 }
 
-async fn measure(
-    args: &DatabasesArgs,
-    label: &str,
-    mut all: Vec<Writers>,
-    pids: &[u32],
-) -> Result<Turn> {
+/// Returns the figures of all databases and processes together.
+async fn measure(args: &DatabasesArgs, mut all: Vec<Writers>, pids: &[u32]) -> Result<Figures> {
     for writers in &mut all {
         writers.start(args.ten_clients);
     }
@@ -142,19 +123,13 @@ async fn measure(
         sleep(MEMORY_INTERVAL).await;
         peak_anonymous_mib = total_mib(pids, rss_anon)?.max(peak_anonymous_mib);
     }
-    let puts_a_second = print_sum(label, &cut_all(&all)).operations_a_second();
-    ensure!(puts_a_second > 0.0, "no put was acknowledged");
-    println!(
-        "{} processes: {peak_anonymous_mib:.0} MiB anonymous at the peak, {:.0} MiB with mapped \
-         files at the end",
-        pids.len(),
-        total_mib(pids, pss)?
-    );
+    let mut figures = sum_of(&cut_all(&all));
+    ensure!(figures.get(RATE) > 0.0, "no put was acknowledged");
+    figures.add("processes", pids.len() as f64);
+    figures.add("anonymous MiB at the peak", peak_anonymous_mib);
+    figures.add("MiB with mapped files at the end", total_mib(pids, pss)?);
     stop_and_verify(&mut all).await?;
-    Ok(Turn {
-        puts_a_second,
-        peak_anonymous_mib,
-    })
+    Ok(figures)
 }
 
 fn total_mib(pids: &[u32], bytes_of: fn(u32) -> Result<u64>) -> Result<f64> {

@@ -11,9 +11,13 @@ use futures::future::try_join_all;
 
 use super::store::Store;
 use crate::layers::load::{Load, Work};
+use crate::report::Figures;
 use crate::workload::{PUTS, WorkloadResult, values};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
+pub const RATE: &str = "puts a second";
+pub const P50: &str = "p50 ms";
+pub const P99: &str = "p99 ms";
 
 /// The numbered entries of one database.
 pub struct Entries {
@@ -197,23 +201,21 @@ pub fn cut_all(all: &[Writers]) -> Vec<Window> {
     all.iter().map(Writers::cut).collect()
 }
 
-/// Prints the puts of simultaneous windows together, and returns them.
-pub fn print_sum(label: &str, windows: &[Window]) -> WorkloadResult {
+/// The puts of simultaneous windows together.
+pub fn sum_of(windows: &[Window]) -> Figures {
     let mut sum = WorkloadResult::new();
     for window in windows {
         sum.add(&window.puts);
     }
     sum.seconds /= windows.len() as f64;
-    println!(
-        "{label:<22} {:>7.0} puts a second, p50 {:.2} ms, p99 {:.2} ms",
-        sum.operations_a_second(),
-        sum.quantile(0.5),
-        sum.quantile(0.99)
-    );
     if let Err(errors) = sum.ensure_no_errors() {
         println!("puts were repeated after {errors}");
     }
-    sum
+    Figures::from([
+        (RATE, sum.operations_a_second()),
+        (P50, sum.quantile(0.5)),
+        (P99, sum.quantile(0.99)),
+    ])
 }
 
 /// Stops the callers, and reads every acknowledged put back.

@@ -13,18 +13,28 @@ use anyhow::Result;
 use calamus_disk::{BLOCK_BYTES, Disk, LosingDisk, OpenMode};
 use calamus_harness::{Cluster, DiskFault};
 use serde_json::json;
+use tonic::transport::Channel;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 
 use crate::Common;
 use crate::calamus::{self, connect, kv, put_request};
-use crate::report::{Mark, median, print_line, print_marks};
+use crate::cases::Case;
+use crate::report::{Figures, Ratios};
 use crate::workload::{PUTS, key, values};
 
 const ONE_WAY: Duration = Duration::from_millis(1);
 const SYNC_DELAY_MS: u64 = 2;
 /// The calls of one kind in a row.
 const TURN: u64 = 50;
+const MILLIS: &str = "ms";
+
+/// A put, or one of its unavoidable parts.
+enum Step<'a> {
+    Put,
+    RoundTrip(&'a Channel),
+    Sync,
+}
 
 /// Options of `distance`.
 #[derive(Clone, Debug, clap::Args)]
@@ -60,45 +70,50 @@ pub async fn run(args: DistanceArgs) -> Result<()> {
     let file = disk.open(&dir.path().join("synced"), OpenMode::CreateNew)?;
     let values = values(PUTS.value_bytes);
 
-    let mut times: [Vec<f64>; 4] = Default::default();
-    for round in 0..args.rounds {
-        let [puts, to_leader, to_follower, syncs] = &mut times;
-        let value = &values[round as usize % values.len()];
-        let put = async |nth| {
-            kv(near.clone())
-                .txn(put_request(key("put-", nth), value.clone()))
-                .await?;
-            Ok(())
-        };
-        time_turn(puts, put).await?;
-        for (times, channel) in [(to_leader, &near), (to_follower, &far)] {
-            let check = async |_| {
-                HealthClient::new(channel.clone())
-                    .check(HealthCheckRequest::default())
-                    .await?;
-                Ok(())
-            };
-            time_turn(times, check).await?;
-        }
-        let sync = async |_| {
-            file.write_at(&[IoSlice::new(&[1; BLOCK_BYTES as usize])], 0)?;
-            Ok(file.sync_data()?)
-        };
-        time_turn(syncs, sync).await?;
-    }
+    let mut case = Case::new("the median call", args.rounds).ratios(Ratios::None);
+    case.add("put", Step::Put);
+    case.add("to the leader", Step::RoundTrip(&near));
+    case.add("to a follower", Step::RoundTrip(&far));
+    case.add("sync", Step::Sync);
+    let table = case
+        .measure(async |step, round| {
+            let value = &values[round as usize % values.len()];
+            let mut figures = Figures::default();
+            for nth in 0..TURN {
+                let began = Instant::now();
+                match step {
+                    Step::Put => {
+                        let request = put_request(key("put-", nth), value.clone());
+                        kv(near.clone()).txn(request).await?;
+                    }
+                    Step::RoundTrip(channel) => {
+                        let mut health = HealthClient::new(channel.clone());
+                        health.check(HealthCheckRequest::default()).await?;
+                    }
+                    Step::Sync => {
+                        file.write_at(&[IoSlice::new(&[1; BLOCK_BYTES as usize])], 0)?;
+                        file.sync_data()?;
+                    }
+                }
+                figures.add(MILLIS, began.elapsed().as_secs_f64() * 1e3);
+            }
+            Ok(figures)
+        })
+        .await?;
 
-    let [put, to_leader, to_follower, sync] = times.map(median);
-    let text = format!(
-        "a put takes {put:.2} ms; a round trip to the leader {to_leader:.2}, one to a follower \
-         {to_follower:.2}, and a sync {sync:.2}"
-    );
-    let value = json!({
-        "put_ms": put, "to_leader_ms": to_leader, "to_follower_ms": to_follower, "sync_ms": sync,
-    });
-    print_line(args.json, &text, &value);
+    let [put, to_leader, to_follower, sync] =
+        [0, 1, 2, 3].map(|step| table.figures(step).get(MILLIS));
+    if args.json {
+        let line = json!({
+            "put_ms": put, "to_leader_ms": to_leader, "to_follower_ms": to_follower, "sync_ms": sync,
+        });
+        println!("{line}");
+    } else {
+        table.print();
+    }
     let least = to_leader + to_follower + sync;
-    let mark = Mark::figure("a put, against its round trips and one sync", put / least);
-    print_marks(args.json, &[mark]);
+    let summary = Figures::from([("a put, against its round trips and one sync", put / least)]);
+    summary.print_summary(args.json);
     Ok(())
 }
 
@@ -120,14 +135,4 @@ fn slow_down(cluster: &mut Cluster) -> Result<Vec<String>> {
         relays.push(relay.to_string());
     }
     Ok(relays)
-}
-
-/// Runs a numbered step for one turn, and adds its times in milliseconds.
-async fn time_turn(times: &mut Vec<f64>, step: impl AsyncFn(u64) -> Result<()>) -> Result<()> {
-    for nth in 0..TURN {
-        let began = Instant::now();
-        step(nth).await?;
-        times.push(began.elapsed().as_secs_f64() * 1e3);
-    }
-    Ok(())
 }

@@ -25,15 +25,16 @@ mod rows;
 pub mod store;
 mod window;
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use comfy_table::{CellAlignment, Table, presets};
+use serde_json::json;
 
+use crate::cases::Case;
+use crate::report::{Combine, Figures, Table};
 use rows::{Dataset, ROWS, Row, Work};
 use store::Rival;
 use window::Measured;
@@ -191,23 +192,17 @@ impl Bench {
             {
                 continue;
             }
-            let mut sizes = BTreeMap::new();
-            for rival in &self.rivals {
-                let dir = self.folder(dataset, *rival);
-                self.child(*rival, &dir, 1, ["--fill", dataset.name])?;
-                sizes.insert(*rival, rival.data_bytes(&dir));
-            }
-            if !self.args.json {
-                let text: Vec<String> = sizes
-                    .iter()
-                    .map(|(rival, bytes)| format!("{} {:.1}", rival.name(), *bytes as f64 / 1e6))
-                    .collect();
-                println!(
-                    "{} loaded, MB of data on the disk: {}",
-                    dataset.name,
-                    text.join(", ")
-                );
-            }
+            let title = format!("the data set {}", dataset.name);
+            let table = self.case(&title, 1).measure_blocking(|&mut rival, _| {
+                let dir = self.folder(dataset, rival);
+                self.child(rival, &dir, 1, ["--fill", dataset.name])?;
+                Ok([(
+                    "MB of data on the disk",
+                    rival.data_bytes(&dir) as f64 / 1e6,
+                )]
+                .into())
+            })?;
+            self.print(table);
         }
         Ok(())
     }
@@ -220,36 +215,35 @@ impl Bench {
                 row.name
             );
         }
-        let mut rounds: BTreeMap<Rival, Vec<Measured>> = BTreeMap::new();
-        for round in 0..self.args.rounds {
-            // Rotate which engine runs first, so that leftover background work affects all equally.
-            for rival in self
-                .rivals
-                .iter()
-                .cycle()
-                .skip(round as usize)
-                .take(self.rivals.len())
-            {
-                let measured = self.window(row, *rival, round)?;
-                if self.args.json {
-                    let row = row.name;
-                    let rival = rival.name();
-                    println!(
-                        "{}",
-                        serde_json::json!({ "row": row, "engine": rival, "measured": format!("{measured:?}") })
-                    );
-                }
-                rounds.entry(*rival).or_default().push(measured);
+        let case = self.case(row.name, self.args.rounds);
+        let table = case.measure_blocking(|&mut rival, round| {
+            let measured = self.window(row, rival, round)?;
+            if self.args.json {
+                let measured = format!("{measured:?}");
+                let line = json!({ "row": row.name, "engine": rival.name(), "measured": measured });
+                println!("{line}");
             }
-        }
-        let medians: BTreeMap<Rival, Measured> = rounds
-            .into_iter()
-            .map(|(rival, measured)| (rival, median(&measured)))
-            .collect();
-        if !self.args.json {
-            println!("\n{}\n{}", row.name, table(&medians));
-        }
+            Ok(figures(row, &measured))
+        })?;
+        self.print(table);
         Ok(())
+    }
+
+    fn case(&self, title: &str, rounds: u64) -> Case<Rival> {
+        let mut case = Case::new(title, rounds).rotating_from(0).dividing_medians();
+        for &rival in &self.rivals {
+            case.add(rival.name(), rival);
+        }
+        case
+    }
+
+    /// Calamus gets the first column, so that the ratios are its own.
+    fn print(&self, mut table: Table) {
+        if !self.args.json {
+            let ours = Rival::Calamus.name();
+            table.columns.sort_by_key(|column| column.name != ours);
+            table.print();
+        }
     }
 
     fn window(&self, row: &Row, rival: Rival, round: u64) -> Result<Measured> {
@@ -280,78 +274,15 @@ fn copy_synced(from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-fn median(rounds: &[Measured]) -> Measured {
-    let of = |value: fn(&Measured) -> f64| {
-        let mut values: Vec<f64> = rounds.iter().map(value).collect();
-        values.sort_by(f64::total_cmp);
-        values[values.len() / 2]
-    };
-    Measured {
-        operations_a_second: of(|m| m.operations_a_second),
-        p50: of(|m| m.p50),
-        p99: of(|m| m.p99),
-        written_per_user_byte: of(|m| m.written_per_user_byte),
-        checkpoints: rounds.iter().map(|m| m.checkpoints).min().flatten(),
+fn figures(row: &Row, measured: &Measured) -> Figures {
+    let mut figures = Figures::from([("op/s", measured.operations_a_second)]);
+    if row.work.writes() {
+        figures.add("p50 us", measured.p50);
+        figures.add("p99 us", measured.p99);
+        figures.add("bytes written for a byte", measured.written_per_user_byte);
     }
-}
-
-fn table(medians: &BTreeMap<Rival, Measured>) -> Table {
-    let mut table = Table::new();
-    table.load_style(presets::NOTHING);
-    table.set_header([
-        "engine",
-        "op/s",
-        "p50 us",
-        "p99 us",
-        "written/user",
-        "checkpoints",
-        "calamus is x",
-    ]);
-    let ours = medians.get(&Rival::Calamus).map(|m| m.operations_a_second);
-    for (rival, m) in medians {
-        let or_none = |value: f64, text: String| if value == 0.0 { "-".to_owned() } else { text };
-        table.add_row([
-            rival.name().to_owned(),
-            format!("{:.0}", m.operations_a_second),
-            or_none(m.p50, format!("{:.1}", m.p50)),
-            or_none(m.p99, format!("{:.1}", m.p99)),
-            or_none(
-                m.written_per_user_byte,
-                format!("{:.2}", m.written_per_user_byte),
-            ),
-            m.checkpoints
-                .map_or("-".to_owned(), |count| count.to_string()),
-            ours.map_or("-".to_owned(), |ours| {
-                format!("{:.2}", ours / m.operations_a_second)
-            }),
-        ]);
+    if let Some(count) = measured.checkpoints {
+        figures.add_as(Combine::Least, "checkpoints, at least", count as f64);
     }
-    for column in table.column_iter_mut().skip(1) {
-        column.set_cell_alignment(CellAlignment::Right);
-    }
-    table
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn each_metric_has_its_own_median() {
-        let one = |operations_a_second, p50, checkpoints| Measured {
-            operations_a_second,
-            p50,
-            checkpoints,
-            ..Measured::default()
-        };
-        let all = median(&[
-            one(1.0, 9.0, Some(4)),
-            one(3.0, 7.0, Some(3)),
-            one(2.0, 8.0, Some(5)),
-        ]);
-        assert_eq!(
-            (all.operations_a_second, all.p50, all.checkpoints),
-            (2.0, 8.0, Some(3))
-        );
-    }
+    figures
 }

@@ -6,13 +6,16 @@ use std::time::Instant;
 use serde_json::json;
 
 use super::server::Server;
+use crate::cases::Case;
 use crate::process::{disk_usage, rss, rss_anon};
-use crate::report::{Mark, mib, print_line, print_marks};
+use crate::report::{Figures, mib};
 use crate::workload::values;
 
 const LEASES: u64 = 1000;
 const PREFIX: &str = "key-";
 const VALUE_BYTES: usize = 16;
+const ANONYMOUS: &str = "anonymous MiB";
+const RESIDENT: &str = "resident MiB, with mapped files";
 
 /// `binaries` names Calamus, then etcd. They run one after the other.
 pub async fn run(
@@ -21,26 +24,37 @@ pub async fn run(
     keys: u64,
     json: bool,
 ) -> anyhow::Result<()> {
-    let ours = measure(binaries[0], dir, keys, json).await?;
-    let theirs = measure(binaries[1], dir, keys, json).await?;
-    let names = [
-        "anonymous memory against etcd",
-        "resident memory, with mapped files, against etcd",
-    ];
-    print_marks(
-        json,
-        &[0, 1].map(|kind| Mark::figure(names[kind], ours[kind] / theirs[kind])),
-    );
+    let mut case = Case::new(format!("{keys} keys, {LEASES} leases"), 1);
+    for binary in binaries {
+        let name = if binary.is_some() { "calamus" } else { "etcd" };
+        case.add(name, binary);
+    }
+    let table = case
+        .measure(async |binary, _| measure(*binary, dir, keys, json).await)
+        .await?;
+    if !json {
+        table.print();
+    }
+    let summary = Figures::from([
+        (
+            "anonymous memory against etcd",
+            table.ratio(ANONYMOUS, 0, 1),
+        ),
+        (
+            "resident memory, with mapped files, against etcd",
+            table.ratio(RESIDENT, 0, 1),
+        ),
+    ]);
+    summary.print_summary(json);
     Ok(())
 }
 
-/// Returns the anonymous and the resident memory, in MiB.
 async fn measure(
     binary: Option<&Path>,
     dir: &Path,
     keys: u64,
     json: bool,
-) -> anyhow::Result<[f64; 2]> {
+) -> anyhow::Result<Figures> {
     let server = Server::start(binary, dir, 1).await?;
     let began = Instant::now();
     server.grant(LEASES as usize).await?;
@@ -57,16 +71,17 @@ async fn measure(
 
     // Counting may take memory, so it comes last.
     server.verify_count(PREFIX, keys).await?;
-    let system = server.name();
-
-    let text = format!(
-        "{system:<9} {keys} keys, {LEASES} leases   anonymous {anonymous:>7.1} MiB   resident \
-         {resident:>7.1} MiB   on disk {disk:>7.1} MiB   written in {seconds:.1} s"
-    );
-    let value = json!({
-        "system": system, "keys": keys, "leases": LEASES, "value_bytes": VALUE_BYTES, "anonymous_mib": anonymous,
-        "resident_mib": resident, "disk_mib": disk, "seconds": seconds,
-    });
-    print_line(json, &text, &value);
-    Ok([anonymous, resident])
+    if json {
+        let line = json!({
+            "system": server.name(), "keys": keys, "leases": LEASES, "value_bytes": VALUE_BYTES,
+            "anonymous_mib": anonymous, "resident_mib": resident, "disk_mib": disk, "seconds": seconds,
+        });
+        println!("{line}");
+    }
+    Ok(Figures::from([
+        (ANONYMOUS, anonymous),
+        (RESIDENT, resident),
+        ("MiB on disk", disk),
+        ("seconds of writing", seconds),
+    ]))
 }

@@ -19,8 +19,9 @@ use std::time::Duration;
 use anyhow::ensure;
 
 use crate::Common;
-use crate::report::{print_line, print_marks};
-use rows::{Comparison, Line, Row};
+use crate::cases::Case;
+use crate::report::{Figures, Table};
+use rows::{GROWTH, Row};
 use server::Server;
 
 /// Options of `etcd`.
@@ -42,7 +43,7 @@ pub struct EtcdArgs {
     #[arg(long, default_value_t = 10_000_000, requires = "memory")]
     #[arg(value_parser = clap::value_parser!(u64).range(1000..=100_000_000))]
     keys: u64,
-    /// Put a second etcd in the place of Calamus, to test the benchmark itself.
+    /// Run a second etcd instead of Calamus, to test the benchmark itself.
     #[arg(long, hide = true)]
     rival_only: bool,
     /// Print JSON lines.
@@ -52,7 +53,7 @@ pub struct EtcdArgs {
     common: Common,
 }
 
-/// Runs the loads and prints lines, ratios and marks.
+/// Runs the loads, and prints a table for each, and a summary.
 pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
     let chosen = |row: &Row| args.only.iter().any(|text| row.name().contains(text));
     let rows: Vec<Row> = rows::all().filter(chosen).collect();
@@ -83,39 +84,49 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
         servers.push(server);
     }
 
-    let mut comparisons = Vec::new();
-    let mut marks = Vec::new();
-    for row in rows {
-        let mut lines = [0, 1].map(|system| Line::new(servers[system].name(), row));
-        let length = Duration::from_millis(args.millis) * row.stretch();
-        let before = [servers[0].size().await?, servers[1].size().await?];
-        for round in 0..args.rounds {
-            // Each system goes first in turn, so that leftover background work affects both
-            // equally.
-            for system in [round as usize % 2, (round as usize + 1) % 2] {
-                let (measured, delivery) =
-                    load::run(&servers[system], row, length, round + 1).await?;
-                lines[system].add(&measured, delivery.as_ref());
-            }
+    let mut tables = Vec::new();
+    for &row in &rows {
+        let table = measure(&args, &servers, row).await?;
+        if args.json {
+            row.print_json(&table);
+        } else {
+            table.print();
         }
-        if row.kind.has_objects() {
-            for (system, line) in lines.iter_mut().enumerate() {
-                line.growth = Some(servers[system].size().await?.growth_since(before[system]));
-            }
+        tables.push(table);
+    }
+    let mut summary = Figures::default();
+    for (row, table) in rows.iter().zip(&tables) {
+        if args.json {
+            row.print_json_ratios(table);
         }
-        lines
-            .iter()
-            .for_each(|line| print_line(args.json, &line.text(), &line.json()));
-        let comparison = Comparison::of(&lines[0], &lines[1]);
-        marks.extend(comparison.disk());
-        comparisons.push(comparison);
+        row.summarise(table, &mut summary);
     }
-    if !args.json {
-        println!("\nCalamus against etcd, medians of the rounds' ratios");
-    }
-    comparisons
-        .iter()
-        .for_each(|comparison| print_line(args.json, &comparison.text(), &comparison.json()));
-    print_marks(args.json, &marks);
+    summary.print_summary(args.json);
     Ok(())
+}
+
+async fn measure(args: &EtcdArgs, servers: &[Arc<Server>], row: Row) -> anyhow::Result<Table> {
+    let length = Duration::from_millis(args.millis) * row.stretch();
+    let mut case = Case::new(row.name(), args.rounds).rotating_from(0);
+    let mut sizes_before = Vec::new();
+    for server in servers {
+        case.add(server.name(), server);
+        sizes_before.push(server.size().await?);
+    }
+    let mut table = case
+        .measure(async |server, round| {
+            let (measured, delivery) = load::run(server, row, length, round + 1).await?;
+            if let Err(errors) = measured.ensure_no_errors() {
+                eprintln!("{}: {errors}", server.name());
+            }
+            Ok(rows::figures(&measured, delivery.as_ref()))
+        })
+        .await?;
+    if row.kind.has_objects() {
+        for (system, before) in sizes_before.into_iter().enumerate() {
+            let growth = servers[system].size().await?.growth_since(before);
+            table.columns[system].figures.add(GROWTH, growth);
+        }
+    }
+    Ok(table)
 }

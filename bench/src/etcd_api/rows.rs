@@ -2,11 +2,18 @@
 
 use serde_json::json;
 
-use crate::report::{Mark, median};
+use crate::report::{Combine, Figures, Table};
 use crate::watchers::Delivery;
 use crate::workload::WorkloadResult;
 
 pub const MOST_CLIENTS: usize = 256;
+
+const RATE: &str = "op/s";
+const P50: &str = "p50 ms";
+const P99: &str = "p99 ms";
+const ERRORS: &str = "errors";
+/// By how much the database has grown. Only the rows with objects measure it.
+pub const GROWTH: &str = "bytes a revision";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
@@ -88,136 +95,66 @@ impl Row {
     }
 }
 
-/// The rounds of one row on one system.
-pub struct Line {
-    system: &'static str,
-    row: Row,
-    rates: Vec<f64>,
-    /// Milliseconds.
-    p50s: Vec<f64>,
-    p99s: Vec<f64>,
-    /// By how many bytes the database has grown for each revision, if that was measured.
-    pub growth: Option<f64>,
-    errors: u64,
-    first_error: Option<String>,
+/// The figures of one round.
+pub fn figures(measured: &WorkloadResult, delivery: Option<&Delivery>) -> Figures {
+    let timed = delivery.map_or(measured, |delivery| &delivery.lag);
+    // A round without a response has no latency, but it must not count as a fast one.
+    let quantile = |share| {
+        if timed.latency.is_empty() {
+            f64::INFINITY
+        } else {
+            timed.quantile(share)
+        }
+    };
+    let mut figures = Figures::from([
+        (RATE, measured.operations_a_second()),
+        (P50, quantile(0.5)),
+        (P99, quantile(0.99)),
+    ]);
+    figures.add_as(Combine::Sum, ERRORS, measured.errors as f64);
+    figures
 }
 
-impl Line {
-    pub fn new(system: &'static str, row: Row) -> Line {
-        Line {
-            system,
-            row,
-            rates: Vec::new(),
-            p50s: Vec::new(),
-            p99s: Vec::new(),
-            growth: None,
-            errors: 0,
-            first_error: None,
-        }
-    }
-
-    pub fn add(&mut self, measured: &WorkloadResult, delivery: Option<&Delivery>) {
-        let timed = delivery.map_or(measured, |delivery| &delivery.lag);
-        // A round without a response has no latency, but it must not count as a fast one.
-        let quantile = |share| {
-            if timed.latency.is_empty() {
-                f64::INFINITY
-            } else {
-                timed.quantile(share)
-            }
-        };
-        self.rates.push(measured.operations_a_second());
-        self.p50s.push(quantile(0.5));
-        self.p99s.push(quantile(0.99));
-        self.errors += measured.errors;
-        self.first_error = self
-            .first_error
-            .take()
-            .or_else(|| measured.first_error.clone());
-    }
-
-    fn medians(&self) -> [f64; 3] {
-        [&self.rates, &self.p50s, &self.p99s].map(|rounds| median(rounds.clone()))
-    }
-
-    pub fn text(&self) -> String {
-        let [rate, p50, p99] = self.medians();
-        let system = self.system;
-        let name = self.row.name();
-        let mut text = format!(
-            "{system:<9} {name:<31} {rate:>9.0} op/s   p50 {p50:>8.2} ms   p99 {p99:>8.2} ms"
-        );
-        if let Some(bytes) = self.growth {
-            text += &format!("   {bytes:.0} B a revision");
-        }
-        text.extend(
-            self.first_error
-                .iter()
-                .map(|first| format!("\n          {} ERRORS, the first: {first}", self.errors)),
-        );
-        text
-    }
-
-    pub fn json(&self) -> serde_json::Value {
-        let [rate, p50, p99] = self.medians();
-        json!({
-            "system": self.system, "workload": self.row.name(), "clients": self.row.clients,
-            "operations_a_second": rate, "p50_ms": p50, "p99_ms": p99, "errors": self.errors,
-            "rates": self.rates, "p99s_ms": self.p99s, "bytes_a_revision": self.growth,
-        })
+/// Calamus against etcd. It is NaN if either had errors.
+fn ratio(table: &Table, name: &str) -> f64 {
+    let errors = table.figures(0).get(ERRORS) + table.figures(1).get(ERRORS);
+    if errors == 0.0 {
+        table.ratio(name, 0, 1)
+    } else {
+        f64::NAN
     }
 }
 
-/// The medians of the ratios between rounds that ran next to each other.
-pub struct Comparison {
-    name: String,
-    growth: Option<f64>,
-    rate: f64,
-    p99: f64,
-}
-
-impl Comparison {
-    /// A row with errors on either side has no figures.
-    pub fn of(ours: &Line, theirs: &Line) -> Comparison {
-        let valid = ours.errors + theirs.errors == 0;
-        let ratio = |ours: &[f64], theirs: &[f64]| {
-            if valid {
-                median(
-                    ours.iter()
-                        .zip(theirs)
-                        .map(|(ours, theirs)| ours / theirs)
-                        .collect(),
-                )
-            } else {
-                f64::NAN
-            }
-        };
-        Comparison {
-            name: ours.row.name(),
-            growth: ours
-                .growth
-                .zip(theirs.growth)
-                .map(|(ours, theirs)| ours / theirs),
-            rate: ratio(&ours.rates, &theirs.rates),
-            p99: ratio(&ours.p99s, &theirs.p99s),
+impl Row {
+    /// Prints a line for each system.
+    pub fn print_json(&self, table: &Table) {
+        for column in &table.columns {
+            let figures = &column.figures;
+            let line = json!({
+                "system": column.name, "workload": self.name(), "clients": self.clients,
+                "operations_a_second": figures.get(RATE), "p50_ms": figures.get(P50), "p99_ms": figures.get(P99),
+                "errors": figures.get(ERRORS) as u64, "rates": figures.values(RATE), "p99s_ms": figures.values(P99),
+                "bytes_a_revision": figures.values(GROWTH).first(),
+            });
+            println!("{line}");
         }
     }
 
-    pub fn text(&self) -> String {
-        format!(
-            "  {:<31} op/s x {:.2}   p99 x {:.2}",
-            self.name, self.rate, self.p99
-        )
+    pub fn print_json_ratios(&self, table: &Table) {
+        let line = json!({
+            "workload": self.name(), "against": "etcd",
+            "median_rate_ratio": ratio(table, RATE), "median_p99_ratio": ratio(table, P99),
+        });
+        println!("{line}");
     }
 
-    pub fn json(&self) -> serde_json::Value {
-        json!({ "workload": self.name, "against": "etcd", "median_rate_ratio": self.rate, "median_p99_ratio": self.p99 })
-    }
-
-    /// The ratio of the disk space for a revision, if that was measured.
-    pub fn disk(&self) -> Option<Mark> {
-        let what = format!("{}, disk against etcd", self.name);
-        Some(Mark::figure(what, self.growth?))
+    pub fn summarise(&self, table: &Table, summary: &mut Figures) {
+        let name = |figure| format!("{}, {figure} against etcd", self.name());
+        summary.add(name("op/s"), ratio(table, RATE));
+        summary.add(name("p99"), ratio(table, P99));
+        if self.kind.has_objects() {
+            summary.add(name("disk"), table.ratio(GROWTH, 0, 1));
+        }
     }
 }
 
@@ -226,36 +163,34 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::report::Ratios;
 
-    /// A line with a round of one second for each rate.
-    fn line(rates: &[u32], errors: u64) -> Line {
-        let mut line = Line::new(
-            "any",
-            Row {
-                kind: Kind::Kubernetes,
-                clients: 64,
-            },
-        );
-        for &rate in rates {
+    /// A round of one second for each rate.
+    fn rounds(rates: [u32; 3], errors: u64) -> Figures {
+        let mut all = Figures::default();
+        for rate in rates {
             let mut measured = WorkloadResult {
                 seconds: 1.0,
                 errors,
                 ..WorkloadResult::new()
             };
             (0..rate).for_each(|_| measured.record(Duration::from_secs(1) / rate));
-            line.add(&measured, None);
+            all.append(figures(&measured, None));
         }
-        line
+        all
     }
 
     #[test]
     fn ratios_follow_the_median_round_and_are_void_with_errors() {
-        let compare =
-            |rates: &[u32], errors| Comparison::of(&line(rates, errors), &line(&[10; 3], 0));
-        assert_eq!(compare(&[5, 40, 40], 0).rate, 4.0);
-        assert_eq!(compare(&[15, 15, 900], 0).rate, 1.5);
-        assert_eq!(compare(&[0, 0, 0], 0).p99, f64::INFINITY);
-        let failed = compare(&[40, 40, 40], 1);
-        assert!(failed.rate.is_nan() && failed.p99.is_nan());
+        let compare = |name, rates, errors| {
+            let mut table = Table::new("", Ratios::FirstToOthers);
+            table.add("ours", rounds(rates, errors));
+            table.add("theirs", rounds([10; 3], 0));
+            ratio(&table, name)
+        };
+        assert_eq!(compare(RATE, [5, 40, 40], 0), 4.0);
+        assert_eq!(compare(RATE, [15, 15, 900], 0), 1.5);
+        assert_eq!(compare(P99, [0, 0, 0], 0), f64::INFINITY);
+        assert!(compare(RATE, [40, 40, 40], 1).is_nan());
     }
 }

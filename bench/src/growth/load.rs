@@ -17,7 +17,7 @@ use super::GrowthArgs;
 use crate::calamus::{self, Calamus};
 use crate::engine::device::DeviceCounter;
 use crate::process::{output, usage};
-use crate::report::print_line;
+use crate::report::Figures;
 use crate::workload::WorkloadResult;
 
 const LOADED_TREE: &str = "documents";
@@ -81,17 +81,31 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
     let rates = rates_by_tenth(&progress, documents);
     let fall = 1.0 - rates[9] / rates[0];
     let [p50, p99, longest] = [0.5, 0.99, 1.0].map(|share| other.quantile(share));
-    let text = format!(
-        "load of {documents} random keys in {seconds:.1} s\n  documents a second by tenths \
-         {rates:.0?}, a fall of {fall:.2}\n  a node wrote {written_gb:.2} GB ({device_gb:.2} by \
-         the device's count) for {data_gb:.2} GB of data\n  another client's put: p50 {p50:.1} \
-         ms, p99 {p99:.1} ms, max {longest:.1} ms"
-    );
-    let value = json!({
-        "documents": args.documents, "seconds": seconds, "rates": rates, "fall": fall, "data_gb": data_gb,
-        "written_gb": written_gb, "device_gb": device_gb, "p50_ms": p50, "p99_ms": p99, "max_ms": longest,
-    });
-    print_line(args.json, &text, &value);
+    if args.json {
+        let line = json!({
+            "documents": args.documents, "seconds": seconds, "rates": rates, "fall": fall, "data_gb": data_gb,
+            "written_gb": written_gb, "device_gb": device_gb, "p50_ms": p50, "p99_ms": p99, "max_ms": longest,
+        });
+        println!("{line}");
+    } else {
+        let mut figures = Figures::from([
+            ("seconds", seconds),
+            ("GB of data", data_gb),
+            ("GB for a node, by the device's count", device_gb),
+            ("another client's put, p50 in ms", p50),
+            ("another client's put, max in ms", longest),
+        ]);
+        for (tenth, rate) in (1..).zip(rates) {
+            figures.add(format!("documents a second in tenth {tenth}"), rate);
+        }
+        figures.print(format!("a load of {documents} random keys"));
+    }
+    let summary = Figures::from([
+        ("another client's put, p99 in ms", p99),
+        ("GB that a node wrote", written_gb),
+        ("fall of the rate from the first tenth to the last", fall),
+    ]);
+    summary.print_summary(args.json);
     Ok(())
 }
 

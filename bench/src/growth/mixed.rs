@@ -14,7 +14,8 @@ use tokio::task::JoinSet;
 use super::GrowthArgs;
 use crate::backup::memory::Peak;
 use crate::calamus::{self, Calamus, TREE};
-use crate::report::{mib, print_line};
+use crate::cases::Case;
+use crate::report::{Figures, Ratios, mib};
 use crate::workload::{PUTS, Workload};
 
 /// A slow reader pauses after this many entries, and so reads about 1,000 a second.
@@ -30,63 +31,99 @@ struct ScanCounts {
     broken: AtomicU64,
 }
 
-/// Prints a line for each row.
+/// The keys that the writers choose among, and the readers beside them.
+struct Mix {
+    name: &'static str,
+    keys: u64,
+    readers: usize,
+    pause: Option<Duration>,
+}
+
 pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
     let calamus = Calamus::start(&calamus::binary(args.common.binary.as_deref())?, dir, 3).await?;
-    let writers = calamus.shared();
     let all = args.entries;
     calamus::fill(&calamus.client, &Workload { keys: all, ..PUTS }).await?;
-    let mut alone = None;
+    let mut case = Case::new("puts", 1).ratios(Ratios::OthersToFirst);
     for (name, keys, readers, pause) in [
-        ("puts alone", all, 0, None),
-        ("puts to a hot key", 1, 0, None),
-        ("puts beside a full scan", all, 1, None),
-        ("puts beside 50 slow readers", all, 50, Some(PAUSE)),
+        ("alone", all, 0, None),
+        ("to a hot key", 1, 0, None),
+        ("beside a full scan", all, 1, None),
+        ("beside 50 slow readers", all, 50, Some(PAUSE)),
     ] {
-        let memory = Peak::of(calamus.leader().await?.process_id.try_into()?)?;
-        let counts = Arc::new(ScanCounts::default());
-        let mut scans = JoinSet::new();
-        let began = Instant::now();
-        for _ in 0..readers {
-            let tree = calamus.cluster.client(Options::default()).await?.tree(TREE);
-            scans.spawn(keep_scanning(tree, all, pause, counts.clone()));
-        }
-        let measured = Workload { keys, ..PUTS }
-            .run(&writers, Duration::from_secs(args.seconds), 1)
-            .await?;
-        if let Some(failed) = scans.try_join_next() {
-            failed??;
-        }
-        let rate = measured.operations_a_second();
-        let errors = measured.errors;
-        let memory = mib(memory.most());
-        let share = rate / *alone.get_or_insert(rate);
-        let p99 = measured.quantile(0.99);
-        let longest = measured.quantile(1.0);
-        let read = counts.entries.load(Relaxed) as f64 / began.elapsed().as_secs_f64();
-        let complete = counts.complete.load(Relaxed);
-        let broken = counts.broken.load(Relaxed);
-        let mut text = format!(
-            "{name:<27} {rate:>7.0} op/s   x {share:.2}   p99 {p99:>6.2} ms   max {longest:>6.1} \
-             ms   leader's RssAnon {memory:.0} MiB"
+        case.add(
+            name,
+            Mix {
+                name,
+                keys,
+                readers,
+                pause,
+            },
         );
-        if readers > 0 {
-            text += &format!(
-                "\n  {read:.0} entries read a second, {complete} scans complete, {broken} broken"
-            );
-        }
-        text.extend(
-            measured
-                .first_error
-                .map(|error| format!("\n  {errors} ERRORS, the first: {error}")),
-        );
-        let value = json!({
-            "workload": name, "operations_a_second": rate, "share": share, "p99_ms": p99, "max_ms": longest,
-            "errors": errors, "rss_anon_mib": memory, "read_a_second": read, "scans": complete, "broken_scans": broken,
-        });
-        print_line(args.json, &text, &value);
+    }
+    let mut first_rate = None;
+    let table = case
+        .measure(async |mix, _| measure(args, &calamus, mix, &mut first_rate).await)
+        .await?;
+    if !args.json {
+        table.print();
     }
     Ok(())
+}
+
+/// The first mix sets `first_rate`, with which each JSON line compares.
+async fn measure(
+    args: &GrowthArgs,
+    calamus: &Calamus,
+    mix: &Mix,
+    first_rate: &mut Option<f64>,
+) -> Result<Figures> {
+    let memory = Peak::of(calamus.leader().await?.process_id.try_into()?)?;
+    let counts = Arc::new(ScanCounts::default());
+    let mut scans = JoinSet::new();
+    let began = Instant::now();
+    for _ in 0..mix.readers {
+        let tree = calamus.cluster.client(Options::default()).await?.tree(TREE);
+        scans.spawn(keep_scanning(tree, args.entries, mix.pause, counts.clone()));
+    }
+    let workload = Workload {
+        keys: mix.keys,
+        ..PUTS
+    };
+    let length = Duration::from_secs(args.seconds);
+    let measured = workload.run(&calamus.shared(), length, 1).await?;
+    if let Some(failed) = scans.try_join_next() {
+        failed??;
+    }
+    if let Err(errors) = measured.ensure_no_errors() {
+        eprintln!("puts {}: {errors}", mix.name);
+    }
+
+    let rate = measured.operations_a_second();
+    let memory = mib(memory.most());
+    let p99 = measured.quantile(0.99);
+    let longest = measured.quantile(1.0);
+    let read = counts.entries.load(Relaxed) as f64 / began.elapsed().as_secs_f64();
+    let complete = counts.complete.load(Relaxed);
+    let broken = counts.broken.load(Relaxed);
+    if args.json {
+        let share = rate / *first_rate.get_or_insert(rate);
+        let line = json!({
+            "workload": format!("puts {}", mix.name), "operations_a_second": rate, "share": share,
+            "p99_ms": p99, "max_ms": longest, "errors": measured.errors, "rss_anon_mib": memory,
+            "read_a_second": read, "scans": complete, "broken_scans": broken,
+        });
+        println!("{line}");
+    }
+    Ok(Figures::from([
+        ("op/s", rate),
+        ("p99 ms", p99),
+        ("max ms", longest),
+        ("errors", measured.errors as f64),
+        ("the leader's RssAnon, MiB", memory),
+        ("entries read a second", read),
+        ("complete scans", complete as f64),
+        ("broken scans", broken as f64),
+    ]))
 }
 
 /// Scans the tree again and again. Fails if a scan cannot start, or completes without `expected`

@@ -6,7 +6,8 @@
 //! read. Both run in one cgroup from their start, because the kernel charges a cached page to the
 //! cgroup that first uses it.
 
-use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -21,17 +22,20 @@ use serde_json::json;
 use super::GrowthArgs;
 use super::cgroup::{self, MemoryCgroup};
 use crate::backup::memory::Peak;
+use crate::cases::Case;
 use crate::engine::data::{Values, ascending_key};
 use crate::engine::store::{Entry, OpenOptions, Rival, Snapshot};
-use crate::report::{Mark, mib, print_line, print_marks};
+use crate::report::{Figures, mib};
 
 const VALUE_BYTES: usize = 256;
 /// A generous estimate of the disk space of an entry.
 const ENTRY_BYTES: u64 = 350;
 /// Entries per commit while loading.
 const LOAD_BATCH: u64 = 2000;
-/// The file, beside the database, in which a child leaves its gets a second.
-const GET_RATE: &str = "get-rate";
+/// The file, beside the database, in which the children leave their figures. Each line has a name, a
+/// tab and a value.
+const FIGURES_FILE: &str = "figures";
+const GET_RATE: &str = "get, a second";
 const OPTIONS: OpenOptions = OpenOptions {
     checkpoint_bytes: None,
     little_memory: true,
@@ -77,47 +81,67 @@ pub async fn run(args: &GrowthArgs, dir: &Path) -> Result<()> {
         .then(limit)
         .transpose()
         .context(hint)?;
-    let mut marks = Vec::new();
-    for entries in &args.sizes {
-        let mut gets = BTreeMap::<&str, f64>::new();
-        for rival in args.rivals.iter().map(|rival| rival.name()) {
-            let database = tempfile::tempdir_in(dir)?;
-            for restart in [None, Some("--restart")] {
-                let mut step = Command::new(std::env::current_exe()?);
-                step.args([
-                    "growth-step",
-                    rival,
-                    &entries.to_string(),
-                    &args.seconds.to_string(),
-                ]);
-                step.arg(database.path())
-                    .args(restart)
-                    .args(args.json.then_some("--json"));
-                if let Some(cgroup) = &cgroup {
-                    step.arg("--cgroup").arg(&cgroup.path);
-                }
-                let status = Process::spawn_redirected(step, Path::new("/dev/null"))?
-                    .end(Duration::MAX)
-                    .await?;
-                ensure!(
-                    status.success(),
-                    "{rival} with {entries} entries and {} MiB: {status}",
-                    args.memory_mib
-                );
-            }
-            gets.insert(rival, std::fs::read_to_string(dir.join(GET_RATE))?.parse()?);
+    let mut summary = Figures::default();
+    for &entries in &args.sizes {
+        let mut case = Case::new(format!("{entries} entries"), 1);
+        for rival in &args.rivals {
+            case.add(rival.name(), rival.name());
+        }
+        let table = case
+            .measure(async |rival, _| measure(args, rival, entries, cgroup.as_ref(), dir).await)
+            .await?;
+        if !args.json {
+            table.print();
         }
         let is_beyond_memory =
             cgroup.is_some() && entries * VALUE_BYTES as u64 > u64::from(args.memory_mib) << 20;
-        let rate = |rival: Rival| gets.get(rival.name());
-        if is_beyond_memory && let Some((ours, lmdb)) = rate(Rival::Calamus).zip(rate(Rival::Lmdb))
-        {
-            let what = format!("gets among {entries} entries, beyond memory, against lmdb");
-            marks.push(Mark::figure(what, ours / lmdb));
+        let column = |wanted| args.rivals.iter().position(|rival| *rival == wanted);
+        let compared = column(Rival::Calamus).zip(column(Rival::Lmdb));
+        if is_beyond_memory && let Some((ours, lmdb)) = compared {
+            let name = format!("gets among {entries} entries, beyond memory, against lmdb");
+            summary.add(name, table.ratio(GET_RATE, ours, lmdb));
         }
     }
-    print_marks(args.json, &marks);
+    summary.print_summary(args.json);
     Ok(())
+}
+
+/// Runs both children on a new database.
+async fn measure(
+    args: &GrowthArgs,
+    rival: &str,
+    entries: u64,
+    cgroup: Option<&MemoryCgroup>,
+    dir: &Path,
+) -> Result<Figures> {
+    let database = tempfile::tempdir_in(dir)?;
+    for restart in [None, Some("--restart")] {
+        let mut step = Command::new(std::env::current_exe()?);
+        step.args(["growth-step", rival]);
+        step.args([entries.to_string(), args.seconds.to_string()]);
+        step.arg(database.path()).args(restart);
+        step.args(args.json.then_some("--json"));
+        if let Some(cgroup) = cgroup {
+            step.arg("--cgroup").arg(&cgroup.path);
+        }
+        let status = Process::spawn_redirected(step, Path::new("/dev/null"))?
+            .end(Duration::MAX)
+            .await?;
+        ensure!(
+            status.success(),
+            "{entries} entries in {} MiB: {status}",
+            args.memory_mib
+        );
+    }
+
+    let file = dir.join(FIGURES_FILE);
+    let mut figures = Figures::default();
+    for line in fs::read_to_string(&file)?.lines() {
+        let (name, value) = line.split_once('\t').context("a figure has no value")?;
+        figures.add(name, value.parse()?);
+    }
+    fs::remove_file(file)?;
+    Ok(figures)
 }
 
 /// The entry point of the child process.
@@ -146,22 +170,18 @@ impl StepArgs {
         }
         store.settle()?;
         let rate = self.entries as f64 / began.elapsed().as_secs_f64();
-        self.print(
+        self.record(
             "load in key order",
             &[
                 ("a_second", rate),
                 ("file_mib", mib(self.rival.data_bytes(&self.dir))),
             ],
-        );
+        )?;
 
         store.read(&mut |snapshot| {
-            let rate = self.repeat("get", 1, &mut || {
+            self.repeat("get", 1, &mut || {
                 get(snapshot, rng.random_range(0..self.entries))
-            })?;
-            Ok(std::fs::write(
-                self.dir.with_file_name(GET_RATE),
-                rate.to_string(),
-            )?)
+            })
         })?;
         for (work, puts) in [("put", 1), ("put, 1,000 a commit", 1000)] {
             self.repeat(work, puts, &mut || {
@@ -174,7 +194,7 @@ impl StepArgs {
                 store.put(&(0..puts).map(entry).collect::<Vec<_>>())
             })?;
         }
-        self.print("peak memory", &[("anonymous_mib", mib(memory.growth()))]);
+        self.record("peak memory", &[("anonymous_mib", mib(memory.growth()))])?;
         // The restart must find the database as a crash leaves it.
         std::process::exit(0)
     }
@@ -183,21 +203,20 @@ impl StepArgs {
         let began = Instant::now();
         let store = self.rival.open(&self.dir, OPTIONS)?;
         store.read(&mut |snapshot| get(snapshot, self.entries - 1))?;
-        self.print(
+        self.record(
             "restart after a crash",
             &[("ms", began.elapsed().as_secs_f64() * 1e3)],
-        );
-        Ok(())
+        )
     }
 
     /// Repeats a step of `operations` operations. After a warm-up, measures their rate and the
-    /// latency of a step. Returns the rate.
+    /// latency of a step.
     fn repeat(
         &self,
         work: &str,
         operations: u64,
         step: &mut dyn FnMut() -> Result<()>,
-    ) -> Result<f64> {
+    ) -> Result<()> {
         let length = Duration::from_secs(self.seconds);
         let warming = Instant::now();
         while warming.elapsed() < length / 5 {
@@ -212,32 +231,30 @@ impl StepArgs {
             nanos.record((passed - before).as_nanos() as u64)?;
         }
         let rate = (nanos.len() * operations) as f64 / passed.as_secs_f64();
-        self.print(
+        self.record(
             work,
             &[
                 ("a_second", rate),
                 ("p99_us", nanos.value_at_quantile(0.99) as f64 / 1e3),
             ],
-        );
-        Ok(rate)
+        )
     }
 
-    fn print(&self, work: &str, figures: &[(&str, f64)]) {
-        let mut text = format!(
-            "{:<8} {:>9} entries   {work:<21}",
-            self.rival.name(),
-            self.entries
-        );
-        let mut value =
+    /// Leaves the figures for the parent. Each has its key in the JSON line.
+    fn record(&self, work: &str, figures: &[(&str, f64)]) -> Result<()> {
+        let path = self.dir.with_file_name(FIGURES_FILE);
+        let mut file = File::options().create(true).append(true).open(path)?;
+        let mut line =
             json!({ "engine": self.rival.name(), "entries": self.entries, "work": work });
-        for &(name, figure) in figures {
-            text += &format!(
-                " {figure:>11.1} {}",
-                name.replace('_', " ").replace("mib", "MiB")
-            );
-            value[name] = figure.into();
+        for &(key, value) in figures {
+            let unit = key.replace('_', " ").replace("mib", "MiB");
+            writeln!(file, "{work}, {unit}\t{value}")?;
+            line[key] = value.into();
         }
-        print_line(self.json, &text, &value);
+        if self.json {
+            println!("{line}");
+        }
+        Ok(())
     }
 }
 

@@ -17,18 +17,21 @@ use calamus_harness::{LIMIT, Node, Wait, node_status};
 use tokio::time::Instant;
 
 use super::entries::Entries;
-use super::memory::Memory;
+use super::memory::{BUDGET, Memory};
 use super::{LONG_LIMIT, LargeArgs};
 use crate::calamus::SharedClient;
+use crate::cases::Case;
 use crate::engine::device::DeviceCounter;
 use crate::layers::load::{ENDLESS, Load, Work};
 use crate::process::{Usage, usage};
-use crate::report::{Column, print_table};
+use crate::report::Figures;
+use crate::scrape::budget_mib;
 use crate::workload::{PUTS, Target, WorkloadResult, key, values};
 
 const DATA_MIB: u64 = 1024;
 const IN_FLIGHT: u16 = 1024;
 const POLL_MS: u64 = 50;
+const RATE: &str = "puts a second";
 
 pub async fn run(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
     let mut entries = Entries::start(args, binary, dir, DATA_MIB).await?;
@@ -43,14 +46,17 @@ pub async fn run(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
     warm_up(&entries, &mut checkpoints).await?;
 
     let mut pace = None;
-    let mut columns = [Column::new("full rate"), Column::new("half rate")];
-    for column in &mut columns {
-        let rate = round(args, &entries, &mut checkpoints, pace, column).await?;
-        memory.add_to(column)?;
-        pace = Some(rate / 2.0);
-    }
-    print_table(&columns);
-    memory.print_budget(&checkpoints.nodes[0]).await?;
+    let mut case = Case::new("random puts", 1);
+    case.add("full rate", ());
+    case.add("half rate", ());
+    case.run(async |(), _| {
+        let mut figures = round(args, &entries, &mut checkpoints, pace).await?;
+        pace = Some(figures.get(RATE) / 2.0);
+        memory.add_to(&mut figures)?;
+        figures.add(BUDGET, budget_mib(&checkpoints.nodes[0]).await?);
+        Ok(figures)
+    })
+    .await?;
     let last_term = entries.calamus.leader().await?.term;
     ensure!(
         last_term == term,
@@ -75,14 +81,12 @@ async fn warm_up(entries: &Entries, checkpoints: &mut Checkpoints<'_>) -> Result
     }
 }
 
-/// Adds the figures of one round to `column`, and returns its puts a second.
 async fn round(
     args: &LargeArgs,
     entries: &Entries,
     checkpoints: &mut Checkpoints<'_>,
     pace: Option<f64>,
-    column: &mut Column,
-) -> Result<f64> {
+) -> Result<Figures> {
     let device = DeviceCounter::for_dir(entries.calamus.cluster.home())?;
     let device_before = device.bytes()?;
     let leader = checkpoints.nodes[checkpoints.leader].running()?.id();
@@ -98,29 +102,30 @@ async fn round(
     used.add_between(&leader_before, &usage(leader)?);
     let device_bytes = (device.bytes()? - device_before) as f64 / f64::from(args.nodes);
 
-    column.add("seconds", seconds);
-    column.add("puts a second", count / seconds);
-    column.add(
-        "bytes written for a put, by the leader",
-        used.written_bytes as f64 / count,
-    );
-    column.add(
-        "the same for a node, by the device's count",
-        device_bytes / count,
-    );
-    column.add(
-        "read calls for a put, by the leader",
-        used.read_calls as f64 / count,
-    );
     let [between, during] = &*puts.latencies.lock().expect("the lock is not poisoned");
-    column.add(
-        "share of the puts during checkpoints",
-        during.latency.len() as f64 / count,
-    );
-    column.add("p99 ms during checkpoints", during.p99());
-    column.add("p99 ms between them", between.p99());
-    column.add("p99 during, against between", during.p99() / between.p99());
-    Ok(count / seconds)
+    Ok(Figures::from([
+        ("seconds", seconds),
+        (RATE, count / seconds),
+        (
+            "bytes written for a put, by the leader",
+            used.written_bytes as f64 / count,
+        ),
+        (
+            "the same for a node, by the device's count",
+            device_bytes / count,
+        ),
+        (
+            "read calls for a put, by the leader",
+            used.read_calls as f64 / count,
+        ),
+        (
+            "share of the puts during checkpoints",
+            during.latency.len() as f64 / count,
+        ),
+        ("p99 ms during checkpoints", during.p99()),
+        ("p99 ms between them", between.p99()),
+        ("p99 during, against between", during.p99() / between.p99()),
+    ]))
 }
 
 struct Checkpoints<'a> {

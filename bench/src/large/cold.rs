@@ -18,9 +18,10 @@ use super::{LargeArgs, PAGE_BYTES};
 use crate::calamus::{
     self, Calamus, LEADER_CONNECTIONS, SharedClient, get_request, kv, put_request,
 };
+use crate::cases::Case;
 use crate::counts::meters::{compile_preload, preload_count};
 use crate::layers::load::{Load, Work};
-use crate::report::{Column, print_table};
+use crate::report::Figures;
 use crate::workload::{PUTS, Target, WorkloadResult, key, values};
 
 const DATA_MIB: u64 = 1024;
@@ -33,6 +34,8 @@ const WARM_KEY: u64 = 0;
 const WARM_PAUSE: Duration = Duration::from_millis(1);
 const ALONE: Duration = Duration::from_secs(3);
 const VERIFIED_PUTS: usize = 200;
+const CALLS: &str = "calls";
+const LEADER_READS: &str = "reads for a call, by the leader";
 
 pub async fn run(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
     let library = dir.join("slow_reads.so");
@@ -52,14 +55,21 @@ pub async fn run(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
     ] {
         let calamus = &mut entries.calamus;
         restart_with(calamus, &library).await?;
-        let mut cold = Column::new(format!("cold {name}"));
-        let mut warm = Column::new(format!("warm {name}"));
-        let calls = Calls::connect(calamus, operation, &numbers, version).await?;
-        let (used, reads) = round(args, calamus, calls, &mut cold).await?;
-        let calls = Calls::connect(calamus, operation, &numbers[..used], version + 1).await?;
-        round(args, calamus, calls, &mut warm).await?;
-        print_table(&[cold, warm]);
-        least_reads = least_reads.min(reads);
+        let mut case = Case::new(name, 1);
+        case.add("cold", version);
+        case.add("warm", version + 1);
+        // The warm turn repeats the keys that the cold one has reached.
+        let mut used = numbers.len();
+        let table = case
+            .measure(async |&mut version, _| {
+                let calls = Calls::connect(calamus, operation, &numbers[..used], version).await?;
+                let figures = round(args, calamus, calls).await?;
+                used = figures.get(CALLS) as usize;
+                Ok(figures)
+            })
+            .await?;
+        table.print();
+        least_reads = least_reads.min(table.figures(0).get(LEADER_READS));
     }
     entries.verify().await?;
     ensure!(
@@ -85,14 +95,7 @@ async fn restart_with(calamus: &mut Calamus, library: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Adds the figures of one round to `column`. Returns the number of calls, and the leader's reads
-/// for each.
-async fn round(
-    args: &LargeArgs,
-    calamus: &mut Calamus,
-    calls: Arc<Calls>,
-    column: &mut Column,
-) -> Result<(usize, f64)> {
+async fn round(args: &LargeArgs, calamus: &mut Calamus, calls: Arc<Calls>) -> Result<Figures> {
     let cluster = &mut calamus.cluster;
     let leader = cluster.leader().await?;
     let own_channel = cluster.nodes()[leader].channel();
@@ -113,27 +116,29 @@ async fn round(
     }
     let leader_reads = reads.remove(leader);
 
-    column.add("calls", count as f64);
-    column.add("calls a second", count as f64 / answered.as_secs_f64());
-    column.add(
-        "the same, until all nodes have applied them",
-        count as f64 / applied.as_secs_f64(),
-    );
-    column.add("p99 ms", calls.latency().p99());
-    column.add("reads for a call, by the leader", leader_reads);
-    column.add(
-        "reads for a call, by a follower",
-        reads.into_iter().fold(f64::NAN, f64::max),
-    );
-    column.add("a warm get's p99 ms, alone", alone.p99());
-    column.add("a warm get's p99 ms, beside the calls", beside.p99());
-    column.add("beside, against alone", beside.p99() / alone.p99());
+    let figures = Figures::from([
+        (CALLS, count as f64),
+        ("calls a second", count as f64 / answered.as_secs_f64()),
+        (
+            "the same, until all nodes have applied them",
+            count as f64 / applied.as_secs_f64(),
+        ),
+        ("p99 ms", calls.latency().p99()),
+        (LEADER_READS, leader_reads),
+        (
+            "reads for a call, by a follower",
+            reads.into_iter().fold(f64::NAN, f64::max),
+        ),
+        ("a warm get's p99 ms, alone", alone.p99()),
+        ("a warm get's p99 ms, beside the calls", beside.p99()),
+        ("beside, against alone", beside.p99() / alone.p99()),
+    ]);
     if calls.operation != Kind::Get {
         for &number in &calls.numbers[..count.min(VERIFIED_PUTS)] {
             calls.verify(&own_channel, number, calls.version).await?;
         }
     }
-    Ok((count, leader_reads))
+    Ok(figures)
 }
 
 /// The warm client has a thread of its own, so that it does not queue behind the others in this

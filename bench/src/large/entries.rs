@@ -8,7 +8,7 @@ use anyhow::{Result, ensure};
 use super::LargeArgs;
 use crate::calamus::{self, Calamus, TREE};
 use crate::engine::device::DeviceCounter;
-use crate::report::{Column, print_table};
+use crate::report::Figures;
 use crate::workload::{PUTS, Workload, key};
 
 /// Less than a journal retains, so that the load finds no segments to recycle.
@@ -82,8 +82,7 @@ pub async fn ordered(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> 
         written >= stored,
         "the device has counted fewer bytes than were stored; pass a --dir on a single disk"
     );
-    let mut column = Column::new("a node");
-    column.add("bytes written for a byte", written as f64 / stored as f64);
-    print_table(&[column]);
+    let figures = Figures::from([("bytes written for a byte", written as f64 / stored as f64)]);
+    figures.print("a node");
     Ok(())
 }

@@ -18,13 +18,13 @@ use super::LONG_LIMIT;
 use crate::calamus::connect;
 use crate::etcd;
 use crate::etcd_api::server::Server;
-use crate::report::Column;
+use crate::report::Figures;
 
 /// A member that is starting may accept a connection and never answer on it.
 const ATTEMPT_LIMIT: Duration = Duration::from_secs(1);
 
 /// `key` must exist. A single node is only restarted.
-pub async fn measure(server: &mut Server, key: Bytes, column: &mut Column) -> Result<()> {
+pub async fn measure(server: &mut Server, key: Bytes, figures: &mut Figures) -> Result<()> {
     let revision = server.size().await?.revision;
     let member = (server.leader().await? + 1) % server.nodes().len();
     for (signal, what) in [
@@ -38,7 +38,7 @@ pub async fn measure(server: &mut Server, key: Bytes, column: &mut Column) -> Re
         process.signal(signal)?;
         process.end(LONG_LIMIT).await?;
         server.restart(member)?;
-        column.add(
+        figures.add(
             what,
             seconds_until_current(server.node_mut(member), &key, revision).await?,
         );
@@ -46,7 +46,7 @@ pub async fn measure(server: &mut Server, key: Bytes, column: &mut Column) -> Re
     if server.nodes().len() > 1 {
         let member = replace_follower(server).await?;
         let seconds = seconds_until_current(server.node_mut(member), &key, revision).await?;
-        column.add("seconds for a new member", seconds);
+        figures.add("seconds for a new member", seconds);
     }
     Ok(())
 }

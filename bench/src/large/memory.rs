@@ -8,10 +8,12 @@ use calamus_harness::Node;
 
 use crate::backup::memory::Peak;
 use crate::process::{rss, rss_anon};
-use crate::report::{Column, mib};
-use crate::scrape;
+use crate::report::{Figures, mib};
 
 const INTERVAL: Duration = Duration::from_millis(100);
+
+/// The name of the figure with which the peak compares. Only Calamus has it.
+pub const BUDGET: &str = "MiB of the budget";
 
 /// The id of each process, and the peak of its anonymous memory.
 pub struct Memory(Vec<(u32, Peak)>);
@@ -26,25 +28,16 @@ impl Memory {
         Ok(Memory(peaks))
     }
 
-    pub fn add_to(&self, column: &mut Column) -> Result<()> {
+    pub fn add_to(&self, figures: &mut Figures) -> Result<()> {
         let mut anonymous = 0;
         let mut resident = 0;
         for (pid, _) in &self.0 {
             anonymous = anonymous.max(rss_anon(*pid)?);
             resident = resident.max(rss(*pid)?);
         }
-        column.add("resident MiB, with mapped files", mib(resident));
-        column.add("anonymous MiB", mib(anonymous));
-        column.add("anonymous MiB at the peak", self.peak_mib());
-        Ok(())
-    }
-
-    /// Prints whether the peak is within the budget that this node of Calamus reports.
-    pub async fn print_budget(&self, node: &Node) -> Result<()> {
-        let budget = scrape::budget_mib(node).await?;
-        let peak = self.peak_mib();
-        let verb = if peak <= budget { "kept" } else { "exceeded" };
-        println!("the largest node {verb} its budget of {budget:.0} MiB, with a peak of {peak:.0}");
+        figures.add("resident MiB, with mapped files", mib(resident));
+        figures.add("anonymous MiB", mib(anonymous));
+        figures.add("anonymous MiB at the peak", self.peak_mib());
         Ok(())
     }
 

@@ -35,7 +35,7 @@ const PAGE_BYTES: u64 = 8 << 10;
 const MAX_DATA_MIB: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Case {
+enum CaseName {
     /// Bytes written by a load in key order
     Ordered,
     /// Random puts over whole checkpoints, at the full rate and at half of it
@@ -53,7 +53,7 @@ enum Case {
 pub struct LargeArgs {
     /// Run only these cases, separated by commas. By default all run.
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Case>,
+    only: Vec<CaseName>,
     /// Also run `kubernetes` on this system.
     #[arg(long, value_parser = ["etcd"])]
     vs: Option<String>,
@@ -85,15 +85,15 @@ pub struct LargeArgs {
 
 pub async fn run(args: LargeArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
-    run_cases(&args.only, async |case, _| {
+    run_cases(&args.only, async |case| {
         let home = args.common.temp_dir()?;
         let dir = &home.path().canonicalize()?;
         match case {
-            Case::Ordered => entries::ordered(&args, &binary, dir).await,
-            Case::Checkpoints => checkpoints::run(&args, &binary, dir).await,
-            Case::Cold => cold::run(&args, &binary, dir).await,
-            Case::Kubernetes => objects::kubernetes(&args, &binary, dir).await,
-            Case::Budget => objects::budget(&args, &binary, dir).await,
+            CaseName::Ordered => entries::ordered(&args, &binary, dir).await,
+            CaseName::Checkpoints => checkpoints::run(&args, &binary, dir).await,
+            CaseName::Cold => cold::run(&args, &binary, dir).await,
+            CaseName::Kubernetes => objects::kubernetes(&args, &binary, dir).await,
+            CaseName::Budget => objects::budget(&args, &binary, dir).await,
         }
     })
     .await

@@ -8,13 +8,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 
-use super::memory::Memory;
+use super::memory::{BUDGET, Memory};
 use super::{LargeArgs, PAGE_BYTES, member};
 use crate::calamus;
+use crate::cases::Case;
 use crate::etcd_api::load::{self, OBJECTS};
 use crate::etcd_api::server::Server;
 use crate::process::disk_usage;
-use crate::report::{Column, mib, print_table};
+use crate::report::{Figures, Ratios, mib};
+use crate::scrape::budget_mib;
 use crate::workload::{Workload, WorkloadResult, key, values};
 
 const DATA_MIB: u64 = 8192;
@@ -27,34 +29,30 @@ const PART_OBJECTS: u64 = 32_768;
 pub async fn kubernetes(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
     let count = object_count(args, args.data_mib.unwrap_or(DATA_MIB))?;
     calamus::require_space(dir, args.nodes.into(), count * OBJECT_DISK_BYTES)?;
-    let mut binaries = vec![Some(binary)];
+    let mut case = Case::new(format!("{count} objects"), 1);
+    case.add("calamus", Some(binary));
     if args.vs.is_some() {
         // A missing etcd should not show only after the long turn of Calamus.
         Server::start(None, dir, 1).await?;
-        binaries.push(None);
+        case.add("etcd", None);
     }
-    let mut columns = Vec::new();
-    let mut outcome = Ok(());
-    for binary in binaries {
-        let server = Server::start(binary, dir, args.nodes.into()).await?;
-        let name = server.name();
-        let mut column = Column::new(name);
-        outcome = turn(args, server, count, &mut column).await.context(name);
-        columns.push(column);
-        if outcome.is_err() {
-            break;
-        }
-    }
-    print_table(&columns);
-    outcome
+    case.run(async |binary, _| {
+        let server = Server::start(*binary, dir, args.nodes.into()).await?;
+        let mut figures = Figures::default();
+        let outcome = turn(args, server, count, &mut figures).await;
+        // A turn is long, so a late failure must not lose its figures.
+        outcome.inspect_err(|_| eprintln!("the failed turn has measured {figures}"))?;
+        Ok(figures)
+    })
+    .await
 }
 
-async fn turn(args: &LargeArgs, server: Server, count: u64, column: &mut Column) -> Result<()> {
+async fn turn(args: &LargeArgs, server: Server, count: u64, figures: &mut Figures) -> Result<()> {
     let mut objects = Objects::new(args, server)?;
-    objects.grow_and_measure(args, count, column).await?;
+    objects.grow_and_measure(args, count, figures).await?;
     let last_key = key(&objects.workload.prefix(), count - 1);
     let server = Arc::get_mut(&mut objects.server).context("the cluster is still in use")?;
-    member::measure(server, last_key, column).await?;
+    member::measure(server, last_key, figures).await?;
     objects.verify().await
 }
 
@@ -72,12 +70,15 @@ pub async fn budget(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
     plan.flags.push(format!("--memory-mib={}", args.budget_mib));
     let mut objects = Objects::new(args, Server::form(plan).await?)?;
 
-    let mut smaller = Column::new(format!("{smaller_mib} MiB"));
-    let mut larger = Column::new(format!("{} MiB", args.larger_mib));
-    objects.grow_and_measure(args, fewer, &mut smaller).await?;
-    let outcome = objects.grow_and_measure(args, more, &mut larger).await;
-    print_table(&[larger, smaller]);
-    outcome?;
+    let mut case = Case::new("one node", 1).ratios(Ratios::OthersToFirst);
+    case.add(format!("{smaller_mib} MiB"), fewer);
+    case.add(format!("{} MiB", args.larger_mib), more);
+    case.run(async |&mut count, _| {
+        let mut figures = Figures::default();
+        objects.grow_and_measure(args, count, &mut figures).await?;
+        Ok(figures)
+    })
+    .await?;
     objects.verify().await
 }
 
@@ -147,7 +148,7 @@ impl Objects {
         &mut self,
         args: &LargeArgs,
         count: u64,
-        column: &mut Column,
+        figures: &mut Figures,
     ) -> Result<()> {
         self.grow(count).await?;
         let server = &self.server;
@@ -155,11 +156,11 @@ impl Objects {
         let round =
             |seed| load::run_on_objects(server, self.workload, &self.revisions, length, seed);
         let first = round(count).await?;
-        column.add(
+        figures.add(
             "updates a second, before compaction",
             first.operations_a_second(),
         );
-        column.add("p99 ms, before compaction", first.p99());
+        figures.add("p99 ms, before compaction", first.p99());
 
         let revision = server.size().await?.revision;
         let compaction = async {
@@ -168,22 +169,22 @@ impl Objects {
             anyhow::Ok(began.elapsed())
         };
         let (second, compacting) = tokio::try_join!(round(count + 1), compaction)?;
-        column.add(
+        figures.add(
             "updates a second, with compaction",
             second.operations_a_second(),
         );
-        column.add("p99 ms, with compaction", second.p99());
-        column.add("seconds of the compaction", compacting.as_secs_f64());
-        column.add("errors", (first.errors + second.errors) as f64);
+        figures.add("p99 ms, with compaction", second.p99());
+        figures.add("seconds of the compaction", compacting.as_secs_f64());
+        figures.add("errors", (first.errors + second.errors) as f64);
         self.all_rounds.add(&first);
         self.all_rounds.add(&second);
 
         let node = &server.nodes()[0];
         let files = disk_usage(node.directory(), |_| String::new());
-        column.add("MiB of a node's directory", mib(files.values().sum()));
-        self.memory.add_to(column)?;
+        figures.add("MiB of a node's directory", mib(files.values().sum()));
+        self.memory.add_to(figures)?;
         if let Server::Calamus(_) = **server {
-            self.memory.print_budget(node).await?;
+            figures.add(BUDGET, budget_mib(node).await?);
         }
         Ok(())
     }

@@ -16,8 +16,9 @@ use super::data::{Lines, RECORDING};
 use super::options::{LayersArgs, Rival};
 use super::samples::await_folding;
 use crate::calamus::Calamus;
+use crate::cases::Case;
 use crate::process::{disk_usage, output};
-use crate::report::Mark;
+use crate::report::Figures;
 
 const SCRAPES_AN_APPEND: usize = 10;
 
@@ -29,44 +30,40 @@ struct Recorded {
     values: Vec<String>,
 }
 
-/// Bytes a sample.
-struct Sizes {
-    compressed: f64,
-    all: f64,
-}
-
-pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
+pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<()> {
     let recording = read_recording(args)?;
     let samples = recording
         .iter()
         .map(|series| series.samples.len() as u64)
         .sum();
-    let collection = calamus.client.series("node");
-    replay(&collection, &recording).await?;
-    let info = await_folding(&calamus.client, samples).await?;
-    let ours = Sizes {
-        compressed: info.block_bytes as f64 / samples as f64,
-        all: info.bytes as f64 / samples as f64,
-    };
-    println!(
-        "calamus    {:.3} in blocks, {:.3} in all",
-        ours.compressed, ours.all
-    );
-    verify(&collection, &recording).await?;
-    if !args.vs.contains(&Rival::Prometheus) {
-        return Ok(Vec::new());
+    let mut case = Case::new("bytes a sample", 1);
+    case.add("calamus", Some(calamus));
+    if args.vs.contains(&Rival::Prometheus) {
+        case.add("prometheus", None);
     }
+    case.run(async |calamus, _| match calamus {
+        Some(calamus) => store(calamus, &recording, samples).await,
+        None => backfill(dir, &recording, samples).await,
+    })
+    .await
+}
 
-    let theirs = backfill(dir, &recording, samples).await?;
-    println!(
-        "prometheus {:.3} in chunks, {:.3} in all",
-        theirs.compressed, theirs.all
-    );
-    let compressed_ratio = ours.compressed / theirs.compressed;
-    Ok(vec![
-        Mark::at_most("blocks against Prometheus' chunks", compressed_ratio, 1.5),
-        Mark::at_most("all against all of Prometheus", ours.all / theirs.all, 1.5),
+fn sizes(compressed_bytes: u64, all_bytes: u64, samples: u64) -> Figures {
+    Figures::from([
+        (
+            "in blocks or chunks",
+            compressed_bytes as f64 / samples as f64,
+        ),
+        ("in all", all_bytes as f64 / samples as f64),
     ])
+}
+
+async fn store(calamus: &Calamus, recording: &[Series], samples: u64) -> Result<Figures> {
+    let collection = calamus.client.series("node");
+    replay(&collection, recording).await?;
+    let info = await_folding(&calamus.client, samples).await?;
+    verify(&collection, recording).await?;
+    Ok(sizes(info.block_bytes, info.bytes, samples))
 }
 
 /// Returns the series, sorted by their labels. A scale above 1 repeats them for further instances.
@@ -123,7 +120,7 @@ async fn verify(collection: &SeriesCollection, recording: &[Series]) -> Result<(
     Ok(())
 }
 
-async fn backfill(dir: &Path, recording: &[Series], samples: u64) -> Result<Sizes> {
+async fn backfill(dir: &Path, recording: &[Series], samples: u64) -> Result<Figures> {
     write_open_metrics(&dir.join("node.txt"), recording)?;
     let mut promtool = Command::new("promtool");
     promtool
@@ -149,12 +146,9 @@ async fn backfill(dir: &Path, recording: &[Series], samples: u64) -> Result<Size
         stored == samples,
         "Prometheus has {stored} samples, not {samples}"
     );
-    let sizes = disk_usage(&blocks, part_of_block);
-    let chunk_bytes = sizes.get("chunks").context("Prometheus has no chunks")?;
-    Ok(Sizes {
-        compressed: *chunk_bytes as f64 / samples as f64,
-        all: sizes.values().sum::<u64>() as f64 / samples as f64,
-    })
+    let parts = disk_usage(&blocks, part_of_block);
+    let chunk_bytes = parts.get("chunks").context("Prometheus has no chunks")?;
+    Ok(sizes(*chunk_bytes, parts.values().sum(), samples))
 }
 
 /// Gives `chunks` for `BLOCK/chunks/000001`.

@@ -1,15 +1,16 @@
 //! All clients add 1 to the same counter. It must end at the number of answered calls.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use calamus_client::Counters;
 
-use super::load::{Contender, Work, median_ratio};
+use super::load::{Work, take_turn};
 use super::options::{LayersArgs, Rival};
 use crate::calamus::Calamus;
+use crate::cases::Case;
 use crate::postgres::Postgres;
-use crate::report::Mark;
 
 const NAME: &str = "departures";
 const POSTGRES_SCHEMA: &str = "CREATE TABLE counters (name text PRIMARY KEY, value bigint);
@@ -17,64 +18,62 @@ const POSTGRES_SCHEMA: &str = "CREATE TABLE counters (name text PRIMARY KEY, val
 const POSTGRES_STATEMENTS: &str = "PREPARE total AS SELECT value FROM counters;
     PREPARE add AS UPDATE counters SET value = value + 1 WHERE name = $1 RETURNING value";
 
-struct OnCalamus(Counters);
-struct OnPostgres(Postgres);
+enum Counter {
+    Calamus(Box<Counters>),
+    Postgres(Box<Postgres>),
+}
 
-pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
-    let counters = calamus.client.counters("flights");
-    let mut ours = Contender::new("calamus", OnCalamus(counters.clone()));
-    let mut rival = None;
+pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<()> {
+    // Each contender is a counter, and the number of its calls so far.
+    let mut case = Case::new("additions", args.rounds);
+    let ours = Counter::Calamus(Box::new(calamus.client.counters("flights")));
+    case.add("calamus", (Arc::new(ours), 0));
     if args.vs.contains(&Rival::Postgres) {
         let postgres = Postgres::start(dir, args.clients.into()).await?;
         postgres.backend(0).await.query(POSTGRES_SCHEMA).await?;
         postgres.query_on_each(POSTGRES_STATEMENTS).await?;
-        rival = Some(Contender::new("postgres", OnPostgres(postgres)));
+        let rival = Counter::Postgres(Box::new(postgres));
+        case.add("postgres", (Arc::new(rival), 0));
     }
+    case.run(async |(counter, all_calls), _| {
+        let (figures, calls) = take_turn(counter, args).await?;
+        *all_calls += i128::from(calls);
+        let total = counter.total().await?;
+        ensure!(
+            total == *all_calls,
+            "the counter is {total} after {all_calls} calls"
+        );
+        Ok(figures)
+    })
+    .await
+}
 
-    for _ in 0..args.rounds {
-        ours.take_turn(args).await?;
-        verify(&ours, counters.get(NAME).await?.value)?;
-        if let Some(rival) = &mut rival {
-            rival.take_turn(args).await?;
-            verify(rival, rival.work.total().await?)?;
+impl Work for Counter {
+    async fn call(&self, client: usize, _: u64) -> Result<()> {
+        match self {
+            Counter::Calamus(counters) => {
+                counters.add(NAME, 1).await?;
+            }
+            Counter::Postgres(postgres) => {
+                let mut backend = postgres.backend(client).await;
+                backend.execute("add", &[NAME.as_bytes()]);
+                backend.commit().await?;
+            }
         }
-    }
-    let Some(rival) = rival else {
-        return Ok(Vec::new());
-    };
-    let ratio = median_ratio(&ours.rates, &rival.rates);
-    Ok(vec![Mark::figure("against PostgreSQL", ratio)])
-}
-
-fn verify<W>(contender: &Contender<W>, total: i128) -> Result<()> {
-    let Contender { name, calls, .. } = contender;
-    ensure!(
-        total == i128::from(*calls),
-        "{name} has counted {total} for {calls} calls"
-    );
-    Ok(())
-}
-
-impl Work for OnCalamus {
-    async fn call(&self, _: usize, _: u64) -> Result<()> {
-        self.0.add(NAME, 1).await?;
         Ok(())
     }
 }
 
-impl Work for OnPostgres {
-    async fn call(&self, client: usize, _: u64) -> Result<()> {
-        let mut backend = self.0.backend(client).await;
-        backend.execute("add", &[NAME.as_bytes()]);
-        backend.commit().await.map(drop)
-    }
-}
-
-impl OnPostgres {
+impl Counter {
     async fn total(&self) -> Result<i128> {
-        let mut backend = self.0.backend(0).await;
-        backend.execute("total", &[]);
-        let [total] = backend.integers().await?;
-        Ok(total.into())
+        match self {
+            Counter::Calamus(counters) => Ok(counters.get(NAME).await?.value),
+            Counter::Postgres(postgres) => {
+                let mut backend = postgres.backend(0).await;
+                backend.execute("total", &[]);
+                let [total] = backend.integers().await?;
+                Ok(total.into())
+            }
+        }
     }
 }

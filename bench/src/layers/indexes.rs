@@ -11,10 +11,11 @@ use calamus_harness::process::processor_time;
 
 use super::data::{FLIGHTS, Flight, Lines};
 use super::documents::{Documents, Store, start_postgres};
-use super::load::{Contender, ENDLESS, Load, WARM_UP, median_ratio};
+use super::load::{ENDLESS, Load, WARM_UP, take_turn};
 use super::options::{LayersArgs, Rival};
 use crate::calamus::{Calamus, require_space};
-use crate::report::{Mark, median};
+use crate::cases::Case;
+use crate::report::Figures;
 use crate::scrape::journal_bytes;
 
 const TREE: &str = "flights";
@@ -30,40 +31,29 @@ const FURTHER_INDEXES: [&[&str]; 2] = [&["tailnum"], &["carrier", "flight"]];
 const POSTGRES_INDEX: &str =
     "CREATE INDEX ON documents ((value->>'dest'), ((value->>'dep_delay')::int))";
 
-pub async fn puts(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
+pub async fn puts(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<()> {
     let flights = fill_flights(args, calamus, PUT_DOCUMENTS).await?;
     let index = create_index(calamus, MAIN_INDEX).await?;
     let plain = flights.on(Store::Calamus(calamus.client.clone(), "plain"));
     plain.fill_all(args).await?;
-    let mut plain = Contender::new("calamus, no index", plain);
-    let mut rival = None;
+    let mut case = Case::new("puts", args.rounds);
+    case.add("calamus", Arc::new(flights.clone()));
+    case.add("no index", Arc::new(plain));
     if args.vs.contains(&Rival::Postgres) {
         let postgres = start_postgres(args, dir, "jsonb", POSTGRES_INDEX).await?;
         let table = flights.on(Store::Postgres(postgres));
         table.fill_all(args).await?;
-        rival = Some(Contender::new("postgres", table));
+        case.add("postgres", Arc::new(table));
     }
-
-    let mut ours = Contender::new("calamus", flights);
-    for _ in 0..args.rounds {
-        ours.take_turn(args).await?;
-        plain.take_turn(args).await?;
-        if let Some(rival) = &mut rival {
-            rival.take_turn(args).await?;
-        }
-    }
-    let share = median_ratio(&ours.rates, &plain.rates);
-    println!("the index leaves {share:.2} of the rate");
-    verify(&index, ours.work.count).await?;
-    let Some(rival) = rival else {
-        return Ok(Vec::new());
-    };
-    rival.work.verify_count().await?;
-    let ratio = median_ratio(&ours.rates, &rival.rates);
-    Ok(vec![Mark::figure("against PostgreSQL", ratio)])
+    case.run_and_check(
+        async |documents, _| Ok(take_turn(documents, args).await?.0),
+        async |documents| documents.verify_count().await,
+    )
+    .await?;
+    verify(&index, flights.count).await
 }
 
-pub async fn follower(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Vec<Mark>> {
+pub async fn follower(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<()> {
     let flights = Arc::new(fill_flights(args, calamus, PUT_DOCUMENTS).await?);
     let index = create_index(calamus, MAIN_INDEX).await?;
     for fields in FURTHER_INDEXES {
@@ -72,8 +62,9 @@ pub async fn follower(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<
     let pids = pids_from_leader(calamus).await?;
     let mut load = Load::start(&flights, args.clients, ENDLESS);
     load.rate_for(WARM_UP).await?;
-    let mut shares = Vec::new();
-    for _ in 0..args.rounds {
+    let mut case = Case::new("puts with three indexes", args.rounds);
+    case.add("calamus", ());
+    case.run(async |(), _| {
         let before: Vec<_> = pids.iter().map(|&pid| processor_time(pid)).collect();
         let rate = load.rate_for(args.round_length()).await?;
         let puts = rate * args.round_length().as_secs_f64();
@@ -84,28 +75,25 @@ pub async fn follower(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<
         }
         let leader = micros[0];
         let follower = micros[1].max(micros[2]);
-        println!(
-            "{rate:>8.0} puts a second; each takes the leader {leader:.1} µs, \
-             and the busier follower {follower:.1} µs"
-        );
-        shares.push(follower / leader);
-    }
+        Ok(Figures::from([
+            ("puts a second", rate),
+            ("us for each, on the leader", leader),
+            ("the same on the busier follower", follower),
+            ("the follower against the leader", follower / leader),
+        ]))
+    })
+    .await?;
     load.stop().await?;
-    verify(&index, flights.count).await?;
-    Ok(vec![Mark::figure(
-        "share of the leader's time",
-        median(shares),
-    )])
+    verify(&index, flights.count).await
 }
 
-pub async fn build(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Vec<Mark>> {
+pub async fn build(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<()> {
     let flights = Arc::new(fill_flights(args, calamus, BUILD_DOCUMENTS).await?);
     let mut writers = Load::start(&flights, args.clients, ENDLESS);
     writers.rate_for(WARM_UP).await?;
     let node = &calamus.cluster.nodes()[0];
     let journal_at_start = journal_bytes(node).await?;
     let before = writers.rate_for(args.round_length()).await?;
-    println!("{before:>8.0} puts a second before the build");
     let journal_before = journal_bytes(node).await?;
     let put_bytes =
         (journal_before - journal_at_start) / (before * args.round_length().as_secs_f64());
@@ -116,9 +104,7 @@ pub async fn build(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Vec
         .await?;
     let seconds = began.elapsed().as_secs_f64();
     let online_bytes = journal_bytes(node).await? - journal_before - during * seconds * put_bytes;
-    println!("{during:>8.0} during its {seconds:.1} s");
     let after = writers.rate_for(args.round_length()).await?;
-    println!("{after:>8.0} after it");
     writers.stop().await?;
 
     verify(&index_on(calamus, MAIN_INDEX), flights.count).await?;
@@ -132,19 +118,24 @@ pub async fn build(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Vec
     let quiet_bytes = journal_bytes(node).await? - journal_before;
     verify(&second, flights.count).await?;
     let entries = flights.count as f64;
-    Ok(vec![
-        Mark::figure("seconds", seconds),
-        Mark::figure("share of the writers' rate", during / before),
-        Mark::figure(
+    let figures = Figures::from([
+        ("seconds", seconds),
+        ("puts a second before it", before),
+        ("puts a second during it", during),
+        ("puts a second after it", after),
+        ("during against before", during / before),
+        (
             "bytes of journal an entry, beyond the writers' documents",
             online_bytes / entries,
         ),
-        Mark::figure("seconds without writers", quiet_seconds),
-        Mark::figure(
+        ("seconds without writers", quiet_seconds),
+        (
             "bytes of journal an entry without writers",
             quiet_bytes / entries,
         ),
-    ])
+    ]);
+    figures.print("the build");
+    Ok(())
 }
 
 /// Stores `count` flights, times the scale.
@@ -203,12 +194,12 @@ async fn verify(index: &Index, documents: u64) -> Result<()> {
         let page = index.query_page(query).await?;
         for entry in page.entries {
             let flight: Flight = serde_json::from_slice(&entry.value)?;
-            let place = Some((flight, entry.key));
+            let position = Some((flight, entry.key));
             ensure!(
-                previous < place,
-                "the index has {place:?} after {previous:?}"
+                previous < position,
+                "the index has {position:?} after {previous:?}"
             );
-            previous = place;
+            previous = position;
             found += 1;
         }
         next_query = page.next_page.map(|next| IndexQuery::new().page(next));

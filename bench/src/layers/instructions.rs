@@ -16,14 +16,12 @@ use super::indexes::{MAIN_INDEX, create_index, pids_from_leader};
 use super::load::{Load, Work};
 use crate::Common;
 use crate::calamus::{self, Calamus, TREE};
-use crate::cases::Scale;
+use crate::cases::{Case, Scale};
 use crate::counts::meters::{Meter, Method};
-use crate::report::Mark;
+use crate::report::{Figures, Ratios};
 use crate::workload::{PUTS, Workload, key, values};
 
 const KEYS: u64 = 5000;
-/// "As before" allows for this many percent more.
-const TOLERANCE_PERCENT: f64 = 1.0;
 
 struct Shape {
     name: &'static str,
@@ -58,7 +56,7 @@ const SHAPES: [Shape; 3] = [
 pub struct Setup<'a> {
     pub common: &'a Common,
     pub scale: Scale,
-    /// The earlier program. Without it there are no marks.
+    /// The earlier program, with which the variants are compared.
     pub before: Option<&'a Path>,
 }
 
@@ -81,25 +79,21 @@ impl Variant {
     }
 }
 
-pub async fn run(setup: &Setup<'_>, binary: &Path, variants: &[Variant]) -> Result<Vec<Mark>> {
-    let mut before = Vec::new();
+pub async fn run(setup: &Setup<'_>, binary: &Path, variants: &[Variant]) -> Result<()> {
+    let mut case = Case::new("instructions for a put", 1).ratios(Ratios::None);
     if let Some(earlier) = setup.before {
-        before = count(setup, &calamus::binary(Some(earlier))?, Variant::Before).await?;
+        let earlier = calamus::binary(Some(earlier))?;
+        case = case.ratios(Ratios::OthersToFirst);
+        case.add(Variant::Before.name(), (earlier, Variant::Before));
     }
-    let mut marks = Vec::new();
     for &variant in variants {
-        let now = count(setup, binary, variant).await?;
-        for ((shape, now), before) in SHAPES.iter().zip(now).zip(&before) {
-            let what = format!("{}, {}, % more on the leader", variant.name(), shape.name);
-            let percent = (now / before - 1.0) * 100.0;
-            marks.push(Mark::at_most(what, percent, TOLERANCE_PERCENT));
-        }
+        case.add(variant.name(), (binary.to_owned(), variant));
     }
-    Ok(marks)
+    case.run(async |(binary, variant), _| count(setup, binary, *variant).await)
+        .await
 }
 
-/// Returns the leader's instructions for one put of each shape.
-async fn count(setup: &Setup<'_>, binary: &Path, variant: Variant) -> Result<Vec<f64>> {
+async fn count(setup: &Setup<'_>, binary: &Path, variant: Variant) -> Result<Figures> {
     let home = setup.common.temp_dir()?;
     let dir = &home.path().canonicalize()?;
     let calamus = Method::Callgrind.start_cluster(binary, dir).await?;
@@ -115,7 +109,7 @@ async fn count(setup: &Setup<'_>, binary: &Path, variant: Variant) -> Result<Vec
 
     let term = calamus.leader().await?.term;
     let pids = pids_from_leader(&calamus).await?;
-    let mut counts = Vec::new();
+    let mut counts = Figures::default();
     for (nth, shape) in (1..).zip(&SHAPES) {
         let starts = pids.iter().map(|&pid| Meter::start(Method::Callgrind, pid));
         let meters = try_join_all(starts).await?;
@@ -123,13 +117,8 @@ async fn count(setup: &Setup<'_>, binary: &Path, variant: Variant) -> Result<Vec
         let stops = meters.into_iter().map(|meter| meter.stop(dir, nth));
         let totals = try_join_all(stops).await?.concat();
         let [leader, one, other] = [0, 1, 2].map(|node| totals[node].1 as f64 / puts as f64);
-        println!(
-            "{:<16} {:<23} leader {leader:>7.0}, follower {:>7.0}",
-            variant.name(),
-            shape.name,
-            one.midpoint(other),
-        );
-        counts.push(leader);
+        counts.add(format!("{}, leader", shape.name), leader);
+        counts.add(format!("{}, follower", shape.name), one.midpoint(other));
     }
     let is_undisturbed = calamus.leader().await?.term == term;
     ensure!(

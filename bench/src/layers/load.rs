@@ -10,7 +10,7 @@ use anyhow::Result;
 use tokio::task::JoinSet;
 
 use super::options::LayersArgs;
-use crate::report::median;
+use crate::report::Figures;
 
 /// The same load runs for this long before each round.
 pub const WARM_UP: Duration = Duration::from_secs(1);
@@ -94,41 +94,13 @@ impl Load {
     }
 }
 
-/// One of the systems that take turns.
-pub struct Contender<W> {
-    pub name: &'static str,
-    pub work: Arc<W>,
-    /// All its calls, with those of the warm-ups.
-    pub calls: u64,
-    pub rates: Vec<f64>,
-}
-
-impl<W: Work> Contender<W> {
-    pub fn new(name: &'static str, work: W) -> Self {
-        Contender {
-            name,
-            work: Arc::new(work),
-            calls: 0,
-            rates: Vec::new(),
-        }
-    }
-
-    /// Measures one round, and prints its rate.
-    pub async fn take_turn(&mut self, args: &LayersArgs) -> Result<()> {
-        let mut load = Load::start(&self.work, args.clients, ENDLESS);
-        load.rate_for(WARM_UP).await?;
-        let rate = load.rate_for(args.round_length()).await?;
-        self.calls += load.stop().await?;
-        println!("{:<20} {rate:>8.0} a second", self.name);
-        self.rates.push(rate);
-        Ok(())
-    }
-}
-
-/// The median of the rounds' ratios, so that a drift of the machine cancels out.
-pub fn median_ratio(ours: &[f64], theirs: &[f64]) -> f64 {
-    let ratios = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs);
-    median(ratios.collect())
+/// Measures one round. Also returns the number of calls, with those of the warm-up.
+pub async fn take_turn(work: &Arc<impl Work>, args: &LayersArgs) -> Result<(Figures, u64)> {
+    let mut load = Load::start(work, args.clients, ENDLESS);
+    load.rate_for(WARM_UP).await?;
+    let rate = load.rate_for(args.round_length()).await?;
+    let calls = load.stop().await?;
+    Ok(([("calls a second", rate)].into(), calls))
 }
 
 #[cfg(test)]

@@ -42,25 +42,24 @@ use anyhow::Result;
 use crate::backup::memory::Peak;
 use crate::calamus::{self, Calamus};
 use crate::cases::run_cases;
-use crate::report::{Mark, mib};
+use crate::report::{Figures, mib};
 use instructions::{Setup, Variant};
-use options::Case;
+use options::CaseName;
 pub use options::LayersArgs;
 
 const MEMORY_INTERVAL: Duration = Duration::from_millis(50);
 
 pub async fn run(args: LayersArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
-    run_cases(&args.only, async |case, marks| {
-        marks.add_all(run_case(case, &args, &binary).await?);
-        Ok(())
+    run_cases(&args.only, async |case| {
+        run_case(case, &args, &binary).await
     })
     .await
 }
 
-async fn run_case(case: Case, args: &LayersArgs, binary: &Path) -> Result<Vec<Mark>> {
+async fn run_case(case: CaseName, args: &LayersArgs, binary: &Path) -> Result<()> {
     match case {
-        Case::Instructions => {
+        CaseName::Instructions => {
             let setup = Setup {
                 common: &args.common,
                 scale: args.scale,
@@ -68,25 +67,25 @@ async fn run_case(case: Case, args: &LayersArgs, binary: &Path) -> Result<Vec<Ma
             };
             instructions::run(&setup, binary, &[Variant::NoIndex, Variant::IndexElsewhere]).await
         }
-        Case::Puts => on_cluster(args, binary, indexes::puts).await,
-        Case::Follower => on_cluster(args, binary, indexes::follower).await,
-        Case::Build => on_cluster(args, binary, indexes::build).await,
-        Case::Range => on_cluster(args, binary, range::run).await,
-        Case::Counter => on_cluster(args, binary, counter::run).await,
-        Case::Bytes => on_cluster(args, binary, bytes::run).await,
-        Case::Text => on_cluster(args, binary, text::run).await,
-        Case::Singly => on_cluster(args, binary, samples::singly).await,
-        Case::Batches => on_cluster(args, binary, samples::batches).await,
+        CaseName::Puts => on_cluster(args, binary, indexes::puts).await,
+        CaseName::Follower => on_cluster(args, binary, indexes::follower).await,
+        CaseName::Build => on_cluster(args, binary, indexes::build).await,
+        CaseName::Range => on_cluster(args, binary, range::run).await,
+        CaseName::Counter => on_cluster(args, binary, counter::run).await,
+        CaseName::Bytes => on_cluster(args, binary, bytes::run).await,
+        CaseName::Text => on_cluster(args, binary, text::run).await,
+        CaseName::Singly => on_cluster(args, binary, samples::singly).await,
+        CaseName::Batches => on_cluster(args, binary, samples::batches).await,
     }
 }
 
-/// Gives a case a new cluster and a folder for its rival. Adds the mark for memory, and fails unless
-/// the nodes end with equal digests.
+/// Gives a case a new cluster and a folder for its rival. Prints the nodes' memory, and fails unless
+/// they end with equal digests.
 async fn on_cluster(
     args: &LayersArgs,
     binary: &Path,
-    case: impl AsyncFnOnce(&LayersArgs, &Calamus, &Path) -> Result<Vec<Mark>>,
-) -> Result<Vec<Mark>> {
+    case: impl AsyncFnOnce(&LayersArgs, &Calamus, &Path) -> Result<()>,
+) -> Result<()> {
     let home = args.common.temp_dir()?;
     let mut plan = calamus::plan(binary, home.path());
     if let Some(budget) = args.memory_mib {
@@ -100,18 +99,19 @@ async fn on_cluster(
         peaks.push(Peak::every(MEMORY_INTERVAL, node.running()?.id())?);
     }
 
-    let marks = case(args, &calamus, home.path()).await;
-    let peaks_mib: Vec<_> = peaks.iter().map(|peak| mib(peak.most())).collect();
-    println!("peak anonymous memory of the nodes: {peaks_mib:.0?} of {budget_mib} MiB each");
+    let outcome = case(args, &calamus, home.path()).await;
+    let mut memory = Figures::from([("the budget of each node", budget_mib)]);
+    for (node, peak) in calamus.cluster.nodes().iter().zip(peaks) {
+        memory.add(format!("the peak of {}", node.name()), mib(peak.most()));
+    }
+    memory.print("anonymous MiB");
     // The log of a node that has died says more than the error of its client.
     calamus.cluster.check_running()?;
-    let mut marks = marks?;
-    let most_mib = peaks_mib.into_iter().fold(0.0, f64::max);
-    marks.push(Mark::at_most("MiB of a node", most_mib, budget_mib));
+    outcome?;
 
     if calamus.leader().await?.term != first_term {
         println!("an election has disturbed this case");
     }
     calamus.cluster.settle().await?;
-    Ok(marks)
+    Ok(())
 }

@@ -9,7 +9,7 @@ use crate::Common;
 use crate::cases::Scale;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Case {
+pub enum CaseName {
     /// Instructions for a put on a tree without an index, under Valgrind
     Instructions,
     /// Puts with one index
@@ -48,7 +48,7 @@ pub enum Rival {
 pub struct LayersArgs {
     /// Run only these cases, separated by commas. By default all run.
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub(super) only: Vec<Case>,
+    pub(super) only: Vec<CaseName>,
     /// Also run on these systems, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub(super) vs: Vec<Rival>,

@@ -11,11 +11,11 @@ use calamus_client::{Index, IndexQuery};
 use super::data::Flight;
 use super::documents::{Documents, Store, key, start_postgres};
 use super::indexes::{MAIN_INDEX, create_index, fill_flights};
-use super::load::{Contender, Work, median_ratio};
+use super::load::{Work, take_turn};
 use super::options::{LayersArgs, Rival};
 use crate::calamus::Calamus;
+use crate::cases::Case;
 use crate::postgres::Postgres;
-use crate::report::Mark;
 
 const ALL_FLIGHTS: u64 = 336_776;
 const ANSWER_DOCUMENTS: usize = 100;
@@ -47,39 +47,25 @@ struct Ranges {
     questions: Arc<[Question]>,
 }
 
-pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
+pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<()> {
     let flights = fill_flights(args, calamus, ALL_FLIGHTS).await?;
     let index = create_index(calamus, MAIN_INDEX).await?;
     let questions = questions(&flights)?;
-    println!("{} different ranges", questions.len());
-    let ranges = |source| Ranges {
-        source,
-        questions: Arc::clone(&questions),
+    let ranges = |source| {
+        let questions = Arc::clone(&questions);
+        Arc::new(Ranges { source, questions })
     };
-    let mut ours = Contender::new("calamus", ranges(Source::Calamus(Box::new(index))));
-    let mut rival = None;
+    let mut case = Case::new(format!("{} different ranges", questions.len()), args.rounds);
+    case.add("calamus", ranges(Source::Calamus(Box::new(index))));
     if args.vs.contains(&Rival::Postgres) {
         let postgres = start_postgres(args, dir, "json", POSTGRES_SCHEMA).await?;
         let table = flights.on(Store::Postgres(Arc::clone(&postgres)));
         table.fill_all(args).await?;
         postgres.query_on_each(POSTGRES_QUERY).await?;
-        rival = Some(Contender::new(
-            "postgres",
-            ranges(Source::Postgres(postgres)),
-        ));
+        case.add("postgres", ranges(Source::Postgres(postgres)));
     }
-
-    for _ in 0..args.rounds {
-        ours.take_turn(args).await?;
-        if let Some(rival) = &mut rival {
-            rival.take_turn(args).await?;
-        }
-    }
-    let Some(rival) = rival else {
-        return Ok(Vec::new());
-    };
-    let ratio = median_ratio(&ours.rates, &rival.rates);
-    Ok(vec![Mark::figure("against PostgreSQL", ratio)])
+    case.run(async |ranges, _| Ok(take_turn(ranges, args).await?.0))
+        .await
 }
 
 /// Returns full ranges from all over the index, which do not overlap.

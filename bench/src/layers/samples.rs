@@ -23,14 +23,15 @@ use super::load::{ENDLESS, Load, Work};
 use super::options::{LayersArgs, Rival};
 use super::sensors::Sensors;
 use crate::calamus::Calamus;
-use crate::report::Mark;
+use crate::cases::Case;
+use crate::report::{Combine, Figures, Ratios, Table};
 
 const COLLECTION: &str = "weather";
 const TENTHS: u32 = 10;
 const BATCH_SAMPLES: u64 = 5000;
 const FOLD_LIMIT: Duration = Duration::from_secs(600);
 
-pub async fn singly(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Vec<Mark>> {
+pub async fn singly(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<()> {
     let work = Arc::new(Singly {
         collection: calamus.client.series(COLLECTION),
         sensors: Sensors::new(args)?,
@@ -38,17 +39,16 @@ pub async fn singly(args: &LayersArgs, calamus: &Calamus, _: &Path) -> Result<Ve
     let mut ours = Run::new("calamus", args.singly_seconds, 1);
     ours.measure(Load::start(&work, args.in_flight, ENDLESS), TENTHS)
         .await?;
-    let rate = ours.summarise();
     verify(&calamus.client, &work.sensors, ours.samples()).await?;
-    let what = format!("samples a second over {} s", args.singly_seconds);
-    Ok(vec![Mark::figure(what, rate)])
+    print([ours]);
+    Ok(())
 }
 
-pub async fn batches(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
+pub async fn batches(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<()> {
     let sensors = Arc::new(Sensors::new(args)?);
     if !args.vs.contains(&Rival::Influx) {
-        batches_on_calamus(args, calamus, &sensors).await?;
-        return Ok(Vec::new());
+        print([batches_on_calamus(args, calamus, &sensors).await?]);
+        return Ok(());
     }
     let work = Arc::new(Batches {
         system: Influx::start(dir).await?,
@@ -59,26 +59,33 @@ pub async fn batches(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result
     let mut rival = Run::new("influx", args.batches_seconds, BATCH_SAMPLES);
     rival.measure(load_from(0), TENTHS / 2).await?;
     influx.node.freeze().await?;
-    let our_rate = batches_on_calamus(args, calamus, &sensors).await?;
+    let ours = batches_on_calamus(args, calamus, &sensors).await?;
     influx.node.thaw()?;
     rival.measure(load_from(rival.calls), TENTHS / 2).await?;
-    let ratio = our_rate / rival.summarise();
 
     let read = async |id| {
         let select = format!("SELECT value FROM temperature WHERE sensor = '{id}'");
         influx.query(&select).await
     };
     sensors.verify(rival.samples(), read).await?;
-    let what = format!("against InfluxDB over {} s", args.batches_seconds);
-    Ok(vec![Mark::figure(what, ratio)])
+    print([ours, rival]);
+    Ok(())
 }
 
-/// Returns the samples a second.
+fn print<const N: usize>(runs: [Run; N]) {
+    let title = format!("samples a second over {:?}", runs[0].tenth * TENTHS);
+    let mut table = Table::new(title, Ratios::FirstToOthers);
+    for run in runs {
+        table.add(run.system, run.figures);
+    }
+    table.print();
+}
+
 async fn batches_on_calamus(
     args: &LayersArgs,
     calamus: &Calamus,
     sensors: &Arc<Sensors>,
-) -> Result<f64> {
+) -> Result<Run> {
     let work = Arc::new(Batches {
         system: calamus.client.clone(),
         sensors: Arc::clone(sensors),
@@ -86,9 +93,8 @@ async fn batches_on_calamus(
     let mut ours = Run::new("calamus", args.batches_seconds, BATCH_SAMPLES);
     ours.measure(Load::start(&work, args.batch_clients, ENDLESS), TENTHS)
         .await?;
-    let rate = ours.summarise();
     verify(&calamus.client, sensors, ours.samples()).await?;
-    Ok(rate)
+    Ok(ours)
 }
 
 /// What one system has taken so far.
@@ -97,8 +103,7 @@ struct Run {
     tenth: Duration,
     samples_a_call: u64,
     calls: u64,
-    /// The samples a second in each tenth.
-    rates: Vec<f64>,
+    figures: Figures,
 }
 
 impl Run {
@@ -108,37 +113,30 @@ impl Run {
             tenth: Duration::from_secs(seconds) / TENTHS,
             samples_a_call,
             calls: 0,
-            rates: Vec::new(),
+            figures: Figures::default(),
         }
     }
 
+    /// Each tenth is a round, and the load does not pause between them.
     async fn measure(&mut self, mut load: Load, tenths: u32) -> Result<()> {
-        for _ in 0..tenths {
-            let rate = load.rate_for(self.tenth).await? * self.samples_a_call as f64;
-            self.rates.push(rate);
-            let nth = self.rates.len();
-            println!(
-                "{:<8} {rate:>8.0} samples a second in tenth {nth}",
-                self.system
-            );
-        }
+        let mut case = Case::new("samples a second", tenths.into());
+        case.add(self.system, ());
+        let mut table = case
+            .measure(async |(), _| {
+                let rate = load.rate_for(self.tenth).await? * self.samples_a_call as f64;
+                let mut figures = Figures::default();
+                figures.add_as(Combine::Mean, "mean", rate);
+                figures.add_as(Combine::Least, "slowest tenth", rate);
+                Ok(figures)
+            })
+            .await?;
+        self.figures.append(table.columns.remove(0).figures);
         self.calls += load.stop().await?;
         Ok(())
     }
 
     fn samples(&self) -> u64 {
         self.calls * self.samples_a_call
-    }
-
-    /// Prints the mean rate and the slowest, and returns the mean.
-    fn summarise(&self) -> f64 {
-        let mean = self.rates.iter().sum::<f64>() / self.rates.len() as f64;
-        let slowest = self.rates.iter().copied().fold(mean, f64::min);
-        println!(
-            "{:<8} {mean:>8.0} in all, and {slowest:.0} in the slowest tenth",
-            self.system
-        );
-        mean
     }
 }
 

@@ -15,9 +15,9 @@ use rand::{Rng, SeedableRng};
 use rusqlite::Connection;
 
 use super::documents::Documents;
-use super::load::median_ratio;
 use super::options::{LayersArgs, Rival};
-use crate::report::{Mark, median, mib};
+use crate::cases::Case;
+use crate::report::{Figures, median, mib};
 
 /// The queries repeat these kinds in this order.
 const KINDS: [&str; 5] = ["word", "and", "or", "phrase", "prefix"];
@@ -43,7 +43,7 @@ pub async fn run(
     texts: &Documents,
     indexes: [TextIndex; 2],
     dir: &Path,
-) -> Result<Option<Mark>> {
+) -> Result<()> {
     let queries = queries(texts)?;
     let [linearizable, local] = indexes.map(|index| Searcher::Calamus(Box::new(index)));
     let mut rival = None;
@@ -51,21 +51,18 @@ pub async fn run(
         rival = Some(Searcher::Fts5(fill_fts5(texts, dir)?));
     }
 
-    let mut ours = Vec::new();
-    let mut theirs = Vec::new();
-    for _ in 0..args.rounds {
-        ours.push(linearizable.time("calamus", &queries).await?);
-        local.time("calamus, local", &queries).await?;
-        if let Some(rival) = &rival {
-            theirs.push(rival.time("fts5", &queries).await?);
-        }
+    let mut case = Case::new("median us for the best ten", args.rounds);
+    case.add("calamus", &linearizable);
+    case.add("local", &local);
+    if let Some(rival) = &rival {
+        case.add("fts5", rival);
     }
-    let Some(rival) = rival else {
-        return Ok(None);
-    };
-    verify(&linearizable, &rival, &queries).await?;
-    let ratio = median_ratio(&ours, &theirs);
-    Ok(Some(Mark::figure("median time against FTS5", ratio)))
+    case.run(async |searcher, _| searcher.time(&queries).await)
+        .await?;
+    if let Some(rival) = &rival {
+        verify(&linearizable, rival, &queries).await?;
+    }
+    Ok(())
 }
 
 /// The same texts give the same queries. Both systems understand their syntax.
@@ -131,8 +128,8 @@ impl Searcher {
         Ok(texts)
     }
 
-    /// Prints the median of each kind, and returns that of all queries, in microseconds.
-    async fn time(&self, system: &str, queries: &[String]) -> Result<f64> {
+    /// Returns the median of all queries and of each kind, in microseconds.
+    async fn time(&self, queries: &[String]) -> Result<Figures> {
         let mut micros = KINDS.map(|_| Vec::new());
         for (nth, query) in queries.iter().enumerate() {
             let began = Instant::now();
@@ -142,16 +139,14 @@ impl Searcher {
             let may_miss = query.ends_with('*');
             ensure!(
                 may_miss || !found.is_empty(),
-                "{system} finds nothing for {query}"
+                "nothing was found for {query}"
             );
         }
-        let all = median(micros.concat());
-        print!("{system:<14} median {all:>6.0} µs");
-        for (kind, micros) in KINDS.iter().zip(micros) {
-            print!(", {kind} {:.0}", median(micros));
+        let mut figures = Figures::from([("all queries", median(micros.concat()))]);
+        for (kind, micros) in KINDS.into_iter().zip(micros) {
+            figures.add(kind, median(micros));
         }
-        println!();
-        Ok(all)
+        Ok(figures)
     }
 }
 

@@ -10,11 +10,11 @@ use calamus_harness::{LIMIT, Wait};
 
 use super::data::{Lines, TEXTS};
 use super::documents::{Documents, Store, start_postgres};
-use super::load::median_ratio;
 use super::options::{LayersArgs, Rival};
 use super::search;
 use crate::calamus::Calamus;
-use crate::report::{Mark, mib};
+use crate::cases::Case;
+use crate::report::{Figures, mib};
 
 const TREE: &str = "texts";
 const INDEX: &str = "words";
@@ -24,7 +24,7 @@ const MERGE_LIMIT: Duration = Duration::from_secs(600);
 const POSTGRES_INDEX: &str =
     "CREATE INDEX words ON documents USING gin (to_tsvector('english', value))";
 
-pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
+pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<()> {
     let lines = Lines::read(args, TEXTS)?;
     let texts = Documents {
         store: Store::Calamus(calamus.client.clone(), TREE),
@@ -37,7 +37,7 @@ pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec
     index.create_with_upgrade(definition).await?;
     index.wait_until_ready(LIMIT).await?;
 
-    let mut marks = Vec::from_iter(index_in_turns(args, &texts, dir).await?);
+    index_in_turns(args, &texts, dir).await?;
     let bytes = describe(&calamus.client).await?.status.bytes;
     println!(
         "calamus  has an index of {:.1} MiB for {} texts",
@@ -45,49 +45,35 @@ pub async fn run(args: &LayersArgs, calamus: &Calamus, dir: &Path) -> Result<Vec
         texts.count
     );
     let local = tree.local(None).text_index(INDEX);
-    marks.extend(search::run(args, &texts, [index, local], dir).await?);
-    Ok(marks)
+    search::run(args, &texts, [index, local], dir).await
 }
 
-async fn index_in_turns(args: &LayersArgs, texts: &Documents, dir: &Path) -> Result<Option<Mark>> {
-    let mut rival = None;
+async fn index_in_turns(args: &LayersArgs, texts: &Documents, dir: &Path) -> Result<()> {
+    let mut case = Case::new("indexing", args.rounds);
+    case.add("calamus", texts.clone());
     if args.vs.contains(&Rival::Postgres) {
         let postgres = start_postgres(args, dir, "text", POSTGRES_INDEX).await?;
-        rival = Some(texts.on(Store::Postgres(postgres)));
+        case.add("postgres", texts.on(Store::Postgres(postgres)));
     }
-    let mut ours = Vec::new();
-    let mut theirs = Vec::new();
-    for round in 0..args.rounds {
-        ours.push(add_part("calamus", args, texts, round).await?);
-        if let Some(rival) = &rival {
-            theirs.push(add_part("postgres", args, rival, round).await?);
-        }
-    }
-    texts.verify_count().await?;
-    let Some(rival) = rival else {
-        return Ok(None);
-    };
-    rival.verify_count().await?;
-    let ratio = median_ratio(&ours, &theirs);
-    Ok(Some(Mark::figure(
-        "indexing against PostgreSQL's GIN",
-        ratio,
-    )))
+    case.run_and_check(
+        async |texts, round| add_part(args, texts, round).await,
+        async |texts| texts.verify_count().await,
+    )
+    .await
 }
 
-/// Returns the texts a second.
-async fn add_part(system: &str, args: &LayersArgs, texts: &Documents, round: u64) -> Result<f64> {
+async fn add_part(args: &LayersArgs, texts: &Documents, round: u64) -> Result<Figures> {
     let [first, end] = [round, round + 1].map(|nth| texts.count * nth / args.rounds);
     let began = Instant::now();
     texts.fill(args, first..end).await?;
     let written = began.elapsed();
     let finished = finish_deferred_work(&texts.store).await? - began;
     let rate = (end - first) as f64 / finished.as_secs_f64();
-    println!(
-        "{system:<8} {rate:>7.0} texts a second: searchable after {written:.2?}, \
-         all work done after {finished:.2?}"
-    );
-    Ok(rate)
+    Ok(Figures::from([
+        ("texts a second", rate),
+        ("seconds until they are searchable", written.as_secs_f64()),
+        ("seconds until all work is done", finished.as_secs_f64()),
+    ]))
 }
 
 /// Returns the time at which that work ended.

@@ -8,18 +8,20 @@ use tokio::time::sleep;
 use super::fleet::{Fleet, MEMBERS};
 use super::load::Load;
 use super::{ReplicasArgs, Setup};
+use crate::cases::Case;
 use crate::process::{rss, rss_anon, usage};
-use crate::report::{Mark, median, mib};
+use crate::report::{Combine, Figures, Ratios, mib};
 
 const FEW_REPLICAS: usize = 4;
 /// Enough that each has all its neighbours, and that some have children.
 const IDLE_REPLICAS: usize = 12;
 /// The pause between the start of the replicas and a measurement.
 const SETTLING: Duration = Duration::from_secs(2);
+const MICROS: &str = "us a put";
 
 /// Measures with few replicas before and after the many, so that a drift of the machine cancels
 /// out. The windows are long, because the kernel reports processor time in steps of 10 ms.
-pub async fn leader(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
+pub async fn leader(args: &ReplicasArgs, setup: &Setup) -> Result<()> {
     let whole = Load {
         puts_a_second: args.rate,
         length: args.round_length() * args.rounds,
@@ -29,18 +31,25 @@ pub async fn leader(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
         ..whole
     };
     let mut fleet = Fleet::start(setup, MEMBERS).await?;
-    let before = leader_micros_a_put(&mut fleet, FEW_REPLICAS, half).await?;
-    let with_many = leader_micros_a_put(&mut fleet, args.replicas, whole).await?;
-    let after = leader_micros_a_put(&mut fleet, FEW_REPLICAS, half).await?;
-    let ratio = with_many / before.midpoint(after);
-    let what = format!(
-        "the leader's processor time, {} replicas against {FEW_REPLICAS}",
-        args.replicas
-    );
-    Ok(vec![Mark::at_most(what, ratio, 1.2)])
+    let mut case = Case::new("the leader's processor time", 1).ratios(Ratios::None);
+    for (replicas, load) in [
+        (FEW_REPLICAS, half),
+        (args.replicas, whole),
+        (FEW_REPLICAS, half),
+    ] {
+        case.add(format!("{replicas} replicas"), (replicas, load));
+    }
+    let table = case
+        .measure(async |&mut (replicas, load), _| measure_leader(&mut fleet, replicas, load).await)
+        .await?;
+    table.print();
+    let [before, with_many, after] = [0, 1, 2].map(|turn| table.figures(turn).get(MICROS));
+    let name = format!("{} replicas against {FEW_REPLICAS}", args.replicas);
+    Figures::from([(name.as_str(), with_many / before.midpoint(after))]).print("Summary");
+    Ok(())
 }
 
-async fn leader_micros_a_put(fleet: &mut Fleet, replicas: usize, load: Load) -> Result<f64> {
+async fn measure_leader(fleet: &mut Fleet, replicas: usize, load: Load) -> Result<Figures> {
     fleet.resize(replicas, &[]).await?;
     sleep(SETTLING).await;
     fleet.calamus.refresh().await?;
@@ -55,17 +64,16 @@ async fn leader_micros_a_put(fleet: &mut Fleet, replicas: usize, load: Load) -> 
     );
     let mut children = fleet.statuses().await?;
     children.retain(|status| status.parent == leader.address());
-    let micros = seconds * 1e6 / f64::from(puts);
-    println!(
-        "{replicas:>4} replicas, {} fed by the leader: {seconds:.2} s for {puts} puts, \
-         {micros:.0} us a put",
-        children.len()
-    );
-    Ok(micros)
+    Ok(Figures::from([
+        (MICROS, seconds * 1e6 / f64::from(puts)),
+        ("seconds", seconds),
+        ("puts", f64::from(puts)),
+        ("replicas that it feeds", children.len() as f64),
+    ]))
 }
 
 /// The replicas have the default flags, and have applied a second of puts.
-pub async fn idle(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
+pub async fn idle(args: &ReplicasArgs, setup: &Setup) -> Result<()> {
     let mut fleet = Fleet::start(setup, MEMBERS).await?;
     fleet.resize(IDLE_REPLICAS, &[]).await?;
     let load = Load {
@@ -86,21 +94,23 @@ pub async fn idle(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
     let anonymous = of_each(&fleet, |pid| rss_anon(pid).map(mib))?;
     // A replica that has stopped following would also be cheap.
     fleet.catch_up().await?;
-    Ok(vec![
-        idle_mark("RSS in MiB", resident, 32.0),
-        idle_mark("anonymous RSS in MiB", anonymous, 32.0),
-        idle_mark("% of a core", shares, 0.5),
-    ])
+
+    let mut figures = Figures::default();
+    for (name, values) in [
+        ("RSS in MiB", resident),
+        ("anonymous RSS in MiB", anonymous),
+        ("% of a core", shares),
+    ] {
+        for value in values {
+            figures.add(format!("{name}, median"), value);
+            figures.add_as(Combine::Most, format!("{name}, at most"), value);
+        }
+    }
+    figures.print(format!("{IDLE_REPLICAS} idle replicas"));
+    Ok(())
 }
 
 fn of_each(fleet: &Fleet, figure: fn(u32) -> Result<f64>) -> Result<Vec<f64>> {
     let replicas = fleet.replicas.iter();
     replicas.map(|node| figure(node.running()?.id())).collect()
-}
-
-/// Prints the figures, and returns the mark for the greatest.
-fn idle_mark(what: &str, figures: Vec<f64>, bound: f64) -> Mark {
-    let most = figures.iter().copied().fold(0.0, f64::max);
-    println!("{what}: median {:.2}, at most {most:.2}", median(figures));
-    Mark::at_most(format!("an idle replica, {what}"), most, bound)
 }

@@ -3,21 +3,53 @@
 
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use calamus_harness::compare::{data_file, difference};
 use calamus_harness::{LIMIT, Node};
 use rustix::process::Signal;
 
 use super::fleet::{Fleet, MEMBERS};
-use super::load::{Lag, Load, Reader, WRITERS};
+use super::load::{Load, Reader, WRITERS};
 use super::{ReplicasArgs, Setup};
+use crate::calamus::Calamus;
+use crate::cases::Case;
 use crate::postgres::{Footprint, Postgres};
-use crate::report::{Mark, median};
+use crate::report::Figures;
 
 const HOPS: usize = 3;
 
+/// A system, and a reader on each of its replicas.
+enum Replicas<'a> {
+    Calamus(&'a Calamus, Vec<Reader>),
+    Postgres(Box<Postgres>, Vec<Reader>),
+}
+
+impl Replicas<'_> {
+    /// Measures one round. The readers before `first_reader` take no part.
+    async fn measure(&mut self, load: Load, first_reader: usize) -> Result<Figures> {
+        let lag = match self {
+            Replicas::Calamus(calamus, readers) => {
+                load.lag(*calamus, &mut readers[first_reader..]).await?
+            }
+            Replicas::Postgres(postgres, readers) => {
+                load.lag(&**postgres, &mut readers[first_reader..]).await?
+            }
+        };
+        // A short lag counts only if the cluster has also kept up with the load.
+        let share = lag.puts_a_second / f64::from(load.puts_a_second);
+        Ok(Figures::from([
+            ("from commit, p50 ms", lag.from_commit.quantile(0.5)),
+            ("from commit, p99 ms", lag.from_commit.quantile(0.99)),
+            ("from request, p50 ms", lag.from_request.quantile(0.5)),
+            ("from request, p99 ms", lag.from_request.quantile(0.99)),
+            ("puts a second", lag.puts_a_second),
+            ("the same against the planned rate", share),
+        ]))
+    }
+}
+
 /// The rounds of the two systems alternate.
-pub async fn hops(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
+pub async fn hops(args: &ReplicasArgs, setup: &Setup) -> Result<()> {
     let load = Load {
         puts_a_second: args.hops_rate,
         length: args.round_length(),
@@ -26,61 +58,50 @@ pub async fn hops(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
     for _ in 0..HOPS {
         fleet.extend_chain().await?;
     }
-    let mut readers = readers_of(&fleet);
     let parents = shape(&fleet).await?;
-    let mut rival = start_rival(args, setup, &parents, Footprint::Usual).await?;
-    let mut ours = Vec::new();
-    let mut theirs = Vec::new();
-    for _ in 0..args.rounds {
-        ours.push(load.lag(&*fleet.calamus, &mut readers[HOPS - 1..]).await?);
-        if let Some((postgres, readers)) = &mut rival {
-            theirs.push(load.lag(postgres, &mut readers[HOPS - 1..]).await?);
-        }
+    let mut case = Case::new("three hops", args.rounds.into()).dividing_medians();
+    case.add("calamus", replicas_of(&fleet));
+    if args.vs.is_some() {
+        case.add(
+            "postgres",
+            start_rival(setup, &parents, Footprint::Usual).await?,
+        );
     }
-    print_rounds("Calamus", &ours);
-    print_rounds("PostgreSQL", &theirs);
-    Ok(compare("three hops", load, &ours, &theirs))
+    case.run(async |replicas, _| replicas.measure(load, HOPS - 1).await)
+        .await
 }
 
 /// One system runs after the other, because so many processes are a load even when they are idle.
-pub async fn many(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
+pub async fn many(args: &ReplicasArgs, setup: &Setup) -> Result<()> {
     let load = Load {
         puts_a_second: args.rate,
         length: args.round_length(),
     };
     let mut fleet = Fleet::start(setup, MEMBERS).await?;
     fleet.resize(args.replicas, &[]).await?;
-    let mut readers = readers_of(&fleet);
     let parents = shape(&fleet).await?;
-    let mut ours = Vec::new();
-    for _ in 0..args.rounds {
-        ours.push(load.lag(&*fleet.calamus, &mut readers).await?);
+    let measure_alone = async |name: &str, replicas: Replicas<'_>| {
+        let title = format!("{} replicas", args.replicas);
+        let mut case = Case::new(title, args.rounds.into()).dividing_medians();
+        case.add(name, replicas);
+        case.measure(async |replicas, _| replicas.measure(load, 0).await)
+            .await
+    };
+    let mut table = measure_alone("calamus", replicas_of(&fleet)).await?;
+    stop_and_compare(fleet).await?;
+    if args.vs.is_some() {
+        let rival = start_rival(setup, &parents, Footprint::Small).await?;
+        table
+            .columns
+            .extend(measure_alone("postgres", rival).await?.columns);
     }
-    print_rounds("Calamus", &ours);
-    let differing = stop_and_compare(fleet).await?;
-
-    let mut theirs = Vec::new();
-    if let Some((postgres, readers)) =
-        &mut start_rival(args, setup, &parents, Footprint::Small).await?
-    {
-        for _ in 0..args.rounds {
-            theirs.push(load.lag(postgres, readers).await?);
-        }
-    }
-    print_rounds("PostgreSQL", &theirs);
-
-    let case = format!("{} replicas", args.replicas);
-    let mut marks = compare(&case, load, &ours, &theirs);
-    marks.extend([
-        Mark::figure(format!("{case}, p99 in ms"), median_of(&ours, p99)),
-        Mark::at_most(format!("{case}, files that differ"), differing.into(), 0.0),
-    ]);
-    Ok(marks)
+    table.print();
+    Ok(())
 }
 
-fn readers_of(fleet: &Fleet) -> Vec<Reader> {
+fn replicas_of(fleet: &Fleet) -> Replicas<'_> {
     let channels = fleet.replicas.iter().map(Node::channel);
-    channels.map(Reader::Calamus).collect()
+    Replicas::Calamus(&fleet.calamus, channels.map(Reader::Calamus).collect())
 }
 
 /// Returns the number of each replica's parent. The leader has number 0, the other members come
@@ -105,25 +126,20 @@ async fn shape(fleet: &Fleet) -> Result<Vec<usize>> {
 }
 
 async fn start_rival(
-    args: &ReplicasArgs,
     setup: &Setup,
     parents: &[usize],
     footprint: Footprint,
-) -> Result<Option<(Postgres, Vec<Reader>)>> {
-    if args.vs.is_none() {
-        return Ok(None);
-    }
+) -> Result<Replicas<'static>> {
     let mut postgres = Postgres::start_with(setup.home.path(), WRITERS, footprint).await?;
     let mut readers = Vec::new();
     for &parent in parents {
         readers.push(Reader::Postgres(postgres.add_standby(parent).await?));
     }
-    Ok(Some((postgres, readers)))
+    Ok(Replicas::Postgres(Box::new(postgres), readers))
 }
 
-/// Stops all nodes at the same transaction. Returns how many data files differ from the first
-/// member's.
-async fn stop_and_compare(mut fleet: Fleet) -> Result<u32> {
+/// Stops all nodes at the same transaction. Fails unless their data files are equal.
+async fn stop_and_compare(mut fleet: Fleet) -> Result<()> {
     fleet.catch_up().await?;
     let calamus = Arc::get_mut(&mut fleet.calamus).context("the load still runs")?;
     calamus.cluster.settle().await?;
@@ -139,42 +155,10 @@ async fn stop_and_compare(mut fleet: Fleet) -> Result<u32> {
             differing += 1;
         }
     }
-    Ok(differing)
-}
-
-fn p99(lag: &Lag) -> f64 {
-    lag.from_commit.quantile(0.99)
-}
-
-fn median_of(rounds: &[Lag], figure: fn(&Lag) -> f64) -> f64 {
-    median(rounds.iter().map(figure).collect())
-}
-
-fn print_rounds(system: &str, rounds: &[Lag]) {
-    if rounds.is_empty() {
-        return;
-    }
-    println!(
-        "{system:<10} {:>5.0} puts/s; from commit: p50 {:.2} ms, p99 {:.2} ms {:.2?}; \
-         from request: p50 {:.2} ms, p99 {:.2} ms",
-        median_of(rounds, |lag| lag.puts_a_second),
-        median_of(rounds, |lag| lag.from_commit.quantile(0.5)),
-        median_of(rounds, p99),
-        rounds.iter().map(p99).collect::<Vec<_>>(),
-        median_of(rounds, |lag| lag.from_request.quantile(0.5)),
-        median_of(rounds, |lag| lag.from_request.quantile(0.99)),
+    ensure!(
+        differing == 0,
+        "{differing} data files differ from the first member's"
     );
-}
-
-/// A short lag counts only if the cluster has also kept up with the load.
-fn compare(case: &str, load: Load, ours: &[Lag], theirs: &[Lag]) -> Vec<Mark> {
-    let share = median_of(ours, |lag| lag.puts_a_second) / f64::from(load.puts_a_second);
-    let what = format!("{case}, rate against {} puts a second", load.puts_a_second);
-    let mut marks = vec![Mark::at_least(what, share, 0.95)];
-    if !theirs.is_empty() {
-        let ratio = median_of(ours, p99) / median_of(theirs, p99);
-        let what = format!("{case}, p99 against PostgreSQL's");
-        marks.push(Mark::figure(what, ratio));
-    }
-    marks
+    println!("all data files are equal");
+    Ok(())
 }

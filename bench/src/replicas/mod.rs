@@ -28,11 +28,11 @@ use anyhow::{Result, ensure};
 use clap::ValueEnum;
 use tempfile::TempDir;
 
-use crate::report::{Mark, print_marks};
+use crate::cases::run_cases;
 use crate::{Common, calamus};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Case {
+enum CaseName {
     /// Commit to visible after three hops
     Hops,
     /// Commit to visible on many replicas, and whether their files are equal
@@ -55,7 +55,7 @@ enum Case {
 pub struct ReplicasArgs {
     /// Run only these cases, separated by commas. By default all run.
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Case>,
+    only: Vec<CaseName>,
     /// Also run `hops` and `many` on this system.
     #[arg(long, value_parser = ["postgres"])]
     vs: Option<String>,
@@ -121,49 +121,25 @@ struct Setup {
     home: TempDir,
 }
 
-/// A case that fails does not keep the others from running.
 pub async fn run(args: ReplicasArgs) -> Result<()> {
     args.check()?;
-    let cases = if args.only.is_empty() {
-        Case::value_variants()
-    } else {
-        &args.only
-    };
-    let mut marks = Vec::new();
-    let mut failed = Vec::new();
-    for &case in cases {
-        let value = case.to_possible_value().expect("no case is hidden");
-        println!("\n{}", value.get_help().expect("each case has a help text"));
-        match run_case(case, &args).await {
-            Ok(more) => marks.extend(more),
-            Err(error) => {
-                eprintln!("FAILED: {error:#}");
-                failed.push(value.get_name().to_owned());
-            }
-        }
-    }
-    print_marks(false, &marks);
-    ensure!(failed.is_empty(), "failed cases: {}", failed.join(", "));
-    Ok(())
+    run_cases(&args.only, async |case| run_case(case, &args).await).await
 }
 
-async fn run_case(case: Case, args: &ReplicasArgs) -> Result<Vec<Mark>> {
+async fn run_case(case: CaseName, args: &ReplicasArgs) -> Result<()> {
     let setup = || {
         let binary = calamus::binary(args.common.binary.as_deref())?;
         let home = args.common.temp_dir()?;
         anyhow::Ok(Setup { binary, home })
     };
     match case {
-        Case::Hops => lag::hops(args, &setup()?).await,
-        Case::Many => lag::many(args, &setup()?).await,
-        Case::Leader => costs::leader(args, &setup()?).await,
-        Case::Idle => costs::idle(args, &setup()?).await,
-        Case::Frozen => faults::frozen_child(args, &setup()?).await,
-        Case::Killed => faults::lost_parent(args, &setup()?).await,
-        Case::Switch => switch::run(args, &setup()?).await,
-        Case::Simulated => {
-            let seeds = (u64::from(args.seed)..).take(args.rounds as usize);
-            Ok(simulation::run(args.simulated, seeds))
-        }
+        CaseName::Hops => lag::hops(args, &setup()?).await,
+        CaseName::Many => lag::many(args, &setup()?).await,
+        CaseName::Leader => costs::leader(args, &setup()?).await,
+        CaseName::Idle => costs::idle(args, &setup()?).await,
+        CaseName::Frozen => faults::frozen_child(args, &setup()?).await,
+        CaseName::Killed => faults::lost_parent(args, &setup()?).await,
+        CaseName::Switch => switch::run(args, &setup()?).await,
+        CaseName::Simulated => simulation::run(args),
     }
 }

@@ -21,7 +21,7 @@ use super::fleet::{Fleet, wait_for_txn};
 use super::named::Named;
 use super::{ReplicasArgs, Setup};
 use crate::calamus::{TREE, fill};
-use crate::report::Mark;
+use crate::report::Figures;
 use crate::workload::{PUTS, Workload, key, values};
 
 /// A value nearly fills a page, so the data file is about as large as the data.
@@ -44,7 +44,7 @@ struct Writes {
     longest: Duration,
 }
 
-pub async fn run(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
+pub async fn run(args: &ReplicasArgs, setup: &Setup) -> Result<()> {
     let preload = Workload {
         value_bytes: PRELOADED_VALUE_BYTES,
         keys: (args.data_mib << 20) / PRELOADED_VALUE_BYTES as u64,
@@ -66,23 +66,26 @@ pub async fn run(args: &ReplicasArgs, setup: &Setup) -> Result<Vec<Mark>> {
     println!("{preloaded} keys are preloaded");
     let (writes, named_writes) = switch_under_load(&fleet, &databases).await?;
     let lost = count_lost(&fleet, &writes).await?;
+    ensure!(lost == 0, "{lost} acknowledged puts are lost");
     ensure!(
         tree.count(..).await? == preloaded,
         "preloaded keys are lost"
     );
     let seeded = generations(&fleet)?.difference(&before).count();
-    let pause = longest_seconds(&writes);
-    let case = format!("switch and back at {} MiB", args.data_mib);
-    let mut marks = vec![
-        Mark::at_most(format!("{case}, lost puts"), lost as f64, 0.0),
-        Mark::at_most(format!("{case}, seeded nodes"), seeded as f64, 0.0),
-        Mark::at_most(format!("{case}, longest write in seconds"), pause, 5.0),
-    ];
+    let mut figures = Figures::from([
+        ("seeded nodes", seeded as f64),
+        ("seconds of the longest write", longest_seconds(&writes)),
+    ]);
     if !databases.is_empty() {
         catch_up(&fleet, &databases).await?;
-        marks.extend(marks_of_named(&databases, &named_writes).await?);
+        verify_named(&databases, &named_writes).await?;
+        // A database may have stopped just after its writer's last put.
+        let pause = longest_seconds(&named_writes) + NAMED_WRITER_PAUSE.as_secs_f64();
+        figures.add("most seconds between two puts of a named database", pause);
     }
-    Ok(marks)
+    println!("no put is lost");
+    figures.print(format!("switch and back at {} MiB", args.data_mib));
+    Ok(())
 }
 
 async fn catch_up(fleet: &Fleet, databases: &[Named]) -> Result<()> {
@@ -97,7 +100,7 @@ fn longest_seconds(writes: &[Writes]) -> f64 {
     longest.unwrap_or_default().as_secs_f64()
 }
 
-async fn marks_of_named(databases: &[Named], writes: &[Writes]) -> Result<[Mark; 2]> {
+async fn verify_named(databases: &[Named], writes: &[Writes]) -> Result<()> {
     let mut lost = 0;
     for (database, writer) in databases.iter().zip(writes) {
         let entries = database.client.tree(WRITTEN).scan(..).await?;
@@ -105,13 +108,11 @@ async fn marks_of_named(databases: &[Named], writes: &[Writes]) -> Result<[Mark;
         let acknowledged = writer.acknowledged.iter();
         lost += acknowledged.filter(|key| !found.contains(*key)).count();
     }
-    // A database may have stopped just after its writer's last put.
-    let pause = longest_seconds(writes) + NAMED_WRITER_PAUSE.as_secs_f64();
-    let case = format!("switch and back of {} databases", databases.len());
-    Ok([
-        Mark::at_most(format!("{case}, lost puts"), lost as f64, 0.0),
-        Mark::at_most(format!("{case}, seconds between two puts"), pause, 5.0),
-    ])
+    ensure!(
+        lost == 0,
+        "{lost} acknowledged puts of named databases are lost"
+    );
+    Ok(())
 }
 
 /// The path and inode of each node's data file. A seeding starts a new generation, with a new file.

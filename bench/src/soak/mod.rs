@@ -27,10 +27,9 @@ use serde_json::json;
 use crate::Common;
 use crate::calamus;
 use crate::process::output;
-use crate::report::{Mark, print_line, print_marks};
 use crate::workload::{PUTS, Workload};
 use traffic::Traffic;
-use verdict::Interval;
+use verdict::{Check, Interval, print_line};
 
 const SHARE_OF_FULL_RATE: f64 = 0.7;
 /// The most readings of the nodes' resources in an interval.
@@ -61,20 +60,13 @@ pub struct SoakArgs {
     common: Common,
 }
 
-/// Runs the soak and prints the verdict. Fails unless all marks are reached.
+/// Runs the soak and prints the verdict. Fails unless all checks pass.
 pub async fn run(args: SoakArgs) -> Result<()> {
     let dir = args.common.temp_dir()?;
     let plan = calamus::plan(&calamus::binary(args.common.binary.as_deref())?, dir.path());
     let mut soak = Soak::start(plan, dir.path()).await?;
-    let marks = soak.run(&args).await.inspect_err(|_| soak.print_logs());
-    let outcome = marks.and_then(|marks| {
-        print_marks(args.json, &marks);
-        ensure!(
-            marks.iter().all(Mark::reached),
-            "the data is intact, but a mark was missed"
-        );
-        Ok(())
-    });
+    let checks = soak.run(&args).await.inspect_err(|_| soak.print_logs());
+    let outcome = checks.and_then(|checks| verdict::judge(&checks, args.json));
     let verdict = if outcome.is_ok() { "passed" } else { "FAILED" };
     print_line(
         args.json,
@@ -112,9 +104,9 @@ impl Soak {
         })
     }
 
-    /// Returns the marks, which depend on the machine's timing. Anything else that goes wrong is an
+    /// Returns the checks, which depend on the machine's timing. Anything else that goes wrong is an
     /// error.
-    async fn run(&mut self, args: &SoakArgs) -> Result<Vec<Mark>> {
+    async fn run(&mut self, args: &SoakArgs) -> Result<Vec<Check>> {
         let client = self
             .cluster
             .client(Options {
@@ -175,13 +167,13 @@ impl Soak {
             &text,
             &json!({ "puts": puts, "identical_replicas": replicas }),
         );
-        let mut marks = verdict::marks(&self.intervals, rate);
-        marks.push(Mark::at_least(
+        let mut checks = verdict::checks(&self.intervals, rate);
+        checks.push(Check::at_least(
             "checkpoints of each node since its start",
             checkpoints.unwrap_or(0) as f64,
             1.0,
         ));
-        Ok(marks)
+        Ok(checks)
     }
 
     /// Runs the backup and the faults of an interval, then observes the nodes until it ends.

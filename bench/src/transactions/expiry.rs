@@ -18,7 +18,7 @@ use tokio::time::{Instant, interval, sleep, sleep_until};
 use super::options::{TransactionsArgs, WARM_UP};
 use crate::calamus::Calamus;
 use crate::process::rss_anon;
-use crate::report::{Mark, mib};
+use crate::report::{Figures, Ratios, Table, mib};
 use crate::workload::{PUTS, Target, WorkloadResult, key, values};
 
 const TREE: &str = "expiring";
@@ -30,10 +30,8 @@ const OTHER_KEYS: u64 = 1000;
 const POLL_INTERVAL_MS: u64 = 100;
 /// How long after the last key is due the case gives up.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Memory counts as flat if it grows by no more than this factor while the keys expire.
-const MOST_GROWTH: f64 = 1.2;
 
-pub async fn run(args: &TransactionsArgs, calamus: &Calamus) -> Result<Vec<Mark>> {
+pub async fn run(args: &TransactionsArgs, calamus: &Calamus) -> Result<()> {
     let alone = args.round_length() * 2;
     write_during(calamus, args.rate, sleep(WARM_UP)).await?;
     let (before, ()) = write_during(calamus, args.rate, sleep(alone)).await?;
@@ -50,24 +48,26 @@ pub async fn run(args: &TransactionsArgs, calamus: &Calamus) -> Result<Vec<Mark>
     let Expired { late, peak_mib } = expired?;
     let (after, ()) = write_during(calamus, args.rate, sleep(alone)).await?;
 
+    let mut table = Table::new("other puts", Ratios::None);
     for (when, puts) in [("before", &before), ("during", &during), ("after", &after)] {
-        let [p50, p99, most] = [0.5, 0.99, 1.0].map(|quantile| puts.quantile(quantile));
-        println!("other puts {when:<6}: p50 {p50:.2} ms, p99 {p99:.2} ms, at most {most:.1} ms");
+        table.add(when, puts.latencies());
     }
-    println!(
-        "anonymous RSS of the largest node: {empty_mib:.0} MiB empty, {loaded_mib:.0} MiB after \
-         the load, at most {peak_mib:.0} MiB during the expiry, {:.0} MiB at the end",
-        memory_mib(calamus)?
-    );
+    table.print();
     let usual_p99 = before.quantile(0.99).min(after.quantile(0.99));
-    let slowdown = during.quantile(0.99) / usual_p99;
-    let growth = peak_mib / loaded_mib;
-    let what = |figure| format!("{} keys expire, {figure}", args.keys);
-    Ok(vec![
-        Mark::at_most(what("seconds from due to gone"), late.as_secs_f64(), 10.0),
-        Mark::figure(what("other writers' p99 against usual"), slowdown),
-        Mark::at_most(what("memory against after the load"), growth, MOST_GROWTH),
-    ])
+    let figures = Figures::from([
+        ("seconds from due to gone", late.as_secs_f64()),
+        (
+            "other puts' p99 against usual",
+            during.quantile(0.99) / usual_p99,
+        ),
+        ("anonymous MiB of the largest node, empty", empty_mib),
+        ("the same after the load", loaded_mib),
+        ("the same at the peak of the expiry", peak_mib),
+        ("the same at the end", memory_mib(calamus)?),
+        ("the peak against after the load", peak_mib / loaded_mib),
+    ]);
+    figures.print(format!("{} keys expire", args.keys));
+    Ok(())
 }
 
 /// Writes the keys in order. Each is due at a random time within `due`.

@@ -9,8 +9,9 @@ use serde_json::json;
 use super::drivers;
 use super::options::{NODES, Rival, TransactionsArgs};
 use crate::calamus::Calamus;
+use crate::cases::Case;
 use crate::etcd::Etcd;
-use crate::report::{Mark, median};
+use crate::report::Figures;
 use crate::workload::PUTS;
 
 pub async fn run(
@@ -18,37 +19,29 @@ pub async fn run(
     args: &TransactionsArgs,
     calamus: &Calamus,
     dir: &Path,
-) -> Result<Vec<Mark>> {
-    let mut etcd = None;
+) -> Result<()> {
+    let title = format!("{} puts in flight", args.in_flight);
+    let mut case = Case::new(title, args.rounds.into());
+    case.add("calamus", None);
     if args.vs.contains(&Rival::Etcd) {
-        etcd = Some(Etcd::start(dir, NODES, None).await?);
+        case.add("etcd", Some(Etcd::start(dir, NODES, None).await?));
     }
-    let mut ratios = Vec::new();
-    for _ in 0..args.rounds {
-        let address = calamus.leader().await?.address;
-        let ours = puts_a_second(language, args, "calamus", &address).await?;
-        if let Some(etcd) = &mut etcd {
-            let address = drivers::leader_address(etcd).await?;
-            let theirs = puts_a_second(language, args, "etcd", &address).await?;
-            ratios.push(ours / theirs);
-        }
-    }
-    if ratios.is_empty() {
-        return Ok(Vec::new());
-    }
-    let what = format!(
-        "{language}, {} puts in flight, against etcd",
-        args.in_flight
-    );
-    Ok(vec![Mark::figure(what, median(ratios))])
+    case.run(async |etcd, _| {
+        let (system, address) = match etcd {
+            Some(etcd) => ("etcd", drivers::leader_address(etcd).await?),
+            None => ("calamus", calamus.leader().await?.address),
+        };
+        measure(language, args, system, &address).await
+    })
+    .await
 }
 
-async fn puts_a_second(
+async fn measure(
     language: &str,
     args: &TransactionsArgs,
     system: &str,
     address: &str,
-) -> Result<f64> {
+) -> Result<Figures> {
     let task = json!({
         "system": system,
         "address": address,
@@ -60,6 +53,5 @@ async fn puts_a_second(
     let puts = drivers::number(&result, "puts")?;
     ensure!(puts > 0, "{system} has answered no put; raise --seconds");
     let rate = puts as f64 / f64::from(args.seconds);
-    println!("{system:<8} {rate:>7.0} puts/s");
-    Ok(rate)
+    Ok([("puts a second", rate)].into())
 }

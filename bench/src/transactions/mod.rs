@@ -18,44 +18,29 @@ mod languages;
 mod options;
 mod transfers;
 
-use anyhow::{Result, ensure};
-use clap::ValueEnum;
+use anyhow::Result;
 
 use crate::calamus::{self, Calamus};
-use crate::report::{Mark, print_marks};
+use crate::cases::run_cases;
 pub use options::TransactionsArgs;
-use options::{Case, NODES};
+use options::{CaseName, NODES};
 
-/// A case that fails does not keep the others from running.
+const FEW_ACCOUNTS: u64 = 10;
+
 pub async fn run(args: TransactionsArgs) -> Result<()> {
-    let mut marks = Vec::new();
-    let mut failed = Vec::new();
-    for &case in args.cases() {
-        let value = case.to_possible_value().expect("no case is hidden");
-        println!("\n{}", value.get_help().expect("each case has a help text"));
-        match run_case(case, &args).await {
-            Ok(more) => marks.extend(more),
-            Err(error) => {
-                eprintln!("FAILED: {error:#}");
-                failed.push(value.get_name().to_owned());
-            }
-        }
-    }
-    print_marks(false, &marks);
-    ensure!(failed.is_empty(), "failed cases: {}", failed.join(", "));
-    Ok(())
+    run_cases(&args.only, async |case| run_case(case, &args).await).await
 }
 
-async fn run_case(case: Case, args: &TransactionsArgs) -> Result<Vec<Mark>> {
+async fn run_case(case: CaseName, args: &TransactionsArgs) -> Result<()> {
     let binary = calamus::binary(args.common.binary.as_deref())?;
     let home = args.common.temp_dir()?;
     let dir = home.path();
     let calamus = Calamus::start(&binary, dir, NODES).await?;
     match case {
-        Case::Transfers => transfers::spread(args, &calamus, dir).await,
-        Case::Contended => transfers::contended(args, &calamus, dir).await,
-        Case::Expiry => expiry::run(args, &calamus).await,
-        Case::Python => languages::run("python", args, &calamus, dir).await,
-        Case::Node => languages::run("node", args, &calamus, dir).await,
+        CaseName::Transfers => transfers::run(args, args.accounts, &calamus, dir).await,
+        CaseName::Contended => transfers::run(args, FEW_ACCOUNTS, &calamus, dir).await,
+        CaseName::Expiry => expiry::run(args, &calamus).await,
+        CaseName::Python => languages::run("python", args, &calamus, dir).await,
+        CaseName::Node => languages::run("node", args, &calamus, dir).await,
     }
 }

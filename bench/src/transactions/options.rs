@@ -11,7 +11,7 @@ pub const NODES: usize = 3;
 pub const WARM_UP: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Case {
+pub enum CaseName {
     /// Transfers between many accounts
     Transfers,
     /// Transfers between ten accounts
@@ -36,7 +36,7 @@ pub enum Rival {
 pub struct TransactionsArgs {
     /// Run only these cases, separated by commas. By default all run.
     #[arg(long, value_enum, value_delimiter = ',')]
-    only: Vec<Case>,
+    pub(super) only: Vec<CaseName>,
     /// Also run on these systems, separated by commas.
     #[arg(long, value_enum, value_delimiter = ',')]
     pub(super) vs: Vec<Rival>,
@@ -72,14 +72,6 @@ pub struct TransactionsArgs {
 }
 
 impl TransactionsArgs {
-    pub(super) fn cases(&self) -> &[Case] {
-        if self.only.is_empty() {
-            Case::value_variants()
-        } else {
-            &self.only
-        }
-    }
-
     pub(super) fn round_length(&self) -> Duration {
         Duration::from_secs(self.seconds.into())
     }

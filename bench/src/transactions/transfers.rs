@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use calamus_client::Options;
+use calamus_client::{Client, Options};
 use serde_json::json;
 use tokio::task::JoinSet;
 
@@ -17,13 +17,10 @@ use super::banks::Bank;
 use super::drivers;
 use super::options::{NODES, Rival, TransactionsArgs, WARM_UP};
 use crate::calamus::Calamus;
+use crate::cases::Case;
 use crate::etcd::Etcd;
 use crate::postgres::Postgres;
-use crate::report::{Mark, median};
-
-const FEW_ACCOUNTS: u64 = 10;
-/// A client starves if it commits less than this part of the mean in some round.
-const LEAST_SHARE: f64 = 0.1;
+use crate::report::{Combine, Figures};
 
 /// What one client has done in a round.
 #[derive(Default)]
@@ -36,109 +33,41 @@ struct Tally {
     longest: Duration,
 }
 
-/// The figures of one system in one round.
-struct Round {
-    commits_a_second: f64,
-    /// The commits of the slowest client, as a part of the mean.
-    slowest_share: f64,
-    failed: u64,
+enum System {
+    Calamus(Arc<Client>),
+    Etcd(Box<Etcd>),
+    Postgres(Arc<Postgres>),
 }
 
-/// A system that did not run has no rounds.
-#[derive(Default)]
-struct Rounds {
-    calamus: Vec<Round>,
-    etcd: Vec<Round>,
-    postgres: Vec<Round>,
-}
-
-pub async fn spread(args: &TransactionsArgs, calamus: &Calamus, dir: &Path) -> Result<Vec<Mark>> {
-    let rounds = alternate(args, args.accounts, calamus, dir).await?;
-    let what = |figure| format!("{} accounts, {figure}", args.accounts);
-    let mut marks = Vec::new();
-    if let Some(ratio) = rounds.ratio_to(&rounds.etcd) {
-        marks.push(Mark::figure(what("against etcd's STM"), ratio));
-    }
-    if let Some(ratio) = rounds.ratio_to(&rounds.postgres) {
-        marks.push(Mark::figure(what("against PostgreSQL"), ratio));
-    }
-    marks.push(Mark::at_most(what("failed runs"), rounds.failed(), 0.0));
-    Ok(marks)
-}
-
-pub async fn contended(
-    args: &TransactionsArgs,
-    calamus: &Calamus,
-    dir: &Path,
-) -> Result<Vec<Mark>> {
-    let rounds = alternate(args, FEW_ACCOUNTS, calamus, dir).await?;
-    let what = |figure| format!("{FEW_ACCOUNTS} accounts, {figure}");
-    let mut marks = Vec::new();
-    if let Some(ratio) = rounds.ratio_to(&rounds.etcd) {
-        marks.push(Mark::figure(what("against etcd's STM"), ratio));
-    }
-    let shares = rounds.calamus.iter().map(|round| round.slowest_share);
-    let least = shares.fold(1.0, f64::min);
-    marks.push(Mark::at_least(
-        what("the slowest client's share of the mean"),
-        least,
-        LEAST_SHARE,
-    ));
-    marks.push(Mark::at_most(what("failed runs"), rounds.failed(), 0.0));
-    Ok(marks)
-}
-
-impl Rounds {
-    /// The median of the rounds' ratios, so that a drift of the machine cancels out.
-    fn ratio_to(&self, rival: &[Round]) -> Option<f64> {
-        if rival.is_empty() {
-            return None;
-        }
-        let pairs = self.calamus.iter().zip(rival);
-        let ratios = pairs.map(|(ours, theirs)| ours.commits_a_second / theirs.commits_a_second);
-        Some(median(ratios.collect()))
-    }
-
-    /// The failed runs of Calamus.
-    fn failed(&self) -> f64 {
-        self.calamus.iter().map(|round| round.failed as f64).sum()
-    }
-}
-
-async fn alternate(
+pub async fn run(
     args: &TransactionsArgs,
     accounts: u64,
     calamus: &Calamus,
     dir: &Path,
-) -> Result<Rounds> {
+) -> Result<()> {
     let clients = usize::from(args.clients);
+    let mut case = Case::new(format!("{accounts} accounts"), args.rounds.into());
     let client = Arc::new(calamus.client.clone());
     client.open_accounts(accounts, clients).await?;
-    let mut etcd = None;
+    case.add("calamus", System::Calamus(client));
     if args.vs.contains(&Rival::Etcd) {
-        etcd = Some(Etcd::start(dir, NODES, None).await?);
+        let etcd = Etcd::start(dir, NODES, None).await?;
+        case.add("etcd", System::Etcd(Box::new(etcd)));
     }
-    let mut postgres = None;
     if args.vs.contains(&Rival::Postgres) {
-        let started = Postgres::start(dir, clients).await?;
-        started.open_accounts(accounts, clients).await?;
-        postgres = Some(Arc::new(started));
+        let postgres = Postgres::start(dir, clients).await?;
+        postgres.open_accounts(accounts, clients).await?;
+        case.add("postgres", System::Postgres(Arc::new(postgres)));
     }
-
-    let mut rounds = Rounds::default();
-    for _ in 0..args.rounds {
-        let tallies = measure(&client, args, accounts).await?;
-        rounds.calamus.push(summarise("calamus", args, &tallies)?);
-        if let Some(etcd) = &mut etcd {
-            let tallies = measure_stm(etcd, args, accounts).await?;
-            rounds.etcd.push(summarise("etcd", args, &tallies)?);
-        }
-        if let Some(postgres) = &postgres {
-            let tallies = measure(postgres, args, accounts).await?;
-            rounds.postgres.push(summarise("postgres", args, &tallies)?);
-        }
-    }
-    Ok(rounds)
+    case.run(async |system, _| {
+        let tallies = match system {
+            System::Calamus(client) => measure(client, args, accounts).await?,
+            System::Etcd(etcd) => measure_stm(etcd, args, accounts).await?,
+            System::Postgres(postgres) => measure(postgres, args, accounts).await?,
+        };
+        figures(args, &tallies)
+    })
+    .await
 }
 
 async fn measure(
@@ -216,27 +145,21 @@ async fn measure_stm(
     Ok(tallies)
 }
 
-/// Prints the figures of a round, and returns them.
-fn summarise(system: &str, args: &TransactionsArgs, tallies: &[Tally]) -> Result<Round> {
+fn figures(args: &TransactionsArgs, tallies: &[Tally]) -> Result<Figures> {
     let commits: u64 = tallies.iter().map(|tally| tally.commits).sum();
-    ensure!(commits > 0, "{system} has committed no transfer");
+    ensure!(commits > 0, "no transfer was committed");
     let attempts: u64 = tallies.iter().map(|tally| tally.attempts).sum();
-    let fewest = tallies.iter().map(|tally| tally.commits).min();
-    let longest = tallies.iter().map(|tally| tally.longest).max();
     let mean = commits as f64 / tallies.len() as f64;
-    let round = Round {
-        commits_a_second: commits as f64 / f64::from(args.seconds),
-        slowest_share: fewest.unwrap_or_default() as f64 / mean,
-        failed: tallies.iter().map(|tally| tally.failed).sum(),
-    };
-    println!(
-        "{system:<8} {:>6.0} runs/s, {:>5.2} attempts each, the longest {:>5} ms, {} failed; \
-         the slowest client has {:.2} of the mean",
-        round.commits_a_second,
-        attempts as f64 / commits as f64,
-        longest.unwrap_or_default().as_millis(),
-        round.failed,
-        round.slowest_share,
-    );
-    Ok(round)
+    let mut figures = Figures::from([
+        ("runs a second", commits as f64 / f64::from(args.seconds)),
+        ("attempts of a run", attempts as f64 / commits as f64),
+    ]);
+    for tally in tallies {
+        let longest_ms = tally.longest.as_secs_f64() * 1e3;
+        let share = tally.commits as f64 / mean;
+        figures.add_as(Combine::Most, "the longest run, ms", longest_ms);
+        figures.add_as(Combine::Least, "the slowest client against the mean", share);
+        figures.add_as(Combine::Sum, "failed runs", tally.failed as f64);
+    }
+    Ok(figures)
 }

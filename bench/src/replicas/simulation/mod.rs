@@ -11,6 +11,7 @@ mod replica;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::{Result, ensure};
 use calamus_relay::tree::{Address, BEAT, Places, Standing};
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
@@ -19,7 +20,9 @@ use rand::{Rng, SeedableRng};
 use self::feeder::Feeder;
 use self::network::{Event, HostId, Network, address_of};
 use self::replica::Replica;
-use crate::report::Mark;
+use super::ReplicasArgs;
+use crate::cases::Case;
+use crate::report::{Combine, Figures};
 
 /// The members have the first host numbers, and host 0 leads.
 const MEMBERS: usize = 3;
@@ -31,52 +34,46 @@ const MOST_FRAMES_BEHIND: u64 = 10;
 const STEADY: Duration = Duration::from_secs(10);
 const CATCH_UP_LIMIT: Duration = Duration::from_secs(300);
 
+const DEPTH: &str = "greatest depth";
+const REPAIR_SECONDS: &str = "seconds to catch up after half die";
+const EXTRA_COPIES: &str = "% more copies than frames";
+
 fn member_addresses() -> Vec<Address> {
     (0..MEMBERS).map(address_of).collect()
 }
 
-/// Runs each seed, and returns the marks for the worst figures.
-pub fn run(replicas: usize, seeds: impl Iterator<Item = u64>) -> Vec<Mark> {
-    let outcomes: Vec<_> = seeds.map(|seed| simulate(replicas, seed)).collect();
-    let mark = |what: &str, figure: fn(&Outcome) -> f64, bound| {
-        let worst = outcomes.iter().map(figure).fold(0.0, f64::max);
-        Mark::at_most(format!("{replicas} simulated, {what}"), worst, bound)
-    };
-    vec![
-        mark("greatest depth", |run| run.depth as f64, 12.0),
-        mark("copies a frame", |run| run.copies, 1.1),
-        mark(
-            "seconds to catch up after half die",
-            |run| run.repair_seconds,
-            30.0,
-        ),
-    ]
+/// Each round has the next seed, and each figure is the worst of all rounds.
+pub fn run(args: &ReplicasArgs) -> Result<()> {
+    let mut case = Case::new("the worst of all seeds", args.rounds.into());
+    case.add(format!("{} replicas", args.simulated), args.simulated);
+    let first_seed = u64::from(args.seed);
+    let table = case.measure_blocking(|replicas, round| simulate(*replicas, first_seed + round))?;
+    table.print();
+    Ok(())
 }
 
-struct Outcome {
-    depth: usize,
-    copies: f64,
-    repair_seconds: f64,
-}
-
-fn simulate(replicas: usize, seed: u64) -> Outcome {
+fn simulate(replicas: usize, seed: u64) -> Result<Figures> {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut world = World::new(replicas, &mut random);
     let forming_seconds = world.catch_up();
     let first_depth = world.greatest_depth;
     world.kill_half(&mut random);
     let repair_seconds = world.catch_up();
-    let depth = world.greatest_depth;
-    let copies = world.copies_a_frame();
-    println!(
-        "seed {seed}: formed in {forming_seconds:.1} s, depth {first_depth}; after half die, \
-         caught up in {repair_seconds:.1} s, depth {depth}; {copies:.4} copies a frame"
+    ensure!(
+        forming_seconds.is_finite() && repair_seconds.is_finite(),
+        "with seed {seed}, the replicas have not caught up within {CATCH_UP_LIMIT:?}"
     );
-    Outcome {
-        depth,
-        copies,
-        repair_seconds,
+    let mut figures = Figures::default();
+    for (name, value) in [
+        ("seconds to form the tree", forming_seconds),
+        ("its depth", first_depth as f64),
+        (REPAIR_SECONDS, repair_seconds),
+        (DEPTH, world.greatest_depth as f64),
+        (EXTRA_COPIES, (world.copies_a_frame() - 1.0) * 100.0),
+    ] {
+        figures.add_as(Combine::Most, name, value);
     }
+    Ok(figures)
 }
 
 struct World {
@@ -215,11 +212,16 @@ fn handle_on_member(id: HostId, member: &mut Feeder, event: Event, network: &mut
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
     #[test]
     fn a_tree_of_hundreds_repairs_itself_after_half_die() {
-        for mark in super::run(300, 1..=3) {
-            let again = "calamus-bench replicas --only simulated --simulated 300";
-            assert!(mark.reached(), "{}; run `{again}`", mark.text());
+        let again = "calamus-bench replicas --only simulated --simulated 300";
+        for seed in 1..=3 {
+            let figures = simulate(300, seed).unwrap();
+            for (name, most) in [(DEPTH, 12.0), (EXTRA_COPIES, 10.0), (REPAIR_SECONDS, 30.0)] {
+                assert!(figures.get(name) <= most, "{figures}; run `{again}`");
+            }
         }
     }
 }
