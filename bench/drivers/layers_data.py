@@ -92,11 +92,11 @@ def dictd_number(digits: str) -> int:
 def gcide(folder: Path) -> Iterator[str]:
     content = gzip.decompress((folder / "gcide.dict.dz").read_bytes())
     # Several words may share an entry.
-    places = set()
+    spans = set()
     for line in (folder / "gcide.index").read_text("latin-1").splitlines():
         _, start, length = line.split("\t")
-        places.add((dictd_number(start), dictd_number(length)))
-    for offset, size in sorted(places):
+        spans.add((dictd_number(start), dictd_number(length)))
+    for offset, size in sorted(spans):
         yield content[offset : offset + size].decode("latin-1")
 
 

@@ -34,9 +34,9 @@ fn sum(dump: &str, wanted: &[&str]) -> Option<u64> {
     let totals = field("totals:")?;
     let mut sum = 0;
     for name in wanted {
-        let place = events.split_whitespace().position(|event| event == *name)?;
+        let index = events.split_whitespace().position(|event| event == *name)?;
         // Zeros at the end of a line are left out.
-        let count = totals.split_whitespace().nth(place).unwrap_or("0");
+        let count = totals.split_whitespace().nth(index).unwrap_or("0");
         sum += count.parse::<u64>().ok()?;
     }
     Some(sum)

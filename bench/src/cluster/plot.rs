@@ -42,8 +42,8 @@ pub fn draw(systems: &[&str], lines: &[Line]) -> Result<String, std::fmt::Error>
             "<text x='{x:.0}' y='360' text-anchor='middle'>{rate}</text>"
         )?;
     }
-    for (place, (system, colour)) in systems.iter().zip(COLOURS).enumerate() {
-        let x = 60 + 90 * place;
+    for (nth, (system, colour)) in systems.iter().zip(COLOURS).enumerate() {
+        let x = 60 + 90 * nth;
         writeln!(
             svg,
             "<text x='{x}' y='40' fill='{colour}' font-weight='bold'>{system}</text>"

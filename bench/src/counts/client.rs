@@ -66,7 +66,7 @@ impl ClientProcess {
         self.0.id().context("the client has ended")
     }
 
-    /// Runs the load at this place in [`LOADS`].
+    /// Runs the load with this index in [`LOADS`].
     pub async fn send(&mut self, load: u8) -> Result<()> {
         self.0
             .stdin
@@ -84,7 +84,7 @@ impl ClientProcess {
     }
 }
 
-/// The entry point of the child. It prints a line when it is idle, and then reads a load's place.
+/// The entry point of the child. It prints a line when it is idle, and then reads a load's index.
 #[tokio::main(flavor = "current_thread")]
 pub async fn run_client(args: ClientArgs) -> Result<()> {
     let options = Options {
@@ -94,8 +94,8 @@ pub async fn run_client(args: ClientArgs) -> Result<()> {
     let client = Client::connect(args.addresses, options).await?;
     let values = values(PUTS.value_bytes);
     println!();
-    while let Ok(place) = tokio::io::stdin().read_u8().await {
-        let (workload, calls) = LOADS[usize::from(place)];
+    while let Ok(index) = tokio::io::stdin().read_u8().await {
+        let (workload, calls) = LOADS[usize::from(index)];
         let client = if workload.name == PUT_WITHOUT_STREAM.name {
             client.without_streams()
         } else {

@@ -12,16 +12,16 @@ static COPIED_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 unsafe extern "C" {
     /// glibc's `memmove` under a name that this library does not replace.
-    fn __memmove_chk(to: *mut u8, from: *const u8, bytes: usize, room: usize) -> *mut u8;
+    fn __memmove_chk(to: *mut u8, from: *const u8, bytes: usize, capacity: usize) -> *mut u8;
 }
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn memmove(to: *mut u8, from: *const u8, bytes: usize) -> *mut u8 {
     COPIED_BYTES.fetch_add(bytes, Relaxed);
-    // With a known room, the compiler would call `memmove` instead.
-    let room = std::hint::black_box(bytes);
+    // With a known capacity, the compiler would call `memmove` instead.
+    let capacity = std::hint::black_box(bytes);
     // SAFETY: the caller keeps the same contract.
-    unsafe { __memmove_chk(to, from, bytes, room) }
+    unsafe { __memmove_chk(to, from, bytes, capacity) }
 }
 
 #[unsafe(no_mangle)]

@@ -21,7 +21,7 @@ use crate::report::{Combine, Figures, Ratios, Table, median, mib};
 
 const DATABASES: u64 = 100;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
-/// A run of twice this length compares the memory at its end with that at this time.
+/// The memory grows for this long. A run of twice the length reports its growth after that.
 const WARM_UP: Duration = Duration::from_secs(20 * 60);
 
 /// Databases under load.

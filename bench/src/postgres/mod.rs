@@ -155,7 +155,7 @@ impl Installation {
         output(self.command("pg_basebackup", node), &flags).await
     }
 
-    /// Starts a server with room for `clients`, and waits until it accepts connections.
+    /// Starts a server for this many `clients`, and waits until it accepts connections.
     async fn serve(&self, node: &mut Node, clients: usize) -> Result<()> {
         let (host, port) = node
             .address()

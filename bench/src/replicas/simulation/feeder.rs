@@ -8,10 +8,10 @@ use calamus_relay::tree::{Address, Applicant, Places, Standing};
 use super::member_addresses;
 use super::network::{Down, Network, Stream, Up, address_of};
 
-/// A child that sends no report for this long loses its place.
+/// A child that sends no report for this long is dropped.
 const SILENCE_LIMIT: Duration = Duration::from_secs(10);
 
-struct Seat {
+struct Child {
     heard_at: Duration,
     /// Known from the child's first report.
     next_frame: Option<u64>,
@@ -19,47 +19,51 @@ struct Seat {
 
 pub struct Feeder {
     pub standing: Standing,
-    places: Places,
-    seats: BTreeMap<Stream, Seat>,
+    capacity: Places,
+    children: BTreeMap<Stream, Child>,
 }
 
 impl Feeder {
-    pub fn new(places: Places, standing: Standing) -> Feeder {
+    pub fn new(capacity: Places, standing: Standing) -> Feeder {
         Feeder {
             standing,
-            places,
-            seats: BTreeMap::new(),
+            capacity,
+            children: BTreeMap::new(),
         }
     }
 
     pub fn hear(&mut self, stream: Stream, message: Up, network: &mut Network) {
         match message {
-            Up::Wish(applicant) => {
-                let answer = self.seat(stream, &applicant, network.now);
+            Up::Request(applicant) => {
+                let answer = self.admit(stream, &applicant, network.now);
                 network.send_down(stream, answer);
             }
             Up::Report { entries } => self.hear_report(stream, entries, network),
             Up::Close => {
-                self.seats.remove(&stream);
+                self.children.remove(&stream);
             }
         }
     }
 
-    fn seat(&mut self, stream: Stream, applicant: &Applicant, now: Duration) -> Down {
-        let taken = self.seats.len();
-        if self.places.admit(&self.standing, applicant, taken).is_err() {
+    fn admit(&mut self, stream: Stream, applicant: &Applicant, now: Duration) -> Down {
+        let taken = self.children.len();
+        if self
+            .capacity
+            .admit(&self.standing, applicant, taken)
+            .is_err()
+        {
             return Down::Refusal(self.referrals());
         }
-        let seat = Seat {
+        let child = Child {
             heard_at: now,
             next_frame: None,
         };
-        self.seats.insert(stream, seat);
+        self.children.insert(stream, child);
         Down::Welcome(self.standing.clone(), self.branches())
     }
 
     fn branches(&self) -> Vec<Address> {
-        let streams = self.seats.keys();
+        let streams = self.children.keys();
         streams.map(|stream| address_of(stream.child)).collect()
     }
 
@@ -67,19 +71,19 @@ impl Feeder {
         if !self.standing.is_rooted {
             return Vec::new();
         }
-        if self.seats.is_empty() && matches!(self.places, Places::Member { .. }) {
+        if self.children.is_empty() && matches!(self.capacity, Places::Member { .. }) {
             return member_addresses();
         }
         self.branches()
     }
 
     fn hear_report(&mut self, stream: Stream, entries: u64, network: &mut Network) {
-        let Some(seat) = self.seats.get_mut(&stream) else {
+        let Some(child) = self.children.get_mut(&stream) else {
             return;
         };
-        seat.heard_at = network.now;
-        if seat.next_frame.is_none() {
-            seat.next_frame = Some(entries);
+        child.heard_at = network.now;
+        if child.next_frame.is_none() {
+            child.next_frame = Some(entries);
             network.send_down(stream, Down::Beacon(self.standing.clone()));
             self.send_frames(network);
         }
@@ -88,23 +92,23 @@ impl Feeder {
     /// Sends each child the frames that it lacks.
     pub fn send_frames(&mut self, network: &mut Network) {
         let until = self.standing.entries;
-        for (stream, seat) in &mut self.seats {
-            if let Some(next) = seat.next_frame
+        for (stream, child) in &mut self.children {
+            if let Some(next) = child.next_frame
                 && next < until
             {
                 network.send_down(*stream, Down::Frames(next..until));
-                seat.next_frame = Some(until);
+                child.next_frame = Some(until);
             }
         }
     }
 
-    /// Also frees the places of silent children.
+    /// Also drops silent children.
     pub fn send_beacons(&mut self, network: &mut Network) {
-        self.seats.retain(|stream, seat| {
-            let is_silent = seat.heard_at + SILENCE_LIMIT <= network.now;
+        self.children.retain(|stream, child| {
+            let is_silent = child.heard_at + SILENCE_LIMIT <= network.now;
             if is_silent {
                 network.send_down(*stream, Down::Close);
-            } else if seat.next_frame.is_some() {
+            } else if child.next_frame.is_some() {
                 network.send_down(*stream, Down::Beacon(self.standing.clone()));
             }
             !is_silent

@@ -86,7 +86,7 @@ struct World {
 }
 
 fn member(id: HostId) -> Feeder {
-    let places = Places::Member {
+    let capacity = Places::Member {
         spares_itself: id == 0,
     };
     let standing = Standing {
@@ -94,7 +94,7 @@ fn member(id: HostId) -> Feeder {
         is_rooted: true,
         entries: 0,
     };
-    Feeder::new(places, standing)
+    Feeder::new(capacity, standing)
 }
 
 impl World {

@@ -34,7 +34,7 @@ pub struct Stream {
 
 /// From a child to a parent.
 pub enum Up {
-    Wish(Applicant),
+    Request(Applicant),
     Report { entries: u64 },
     Close,
 }
@@ -114,7 +114,9 @@ impl Network {
     /// Drops an event of a dead host. A caller learns of that only by its time limit.
     pub fn lose(&mut self, dead: HostId, event: &Event) {
         let (caller, failure) = match *event {
-            Event::Up(stream, Up::Wish(_)) => (stream.child, Event::Down(stream, Down::NoAnswer)),
+            Event::Up(stream, Up::Request(_)) => {
+                (stream.child, Event::Down(stream, Down::NoAnswer))
+            }
             Event::Gossip(from, ..) => (from, Event::GossipFailed(dead)),
             _ => return,
         };

@@ -29,7 +29,7 @@ pub struct Replica {
 
 impl Replica {
     pub fn new(id: HostId, seed: u64) -> Replica {
-        let places = Places::Replica {
+        let capacity = Places::Replica {
             branches: DEFAULT_FEEDS,
         };
         let mut overlay = Overlay::new(address_of(id), Parents::ByGossip, member_addresses(), seed);
@@ -37,7 +37,7 @@ impl Replica {
         Replica {
             id,
             overlay,
-            feeder: Feeder::new(places, Standing::default()),
+            feeder: Feeder::new(capacity, Standing::default()),
             parent: None,
             received_frames: 0,
             asks: Vec::new(),
@@ -137,7 +137,7 @@ impl Replica {
             parent: host_at(address),
             number: self.streams,
         };
-        let wish = Up::Wish(Applicant {
+        let request = Up::Request(Applicant {
             address: address_of(self.id),
             place: Place::Branch,
             entries: self.entries(),
@@ -145,7 +145,7 @@ impl Replica {
             needs_root,
         });
         self.asks.push(stream);
-        network.dial(self.id, stream.parent, Event::Up(stream, wish));
+        network.dial(self.id, stream.parent, Event::Up(stream, request));
     }
 
     fn hear(&mut self, stream: Stream, message: Down, network: &mut Network) {
