@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use calamus_relay::tree::{Address, Applicant, Places, Standing};
+use calamus_relay::tree::{Address, Applicant, SlotLimits, Standing};
 
 use super::member_addresses;
 use super::network::{Down, Network, Stream, Up, address_of};
@@ -19,12 +19,12 @@ struct Child {
 
 pub struct Feeder {
     pub standing: Standing,
-    capacity: Places,
+    capacity: SlotLimits,
     children: BTreeMap<Stream, Child>,
 }
 
 impl Feeder {
-    pub fn new(capacity: Places, standing: Standing) -> Feeder {
+    pub fn new(capacity: SlotLimits, standing: Standing) -> Feeder {
         Feeder {
             standing,
             capacity,
@@ -71,7 +71,7 @@ impl Feeder {
         if !self.standing.is_rooted {
             return Vec::new();
         }
-        if self.children.is_empty() && matches!(self.capacity, Places::Member { .. }) {
+        if self.children.is_empty() && matches!(self.capacity, SlotLimits::Member { .. }) {
             return member_addresses();
         }
         self.branches()

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use calamus_relay::tree::{Address, BEAT, Places, Standing};
+use calamus_relay::tree::{Address, BEAT, SlotLimits, Standing};
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
 use rand::{Rng, SeedableRng};
@@ -86,7 +86,7 @@ struct World {
 }
 
 fn member(id: HostId) -> Feeder {
-    let capacity = Places::Member {
+    let capacity = SlotLimits::Member {
         spares_itself: id == 0,
     };
     let standing = Standing {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use calamus_relay::tree::{
-    Action, Address, Applicant, BEAT, DEFAULT_FEEDS, Overlay, Parents, Place, Places, Standing,
+    Action, Address, Applicant, BEAT, ChildKind, DEFAULT_FEEDS, Overlay, Parents, SlotLimits,
+    Standing,
 };
 
 use super::feeder::Feeder;
@@ -29,7 +30,7 @@ pub struct Replica {
 
 impl Replica {
     pub fn new(id: HostId, seed: u64) -> Replica {
-        let capacity = Places::Replica {
+        let capacity = SlotLimits::Replica {
             branches: DEFAULT_FEEDS,
         };
         let mut overlay = Overlay::new(address_of(id), Parents::ByGossip, member_addresses(), seed);
@@ -139,7 +140,7 @@ impl Replica {
         };
         let request = Up::Request(Applicant {
             address: address_of(self.id),
-            place: Place::Branch,
+            place: ChildKind::Branch,
             entries: self.entries(),
             insists,
             needs_root,
