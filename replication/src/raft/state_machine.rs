@@ -384,6 +384,8 @@ fn is_long(frame: &Frame) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use calamus_disk::error::StorageError;
+
     use calamus_disk::ids::PageNumber;
 
     use super::*;
