@@ -49,16 +49,16 @@ pub(super) fn run(
         }
 
         let why = format!("line {number} ended with exit code {}", exit as u8);
+        script_exit = std::cmp::max_by_key(script_exit, exit, |exit| severity(*exit));
         if is_use(line) {
             let next = "the lines before it have run; those after it are for the other database";
-            return Err(Failure::new("the script has stopped", why, next).with_exit(exit));
+            return Err(Failure::new("the script has stopped", why, next).with_exit(script_exit));
         }
         if !keep_going {
             let next = "the lines before it have run; --keep-going also runs those after it";
             return Err(Failure::new("the script has stopped", why, next).with_exit(exit));
         }
         output::complain(&format!("calamus: {why}"));
-        script_exit = std::cmp::max_by_key(script_exit, exit, |exit| severity(*exit));
     }
     Ok(script_exit)
 }

@@ -147,5 +147,10 @@ fn a_failed_use_stops_even_a_script_that_keeps_going() {
         assert_eq!(checked(code, &output), "");
         assert!(stderr(&output).contains("line 1 ended"), "{output:?}");
     }
+    let after_a_worse_line = "nonsense\nuse missing\nput t k wrong";
+    checked(
+        2,
+        &feed(bed.command("shell --keep-going"), after_a_worse_line),
+    );
     assert_eq!(bed.works("scan t"), "k\tv\n");
 }
