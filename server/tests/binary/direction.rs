@@ -128,7 +128,7 @@ fn check_modules(sources: &Path) {
     );
 }
 
-/// The first segment of each path from the crate's root, in a inner_path that is `depth` below it.
+/// The first segment of each path from the crate's root, in a module that is `depth` below it.
 fn named_modules(source: &str, depth: usize) -> Vec<String> {
     let product = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
     let lines = product

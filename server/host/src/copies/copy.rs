@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_replication::error::TxnError;
-use calamus_replication::groups::Group;
+use calamus_replication::groups::ConsensusGroup;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ pub(super) const GRACE: Duration = Duration::from_millis(1500);
 pub(super) struct LocalCopy {
     pub id: String,
     pub folder: Folder,
-    pub group: Group,
+    pub group: ConsensusGroup,
     /// Only the copy's task changes it.
     pub phase: watch::Sender<Phase>,
     pub facts: Mutex<Facts>,
@@ -213,7 +213,7 @@ impl Facts {
 }
 
 impl LocalCopy {
-    pub fn new(id: &str, folder: Folder, group: Group) -> LocalCopy {
+    pub fn new(id: &str, folder: Folder, group: ConsensusGroup) -> LocalCopy {
         LocalCopy {
             id: id.to_owned(),
             folder,

@@ -63,7 +63,7 @@ use calamus_disk::ids::Timeline;
 use calamus_engine::replica::{NodeIdentity, SharedResources};
 use calamus_proto::v1::SiteDatabase;
 use calamus_relay::role::Directory;
-use calamus_replication::groups::Groups;
+use calamus_replication::groups::ConsensusGroups;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
@@ -102,7 +102,7 @@ pub(crate) struct Copies {
     disk: Arc<dyn Disk>,
     limits: Arc<Limits>,
     shared: SharedResources,
-    groups: Groups,
+    groups: ConsensusGroups,
     store: Store,
     neighbours: Neighbours,
     by_id: Mutex<BTreeMap<String, Arc<LocalCopy>>>,
@@ -142,7 +142,7 @@ impl Copies {
             disk,
             limits,
             shared: SharedResources::of(node.engine()),
-            groups: Groups::of(node),
+            groups: ConsensusGroups::of(node),
             store: Store::new(node.clone()),
             neighbours: Neighbours::new(node.clone()),
             by_id: Mutex::default(),

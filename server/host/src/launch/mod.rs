@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use calamus_disk::Disk;
 use calamus_engine::replica::Engine;
-use calamus_replication::groups::Group;
+use calamus_replication::groups::ConsensusGroup;
 use calamus_replication::leader::merger::WallClock;
 use calamus_replication::{Node, NodeError};
 use tokio::sync::watch;
@@ -42,7 +42,7 @@ pub(crate) struct Launch {
     /// Further addresses at which the node looks for its members.
     pub members_at: Vec<String>,
     /// Its place among the groups of the node.
-    pub group: Option<Group>,
+    pub group: Option<ConsensusGroup>,
 }
 
 /// A running database, whose features have not started yet.
