@@ -12,6 +12,11 @@
 //!
 //! One more thread, the *keeper*, starts the workers and watches the timers. It runs no step. All
 //! threads end with the last task. No other lock is taken under the pool's.
+//!
+//! A timer costs the keeper two wake-ups, and a busy journal sets one twenty times a second. So a
+//! resident worker with nothing else to do watches the timer of its last step itself. If it is
+//! woken for any other reason, it first gives that timer to the keeper. So a step that blocks
+//! delays no timer.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -30,6 +35,13 @@ const SPAWN_RETRY: Duration = Duration::from_millis(20);
 type Step = dyn Fn() -> Option<Duration> + Send + Sync;
 type TaskId = u64;
 
+/// When a task is to be woken. It is void once the task has ended, or has an earlier one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Timer {
+    due: Instant,
+    task: TaskId,
+}
+
 #[derive(Default)]
 pub(crate) struct Pool {
     state: Mutex<PoolState>,
@@ -44,8 +56,9 @@ struct PoolState {
     last_id: TaskId,
     ready: VecDeque<TaskId>,
     running: BTreeMap<TaskId, ThreadId>,
-    timers: BTreeSet<(Instant, TaskId)>,
-    /// Where each idle worker waits, the longest idle first.
+    /// The timers that the keeper watches.
+    timers: BTreeSet<Timer>,
+    /// Where each idle worker waits. The last one gets the next task.
     idle: Vec<Arc<Condvar>>,
     /// Workers that were woken or started, and have not looked at `ready` yet.
     coming: usize,
@@ -61,14 +74,34 @@ impl PoolState {
     fn idle_place(&self, wake: &Arc<Condvar>) -> Option<usize> {
         self.idle.iter().position(|idle| Arc::ptr_eq(idle, wake))
     }
+
+    /// Sets the task's timer, unless it has an earlier one. Some thread must watch the result.
+    fn set_timer(&mut self, task: TaskId, delay: Duration) -> Option<Timer> {
+        let entry = self.tasks.get_mut(&task)?;
+        let due = Instant::now() + delay;
+        let timer = Timer { due, task };
+        if entry.timer.is_some_and(|earlier| earlier <= timer) {
+            return None;
+        }
+        if let Some(later) = entry.timer.replace(timer) {
+            self.timers.remove(&later);
+        }
+        Some(timer)
+    }
+
+    /// The task that `timer` is to wake, unless the timer is void.
+    fn owner_of(&mut self, timer: Timer) -> Option<&mut Entry> {
+        let entry = self.tasks.get_mut(&timer.task)?;
+        (entry.timer == Some(timer)).then_some(entry)
+    }
 }
 
 struct Entry {
     step: Arc<Step>,
     /// It is in `ready`, or goes there when its running step ends.
     is_woken: bool,
-    /// Its key in `timers`.
-    due: Option<Instant>,
+    /// It is in `timers`, or a worker watches it.
+    timer: Option<Timer>,
 }
 
 impl Pool {
@@ -98,7 +131,7 @@ impl Pool {
         let entry = Entry {
             step: Arc::new(move || step(&*subject.upgrade()?)),
             is_woken: false,
-            due: None,
+            timer: None,
         };
         let mut state = self.state.lock();
         if !state.has_keeper {
@@ -149,28 +182,28 @@ impl Pool {
         }
     }
 
-    fn wake_within(&self, state: &mut PoolState, id: TaskId, delay: Duration) {
-        let Some(entry) = state.tasks.get_mut(&id) else {
-            return;
-        };
-        let due = Instant::now() + delay;
-        if entry.due.is_some_and(|earlier| earlier <= due) {
+    fn give_to_keeper(&self, state: &mut PoolState, timer: Timer) {
+        if state.owner_of(timer).is_none() {
             return;
         }
-        if let Some(later) = entry.due.replace(due) {
-            state.timers.remove(&(later, id));
-        }
-        state.timers.insert((due, id));
-        if state.timers.first() == Some(&(due, id)) {
+        state.timers.insert(timer);
+        if state.timers.first() == Some(&timer) {
             self.keeper_wake.notify_one();
+        }
+    }
+
+    fn fire(&self, state: &mut PoolState, timer: Timer) {
+        if let Some(entry) = state.owner_of(timer) {
+            entry.timer = None;
+            self.wake(state, timer.task);
         }
     }
 
     fn remove(&self, state: &mut PoolState, id: TaskId) {
         if let Some(entry) = state.tasks.remove(&id)
-            && let Some(due) = entry.due
+            && let Some(timer) = entry.timer
         {
-            state.timers.remove(&(due, id));
+            state.timers.remove(&timer);
         }
         if state.tasks.is_empty() {
             self.keeper_wake.notify_one();
@@ -190,7 +223,7 @@ impl Pool {
             self.wake_due(&mut state);
             if state.ready.len() > state.coming {
                 self.start_worker(&mut state);
-            } else if let Some(&(due, _)) = state.timers.first() {
+            } else if let Some(&Timer { due, .. }) = state.timers.first() {
                 self.keeper_wake.wait_until(&mut state, due);
             } else {
                 self.keeper_wake.wait(&mut state);
@@ -201,13 +234,11 @@ impl Pool {
 
     fn wake_due(&self, state: &mut PoolState) {
         let now = Instant::now();
-        while let Some(&(due, id)) = state.timers.first()
-            && due <= now
+        while let Some(&timer) = state.timers.first()
+            && timer.due <= now
         {
             state.timers.pop_first();
-            let entry = state.tasks.get_mut(&id);
-            entry.expect("a timer ends with its task").due = None;
-            self.wake(state, id);
+            self.fire(state, timer);
         }
     }
 
@@ -231,15 +262,44 @@ impl Pool {
         let mut state = self.state.lock();
         loop {
             state.coming -= 1;
-            while let Some(id) = state.ready.pop_front() {
-                self.run_step(&mut state, id);
+            match self.run_ready(&mut state) {
+                Some(timer) => self.watch(&mut state, &wake, timer),
+                None => state.idle.push(wake.clone()),
             }
-            state.idle.push(wake.clone());
             self.rest(&mut state, &wake);
             if let Some(place) = state.idle_place(&wake) {
                 state.idle.remove(place);
                 return;
             }
+        }
+    }
+
+    /// Runs steps until none is ready. Returns a timer that this worker must watch.
+    fn run_ready(&self, state: &mut MutexGuard<'_, PoolState>) -> Option<Timer> {
+        while let Some(id) = state.ready.pop_front() {
+            let Some(timer) = self.run_step(state, id) else {
+                continue;
+            };
+            if self.is_resident && state.ready.is_empty() {
+                return Some(timer);
+            }
+            self.give_to_keeper(state, timer);
+        }
+        None
+    }
+
+    /// Makes this worker idle, and waits until `timer` is due or the worker is woken.
+    fn watch(&self, state: &mut MutexGuard<'_, PoolState>, wake: &Arc<Condvar>, timer: Timer) {
+        // Other tasks take this worker last.
+        state.idle.insert(0, wake.clone());
+        let is_due = wake.wait_until(state, timer.due).timed_out();
+        if is_due && let Some(place) = state.idle_place(wake) {
+            // This worker is awake already, so it gets the task.
+            state.idle.remove(place);
+            state.idle.push(wake.clone());
+            self.fire(state, timer);
+        } else {
+            self.give_to_keeper(state, timer);
         }
     }
 
@@ -254,10 +314,9 @@ impl Pool {
         }
     }
 
-    fn run_step(&self, state: &mut MutexGuard<'_, PoolState>, id: TaskId) {
-        let Some(entry) = state.tasks.get_mut(&id) else {
-            return;
-        };
+    /// Returns the timer that the step has set, which no thread watches yet.
+    fn run_step(&self, state: &mut MutexGuard<'_, PoolState>, id: TaskId) -> Option<Timer> {
+        let entry = state.tasks.get_mut(&id)?;
         entry.is_woken = false;
         let step = entry.step.clone();
         state.running.insert(id, std::thread::current().id());
@@ -268,13 +327,14 @@ impl Pool {
 
         let Some(entry) = state.tasks.get(&id) else {
             self.step_ended.notify_all();
-            return;
+            return None;
         };
         if entry.is_woken {
             state.ready.push_back(id);
         }
-        if let Ok(Some(delay)) = outcome {
-            self.wake_within(state, id, delay);
+        match outcome {
+            Ok(Some(delay)) => state.set_timer(id, delay),
+            Ok(None) | Err(_) => None,
         }
     }
 }
@@ -313,8 +373,12 @@ impl TaskSlot {
 
     /// Wakes the task after `delay`, unless its timer is set to an earlier time.
     pub(crate) fn wake_within(&self, delay: Duration) {
-        if let Some(Task { pool, id }) = self.0.get() {
-            pool.wake_within(&mut pool.state.lock(), *id, delay);
+        let Some(Task { pool, id }) = self.0.get() else {
+            return;
+        };
+        let mut state = pool.state.lock();
+        if let Some(timer) = state.set_timer(*id, delay) {
+            pool.give_to_keeper(&mut state, timer);
         }
     }
 
@@ -330,5 +394,106 @@ impl TaskSlot {
             let runner = state.running.get(id);
             runner.is_some_and(|runner| *runner != this_thread)
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::{Receiver, Sender, channel};
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// A task whose step reports that it runs, and blocks until the test gives it its result.
+    struct Puppet {
+        task: TaskSlot,
+        runs: Receiver<()>,
+        results: Sender<Option<Duration>>,
+        _subject: Arc<Subject>,
+    }
+
+    type Subject = (Sender<()>, Mutex<Receiver<Option<Duration>>>);
+
+    impl Puppet {
+        fn on(pool: &Arc<Pool>) -> Self {
+            let (report, runs) = channel();
+            let (results, given) = channel();
+            let subject = Arc::new((report, Mutex::new(given)));
+            let step = |(report, given): &Subject| {
+                report.send(()).ok()?;
+                given.lock().recv().ok()?
+            };
+            let task = TaskSlot::default();
+            task.set(pool.add(&subject, step).unwrap());
+            Self {
+                task,
+                runs,
+                results,
+                _subject: subject,
+            }
+        }
+
+        fn await_step(&self) {
+            self.runs.recv_timeout(PATIENCE).expect("the step runs");
+        }
+
+        fn end_step(&self, again_after: Duration) {
+            self.await_step();
+            self.results.send(Some(again_after)).unwrap();
+        }
+    }
+
+    fn await_state(pool: &Pool, holds: impl Fn(&PoolState) -> bool) {
+        let began = Instant::now();
+        while !holds(&pool.state.lock()) {
+            assert!(began.elapsed() < PATIENCE, "the state never came");
+            std::thread::yield_now();
+        }
+    }
+
+    #[test]
+    fn a_resident_task_repeats_without_the_keeper() {
+        let pool = Pool::resident();
+        // This keeps the keeper from being started.
+        pool.state.lock().has_keeper = true;
+        let [repeated, other] = [Puppet::on(&pool), Puppet::on(&pool)];
+        await_state(&pool, |state| state.idle.len() == 2);
+
+        repeated.task.wake();
+        for _ in 0..20 {
+            repeated.end_step(Duration::from_millis(1));
+        }
+        repeated.end_step(HOUR);
+        await_state(&pool, |state| state.idle.len() == 2);
+
+        other.task.wake();
+        other.end_step(Duration::from_millis(1));
+        other.await_step();
+        let state = pool.state.lock();
+        assert!(state.timers.is_empty(), "each worker kept its timer");
+    }
+
+    #[test]
+    fn a_worker_gives_up_its_timer_before_a_step_and_ends_with_its_task() {
+        let pool = Pool::resident();
+        let [first, second] = [Puppet::on(&pool), Puppet::on(&pool)];
+        for puppet in [&first, &second] {
+            await_state(&pool, |state| state.idle.len() == 2);
+            puppet.task.wake();
+            puppet.end_step(HOUR);
+        }
+        await_state(&pool, |state| state.idle.len() == 2);
+
+        // This takes the worker that has watched for longer, which is the first task's.
+        second.task.wake();
+        second.await_step();
+        let timers = pool.state.lock().timers.clone();
+        let watched_by_keeper: Vec<TaskId> = timers.iter().map(|timer| timer.task).collect();
+        assert_eq!(watched_by_keeper, [first.task.0.get().unwrap().id]);
+
+        drop((first, second));
+        await_state(&pool, |state| state.workers() == 0 && !state.has_keeper);
     }
 }
