@@ -37,6 +37,8 @@ mod pages;
 
 #[cfg(test)]
 mod pace_test;
+#[cfg(test)]
+mod pages_test;
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -62,7 +62,8 @@ pub(crate) fn write_pages(
         Ok(())
     };
 
-    // Adjacent pages are written or zeroed in one run.
+    // Adjacent pages are written or zeroed in one run. A run spans no gap, because the data file has
+    // the only copy of an unchanged page.
     let mut run: Vec<Arc<Page>> = Vec::new();
     let mut run_start = PageNumber(0);
     let mut free = 0..0;
