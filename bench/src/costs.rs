@@ -207,7 +207,9 @@ pub async fn run(args: CostsArgs) -> anyhow::Result<()> {
         })
         .await?;
     for (column, totals) in table.columns.iter_mut().zip(all) {
-        let delivered = totals.events as f64 / totals.measured.seconds;
+        // The events include those of the warm-up, and so do the answers.
+        let events_per_put = totals.events as f64 / totals.measured.answered as f64;
+        let delivered = events_per_put * totals.measured.operations_a_second();
         column.figures.add("p50 ms", totals.measured.quantile(0.5));
         column.figures.add("p99 ms", totals.measured.quantile(0.99));
         column

@@ -81,7 +81,6 @@ fn measured(work: impl FnOnce() -> Result<u64>) -> Result<Figures> {
 
 fn backups(folder: &Path, bytes_per_second: Option<u64>) -> Backups {
     let mut options = BackupOptions::default();
-    options.compress = false;
     options.bytes_per_second = bytes_per_second;
     Backups::new(
         Arc::new(DirectoryStore::new(Arc::new(RealDisk::new()), folder)),

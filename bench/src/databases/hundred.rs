@@ -14,7 +14,7 @@ use super::largest;
 use super::nodes::{NODES, Nodes, pids};
 use super::options::DatabasesArgs;
 use super::store::Store;
-use super::writers::{Window, Writers, cut_all, stop_and_verify, sum_of};
+use super::writers::{P50, P99, RATE, Window, Writers, cut_all, stop_and_verify, sum_of};
 use crate::cases::Case;
 use crate::process::{rss_anon, thread_count};
 use crate::report::{Combine, Figures, Ratios, Table, median, mib};
@@ -211,6 +211,9 @@ async fn time_failover(
     let mut figures = Figures::default();
     figures.add_as(Combine::Most, "most seconds until all write again", slowest);
     figures.add("seconds until half of them write again", median(seconds));
-    figures.append(sum_of(&cut_all(all)));
+    let meanwhile = sum_of(&cut_all(all));
+    for name in [RATE, P50, P99] {
+        figures.add(format!("meanwhile, {name}"), meanwhile.get(name));
+    }
     Ok(figures)
 }

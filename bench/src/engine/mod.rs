@@ -112,10 +112,29 @@ pub fn run(args: EngineArgs) -> Result<()> {
         ROWS.map(|row| row.name).join("; ")
     );
     bench.load(&rows)?;
+    let mut summary = Figures::default();
     for row in rows {
-        bench.measure(&row)?;
+        let table = bench.measure(&row)?;
+        summarise(&row, &table, &mut summary);
+        bench.print(table);
     }
+    summary.print_summary(bench.args.json);
     Ok(())
+}
+
+/// Adds the rate against the row's strongest rival, if both engines have run.
+fn summarise(row: &Row, table: &Table, summary: &mut Figures) {
+    let Some(rival) = row.strongest_rival() else {
+        return;
+    };
+    let column_of = |engine: Rival| {
+        let mut columns = table.columns.iter();
+        columns.position(|column| column.name == engine.name())
+    };
+    if let (Some(ours), Some(theirs)) = (column_of(Rival::Calamus), column_of(rival)) {
+        let name = format!("{}: operations a second against {}", row.name, rival.name());
+        summary.add(name, table.ratio("op/s", ours, theirs));
+    }
 }
 
 /// Rejects tmpfs, where a sync costs nothing.
@@ -207,8 +226,8 @@ impl Bench {
         Ok(())
     }
 
-    /// Prints the medians of all rounds, in which the engines take turns.
-    fn measure(&self, row: &Row) -> Result<()> {
+    /// Runs all rounds, in which the engines take turns.
+    fn measure(&self, row: &Row) -> Result<Table> {
         if let Some(bytes) = row.checkpoints.interval_bytes() {
             eprintln!(
                 "{}: Calamus runs with checkpoint_journal_bytes = {bytes}",
@@ -216,7 +235,7 @@ impl Bench {
             );
         }
         let case = self.case(row.name, self.args.rounds);
-        let table = case.measure_blocking(|&mut rival, round| {
+        case.measure_blocking(|&mut rival, round| {
             let measured = self.window(row, rival, round)?;
             if self.args.json {
                 let measured = format!("{measured:?}");
@@ -224,9 +243,7 @@ impl Bench {
                 println!("{line}");
             }
             Ok(figures(row, &measured))
-        })?;
-        self.print(table);
-        Ok(())
+        })
     }
 
     fn case(&self, title: &str, rounds: u64) -> Case<Rival> {

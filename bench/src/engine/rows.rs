@@ -1,5 +1,7 @@
 //! The engine workloads.
 
+use super::store::Rival;
+
 /// The entries that are loaded before a row runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Dataset {
@@ -175,6 +177,17 @@ pub const ROWS: [Row; 12] = [
         Checkpoints::Default,
     ),
 ];
+
+impl Row {
+    /// The engine against which the summary gives this row's rate, if it has the row.
+    pub fn strongest_rival(&self) -> Option<Rival> {
+        match (self.dataset, self.work) {
+            (SMALL, Work::Put { batch: 1000, .. }) => Some(Rival::Fjall),
+            (SMALL, Work::BulkLoad) | (LARGE, Work::Get { .. }) => Some(Rival::Lmdb),
+            _ => None,
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {

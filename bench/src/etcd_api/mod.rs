@@ -20,7 +20,7 @@ use anyhow::ensure;
 
 use crate::Common;
 use crate::cases::Case;
-use crate::report::{Figures, Table};
+use crate::report::{Figures, Ratios, Table};
 use rows::{GROWTH, Row};
 use server::Server;
 
@@ -127,6 +127,9 @@ async fn measure(args: &EtcdArgs, servers: &[Arc<Server>], row: Row) -> anyhow::
             let growth = servers[system].size().await?.growth_since(before);
             table.columns[system].figures.add(GROWTH, growth);
         }
+    }
+    if rows::has_errors(&table) {
+        table.ratios = Ratios::None;
     }
     Ok(table)
 }

@@ -115,13 +115,17 @@ pub fn figures(measured: &WorkloadResult, delivery: Option<&Delivery>) -> Figure
     figures
 }
 
+/// Whether a call has failed on either system. Their figures then cannot be compared.
+pub fn has_errors(table: &Table) -> bool {
+    table.figures(0).get(ERRORS) + table.figures(1).get(ERRORS) > 0.0
+}
+
 /// Calamus against etcd. It is NaN if either had errors.
 fn ratio(table: &Table, name: &str) -> f64 {
-    let errors = table.figures(0).get(ERRORS) + table.figures(1).get(ERRORS);
-    if errors == 0.0 {
-        table.ratio(name, 0, 1)
-    } else {
+    if has_errors(table) {
         f64::NAN
+    } else {
+        table.ratio(name, 0, 1)
     }
 }
 

@@ -115,6 +115,7 @@ async fn measure(
     dir: &Path,
 ) -> Result<Figures> {
     let database = tempfile::tempdir_in(dir)?;
+    let file = dir.join(FIGURES_FILE);
     for restart in [None, Some("--restart")] {
         let mut step = Command::new(std::env::current_exe()?);
         step.args(["growth-step", rival]);
@@ -129,12 +130,12 @@ async fn measure(
             .await?;
         ensure!(
             status.success(),
-            "{entries} entries in {} MiB: {status}",
-            args.memory_mib
+            "{entries} entries in {} MiB: {status}; it has measured:\n{}",
+            args.memory_mib,
+            fs::read_to_string(&file).unwrap_or_default()
         );
     }
 
-    let file = dir.join(FIGURES_FILE);
     let mut figures = Figures::default();
     for line in fs::read_to_string(&file)?.lines() {
         let (name, value) = line.split_once('\t').context("a figure has no value")?;

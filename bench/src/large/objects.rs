@@ -75,7 +75,8 @@ pub async fn budget(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
     case.add(format!("{} MiB", args.larger_mib), more);
     case.run(async |&mut count, _| {
         let mut figures = Figures::default();
-        objects.grow_and_measure(args, count, &mut figures).await?;
+        let outcome = objects.grow_and_measure(args, count, &mut figures).await;
+        outcome.inspect_err(|_| eprintln!("the failed turn has measured {figures}"))?;
         Ok(figures)
     })
     .await?;
