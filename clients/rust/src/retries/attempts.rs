@@ -109,7 +109,11 @@ impl Retrier {
         plan: Plan<'_>,
         call: &impl Fn(Connection, Duration) -> F,
     ) -> Done<T> {
-        let max_age_ms = self.max_age_ms.filter(|_| plan.purpose == Purpose::Read);
+        let max_age_ms = if plan.purpose == Purpose::Read {
+            self.max_age_ms
+        } else {
+            None
+        };
         let call = &move |node: Connection, budget| call(node.with_max_age_ms(max_age_ms), budget);
         let mut progress = Progress::new(plan, self.options.attempt_timeout);
 

@@ -58,6 +58,7 @@ pub(super) fn is_use(line: &str) -> bool {
     first_word(line) == Some(database::USE)
 }
 
+/// Unlike [`split`], this also works on a line with an open quote.
 fn first_word(line: &str) -> Option<&str> {
     let words = line.split_whitespace();
     let mut unquoted = words.map(|word| word.trim_matches(['"', '\'']));
