@@ -99,15 +99,6 @@ impl Dialer {
         self.uses_unix_sockets
     }
 
-    /// Whether it is certain that no process listens at `address` (HOST:PORT). It sends nothing.
-    pub async fn is_refused_at(&self, address: &str) -> bool {
-        match self.socket(address).await.map_err(|error| error.kind()) {
-            Err(io::ErrorKind::ConnectionRefused) => true,
-            Err(io::ErrorKind::NotFound) => self.uses_unix_sockets,
-            _ => false,
-        }
-    }
-
     async fn socket(&self, address: &str) -> io::Result<Box<dyn Transport>> {
         #[cfg(unix)]
         if self.uses_unix_sockets {
