@@ -10,7 +10,7 @@
 //! A [*resident*](Pool::resident) pool instead keeps one worker for each task. So its tasks never
 //! wait for a new thread, and run even while the system refuses threads.
 //!
-//! One more thread, the *keeper*, starts the workers and watches the timers. It runs no step. All
+//! One more thread, the *keeper*, starts the workers and watches timers. It runs no step. All
 //! threads end with the last task. No other lock is taken under the pool's.
 //!
 //! A timer costs the keeper two wake-ups, and a busy journal sets one twenty times a second. So a
@@ -35,7 +35,8 @@ const SPAWN_RETRY: Duration = Duration::from_millis(20);
 type Step = dyn Fn() -> Option<Duration> + Send + Sync;
 type TaskId = u64;
 
-/// When a task is to be woken. It is void once the task has ended, or has an earlier one.
+/// When a task is to be woken. It is void once it has fired, or the task has ended or has an
+/// earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Timer {
     due: Instant,
@@ -294,7 +295,7 @@ impl Pool {
         state.idle.insert(0, wake.clone());
         let is_due = wake.wait_until(state, timer.due).timed_out();
         if is_due && let Some(place) = state.idle_place(wake) {
-            // This worker is awake already, so it gets the task.
+            // This worker is awake already, so it should get the task.
             state.idle.remove(place);
             state.idle.push(wake.clone());
             self.fire(state, timer);
@@ -495,5 +496,22 @@ mod tests {
 
         drop((first, second));
         await_state(&pool, |state| state.workers() == 0 && !state.has_keeper);
+    }
+
+    #[test]
+    fn a_timer_outlives_the_end_of_another_task_and_yields_to_an_earlier_one() {
+        let pool = Pool::resident();
+        let [staying, ending] = [Puppet::on(&pool), Puppet::on(&pool)];
+        await_state(&pool, |state| state.idle.len() == 2);
+        staying.task.wake();
+        staying.end_step(HOUR);
+        await_state(&pool, |state| state.idle.len() == 2);
+
+        drop(ending);
+        await_state(&pool, |state| state.timers.len() == 1);
+
+        staying.task.wake_within(Duration::from_millis(1));
+        staying.await_step();
+        assert!(pool.state.lock().timers.is_empty());
     }
 }
