@@ -220,7 +220,11 @@ impl AttemptError {
             status.code(),
             status.message()
         );
-        let cause = if unimplemented || other_protocol {
+        let cause = if unimplemented {
+            "it does not serve this call, so it is a node's port for etcd's clients, \
+             another version of Calamus, or another program"
+                .to_owned()
+        } else if other_protocol {
             "another program answers there, not a Calamus node of this version".to_owned()
         } else {
             format!("the connection ended: {}", status.message())
@@ -316,5 +320,6 @@ mod tests {
         }
         let error = AttemptError::of(&Status::unimplemented(""), "n1:1");
         assert!(!error.unknown && !error.retryable);
+        assert!(error.cause.contains("port for etcd's clients"));
     }
 }
