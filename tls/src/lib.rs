@@ -41,6 +41,8 @@ mod verify;
 pub use certificate::{Certificate, Holder, NODE_MARK, REPLICA_MARK, WARN_BEFORE_EXPIRY, date};
 pub use dial::{Dialer, ServerCheck};
 pub use files::{FileError, Files};
+#[doc(hidden)]
+pub use material::RENEW;
 pub use material::{Material, Tls};
 pub use rules::{Duty, Protocols, Role, Rules, Version};
 pub use rustls;

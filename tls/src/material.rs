@@ -22,7 +22,8 @@ use crate::trust::{Side, Trust};
 use crate::verify::{ClientCheck, NodeCheck};
 
 const HTTP2: &[u8] = b"h2";
-const RENEW: &str = "renew it with `calamus pki renew`, or at the authority that issued it";
+/// What to do about a certificate that expires.
+pub const RENEW: &str = "renew it with `calamus pki renew`, or at the authority that issued it";
 
 /// The current contents of a set of files. Clones share them.
 #[derive(Clone)]

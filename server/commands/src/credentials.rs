@@ -12,7 +12,7 @@ use calamus_host::failure::{Exit, Failure};
 use calamus_host::peer::Peers;
 use calamus_host::text::decode_text;
 use calamus_proto::{DEFAULT_DATABASE, check_database_name};
-use calamus_tls::{Dialer, Role, Tls};
+use calamus_tls::{Dialer, RENEW, Role, Tls};
 use clap::Args;
 use parking_lot::Mutex;
 
@@ -151,7 +151,7 @@ impl CredentialFlags {
             && first.expires_soon()
         {
             warn(&format!(
-                "the certificate of {} {}; see `calamus pki renew`",
+                "the certificate of {} {}; {RENEW}",
                 first.holder,
                 first.expiry()
             ));

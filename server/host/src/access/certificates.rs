@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use calamus_engine::replica::Engine;
-use calamus_tls::{FileError, Material, Tls};
+use calamus_tls::{FileError, Material, RENEW, Tls};
 use rustix::process::{Resource, Rlimit, setrlimit};
 use tracing::{info, warn};
 
@@ -152,7 +152,7 @@ fn warn_about(material: &Material) {
         let next = if is_self_signed {
             "replace it; if the node has made it, remove it and restart"
         } else {
-            "see `calamus pki renew`"
+            RENEW
         };
         warn!(
             "the certificate of {} {}; {next}",

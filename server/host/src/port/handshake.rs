@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
-use calamus_tls::{Certificate, Tls, Transport, choice};
+use calamus_tls::{Certificate, RENEW, Tls, Transport, choice};
 use futures::{Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
@@ -279,7 +279,7 @@ impl Handshakes {
         warned.retain(|_, at| at.elapsed() < WARN_INTERVAL);
         warned.insert(name.to_owned(), Instant::now());
         tracing::warn!(
-            "the certificate of {} {}; see `calamus pki renew`",
+            "the certificate of {} {}; {RENEW}",
             certificate.holder,
             certificate.expiry()
         );

@@ -291,7 +291,7 @@ fn changed_files_are_taken_up_and_broken_ones_are_not() {
             && status().contains("in 20 days")
     );
     node.process
-        .wait_for_log("in 20 days; see `calamus pki renew`");
+        .wait_for_log("in 20 days; renew it with `calamus pki renew`, or at the authority");
     let shown = run(&["pki", "show", text(&bed.path("certs"))]);
     assert!(
         shown.status.code() == Some(4)
