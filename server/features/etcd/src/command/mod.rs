@@ -47,6 +47,10 @@ pub enum EtcdCommand {
     Import(Box<ImportArgs>),
     /// Saves the cluster's keys, leases, users and roles of etcd in a file for
     /// `etcdutl snapshot restore`.
+    ///
+    /// To return to etcd, stop its clients first: what they write after the export is not in the
+    /// file. For a node that runs by etcd's flags, --endpoints takes the host and port of its peer
+    /// URL.
     Export(Box<ExportArgs>),
     /// Runs one node by etcd's own flags, variables or configuration file.
     /// `calamus etcd serve --help` lists them.
