@@ -6,17 +6,20 @@
 //! server   a cluster of either system, and its data
 //! load     the requests of each workload
 //! memory   the memory of one node with many keys
+//! plot     the ratios as bars
 //! ```
 
 pub mod load;
 mod memory;
+mod plot;
 mod rows;
 pub mod server;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 
 use crate::Common;
 use crate::cases::Case;
@@ -36,8 +39,11 @@ pub struct EtcdArgs {
     /// Run only workloads whose name contains this text. Can be repeated.
     #[arg(long, default_value = "")]
     only: Vec<String>,
+    /// Also draw the ratios into this SVG file.
+    #[arg(long, value_name = "FILE")]
+    plot: Option<PathBuf>,
     /// Instead of speed, compare the memory of one node with many keys and 1,000 leases.
-    #[arg(long, conflicts_with_all = ["millis", "rounds", "only"])]
+    #[arg(long, conflicts_with_all = ["millis", "rounds", "only", "plot"])]
     memory: bool,
     /// The number of keys for --memory.
     #[arg(long, default_value_t = 10_000_000, requires = "memory")]
@@ -95,13 +101,19 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
         tables.push(table);
     }
     let mut summary = Figures::default();
+    let mut comparisons = Vec::new();
     for (row, table) in rows.iter().zip(&tables) {
         if args.json {
             row.print_json_ratios(table);
         }
         row.summarise(table, &mut summary);
+        comparisons.push(row.comparison(table));
     }
     summary.print_summary(args.json);
+    if let Some(file) = &args.plot {
+        let image = plot::draw(&comparisons)?;
+        std::fs::write(file, image).with_context(|| format!("cannot write {}", file.display()))?;
+    }
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use super::plot::Comparison;
 use crate::report::{Combine, Figures, Table};
 use crate::watchers::Delivery;
 use crate::workload::WorkloadResult;
@@ -150,6 +151,14 @@ impl Row {
             "median_rate_ratio": ratio(table, RATE), "median_p99_ratio": ratio(table, P99),
         });
         println!("{line}");
+    }
+
+    pub fn comparison(&self, table: &Table) -> Comparison {
+        Comparison {
+            load: self.name(),
+            rate: ratio(table, RATE),
+            p99: ratio(table, P99),
+        }
     }
 
     pub fn summarise(&self, table: &Table, summary: &mut Figures) {
