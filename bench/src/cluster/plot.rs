@@ -14,10 +14,11 @@ const LATENCIES: [f64; 5] = [0.1, 1.0, 10.0, 100.0, 1000.0];
 const RATE_STEPS: u32 = 5;
 const COLOURS: [&str; 5] = ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#555"];
 
-/// Two curves for each system, with a point for each of its lines.
+/// Two curves for each system, with a point for each of its lines. Other lines are left out.
 pub fn draw(systems: &[&str], lines: &[Line]) -> Result<String, std::fmt::Error> {
     let rate = |line: &Line| line.measured.operations_a_second();
-    let fastest = lines.iter().map(rate).fold(1.0, f64::max);
+    let drawn = lines.iter().filter(|line| systems.contains(&line.system));
+    let fastest = drawn.map(rate).fold(1.0, f64::max);
     let step = (fastest / f64::from(RATE_STEPS) / 1000.0).ceil() * 1000.0;
     let x_of = |rate: f64| LEFT + (RIGHT - LEFT) * rate / (step * f64::from(RATE_STEPS));
 
