@@ -72,3 +72,38 @@ fn y_of(millis: f64) -> f64 {
     let height = (millis.clamp(lowest, highest) / lowest).log(highest / lowest);
     (BOTTOM - (BOTTOM - TOP) * height).round()
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::cluster::rows::LONE;
+
+    /// One second with this many puts, of 10 ms each.
+    fn line(system: &'static str, puts: u32) -> Line {
+        let mut line = Line::new(system, LONE);
+        line.measured.seconds = 1.0;
+        for _ in 0..puts {
+            line.measured.record(Duration::from_millis(10));
+        }
+        line
+    }
+
+    #[test]
+    fn the_fastest_system_that_is_drawn_sets_the_scale() {
+        let lines = [
+            line("fast", 10_000),
+            line("slow", 5_000),
+            line("left out", 50_000),
+        ];
+        let svg = draw(&["fast", "slow"], &lines).unwrap();
+
+        // 10 ms is halfway up the axis.
+        let at_the_right_edge = "<circle cx='620' cy='195'";
+        let in_the_middle = "<circle cx='340' cy='195'";
+        assert!(svg.contains(at_the_right_edge), "{svg}");
+        assert!(svg.contains(in_the_middle), "{svg}");
+        assert!(!svg.contains("left out"), "{svg}");
+    }
+}
