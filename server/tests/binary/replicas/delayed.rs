@@ -64,7 +64,7 @@ async fn a_dropped_tree_comes_back_through_restarts() {
     assert_eq!(client.tree("t").count(..).await.unwrap(), 2);
 
     ok(&format!("replica resume {at}"));
-    bed.end([n1, late]);
+    bed.end([n1, late]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -94,7 +94,7 @@ async fn the_second_hop_serves_both_apis_and_passes_writes_on() {
             .contains("replicas: 2; not current: 0")
             .then_some(())
     });
-    bed.end([n1, r1, r2]);
+    bed.end([n1, r1, r2]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,12 +135,12 @@ async fn a_client_reads_its_own_writes_on_a_replica_and_falls_back() {
     assert_eq!(&keys.get("k").await.unwrap().unwrap().value[..], b"own");
 
     r1.process.signal(Signal::CONT);
-    bed.end([n1, r1, r2]);
+    bed.end([n1, r1, r2]).await;
 }
 
-#[test]
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "long"]
-fn the_tree_forms_by_itself_and_mends_a_killed_parent() {
+async fn the_tree_forms_by_itself_and_mends_a_killed_parent() {
     let bed = Bed::new();
     let n1 = bed.bootstrap("n1", "");
     let mut replicas = [1, 2, 3, 4, 5, 6].map(|number| bed.replica(&format!("r{number}"), &n1, ""));
@@ -164,7 +164,7 @@ fn the_tree_forms_by_itself_and_mends_a_killed_parent() {
     });
     replicas[place] = bed.restart(&format!("r{}", place + 1), "");
     let [r1, r2, r3, r4, r5, r6] = replicas;
-    bed.end([n1, r1, r2, r3, r4, r5, r6]);
+    bed.end([n1, r1, r2, r3, r4, r5, r6]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -186,7 +186,7 @@ async fn a_replica_is_seeded_after_an_outage_and_after_damage() {
     status_when(&r1, "the damaged copy is replaced", |status| {
         status["seedings"] == 1
     });
-    bed.end([n1, r1]);
+    bed.end([n1, r1]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -233,5 +233,5 @@ async fn backups_start_a_replica_without_the_cluster_and_bridge_its_outage() {
         .wait_for_log("catches up from incremental backups");
     current(&r1);
     assert!(!r1.process.read_log().contains("cannot be used"));
-    bed.end([n1, r1]);
+    bed.end([n1, r1]).await;
 }

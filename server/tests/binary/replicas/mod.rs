@@ -14,8 +14,9 @@ use std::process::Output;
 
 use calamus_harness::compare::clean_and_equal;
 use calamus_proto::MAX_AGE_METADATA;
+use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
-use calamus_proto::v1::{Consistency, GetRequest};
+use calamus_proto::v1::{Consistency, FreezeRequest, GetRequest};
 use rustix::process::Signal;
 use serde_json::Value;
 use tonic::{Request, Status};
@@ -78,19 +79,28 @@ impl Bed {
     }
 
     /// Waits until all nodes have the same transaction, stops them, and compares their files.
-    fn end<const N: usize>(&self, mut nodes: [Node; N]) {
+    async fn end<const N: usize>(&self, mut nodes: [Node; N]) {
+        // A leader also writes by itself, for example the version of a stand-by that has returned.
+        for node in &nodes {
+            let mut cluster = ClusterClient::new(channel(&node.address));
+            let freeze = FreezeRequest { frozen: true };
+            cluster.freeze(freeze).await.unwrap();
+        }
         let statuses = wait_for("all nodes have the same transaction", || {
             let all: Vec<Value> = nodes.iter().map(status).collect::<Option<_>>()?;
             all.iter()
                 .all(|one| one["applied_txn"] == all[0]["applied_txn"])
                 .then_some(all)
         });
-        for node in &nodes {
-            node.process.signal(Signal::USR1);
+
+        // The leader stops last, so that there is no election.
+        let leads = |status: &Value| status["state"] == "leader";
+        let leader = statuses.iter().position(leads).expect("a node leads");
+        let others = (0..N).filter(|&node| node != leader);
+        for node in others.chain([leader]) {
+            nodes[node].process.stop(Signal::USR1);
         }
-        for node in &mut nodes {
-            assert!(node.process.wait().success());
-        }
+
         let directories: Vec<_> = statuses
             .iter()
             .map(|one| self.dir(one["name"].as_str().unwrap()))

@@ -103,7 +103,7 @@ async fn a_switch_and_the_way_back_keep_a_session_and_need_no_copy() {
     for name in ["a1", "a2", "a3", "b1", "b2", "b3", "r1"] {
         assert!(bed.dir(name).join("g1").exists(), "{name} was seeded");
     }
-    bed.end([a1, a2, a3, b1, b2, b3, r1]);
+    bed.end([a1, a2, a3, b1, b2, b3, r1]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -206,7 +206,7 @@ async fn a_promotion_names_its_loss_and_all_follow_it() {
         a1.address
     ));
     wait_for_standbys(&a1, 2);
-    bed.end([a1, b1, b2, ahead, behind]);
+    bed.end([a1, b1, b2, ahead, behind]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -346,7 +346,7 @@ async fn a_watch_lives_through_two_promotions_and_a_member_may_miss_both() {
 
     [a1, b1] = ["a1", "b1"].map(|name| bed.restart(name, ""));
     wait_for_standbys(&b2, 2);
-    bed.end([b2, a1, b1, r1]);
+    bed.end([b2, a1, b1, r1]).await;
 }
 
 #[test]
@@ -378,5 +378,5 @@ async fn going_back_from_an_interrupted_switch_restores_a_stand_by_that_was_not_
 
     ok(&format!("standby switch --to {}", a1.address));
     wait_for_standbys(&a1, 2);
-    bed.end([a1, b1, b2]);
+    bed.end([a1, b1, b2]).await;
 }

@@ -37,5 +37,5 @@ async fn a_promotion_its_lost_transactions_and_a_pause_are_read_from_stored_file
     let late = bed.restart("late", &following);
     state_has(&late, "paused; following");
     assert_eq!(get(&late, "k", Read::Local).await.unwrap().unwrap(), "kept");
-    bed.end([new, old]);
+    bed.end([new, old]).await;
 }
