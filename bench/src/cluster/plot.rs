@@ -104,6 +104,7 @@ mod tests {
         let in_the_middle = "<circle cx='340' cy='195'";
         assert!(svg.contains(at_the_right_edge), "{svg}");
         assert!(svg.contains(in_the_middle), "{svg}");
-        assert!(!svg.contains("left out"), "{svg}");
+        // Each of the two systems has a median and a p99.
+        assert_eq!(svg.matches("<circle").count(), 4, "{svg}");
     }
 }

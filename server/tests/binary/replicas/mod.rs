@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::process::Output;
 
 use calamus_harness::compare::clean_and_equal;
+use calamus_harness::in_time;
 use calamus_proto::MAX_AGE_METADATA;
 use calamus_proto::v1::cluster_client::ClusterClient;
 use calamus_proto::v1::kv_client::KvClient;
@@ -78,24 +79,24 @@ impl Bed {
         Node::spawn(&self.dir(name), &words(flags))
     }
 
-    /// Waits until all nodes have the same transaction, stops them, and compares their files.
+    /// Stops the writes, waits until all nodes have the same transaction, stops them, and compares
+    /// their files.
     async fn end<const N: usize>(&self, mut nodes: [Node; N]) {
-        // A leader also writes by itself, for example the version of a stand-by that has returned.
+        // A leader also commits by itself, for example to record the version of a stand-by that has
+        // returned. No such commit may fall between the stops of two nodes.
         for node in &nodes {
             let mut cluster = ClusterClient::new(channel(&node.address));
-            let freeze = FreezeRequest { frozen: true };
-            cluster.freeze(freeze).await.unwrap();
+            let freeze = cluster.freeze(FreezeRequest { frozen: true });
+            in_time(freeze).await.unwrap();
         }
-        let statuses = wait_for("all nodes have the same transaction", || {
+        let (statuses, leader) = wait_for("a leader, and one transaction on all nodes", || {
             let all: Vec<Value> = nodes.iter().map(status).collect::<Option<_>>()?;
-            all.iter()
-                .all(|one| one["applied_txn"] == all[0]["applied_txn"])
-                .then_some(all)
+            let leader = all.iter().position(|one| one["state"] == "leader")?;
+            let is_level = |one: &Value| one["applied_txn"] == all[leader]["applied_txn"];
+            all.iter().all(is_level).then_some((all, leader))
         });
 
         // The leader stops last, so that there is no election.
-        let leads = |status: &Value| status["state"] == "leader";
-        let leader = statuses.iter().position(leads).expect("a node leads");
         let others = (0..N).filter(|&node| node != leader);
         for node in others.chain([leader]) {
             nodes[node].process.stop(Signal::USR1);
