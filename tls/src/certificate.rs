@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use rustls::pki_types::SubjectPublicKeyInfoDer;
 use x509_parser::prelude::{ASN1Time, FromDer, GeneralName, X509Certificate, X509Name};
 
 /// Marks a node's certificate: as its organisational unit, beside the node's name as the common
@@ -17,8 +18,11 @@ pub const REPLICA_MARK: &str = "calamus-replica";
 /// Begins the organisational unit of a user's certificate that is valid in one database only, as in
 /// `calamus-database:shop`.
 pub const DATABASE_MARK: &str = "calamus-database:";
-/// How long before its expiry a certificate is reported.
+/// How long before its expiry a certificate is reported, at most.
 pub const WARN_BEFORE_EXPIRY: Duration = Duration::from_secs(30 * DAY_SECONDS);
+/// A certificate is reported only in the last twelfth of its lifetime. Tools that renew short-lived
+/// ones, such as cert-manager, have done so by then.
+const WARN_PART_OF_LIFETIME: u32 = 12;
 const DAY_SECONDS: u64 = 86_400;
 /// The last second of the year 9999.
 const LAST_SECOND: u64 = 253_402_300_799;
@@ -165,6 +169,20 @@ impl Certificate {
         self.expires < SystemTime::now() + WARN_BEFORE_EXPIRY
     }
 
+    /// When it should have been renewed: [`WARN_BEFORE_EXPIRY`] before it expires, or a twelfth of its
+    /// lifetime if that is less.
+    #[must_use]
+    pub fn renew_by(&self) -> SystemTime {
+        let lifetime = self.expires.duration_since(self.begins).unwrap_or_default();
+        self.expires - WARN_BEFORE_EXPIRY.min(lifetime / WARN_PART_OF_LIFETIME)
+    }
+
+    /// Whether [`Self::renew_by`] has passed.
+    #[must_use]
+    pub fn needs_renewal(&self) -> bool {
+        self.renew_by() <= SystemTime::now()
+    }
+
     /// Its holder, for a message.
     #[must_use]
     pub fn describe_holder(&self) -> String {
@@ -196,27 +214,60 @@ pub fn date(time: SystemTime) -> String {
 }
 
 /// Empty unless there is exactly one common name: readers disagree about which of several counts.
-fn common_name(name: &X509Name<'_>) -> String {
+pub(crate) fn common_name(name: &X509Name<'_>) -> String {
     match name.iter_common_name().collect::<Vec<_>>()[..] {
         [only] => only.as_str().unwrap_or_default().to_owned(),
         _ => String::new(),
     }
 }
 
-fn host(name: &GeneralName<'_>) -> Option<String> {
+pub(crate) fn host(name: &GeneralName<'_>) -> Option<String> {
     match name {
         GeneralName::DNSName(name) => Some(name.escape_debug().to_string()),
-        GeneralName::IPAddress(bytes) => {
-            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
-            let v6 = <[u8; 16]>::try_from(*bytes).map(IpAddr::from);
-            let address = v4.or(v6).ok()?;
-            Some(address.to_string())
-        }
+        GeneralName::IPAddress(bytes) => Some(ip_address(bytes)?.to_string()),
         _ => None,
     }
 }
 
-fn time(time: ASN1Time) -> SystemTime {
+pub(crate) fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+    let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    let v6 = <[u8; 16]>::try_from(bytes).map(IpAddr::from);
+    v4.or(v6).ok()
+}
+
+/// The `SubjectPublicKeyInfo` of a certificate; `None` if it is malformed.
+pub(crate) fn public_key(der: &[u8]) -> Option<SubjectPublicKeyInfoDer<'_>> {
+    let (_, parsed) = X509Certificate::from_der(der).ok()?;
+    Some(parsed.tbs_certificate.subject_pki.raw.into())
+}
+
+pub(crate) fn time(time: ASN1Time) -> SystemTime {
     let seconds = u64::try_from(time.timestamp()).unwrap_or(0);
     UNIX_EPOCH + Duration::from_secs(seconds.min(LAST_SECOND))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_short_lived_certificate_is_due_only_near_its_end() {
+        let days = |count: u64| Duration::from_secs(count * DAY_SECONDS);
+        let warning_time = |lifetime| {
+            let certificate = Certificate {
+                holder: Holder::AnyNode,
+                is_replica: false,
+                database: None,
+                hosts: Vec::new(),
+                issuer: String::new(),
+                begins: UNIX_EPOCH,
+                expires: UNIX_EPOCH + lifetime,
+            };
+            let renew_by = certificate.renew_by();
+            certificate.expires.duration_since(renew_by).unwrap()
+        };
+        assert_eq!(warning_time(days(3)), Duration::from_hours(6));
+        assert_eq!(warning_time(days(365)), days(30));
+        assert_eq!(warning_time(days(3650)), days(30));
+    }
 }

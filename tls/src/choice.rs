@@ -5,8 +5,8 @@
 //!
 //! A node that knows only one database takes the line for bad HTTP. So it never gets a call, even
 //! when a channel connects again by itself. It would ignore a header, and serve the call.
-
-use std::io;
+//!
+//! A proxy of HTTP/2 does not take the line either. The dialer then uses `path_prefix`.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -17,8 +17,8 @@ pub const MARK: u8 = b'@';
 /// The node's answer. It does not say that the database exists.
 pub const ACCEPTED: [u8; 2] = *b"@\n";
 
-/// Sends the line, and waits for the answer.
-pub(crate) async fn choose(connection: &mut impl Transport, name: &str) -> Result<(), BoxError> {
+/// Sends the line, and returns whether the other side has accepted it.
+pub(crate) async fn choose(connection: &mut impl Transport, name: &str) -> Result<bool, BoxError> {
     if name.is_empty() || name.contains(char::is_control) {
         return Err(Rejected(format!("{name:?} is not the name of a database")).into());
     }
@@ -28,9 +28,5 @@ pub(crate) async fn choose(connection: &mut impl Transport, name: &str) -> Resul
 
     let mut answer = [0; ACCEPTED.len()];
     connection.read_exact(&mut answer).await?;
-    if answer != ACCEPTED {
-        let why = "it serves only the default database; upgrade that node, or use another";
-        return Err(io::Error::other(why).into());
-    }
-    Ok(())
+    Ok(answer == ACCEPTED)
 }

@@ -7,10 +7,10 @@ use ring::digest::{SHA256, digest};
 use rustls::pki_types::CertificateDer;
 
 use crate::certificate::Certificate;
+use crate::chain::Side;
 use crate::files::{self, FileError};
-use crate::material::unix_time;
-use crate::rules::{Duty, Rules};
-use crate::trust::{Side, Trust};
+use crate::rules::Rules;
+use crate::trust::Trust;
 
 /// Some certificates of authorities. As in etcd, one that is no authority is trusted only for itself.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ impl ClientAuthorities {
     /// If the text has no certificate, one is unusable, or all have expired.
     pub fn from_pem(path: &Path, text: &[u8]) -> Result<ClientAuthorities, FileError> {
         let found = files::certificates(path, text)?;
-        Trust::new(Rules::default()).add_parsed(path, &found, Duty::Server)?;
+        Trust::new(Rules::default()).add_parsed(path, &found)?;
         Ok(ClientAuthorities(found))
     }
 
@@ -63,7 +63,7 @@ impl ClientAuthorities {
     ) -> Result<Certificate, String> {
         let (first, rest) = chain.split_first().ok_or("there is no certificate")?;
         let trust = self.trust().map_err(|error| error.why)?;
-        trust.check(first, rest, Side::Client, unix_time(at))
+        trust.check(first, rest, Side::Client, at)
     }
 
     pub(crate) fn trust(&self) -> Result<Trust, FileError> {
@@ -72,7 +72,7 @@ impl ClientAuthorities {
             return Err(FileError::new(path, "no authority is trusted", ""));
         }
         let mut trust = Trust::new(Rules::default());
-        trust.add_parsed(path, &self.0, Duty::Server)?;
+        trust.add_parsed(path, &self.0)?;
         Ok(trust)
     }
 }

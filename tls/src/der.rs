@@ -1,6 +1,5 @@
 //! The little of DER that this crate writes itself.
 
-#[cfg(any(test, feature = "pki"))]
 pub(crate) const OCTET_STRING: u8 = 0x04;
 pub(crate) const SEQUENCE: u8 = 0x30;
 

@@ -13,8 +13,10 @@ use tonic::transport::{Channel, Endpoint};
 use tower::Service;
 
 use crate::certificate::Certificate;
+use crate::choice;
 use crate::host_name::server_name;
 use crate::material::Tls;
+use crate::path_prefix;
 use crate::rules::Duty;
 use crate::transport::{BoxError, Rejected, Transport, buffered};
 
@@ -222,14 +224,34 @@ impl Dialer {
     }
 
     async fn dial(self, uri: Uri, check: Option<ServerCheck>) -> Result<Connected, BoxError> {
-        let mut connection = match self.source.clone() {
-            Some(source) => dial_tls(uri, source, &self, check).await?,
-            None => self.socket(address_in(&uri)).await?,
+        let mut connection = self.open(&uri, check.clone()).await?;
+        let Some(name) = &self.database else {
+            return Ok(TokioIo::new(connection));
         };
-        if let Some(name) = &self.database {
-            crate::choice::choose(&mut connection, name).await?;
+        if choice::choose(&mut connection, name).await? {
+            return Ok(TokioIo::new(connection));
         }
-        Ok(TokioIo::new(connection))
+        drop(connection);
+        if !path_prefix::can_name(name) {
+            return Err(path_prefix::only_default());
+        }
+
+        let scheme = if self.is_secure() { "https" } else { "http" };
+        let origin = format!("{scheme}://{}", address_in(&uri)).parse()?;
+        let proxy = self.open(&uri, check).await?;
+        let relayed = Box::pin(path_prefix::relay(proxy, origin, name)).await?;
+        Ok(TokioIo::new(relayed))
+    }
+
+    async fn open(
+        &self,
+        uri: &Uri,
+        check: Option<ServerCheck>,
+    ) -> Result<Box<dyn Transport>, BoxError> {
+        match self.source.clone() {
+            Some(source) => dial_tls(uri, source, self, check).await,
+            None => Ok(self.socket(address_in(uri)).await?),
+        }
     }
 }
 
@@ -263,12 +285,12 @@ fn address_in(uri: &Uri) -> &str {
 }
 
 async fn dial_tls(
-    uri: Uri,
+    uri: &Uri,
     source: Source,
     dialer: &Dialer,
     check: Option<ServerCheck>,
 ) -> Result<Box<dyn Transport>, BoxError> {
-    let address = address_in(&uri);
+    let address = address_in(uri);
     let name = uri.host().and_then(server_name);
     let name =
         name.ok_or_else(|| Rejected(format!("no certificate can name the host of {address}")))?;

@@ -7,15 +7,16 @@
 //! | [`files`] | reads PEM files as people save them, and explains what is wrong with one |
 //! | `provider` | the cryptography: `ring`, and P-521 |
 //! | `rules` | what a set of files is for, and limits on names, versions and cipher suites |
-//! | `stand_in`, `der` | lets webpki check X.509 version 1, and holders that are marked as authorities |
+//! | `chain` | whether a chain leads to a trusted certificate, by the rules of Go |
 //! | `host_name` | whether a certificate is valid for a host |
 //! | `transport` | a connection, and the errors of opening one |
-//! | `trust` | whether a chain is trusted, and in words why not |
+//! | `trust` | the trusted and the revoked certificates of one side |
 //! | `verify` | the checks within a handshake |
 //! | `client_authorities` | [`ClientAuthorities`]: the authorities that one database trusts |
 //! | `material` | [`Tls`]: the contents of a set of files, which can be read again |
+//! | `choice`, `path_prefix` | the two ways in which a connection reaches a named database |
 //! | `dial` | [`Dialer`]: opens gRPC channels, with or without TLS |
-//! | `pki` | an authority in a directory (feature `pki`) |
+//! | `der`, `pki` | an authority in a directory (feature `pki`) |
 //!
 //! Connections use TLS 1.3 or 1.2, and never resume a session: every handshake checks the current
 //! files.
@@ -23,19 +24,21 @@
 #![warn(missing_docs)]
 
 mod certificate;
+mod chain;
 #[doc(hidden)]
 pub mod choice;
 mod client_authorities;
+#[cfg(feature = "pki")]
 mod der;
 mod dial;
 pub mod files;
 mod host_name;
 mod material;
+mod path_prefix;
 #[cfg(feature = "pki")]
 pub mod pki;
 mod provider;
 mod rules;
-mod stand_in;
 mod transport;
 mod trust;
 mod verify;

@@ -4,22 +4,22 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::SystemTime;
 
 use rustls::client::Resumption;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::CertificateDer;
 use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{ClientConfig, Error, ServerConfig};
+use rustls::{ClientConfig, ServerConfig};
 
-use crate::certificate::{Certificate, Holder, NODE_MARK};
+use crate::certificate::{Certificate, Holder, NODE_MARK, public_key};
+use crate::chain::Side;
 use crate::client_authorities::ClientAuthorities;
 use crate::files::{self, FileError, Files};
 use crate::host_name::is_valid_for_host;
 use crate::provider::load_key;
 use crate::rules::{Duty, Role, Rules};
-use crate::stand_in::StandIn;
-use crate::trust::{Side, Trust};
+use crate::trust::Trust;
 use crate::verify::{ClientCheck, NodeCheck};
 
 const HTTP2: &[u8] = b"h2";
@@ -131,7 +131,7 @@ impl Material {
     ) -> Result<Material, FileError> {
         let mut trust = Trust::new(rules);
         if let Some(path) = &files.authorities {
-            trust.add_authorities(path, &contents[path], duty)?;
+            trust.add_authorities(path, &contents[path])?;
         } else if duty != Duty::Server && !trust.rules.takes_any_server {
             trust.add_system_authorities();
         }
@@ -231,9 +231,21 @@ impl Material {
     /// authority's.
     #[must_use]
     pub fn first_to_expire(&self) -> Option<&Certificate> {
+        self.needed().into_iter().min_by_key(|one| one.expires)
+    }
+
+    /// Of the same certificates, the one with the earliest [`Certificate::renew_by`].
+    #[must_use]
+    pub fn first_to_renew(&self) -> Option<&Certificate> {
+        self.needed().into_iter().min_by_key(|one| one.renew_by())
+    }
+
+    /// The certificates without which the holder cannot connect.
+    fn needed(&self) -> Vec<&Certificate> {
         let mut all = Vec::new();
         for Own { chain, .. } in self.own.iter().chain(&self.caller) {
-            let issuer = Holder::Authority(chain.last()?.issuer.clone());
+            let last = chain.last().expect("a chain has its holder");
+            let issuer = Holder::Authority(last.issuer.clone());
             let issuers = self
                 .trust
                 .authorities
@@ -242,7 +254,7 @@ impl Material {
             all.extend(chain);
             all.extend(issuers.max_by_key(|one| one.expires));
         }
-        all.into_iter().min_by_key(|one| one.expires)
+        all
     }
 
     /// Checks that the certificate fits the node `name`, and the `host` at which clients reach it.
@@ -329,7 +341,7 @@ impl Material {
             return false;
         };
         self.trust
-            .check_chain(first, rest, Side::Client, unix_time(at))
+            .check_chain(first, rest, Side::Client, at)
             .is_ok()
     }
 
@@ -347,12 +359,8 @@ impl Material {
         at: SystemTime,
     ) -> Result<Certificate, String> {
         let (first, rest) = chain.split_first().ok_or("the certificate is malformed")?;
-        self.trust.check(first, rest, side, unix_time(at))
+        self.trust.check(first, rest, side, at)
     }
-}
-
-pub(crate) fn unix_time(at: SystemTime) -> UnixTime {
-    UnixTime::since_unix_epoch(at.duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
 impl Own {
@@ -373,23 +381,19 @@ impl Own {
             let next = "use P-256, P-384, P-521, Ed25519, or RSA of 2048 to 4096 bits";
             return Err(FileError::new(key, "its type is not supported", next));
         };
-        let readable = CertifiedKey::new(vec![StandIn::of(&ders[0]).der], signing_key.clone());
-        match readable.keys_match() {
-            Ok(()) => Ok(Own {
-                chain,
-                key: Arc::new(CertifiedKey::new(ders, signing_key)),
-            }),
-            Err(Error::InconsistentKeys(_)) => Err(FileError::new(
-                key,
-                format!(
-                    "it is the key of another certificate than {}",
-                    certificate.display()
-                ),
-                "copy both files from the same place; a holder's certificate comes first in its \
-                 file",
-            )),
-            Err(error) => Err(FileError::new(certificate, error, "have it issued again")),
+        if signing_key.public_key() != public_key(&ders[0]) {
+            let why = format!(
+                "it is the key of another certificate than {}",
+                certificate.display()
+            );
+            let next = "copy both files from the same place; a holder's certificate comes first in \
+                        its file";
+            return Err(FileError::new(key, why, next));
         }
+        Ok(Own {
+            chain,
+            key: Arc::new(CertifiedKey::new(ders, signing_key)),
+        })
     }
 
     fn resolver(&self) -> Arc<SingleCertAndKey> {

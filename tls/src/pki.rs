@@ -271,6 +271,17 @@ impl Authority {
         mark: Option<&str>,
         mut params: CertificateParams,
     ) -> Result<PathBuf, FileError> {
+        if self.certificate.expires < SystemTime::now() {
+            let authority = &self.certificate;
+            let why = format!(
+                "{} {}, so no node would accept a new certificate",
+                authority.holder,
+                authority.expiry()
+            );
+            let next = "replace the authority with `calamus pki rotate`, and then run `calamus pki \
+                        renew`";
+            return Err(FileError::new(&self.dir.join(AUTHORITIES), why, next));
+        }
         if let Ok(old) = read_holder(&dir)
             && mark_of(&old).as_deref() != mark
         {
@@ -582,6 +593,18 @@ mod tests {
         assert_eq!(mode & 0o777, PRIVATE);
         assert_eq!(fs::read(&path).unwrap(), b"new");
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn an_expired_authority_issues_nothing_until_it_is_replaced() {
+        let dir = tempfile::tempdir().unwrap();
+        let expired = Authority::create(dir.path(), SystemTime::now() - BACKDATING).unwrap();
+        let error = expired.issue_user("ann", in_days(1)).unwrap_err();
+        assert!(error.to_string().contains("pki rotate"), "{error}");
+        assert!(!dir.path().join("ann").exists());
+
+        let new = expired.rotate(in_days(2)).unwrap();
+        new.issue_user("ann", in_days(1)).unwrap();
     }
 
     #[test]

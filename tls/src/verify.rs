@@ -9,21 +9,24 @@
 //! another member.
 
 use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::verify_tls13_signature_with_raw_key;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, OtherError, SignatureScheme,
 };
+use webpki::RawPublicKeyEntity;
 
+use crate::certificate::public_key;
+use crate::chain::Side;
 use crate::host_name::is_valid_for;
 use crate::provider::PROVIDER;
 use crate::rules::Duty;
-use crate::stand_in::StandIn;
 use crate::transport::Rejected;
-use crate::trust::{Side, Trust};
+use crate::trust::Trust;
 
 /// The checks of the handshake's own signatures, which are the same on both sides.
 macro_rules! signature_checks {
@@ -34,13 +37,7 @@ macro_rules! signature_checks {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            let stand_in = StandIn::of(certificate);
-            verify_tls12_signature(
-                message,
-                &stand_in.der,
-                signature,
-                &PROVIDER.signature_verification_algorithms,
-            )
+            verify_tls12_signature(message, certificate, signature)
         }
 
         fn verify_tls13_signature(
@@ -49,13 +46,9 @@ macro_rules! signature_checks {
             certificate: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            let stand_in = StandIn::of(certificate);
-            verify_tls13_signature(
-                message,
-                &stand_in.der,
-                signature,
-                &PROVIDER.signature_verification_algorithms,
-            )
+            let key = public_key(certificate).ok_or(CertificateError::BadEncoding)?;
+            let algorithms = &PROVIDER.signature_verification_algorithms;
+            verify_tls13_signature_with_raw_key(message, &key, signature, algorithms)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -64,6 +57,33 @@ macro_rules! signature_checks {
                 .supported_schemes()
         }
     };
+}
+
+/// The function of rustls would give the whole certificate to webpki, which refuses some that
+/// `chain` takes.
+fn verify_tls12_signature(
+    message: &[u8],
+    certificate: &CertificateDer<'_>,
+    signature: &DigitallySignedStruct,
+) -> Result<HandshakeSignatureValid, Error> {
+    let key = public_key(certificate).ok_or(CertificateError::BadEncoding)?;
+    let key = RawPublicKeyEntity::try_from(&key).or(Err(CertificateError::BadEncoding))?;
+    let schemes = PROVIDER.signature_verification_algorithms.mapping.iter();
+    let mut algorithms = schemes
+        .filter(|(scheme, _)| *scheme == signature.scheme)
+        .flat_map(|(_, algorithms)| *algorithms);
+    let is_valid = algorithms.any(|algorithm| {
+        key.verify_signature(*algorithm, message, signature.signature())
+            .is_ok()
+    });
+    if !is_valid {
+        return Err(CertificateError::BadSignature.into());
+    }
+    Ok(HandshakeSignatureValid::assertion())
+}
+
+fn system_time(time: UnixTime) -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(time.as_secs())
 }
 
 /// A client checks a node's host name. A node checks instead that its peer is a node: peers move,
@@ -88,7 +108,9 @@ impl ServerCertVerifier for NodeCheck {
         if self.trust.rules.takes_any_server && self.trust.authorities.is_empty() {
             return Ok(ServerCertVerified::assertion());
         }
-        let checked = self.trust.check(own, intermediates, Side::Server, now);
+        let checked = self
+            .trust
+            .check(own, intermediates, Side::Server, system_time(now));
         let parsed = checked.map_err(|why| {
             Error::General(format!("{why}; compare ca.crt on both sides, or renew it"))
         })?;
@@ -135,7 +157,7 @@ impl ClientCertVerifier for ClientCheck {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         if let Some(trust) = &self.required {
-            let checked = trust.check(own, intermediates, Side::Client, now);
+            let checked = trust.check(own, intermediates, Side::Client, system_time(now));
             checked.map_err(|why| CertificateError::Other(OtherError(Arc::new(Rejected(why)))))?;
         }
         Ok(ClientCertVerified::assertion())
