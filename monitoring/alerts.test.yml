@@ -204,6 +204,14 @@ tests:
     promql_expr_test:
       - *calm
       - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusCertificateExpiring"}', value: 1}]}
+  - name: a certificate of one day is not renewed
+    interval: 1m
+    input_series:
+      - {series: 'calamus_certificate_expiry_timestamp_seconds{job="calamus", instance="n1"}', values: '7800x30'}
+      - {series: 'calamus_certificate_renewal_timestamp_seconds{job="calamus", instance="n1"}', values: '600x30'}
+    promql_expr_test:
+      - *calm
+      - {eval_time: 20m, expr: *firing, exp_samples: [{labels: '{alertname="CalamusCertificateExpiring"}', value: 1}]}
   - name: a watcher stops reading
     interval: 1m
     input_series:

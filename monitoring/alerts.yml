@@ -182,7 +182,9 @@ groups:
           summary: "Some moments of the database {{ $labels.database }} can no longer be restored from {{ $labels.target }}."
           runbook: docs/operations/alerts.md#calamusbackupgap
       - alert: CalamusCertificateExpiring
-        expr: (calamus_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+        expr: >
+          (calamus_certificate_expiry_timestamp_seconds > 0) - time() < 14 * 86400
+          unless calamus_certificate_renewal_timestamp_seconds > time()
         for: 1m
         labels: {severity: warning}
         annotations:

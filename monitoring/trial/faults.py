@@ -62,9 +62,19 @@ def with_backups(rig: Rig, url: str, schedule: str) -> str:
     return rig.node("--config", "node.toml")
 
 
+def shifted_clock(rig: Rig, seconds: int) -> dict[str, str]:
+    """The variables for a process whose clock is wrong by so much."""
+    library, source = rig.home / "clock.so", MONITORING.parent / "server/tests/binary/shift_clock.c"
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+    (rig.home / "shift").symlink_to(str(seconds))
+    return {"LD_PRELOAD": str(library), "CLOCK_SHIFT": str(rig.home / "shift")}
+
+
 def with_tls(rig: Rig, days: int) -> str:
-    rig.calamus("pki", "init", "certs")
-    rig.calamus("pki", "node", "certs", "n1", "--host", "127.0.0.1", "--days", str(days))
+    """Starts a node whose certificate of one year has so many days left."""
+    command = [rig.binary, "pki", "init", "certs", "--node", "n1=127.0.0.1", "--days", "365"]
+    in_the_past = shifted_clock(rig, (days - 365) * 86_400)
+    subprocess.run(command, cwd=rig.home, env=in_the_past, check=True, capture_output=True)
     return rig.node("--certs", "certs/n1")
 
 
@@ -130,10 +140,7 @@ def many_connections(rig: Rig) -> None:
 
 
 def wrong_clock(rig: Rig) -> None:
-    library, source = rig.home / "clock.so", MONITORING.parent / "server/tests/binary/shift_clock.c"
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
-    (rig.home / "shift").symlink_to("60")
-    rig.node(env={"LD_PRELOAD": str(library), "CLOCK_SHIFT": str(rig.home / "shift")})
+    rig.node(env=shifted_clock(rig, 60))
 
 
 def healthy_replicas(rig: Rig) -> None:

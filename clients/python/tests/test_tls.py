@@ -67,6 +67,17 @@ async def test_a_shared_stream_gets_a_new_token(secure: Cluster) -> None:
         await aio.Client(secure.endpoints, certs=secure.certs).connect()
 
 
+@pytest.mark.parametrize(("kind", "option"), [("Ed25519", "ed25519"), ("P-521", "ec")])
+def test_a_kind_of_key_that_grpcio_lacks_is_named(secure: Cluster, tmp_path: Path, kind: str, option: str) -> None:
+    shutil.copy(secure.certs / "ca.crt", tmp_path)
+    curve = ["-pkeyopt", "ec_paramgen_curve:P-521"] if option == "ec" else []
+    signer = ["-CA", str(secure.certs / "ca.crt"), "-CAkey", str(secure.certs / "ca.key")]
+    command = f"openssl req -x509 -nodes -subj /CN=admin -keyout tls.key -out tls.crt -newkey {option}".split()
+    subprocess.run([*command, *curve, *signer], cwd=tmp_path, check=True, capture_output=True)
+    with pytest.raises(ConnectError, match=f"has a key of {kind}"):
+        Client(secure.endpoints, certs=tmp_path, timeout=2)
+
+
 def test_refusals_name_their_reason(secure: Cluster, tmp_path: Path) -> None:
     with pytest.raises(ConnectError, match="tls_required"):
         Client(secure.endpoints)

@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::io::retry_on_intr;
 
 /// Names that file systems, file servers and desktops create on a volume.
-const VOLUME_NAMES: [&str; 20] = [
+const VOLUME_NAMES: [&str; 21] = [
     "lost+found",
     "aquota.user",
     "aquota.group",
@@ -29,6 +29,8 @@ const VOLUME_NAMES: [&str; 20] = [
     ".Spotlight-V100",
     ".Trash",
     ".Trashes",
+    // A pod of the Helm chart keeps its earlier data here, because it has only one volume.
+    "former-directories",
 ];
 
 /// Whether a new volume may contain this name, like `lost+found` on ext4. A directory with only

@@ -29,7 +29,7 @@
 //!   continues there.
 //!
 //! A long run stays in place if only small holes are free, and a database without writes does not
-//! shrink.
+//! shrink. [`Batch::request_compaction`] lets a small write do a large part of the work.
 
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -145,6 +145,8 @@ const SKEW_MICROS: u64 = 2_000_000;
 const FREE_PAGES: u32 = 4;
 /// The minimum number of leaves that compaction visits per batch.
 const LEAVES: usize = 4;
+/// The number of leaves that it visits after a request.
+const REQUESTED_LEAVES: usize = 1024;
 /// The maximum number of pages that one batch moves.
 const MAX_CREDIT: u32 = 1200;
 /// The record bytes that one move may need: the new page, and diffs of its parent and of two
@@ -640,12 +642,32 @@ impl Batch {
         }
     }
 
+    /// Lets this batch move as many pages down as a batch may, provided that it changes something.
+    ///
+    /// Returns `None` if the data file cannot shrink. Otherwise it returns the number of finished
+    /// passes over all trees. A whole pass moves every page that can move.
+    #[doc(hidden)]
+    pub fn request_compaction(&self) -> Option<u64> {
+        let mut walk = self.store.compaction.lock();
+        if walk.given_up || self.pages.page_count <= self.compacted_end() {
+            return None;
+        }
+        walk.is_requested = true;
+        Some(walk.passes)
+    }
+
+    /// The size in pages at which the file needs no compaction.
+    fn compacted_end(&self) -> u32 {
+        let in_use = self.pages.page_count - self.pages.allocator.free_pages();
+        in_use + in_use / 32 + FREE_PAGES
+    }
+
     /// Moves some pages away from the end of the file, if the file has too many free pages.
     fn compact(&mut self) {
         let store = self.store.clone();
         let mut walk = store.compaction.lock();
-        let in_use = self.pages.page_count - self.pages.allocator.free_pages();
-        let end = in_use + in_use / 32 + FREE_PAGES;
+        let is_requested = std::mem::take(&mut walk.is_requested);
+        let end = self.compacted_end();
         let budget =
             self.record_limit.saturating_sub(self.record_bytes_bound()) / RECORD_BYTES_PER_MOVE;
         if walk.given_up || self.pages.page_count <= end || budget == 0 {
@@ -654,10 +676,15 @@ impl Batch {
 
         let changed = self.pages.copies.dirty.len();
         walk.credit = (walk.credit + 1 + changed as u32 / 4).min(MAX_CREDIT);
+        let mut leaves = LEAVES + changed;
+        if is_requested {
+            walk.credit = MAX_CREDIT;
+            leaves = leaves.max(REQUESTED_LEAVES);
+        }
         let budget = u32::try_from(budget).unwrap_or(u32::MAX);
         let mark = self.pages.mark();
         let trees = self.trees.mark();
-        let moved = self.move_pages(&mut walk, PageNumber(end), LEAVES + changed, budget);
+        let moved = self.move_pages(&mut walk, PageNumber(end), leaves, budget);
         if let Err(error) = moved
             && !misses::has_missed()
         {
@@ -714,6 +741,7 @@ impl Batch {
             } else {
                 walk.tree = String::new();
                 walk.position = SettlePosition::default();
+                walk.passes += 1;
                 break;
             }
         }

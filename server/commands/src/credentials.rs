@@ -157,8 +157,8 @@ impl CredentialFlags {
         }
 
         let tls = Tls::load(files, Role::Client)?;
-        if let Some(first) = tls.current().first_to_expire()
-            && first.expires_soon()
+        if let Some(first) = tls.current().first_to_renew()
+            && first.needs_renewal()
         {
             warn(&format!(
                 "the certificate of {} {}; {RENEW}",

@@ -1,10 +1,13 @@
 //! The health of databases, as the commands show it. The nodes have judged it; nothing here does.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use calamus_host::health::severity;
-use calamus_proto::v1::{DatabaseHealth, HealthFinding, HealthLevel, HealthResponse, Restorable};
+use calamus_proto::v1::{
+    DatabaseHealth, HealthFinding, HealthLevel, HealthResponse, NodeHealth, Restorable,
+};
 use serde_json::{Value, json};
 use tonic::{Code, Status};
 
@@ -68,6 +71,7 @@ pub fn to_lines(assessed: &Assessed) -> String {
         text += &format!("; {} of {all} databases are healthy", all - unhealthy.len());
     }
     text.push('\n');
+    text += &zones_line(found);
     for one in unhealthy.iter().take(TROUBLES_SHOWN) {
         let why = trouble(one).unwrap_or_default();
         let line = format!("database {} is {}: {why}", title(one), word(one.level()));
@@ -80,17 +84,56 @@ pub fn to_lines(assessed: &Assessed) -> String {
     text
 }
 
+/// Empty if no node has a zone.
+fn zones_line(found: &HealthResponse) -> String {
+    let mut nodes_by_zone = BTreeMap::<&str, Vec<&str>>::new();
+    for node in found.nodes.iter().filter(|node| !node.zone.is_empty()) {
+        nodes_by_zone
+            .entry(&node.zone)
+            .or_default()
+            .push(&node.name);
+    }
+    if nodes_by_zone.is_empty() {
+        return String::new();
+    }
+    let zones: Vec<String> = nodes_by_zone
+        .iter()
+        .map(|(zone, nodes)| format!("{zone} ({})", nodes.join(", ")))
+        .collect();
+    let mut databases = found.databases.iter();
+    let at_risk = databases.find(|one| one.survives_zone_loss == Some(false));
+    let verdict = match (at_risk, found.survives_zone_loss) {
+        (Some(one), _) => format!("the loss of a zone can stop the database {}", title(one)),
+        (None, Some(_)) => "survives the loss of any zone".to_owned(),
+        (None, None) => "it is unknown whether the loss of a zone is survived".to_owned(),
+    };
+    let line = format!("zones {}: {verdict}", zones.join(", "));
+    format!("{}\n", escape(line.as_bytes()))
+}
+
+fn node_json(node: &NodeHealth) -> Value {
+    json!({
+        "name": node.name,
+        "zone": non_empty(&node.zone),
+        "certificate_warning": non_empty(&node.certificate_warning),
+    })
+}
+
 pub fn to_json(assessed: &Assessed) -> Value {
     match assessed {
         Ok(found) => json!({
             "level": word(found.level()),
             "tolerates": found.tolerates,
+            "survives_zone_loss": found.survives_zone_loss,
+            "nodes": found.nodes.iter().map(node_json).collect::<Value>(),
             "databases": found.databases.iter().map(database_json).collect::<Value>(),
             "error": null,
         }),
         Err(why) => json!({
             "level": word(HealthLevel::Unknown),
             "tolerates": null,
+            "survives_zone_loss": null,
+            "nodes": [],
             "databases": [],
             "error": why,
         }),
@@ -122,6 +165,7 @@ pub fn database_json(health: &DatabaseHealth) -> Value {
         "level": word(health.level()),
         "findings": health.findings.iter().map(finding).collect::<Value>(),
         "tolerates": health.tolerates,
+        "survives_zone_loss": health.survives_zone_loss,
         "counting": health.counting,
         "bytes": health.bytes,
         "max_bytes": Some(health.max_bytes).filter(|bytes| *bytes != 0),

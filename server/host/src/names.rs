@@ -29,6 +29,15 @@ pub fn node_name(text: &str) -> Result<String, String> {
     }
 }
 
+/// Checks the name of a zone. Every value of a label in Kubernetes passes.
+pub fn zone_name(text: &str) -> Result<String, String> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if !(1..=63).contains(&text.len()) || !text.bytes().all(is_allowed) {
+        return Err("a zone has 1 to 63 letters, digits, `-`, `_` and `.`".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -51,6 +51,7 @@ mod slips;
 mod starts;
 mod stored_databases;
 mod support;
+mod surroundings;
 mod time;
 mod uncertain_end;
 mod values;

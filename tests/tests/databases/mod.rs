@@ -11,6 +11,7 @@ mod moving;
 mod offline;
 mod replicas;
 mod status;
+mod zones;
 
 use calamus_client::Client;
 use calamus_tests::cluster::{Cluster, Setup};

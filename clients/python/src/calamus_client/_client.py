@@ -26,7 +26,7 @@ from ._run.attempts import run_attempts
 from ._run.commits import Commits
 from ._run.transaction import Transaction
 from ._session import Session, open_session
-from ._settings import load_tls, parse_addresses, parse_database
+from ._settings import explain_keys, load_tls, parse_addresses, parse_database
 from ._types import (
     OMITTED,
     AnyLease,
@@ -84,7 +84,8 @@ class Client:
             raise ValueError(f'reads cannot go to {read_from!r}; give "leader", "endpoints" or "spread"')
         account = None if user is None else SignInRequest(user=user, password=password)
         addresses = parse_addresses(endpoints)
-        tls = None if certs is None else load_tls(Path(certs))
+        self._certs = None if certs is None else Path(certs)
+        tls = None if self._certs is None else load_tls(self._certs)
         self._nodes = Nodes(self._runtime(), addresses, tls, account, read_from, parse_database(database))
         self._timeout = timeout
         self._reader = Reader(self._nodes, timeout)
@@ -100,9 +101,12 @@ class Client:
             await Tries(self._nodes, self._timeout).run(nothing)
         except BaseException as error:
             await self.close()
-            if isinstance(error, Failure):
-                raise error.to(ConnectError) from None
-            raise
+            if not isinstance(error, Failure):
+                raise
+            is_silent = error.reason in ("unreachable", "timeout")
+            if is_silent and self._certs and (advice := explain_keys(self._certs, error.message)):
+                raise error.to(ConnectError, advice) from None
+            raise error.to(ConnectError) from None
         return self
 
     def with_max_age(self, seconds: float) -> Self:

@@ -1,5 +1,7 @@
 """Checks the addresses, the database and the certificates that a client is given."""
 
+import base64
+import binascii
 import re
 from collections.abc import Iterable
 from pathlib import Path
@@ -9,6 +11,8 @@ import grpc
 from ._errors import ConnectError, Failure
 
 DATABASE_ID = "[0-9a-f]{32}"
+# The kinds of key that nodes take and grpcio does not, by the object id at the start of such a key.
+UNUSABLE_KEYS = {"Ed25519": bytes.fromhex("06032b6570"), "P-521": bytes.fromhex("06052b81040023")}
 
 
 def parse_addresses(endpoints: str | Iterable[str]) -> list[str]:
@@ -42,3 +46,22 @@ def load_tls(certs: Path) -> grpc.ChannelCredentials:
         if b"-----BEGIN " not in content:
             raise Failure("bad_certificate", f"{certs / name} is not a PEM file").to(ConnectError, advice)
     return grpc.ssl_channel_credentials(*files)
+
+
+def explain_keys(certs: Path, why: str) -> str | None:
+    """Returns advice if the kind of a key may be `why` no node has answered."""
+    advice = "which grpcio cannot use; issue it again with P-256, P-384 or RSA"
+    if kind := _unusable_kind(certs / "tls.key"):
+        return f"the certificate in {certs} has a key of {kind}, {advice}"
+    if "HANDSHAKE_FAILURE" in why:
+        return f"the node's certificate may have a key of {' or '.join(UNUSABLE_KEYS)}, {advice}"
+    return None
+
+
+def _unusable_kind(key_file: Path) -> str | None:
+    try:
+        match = re.search(rb"PRIVATE KEY-----([^-]+)-----END", key_file.read_bytes())
+        key = base64.b64decode(match[1]) if match else b""
+    except (OSError, binascii.Error):
+        return None
+    return next((kind for kind, object_id in UNUSABLE_KEYS.items() if object_id in key), None)

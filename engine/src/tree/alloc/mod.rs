@@ -58,6 +58,10 @@ pub(crate) struct Compaction {
     pub(crate) credit: u32,
     /// Compaction found damage, and is disabled until the database is reopened.
     pub(crate) given_up: bool,
+    /// The next batch shall move as many pages as it can.
+    pub(crate) is_requested: bool,
+    /// How often it has reached the end of the last tree.
+    pub(crate) passes: u64,
 }
 
 /// The number of size classes: runs of at least 1, 2, 4, ... 128 pages.

@@ -70,7 +70,10 @@ export function describeQuorum({ status, health, databases }) {
   const weakest = databases.find((database) => database.tolerates === tolerates);
   const limit = weakest && weakest !== databases[0] ? ` (database ${titleOf(weakest)})` : "";
   if (tolerates < 0) return `${answering}; the quorum lacks ${counted(-tolerates, "working voter")}${limit}`;
-  return `${answering}; tolerates ${tolerates ? counted(tolerates, "more failure") : "no more failure"}${limit}`;
+  const failures = tolerates ? counted(tolerates, "more failure") : "no more failure";
+  const survives = health?.survives_zone_loss;
+  const zones = survives === undefined ? "" : `; ${survives ? "survives" : "does not survive"} the loss of a zone`;
+  return `${answering}; tolerates ${failures}${limit}${zones}`;
 }
 
 /** @type {(snapshot: Snapshot) => Generator<Finding>} */
@@ -101,11 +104,15 @@ function* nodeFindings(node, snapshot) {
   if (activity?.backup?.trouble)
     yield ["warn", `The backup to ${activity.backup.target} is held up: ${activity.backup.trouble}`];
   if (security?.exposed) yield ["warn", `${name} is open to the network without TLS`];
+  // Only the node knows a certificate's lifetime. For a replica and an older release, the date must do.
+  const reported = snapshot.health?.nodes.find((/** @type {Message} */ one) => one.name === name);
+  if (reported?.certificate_warning) yield ["warn", `${name}: ${reported.certificate_warning}`];
   if (security?.expires_at !== undefined) {
     const left = Number(security.expires_at) - snapshot.now;
     const certificate = `${name}: the certificate of ${security.expires_first}`;
     if (left <= 0) yield ["bad", `${certificate} has expired`];
-    else if (left < CERTIFICATE_WARNING_SECONDS) yield ["warn", `${certificate} expires in ${duration(left)}`];
+    else if (!reported && left < CERTIFICATE_WARNING_SECONDS)
+      yield ["warn", `${certificate} expires in ${duration(left)}`];
   }
   const offset = node.clock_micros === undefined ? 0 : Math.abs(Number(node.clock_micros) / 1e6 - snapshot.now);
   if (offset > CLOCK_WARNING_SECONDS)

@@ -48,6 +48,10 @@ impl Report for HealthReport {
 
         let help = "The health of the worst database: 0 healthy, 1 unknown, 2 degraded, 3 failing.";
         page.one("calamus_health", help, number(found.level()));
+        if let Some(survives) = found.survives_zone_loss {
+            let help = "1 if every database would keep its quorum after the loss of any one zone.";
+            page.one("calamus_survives_zone_loss", help, u64::from(survives));
+        }
         let levels = found
             .databases
             .iter()

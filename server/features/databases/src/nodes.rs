@@ -12,6 +12,8 @@ pub struct Candidate {
     pub is_observer: bool,
     pub is_live: bool,
     pub is_draining: bool,
+    /// A node without a zone shares it with no other.
+    pub zone: Option<String>,
     /// The copies of live databases that shall stay here.
     pub copies: usize,
     /// Those of them that are the first of their database, and so usually lead.
@@ -53,6 +55,14 @@ impl Nodes {
         Nodes(candidates)
     }
 
+    /// Gives each member the zone that `zone_of` returns for its name.
+    pub fn with_zones(mut self, zone_of: impl Fn(&str) -> Option<String>) -> Nodes {
+        for (name, candidate) in &mut self.0 {
+            candidate.zone = zone_of(name);
+        }
+        self
+    }
+
     pub fn get(&self, name: &str) -> Option<&Candidate> {
         self.0.get(name)
     }
@@ -81,27 +91,53 @@ impl Nodes {
         self.0.values().filter(stays).count()
     }
 
-    /// The voter that should get the next copy of a database.
+    /// The number of the database's copies that would share a zone with one on `node`. The copy on
+    /// `leaving` does not count.
+    pub fn zone_mates(&self, entry: &Entry, node: &str, leaving: Option<&str>) -> usize {
+        let zone_of = |name: &str| self.get(name)?.zone.as_deref();
+        let Some(zone) = zone_of(node) else {
+            return 0;
+        };
+        let others = entry.wanted().filter(|one| Some(&*one.node) != leaving);
+        others
+            .filter(|holder| zone_of(&holder.node) == Some(zone))
+            .count()
+    }
+
+    /// The voter that should get a further copy of a database.
     pub fn free_voter(&self, entry: &Entry) -> Option<&str> {
-        self.emptiest(entry, |candidate| candidate.is_voter)
+        self.best(entry, None, |candidate| candidate.is_voter)
     }
 
-    /// As [`Self::free_voter`], or else a learner: the successor of a node gets its vote only after
-    /// that node's databases have moved.
-    pub fn free_successor(&self, entry: &Entry) -> Option<&str> {
-        self.free_voter(entry)
-            .or_else(|| self.emptiest(entry, |candidate| !candidate.is_observer))
+    /// The voter that should take the copy on `leaving`.
+    pub fn voter_instead_of(&self, entry: &Entry, leaving: &str) -> Option<&str> {
+        self.best(entry, Some(leaving), |candidate| candidate.is_voter)
     }
 
-    fn emptiest(&self, entry: &Entry, fits: impl Fn(&Candidate) -> bool) -> Option<&str> {
+    /// As [`Self::voter_instead_of`], or else a learner: the successor of a node gets its vote only
+    /// after that node's databases have moved.
+    pub fn free_successor(&self, entry: &Entry, leaving: &str) -> Option<&str> {
+        self.voter_instead_of(entry, leaving)
+            .or_else(|| self.best(entry, Some(leaving), |candidate| !candidate.is_observer))
+    }
+
+    /// The emptiest free node in the zones with the fewest copies of the database.
+    fn best(
+        &self,
+        entry: &Entry,
+        leaving: Option<&str>,
+        fits: impl Fn(&Candidate) -> bool,
+    ) -> Option<&str> {
         let free = self.0.iter().filter(|(name, candidate)| {
             candidate.is_live
                 && !candidate.is_draining
                 && fits(candidate)
                 && entry.holder(name).is_none()
         });
-        let (name, _) =
-            free.min_by_key(|(_, candidate)| (candidate.copies, candidate.first_copies))?;
+        let (name, _) = free.min_by_key(|(name, candidate)| {
+            let mates = self.zone_mates(entry, name, leaving);
+            (mates, candidate.copies, candidate.first_copies)
+        })?;
         Some(name)
     }
 }

@@ -100,8 +100,7 @@ async fn act(
     };
     let plan = |catalog: &Catalog| {
         let now = node.wall_clock().micros();
-        let is_live = |name: &str| named.neighbours().is_live(name);
-        let nodes = Nodes::new(catalog, &node.members(), is_live, now);
+        let nodes = candidates(database, named, catalog, now);
         next_change(catalog, &nodes, now, timer_has_ended)
     };
     // Most looks find nothing to do, and then need no quorum.
@@ -110,6 +109,19 @@ async fn act(
         return Ok(());
     }
     repair_dropped(database).await
+}
+
+/// The members, as the last exchanges have shown them.
+fn candidates(
+    database: &Database,
+    named: &dyn NamedDatabases,
+    catalog: &Catalog,
+    now: u64,
+) -> Nodes {
+    let neighbours = named.neighbours();
+    let is_live = |name: &str| neighbours.is_live(name);
+    let nodes = Nodes::new(catalog, &database.node.members(), is_live, now);
+    nodes.with_zones(|name| neighbours.zone_of(name))
 }
 
 /// Takes the next step of [`repairs`].
@@ -130,9 +142,8 @@ async fn repair_dropped(database: &Database) -> Result<(), TxnError> {
     };
     let found = named.clone().health(max_age).await;
     let plan = |catalog: &Catalog| {
-        let is_live = |name: &str| named.neighbours().is_live(name);
         let now = node.wall_clock().micros();
-        let nodes = Nodes::new(catalog, &node.members(), is_live, now);
+        let nodes = candidates(database, &*named, catalog, now);
         repairs::next_change(catalog, &nodes, &found)
     };
     if plan(&named.store().applied()) != Change::Nothing {
@@ -256,7 +267,7 @@ fn next_move(catalog: &Catalog, nodes: &Nodes, now: u64) -> Option<Entry> {
         return needed;
     }
     let shifts = ready().filter_map(|entry| best_shift(entry, nodes));
-    let best = shifts.max_by_key(|shift| shift.gap)?;
+    let best = shifts.max_by_key(Shift::gain)?;
     Some(replaced(best.entry, best.from, Some(best.to)))
 }
 
@@ -270,7 +281,7 @@ fn is_under_way(entry: &Entry, nodes: &Nodes, now: u64) -> bool {
 /// Takes a copy off a node that is draining or has left.
 pub fn evacuate(entry: &Entry, nodes: &Nodes) -> Option<Entry> {
     let leaving = entry.wanted().find(|holder| !nodes.stays(&holder.node))?;
-    let successor = nodes.free_successor(entry);
+    let successor = nodes.free_successor(entry, &leaving.node);
     let has_other = entry.wanted().any(|holder| nodes.stays(&holder.node));
     if successor.is_none() && !has_other {
         return None;
@@ -286,30 +297,48 @@ pub fn grow(entry: &Entry, nodes: &Nodes) -> Option<Entry> {
     amended(entry, |entry| entry.holders.push(holder))
 }
 
-/// A move from a fuller voter to an emptier one.
+/// A move to a zone with fewer copies of the database, or from a fuller voter to an emptier one.
+///
+/// No shift crowds a zone. So each one spreads its database further, or leaves the spread as it is and
+/// balances the nodes, and the shifts come to an end.
 struct Shift<'a> {
     entry: &'a Entry,
     from: &'a str,
     to: &'a str,
-    /// The difference between their numbers of copies.
+    /// How many fewer copies of the database the new zone has.
+    zone_gap: usize,
+    /// How many fewer copies of all databases the new node has.
     gap: usize,
+}
+
+impl Shift<'_> {
+    fn gain(&self) -> (usize, usize) {
+        (self.zone_gap, self.gap)
+    }
 }
 
 fn best_shift<'a>(entry: &'a Entry, nodes: &'a Nodes) -> Option<Shift<'a>> {
     if entry.is_pinned || !entry.is_settled {
         return None;
     }
-    let to = nodes.free_voter(entry)?;
     let holders = || entry.wanted().map(|holder| holder.node.as_str());
     if !holders().all(|node| nodes.is_live(node)) {
         return None;
     }
-    let from = holders().max_by_key(|node| nodes.copies_on(node))?;
+    let shifts = holders().filter_map(|from| shift_from(entry, nodes, from));
+    shifts.max_by_key(Shift::gain)
+}
+
+fn shift_from<'a>(entry: &'a Entry, nodes: &'a Nodes, from: &'a str) -> Option<Shift<'a>> {
+    let to = nodes.voter_instead_of(entry, from)?;
+    let mates_on = |node| nodes.zone_mates(entry, node, Some(from));
+    let zone_gap = mates_on(from).checked_sub(mates_on(to))?;
     let gap = nodes.copies_on(from).saturating_sub(nodes.copies_on(to));
-    (gap >= 2).then_some(Shift {
+    (zone_gap > 0 || gap >= 2).then_some(Shift {
         entry,
         from,
         to,
+        zone_gap,
         gap,
     })
 }

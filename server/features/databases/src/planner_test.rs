@@ -123,3 +123,44 @@ fn an_orphan_gets_no_empty_copy() {
     cluster.entries.values_mut().for_each(EntryRules::orphan);
     assert_eq!(cluster.plan(), 0);
 }
+
+/// The most copies of any database in one zone.
+fn most_in_a_zone(cluster: &TestCluster) -> usize {
+    let mut most = 0;
+    for id in cluster.entries.keys() {
+        for zone in cluster.zones {
+            let copies = cluster
+                .wanted(id)
+                .matches(|node| zone.contains(node))
+                .count();
+            most = most.max(copies);
+        }
+    }
+    most
+}
+
+#[test]
+fn new_databases_begin_in_three_zones_even_if_that_loads_one_node_more() {
+    let mut cluster = TestCluster::of("abcde");
+    cluster.zones = &["ab", "cd", "e"];
+    for _ in 0..10 {
+        cluster.add("");
+    }
+    assert_eq!(most_in_a_zone(&cluster), 1);
+    assert_eq!(cluster.copies(), [5, 5, 5, 5, 10]);
+    assert_eq!(cluster.plan(), 0);
+}
+
+#[test]
+fn existing_databases_spread_once_the_nodes_have_zones() {
+    let mut cluster = with_databases("abcdef", 30);
+    cluster.zones = &["ab", "cd", "ef"];
+    assert!(most_in_a_zone(&cluster) > 1);
+    cluster.plan_and_settle();
+    assert_eq!(most_in_a_zone(&cluster), 1);
+    assert_eq!(cluster.copies(), [15; 6]);
+
+    cluster.draining = "a";
+    cluster.plan_and_settle();
+    assert_eq!(cluster.copies(), [0, 30, 15, 15, 15, 15]);
+}

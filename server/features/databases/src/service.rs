@@ -463,7 +463,9 @@ impl DatabasesService {
     fn nodes(&self, catalog: &Catalog, survey: &Survey) -> Nodes {
         let members = self.database.node.members();
         let is_live = |name: &str| survey.has_answer_of(name);
-        Nodes::new(catalog, &members, is_live, self.now())
+        let named = self.database.host.named();
+        let zone_of = |name: &str| named.as_ref()?.neighbours().zone_of(name);
+        Nodes::new(catalog, &members, is_live, self.now()).with_zones(zone_of)
     }
 
     pub async fn ask_members(&self) -> Result<Survey, TxnError> {

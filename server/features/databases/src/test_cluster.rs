@@ -16,6 +16,8 @@ pub struct TestCluster {
     pub learners: &'static str,
     pub down: &'static str,
     pub draining: &'static str,
+    /// The members of each zone.
+    pub zones: &'static [&'static str],
     pub entries: BTreeMap<String, Entry>,
     pub now: u64,
 }
@@ -48,7 +50,10 @@ impl TestCluster {
         for (name, candidate) in &mut nodes.0 {
             candidate.is_draining = self.draining.contains(name);
         }
-        nodes
+        nodes.with_zones(|name| {
+            let zone = self.zones.iter().find(|zone| zone.contains(name))?;
+            Some((*zone).to_owned())
+        })
     }
 
     pub fn copies(&self) -> Vec<usize> {

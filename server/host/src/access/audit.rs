@@ -5,10 +5,10 @@
 //! write, lines are lost, and a later line counts them. Refusals and sign-ins need no right, so
 //! they have rate limits: a flood of them must not rotate other lines away.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, Write};
 use std::net::SocketAddr;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -239,11 +239,12 @@ impl Rotating {
     }
 
     fn append(&mut self, line: &[u8]) -> io::Result<()> {
-        // Another program may have moved or removed the file.
-        let length = fs::metadata(&self.path).map(|found| found.len());
-        let is_full = length
-            .as_ref()
-            .is_ok_and(|length| length + line.len() as u64 > self.max_bytes);
+        // Another program, such as logrotate, may have moved, removed or replaced the file.
+        let found = fs::metadata(&self.path).ok();
+        let open = self.file.metadata()?;
+        let is_open = |found: &Metadata| (found.dev(), found.ino()) == (open.dev(), open.ino());
+        let is_in_place = found.as_ref().is_some_and(is_open);
+        let is_full = found.is_some_and(|found| found.len() + line.len() as u64 > self.max_bytes);
         if is_full {
             let old = |number: u32| self.path.with_added_extension(number.to_string());
             // A failed rotation leaves a gap. The files after it have moved already.
@@ -253,7 +254,7 @@ impl Rotating {
             }
             fs::rename(&self.path, old(1))?;
         }
-        if is_full || length.is_err() {
+        if is_full || !is_in_place {
             *self = Rotating::open(&self.path, self.max_bytes)?;
         }
         self.file.write_all(line)
@@ -296,6 +297,18 @@ mod tests {
                 .collect::<String>()
         );
         assert_eq!(fs::read_dir(&temp).unwrap().count(), 10);
+    }
+
+    #[test]
+    fn the_next_line_goes_to_the_file_that_logrotate_has_created() {
+        let temp = tempfile::tempdir().unwrap();
+        let path = temp.path().join("audit.jsonl");
+        let mut file = Rotating::open(&path, u64::MAX).unwrap();
+        file.append(b"1").unwrap();
+        fs::rename(&path, path.with_added_extension("1")).unwrap();
+        fs::write(&path, "").unwrap();
+        file.append(b"2").unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), "2");
     }
 
     #[test]

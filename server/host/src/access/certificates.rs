@@ -144,8 +144,8 @@ fn warn_about(material: &Material) {
     {
         warn!("{warning}");
     }
-    if let Some(first) = material.first_to_expire()
-        && first.expires_soon()
+    if let Some(first) = material.first_to_renew()
+        && first.needs_renewal()
     {
         let is_self_signed =
             material.certificate() == Some(first) && first.issuer == first.holder.name();

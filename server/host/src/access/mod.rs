@@ -61,6 +61,7 @@ pub mod policy;
 pub mod ports;
 pub mod proof;
 pub mod protections;
+mod reverse_names;
 pub mod rights;
 mod roster;
 mod sign_in;
@@ -274,6 +275,13 @@ impl Access {
             let _ = applied.changed().await;
         }
         std::future::pending().await
+    }
+
+    /// The certificate that this node needs, and that must be renewed first; `None` without TLS.
+    pub fn first_to_renew(&self) -> Option<calamus_tls::Certificate> {
+        let of_files = |tls: &Tls| tls.current().first_to_renew().cloned();
+        let certificates = self.ports.all_tls().filter_map(of_files);
+        certificates.min_by_key(calamus_tls::Certificate::renew_by)
     }
 
     /// This node's part of the cluster status.

@@ -11,6 +11,7 @@ use calamus_tls::{ClientAuthorities, Tls};
 use parking_lot::Mutex;
 
 use super::ports::{ClientRules, PeerRules, PortRules};
+use super::reverse_names;
 use super::who::{Who, only_follows};
 
 /// The certificates that a client has presented, its own first.
@@ -330,10 +331,7 @@ async fn may_come_from(hosts: &[String], from: IpAddr) -> bool {
         lookups.spawn(resolves_to(name.clone(), from));
     }
     lookups.spawn_blocking(move || {
-        let Ok(found) = dns_lookup::lookup_addr(&from) else {
-            return false;
-        };
-        names.iter().any(|name| covers(name, &found))
+        reverse_names::has_name(from, |found| names.iter().any(|name| covers(name, found)))
     });
     while let Some(matches) = lookups.join_next().await {
         if matches.unwrap_or(false) {

@@ -33,15 +33,27 @@ pub struct Neighbours {
     node: Node,
     own_name: String,
     answering: Mutex<BTreeMap<String, Answering>>,
+    /// The zone that each member has last reported. It outlasts the member's silence.
+    zones: Mutex<BTreeMap<String, String>>,
 }
 
 impl Neighbours {
-    pub fn new(node: Node) -> Neighbours {
+    /// `zone` is that of this node.
+    pub fn new(node: Node, zone: Option<String>) -> Neighbours {
+        let own_name = node.engine().identity().name;
+        let zones = BTreeMap::from([(own_name.clone(), zone.unwrap_or_default())]);
         Neighbours {
-            own_name: node.engine().identity().name,
+            own_name,
             node,
             answering: Mutex::default(),
+            zones: Mutex::new(zones),
         }
+    }
+
+    /// The zone of a member; `None` if it has none, or has not answered since this node's start.
+    pub fn zone_of(&self, name: &str) -> Option<String> {
+        let zone = self.zones.lock().get(name).cloned();
+        zone.filter(|zone| !zone.is_empty())
     }
 
     /// Whether `name` is this node, or has answered the last exchange. Exchanges are regular only
@@ -130,6 +142,8 @@ impl Neighbours {
             channel,
             leaders: response.leaders,
         };
+        let zone = response.zone.clone();
+        self.zones.lock().insert(member.name.clone(), zone);
         self.answering.lock().insert(member.name.clone(), answering);
         Ok(response)
     }
@@ -148,6 +162,10 @@ impl Neighbours {
         self.answering
             .lock()
             .retain(|_, known| is_member(known.raft_id));
+        let is_listed = |name: &String| members.iter().any(|member| member.name == *name);
+        self.zones
+            .lock()
+            .retain(|name, _| *name == self.own_name || is_listed(name));
     }
 }
 

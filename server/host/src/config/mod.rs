@@ -38,7 +38,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, ValueEnum}
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
-use crate::names::node_name;
+use crate::names::{node_name, zone_name};
 use crate::peer::Peers;
 use crate::process::log::LogFormat;
 pub use endpoint::Endpoint;
@@ -301,6 +301,12 @@ pub struct ServeConfig {
     /// Write the journal from a thread, even if the kernel allows io_uring.
     #[arg(long, env = "CALAMUS_NO_IO_URING", value_parser = FalseyValueParser::new())]
     pub no_io_uring: bool,
+    /// The zone of this node: a name for the machines that can fail together.
+    ///
+    /// The copies of each database spread over the zones, and health says whether the loss of a zone
+    /// is survived.
+    #[arg(long, env = "CALAMUS_ZONE", value_parser = zone_name, value_name = "NAME")]
+    pub zone: Option<String>,
     #[command(flatten)]
     pub memory: memory::MemoryConfig,
     #[command(flatten)]

@@ -188,6 +188,7 @@ impl copies_server::Copies for Service {
 
         let mut response = ExchangeResponse {
             raft_id: copies.this.raft_id.0,
+            zone: copies.default.config.zone.clone().unwrap_or_default(),
             ..ExchangeResponse::default()
         };
         if !request.policy_of.is_empty() {

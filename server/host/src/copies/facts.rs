@@ -9,6 +9,7 @@ use calamus_engine::replica::SpaceLevel;
 use calamus_proto::DEFAULT_DATABASE;
 use calamus_proto::copies::v1::{CopyFacts, Voter};
 use calamus_proto::v1::DatabaseLoad;
+use calamus_proto::v1::NodeHealth;
 use calamus_replication::{Node, disk_reads};
 use futures::future::join_all;
 
@@ -78,8 +79,22 @@ impl Copies {
             id: DEFAULT_DATABASE.to_owned(),
             bytes: self.default.node.used_bytes(),
             facts: Some(of_default),
+            node: Some(self.node_health()),
             ..CopyReport::default()
         });
+    }
+
+    fn node_health(&self) -> NodeHealth {
+        let mut health = NodeHealth::default();
+        health.name.clone_from(&self.this.name);
+        health.zone = self.default.config.zone.clone().unwrap_or_default();
+        if let Some(first) = self.default.access.first_to_renew()
+            && first.needs_renewal()
+        {
+            health.certificate_warning =
+                format!("the certificate of {} {}", first.holder, first.expiry());
+        }
+        health
     }
 
     /// `folder` and `began_micros` are those of [`Self::backup_facts`].

@@ -168,7 +168,7 @@ impl Copies {
             shared: SharedResources::of(node.engine()),
             groups: ConsensusGroups::of(node),
             store: Store::new(node.clone()),
-            neighbours: Neighbours::new(node.clone()),
+            neighbours: Neighbours::new(node.clone(), default.config.zone.clone()),
             by_id: Mutex::default(),
             awake: Awake::default(),
             has_entries: AtomicBool::new(false),

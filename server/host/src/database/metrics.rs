@@ -4,6 +4,8 @@
 //!   loses its input.
 //! - Labels hold only members, backup targets and fixed words. None comes from users' data.
 
+use std::time::UNIX_EPOCH;
+
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -61,6 +63,9 @@ impl Database {
         );
         let members = self.node.members();
         let security = self.access.status();
+        let renew_by = self.access.first_to_renew().map(|first| first.renew_by());
+        let since_epoch = renew_by.and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+        let renew_by_seconds = since_epoch.unwrap_or_default().as_secs();
         metrics! { page;
             "calamus_ready" = self.not_ready.lock().is_none(),
                 "1 if the node reaches a quorum and its copies count, as /readyz reports.";
@@ -100,6 +105,8 @@ impl Database {
                 "1 if the node listens beyond loopback, and takes calls without TLS.";
             "calamus_certificate_expiry_timestamp_seconds" = security.expires_at(),
                 "When the first of the node's certificates expires; 0 without TLS.";
+            "calamus_certificate_renewal_timestamp_seconds" = renew_by_seconds,
+                "When the first of them should have been renewed; 0 without TLS.";
         }
     }
 

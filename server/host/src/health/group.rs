@@ -116,6 +116,20 @@ impl<'a> Group<'a> {
         self.seen.reports.contains_key(node)
     }
 
+    /// `None` if the node has no zone, or does not answer.
+    pub fn zone_of(&self, node: &str) -> Option<&'a str> {
+        let of_default = self.seen.reports.get(node)?.get(DEFAULT_DATABASE)?;
+        let zone = &of_default.node.as_ref()?.zone;
+        (!zone.is_empty()).then_some(zone)
+    }
+
+    /// The number of zones in which voters of the cluster answer.
+    pub fn zones_of_voters(&self) -> usize {
+        let voters = self.seen.members.iter().filter(|member| member.voter);
+        let zones: BTreeSet<_> = voters.filter_map(|one| self.zone_of(&one.name)).collect();
+        zones.len()
+    }
+
     /// Whether the node answers, but runs a release that reports no facts.
     pub fn is_older(&self, node: &str) -> bool {
         let reports = self.seen.reports.get(node);

@@ -506,3 +506,31 @@ fn losing_as_many_nodes_as_are_tolerated_leaves_a_majority_and_one_more_may_not(
         }
     }
 }
+
+/// Puts the node `nN` into the zone that is the Nth letter.
+fn in_zones(mut scene: Scene, zones: &str) -> Scene {
+    for (reports, zone) in scene.reports.values_mut().zip(zones.chars()) {
+        let of_default = reports.get_mut(DEFAULT_DATABASE).unwrap();
+        of_default.node.get_or_insert_default().zone = zone.into();
+    }
+    scene
+}
+
+#[test]
+fn a_zone_may_be_lost_only_if_the_others_hold_a_majority() {
+    let verdict = |scene: &Scene| {
+        let found = scene.assess();
+        let is_reported = has(&found.databases[1], kind::ZONE);
+        (found.survives_zone_loss, is_reported)
+    };
+    let spread = |zones| in_zones(Scene::new(6, 3), zones);
+    assert_eq!(verdict(&spread("abcabc")), (Some(true), false));
+    assert_eq!(verdict(&spread("aabbcc")), (Some(false), true));
+    assert_eq!(verdict(&spread("ababab")), (Some(false), false));
+    assert_eq!(verdict(&spread("")), (None, false));
+    assert_eq!(verdict(&spread("abcab")), (None, false));
+
+    let mut with_one_down = spread("abcabc");
+    with_one_down.silence("n2");
+    assert_eq!(verdict(&with_one_down), (Some(false), false));
+}

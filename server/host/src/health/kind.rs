@@ -10,6 +10,8 @@ pub const NODE: &str = "node";
 pub const COPY: &str = "copy";
 /// It has fewer voters than it should have, although the cluster has enough nodes.
 pub const TOO_FEW_COPIES: &str = "too_few_copies";
+/// So many of its voters share a zone that its loss would take the quorum.
+pub const ZONE: &str = "zone";
 pub const DAMAGE: &str = "damage";
 pub const DISK_SPACE: &str = "disk_space";
 pub const FROZEN: &str = "frozen";

@@ -11,6 +11,7 @@
 //! | --- | --- |
 //! | `group` | the voters of a database, and what their nodes have reported |
 //! | `quorum` | which copies count, and how many further failures the database survives |
+//! | `zones` | whether it survives the loss of a zone |
 //! | `writes` | what refuses writes although there is a quorum |
 //! | `sessions` | a database that is close to its session limit |
 //! | `backups` | failed, overdue and missing backups, and their locations |
@@ -24,6 +25,7 @@ pub mod kind;
 mod quorum;
 mod sessions;
 mod writes;
+mod zones;
 
 use std::cmp::Reverse;
 
@@ -54,7 +56,12 @@ impl Observations<'_> {
         let mut default = assess_group(&Group::of_default(self));
         DEFAULT_DATABASE.clone_into(&mut default.name);
         named.insert(0, default);
-        summarise(named)
+        let mut response = summarise(named);
+        let of_nodes = self.reports.values();
+        response.nodes = of_nodes
+            .filter_map(|reports| reports.get(DEFAULT_DATABASE)?.node.clone())
+            .collect();
+        response
     }
 
     /// As [`has_older_node`], without assessing all databases.
@@ -104,6 +111,11 @@ pub fn summarise(databases: Vec<DatabaseHealth>) -> HealthResponse {
     let lowest = with_data().filter_map(|one| one.tolerates).min();
     let all_are_known = with_data().all(|one| one.tolerates.is_some());
     response.tolerates = lowest.filter(|lowest| all_are_known || *lowest < 0);
+    let any_is_lost = with_data().any(|one| one.survives_zone_loss == Some(false));
+    let all_survive = with_data().all(|one| one.survives_zone_loss == Some(true));
+    if any_is_lost || (all_survive && lowest.is_some()) {
+        response.survives_zone_loss = Some(!any_is_lost);
+    }
     response.databases = databases;
     response
 }
@@ -133,6 +145,7 @@ fn assess_group(group: &Group<'_>) -> DatabaseHealth {
     let mut findings = Findings::default();
     let mut health = DatabaseHealth::default();
     let quorum = quorum::assess(group, &mut findings);
+    health.survives_zone_loss = zones::assess(group, &quorum, &mut findings);
     // A dropped database takes no writes, and gets no backups.
     if !group.is_dropped {
         writes::assess(group, &quorum, &mut findings);

@@ -343,7 +343,7 @@ impl Handshakes {
 
     fn warn_of_expiry(&self, name: &str, certificate: &Certificate) {
         let mut warned = self.warned.lock();
-        if !certificate.expires_soon() {
+        if !certificate.needs_renewal() {
             return;
         }
         let is_reported = warned

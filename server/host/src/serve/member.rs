@@ -96,6 +96,8 @@ impl LocalMember<'_> {
     }
 
     async fn become_ready(&self) -> Result<(), Failure> {
+        let mut progress = notify::Progress::default();
+        let mut work_before = None;
         loop {
             match self.node.wait_ready(READY_LIMIT).await {
                 Ok(()) => break,
@@ -104,6 +106,14 @@ impl LocalMember<'_> {
                 Err(NodeError::Stopped(_)) => return self.monitor().await,
                 Err(error) => warn!(why = %error, "not ready yet"),
             }
+            // Seeding a large database, or applying a long log, takes longer than systemd waits.
+            let status = self.node.status();
+            let seeded_bytes = status.seeding.map(|seeding| seeding.received_bytes);
+            let work = Some((seeded_bytes, status.applied_txn));
+            if work != work_before {
+                progress.note();
+            }
+            work_before = work;
         }
 
         let upkeep = Upkeep::Default(self.node);
@@ -170,7 +180,8 @@ impl LocalMember<'_> {
             How::Join(host) => {
                 let aim = first_start.join_as.map_or(Aim::Unspecified, Aim::from);
                 let request = peer::add_request(self.node, aim, true);
-                join::become_member(&self.config.peers, host, request).await
+                let others = self.config.hosts();
+                join::become_member_through(&self.config.peers, host, &others, request).await
             }
         }
     }

@@ -16,7 +16,7 @@ use calamus_replication::cluster::membership::unstarted_name;
 use tracing::{info, warn};
 
 use super::first_start::FirstStart;
-use super::join::{self, ADD_TIMEOUT, Joined, PAUSE, RESPONSE_TIMEOUT, WARN_EVERY};
+use super::join::{self, ADD_TIMEOUT, Joined, PAUSE, WARN_EVERY};
 use crate::config::JoinAs;
 use crate::failure::Failure;
 use crate::peer::Peers;
@@ -127,7 +127,7 @@ pub(super) async fn claim(
     };
 
     if failures > 0 {
-        let cluster = join::ask(peers, host, RESPONSE_TIMEOUT).await?;
+        let cluster = join::ask(peers, host, ADD_TIMEOUT).await?;
         let is_own =
             |member: &NodeStatus| member.raft_id == unstarted.raft_id && member.name == own.name;
         if cluster.members.iter().any(is_own) {

@@ -12,10 +12,10 @@ use calamus_replication::raft::addresses::resolve_all;
 use futures::future::join_all;
 use tokio::time::Instant;
 use tonic::Code;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use crate::failure::Failure;
-use crate::peer::{self, Peers};
+use crate::peer::Peers;
 
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
 /// The timeout for a member's status. The member queries its own peers first.
@@ -119,12 +119,7 @@ async fn query_hosts(
 ) -> Result<(Vec<HostResponse>, Vec<String>), Failure> {
     let until = Instant::now() + timeout;
     loop {
-        let places = if peers.credentials().dialer().uses_unix_sockets() {
-            hosts.to_vec()
-        } else {
-            let lookups = hosts.iter().map(|host| resolve_all(host, RESPONSE_TIMEOUT));
-            join_all(lookups).await.concat()
-        };
+        let places = places_of(peers, hosts).await;
         let asked = places
             .iter()
             .map(|host| async move { (host, peers.status(host, true, RESPONSE_TIMEOUT).await) });
@@ -137,8 +132,9 @@ async fn query_hosts(
             }
         }
 
-        let may_come =
-            silent.iter().any(|(_, error)| peer::may_pass(error)) && Instant::now() < until;
+        // A node that dies during the call gives other codes than one that is down.
+        let may_recover = silent.iter().any(|(_, error)| !is_permanent(error.code()));
+        let may_come = may_recover && Instant::now() < until;
         let is_final = !found.is_empty() && !may_come;
         if enough(&found) || is_final {
             let silent_hosts = silent.into_iter().map(|(host, _)| host.clone()).collect();
@@ -232,32 +228,69 @@ pub fn check_name(joined: &Joined, name: &str, raft_id: Option<u64>) -> Result<(
 ///
 /// Fails only if the cluster rejects the request permanently.
 pub async fn become_member(peers: &Peers, host: &str, request: AddRequest) -> Result<(), Failure> {
+    become_member_through(peers, host, &[], request).await
+}
+
+/// As [`become_member`], but also asks the `others` while `host` fails. That node may be gone for good.
+pub(crate) async fn become_member_through(
+    peers: &Peers,
+    host: &str,
+    others: &[String],
+    request: AddRequest,
+) -> Result<(), Failure> {
     let mut failures = 0;
     loop {
-        match peers.add(host, request.clone(), ADD_TIMEOUT).await {
-            Ok(answer) => {
-                info!(
-                    members = answer.members.len(),
-                    "this node is a member of the cluster"
-                );
-                return Ok(());
-            }
-            Err(error) if is_permanent(error.code()) => {
-                return Err(Failure::new(
-                    format!("the cluster of {host} does not take this node"),
-                    error.message(),
-                    "check --join, --name and --dir; `calamus cluster status` shows the members",
-                ));
-            }
-            Err(error) => {
-                if failures % WARN_EVERY == 0 {
-                    warn!(host, why = error.message(), "not a member yet; retrying");
-                }
-                failures += 1;
-                tokio::time::sleep(PAUSE).await;
-            }
+        let error = match peers.add(host, request.clone(), ADD_TIMEOUT).await {
+            Ok(_) => break,
+            Err(error) => error,
+        };
+        if is_added_by_any(peers, others, host, &request).await {
+            break;
+        }
+        if is_permanent(error.code()) {
+            return Err(Failure::new(
+                format!("the cluster of {host} does not take this node"),
+                error.message(),
+                "check --join, --name and --dir; `calamus cluster status` shows the members",
+            ));
+        }
+        if failures % WARN_EVERY == 0 {
+            warn!(host, why = error.message(), "not a member yet; retrying");
+        }
+        failures += 1;
+        tokio::time::sleep(PAUSE).await;
+    }
+    info!("this node is a member of the cluster");
+    Ok(())
+}
+
+/// Asks each of `hosts` once, except `asked` and this node. The request names its cluster, so no
+/// other one takes it.
+async fn is_added_by_any(
+    peers: &Peers,
+    hosts: &[String],
+    asked: &str,
+    request: &AddRequest,
+) -> bool {
+    for place in places_of(peers, hosts).await {
+        if place == asked || place == request.address {
+            continue;
+        }
+        match peers.add(&place, request.clone(), ADD_TIMEOUT).await {
+            Ok(_) => return true,
+            Err(error) => debug!(host = place, why = error.message(), "not added"),
         }
     }
+    false
+}
+
+/// The addresses of the nodes at `hosts`. One name may stand for several.
+async fn places_of(peers: &Peers, hosts: &[String]) -> Vec<String> {
+    if peers.credentials().dialer().uses_unix_sockets() {
+        return hosts.to_vec();
+    }
+    let lookups = hosts.iter().map(|host| resolve_all(host, RESPONSE_TIMEOUT));
+    join_all(lookups).await.concat()
 }
 
 /// Whether a retry would fail in the same way. A concurrent membership change gives ABORTED and is

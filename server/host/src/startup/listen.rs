@@ -81,10 +81,16 @@ pub fn bind(listen: &Endpoint, advertise: Option<&Endpoint>) -> Result<Listening
     })?;
 
     let socket = TcpListener::from(listener.into_descriptor());
-    let port = socket
-        .local_addr()
-        .map_err(|error| cannot(&error, ""))?
-        .port();
+    let bound = socket.local_addr().map_err(|error| cannot(&error, ""))?;
+    let port = bound.port();
+    // Debian's /etc/hosts gives a machine's own name the address 127.0.1.1.
+    if bound.ip().is_loopback() && !is_local(listen.as_str()) {
+        warn!(
+            "{host} is the loopback address {} here, so no other machine can reach this node; \
+             correct /etc/hosts, or pass --listen 0.0.0.0:{port} --advertise {host}:{port}",
+            bound.ip()
+        );
+    }
     let listen = format!("{}:{port}", listen.host());
     let advertise = match advertise {
         // In an advertised address, port 0 means the bound port.

@@ -276,7 +276,9 @@ fn files_work_however_they_were_saved_and_a_client_says_what_is_wrong() {
 #[ignore = "long"]
 fn changed_files_are_taken_up_and_broken_ones_are_not() {
     let bed = Bed::new();
-    let certs = bed.issue("n1", "127.0.0.1", in_days(20));
+    // It is an hour old, so this is within the last twelfth of its lifetime.
+    let soon = SystemTime::now() + Duration::from_mins(5);
+    let certs = bed.issue("n1", "127.0.0.1", soon);
     let admin = bed.path("certs/admin");
     let mut node = bed.start(&certs);
     let flags = ["--endpoints", &node.address, "--certs", text(&admin)];
@@ -288,10 +290,10 @@ fn changed_files_are_taken_up_and_broken_ones_are_not() {
     };
     assert!(
         status().contains("n1: the certificate of the node \"n1\" expires on")
-            && status().contains("in 20 days")
+            && status().contains("in a day or less")
     );
     node.process
-        .wait_for_log("in 20 days; renew it with `calamus pki renew`, or at the authority");
+        .wait_for_log("in a day or less; renew it with `calamus pki renew`, or at the authority");
     let shown = run(&["pki", "show", text(&bed.path("certs"))]);
     assert!(
         shown.status.code() == Some(4)
@@ -305,8 +307,15 @@ fn changed_files_are_taken_up_and_broken_ones_are_not() {
 
     fs::copy(admin.join("tls.key"), certs.join("tls.key")).unwrap();
     node.process.wait_for_log("keeping the earlier TLS files");
-    assert!(status().contains("in 20 days"));
-    run_ok(&["pki", "renew", text(&bed.path("certs")), "n1"]);
+    assert!(status().contains("in a day or less"));
+    run_ok(&[
+        "pki",
+        "renew",
+        text(&bed.path("certs")),
+        "n1",
+        "--days",
+        "2",
+    ]);
     node.process.wait_for_log("took up the changed TLS files");
     assert!(!status().contains("expires"), "{}", status());
     run_ok(&[&["put", "t", "k", "renewed"], &flags[..]].concat());

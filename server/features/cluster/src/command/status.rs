@@ -285,7 +285,7 @@ pub(super) fn report(
     text += &version_line(&members);
     text += &versions.map(version::to_line).unwrap_or_default();
     text += &clock_lines(&members);
-    text += &security_lines(&members);
+    text += &security_lines(&members, assessed);
     if let Some(Ok(all)) = listed {
         text += &unguarded_lines(&members, all);
     }
@@ -353,7 +353,7 @@ fn unguarded_lines(members: &[NodeStatus], all: &[DatabaseInfo]) -> String {
 
 /// The state of access control if any node has TLS, and a line for each open port and each expiring
 /// certificate.
-fn security_lines(members: &[NodeStatus]) -> String {
+fn security_lines(members: &[NodeStatus], assessed: &health::Assessed) -> String {
     let all = || {
         members
             .iter()
@@ -377,20 +377,33 @@ fn security_lines(members: &[NodeStatus]) -> String {
         } else if has_tls && one.tls() != security::Tls::Required {
             text += &format!("{name}: takes connections without TLS\n");
         }
-        let expires = one
-            .expires_at
-            .and_then(|seconds| UNIX_EPOCH.checked_add(Duration::from_secs(seconds)));
-        if let Some(expires) = expires
-            && expires < SystemTime::now() + WARN_BEFORE_EXPIRY
-        {
-            text += &format!(
-                "{name}: the certificate of {} {}\n",
-                one.expires_first,
-                Certificate::describe_expiry(expires)
-            );
+        if let Some(warning) = certificate_warning(name, one, assessed) {
+            text += &format!("{name}: {warning}\n");
         }
     }
     text
+}
+
+/// The node's own warning. Only it knows a certificate's lifetime, so the date must do for a replica
+/// and for an older release.
+fn certificate_warning(
+    name: &str,
+    security: &Security,
+    assessed: &health::Assessed,
+) -> Option<String> {
+    let mut nodes = assessed.iter().flat_map(|found| &found.nodes);
+    if let Some(node) = nodes.find(|node| node.name == name) {
+        return Some(node.certificate_warning.clone()).filter(|warning| !warning.is_empty());
+    }
+    let expires = UNIX_EPOCH.checked_add(Duration::from_secs(security.expires_at?))?;
+    if expires >= SystemTime::now() + WARN_BEFORE_EXPIRY {
+        return None;
+    }
+    let expiry = Certificate::describe_expiry(expires);
+    Some(format!(
+        "the certificate of {} {expiry}",
+        security.expires_first
+    ))
 }
 
 fn security_json(one: &Security) -> Value {

@@ -42,7 +42,9 @@ impl Etcd {
             | Command::Renew(_)
             | Command::Describe(_)
             | Command::ListLeases(()) => true,
-            Command::Alarm(_) | Command::Reclaim(()) => rights.has(Privilege::Membership),
+            Command::Alarm(_) | Command::Reclaim(()) | Command::Shrink(()) => {
+                rights.has(Privilege::Membership)
+            }
             Command::Import(_) => rights.has(Privilege::Users) && rights.writes(&Span::ALL),
             Command::Expire(_)
             | Command::Continue(())

@@ -236,6 +236,22 @@ pub(super) fn reclaim(writer: &mut Writer<'_, '_>) -> Result<(), LayerError> {
     writer.state.store(writer.txn)
 }
 
+/// Lets this batch compact the data file. Returns what [`calamus_engine::Batch::request_compaction`] does.
+pub(super) fn shrink(writer: &mut Writer<'_, '_>) -> Result<Option<u64>, LayerError> {
+    // A first state would make an unused store look used.
+    if writer.state.format == 0 {
+        return Ok(None);
+    }
+    writer.txn.may_take_long()?;
+    let passes = writer.txn.request_compaction();
+    if passes.is_some() {
+        // Only a batch with a change is sealed. The revision stays.
+        writer.txn.frees_space();
+        writer.state.store(writer.txn)?;
+    }
+    Ok(passes)
+}
+
 /// The size of the history at one moment.
 #[derive(Clone, Copy)]
 pub(super) struct HistorySize {

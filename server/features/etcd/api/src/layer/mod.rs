@@ -190,6 +190,7 @@ impl EtcdLayer {
             Command::Import(step) => import::run(writer, &mut self.clock, step)?,
             Command::Alarm(request) => reply.alarms = alarms::change(writer, request)?,
             Command::Reclaim(()) => compaction::reclaim(writer)?,
+            Command::Shrink(()) => reply.shrink_passes = compaction::shrink(writer)?,
             Command::Shortage(shortage) => alarms::begin_shortage(writer, shortage)?,
             Command::Publish(mut member) => {
                 writer.txn.exempt_from_quota();

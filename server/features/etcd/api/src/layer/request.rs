@@ -16,7 +16,7 @@ use crate::store::{Postponed, Shortage};
 pub struct Request {
     #[prost(
         oneof = "Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 16, 17"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 16, 17, 18"
     )]
     pub(crate) command: Option<Command>,
     /// Whether the sender reads [`Reply::postponed`]. A member of 0.1 does not.
@@ -66,6 +66,9 @@ pub(crate) enum Command {
     /// refuses this command.
     #[prost(message, tag = "17")]
     Reclaim(()),
+    /// Moves pages from the end of the data file into its free space. An older leader refuses this command.
+    #[prost(message, tag = "18")]
+    Shrink(()),
 }
 
 #[derive(Clone, Copy, Message)]
@@ -135,4 +138,7 @@ pub struct Reply {
     /// The ranges that `response` lacks.
     #[prost(message, repeated, tag = "7")]
     pub(crate) postponed: Vec<Postponed>,
+    /// After [`Command::Shrink`]: the leader's passes over all pages. Absent if the file cannot shrink.
+    #[prost(uint64, optional, tag = "8")]
+    pub(crate) shrink_passes: Option<u64>,
 }

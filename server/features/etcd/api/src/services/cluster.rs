@@ -13,7 +13,7 @@ use calamus_proto::etcd::etcdserverpb::{
 use calamus_proto::v1::{Privilege, TransferRequest};
 use futures::stream::BoxStream;
 use prost::Message;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 use super::pages::Pages;
 use super::{Answer, moving};
@@ -89,14 +89,10 @@ impl Maintenance for Etcd {
         }))
     }
 
-    /// The engine compacts its file all the time. But etcd's users expect that the space of a
-    /// compaction is free after this call, and the quota of a named database counts it until then.
     async fn defragment(&self, request: Request<DefragmentRequest>) -> Answer<DefragmentResponse> {
         let (permit, _) = self.open(request).await?;
         permit.check(|rights| rights.has(Privilege::Membership))?;
-        if self.node().quota_bytes().is_some() {
-            self.free_compacted_history().await?;
-        }
+        self.return_free_space().await?;
         Ok(Response::new(DefragmentResponse::default()))
     }
 
@@ -171,19 +167,6 @@ impl Etcd {
             alarms.push(no_space);
         }
         Ok(alarms)
-    }
-
-    async fn free_compacted_history(&self) -> Result<(), Status> {
-        let mut state = Etcd::snapshot(self, false).await?.state;
-        if state.shortage.is_some() {
-            match self.send(&Command::Reclaim(()).into()).await {
-                // An older leader does not know the command.
-                Err(status) if status.code() == Code::InvalidArgument => {}
-                Err(status) => return Err(status),
-                Ok(_) => state = Etcd::snapshot(self, false).await?.state,
-            }
-        }
-        self.wait_for_sweep(state.oldest()).await
     }
 
     /// Hashes the keys of a revision, without their history.

@@ -7,6 +7,7 @@
 //! | `queue` | `Lock` and `Election` |
 //! | `members`, `member_check` | `Cluster` |
 //! | `cluster` | `Maintenance` |
+//! | `defragment` | the work of `Maintenance.Defragment` |
 //! | `moving`, `saving` | `Import`, and the file of `Maintenance.Snapshot` |
 //! | `sorted_keys` | the keys for that file, if the disk cannot hold it |
 //! | `lists` | the counts of the lists that clients read in pages |
@@ -14,6 +15,7 @@
 //! | `pages` | reads all keys of a revision, or the changes since, a part at a time |
 
 mod cluster;
+mod defragment;
 mod kv;
 mod lease;
 mod lists;
