@@ -1,4 +1,5 @@
 # Three nodes with TLS. They need the secret calamus-certs, and the image in your registry. See docs/operations/install.md.
+# The Helm chart in packaging/chart needs no steps by hand.
 #
 #   kubectl apply -f kubernetes.yaml
 #   kubectl exec calamus-0 -- calamus-bootstrap      # once
@@ -117,12 +118,15 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+            terminationGracePeriodSeconds: 5
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 2
             timeoutSeconds: 2
           resources:
             requests: {cpu: "1", memory: 2Gi}
+            # The node's budget follows the limit.
+            limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
