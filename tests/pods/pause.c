@@ -1,0 +1,8 @@
+// Process 1 of a pod's sandbox.
+#include <signal.h>
+#include <unistd.h>
+
+int main(void) {
+    signal(SIGTERM, _exit);
+    for (;;) pause();
+}
