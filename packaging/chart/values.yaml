@@ -9,7 +9,7 @@ image:
   # The names of secrets for the registry.
   pullSecrets: []
 
-# The number of nodes. Three survive the loss of one, and five that of two.
+# The number of nodes. Three survive the loss of one, and five that of two, if each database has as many copies.
 replicas: 3
 
 # What each pod requests. The memory is also its limit, and the node's budget is three quarters of it.
@@ -46,7 +46,7 @@ tls:
   certManager:
     # Let cert-manager issue and renew the certificates. Otherwise the chart makes them, for ten years.
     enabled: false
-    # An issuer that signs with one authority, and puts it into ca.crt. By default the chart makes one.
+    # An issuer for this release alone, which puts its authority into ca.crt. By default the chart makes one.
     issuerRef: {}
     duration: 2160h
 
@@ -73,6 +73,8 @@ settings: {}
 recover:
   # The id of the cluster to give up. The config map NAME-state has it.
   clusterId: ""
+  # For named databases that alone have lost their majority: the cluster id of each, by its name.
+  databases: {}
 
 # Begin from a backup.
 restore:

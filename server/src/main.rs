@@ -90,6 +90,7 @@ fn main() -> ExitCode {
         }
     }
     calamus_host::process::free_memory::collect_with(|| mi_collect(false));
+    calamus_host::process::free_memory::collect_all_with(|| mi_collect(true));
     calamus_server::cli::main()
 }
 

@@ -36,11 +36,15 @@ class Client:
         self.tls.load_cert_chain(f"{database}/tls.crt", f"{database}/tls.key")
         self.connection: http.client.HTTPConnection | None = None
         self.hosts = [SERVICE]
+        self.host = SERVICE
 
     def connect(self) -> http.client.HTTPConnection:
         if not self.hosts:
             self.hosts = [SERVICE, *socket.gethostbyname_ex(PODS)[2]]
-        plain = socket.create_connection((self.hosts.pop(), self.port), self.timeout)
+        self.host = self.hosts.pop()
+        # The address of a deleted pod does not answer at all.
+        plain = socket.create_connection((self.host, self.port), SLOW / 2)
+        plain.settimeout(self.timeout)
         connection = http.client.HTTPConnection(SERVICE, self.port)
         connection.sock = self.tls.wrap_socket(plain, server_hostname=SERVICE)
         return connection
@@ -52,7 +56,9 @@ class Client:
         body = response.read()
         if response.status != 200:
             raise http.client.HTTPException(body)
-        self.connection = connection
+        self.connection = None if response.will_close else connection
+        # The addresses will be outdated at the next failure.
+        self.hosts = []
         answer: dict[str, Any] = json.loads(body)
         return answer
 
@@ -70,7 +76,7 @@ def write(database: str) -> None:
             try:
                 client.call("put", {"key": encode(key), "value": encode(database)})
             except FAILURES as error:
-                print(time.strftime("%T"), database, error, flush=True)
+                print(time.strftime("%T"), database, client.host, error, flush=True)
                 time.sleep(0.2)
                 continue
             log.write(f"{key} {time.time()}\n")

@@ -2,9 +2,11 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::codegen::BoxFuture;
@@ -19,6 +21,11 @@ use crate::material::Tls;
 use crate::path_prefix;
 use crate::rules::Duty;
 use crate::transport::{BoxError, Rejected, Transport, buffered};
+
+/// Ends the wait for an answer from a machine that has died. Linux gives up after nine probes.
+const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
+    .with_time(Duration::from_secs(30))
+    .with_interval(Duration::from_secs(10));
 
 /// A further check of a server's trusted certificate. It returns the reason for a refusal.
 pub type ServerCheck = Arc<dyn Fn(&Certificate) -> Result<(), String> + Send + Sync>;
@@ -108,6 +115,8 @@ impl Dialer {
         }
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
+        // Without it, the connection still works.
+        let _ = SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE);
         Ok(Box::new(socket))
     }
 

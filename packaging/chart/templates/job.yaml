@@ -9,14 +9,17 @@
 {{- $_ = set $plan "databases" .Values.databases }}
 {{- $_ = set $plan "backups" $backups }}
 {{- $_ = set $plan "recover" (.Values.recover.clusterId | default nil) }}
+{{- $_ = set $plan "recoverDatabases" (.Values.recover.databases | default dict) }}
 {{- with .Values.restore }}
 {{- if .from }}
 {{- $_ = set $plan "restore" (dict "from" .from "time" (.time | default nil) "clusterId" (.clusterId | default nil)) }}
 {{- end }}
 {{- end }}
 {{- $secrets := list (printf "%s-ca" $name) (printf "%s-certs" $name) (printf "%s-admin" $name) }}
-{{- range $database, $_ := .Values.databases }}
+{{- range $database, $settings := .Values.databases }}
+{{- if not $settings.clientCA }}
 {{- $secrets = append $secrets (printf "%s-db-%s" $name $database) }}
+{{- end }}
 {{- end }}
 apiVersion: v1
 kind: ServiceAccount
@@ -50,6 +53,10 @@ rules:
     # The schema allows nine nodes.
     resourceNames: [{{ range until 9 }}{{ $name }}-{{ . }}, {{ end }}]
     verbs: [delete]
+  - apiGroups: [""]
+    resources: [persistentvolumeclaims]
+    resourceNames: [{{ range until 9 }}data-{{ $name }}-{{ . }}, {{ end }}]
+    verbs: [get]
   # Kubernetes cannot limit `create` to some names.
   - apiGroups: [""]
     resources: [configmaps{{ if not .Values.tls.certManager.enabled }}, secrets{{ end }}]
@@ -60,8 +67,13 @@ rules:
     verbs: [get, update]
   - apiGroups: [""]
     resources: [secrets]
+    {{- if .Values.tls.certManager.enabled }}
+    resourceNames: [{{ $name }}-certs]
+    verbs: [get]
+    {{- else }}
     resourceNames: {{ toJson $secrets }}
     verbs: [get, update]
+    {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

@@ -1,16 +1,5 @@
 {{- $name := include "calamus.name" . }}
 apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace }}
-  labels:
-    {{- include "calamus.labels" . | nindent 4 }}
-data:
-  calamus.toml: |
-    {{- include "calamus.config" . | nindent 4 }}
----
-apiVersion: v1
 kind: ServiceAccount
 metadata:
   name: {{ $name }}
@@ -58,8 +47,13 @@ spec:
       labels:
         {{- include "calamus.selector" . | nindent 8 }}
         app.kubernetes.io/instance: {{ .Release.Name }}
-      {{- $checksum := dict "calamus/config" (include "calamus.config" . | sha256sum) }}
-      annotations: {{ merge $checksum .Values.podAnnotations | toJson }}
+      annotations:
+        {{- with .Values.podAnnotations }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+        # A config map would bring a broken setting to every pod that restarts.
+        calamus/config: |
+          {{- include "calamus.config" . | nindent 10 }}
     spec:
       {{- include "calamus.pod" . | nindent 6 }}
       serviceAccountName: {{ $name }}
@@ -152,7 +146,10 @@ spec:
             {{- end }}
       volumes:
         - name: config
-          configMap: {name: {{ $name }}}
+          downwardAPI:
+            items:
+              - path: calamus.toml
+                fieldRef: {fieldPath: "metadata.annotations['calamus/config']"}
         - name: certs
           secret: {secretName: {{ $name }}-certs, defaultMode: 0440}
         - name: state

@@ -46,6 +46,11 @@ pub enum Order {
     Rejoin,
     /// The answer is a [`Survivor`].
     Examine,
+    /// The same for the copy of the named database with this id, or `None`. If there is a copy, the node
+    /// stops meanwhile.
+    ExamineCopy(String),
+    /// Makes that copy the first of a new group, while the node is stopped. The answer is a report.
+    RecoverCopy(String),
     /// A tar archive of the node's directory follows the answer.
     SendDirectory,
     /// Makes the first node of a new cluster, and holds it. The answer is a report.
@@ -87,7 +92,8 @@ pub struct Description {
 /// What `calamus cluster recover` has found in a volume.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Survivor {
-    /// The term and the index of the last entry of `default`.
+    pub cluster: String,
+    /// The term and the index of the last entry.
     pub last_log: (u64, u64),
     pub voters: Vec<String>,
 }

@@ -20,6 +20,8 @@ use crate::sizes::{Lane, Sizes};
 const ROUND: Duration = Duration::from_secs(1);
 /// A call waits at most so many rounds for the pace of other databases. It is refused after 20.
 const PACED_ROUNDS: u64 = 12;
+/// A tight budget grants this fraction of each lane.
+const TIGHT_DIVISOR: usize = 8;
 /// The database of the clients that [`Budget::client`] makes.
 const FIRST_TENANT: TenantId = 0;
 
@@ -51,6 +53,9 @@ pub(crate) struct State {
     pub round: u64,
     waits: u64,
     pub cuts: u64,
+    /// See [`Budget::set_tight`].
+    is_tight: bool,
+    shortages: u64,
 }
 
 #[derive(Default)]
@@ -155,6 +160,8 @@ pub struct Figures {
     pub refused: u64,
     /// The stalled or hoarding calls whose connections were closed.
     pub cuts: u64,
+    /// How often the budget has become tight.
+    pub shortages: u64,
 }
 
 /// The state of one lane.
@@ -253,6 +260,21 @@ impl Budget {
             waits: state.waits,
             refused: self.refused.load(Relaxed),
             cuts: state.cuts,
+            shortages: state.shortages,
+        }
+    }
+
+    /// Says whether the process is about to run out of memory. Meanwhile each lane grants only a small
+    /// part of its size, or a single claim.
+    pub fn set_tight(&self, is_tight: bool) {
+        let mut state = self.state.lock();
+        let was_tight = std::mem::replace(&mut state.is_tight, is_tight);
+        state.shortages += u64::from(is_tight && !was_tight);
+        drop(state);
+        if was_tight && !is_tight {
+            for lane in Lane::ALL {
+                self.serve(self.state.lock(), lane);
+            }
         }
     }
 
@@ -346,7 +368,11 @@ impl Budget {
         let held_bytes = all.shares.bytes_of(tenant) - kept_bytes;
         let is_modest = all.shares.is_modest(held_bytes, claim.bytes, capacity);
         let wanted_bytes = all.used_bytes - kept_bytes + claim.bytes;
-        if wanted_bytes <= all.shares.limit(claim.lane, is_modest, capacity) {
+        let mut limit = all.shares.limit(claim.lane, is_modest, capacity);
+        if state.is_tight && all.used_bytes > kept_bytes {
+            limit /= TIGHT_DIVISOR;
+        }
+        if wanted_bytes <= limit {
             return None;
         }
         if is_modest {

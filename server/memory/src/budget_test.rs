@@ -226,3 +226,17 @@ fn all_jobs_share_a_quarter_of_the_large_lane() {
     drop(second);
     assert_eq!(used(&budget, Lane::Large), 0);
 }
+
+#[test]
+fn large_answers_take_turns_while_the_budget_is_tight() {
+    let budget = budget();
+    let [first, second] = [(); 2].map(|()| call_of(&budget.client()));
+    budget.set_tight(true);
+    let _alone = at_once(&first, 50 * MIB);
+    let mut waiting = pin!(second.wait_for(50 * MIB));
+    assert!(poll(&mut waiting).is_none());
+
+    budget.set_tight(false);
+    assert!(poll(&mut waiting).is_some());
+    assert_eq!(budget.figures().shortages, 1);
+}

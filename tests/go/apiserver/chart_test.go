@@ -106,8 +106,8 @@ func TestChartIsValidAndRestricted(t *testing.T) {
 
 func TestChartGivesTheNodesAValidConfiguration(t *testing.T) {
 	values := "settings: {etcd_quota_bytes: 8589934592, etcd_retention: 10m, no_io_uring: true}\nbackup: {url: s3://bucket/first}"
-	_, after, _ := strings.Cut(render(t, values), "calamus.toml: |\n")
-	config, _, _ := strings.Cut(after, "\n---\n")
+	_, after, _ := strings.Cut(render(t, values), "calamus/config: |\n")
+	config, _, _ := strings.Cut(after, "\n    spec:\n")
 	// `config check` would look for the certificates.
 	config = strings.Replace(config, "certs =", "# certs =", 1)
 	file := filepath.Join(t.TempDir(), "calamus.toml")

@@ -131,3 +131,29 @@ fn a_flood_of_issuers_is_refused() {
     flooded.splice(1..1, vec![stranger; MAX_SIGNATURES - 1]);
     assert_eq!(judge(&flooded), Err(Distrust::TooComplex));
 }
+
+#[test]
+fn a_constraint_that_cannot_be_read_is_not_skipped() {
+    use crate::der::{SEQUENCE, wrap};
+    const DNS: u8 = 0x82;
+    const IP: u8 = 0x87;
+    let is_trusted_with = |excluded: &[u8]| {
+        let permitted = wrap(SEQUENCE, &wrap(DNS, b"example.org"));
+        let lists = [wrap(0xa0, &permitted), wrap(0xa1, excluded)].concat();
+        let constrains: Change<'_> = &|params| add_critical(params, 30, &wrap(SEQUENCE, &lists));
+        judge(&chain([UNCHANGED, constrains, UNCHANGED])).is_ok()
+    };
+    let subtree = |kind, base: &[u8]| wrap(SEQUENCE, &wrap(kind, base));
+
+    assert!(is_trusted_with(&subtree(DNS, b"other.example.org")));
+    assert!(is_trusted_with(&subtree(
+        IP,
+        &[10, 0, 0, 0, 255, 240, 0, 0]
+    )));
+    assert!(!is_trusted_with(&subtree(DNS, b"holder.example.org.")));
+    assert!(!is_trusted_with(&subtree(
+        IP,
+        &[10, 0, 0, 0, 255, 0, 255, 0]
+    )));
+    assert!(!is_trusted_with(&wrap(SEQUENCE, &[])));
+}

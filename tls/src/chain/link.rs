@@ -41,6 +41,9 @@ impl<'a> Link<'a> {
         if !trailing.is_empty() || parsed.signature_algorithm != parsed.tbs_certificate.signature {
             return None;
         }
+        if parsed.version().0 > X509Version::V3.0 {
+            return None;
+        }
         let extensions = parsed.extensions().to_vec();
         let mut link = Link {
             parsed,
@@ -84,7 +87,7 @@ impl<'a> Link<'a> {
             }
             ParsedExtension::NameConstraints(found) => {
                 self.name_constraints = Some(found.clone());
-                return names::are_all_known(found);
+                return names::are_all_known(found, extension.value);
             }
             ParsedExtension::CRLDistributionPoints(_) => {}
             ParsedExtension::ParseError { .. } if restricts(extension) => return None,

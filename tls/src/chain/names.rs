@@ -7,6 +7,7 @@
 use std::mem::discriminant;
 use std::net::IpAddr;
 
+use x509_parser::asn1_rs::{Any, FromDer};
 use x509_parser::extensions::{GeneralName, GeneralSubtree, NameConstraints};
 
 use super::Distrust;
@@ -20,27 +21,76 @@ pub(super) fn is_of_known_kind(name: &GeneralName<'_>) -> bool {
 pub(super) fn is_malformed(name: &GeneralName<'_>) -> bool {
     match name {
         GeneralName::IPAddress(bytes) => ![4, 16].contains(&bytes.len()),
+        GeneralName::DNSName(text) | GeneralName::RFC822Name(text) => !text.is_ascii(),
+        GeneralName::URI(uri) => {
+            let is_bad_host = |host: &str| !host.is_empty() && !is_domain(host);
+            let has_bad_byte = uri.bytes().any(|b| !b.is_ascii() || b.is_ascii_control());
+            has_bad_byte || host_of_uri(uri).is_some_and(is_bad_host)
+        }
         GeneralName::Invalid(..) => true,
         _ => false,
     }
 }
 
-/// Whether all constraints are of the four kinds; `None` if one is malformed.
-pub(super) fn are_all_known(constraints: &NameConstraints<'_>) -> Option<bool> {
+/// Whether all constraints are of the four kinds; `None` if one is malformed. `der` is their extension.
+pub(super) fn are_all_known(constraints: &NameConstraints<'_>, der: &[u8]) -> Option<bool> {
     let permitted = bases(&constraints.permitted_subtrees);
     let all: Vec<_> = permitted
         .chain(bases(&constraints.excluded_subtrees))
         .collect();
-    let is_malformed = |base: &&GeneralName<'_>| match base {
-        // An address and its mask.
-        GeneralName::IPAddress(bytes) => ![8, 32].contains(&bytes.len()),
-        GeneralName::Invalid(..) => true,
-        _ => false,
-    };
-    if all.is_empty() || all.iter().any(is_malformed) {
+    // The parser leaves out what it cannot read, and that may be an exclusion.
+    let is_complete = count_subtrees(der)? == all.len();
+    if all.is_empty() || !is_complete || !all.iter().all(|base| is_valid_base(base)) {
         return None;
     }
     Some(all.into_iter().all(is_of_known_kind))
+}
+
+/// The extension is a sequence of one or two lists.
+fn count_subtrees(der: &[u8]) -> Option<usize> {
+    let [lists] = elements(der)?[..] else {
+        return None;
+    };
+    let lengths = elements(lists)?.into_iter();
+    lengths.map(|list| Some(elements(list)?.len())).sum()
+}
+
+/// The contents of each value in a row of DER values.
+fn elements(mut der: &[u8]) -> Option<Vec<&[u8]>> {
+    let mut found = Vec::new();
+    while !der.is_empty() {
+        let (rest, element) = Any::from_der(der).ok()?;
+        found.push(element.data);
+        der = rest;
+    }
+    Some(found)
+}
+
+/// A constraint that can match nothing would exclude nothing.
+fn is_valid_base(base: &GeneralName<'_>) -> bool {
+    let is_subtree =
+        |text: &str| text.is_empty() || is_domain(text.strip_prefix('.').unwrap_or(text));
+    match base {
+        // An address and its mask.
+        GeneralName::IPAddress(bytes) => {
+            [8, 32].contains(&bytes.len()) && is_mask(&bytes[bytes.len() / 2..])
+        }
+        GeneralName::RFC822Name(text) if text.contains('@') => {
+            text.is_ascii() && host_of(base).is_some_and(is_domain)
+        }
+        GeneralName::DNSName(text) | GeneralName::RFC822Name(text) => is_subtree(text),
+        GeneralName::URI(text) => is_subtree(text) && text.parse::<IpAddr>().is_err(),
+        GeneralName::Invalid(..) => false,
+        _ => true,
+    }
+}
+
+/// Whether all ones come before all zeros.
+fn is_mask(bytes: &[u8]) -> bool {
+    let ones: u32 = bytes.iter().map(|byte| byte.count_ones()).sum();
+    let full_bytes = bytes.iter().take_while(|byte| **byte == u8::MAX).count();
+    let in_next_byte = bytes.get(full_bytes).map_or(0, |byte| byte.leading_ones());
+    ones == 8 * full_bytes as u32 + in_next_byte
 }
 
 fn bases<'a>(

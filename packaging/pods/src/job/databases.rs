@@ -19,13 +19,33 @@ struct Listing {
 }
 
 #[derive(Deserialize)]
-struct Listed {
-    name: String,
-    state: String,
+pub struct Listed {
+    pub name: String,
+    pub id: String,
+    pub cluster_id: Option<String>,
+    pub state: String,
+    health: Option<Health>,
     wanted_copies: u64,
     max_bytes: Option<u64>,
     max_writes_per_second: Option<u64>,
     etcd: Option<Routes>,
+}
+
+impl Listed {
+    pub fn lacks_quorum(&self) -> bool {
+        let mut findings = self.health.iter().flat_map(|health| &health.findings);
+        findings.any(|finding| finding.kind == "no_quorum")
+    }
+}
+
+#[derive(Deserialize)]
+struct Health {
+    findings: Vec<Finding>,
+}
+
+#[derive(Deserialize)]
+struct Finding {
+    kind: String,
 }
 
 #[derive(Default, Deserialize, PartialEq)]
@@ -35,12 +55,17 @@ struct Routes {
 }
 
 impl Job {
-    pub(super) async fn set_up_databases(&self, view: &View) -> Result<()> {
+    pub(super) async fn list_databases(&self, view: &View) -> Result<Vec<Listed>> {
         let mut list = self.command(&["database", "list", "--json"], &view.pods);
         let listing: Listing = program::run(&mut list).await?.json()?;
+        Ok(listing.databases)
+    }
+
+    pub(super) async fn set_up_databases(&self, view: &View) -> Result<()> {
+        let listed = self.list_databases(view).await?;
         let mut record = view.record.clone().context("there is no record")?;
         for (name, wanted) in &self.plan.databases {
-            let mut all = listing.databases.iter();
+            let mut all = listed.iter();
             let has_name = |one: &&Listed| ["creating", "ready"].contains(&&*one.state);
             match all.find(|one| one.name == *name && has_name(one)) {
                 Some(found) => self.adjust(view, name, wanted, found).await?,
@@ -110,8 +135,8 @@ impl Job {
 /// An empty database in its place would tell its clients that all their data was deleted.
 fn is_gone(name: &str) -> anyhow::Error {
     Refusal::error(format!(
-        "the database {name} has existed, and is gone; undo its drop, or restore it. To begin with \
-         an empty one, upgrade once without it in the values"
+        "the database {name} is gone, or the restored backups lack it; undo its drop, or restore it. \
+         To begin with an empty one, upgrade once without it in the values"
     ))
 }
 

@@ -14,9 +14,11 @@
 //! | a node that is held, removed, or of a replaced cluster | let it continue or rejoin |
 //! | no quorum | wait |
 //! | more members or pods than the values say | remove the members, and then their pods |
-//! | a pod that is not ready | wait |
+//! | a pod that is not ready | wait, unless it is outdated and the only one |
 //! | an outdated pod | delete it, once every database can spare it |
 //! | none of these | set up the databases, and end |
+//!
+//! While there is a quorum, [`super::lost_database`] comes before the steps that need all databases.
 //!
 //! # Why no data is lost
 //!
@@ -24,10 +26,11 @@
 //!   is held, so before any client can write.
 //! - A restore or a recovery needs the id of the recorded cluster in the values. The new cluster has
 //!   another id, so the same values never do it twice.
+//! - A restore writes only to an unused volume, so a failed one leaves all survivors as they were.
 //! - A pod goes away only after its member. A missing pod never removes a member.
 //! - A pod that works is deleted only while all others are ready. So a broken image stops at one pod.
 
-use super::plan::Plan;
+use super::plan::{Plan, Restore};
 use super::record::Record;
 use super::view::{Cluster, Pod, View};
 use crate::orders::{Order, Origin};
@@ -49,6 +52,16 @@ pub enum Step {
     EnableAccessControl,
     RemoveMember(String),
     Finish,
+}
+
+impl Step {
+    /// Whether it cannot succeed while a named database lacks its quorum.
+    pub fn needs_all_databases(&self) -> bool {
+        matches!(
+            self,
+            Step::DeleteWhenSpare(_) | Step::RemoveMember(_) | Step::Finish
+        )
+    }
 }
 
 pub fn next_step(plan: &Plan, view: &View) -> Step {
@@ -106,12 +119,13 @@ fn clusters_on_volumes(view: &View) -> Vec<&str> {
 }
 
 fn first_cluster(plan: &Plan, view: &View) -> Step {
-    if let Some(cluster) = view.cluster.as_ref().filter(|one| one.has_quorum()) {
-        return Step::Record(Record::succeeded_by(None, &cluster.cluster_id));
+    // A pod of `kubernetes.yaml` shows its cluster only in this way.
+    if let Some(cluster) = &view.cluster {
+        return first_record(plan, &cluster.cluster_id);
     }
     match clusters_on_volumes(view)[..] {
         [] => {}
-        [only] => return Step::Record(Record::succeeded_by(None, only)),
+        [only] => return first_record(plan, only),
         [one, other, ..] => {
             return Step::Refuse(format!(
                 "the volumes belong to different clusters, {one} and {other}; delete the claims of \
@@ -124,13 +138,23 @@ fn first_cluster(plan: &Plan, view: &View) -> Step {
     }
     if plan.given_up_clusters().next().is_some() {
         return Step::Refuse(
-            "the values name a cluster to replace, but this release has never had one; remove \
-             clusterId, and check that restore.from has the newest backups"
+            "the values name a cluster to replace, but this release has no record of one; clear \
+             recover.clusterId and restore.clusterId. restore.from must then name the newest \
+             backups, or be empty for a cluster without data"
                 .to_owned(),
         );
     }
     let origin = plan.restore.as_ref().map(|restore| restore.origin());
     Step::Begin(0, origin.unwrap_or(Origin::Empty))
+}
+
+fn first_record(plan: &Plan, cluster: &str) -> Step {
+    let mut record = Record::succeeded_by(None, cluster);
+    // A database that the backups lack must not come back empty.
+    if plan.restore.is_some() {
+        record.databases = plan.databases.keys().cloned().collect();
+    }
+    Step::Record(record)
 }
 
 /// The steps of a restore or a recovery, if the values ask for one of the recorded cluster.
@@ -149,8 +173,9 @@ fn replace_cluster(plan: &Plan, view: &View, record: &Record) -> Option<Step> {
         }
         Some(id) => {
             return Some(Step::Refuse(format!(
-                "a volume belongs to the cluster {id}, but the config map {}-state names {}; if you \
-                 have replaced the cluster by hand, correct clusterId there",
+                "a volume belongs to the cluster {id}, but the config map {}-state names {}; if a \
+                 restore or a recovery was interrupted, upgrade with its values again. If you have \
+                 replaced the cluster by hand, correct clusterId there",
                 plan.name, record.cluster
             )));
         }
@@ -175,7 +200,7 @@ fn replace_cluster(plan: &Plan, view: &View, record: &Record) -> Option<Step> {
     Some(match hold_all(view) {
         Err(step) => step,
         Ok(held) => match restore {
-            Some(restore) => Step::Begin(held[0].ordinal, restore.origin()),
+            Some(restore) => restore_beside(&held, restore),
             None => recover(plan, &held, record),
         },
     })
@@ -198,9 +223,10 @@ fn hold_all(view: &View) -> Result<Vec<&Pod>, Step> {
     if let Some(pod) = answering.iter().find(|pod| !pod.is_held()) {
         return Err(Step::Tell(pod.ordinal, Order::Hold));
     }
-    if let Some(pod) = silent.iter().find(|pod| !pod.is_unschedulable) {
+    if let Some(pod) = silent.iter().find(|pod| !pod.lacks_volume) {
         return Err(Step::Wait(format!(
-            "{} does not answer, and may have newer data; if its machine is lost, delete that node",
+            "{} does not answer, and may have newer data; if its volume is lost, delete its claim \
+             and the pod",
             pod.name
         )));
     }
@@ -208,6 +234,19 @@ fn hold_all(view: &View) -> Result<Vec<&Pod>, Step> {
         return Err(Step::Wait("the pods have not started yet".to_owned()));
     }
     Ok(answering)
+}
+
+fn restore_beside(held: &[&Pod], restore: &Restore) -> Step {
+    let members = held.iter().filter(|pod| pod.has_member()).count();
+    let is_unused = |pod: &&&Pod| pod.volume().is_some_and(Volume::is_unused);
+    match held.iter().find(is_unused) {
+        Some(pod) if members <= held.len() / 2 => Step::Begin(pod.ordinal, restore.origin()),
+        _ => Step::Refuse(
+            "no data was changed, because too many volumes still hold a node; read the logs of the \
+             nodes. To restore anyway, first delete most of the claims and their pods"
+                .to_owned(),
+        ),
+    }
 }
 
 fn recover(plan: &Plan, held: &[&Pod], record: &Record) -> Step {
@@ -231,7 +270,7 @@ fn all_is_lost(plan: &Plan, record: &Record) -> String {
         "no volume has data of the cluster {id}, and an empty cluster does not take its place by \
          itself. To restore a backup, set restore.clusterId to {id}, restore.from to the location of \
          its backups, and backup.url to a new one. To begin with no data, delete the config map \
-         {name}-state, and upgrade again",
+         {name}-state, and upgrade with empty values for recover and restore",
         id = record.cluster,
         name = plan.name
     )
@@ -266,11 +305,18 @@ fn maintain(plan: &Plan, view: &View, cluster: &Cluster) -> Step {
         return Step::Scale(plan.replicas);
     }
 
-    for ordinal in 0..plan.replicas {
+    let is_ready = |ordinal: &usize| {
         let mut pods = view.pods.iter();
-        if !pods.any(|pod| pod.ordinal == ordinal && pod.is_ready) {
-            return Step::Wait(format!("{}-{ordinal} is not ready", plan.name));
+        pods.any(|pod| pod.ordinal == *ordinal && pod.is_ready)
+    };
+    let unready: Vec<usize> = (0..plan.replicas).filter(|one| !is_ready(one)).collect();
+    match unready[..] {
+        [] => {}
+        // With a broken image, it may run and never become ready.
+        [only] if outdated(view).any(|pod| pod.ordinal == only) => {
+            return Step::DeleteWhenSpare(only);
         }
+        [first, ..] => return Step::Wait(format!("{}-{first} is not ready", plan.name)),
     }
     if let Some(member) = leaving {
         return Step::RemoveMember(member.name.clone());

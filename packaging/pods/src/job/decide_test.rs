@@ -137,6 +137,9 @@ fn the_cluster_of_the_manifest_is_recorded_and_then_restarted() {
         pod.is_outdated = true;
     }
     assert_eq!(scene.step(), Step::Record(record.clone()));
+    let quorum = scene.view.cluster.as_mut().unwrap().quorum.take();
+    assert_eq!(scene.step(), Step::Record(record.clone()));
+    scene.view.cluster.as_mut().unwrap().quorum = quorum;
     scene.view.record = Some(record);
     assert_eq!(scene.step(), Step::DeleteWhenSpare(2));
 }
@@ -156,11 +159,14 @@ fn a_pod_that_works_is_deleted_only_while_all_are_ready() {
         let all_are_ready = pods.iter().all(|pod| pod.is_ready);
         let outdated = pods.iter().filter(|pod| pod.is_outdated).count();
         let can_replace = pods.iter().any(|pod| pod.is_outdated && pod.is_down);
+        let unready: Vec<&Pod> = pods.iter().filter(|pod| !pod.is_ready).collect();
+        let is_only_obstacle = matches!(unready[..], [only] if only.is_outdated);
         let is_right = match scene.step() {
+            Step::DeleteWhenSpare(one) if !pods[one].is_ready => is_only_obstacle,
             Step::DeleteAtOnce(one) => pods[one].is_down && pods[one].is_outdated,
             Step::DeleteWhenSpare(0) => all_are_ready && outdated == 1 && pods[0].is_outdated,
             Step::DeleteWhenSpare(one) => all_are_ready && pods[one].is_outdated,
-            Step::Wait(_) => !all_are_ready && !can_replace,
+            Step::Wait(_) => !all_are_ready && !can_replace && !is_only_obstacle,
             Step::Finish => all_are_ready && outdated == 0,
             _ => false,
         };
@@ -208,7 +214,7 @@ fn a_recovery_happens_once_and_only_for_the_named_cluster() {
 
     let silent = scene.view.pods[2].description.take();
     assert!(scene.waits());
-    scene.view.pods[2].is_unschedulable = true;
+    scene.view.pods[2].lacks_volume = true;
     assert_eq!(scene.step(), Step::Recover(vec![1]));
     scene.view.pods[2].description = silent;
 
@@ -237,4 +243,26 @@ fn a_cluster_with_a_quorum_is_never_replaced() {
     scene.hold_all();
     let origin = scene.plan.restore.as_ref().unwrap().origin();
     assert_eq!(scene.step(), Step::Begin(0, origin));
+}
+
+#[test]
+fn a_restore_leaves_the_survivors_alone_and_yields_to_a_majority() {
+    let mut scene = Scene::after_loss(&[1, 2]);
+    scene.ask_for_restore(Some(ID));
+    scene.hold_all();
+    assert!(matches!(scene.step(), Step::Begin(1, _)));
+
+    let mut scene = Scene::after_loss(&[2]);
+    scene.ask_for_restore(Some(ID));
+    scene.hold_all();
+    assert!(scene.refuses("still hold a node"));
+}
+
+#[test]
+fn the_databases_of_the_values_must_be_in_the_backups_of_a_new_installation() {
+    let mut scene = Scene::of(3);
+    scene.view.record = None;
+    scene.plan.databases.entry("red".to_owned()).or_default();
+    scene.ask_for_restore(None);
+    assert!(matches!(scene.step(), Step::Record(record) if record.databases.contains("red")));
 }

@@ -11,6 +11,7 @@
 //! | `view` | what the job sees |
 //! | `decide` | chooses the next step, and argues why that is safe |
 //! | `databases` | the named databases |
+//! | `lost_database` | recovers one of them |
 //! | `mod` | the loop, and the steps |
 
 mod databases;
@@ -18,6 +19,7 @@ mod decide;
 #[cfg(test)]
 mod decide_test;
 mod kubernetes;
+mod lost_database;
 mod plan;
 mod record;
 mod secrets;
@@ -109,6 +111,9 @@ impl Job {
         self.read_certificates().await?;
         let view = self.observe().await?;
         let step = next_step(&self.plan, &view);
+        if step.needs_all_databases() && self.recover_lost_database(&view).await? {
+            return Ok(false);
+        }
         let is_last = step == Step::Finish;
         let taken = self.take(step, &view).await;
         if taken.as_ref().is_err_and(anyhow::Error::is::<Refusal>) {
@@ -144,8 +149,13 @@ impl Job {
             }
             Step::DeleteAtOnce(ordinal) => self.delete(pod_at(view, ordinal)).await?,
             Step::DeleteWhenSpare(ordinal) => {
-                self.check_all_copies(view).await?;
-                self.delete(pod_at(view, ordinal)).await?;
+                let pod = pod_at(view, ordinal);
+                if pod.is_ready {
+                    self.check_all_copies(view).await?;
+                } else {
+                    self.check_copies_beside(view, pod).await?;
+                }
+                self.delete(pod).await?;
             }
             Step::Tell(ordinal, order) => {
                 let pod = pod_at(view, ordinal);
@@ -187,14 +197,29 @@ impl Job {
         Ok(())
     }
 
-    /// Fails unless every pod's node votes, and every database has all its copies, up to date.
-    async fn check_all_copies(&self, view: &View) -> Result<()> {
-        let words = ["cluster", "wait", "--all-databases", "--leader", "--ready"];
+    /// Waits until every database has a leader, and the nodes of `pods` vote and are up to date.
+    fn wait_command<'a>(&self, view: &View, pods: impl IntoIterator<Item = &'a Pod>) -> Command {
+        let words = ["cluster", "wait", "--all-databases", "--leader"];
         let mut command = self.command(&words, &view.pods);
-        command.args(["--for", "20"]);
-        for pod in &view.pods {
+        for pod in pods {
             command.args(["--voter", &pod.name, "--caught-up", &pod.name]);
         }
+        command
+    }
+
+    /// Fails unless every pod's node votes, and every database has all its copies, up to date.
+    async fn check_all_copies(&self, view: &View) -> Result<()> {
+        let mut command = self.wait_command(view, &view.pods);
+        command.args(["--ready", "--for", "20"]);
+        program::run(&mut command).await?.success()?;
+        Ok(())
+    }
+
+    /// The same for all pods but one, whose copies may never work.
+    async fn check_copies_beside(&self, view: &View, broken: &Pod) -> Result<()> {
+        let others = view.pods.iter().filter(|pod| pod.name != broken.name);
+        let mut command = self.wait_command(view, others);
+        command.args(["--for", "20"]);
         program::run(&mut command).await?.success()?;
         Ok(())
     }
@@ -240,7 +265,7 @@ impl Job {
         let voters_left = survivors.iter().filter(|(pod, _)| can_vote(pod)).count();
         if voters_left > newest.voters.len() / 2 {
             return Err(Refusal::error(format!(
-                "nothing was changed: {voters_left} of {} voters have their volumes, which is a \
+                "no data was changed: {voters_left} of {} voters have their volumes, which is a \
                  majority; remove recover from the values, and read the logs of the nodes",
                 newest.voters.len()
             )));

@@ -24,6 +24,8 @@ pub struct Plan {
     pub backups: Backups,
     /// The cluster whose lost writes the operator has given up.
     pub recover: Option<String>,
+    /// The same for named databases: their cluster ids, by their names.
+    pub recover_databases: BTreeMap<String, String>,
     pub restore: Option<Restore>,
 }
 

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::kubernetes::Kubernetes;
@@ -18,8 +19,18 @@ pub struct Record {
     pub former_clusters: Vec<String>,
     /// The databases of the values that have existed.
     pub databases: BTreeSet<String>,
+    pub recovery: Option<Recovery>,
     /// The object that this was read from.
     pub stored: Option<Value>,
+}
+
+/// The unfinished recovery of a named database.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recovery {
+    /// The id of the database.
+    pub database: String,
+    /// Its cluster id before the recovery.
+    pub cluster: String,
 }
 
 impl Record {
@@ -34,6 +45,7 @@ impl Record {
             cluster: text("clusterId").to_owned(),
             former_clusters: words("formerClusterIds").collect(),
             databases: words("databases").collect(),
+            recovery: serde_json::from_str(text("recovery")).unwrap_or_default(),
             stored: Some(stored),
         }))
     }
@@ -50,6 +62,7 @@ impl Record {
                 "clusterId": self.cluster,
                 "formerClusterIds": self.former_clusters.join(" "),
                 "databases": databases.join(" "),
+                "recovery": serde_json::to_string(&self.recovery)?,
             },
         });
         let stored = self.stored.as_ref();

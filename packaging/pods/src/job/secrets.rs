@@ -18,7 +18,7 @@ use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use calamus_tls::files::{self, AUTHORITIES, CERTIFICATE, KEY};
 use calamus_tls::pki::{self, AUTHORITY_KEY, Authority};
-use calamus_tls::{FileError, NODE_MARK};
+use calamus_tls::{Certificate, FileError, NODE_MARK};
 use serde_json::{Map, Value, json};
 
 use super::kubernetes::Kubernetes;
@@ -89,12 +89,17 @@ impl Secrets<'_> {
         let expires = authority.certificate().expires;
         for (name, holder) in wanted {
             let stored = self.read(&name).await?;
-            if let Some(stored) = &stored
-                && self.is_current(stored, &holder, expires, folder)?
-            {
-                continue;
+            let mut hosts = self.plan.hosts.clone();
+            if let Some(stored) = &stored {
+                let certificate = certificate_in(stored, folder)?;
+                if self.is_current(&certificate, &holder, expires) {
+                    continue;
+                }
+                // Clients may still use the names that an operator has put there.
+                hosts.retain(|host| !certificate.hosts.contains(host));
+                hosts.extend(certificate.hosts);
             }
-            let dir = self.issue(authority, &holder, expires).map_err(refusal)?;
+            let dir = issue(authority, &holder, &hosts, expires).map_err(refusal)?;
             let stored = stored.as_ref();
             self.write(&name, stored, HOLDER_FILES, &dir).await?;
             fs::remove_dir_all(dir)?;
@@ -105,34 +110,17 @@ impl Secrets<'_> {
     /// `latest` is when a new certificate would expire.
     fn is_current(
         &self,
-        secret: &Value,
+        certificate: &Certificate,
         holder: &Holder<'_>,
         latest: SystemTime,
-        folder: &Path,
-    ) -> Result<bool> {
-        let text = file_of(secret, CERTIFICATE)?;
-        let found = files::certificates(&folder.join(CERTIFICATE), &text).map_err(refusal)?;
-        let (_, certificate) = &found[0];
+    ) -> bool {
         let mut hosts = self.plan.hosts.iter();
         let fits = match holder {
             Holder::Nodes => hosts.all(|host| certificate.hosts.contains(host)),
             Holder::Admin | Holder::UserOf { .. } => true,
         };
         let is_due = certificate.needs_renewal() && certificate.expires < latest;
-        Ok(fits && !is_due)
-    }
-
-    fn issue(
-        &self,
-        authority: &Authority,
-        holder: &Holder<'_>,
-        expires: SystemTime,
-    ) -> Result<PathBuf, FileError> {
-        match holder {
-            Holder::Nodes => authority.issue_node(NODE_MARK, &self.plan.hosts, expires),
-            Holder::Admin => authority.issue_user(ADMIN, expires),
-            Holder::UserOf { database, user } => authority.issue_user_of(user, database, expires),
-        }
+        fits && !is_due
     }
 
     fn name_of(&self, suffix: &str) -> String {
@@ -161,6 +149,25 @@ impl Secrets<'_> {
         say(&format!("wrote the secret {name}"));
         Ok(())
     }
+}
+
+fn issue(
+    authority: &Authority,
+    holder: &Holder<'_>,
+    hosts: &[String],
+    expires: SystemTime,
+) -> Result<PathBuf, FileError> {
+    match holder {
+        Holder::Nodes => authority.issue_node(NODE_MARK, hosts, expires),
+        Holder::Admin => authority.issue_user(ADMIN, expires),
+        Holder::UserOf { database, user } => authority.issue_user_of(user, database, expires),
+    }
+}
+
+fn certificate_in(secret: &Value, folder: &Path) -> Result<Certificate> {
+    let text = file_of(secret, CERTIFICATE)?;
+    let mut found = files::certificates(&folder.join(CERTIFICATE), &text).map_err(refusal)?;
+    Ok(found.swap_remove(0).1)
 }
 
 fn refusal(error: FileError) -> anyhow::Error {

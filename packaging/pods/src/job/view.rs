@@ -43,8 +43,8 @@ pub struct Pod {
     /// It counts towards no quorum, so its deletion takes nothing away.
     pub is_down: bool,
     pub is_terminating: bool,
-    /// No machine can take it.
-    pub is_unschedulable: bool,
+    /// No machine can take it, and its claim has no volume. So it has no data either.
+    pub lacks_volume: bool,
     /// It has an address.
     pub receiver: Option<Receiver>,
     /// Its answer to [`Order::Describe`]. A pod of `kubernetes.yaml` gives none.
@@ -159,11 +159,18 @@ impl Job {
         let path = format!("pods?labelSelector=app.kubernetes.io/name%3D{name}");
         let listed = self.kubernetes.get(&path).await?.unwrap_or_default();
         let all = listed["items"].as_array().into_iter().flatten();
-        Ok(all
+        let mut pods: Vec<Pod> = all
             .filter_map(|pod| self.parse_pod(pod, revision))
-            .collect())
+            .collect();
+        for pod in pods.iter_mut().filter(|pod| pod.lacks_volume) {
+            let path = format!("persistentvolumeclaims/data-{}", pod.name);
+            let claim = self.kubernetes.get(&path).await?.unwrap_or_default();
+            pod.lacks_volume = claim["status"]["phase"] != "Bound";
+        }
+        Ok(pods)
     }
 
+    /// The caller must check the claim of a pod that seems to lack its volume.
     fn parse_pod(&self, pod: &Value, revision: &Value) -> Option<Pod> {
         let metadata = &pod["metadata"];
         let status = &pod["status"];
@@ -184,7 +191,7 @@ impl Job {
                 .any(|one| one["name"] == "calamus" && one["state"]["running"].is_object()),
             is_down: false,
             is_terminating,
-            is_unschedulable: condition("PodScheduled")["reason"] == "Unschedulable",
+            lacks_volume: condition("PodScheduled")["reason"] == "Unschedulable",
             receiver: address.map(|address| Receiver {
                 name: name.clone(),
                 address,

@@ -22,7 +22,7 @@ impl Supervisor {
             && has_backups(url, backups).await?
         {
             return Err(Refusal::error(format!(
-                "nothing was changed: {url} holds the backups of an earlier cluster, and a new \
+                "no data was changed: {url} holds the backups of an earlier cluster, and a new \
                  cluster needs a location of its own; give backup.url a new one. To bring the \
                  earlier data back, also set restore.from to {url}"
             )));
@@ -34,20 +34,24 @@ impl Supervisor {
         }
     }
 
-    async fn found(&self) -> Result<String> {
+    fn clear_unused_volume(&self) -> Result<()> {
         let is_unused = Volume::inspect(&self.dir)?.is_unused();
         anyhow::ensure!(is_unused, "its volume holds a node");
-        self.set_aside()?;
+        self.set_aside()
+    }
+
+    async fn found(&self) -> Result<String> {
+        self.clear_unused_volume()?;
         let ended = program::run(&mut Command::new("calamus-bootstrap")).await?;
         ended.success()
     }
 
     async fn restore(&self, from: &str, time: Option<&str>, backups: &Backups) -> Result<String> {
         if !has_backups(from, backups).await? {
-            let text = format!("nothing was changed: {from} has no backup; correct restore.from");
+            let text = format!("no data was changed: {from} has no backup; correct restore.from");
             return Err(Refusal::error(text));
         }
-        self.set_aside()?;
+        self.clear_unused_volume()?;
         let mut command = calamus(&["restore", "--all-databases", "--from", from]);
         command.arg("--to").arg(&self.dir);
         if let Some(time) = time {
@@ -73,7 +77,7 @@ impl Supervisor {
         let report = program::run(&mut command).await?.report()?;
 
         if Volume::inspect(&self.dir)?.cluster.as_deref() == Some(cluster) {
-            let text = "nothing was changed: another survivor has more data than its log has shown; \
+            let text = "no data was changed: another survivor has more data than its log has shown; \
                         recover by hand, as docs/operations/membership.md describes";
             return Err(Refusal::error(text));
         }
@@ -88,9 +92,19 @@ pub async fn examine(dir: &Path) -> Result<Survivor> {
     let last = &found["directories"][0]["last_log"];
     let number = |name: &str| last[name].as_u64().unwrap_or_default();
     Ok(Survivor {
+        cluster: serde_json::from_value(found["cluster_id"].clone())?,
         last_log: (number("term"), number("index")),
         voters: serde_json::from_value(found["voters"].clone())?,
     })
+}
+
+/// Recovers the folder of one named database. Its node must be stopped.
+pub async fn recover_copy(folder: &Path) -> Result<String> {
+    let cluster = examine(folder).await?.cluster;
+    let mut command = calamus(&["cluster", "recover", "--i-accept-loss", &cluster]);
+    program::run(command.arg("--dir").arg(folder))
+        .await?
+        .success()
 }
 
 async fn has_backups(url: &str, backups: &Backups) -> Result<bool> {

@@ -6,6 +6,7 @@
 //! | the volume holds | the node starts |
 //! | --- | --- |
 //! | a member, or a removed node | at once |
+//! | a member of another cluster than the recorded one | when the job says so |
 //! | nothing, or a node that is joining | when a peer is ready, and joins it |
 //! | a node of a replaced cluster, a rolled-back node, or leftovers | the same, after its files are set aside |
 //!
@@ -22,7 +23,7 @@ mod probes;
 mod transfer;
 
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
@@ -43,8 +44,8 @@ use crate::volume::{self, Content, Volume};
 use crate::{say, variable};
 
 const CERTS: &str = "/etc/calamus-certs";
-/// The ids of the clusters that a restore or a recovery has replaced. The job's config map has them.
-const FORMER_CLUSTERS: &str = "/etc/calamus-state/formerClusterIds";
+/// The job's config map, with a file for each key. It may be a minute behind.
+const RECORD: &str = "/etc/calamus-state";
 const TICK: Duration = Duration::from_secs(1);
 /// A node that fails at each start must not block a recovery. So the job gets this long to hold its pod.
 const LINGER: Duration = Duration::from_secs(5);
@@ -66,6 +67,8 @@ struct Supervisor {
     phase: Phase,
     /// It exists while no node runs.
     stand_in: Option<StandIn>,
+    /// The job has resumed this volume's node, whatever the record shows yet.
+    is_resumed: bool,
 }
 
 pub async fn run() -> Result<ExitCode> {
@@ -80,6 +83,7 @@ pub async fn run() -> Result<ExitCode> {
         dialer: Dialer::new(tls),
         phase: Phase::Waiting,
         stand_in: None,
+        is_resumed: false,
     };
     tokio::select! {
         status = supervisor.supervise(requests) => return Ok(exit_code(status?)),
@@ -121,24 +125,35 @@ impl Supervisor {
     /// Applies the table at the top of this file.
     async fn start_if_possible(&mut self) -> Result<()> {
         let volume = Volume::inspect(&self.dir)?;
-        let is_replaced = volume.is_of_any(&former_clusters());
+        let is_replaced = volume.is_of_any(&recorded("formerClusterIds"));
         let can_start = matches!(volume.content, Content::Member | Content::Removed);
         if can_start && !is_replaced {
+            // After an interrupted restore, it would serve beside the nodes of the recorded cluster.
+            if is_unrecorded(&volume) && !self.is_resumed {
+                let why =
+                    "the config map names another cluster than the volume; waiting for the job";
+                return self.keep_waiting(why).await;
+            }
             return self.start_node(&[]).await;
         }
 
         let peers = probes::ready_peers(&self.peers).await;
         if peers.is_empty() {
-            if self.stand_in.is_none() {
-                say("the volume has no member; waiting for a peer that is ready, or for the job");
-                self.stand_in = Some(StandIn::start().await?);
-            }
-            return Ok(());
+            let why = "the volume has no member; waiting for a peer that is ready, or for the job";
+            return self.keep_waiting(why).await;
         }
         if is_replaced || matches!(volume.content, Content::Leftovers | Content::RolledBack) {
             self.set_aside()?;
         }
         self.start_node(&["--join", &peers.join(",")]).await
+    }
+
+    async fn keep_waiting(&mut self, why: &str) -> Result<()> {
+        if self.stand_in.is_none() {
+            say(why);
+            self.stand_in = Some(StandIn::start().await?);
+        }
+        Ok(())
     }
 
     async fn start_node(&mut self, flags: &[&str]) -> Result<()> {
@@ -172,10 +187,35 @@ impl Supervisor {
     async fn hold(&mut self) -> Result<()> {
         self.stop_node().await?;
         self.phase = Phase::Held;
+        self.is_resumed = false;
         if self.stand_in.is_none() {
             self.stand_in = Some(StandIn::start().await?);
         }
         Ok(())
+    }
+
+    fn resume(&mut self) {
+        self.phase = Phase::Waiting;
+        self.is_resumed = true;
+    }
+
+    /// Does some work on the copy of a named database, while the node is stopped. Returns `None` if there
+    /// is no copy.
+    async fn with_copy<T>(
+        &mut self,
+        id: &str,
+        work: impl AsyncFnOnce(&Path) -> Result<T>,
+    ) -> Result<Option<T>> {
+        let is_id = id.bytes().all(|byte| byte.is_ascii_hexdigit());
+        ensure!(is_id, "{id:?} is not the id of a database");
+        let folder = self.dir.join("databases").join(id);
+        if !folder.join("node.meta").exists() {
+            return Ok(None);
+        }
+        self.hold().await?;
+        let result = work(&folder).await;
+        self.resume();
+        result.map(Some)
     }
 
     fn is_held(&self) -> bool {
@@ -219,7 +259,7 @@ impl Supervisor {
                 }));
             }
             Order::Hold => self.hold().await?,
-            Order::Resume if self.is_held() => self.phase = Phase::Waiting,
+            Order::Resume if self.is_held() => self.resume(),
             Order::Resume => {}
             Order::Rejoin => {
                 self.hold().await?;
@@ -227,6 +267,11 @@ impl Supervisor {
                 self.phase = Phase::Waiting;
             }
             Order::Examine => return Ok(json!(begin::examine(&self.dir).await?)),
+            Order::ExamineCopy(id) => return Ok(json!(self.with_copy(id, begin::examine).await?)),
+            Order::RecoverCopy(id) => {
+                let report = self.with_copy(id, begin::recover_copy).await?;
+                return Ok(json!(report.context("it has no copy of the database")?));
+            }
             Order::SendDirectory => ensure!(self.is_held(), "its node has not stopped"),
             Order::Begin { origin, backups } => {
                 self.hold().await?;
@@ -237,7 +282,13 @@ impl Supervisor {
     }
 }
 
-fn former_clusters() -> Vec<String> {
-    let text = std::fs::read_to_string(FORMER_CLUSTERS).unwrap_or_default();
+/// The words under a key of the record.
+fn recorded(key: &str) -> Vec<String> {
+    let text = std::fs::read_to_string(Path::new(RECORD).join(key)).unwrap_or_default();
     text.split_whitespace().map(str::to_owned).collect()
+}
+
+fn is_unrecorded(volume: &Volume) -> bool {
+    let current = recorded("clusterId");
+    volume.cluster.is_some() && !current.is_empty() && !volume.is_of_any(&current)
 }

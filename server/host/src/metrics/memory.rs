@@ -56,5 +56,7 @@ impl Memory {
         let help =
             "The stalled calls whose connections were closed, because others needed their memory.";
         page.one("calamus_memory_stalled_calls_total", help, figures.cuts);
+        let help = "How often the node has come near the limit of its cgroup.";
+        page.one("calamus_memory_shortages_total", help, figures.shortages);
     }
 }

@@ -105,6 +105,12 @@ struct NodeLimits {
     in_use: DatabasesInUse,
 }
 
+impl NodeLimits {
+    fn all_seats(&self) -> [&Seats<Connection>; 3] {
+        [&self.arrivals, &self.streams, &self.connections]
+    }
+}
+
 /// The single calls in flight, and the bytes of all unanswered requests.
 #[derive(Default)]
 struct Load {
@@ -206,6 +212,23 @@ impl Limits {
         Memory {
             budget_bytes: self.node.budget_bytes,
             calls: self.node.budget.clone(),
+        }
+    }
+
+    /// For a node that is about to be killed for its memory. Large calls now take turns, and the clients
+    /// with the most streams and connections lose some. Each further call takes more.
+    pub(crate) fn tighten(&self) {
+        self.node.budget.set_tight(true);
+        for seats in self.node.all_seats() {
+            seats.shrink();
+        }
+    }
+
+    /// Undoes [`Self::tighten`] step by step.
+    pub(crate) fn loosen(&self) {
+        self.node.budget.set_tight(false);
+        for seats in self.node.all_seats() {
+            seats.grow();
         }
     }
 

@@ -9,6 +9,8 @@
 //!
 //! So a database that is alone may fill the node, and clients behind one load balancer are not held
 //! to the limit of one client. "More" means at least two more, or two holders would take turns for ever.
+//!
+//! The limit itself shrinks while the node is short of memory, and then grows back.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -20,17 +22,24 @@ use parking_lot::Mutex;
 /// The minimum time between warnings that the limit is reached.
 const WARN_INTERVAL: Duration = Duration::from_secs(600);
 
+/// [`Seats::shrink`] takes this fraction of the seats, and leaves this fraction of the capacity.
+const SHRINK_DIVISOR: usize = 16;
+/// [`Seats::grow`] adds this fraction of the capacity.
+const GROW_DIVISOR: usize = 64;
+
 /// Tells the clients of one database apart.
 pub(super) type ClientKey = usize;
 
 pub(super) struct Seats<C> {
     /// What is counted, in the plural.
     what: &'static str,
-    pub capacity: usize,
+    capacity: usize,
     state: Mutex<State<C>>,
 }
 
 struct State<C> {
+    /// The capacity, or less after a shortage of memory.
+    limit: usize,
     taken: usize,
     last_number: u64,
     by_database: HashMap<Arc<str>, Holdings<C>>,
@@ -72,6 +81,7 @@ impl<C> Drop for Seat<C> {
 impl<C: Link> Seats<C> {
     pub fn new(what: &'static str, capacity: usize) -> Arc<Seats<C>> {
         let state = State {
+            limit: capacity,
             taken: 0,
             last_number: 0,
             by_database: HashMap::new(),
@@ -126,7 +136,7 @@ impl<C: Link> Seats<C> {
     ) -> Option<Seat<C>> {
         let mut state = self.state.lock();
         let mut displaced = None;
-        if state.taken >= self.capacity {
+        if state.taken >= state.limit {
             self.warn(&mut state);
             let place = choose(&state)?;
             displaced = state.remove(&place);
@@ -153,6 +163,29 @@ impl<C: Link> Seats<C> {
         true
     }
 
+    /// Lowers the limit below what is taken, and displaces the newest seats of the largest holders.
+    pub fn shrink(&self) {
+        let mut state = self.state.lock();
+        let least = self.capacity.div_ceil(SHRINK_DIVISOR);
+        state.limit = least.max(state.taken - state.taken.div_ceil(SHRINK_DIVISOR));
+        let mut displaced = Vec::new();
+        while state.taken > state.limit
+            && let Some(place) = state.newest_of_largest_database()
+        {
+            self.warn(&mut state);
+            displaced.push(state.remove(&place));
+        }
+        drop(state);
+        displaced.into_iter().for_each(cut);
+    }
+
+    /// Raises the limit towards the capacity.
+    pub fn grow(&self) {
+        let mut state = self.state.lock();
+        let raised = state.limit + self.capacity.div_ceil(GROW_DIVISOR);
+        state.limit = raised.min(self.capacity);
+    }
+
     /// The connection of each seat.
     pub fn connections(&self) -> Vec<Arc<C>> {
         let state = self.state.lock();
@@ -173,7 +206,7 @@ impl<C: Link> Seats<C> {
         }
         state.warned_at = Some(Instant::now());
         tracing::warn!(
-            limit = self.capacity,
+            limit = state.limit,
             "this node has as many {} as its memory allows, so the clients with the most lose some; \
              `calamus database connections` shows them, and --memory-mib raises the limit",
             self.what
@@ -230,11 +263,14 @@ impl<C> State<C> {
 
     fn newest_of_larger_database(&self, own: &str) -> Option<Place> {
         let own_seats = self.by_database.get(own).map_or(0, |own| own.taken);
+        let place = self.newest_of_largest_database()?;
+        let is_larger = self.by_database[&place.database].taken > own_seats + 1;
+        is_larger.then_some(place)
+    }
+
+    fn newest_of_largest_database(&self) -> Option<Place> {
         let databases = self.by_database.iter();
         let (database, holdings) = databases.max_by_key(|(_, holdings)| holdings.taken)?;
-        if holdings.taken <= own_seats + 1 {
-            return None;
-        }
         let (client, seats) = holdings.largest_client()?;
         Some(Place {
             database: database.clone(),
@@ -298,6 +334,24 @@ mod tests {
     fn count_open(taken: &Taken) -> usize {
         let open = taken.iter().filter(|(link, _)| !link.0.load(Relaxed));
         open.count()
+    }
+
+    #[test]
+    fn a_shortage_of_memory_takes_seats_from_the_largest_holder_until_it_ends() {
+        let seats = Seats::new("streams", 64);
+        let modest = Arc::default();
+        let _seat = seats.take("blue", 1, &modest);
+        let greedy = fill(&seats, "red", 1);
+        seats.shrink();
+        assert_eq!(count_open(&greedy), 59);
+        assert!(fill(&seats, "red", 1).is_empty());
+
+        (0..100).for_each(|_| seats.shrink());
+        assert_eq!(count_open(&greedy), 3);
+        assert!(!modest.0.load(Relaxed));
+
+        (0..100).for_each(|_| seats.grow());
+        assert_eq!(fill(&seats, "red", 1).len(), 60);
     }
 
     #[test]

@@ -197,7 +197,7 @@ async fn run_until_shutdown(
     // The tasks of the process, which it has once however many databases it runs.
     let mut tasks = FuturesUnordered::new();
     tasks.extend([
-        free_memory::keep_collecting(node).boxed_local(),
+        free_memory::keep_collecting(node, &started.servers.limits).boxed_local(),
         reload::on_signal(&reloads, database, features, &started.set_targets).boxed_local(),
         lead_only_while_reachable(node, connections).boxed_local(),
         certificates::keep_current(access.ports(), node.engine(), cut_distrusted).boxed_local(),
