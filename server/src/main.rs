@@ -5,6 +5,7 @@ use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_int, c_long, c_void};
 use std::process::ExitCode;
 
+use calamus_host::process::free_memory;
 use mimalloc::MiMalloc;
 
 // A request makes many small allocations; the system's allocator takes a tenth of a busy node's
@@ -46,6 +47,7 @@ unsafe impl GlobalAlloc for Allocator {
 /// `mi_option_purge_delay` of `mimalloc.h`: the milliseconds until free memory goes back to the
 /// kernel.
 const PURGE_DELAY: c_int = 15;
+const USUAL_PURGE_DELAY: c_long = 10_000;
 
 // The `mimalloc` crate links these functions, but does not expose them.
 #[expect(
@@ -76,6 +78,25 @@ fn share_one_glibc_arena() {
     }
 }
 
+#[expect(unsafe_code, reason = "as above")]
+fn set_purge_delay(milliseconds: c_long) {
+    // SAFETY: the option exists, and only the main thread sets it. It is one aligned word, which the
+    // other threads read anew for each decision, and either value is valid.
+    unsafe {
+        mi_option_set(PURGE_DELAY, milliseconds);
+    }
+}
+
+fn hurry(is_hurried: bool) {
+    if is_hurried {
+        // Without a delay, the allocator no longer looks at what has been waiting.
+        mi_collect(true);
+        set_purge_delay(0);
+    } else {
+        set_purge_delay(USUAL_PURGE_DELAY);
+    }
+}
+
 fn main() -> ExitCode {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
     share_one_glibc_arena();
@@ -83,14 +104,10 @@ fn main() -> ExitCode {
     // the kernel would take it back and zero it again, which costs a tenth of the rate of large
     // puts.
     if std::env::var_os("MIMALLOC_PURGE_DELAY").is_none() {
-        #[expect(unsafe_code, reason = "as above")]
-        // SAFETY: the option exists, and no other thread runs yet.
-        unsafe {
-            mi_option_set(PURGE_DELAY, 10_000);
-        }
+        set_purge_delay(USUAL_PURGE_DELAY);
+        free_memory::hurry_with(hurry);
     }
-    calamus_host::process::free_memory::collect_with(|| mi_collect(false));
-    calamus_host::process::free_memory::collect_all_with(|| mi_collect(true));
+    free_memory::collect_with(|| mi_collect(false));
     calamus_server::cli::main()
 }
 

@@ -6,9 +6,12 @@
 //!
 //! | anonymous memory | the node |
 //! | --- | --- |
-//! | within the budget | returns what has been free for long enough, also while it is idle |
-//! | above the budget | returns all free memory |
-//! | still near the cgroup's limit | also takes memory from its clients: see [`Limits::tighten`] |
+//! | little | returns what has been free for long enough, also while it is idle |
+//! | above the budget, or well into the cgroup's limit | returns memory as soon as it is free |
+//! | near the cgroup's limit | also takes memory from its clients: see [`Limits::tighten`] |
+//!
+//! Returning free memory from time to time would not be enough. The allocator reuses it for regions
+//! that stay mostly empty, and those are then resident as a whole.
 //!
 //! Without a limit nothing kills the node, so its clients lose nothing.
 
@@ -29,7 +32,7 @@ const SHORTEST_PERIOD: Duration = Duration::from_millis(20);
 const BYTES_PER_MILLISECOND: u64 = 1 << 20;
 
 static COLLECTOR: OnceLock<fn()> = OnceLock::new();
-static COLLECTOR_OF_ALL: OnceLock<fn()> = OnceLock::new();
+static HURRY: OnceLock<fn(bool)> = OnceLock::new();
 
 /// Names the function with which the program's allocator returns what has been free for long enough.
 /// Only the first call counts, and it must precede the node's start.
@@ -37,15 +40,15 @@ pub fn collect_with(collector: fn()) {
     COLLECTOR.get_or_init(|| collector);
 }
 
-/// As [`collect_with`], for the function that returns all free memory at once.
-pub fn collect_all_with(collector: fn()) {
-    COLLECTOR_OF_ALL.get_or_init(|| collector);
+/// As [`collect_with`], for the function that tells the allocator whether to return memory without delay.
+pub fn hurry_with(switch: fn(bool)) {
+    HURRY.get_or_init(|| switch);
 }
 
 /// The amounts of anonymous memory at which the node acts, in bytes.
 #[derive(Debug, PartialEq, Eq)]
 struct Marks {
-    collect: u64,
+    hurry: u64,
     tighten: u64,
 }
 
@@ -53,15 +56,20 @@ impl Marks {
     fn new(budget: u64, cgroup_limit: Option<u64>) -> Marks {
         let Some(limit) = cgroup_limit else {
             return Marks {
-                collect: budget,
+                hurry: budget,
                 tighten: u64::MAX,
             };
         };
         // The cgroup also counts the program's code, socket buffers and unwritten pages.
         Marks {
-            collect: budget.min(limit / 10 * 7),
+            hurry: budget.min(limit / 20 * 11),
             tighten: limit / 4 * 3,
         }
+    }
+
+    /// The hurry itself lowers the use, so it ends only well below its mark.
+    fn needs_hurry(&self, used: u64, is_hurried: bool) -> bool {
+        used > self.hurry || (is_hurried && used > self.hurry / 4 * 3)
     }
 
     /// The time until the next look. An idle node far below its limit seldom wakes up.
@@ -80,16 +88,18 @@ pub(crate) async fn keep_collecting(node: &Node, limits: &Limits) -> Infallible 
     let Some(collect) = COLLECTOR.get() else {
         return std::future::pending().await;
     };
-    let collect_all = COLLECTOR_OF_ALL.get().unwrap_or(collect);
     let budget = limits.memory().budget_bytes;
     let marks = Marks::new(budget, cgroup_limit_bytes(Path::new("/")));
+    let mut is_hurried = false;
     loop {
+        collect();
         let mut used = used_bytes();
-        if used > marks.collect {
-            collect_all();
+        if marks.needs_hurry(used, is_hurried) != is_hurried
+            && let Some(hurry) = HURRY.get()
+        {
+            is_hurried = !is_hurried;
+            hurry(is_hurried);
             used = used_bytes();
-        } else {
-            collect();
         }
         if used > marks.tighten {
             limits.tighten();
@@ -114,6 +124,15 @@ mod tests {
 
         let unlimited = Marks::new(384 * MIB, None);
         assert_eq!(unlimited.period_at(9000 * MIB), LONGEST_PERIOD);
+    }
+
+    #[test]
+    fn the_hurry_does_not_end_at_the_mark_where_it_begins() {
+        let marks = Marks::new(400 * MIB, None);
+        assert!(!marks.needs_hurry(350 * MIB, false));
+        assert!(marks.needs_hurry(401 * MIB, false));
+        assert!(marks.needs_hurry(350 * MIB, true));
+        assert!(!marks.needs_hurry(299 * MIB, true));
     }
 
     #[test]
