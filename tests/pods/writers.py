@@ -1,8 +1,8 @@
 """Clients of etcd's API for the chart's test. Each database has its credentials in a folder of its name.
 
-clients.py write DATABASE...            writes until it is ended, and logs each acknowledged key
-clients.py check DATABASE...            fails if an acknowledged key is missing
-clients.py pause SINCE DATABASE...      prints the longest time without an acknowledged write, in seconds
+writers.py write DATABASE...            writes until it is ended, and logs each acknowledged key
+writers.py check DATABASE...            fails if an acknowledged key is missing
+writers.py pause SINCE DATABASE...      prints the longest time without an acknowledged write, in seconds
 """
 
 import base64
