@@ -181,17 +181,28 @@ impl<'a> Link<'a> {
         };
         let signed = self.parsed.tbs_certificate.as_ref();
         let signature = &self.parsed.signature_value.data;
+        let mut is_for_other_keys = false;
         // One identifier stands for ECDSA on several curves.
         for algorithm in PROVIDER.signature_verification_algorithms.all {
             if algorithm.signature_alg_id().as_ref() != self.algorithm {
                 continue;
             }
+            is_for_other_keys = !issuer.has_key_of_family(&algorithm.public_key_alg_id());
             match key.verify_signature(*algorithm, signed, signature) {
                 Err(webpki::Error::UnsupportedSignatureAlgorithmForPublicKeyContext(_)) => {}
                 verified => return Ok(verified.is_ok()),
             }
         }
+        if is_for_other_keys {
+            return Ok(false);
+        }
         Err(Fault::UnsupportedSignature)
+    }
+
+    /// `identifier` begins with that of a family, such as RSA or all elliptic curves.
+    fn has_key_of_family(&self, identifier: &[u8]) -> bool {
+        let own = self.parsed.public_key().algorithm.algorithm.as_bytes();
+        Any::from_der(identifier).is_ok_and(|(_, family)| family.data == own)
     }
 }
 

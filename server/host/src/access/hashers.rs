@@ -191,6 +191,8 @@ mod tests {
         }
         // With one hasher, the order of the work is that of the queue.
         drop(all_busy.split(1));
+        // Otherwise an earlier one could use a slot that it got later, before the last one is polled.
+        waiting.reverse();
         futures::future::try_join_all(waiting).await.unwrap();
         let order = order.lock();
         let place = order.iter().position(|one| Some(one) == sign_ins.last());

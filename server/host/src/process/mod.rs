@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! form        a log in the form of another program's
-//! free_memory goes back to the kernel, and the node stays below its cgroup's limit
+//! free_memory how the allocator returns it to the kernel
 //! huge_pages  none of them in a small memory budget, or beside named databases
 //! log         the form and the filter of the log
 //! notify      readiness for systemd

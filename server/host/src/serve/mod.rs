@@ -25,6 +25,7 @@
 //! serving local reads and handling signals until it can restart (`process/restart.rs`).
 
 mod member;
+mod memory;
 mod reload;
 mod removal;
 mod start;
@@ -53,7 +54,7 @@ use crate::port::connections::Connections;
 use crate::port::health::Health;
 use crate::port::{Servers, handshake};
 use crate::process::signals::ShutdownSignals;
-use crate::process::{free_memory, huge_pages, log, parent, restart};
+use crate::process::{huge_pages, log, parent, restart};
 use crate::startup::{self, PID_FILE};
 use calamus_engine::small_file;
 
@@ -197,7 +198,7 @@ async fn run_until_shutdown(
     // The tasks of the process, which it has once however many databases it runs.
     let mut tasks = FuturesUnordered::new();
     tasks.extend([
-        free_memory::keep_collecting(node, &started.servers.limits).boxed_local(),
+        memory::keep_within_limit(node, &started.servers.limits).boxed_local(),
         reload::on_signal(&reloads, database, features, &started.set_targets).boxed_local(),
         lead_only_while_reachable(node, connections).boxed_local(),
         certificates::keep_current(access.ports(), node.engine(), cut_distrusted).boxed_local(),

@@ -236,16 +236,18 @@ async fn the_certificates_that_etcd_takes_are_taken_and_each_refusal_is_logged()
     for holder in ["version-1", "ca-true", "p521", "below-p521", "chained"] {
         put(channel(&server.clients, holder)).await.expect(holder);
     }
-    for holder in [
-        "forged-version-1",
-        "forged-ca-true",
-        "below-version-1",
-        "other-peer",
+    for (holder, why) in [
+        ("forged-version-1", "is signed by"),
+        ("forged-ca-true", "is signed by"),
+        ("below-version-1", "depends on that of"),
+        ("other-peer", "is signed by"),
     ] {
         put(channel(&server.clients, holder))
             .await
             .expect_err(holder);
-        server.logs(&format!("the certificate of the user \\\"{holder}\\\" is "));
+        server.logs(&format!(
+            "the certificate of the user \\\"{holder}\\\" {why}"
+        ));
     }
 
     let open = channel(&server.clients, "revoked");
