@@ -23,7 +23,7 @@ async fn wait_for_verdict(cluster: &Cluster, survives: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "long"]
 async fn thirty_databases_stay_writable_through_the_loss_of_each_zone() {
-    let setup = Setup::new(BINARY).flag("database-idle-s", 3);
+    let setup = Setup::new(BINARY).flag("--database-idle-s", 3);
     let mut cluster = Cluster::start_with(setup, |cluster| {
         while cluster.len() < ZONES.len() {
             cluster.add_node().unwrap();

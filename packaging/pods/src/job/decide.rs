@@ -197,12 +197,13 @@ fn replace_cluster(plan: &Plan, view: &View, record: &Record) -> Option<Step> {
     if let Some(pod) = outdated(view).next() {
         return Some(Step::DeleteAtOnce(pod.ordinal));
     }
-    Some(match hold_all(view) {
-        Err(step) => step,
-        Ok(held) => match restore {
-            Some(restore) => restore_beside(&held, restore),
-            None => recover(plan, &held, record),
-        },
+    if let Some(step) = hold_all(view) {
+        return Some(step);
+    }
+    let held: Vec<&Pod> = view.pods.iter().filter(|pod| pod.is_held()).collect();
+    Some(match restore {
+        Some(restore) => restore_beside(&held, restore),
+        None => recover(plan, &held, record),
     })
 }
 
@@ -216,24 +217,24 @@ fn mistyped_id(plan: &Plan, record: &Record) -> Option<String> {
     ))
 }
 
-/// Returns the held pods, of which there is at least one, or the step that leads there.
-fn hold_all(view: &View) -> Result<Vec<&Pod>, Step> {
+/// Returns `None` once every pod that may have data is held.
+fn hold_all(view: &View) -> Option<Step> {
     let (answering, silent): (Vec<&Pod>, Vec<&Pod>) =
         view.pods.iter().partition(|pod| pod.description.is_some());
     if let Some(pod) = answering.iter().find(|pod| !pod.is_held()) {
-        return Err(Step::Tell(pod.ordinal, Order::Hold));
+        return Some(Step::Tell(pod.ordinal, Order::Hold));
     }
     if let Some(pod) = silent.iter().find(|pod| !pod.lacks_volume) {
-        return Err(Step::Wait(format!(
+        return Some(Step::Wait(format!(
             "{} does not answer, and may have newer data; if its volume is lost, delete its claim \
              and the pod",
             pod.name
         )));
     }
     if answering.is_empty() || view.pods.len() < view.replicas {
-        return Err(Step::Wait("the pods have not started yet".to_owned()));
+        return Some(Step::Wait("the pods have not started yet".to_owned()));
     }
-    Ok(answering)
+    None
 }
 
 fn restore_beside(held: &[&Pod], restore: &Restore) -> Step {

@@ -152,7 +152,7 @@ fn a_pod_that_works_is_deleted_only_while_all_are_ready() {
         for pod in &mut scene.view.pods {
             let state = case / 6_usize.pow(pod.ordinal as u32) % 6;
             pod.is_outdated = state >= 3;
-            pod.is_ready = state % 3 == 0;
+            pod.is_ready = state.is_multiple_of(3);
             pod.is_down = state % 3 == 2;
         }
         let pods = &scene.view.pods;
