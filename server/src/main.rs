@@ -4,6 +4,7 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::ffi::{c_int, c_long, c_void};
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use calamus_host::process::free_memory;
 use mimalloc::MiMalloc;
@@ -21,6 +22,7 @@ struct Allocator;
 // resizes a block whichever of its functions has allocated it.
 unsafe impl GlobalAlloc for Allocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        make_room_for(layout.size());
         if layout.align() <= align_of::<usize>() {
             return mi_malloc(layout.size()).cast();
         }
@@ -29,11 +31,13 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        make_room_for(layout.size());
         // SAFETY: the caller keeps the same contract.
         unsafe { MiMalloc.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, new_bytes: usize) -> *mut u8 {
+        make_room_for(new_bytes);
         // SAFETY: the caller keeps the same contract.
         unsafe { MiMalloc.realloc(block, layout, new_bytes) }
     }
@@ -41,6 +45,20 @@ unsafe impl GlobalAlloc for Allocator {
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         // SAFETY: the caller keeps the same contract.
         unsafe { MiMalloc.dealloc(block, layout) }
+    }
+}
+
+/// Whether the node is short of memory.
+static IS_HURRIED: AtomicBool = AtomicBool::new(false);
+/// From about this size, mimalloc gives each thread regions of 512 KiB or more for each class of sizes.
+const LARGE_BYTES: usize = 10 << 10;
+
+/// Only a thread itself can give up its regions that other threads have emptied. Otherwise each of the
+/// threads of many busy databases keeps some MiB.
+#[inline]
+fn make_room_for(bytes: usize) {
+    if bytes > LARGE_BYTES && IS_HURRIED.load(Relaxed) {
+        mi_collect(false);
     }
 }
 
@@ -88,6 +106,7 @@ fn set_purge_delay(milliseconds: c_long) {
 }
 
 fn hurry(is_hurried: bool) {
+    IS_HURRIED.store(is_hurried, Relaxed);
     if is_hurried {
         // Without a delay, the allocator no longer looks at what has been waiting.
         mi_collect(true);

@@ -11,7 +11,7 @@
 //! | near the cgroup's limit | also takes memory from its clients: see [`Limits::tighten`] |
 //!
 //! Returning free memory from time to time would not be enough. The allocator reuses it for regions
-//! that stay mostly empty, and those are then resident as a whole.
+//! that stay mostly empty, and each thread keeps regions of its own.
 //!
 //! Without a limit nothing kills the node, so its clients lose nothing.
 
