@@ -9,7 +9,9 @@ use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKey
 use x509_parser::parse_x509_crl;
 
 use crate::certificate::Certificate;
-use crate::der::SEQUENCE;
+
+/// The first byte of a revocation list in DER.
+const DER_SEQUENCE: u8 = 0x30;
 
 /// The name of the trusted authorities' file in a directory. The three names are those of a
 /// Kubernetes TLS secret.
@@ -281,7 +283,7 @@ pub(crate) fn revoked_serials(path: &Path, bytes: &[u8]) -> Result<Vec<Vec<u8>>,
         CertificateRevocationListDer::pem_slice_iter(pem_text(bytes).as_bytes()).collect();
     let mut lists = lists.map_err(|_| unusable())?;
     if lists.is_empty() {
-        if bytes.first() != Some(&SEQUENCE) {
+        if bytes.first() != Some(&DER_SEQUENCE) {
             return Err(unusable());
         }
         lists.push(bytes.to_vec().into());
