@@ -1,12 +1,12 @@
 """Converts between the JSON of the conformance suite and the client's values."""
 
 import inspect
-from typing import Any, TypeAlias
+from typing import Any
 
 from calamus_client import Change, ConnectError, Entry, NotCommitted, OutcomeUnknown, ReadError
 from calamus_client.v1.kv_pb2 import OperationResult
 
-Json: TypeAlias = dict[str, Any]
+type Json = dict[str, Any]
 
 BYTES = ("key", "value", "name", "prefix", "start", "end")
 KINDS = {NotCommitted: "not_committed", OutcomeUnknown: "unknown", ReadError: "read", ConnectError: "connect"}

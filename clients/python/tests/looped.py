@@ -4,12 +4,9 @@ import asyncio
 import functools
 import gc
 from collections.abc import Awaitable, Callable
-from typing import ParamSpec
-
-P = ParamSpec("P")
 
 
-def looped(test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
+def looped[**P](test: Callable[P, Awaitable[None]]) -> Callable[P, None]:
     """The test also fails if a background task or a callback raises."""
 
     @functools.wraps(test)

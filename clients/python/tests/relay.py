@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, NoReturn, TypeAlias
+from typing import Any, NoReturn
 
 import grpc
 
@@ -11,9 +11,9 @@ from calamus_client.v1.kv_pb2 import ErrorDetail, TxnStreamResponse
 from calamus_client.v1.watch_pb2 import WatchResponse
 
 # Gets a function that passes the request to the node, and returns the answer for the client.
-Step: TypeAlias = Callable[[Callable[[], bytes]], bytes]
-Edit: TypeAlias = Callable[[Iterator[WatchResponse]], Iterator[WatchResponse]]
-StreamEdit: TypeAlias = Callable[[Iterator[TxnStreamResponse]], Iterator[TxnStreamResponse]]
+type Step = Callable[[Callable[[], bytes]], bytes]
+type Edit = Callable[[Iterator[WatchResponse]], Iterator[WatchResponse]]
+type StreamEdit = Callable[[Iterator[TxnStreamResponse]], Iterator[TxnStreamResponse]]
 LIMITS = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
 
 
@@ -59,7 +59,7 @@ class Relay(grpc.GenericRpcHandler):
         self._node.close()
         self._threads.shutdown()
 
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any] | None":
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         path = handler_call_details.method
         name = path.rpartition("/")[2]
         self.calls.append(name)

@@ -5,7 +5,7 @@ import functools
 import inspect
 import os
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
+from typing import Any, Concatenate, Self, overload
 
 from . import aio
 from ._client import NO_DEFAULT
@@ -17,17 +17,13 @@ from ._types import Data, Position
 from ._watch import WatchedTxn
 from .v1 import kv_pb2 as kv
 
-P = ParamSpec("P")
-T = TypeVar("T")
-Inner = TypeVar("Inner")
 
-
-class _Wrapper(Generic[Inner]):
+class _Wrapper[Inner]:
     def __init__(self, inner: Inner) -> None:
         self._inner = inner
 
 
-def _plain(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
+def _plain[**P, T](method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any, P], T]:
     """Wraps a method that never waits."""
 
     @functools.wraps(method)
@@ -37,12 +33,14 @@ def _plain(method: Callable[Concatenate[Any, P], T]) -> Callable[Concatenate[Any
     return call
 
 
-def _blocking(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+def _blocking[**P, T](
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, P], T]:
     """Wraps a method that waits."""
     return _opening(method, lambda result: result)
 
 
-def _opening(
+def _opening[**P, Inner, T](
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, Inner]], wrap: Callable[[Inner], T]
 ) -> Callable[Concatenate[Any, P], T]:
     """Wraps a method that waits, and also its result."""
@@ -68,7 +66,7 @@ class _Context:
         finish(self._inner.__aexit__())
 
 
-class _Iterator(_Context, Generic[T]):
+class _Iterator[T](_Context):
     def __iter__(self) -> Self:
         return self
 
@@ -311,7 +309,7 @@ class Client(_Wrapper[aio.Client]):
     @overload
     def get(self, tree: str, key: Data) -> kv.Entry | None: ...
     @overload
-    def get(self, tree: str, key: Data, *, default: T) -> kv.Entry | T: ...
+    def get[T](self, tree: str, key: Data, *, default: T) -> kv.Entry | T: ...
     def get(self, tree: str, key: Data, *, default: object = NO_DEFAULT) -> object:
         """Reads one key, linearizably. Raises `ReadError`, with the reason "no_such_tree" if the tree is missing.
 
@@ -319,7 +317,7 @@ class Client(_Wrapper[aio.Client]):
         """
         return finish(self._inner.get(tree, key, default=default))
 
-    def run(self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
+    def run[T](self, function: Callable[[Transaction], T], *, timeout: float | None = None) -> T:
         """Runs `function` as a serializable transaction, again after each conflict, and commits it exactly once.
 
         No attempt begins after `timeout` seconds, by default the client's. Raises `NotCommitted`, `OutcomeUnknown`,
@@ -382,7 +380,7 @@ class Client(_Wrapper[aio.Client]):
         self.close()
 
 
-def transactional(
+def transactional[**P, T](
     function: Callable[Concatenate[Transaction, P], T],
 ) -> Callable[Concatenate[Client | Transaction, P], T]:
     """Lets a function take a client, for a `Client.run` of its own, or a transaction, which it joins."""

@@ -11,7 +11,7 @@ from ._databases import Databases
 from ._delete import delete_in_parts
 from ._election import Election
 from ._errors import ConnectError, Failure, ReadError
-from ._io import Runtime, T
+from ._io import Runtime
 from ._io.tasks import Tasks
 from ._layers.counters import Counters
 from ._layers.indexes import Index, TextIndex, list_indexes, list_text_indexes
@@ -80,7 +80,7 @@ class Client:
             raise ValueError("signing in needs `user` and `password`; give both")
         if user is not None and certs is None:
             raise ValueError("a password needs TLS; give `certs`, a directory with the cluster's ca.crt")
-        if read_from not in get_args(ReadFrom):
+        if read_from not in get_args(ReadFrom.__value__):
             raise ValueError(f'reads cannot go to {read_from!r}; give "leader", "endpoints" or "spread"')
         account = None if user is None else SignInRequest(user=user, password=password)
         addresses = parse_addresses(endpoints)
@@ -127,7 +127,7 @@ class Client:
         view._reader = Reader(self._nodes, self._timeout, is_local=True, at_least=at_least)
         return view
 
-    async def run(self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None) -> T:
+    async def run[T](self, function: Callable[[Transaction], Awaitable[T]], *, timeout: float | None = None) -> T:
         """Runs `function` as a serializable transaction, again after each conflict, and commits it exactly once.
 
         No attempt begins after `timeout` seconds, by default the client's. Raises `NotCommitted`, `OutcomeUnknown`,
@@ -140,7 +140,7 @@ class Client:
     @overload
     async def get(self, tree: str, key: Data) -> kv.Entry | None: ...
     @overload
-    async def get(self, tree: str, key: Data, *, default: T) -> kv.Entry | T: ...
+    async def get[T](self, tree: str, key: Data, *, default: T) -> kv.Entry | T: ...
     async def get(self, tree: str, key: Data, *, default: object = NO_DEFAULT) -> object:
         """Reads one key, linearizably. Raises `ReadError`, with the reason "no_such_tree" if the tree is missing.
 

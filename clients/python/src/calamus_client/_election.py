@@ -68,7 +68,7 @@ class Election:
         values = {entry.key: entry.value for entry in entries}
         return Leader(first.key, first.fence, values.get(first.key + VALUE_SUFFIX, b""))
 
-    def observe(self) -> "Observer":
+    def observe(self) -> Observer:
         """Follows the leader. This makes no call until it is iterated."""
         return Observer(self)
 

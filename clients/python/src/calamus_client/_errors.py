@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from dataclasses import dataclass
-from typing import TypeVar, cast
+from typing import cast
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -45,8 +45,6 @@ class ConnectError(CalamusError):
     """No node answered, the credentials were refused, or the database does not exist."""
 
 
-E = TypeVar("E", bound=CalamusError)
-
 # The session or its stored response is gone, so no retry can tell the outcome.
 GONE = ("no_such_session", "sequence_answered")
 
@@ -63,13 +61,13 @@ class Failure(Exception):
     # The request may have run, or may still run.
     unknown: bool = False
 
-    def to(self, kind: type[E], advice: str = "") -> E:
+    def to[E: CalamusError](self, kind: type[E], advice: str = "") -> E:
         source = f"{self.reason}, from {self.node}" if self.node else self.reason
         error = kind(f"{self.message}{advice and '; '}{advice} [{source}]", self.reason, self.node)
         error._is_temporary = self.retryable
         return error
 
-    def for_database(self, database: str | None) -> "Failure":
+    def for_database(self, database: str | None) -> Failure:
         """An older node does not know the paths of a named database, but another node may."""
         if not database or self.reason != "unimplemented":
             return self

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from typing import Self, TypeAlias, TypeVar
+from typing import Self
 
 from . import guard, op
 from ._errors import CalamusError, Failure, LockTimeout, NotCommitted, PositionLost, ReadError
@@ -47,7 +47,7 @@ class Contender:
     description: str
 
 
-OnWait: TypeAlias = Callable[[Sequence[Contender]], object]
+type OnWait = Callable[[Sequence[Contender]], object]
 
 
 class Lock:
@@ -63,7 +63,7 @@ class Lock:
     lease: Lease
     """Keys that are written with it end with the lock."""
 
-    def __init__(self, queue: "Queue", holder: Contender, lease: Lease) -> None:
+    def __init__(self, queue: Queue, holder: Contender, lease: Lease) -> None:
         self.key, self.fence, self.lease = holder.key, holder.fence, lease
         self._queue = queue
         self._is_watched = False
@@ -108,9 +108,6 @@ class Lock:
                 await self._queue.nodes.io.sleep(RETRY_SECONDS)
 
 
-L = TypeVar("L", bound=Lock)
-
-
 class Queue:
     """The keys of one lock."""
 
@@ -151,7 +148,7 @@ class Queue:
                 if await watch.poll(min(CHECK_SECONDS, left(until))):
                     return
 
-    async def acquire(
+    async def acquire[L: Lock](
         self,
         kind: type[L],
         ttl: float,

@@ -6,19 +6,19 @@ import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import Generic, Literal, TypeAlias
+from typing import Literal
 
 import grpc
 from google.protobuf.message import Message
 
 from ._errors import Failure, closed, reused_name
 from ._fork import Owner
-from ._io import Call, Holding, Inbox, Link, M, Metadata, Runtime, Stream, left
+from ._io import Call, Holding, Inbox, Link, Metadata, Runtime, Stream, left
 from ._lookout import LOOK_AFTER_SECONDS, QUESTION_SECONDS, QUICK_ROUND_SECONDS, TERMS_PER_ERA, Lookout
 from .v1.auth_pb2 import SignInRequest, SignInResponse
 from .v1.cluster_pb2 import ROLE_LEADER, NodeStatus, StatusRequest, StatusResponse
 
-ReadFrom: TypeAlias = Literal["leader", "endpoints", "spread"]
+type ReadFrom = Literal["leader", "endpoints", "spread"]
 
 # The time limit of a status or a sign-in.
 PROBE_SECONDS = 3.0
@@ -55,7 +55,7 @@ class Callee:
 
 
 @dataclass
-class NodeStream(Callee, Generic[M]):
+class NodeStream[M: Message](Callee):
     messages: Stream[M]
 
     def close(self) -> None:
@@ -149,7 +149,7 @@ class Nodes:
         with self._lock:
             self.own_txn = max(self.own_txn, txn_id)
 
-    async def call(
+    async def call[M: Message](
         self, node: str, method: str, request: Message, response: type[M], end: float, hints: Metadata = ()
     ) -> M:
         """Stops waiting, with an unknown outcome, once the cluster has gone on without the node."""
@@ -161,7 +161,7 @@ class Nodes:
         finally:
             call.cancel()
 
-    async def stream(
+    async def stream[M: Message](
         self,
         node: str,
         method: str,
@@ -181,7 +181,7 @@ class Nodes:
             stream.close()
             raise
 
-    async def expect(self, stream: NodeStream[M], seconds: float) -> M:
+    async def expect[M: Message](self, stream: NodeStream[M], seconds: float) -> M:
         """Reads a message that is due now."""
         try:
             message = await self.read(stream, seconds, due=time.monotonic())
@@ -191,7 +191,7 @@ class Nodes:
             raise Failure("connection_lost", f"{stream.node} ended the stream without an answer", stream.node)
         return message
 
-    async def read(self, stream: NodeStream[M], seconds: float, due: float) -> M | None:
+    async def read[M: Message](self, stream: NodeStream[M], seconds: float, due: float) -> M | None:
         """As `Stream.read`, but fails once the cluster has gone on without the node.
 
         `due` is the time by which the node should send something. Until then, the client asks no other node.
@@ -306,7 +306,7 @@ class Nodes:
         if self._lookout.note_leader(status) and status.leader_address != self._choice[0]:
             self._choice = (self._choice[0], 0.0)
 
-    async def _answer(self, call: Call[M], callee: Callee, end: float) -> M:
+    async def _answer[M: Message](self, call: Call[M], callee: Callee, end: float) -> M:
         if not await call.ends_within(LOOK_AFTER_SECONDS):
             await self._wait_for_slow(call, callee, end)
         outcome = call.outcome()
@@ -315,7 +315,7 @@ class Nodes:
         self._note_answer(callee.node)
         return outcome
 
-    async def _wait_for_slow(self, call: Call[M], callee: Callee, end: float) -> None:
+    async def _wait_for_slow[M: Message](self, call: Call[M], callee: Callee, end: float) -> None:
         """Fails if the cluster goes on without the node before the call ends."""
         seconds = LOOK_AFTER_SECONDS + left(end)
         self._slow_calls.add(call)

@@ -3,20 +3,16 @@
 import functools
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Generator
 from contextlib import AbstractAsyncContextManager
-from typing import Any, ParamSpec, TypeVar, cast
-
-P = ParamSpec("P")
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
+from typing import Any, cast
 
 
-class Opening(Coroutine[Any, Any, T_co]):
+class Opening[T](Coroutine[Any, Any, T]):
     """A coroutine that can also stand for its result in `async with` and `async for`."""
 
-    def __init__(self, work: Coroutine[Any, Any, T_co]) -> None:
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
         self._work = work
 
-    def __await__(self) -> Generator[Any, None, T_co]:
+    def __await__(self) -> Generator[Any, None, T]:
         return self._work.__await__()
 
     def send(self, value: object) -> object:
@@ -28,20 +24,20 @@ class Opening(Coroutine[Any, Any, T_co]):
     def close(self) -> None:
         self._work.close()
 
-    async def __aenter__(self) -> T_co:
-        self._opened = cast(AbstractAsyncContextManager[T_co], await self._work)
+    async def __aenter__(self) -> T:
+        self._opened = cast(AbstractAsyncContextManager[T], await self._work)
         return await self._opened.__aenter__()
 
     async def __aexit__(self, *error: Any) -> None:  # noqa: ANN401
         await self._opened.__aexit__(*error)
 
-    async def __aiter__(self: "Opening[AsyncIterable[T]]") -> AsyncIterator[T]:
+    async def __aiter__[Item](self: Opening[AsyncIterable[Item]]) -> AsyncIterator[Item]:
         async with self as items:
             async for item in items:
                 yield item
 
 
-def opens(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Opening[T]]:
+def opens[**P, T](method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Opening[T]]:
     @functools.wraps(method)
     def start(*args: P.args, **kwargs: P.kwargs) -> Opening[T]:
         return Opening(method(*args, **kwargs))

@@ -3,11 +3,13 @@
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Self, TypeAlias
+from typing import Self
+
+from google.protobuf.message import Message
 
 from ._errors import Failure, ReadError
 from ._fork import Owner
-from ._io import MAX_AGE_KEY, Holding, M, Metadata, Mutex
+from ._io import MAX_AGE_KEY, Holding, Metadata, Mutex
 from ._nodes import Nodes, NodeStream
 from ._retry import Tries, read
 from ._types import Position
@@ -15,7 +17,7 @@ from .v1 import counters_pb2, indexes_pb2, series_pb2, text_pb2
 from .v1 import kv_pb2 as kv
 from .v1.values_pb2 import ListValuesRequest, ListValuesResponse
 
-ReadRequest: TypeAlias = (
+type ReadRequest = (
     kv.GetRequest
     | kv.ScanRequest
     | kv.CountRequest
@@ -42,7 +44,7 @@ class Reader:
     is_local: bool = False
     at_least: Position | None = None
 
-    async def call(self, method: str, request: ReadRequest, response: type[M]) -> M:
+    async def call[M: Message](self, method: str, request: ReadRequest, response: type[M]) -> M:
         self._set_consistency(request)
         return await read(self.nodes, self.timeout, method, request, response, self._hints())
 
@@ -54,7 +56,7 @@ class Reader:
         )
         return list(response.trees)
 
-    async def scan(self, request: kv.ScanRequest) -> "Scan":
+    async def scan(self, request: kv.ScanRequest) -> Scan:
         self._set_consistency(request)
 
         async def attempt(node: str, end: float) -> Scan:
@@ -66,7 +68,7 @@ class Reader:
         except Failure as failure:
             raise failure.to(ReadError) from None
 
-    async def values(self, request: ListValuesRequest) -> "Values":
+    async def values(self, request: ListValuesRequest) -> Values:
         values = Values(self, request)
         await values._read_page()
         return values

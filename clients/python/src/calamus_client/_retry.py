@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from google.protobuf.message import Message
 
 from ._errors import Failure, NotCommitted, OutcomeUnknown, ReadError
-from ._io import MAX_MESSAGE_BYTES, M, Metadata, T, left
+from ._io import MAX_MESSAGE_BYTES, Metadata, left
 from ._nodes import Nodes
 from ._types import EXTENSION_LAYER, Committed, Position
 from .v1 import kv_pb2 as kv
@@ -46,7 +46,7 @@ class Tries:
         # When the last attempt began.
         self.attempted_at = 0.0
 
-    async def run(self, attempt: Callable[[str, float], Awaitable[T]]) -> T:
+    async def run[T](self, attempt: Callable[[str, float], Awaitable[T]]) -> T:
         """Calls `attempt` with a node and a deadline until it succeeds. Raises the last `Failure`."""
         while True:
             try:
@@ -58,7 +58,7 @@ class Tries:
             except Failure as failure:
                 await self.back_off(failure)
 
-    async def call(
+    async def call[M: Message](
         self,
         method: str,
         request: Message,
@@ -105,7 +105,7 @@ class Tries:
         await self._nodes.io.sleep(pause)
 
 
-async def read(
+async def read[M: Message](
     nodes: Nodes, seconds: float, method: str, request: Message, response: type[M], hints: Metadata = ()
 ) -> M:
     """Makes a call that changes nothing. Raises `ReadError`."""
@@ -115,17 +115,19 @@ async def read(
         raise failure.to(ReadError) from None
 
 
-async def write_repeatable(nodes: Nodes, seconds: float, method: str, request: Message, response: type[M]) -> M:
+async def write_repeatable[M: Message](
+    nodes: Nodes, seconds: float, method: str, request: Message, response: type[M]
+) -> M:
     """Makes a call that may run twice. Raises `NotCommitted` or `OutcomeUnknown`."""
     return await _write(Tries(nodes, seconds), method, request, response)
 
 
-async def write_once(nodes: Nodes, seconds: float, method: str, request: Message, response: type[M]) -> M:
+async def write_once[M: Message](nodes: Nodes, seconds: float, method: str, request: Message, response: type[M]) -> M:
     """As `write_repeatable`, but the call is not sent again after an unknown outcome."""
     return await _write(Tries(nodes, seconds, repeat_unknown=False), method, request, response)
 
 
-async def _write(tries: Tries, method: str, request: Message, response: type[M]) -> M:
+async def _write[M: Message](tries: Tries, method: str, request: Message, response: type[M]) -> M:
     try:
         return await tries.call(method, request, response)
     except Failure as failure:

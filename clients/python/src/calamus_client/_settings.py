@@ -62,6 +62,6 @@ def _unusable_kind(key_file: Path) -> str | None:
     try:
         match = re.search(rb"PRIVATE KEY-----([^-]+)-----END", key_file.read_bytes())
         key = base64.b64decode(match[1]) if match else b""
-    except (OSError, binascii.Error):
+    except OSError, binascii.Error:
         return None
     return next((kind for kind, object_id in UNUSABLE_KEYS.items() if object_id in key), None)

@@ -5,7 +5,7 @@ import re
 import warnings
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol, Self, TypeAlias, TypeVar
+from typing import Protocol, Self
 
 from .v1 import kv_pb2 as kv
 from .v1.counters_pb2 import Counter
@@ -14,13 +14,11 @@ from .v1.series_pb2 import AppendSamplesResponse
 from .v1.text_pb2 import TextMatches
 from .v1.transactions_pb2 import Extension
 
-T = TypeVar("T")
-
 # The `layer` of an operation that holds an `Extension`.
 EXTENSION_LAYER = "calamus.v1"
 
 # A key or a value. Text is stored as UTF-8.
-Data: TypeAlias = bytes | str
+type Data = bytes | str
 
 
 class _Omitted(bytes):
@@ -31,7 +29,7 @@ class _Omitted(bytes):
 OMITTED = _Omitted()
 
 
-def required(name: str, value: T) -> T:
+def required[T](name: str, value: T) -> T:
     """protobuf would take None as 0, false or empty, and the call would succeed with that."""
     if value is None:
         raise TypeError(f"`{name}` is None, but the call needs it; give a value")

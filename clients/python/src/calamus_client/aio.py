@@ -12,7 +12,6 @@ from ._layers.indexes import Index, TextIndex
 from ._layers.series import SeriesCollection
 from ._lease import Lease
 from ._lock import Lock
-from ._opening import P, T
 from ._reads import Scan, Values
 from ._run.transaction import Transaction
 from ._session import Session
@@ -39,7 +38,7 @@ __all__ = [
 ]
 
 
-def transactional(
+def transactional[**P, T](
     function: Callable[Concatenate[Transaction, P], Awaitable[T]],
 ) -> Callable[Concatenate[Client | Transaction, P], Coroutine[Any, Any, T]]:
     """Lets a function take a client, for a `Client.run` of its own, or a transaction, which it joins."""

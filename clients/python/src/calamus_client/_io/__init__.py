@@ -7,17 +7,14 @@ an event loop. With `threads.Threads`, each wait blocks the thread instead. A co
 
 import time
 from collections.abc import Callable, Coroutine
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 import grpc
 from google.protobuf.message import Message
 
 from .._errors import Failure
 
-T = TypeVar("T")
-M = TypeVar("M", bound=Message)
-M_co = TypeVar("M_co", bound=Message, covariant=True)
-Metadata: TypeAlias = tuple[tuple[str, str], ...]
+type Metadata = tuple[tuple[str, str], ...]
 
 MAX_MESSAGE_BYTES = 17 << 20
 MAX_AGE_KEY = "calamus-max-age-ms"
@@ -65,21 +62,21 @@ class Mutex(Protocol):
     def release(self) -> None: ...
 
 
-class Inbox(Protocol[T]):
+class Inbox[T](Protocol):
     def put(self, item: T) -> None: ...
 
     async def get(self, seconds: float | None) -> T:
         """Raises `TimeoutError`."""
 
 
-class Call(Protocol[M_co]):
+class Call[M: Message](Protocol):
     """A call with one response, which has begun."""
 
     async def ends_within(self, seconds: float) -> bool: ...
 
     def on_end(self, callback: Callable[[], object]) -> None: ...
 
-    def outcome(self) -> M_co | Failure:
+    def outcome(self) -> M | Failure:
         """Only for a call that has ended."""
 
     def header(self, key: str) -> str:
@@ -88,13 +85,13 @@ class Call(Protocol[M_co]):
     def cancel(self) -> None: ...
 
 
-class Stream(Protocol[M_co]):
+class Stream[M: Message](Protocol):
     """A call with many responses. It reads one ahead, so a slow reader holds the node back. Dropping it closes it."""
 
     def send(self, request: Message) -> None:
         """Only for a duplex stream."""
 
-    async def read(self, seconds: float) -> M_co | None:
+    async def read(self, seconds: float) -> M | None:
         """Returns None at the end. Raises `Failure`, or `TimeoutError`, after which it can be read again."""
 
     def close(self) -> None: ...
@@ -103,9 +100,11 @@ class Stream(Protocol[M_co]):
 class Link(Protocol):
     """The connection to one node."""
 
-    def call(self, method: str, request: Message, response: type[M], end: float, metadata: Metadata) -> Call[M]: ...
+    def call[M: Message](
+        self, method: str, request: Message, response: type[M], end: float, metadata: Metadata
+    ) -> Call[M]: ...
 
-    def stream(
+    def stream[M: Message](
         self, method: str, request: Message, response: type[M], metadata: Metadata, duplex: bool
     ) -> Stream[M]: ...
 

@@ -6,7 +6,7 @@ import os
 import time
 import weakref
 from collections.abc import AsyncIterator, Coroutine
-from typing import Any, Generic
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from .._errors import Failure, cancelled, classify, closed
 from .._fork import Owner
 from ..v1 import kv_pb2 as kv
-from . import MAX_AGE_KEY, OPTIONS, M, Metadata, encode, left, path
+from . import MAX_AGE_KEY, OPTIONS, Metadata, encode, left, path
 from .txn_stream import MAX_CALL_BYTES, Queued, TxnStream
 from .waiting import Call, Event, Inbox, Mutex
 
@@ -46,14 +46,14 @@ def _check_not_forked() -> None:
         raise Failure("forked", message, retryable=False)
 
 
-class Stream(Generic[M]):
+class Stream[M: Message]:
     """A task reads the responses, because cancelling a read of grpcio cancels the whole call."""
 
     def __init__(
         self,
-        tasks: "Tasks",
+        tasks: Tasks,
         node: str,
-        call: "grpc.aio.UnaryStreamCall[Any, M] | grpc.aio.StreamStreamCall[Any, M]",
+        call: grpc.aio.UnaryStreamCall[Any, M] | grpc.aio.StreamStreamCall[Any, M],
         requests: asyncio.Queue[Message | None],
     ) -> None:
         messages: Inbox[M | Failure | None] = Inbox()
@@ -108,7 +108,7 @@ async def _until_none(requests: asyncio.Queue[Message | None]) -> AsyncIterator[
 
 
 class Link:
-    def __init__(self, tasks: "Tasks", node: str, channel: grpc.aio.Channel, database: str | None) -> None:
+    def __init__(self, tasks: Tasks, node: str, channel: grpc.aio.Channel, database: str | None) -> None:
         self._tasks, self._node, self._channel = tasks, node, channel
         self._database = database
         _channels.add(channel)
@@ -119,7 +119,9 @@ class Link:
         # The running calls that could have shared a stream.
         self._alone: set[Call[Any]] = set()
 
-    def call(self, method: str, request: Message, response: type[M], end: float, metadata: Metadata) -> Call[M]:
+    def call[M: Message](
+        self, method: str, request: Message, response: type[M], end: float, metadata: Metadata
+    ) -> Call[M]:
         self._check_loop()
         call: Call[M] = Call()
         if isinstance(request, (kv.TxnRequest, kv.GetRequest)) and request.ByteSize() <= MAX_CALL_BYTES:
@@ -130,7 +132,9 @@ class Link:
         self._send_alone(call, method, request, response, end, metadata)
         return call
 
-    def stream(self, method: str, request: Message, response: type[M], metadata: Metadata, duplex: bool) -> Stream[M]:
+    def stream[M: Message](
+        self, method: str, request: Message, response: type[M], metadata: Metadata, duplex: bool
+    ) -> Stream[M]:
         self._check_loop()
         requests: asyncio.Queue[Message | None] = asyncio.Queue()
         if duplex:
@@ -168,7 +172,7 @@ class Link:
         for queued in shared.close():
             self._send_alone(*queued, shared.metadata)
 
-    def _send_alone(
+    def _send_alone[M: Message](
         self, call: Call[M], method: str, request: Message, response: type[M], end: float, metadata: Metadata
     ) -> None:
         async def send() -> None:

@@ -6,17 +6,17 @@ import time
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from typing import Any, Generic, cast
+from typing import Any, cast
 
 import grpc
 from google.protobuf.message import Message
 
 from .._errors import Failure, cancelled, classify, closed
 from .._fork import Owner
-from . import OPTIONS, M, Metadata, T, encode, left, path
+from . import OPTIONS, Metadata, encode, left, path
 
 
-def finish(work: Coroutine[Any, Any, T]) -> T:
+def finish[T](work: Coroutine[Any, Any, T]) -> T:
     """Runs a coroutine that awaits only this runtime."""
     try:
         work.send(None)
@@ -47,7 +47,7 @@ class Mutex:
         self._lock.release()
 
 
-class Inbox(Generic[T]):
+class Inbox[T]:
     def __init__(self) -> None:
         self._items: queue.SimpleQueue[T] = queue.SimpleQueue()
 
@@ -61,8 +61,8 @@ class Inbox(Generic[T]):
             raise TimeoutError from None
 
 
-class Call(Generic[M]):
-    def __init__(self, node: str, future: "grpc._CallFuture[M]") -> None:
+class Call[M: Message]:
+    def __init__(self, node: str, future: grpc._CallFuture[M]) -> None:
         self._node, self._future = node, future
 
     async def ends_within(self, seconds: float) -> bool:
@@ -96,10 +96,10 @@ class Call(Generic[M]):
         self._future.cancel()
 
 
-class Stream(Generic[M]):
+class Stream[M: Message]:
     """A thread reads the responses, because grpcio cannot read one with a time limit."""
 
-    def __init__(self, node: str, call: "grpc._CallIterator[M]", requests: queue.SimpleQueue[Message | None]) -> None:
+    def __init__(self, node: str, call: grpc._CallIterator[M], requests: queue.SimpleQueue[Message | None]) -> None:
         messages: Inbox[M | Failure | None] = Inbox()
         credit = threading.Semaphore(0)
         owner = Owner()
@@ -145,12 +145,16 @@ class Link:
         self._database = database
         self._closed = False
 
-    def call(self, method: str, request: Message, response: type[M], end: float, metadata: Metadata) -> Call[M]:
+    def call[M: Message](
+        self, method: str, request: Message, response: type[M], end: float, metadata: Metadata
+    ) -> Call[M]:
         with self._starting():
             start = self._channel.unary_unary(path(method, self._database), encode, response.FromString)
             return Call(self._node, start.future(request, left(end), metadata))
 
-    def stream(self, method: str, request: Message, response: type[M], metadata: Metadata, duplex: bool) -> Stream[M]:
+    def stream[M: Message](
+        self, method: str, request: Message, response: type[M], metadata: Metadata, duplex: bool
+    ) -> Stream[M]:
         requests: queue.SimpleQueue[Message | None] = queue.SimpleQueue()
         with self._starting():
             if duplex:

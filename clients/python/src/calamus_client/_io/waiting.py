@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Generic
+
+from google.protobuf.message import Message
 
 from .._errors import Failure
-from . import M, T
 
 
 class Event:
@@ -55,7 +55,7 @@ class Mutex:
         self._lock.release()
 
 
-class Inbox(Generic[T]):
+class Inbox[T]:
     def __init__(self) -> None:
         self._items: asyncio.Queue[T] = asyncio.Queue()
 
@@ -67,7 +67,7 @@ class Inbox(Generic[T]):
             return await self._items.get()
 
 
-class Call(Generic[M]):
+class Call[M: Message]:
     """A call that its carrier ends: a task of its own, or a shared stream."""
 
     def __init__(self) -> None:

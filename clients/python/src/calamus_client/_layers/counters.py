@@ -1,5 +1,6 @@
 """Counters. An add or a reset must not run twice, so it goes through the session of `Client.run`."""
 
+import builtins
 import time
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -70,7 +71,7 @@ class Counters:
         response = await self._reader.call("Counters/Get", request, pb.GetCounterResponse)
         return _from_message(response.counter)
 
-    async def list(self, prefix: str = "") -> list[Counter]:
+    async def list(self, prefix: str = "") -> builtins.list[Counter]:
         """Reads the counters whose names begin with `prefix`, page by page. Raises `ReadError`."""
         found = []
         after: str | None = ""
@@ -103,7 +104,7 @@ class Counters:
             changed += done.changed
         return changed
 
-    async def merge_from(self, other: "Counters") -> int:
+    async def merge_from(self, other: Counters) -> int:
         """Merges the whole collection of another cluster into this one. Raises as `list` and `merge`."""
         changed = 0
         after: str | None = ""

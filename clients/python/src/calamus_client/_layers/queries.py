@@ -4,7 +4,7 @@ import json
 import re
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
-from typing import TypeAlias, TypedDict
+from typing import TypedDict
 
 from .._types import check_limit, required
 from ..v1.indexes_pb2 import IndexBound, IndexPage, IndexQuery
@@ -23,7 +23,7 @@ class RawJson:
     text: str
 
 
-IndexValue: TypeAlias = bool | int | float | str | RawJson | None
+type IndexValue = bool | int | float | str | RawJson | None
 
 
 class QueryOptions(TypedDict, total=False):

@@ -3,7 +3,7 @@
 import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from .._reads import Reader
 from .._retry import to_committed, write_once, write_repeatable
@@ -15,8 +15,8 @@ from .notices import warn_once
 from .samples import Series, check, from_message, split
 
 # A name, the values of some labels, or a label with an operator and a value.
-Matcher: TypeAlias = str | Mapping[str, str] | tuple[str, Literal["=", "!=", "=~", "!~"], str]
-Resolution: TypeAlias = Literal["samples", "hours", "days", "labels"]
+type Matcher = str | Mapping[str, str] | tuple[str, Literal["=", "!=", "=~", "!~"], str]
+type Resolution = Literal["samples", "hours", "days", "labels"]
 
 OPERATORS = {
     "=": pb.LabelMatcher.OPERATOR_EQUAL,

@@ -6,7 +6,6 @@ import time
 from collections.abc import Awaitable, Callable
 
 from .._errors import Failure, NotCommitted, OutcomeUnknown
-from .._io import T
 from .._nodes import Nodes
 from .._types import to_operation
 from ..v1.transactions_pb2 import Extension
@@ -29,7 +28,7 @@ class _RunAgain(Exception):
         self.error = error
 
 
-async def run_attempts(
+async def run_attempts[T](
     nodes: Nodes, timeout: float, commits: Commits, function: Callable[[Transaction], Awaitable[T]], within: float
 ) -> T:
     """`timeout` limits each call, and no attempt begins after `within` seconds."""
@@ -52,7 +51,7 @@ async def run_attempts(
         longest_pause = min(longest_pause * 2, MAX_PAUSE_SECONDS)
 
 
-async def _attempt(
+async def _attempt[T](
     nodes: Nodes, timeout: float, commits: Commits, body: Body, function: Callable[[Transaction], Awaitable[T]]
 ) -> T:
     snapshot, writes = Snapshot(nodes, timeout, body), Writes(body)
@@ -92,7 +91,7 @@ async def _attempt(
     return result
 
 
-async def _call(function: Callable[[Transaction], Awaitable[T]], body: Body, txn: Transaction) -> T:
+async def _call[T](function: Callable[[Transaction], Awaitable[T]], body: Body, txn: Transaction) -> T:
     with body.running(txn):
         work = function(txn)
         if not inspect.isawaitable(work):

@@ -36,7 +36,7 @@ LOST_WORK = (
     "check the data, and await or join all such work inside the function"
 )
 
-_running: ContextVar["Body"] = ContextVar("calamus_body")
+_running: ContextVar[Body] = ContextVar("calamus_body")
 
 
 class Body:

@@ -9,7 +9,7 @@ import gc
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable
 from contextvars import Context
 from functools import partial
 from queue import SimpleQueue
@@ -113,12 +113,10 @@ def _is_unfinished(job: Any) -> bool:  # noqa: ANN401
     return type(job).__module__ == POOL_MODULE and not job.future.done()
 
 
-def _queued_jobs(threads: list[threading.Thread]) -> Iterator[object]:
+def _queued_jobs(threads: list[threading.Thread]) -> list[object]:
     arguments = gc.get_referents(*(getattr(thread, "_args", ()) for thread in threads))
     queues = {argument for argument in arguments if type(argument) is SimpleQueue}
-    for part in gc.get_referents(*queues):
-        # Before Python 3.13, a queue keeps its items in a list.
-        yield from part.copy() if type(part) is list else [part]
+    return gc.get_referents(*queues)
 
 
 def _pool_workers() -> Iterable[FrameType]:
