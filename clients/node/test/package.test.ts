@@ -46,8 +46,17 @@ test("from a tarball, the README and the examples print what their comments say"
   const sources = programs();
   for (const [name, source] of sources) writeFileSync(join(project, name), source);
   const tsc = join(PACKAGE, "node_modules/.bin/tsc");
-  const flags = ["--strict", "--module", "nodenext", "--target", "es2022", "--lib", "es2022"];
-  await run(project, tsc, ...flags, ...sources.keys());
+  const flags = [
+    "--module",
+    "nodenext",
+    "--target",
+    "es2025",
+    "--lib",
+    "es2025",
+    "--types",
+    "node",
+  ];
+  await run(project, tsc, "--strict", ...flags, ...sources.keys());
   for (const [name, source] of sources) {
     const comments = [...source.matchAll(/console\.log.*; \/\/ (.*\n)/g)].map((match) => match[1]);
     const printed = await run(project, process.execPath, name.replace(/ts$/, "js"));

@@ -13,7 +13,7 @@ import {
 import type { Operation } from "../model/op.js";
 import type { CallOptions } from "../model/options.js";
 import type { Committed } from "../model/results.js";
-import { type Deferred, deferred, leftMs, within } from "../model/time.js";
+import { leftMs, within } from "../model/time.js";
 import * as pb from "../proto.js";
 import { rpc } from "../transport/methods.js";
 import {
@@ -49,7 +49,7 @@ export class Session implements AsyncDisposable {
   /** In the order of their sequences. */
   readonly #unanswered = new Map<bigint, Pending>();
   /** Transactions that wait for room in the window, in the order of their arrival. */
-  readonly #waiting = new Map<Deferred<Pending>, pb.TxnRequest>();
+  readonly #waiting = new Map<PromiseWithResolvers<Pending>, pb.TxnRequest>();
   #next = 1n;
 
   private constructor(
@@ -123,7 +123,7 @@ export class Session implements AsyncDisposable {
   async #begin(request: pb.TxnRequest, options: CallOptions): Promise<Pending> {
     if (this.#hasRoom()) return this.#add(this.#next++, request, false);
     const limit = this.#cluster.limit(options);
-    const turn = deferred<Pending>();
+    const turn = Promise.withResolvers<Pending>();
     this.#waiting.set(turn, request);
     try {
       return await within(turn.promise, limit, WINDOW_FULL);

@@ -1,7 +1,7 @@
 import { Metadata } from "@grpc/grpc-js";
 import { Failure, ignore } from "../model/errors.js";
 import type { ClientOptions } from "../model/options.js";
-import { deferred, now, within } from "../model/time.js";
+import { now, within } from "../model/time.js";
 import type * as pb from "../proto.js";
 import type { Link } from "../transport/link.js";
 import { rpc } from "../transport/methods.js";
@@ -67,7 +67,7 @@ export class Identity {
   async #signIn(account: pb.SignInRequest): Promise<void> {
     const failures: Failure[] = [];
     const calls: Promise<void>[] = [];
-    const decided = deferred<true>();
+    const decided = Promise.withResolvers<true>();
     const fail = (caught: unknown) => {
       const failure = Failure.from(caught).unsent();
       failures.push(failure);

@@ -6,7 +6,7 @@
  */
 
 import { Failure, ignore } from "../model/errors.js";
-import { deferred, type Limit, leftMs, now, onAbort } from "../model/time.js";
+import { type Limit, leftMs, now, onAbort } from "../model/time.js";
 import { noAnswer } from "../transport/classify.js";
 import type { Exchange } from "../transport/stream.js";
 import type { Nodes, Peer } from "./nodes.js";
@@ -41,7 +41,7 @@ export class Lookout {
 
   /** Waits for an answer, which is due after `dueInMs`. Abandons it if the wait fails. */
   async wait<T>(callee: Callee, exchange: Exchange<T>, limit: Limit, dueInMs = 0): Promise<T> {
-    const result = deferred<T>();
+    const result = Promise.withResolvers<T>();
     const node = callee.peer.address;
     const giveUp = (failure: Failure) => {
       const wasSent = exchange.abandon();

@@ -1,6 +1,6 @@
 import { Failure, ignore } from "../model/errors.js";
 import type { ClientOptions } from "../model/options.js";
-import { deferred, now, within } from "../model/time.js";
+import { now, within } from "../model/time.js";
 import * as pb from "../proto.js";
 import { noneAnswered } from "./identity.js";
 import { isOlder, type Nodes, type Peer } from "./nodes.js";
@@ -113,7 +113,7 @@ export class Router {
     const answers: Answer[] = [];
     const failures: Failure[] = [];
     const asked = new Set<Peer>();
-    const enough = deferred();
+    const enough = Promise.withResolvers<void>();
     let grace: NodeJS.Timeout | undefined;
 
     const ask = async (peer: Peer) => {

@@ -51,26 +51,9 @@ export function childOf(...parents: (AbortSignal | undefined)[]): AbortControlle
   return child;
 }
 
-export interface Deferred<T> {
-  readonly promise: Promise<T>;
-  resolve(value: T): void;
-  reject(error: unknown): void;
-}
-
-/** As `Promise.withResolvers`, which Node 20 lacks. */
-export function deferred<T = void>(): Deferred<T> {
-  let resolve: (value: T) => void = ignore;
-  let reject: (error: unknown) => void = ignore;
-  const promise = new Promise<T>((onValue, onError) => {
-    resolve = onValue;
-    reject = onError;
-  });
-  return { promise, resolve, reject };
-}
-
 /** Returns early, without an error, if the signal aborts. */
 export async function sleep(delayMs: number, signal?: AbortSignal): Promise<void> {
-  const woken = deferred();
+  const woken = Promise.withResolvers<void>();
   const timer = setTimeout(woken.resolve, Math.min(delayMs, MAX_DELAY_MS));
   const detach = onAbort(signal, woken.resolve);
   await woken.promise;
@@ -84,7 +67,7 @@ export async function within<T>(
   limit: Limit,
   message = "no node answered in time; check `calamus cluster status`",
 ): Promise<T> {
-  const result = deferred<T>();
+  const result = Promise.withResolvers<T>();
   const expire = () => result.reject(new Failure("timeout", message, { retryable: true }));
   const timer = setTimeout(expire, leftMs(limit.end));
   const detach = onAbort(limit.signal, () => result.reject(Failure.aborted(limit.signal)));

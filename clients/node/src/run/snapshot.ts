@@ -2,7 +2,6 @@ import type { Cluster } from "../discovery/cluster.js";
 import type { Callee } from "../discovery/lookout.js";
 import { type Attempt, Tries } from "../discovery/tries.js";
 import { Failure, NotCommittedError } from "../model/errors.js";
-import { type Deferred, deferred } from "../model/time.js";
 import type * as pb from "../proto.js";
 import { noAnswer } from "../transport/classify.js";
 import { rpc } from "../transport/methods.js";
@@ -19,7 +18,7 @@ export class Snapshot {
   /** Why a read failed. The attempt must then not commit. */
   failure?: Failure;
   /** The unanswered reads, in the order in which the node answers them. */
-  readonly #waiting: { request: pb.SnapshotRequest; page: Deferred<Page> }[] = [];
+  readonly #waiting: { request: pb.SnapshotRequest; page: PromiseWithResolvers<Page> }[] = [];
   #stream?: SnapshotStream;
   #source?: { callee: Callee; stream: SnapshotStream };
   #isReceiving = false;
@@ -35,7 +34,7 @@ export class Snapshot {
     try {
       if (this.failure) throw this.failure;
       this.#stream?.send(request);
-      const page = deferred<Page>();
+      const page = Promise.withResolvers<Page>();
       this.#waiting.push({ request, page });
       if (!this.#isReceiving) void this.#receive();
       return await page.promise;

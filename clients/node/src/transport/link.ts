@@ -1,7 +1,7 @@
 import * as grpc from "@grpc/grpc-js";
 import { Failure, ignore } from "../model/errors.js";
 import type { ClientOptions } from "../model/options.js";
-import { deferred, now } from "../model/time.js";
+import { now } from "../model/time.js";
 import { openChannel } from "./channel.js";
 import { failureOfStatus } from "./classify.js";
 import { type Method, rpc } from "./methods.js";
@@ -48,7 +48,7 @@ export class Link {
     metadata: grpc.Metadata,
     { timeoutMs = Infinity, onHeaders = ignore }: UnaryOptions = {},
   ): Exchange<Response> {
-    const result = deferred<Response>();
+    const result = Promise.withResolvers<Response>();
     const call = this.#connect().makeUnaryRequest(
       this.#pathOf(method),
       alreadyEncoded,

@@ -1,6 +1,5 @@
 import { type ClientDuplexStream, status as Code, type StatusObject } from "@grpc/grpc-js";
 import type { Failure } from "../model/errors.js";
-import { type Deferred, deferred } from "../model/time.js";
 import type { Method } from "./methods.js";
 
 /** An answer that a node owes. */
@@ -12,7 +11,7 @@ export interface Exchange<T> {
 
 /** A streaming call that is read one message at a time. A slow reader holds the node back. */
 export class Stream<Request, Response> {
-  #reader?: Deferred<Response | undefined>;
+  #reader?: PromiseWithResolvers<Response | undefined>;
   #failure?: Failure;
   #hasEnded = false;
 
@@ -44,7 +43,7 @@ export class Stream<Request, Response> {
 
   /** The next message, or undefined at the end. Abandoning it cancels the stream. */
   next(): Exchange<Response | undefined> {
-    const reader = deferred<Response | undefined>();
+    const reader = Promise.withResolvers<Response | undefined>();
     this.#reader = reader;
     this.#deliver();
     const abandon = () => {

@@ -7,7 +7,7 @@
 
 import type { ClientDuplexStream, Metadata, StatusObject } from "@grpc/grpc-js";
 import { Failure } from "../model/errors.js";
-import { type Deferred, deferred, now } from "../model/time.js";
+import { now } from "../model/time.js";
 import type * as pb from "../proto.js";
 import { failureOfDetail, noAnswer } from "./classify.js";
 import { rpc } from "./methods.js";
@@ -26,7 +26,7 @@ export type StreamRequest = NonNullable<pb.StreamCall["request"]>;
 
 interface Call {
   readonly kind: StreamRequest["$case"];
-  readonly result: Deferred<unknown>;
+  readonly result: { resolve(value: unknown): void; reject(error: unknown): void };
 }
 
 export class TxnStream {
@@ -66,7 +66,7 @@ export class TxnStream {
     const encoded = rpc.txnStream.encode({ calls: [{ number: BigInt(number), request }] });
     if (encoded.length > MAX_CALL_BYTES) return undefined;
 
-    const result = deferred<T>();
+    const result = Promise.withResolvers<T>();
     this.#unanswered.set(number, { kind: request.$case, result });
     this.#unsent.set(number, encoded);
     if (!this.#isFlushDue) {
