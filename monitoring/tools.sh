@@ -13,10 +13,14 @@ if ! command -v prometheus >/dev/null || ! command -v promtool >/dev/null; then
         for package in *.deb; do dpkg -x "$package" .; done
     ) >/dev/null
 fi
-[ -x "$tools/python/bin/mypy" ] || { python3 -m venv "$tools/python" && "$tools/python/bin/pip" install -q ruff mypy; }
+if ! python3 -V | cmp -s - "$tools/python/installed"; then
+    python3 -m venv --clear "$tools/python"
+    "$tools/python/bin/pip" install -q ruff mypy
+    python3 -V >"$tools/python/installed"
+fi
 
 lint() {
-    ruff check --quiet --no-cache --line-length 120 --select E,F,W,I,B,UP,ANN "$1"
-    ruff format --quiet --no-cache --line-length 120 --diff "$1"
+    ruff check --quiet --no-cache --line-length 120 --target-version py315 --select E,F,W,I,B,UP,ANN "$1"
+    ruff format --quiet --no-cache --line-length 120 --target-version py315 --diff "$1"
     mypy --strict --cache-dir "$tools/mypy" "$1"
 }

@@ -9,7 +9,7 @@ import urllib.request
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from testbed import Testbed, clean_environment
 
@@ -17,11 +17,10 @@ MONITORING = Path(__file__).parent.parent
 RULES = (MONITORING / "alerts.yml").read_text()
 LIMIT_SECONDS = 90
 
-T = TypeVar("T")
 fetch = urllib.request.build_opener(urllib.request.ProxyHandler({})).open
 
 
-def wait_for(what: str, poll: Callable[[], T | None]) -> T:
+def wait_for[T](what: str, poll: Callable[[], T | None]) -> T:
     """Polls until there is a result. A server that does not answer yet has none."""
     end = time.monotonic() + LIMIT_SECONDS
     while time.monotonic() < end:

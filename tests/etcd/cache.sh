@@ -23,9 +23,14 @@ once() {
     ) 9>"$folder.lock"
 }
 
-# environment PACKAGE...
-# Makes the current folder a Python environment with these packages.
+# environment NAME PACKAGE...
+# Makes $cache/NAME a Python environment with these packages, once for each version of Python.
 environment() {
+    once "$1" install_environment "$(python3 -V)" "${@:2}"
+}
+
+# The first argument only tells `once` which Python is used.
+install_environment() {
     python3 -m venv .
-    bin/pip install -q "$@"
+    bin/pip install -q "${@:2}"
 }

@@ -104,7 +104,7 @@ def main() -> None:
     report = Report(arguments.verbose)
     try:
         asyncio.run(run_all(arguments, commands, report))
-    except (KeyboardInterrupt, asyncio.CancelledError):
+    except KeyboardInterrupt, asyncio.CancelledError:
         sys.exit("the run was interrupted")
     print(f"{', '.join(commands)}: {report.passed} passed, {report.failed} failed in {time.monotonic() - began:.0f} s")
     if report.failed:

@@ -2,7 +2,6 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeAlias
 
 import grpc
 from calamus.v1.kv_pb2 import ErrorDetail, TxnResponse
@@ -10,7 +9,7 @@ from calamus.v1.kv_pb2 import ErrorDetail, TxnResponse
 from .patterns import Json
 
 # Passes the request to the node, and returns its answer.
-Forward: TypeAlias = Callable[[], Awaitable[bytes]]
+type Forward = Callable[[], Awaitable[bytes]]
 
 
 class Refusal(Exception):

@@ -3,9 +3,9 @@
 import json
 import re
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
-Json: TypeAlias = Any
+type Json = Any
 FILLED_VALUE = "old"
 FILLED_SPAN = re.compile(r"k(\d{4})\.\.k(\d{4})")
 MAX_SHOWN_CHARACTERS = 500

@@ -5,7 +5,7 @@ import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Self, TypeAlias
+from typing import Any, Self
 
 import grpc
 from calamus.v1 import kv_pb2 as kv
@@ -18,7 +18,7 @@ from .patterns import Json
 
 DETAIL_KEY = "calamus-error-bin"
 LAYER_SERVICES = tuple(f"/calamus.v1.{name}/" for name in ("Indexes", "TextIndexes", "Counters", "TimeSeries"))
-Context: TypeAlias = grpc.aio.ServicerContext[bytes, bytes]
+type Context = grpc.aio.ServicerContext[bytes, bytes]
 
 
 @dataclass(frozen=True)
@@ -238,7 +238,7 @@ class Port(grpc.GenericRpcHandler):
         self._node = node
         self._serve = serve
 
-    def service(self, details: grpc.HandlerCallDetails) -> "grpc.RpcMethodHandler[Any, Any]":
+    def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
         metadata = tuple((key, value) for key, value in details.invocation_metadata if key.startswith("calamus-"))
         call = Call(self._node, details.method, metadata)
         return grpc.stream_stream_rpc_method_handler(partial(self._serve, call))
