@@ -81,7 +81,8 @@ test("from a git URL, it builds itself, and also loads with require", async () =
   const commit = await run(origin, "git", "rev-parse", "HEAD");
   const url = `git+file://${origin}#${commit.trim()}&path:clients/node`;
   const store = join(cluster.folder, "store");
-  await run(project, pnpm, "add", `--allow-build=calamus-client@${url}`, url, "--store-dir", store);
+  const builds = [`--allow-build=calamus-client@${url}`, "--allow-build=!protobufjs"];
+  await run(project, pnpm, "add", ...builds, url, "--store-dir", store);
   const program = `
     require("calamus-client").Client.connect(process.env.CALAMUS_ENDPOINTS)
       .then((db) => db.add("git", "n", 7n))
