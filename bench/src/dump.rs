@@ -13,7 +13,7 @@ use calamus_client::{Client, Txn};
 use calamus_harness::LIMIT;
 use calamus_harness::process::clean_command;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::Common;
 use crate::calamus::{self, Calamus};

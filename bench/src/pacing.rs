@@ -10,7 +10,7 @@ use calamus_disk::RealDisk;
 use calamus_engine::{Database, EngineOptions};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use crate::cases::Case;
 use crate::report::{Figures, Ratios};

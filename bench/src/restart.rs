@@ -103,7 +103,7 @@ async fn fill(calamus: &std::sync::Arc<Calamus>, from: u64, count: u64) -> anyho
                 // Each value is distinct and incompressible.
                 let mut rng = <rand::rngs::SmallRng as rand::SeedableRng>::seed_from_u64(number);
                 let mut value = vec![0; VALUE_BYTES];
-                rand::RngCore::fill_bytes(&mut rng, &mut value);
+                rand::Rng::fill_bytes(&mut rng, &mut value);
                 calamus.store(key(number), value.into()).await?;
             }
             anyhow::Ok(())

@@ -15,7 +15,7 @@ use calamus_engine::tree::btree::{PageRef, PageSource, ReadError};
 use calamus_engine::tree::page::{PAGE_BYTES, PAGE_HEADER_BYTES, Page, PageKind};
 use calamus_engine::{Database, EngineOptions};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 use crate::cases::Case;
 use crate::report::{Figures, Ratios};

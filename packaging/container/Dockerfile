@@ -3,7 +3,7 @@
 #
 # `--target etcd` gives the image for kubeadm. `packaging/release` makes both without an engine, with the settings below.
 
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /source
 COPY . .
 ARG CALAMUS_COMMIT

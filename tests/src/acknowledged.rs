@@ -202,7 +202,7 @@ pub fn values(
 /// `bytes` bytes that depend on `number` and look random.
 #[must_use]
 pub fn value(number: u64, bytes: usize) -> Bytes {
-    use rand::{RngCore, SeedableRng};
+    use rand::{Rng, SeedableRng};
     let mut value = vec![0; bytes];
     rand::rngs::SmallRng::seed_from_u64(number).fill_bytes(&mut value);
     value.into()

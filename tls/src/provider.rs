@@ -36,10 +36,7 @@ static P521_SHA512: P521 = P521 {
 };
 
 pub(crate) static PROVIDER: LazyLock<CryptoProvider> = LazyLock::new(|| {
-    #[allow(
-        deprecated,
-        reason = "rustls 0.23.49 warns that `ring` has no post-quantum key exchange"
-    )]
+    #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
     let ring = rustls::crypto::ring::default_provider();
     let mut all = ring.signature_verification_algorithms.all.to_vec();
     all.extend([&P521_SHA256 as Algorithm, &P521_SHA384, &P521_SHA512]);

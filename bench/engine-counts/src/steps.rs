@@ -9,7 +9,7 @@ use calamus_engine::journal::{Frame, FrameKind, JournalMode};
 use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_engine::{EngineOptions, RealDisk};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 /// The name by which callgrind knows [`counted`].
 pub const COUNTED_FUNCTION: &str = "calamus_engine_counts::steps::counted";

@@ -12,7 +12,7 @@ use calamus_proto::v1::operation::Kind;
 use calamus_proto::v1::{Operation, Put, TxnRequest};
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::data::TREE;

@@ -11,7 +11,7 @@ use calamus_disk::RealDisk;
 use calamus_engine::{Database, EngineOptions};
 pub use calamus_harness::compare::data_file;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 pub const TREE: &str = "t";
 /// Value bytes per transaction.

@@ -6,7 +6,7 @@ use std::time::Instant;
 use anyhow::Result;
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::data::{Data, TREE};
 use crate::report::Figures;

@@ -1,7 +1,7 @@
 //! Incompressible keys and values, identical for all engines.
 
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 
 const POOL_BYTES: usize = 16 << 20;
 

@@ -5,7 +5,9 @@ use std::path::Path;
 
 use anyhow::Result;
 use heed::types::Bytes;
-use heed::{CompactionOption, Database, Env, EnvFlags, EnvOpenOptions, PutFlags, RoTxn};
+use heed::{
+    CommitOrAbort, CompactionOption, Database, Env, EnvFlags, EnvOpenOptions, PutFlags, RoTxn,
+};
 
 use super::store::{Entry, Snapshot, Store, TREE, touch};
 
@@ -14,7 +16,7 @@ const MAP_BYTES: usize = 64 << 30;
 
 pub struct Lmdb {
     env: Env,
-    tree: Database<Bytes, Bytes>,
+    tree: Database<'static, Bytes, Bytes>,
 }
 
 impl Lmdb {
@@ -33,9 +35,11 @@ impl Lmdb {
         // SAFETY: the directory is private to this program, so no other program opens or changes
         // the file. The flag affects neither locks nor syncs.
         let env = unsafe { options.flags(flags).open(dir)? };
-        let mut txn = env.write_txn()?;
-        let tree = env.create_database(&mut txn, Some(TREE))?;
-        txn.commit()?;
+        let created = env.create_databases_and_commit(env.write_txn()?, |opener, txn| {
+            let tree = opener.create_database::<Bytes, Bytes>(txn, Some(TREE));
+            tree.map(CommitOrAbort::<_, ()>::Commit)
+        })?;
+        let tree = created.unwrap_commit();
         Ok(Self { env, tree })
     }
 
@@ -78,7 +82,7 @@ impl Store for Lmdb {
 
 struct LmdbSnapshot<'a> {
     txn: &'a RoTxn<'a>,
-    tree: Database<Bytes, Bytes>,
+    tree: Database<'static, Bytes, Bytes>,
 }
 
 impl Snapshot for LmdbSnapshot<'_> {

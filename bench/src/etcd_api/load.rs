@@ -4,7 +4,6 @@
 //!
 //! All keys are written beforehand, so that the faster system does not end up with more of them.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -20,7 +19,7 @@ use calamus_proto::etcd::etcdserverpb::{
     Compare, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeRequest, RequestOp, TxnRequest,
 };
 use rand::rngs::SmallRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
@@ -262,7 +261,7 @@ impl Load {
 
     /// Lists as many objects as [`OBJECTS`] has, again and again. All pages of a list are read at the
     /// revision of its first.
-    async fn keep_listing(&self) -> anyhow::Result<Infallible> {
+    async fn keep_listing(&self) -> anyhow::Result<!> {
         let prefix = self.workload.prefix();
         let first_page = RangeRequest {
             key: key(&prefix, 0),

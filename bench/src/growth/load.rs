@@ -10,7 +10,7 @@ use calamus_client::Client;
 use calamus_harness::process::clean_command;
 use rand::distr::{Alphanumeric, SampleString};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::GrowthArgs;

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use calamus_harness::process::Process;
 use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::GrowthArgs;

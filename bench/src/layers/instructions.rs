@@ -10,7 +10,7 @@ use calamus_client::{Client, Txn};
 use calamus_harness::LIMIT;
 use futures::future::try_join_all;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::indexes::{MAIN_INDEX, create_index, pids_from_leader};
 use super::load::{Load, Work};

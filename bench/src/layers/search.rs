@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use calamus_client::TextIndex;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rusqlite::Connection;
 
 use super::documents::Documents;

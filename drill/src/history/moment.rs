@@ -50,7 +50,7 @@ impl Clock {
         let next = |last: u64| Some(read.max(last + 1));
         let last = self
             .last
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, next)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, next)
             .expect("`next` never fails");
         Moment(read.max(last + 1))
     }

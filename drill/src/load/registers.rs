@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use calamus_client::Txn;
 use calamus_harness::{Error, Result};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::{CallOutcome, Caller, LoadState};

@@ -61,7 +61,7 @@ impl Writer {
         let mut turns = interval_at(first, pace);
         turns.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut writes = JoinSet::new();
-        for turn in self.number.. {
+        for turn in self.number..=usize::MAX {
             turns.tick().await;
             while writes.try_join_next().is_some() {}
             let channel = self.channels[turn % self.channels.len()].clone();

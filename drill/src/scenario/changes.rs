@@ -119,7 +119,7 @@ pub(super) async fn seed(stage: &mut Stage) -> Result<()> {
 
 /// Writes `bytes` of random values, in transactions of 2 MiB.
 pub(super) async fn fill(stage: &mut Stage, bytes: usize) -> Result<()> {
-    use rand::RngCore;
+    use released_rand::RngCore;
     const VALUE_BYTES: usize = 256 << 10;
     const PER_TXN: usize = 8;
     stage.note(format!("writing {} MiB", bytes >> 20));

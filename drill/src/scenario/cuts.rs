@@ -5,8 +5,8 @@ use std::fmt;
 use std::time::Duration;
 
 use calamus_harness::{Result, Wait};
-use rand::Rng;
-use rand::seq::SliceRandom;
+use released_rand::Rng;
+use released_rand::seq::SliceRandom;
 
 use super::{OUTAGE, Stage};
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use calamus_client::Options;
 use calamus_harness::{Result, Wait};
-use rand::Rng;
+use released_rand::Rng;
 
 use super::calm::far_link;
 use super::{Stage, kills};

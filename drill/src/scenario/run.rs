@@ -16,8 +16,8 @@ use calamus_client::proto::NodeStatus;
 use calamus_harness::secure::ADMIN;
 use calamus_harness::{Cluster, Error, Plan, Result};
 use futures::future::LocalBoxFuture;
-use rand::SeedableRng;
-use rand::rngs::SmallRng;
+use released_rand::SeedableRng;
+use released_rand::rngs::SmallRng;
 
 use super::list::Outside;
 use super::stage::CLIENTS;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use calamus_client::proto::NodeStatus;
 use calamus_client::{Client, Txn};
 use calamus_harness::{Cluster, Context, Result, Wait};
-use rand::rngs::SmallRng;
+use released_rand::rngs::SmallRng;
 
 use super::watch::RolePoller;
 use super::{Calm, Monitoring, SHORT_OUTAGE, STEADY};
@@ -193,7 +193,7 @@ impl Stage {
 
     /// Picks a random running node other than `node`.
     pub fn draw_other(&mut self, node: usize) -> usize {
-        use rand::seq::IndexedRandom;
+        use released_rand::seq::IndexedRandom;
         let running = |other: &usize| self.cluster.nodes()[*other].process().is_some();
         let others: Vec<usize> = self
             .cluster

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use calamus_disk::{Disk, SimDisk};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::rig_test::{
     BackupWorkload, MapStore, TestClock, from_environment, ignore_progress, new_engine, node,

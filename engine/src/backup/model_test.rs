@@ -6,7 +6,7 @@ use std::sync::Arc;
 use calamus_disk::ids::{DatabaseId, LogId, TxnId};
 use calamus_disk::{Disk, SimDisk};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::rig_test::{
     BackupWorkload, Moment, TestClock, engine_options, from_environment, ignore_progress,

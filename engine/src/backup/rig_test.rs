@@ -12,7 +12,7 @@ use calamus_disk::Disk;
 use calamus_disk::ids::{DatabaseId, Digest, LogId, TxnId};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{
     BackupOptions, BackupProgress, BackupStore, Backups, Clock, DirectoryStore, NewNode,

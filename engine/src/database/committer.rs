@@ -54,8 +54,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, TxnId};
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
 
+use super::turn::Turn;
 use super::{Durability, WriteError};
 use crate::engine::Engine;
 use crate::journal::completion;
@@ -83,7 +84,7 @@ pub(super) struct OpenCommitGroup {
 /// A running transaction. It holds the lock on the open group, which is always `Some`.
 pub(super) struct Entered<'a> {
     committer: &'a Committer,
-    open: MutexGuard<'a, Option<OpenCommitGroup>>,
+    open: Turn<'a, Option<OpenCommitGroup>>,
     /// The transaction was kept or rolled back.
     ended: bool,
 }
@@ -128,6 +129,8 @@ impl Entered<'_> {
         let _ = self.batch.take_back();
         self.batch.rollback_txn();
         self.ended = true;
+        // This thread waits for no outcome, and could take the lock again before any other wakes.
+        self.open.hand_over_at_end();
         if self.members == 0 {
             *self.open = None;
         }
@@ -279,7 +282,7 @@ impl Committer {
             self.entered_by.store(this_thread(), Ordering::Relaxed);
             return Ok(Entered {
                 committer: self,
-                open,
+                open: Turn::new(open),
                 ended: false,
             });
         }

@@ -30,11 +30,11 @@ mod committer;
 mod database_test;
 #[cfg(test)]
 mod merge_test;
+mod turn;
 mod txn;
 #[cfg(test)]
 mod txn_test;
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -222,9 +222,9 @@ impl Database {
         &self,
         mut work: impl FnMut(&mut Batch) -> Result<T, BatchError>,
     ) -> Result<Committed<T>, WriteError> {
-        let (txn_id, Ok(value)) = self.committer.write(self.durability, |batch| {
-            work(batch).map(Ok::<T, Infallible>)
-        })?;
+        let (txn_id, Ok(value)) = self
+            .committer
+            .write(self.durability, |batch| work(batch).map(Ok::<T, !>))?;
         Ok(Committed { txn_id, value })
     }
 

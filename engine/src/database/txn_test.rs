@@ -6,7 +6,7 @@ use std::ops::{Bound, RangeBounds};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Database, WriteError};
 use crate::tree::btree::{MAX_VALUE_BYTES, PageSource, ReadError};

@@ -78,7 +78,7 @@ use calamus_disk::error::StorageError;
 use calamus_disk::histogram::Distribution;
 use calamus_disk::ids::{DatabaseId, Generation, LogId, RaftId, Timeline};
 use calamus_disk::{Disk, WriteQueue};
-use parking_lot::{Mutex, MutexGuard, ReentrantMutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RecursiveRwLock, ReentrantMutex};
 
 pub use checkpoint::CheckpointReport;
 pub use driver::JournalDriver;
@@ -208,7 +208,7 @@ pub(crate) struct Core {
     standalone: AtomicBool,
     pub(crate) wakeup: Arc<background::CheckpointWakeup>,
     /// The queue of the [`JournalDriver`], while there is one.
-    write_queue: RwLock<Option<Arc<dyn WriteQueue>>>,
+    write_queue: RecursiveRwLock<Option<Arc<dyn WriteQueue>>>,
     space_budget: Mutex<write::SpaceBudget>,
     /// The sizes of the options, as last fitted to the disk. No other lock is taken under it.
     sizes: Mutex<Sizes>,

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, RealDisk};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::EngineOptions;
 use crate::Database;

@@ -99,7 +99,7 @@ impl Engine {
     pub fn append(&self, frames: Vec<Frame>, done: Done) -> Result<(), StorageError> {
         let journal = self.enqueue(|journal| journal.queue_append(frames, done))?;
         // A callback may append again.
-        match &*self.core.write_queue.read_recursive() {
+        match &*self.core.write_queue.read() {
             Some(queue) => journal.advance(queue),
             None => journal.dispatch(Drainer::Thread),
         }

@@ -10,7 +10,7 @@ use calamus_disk::{
     CrashChoice, Disk, DiskFile, DiskInFront, FileInFront, OpenMode, RealDisk, SimDisk,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::journal::journal_test::{EMPTY, append, done, end_of, frames_after, small};
 use crate::journal::{Frame, Journal, JournalMode, JournalOptions};

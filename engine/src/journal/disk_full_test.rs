@@ -7,7 +7,7 @@ use std::sync::Arc;
 use calamus_disk::error::StorageError;
 use calamus_disk::{CountingDisk, Disk, DiskInFront, SimDisk};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::journal::format::MIN_SEGMENT_BYTES;
 use crate::journal::journal_test::{EMPTY, append, done, end_of, frames_after, small};

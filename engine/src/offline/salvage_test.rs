@@ -233,7 +233,7 @@ fn a_lost_leaf_costs_its_keys_and_no_others() {
 #[test]
 fn below_a_lost_branch_everything_is_found() {
     let (fixture, all) = fixture();
-    for tree in [b'a', b'b'] {
+    for tree in *b"ab" {
         let root = pages(&fixture.from, |content| branch_of(content, tree));
         assert_eq!(root.len(), 1);
         break_page(&fixture.from, root[0]);

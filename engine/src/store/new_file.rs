@@ -312,7 +312,7 @@ mod tests {
     use std::path::Path;
 
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
     use calamus_disk::{Disk, OpenMode, SimDisk};

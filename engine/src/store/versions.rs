@@ -143,7 +143,7 @@ struct Version {
 struct History {
     /// Ascending by txn id. Most pages have one version, and a second while it is replaced. These
     /// are inline, which saves a cache miss.
-    versions: SmallVec<[Version; 2]>,
+    versions: SmallVec<Version, 2>,
     /// The sums after the last patch. Their checksum tells whether they still describe the page.
     sums: Option<Box<PageSums>>,
 }

@@ -27,7 +27,7 @@ pub(super) struct Pending {
     pub(super) kind: OperationKind,
     /// An index into the batch's name table.
     pub(super) tree: u16,
-    pub(super) key: SmallVec<[u8; 32]>,
+    pub(super) key: SmallVec<u8, 32>,
     pub(super) value: PendingValue,
 }
 

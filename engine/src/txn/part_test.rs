@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use calamus_disk::{Disk, Fault, SimDisk, Trouble};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::engine::Engine;
 use crate::engine::rig_test::{append, check, commit, contents, create};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use calamus_disk::ids::DatabaseId;
 use calamus_disk::{Disk, SimDisk};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Batch, ReadTxn, Staged};
 use crate::engine::rig_test::{append, check, commit, frame_of, identity, options};

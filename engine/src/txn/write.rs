@@ -557,7 +557,7 @@ impl Batch {
             txn,
             kind,
             tree: named,
-            key: SmallVec::from_slice(key),
+            key: SmallVec::from(key),
             value,
         });
         Ok(())

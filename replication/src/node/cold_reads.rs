@@ -114,7 +114,6 @@ impl Node {
 
     /// Loads the pages that a read of `snapshot` has missed. The next try may still miss.
     #[doc(hidden)]
-    #[must_use]
     pub fn load_missed(&self, snapshot: &ReadTxn, misses: Misses) -> BoxFuture<'_, ()> {
         let prefetch = Prefetch::new(snapshot.clone(), misses.pages);
         Box::pin(self.inner.cold_reads.load(prefetch))

@@ -1,7 +1,6 @@
 //! What a [`Node`] measures, for metrics and live views. On a replica, the figures of the
 //! consensus are empty.
 
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -58,9 +57,9 @@ pub struct PeerLink {
 
 impl Node {
     /// Pings each other member about once a second, for [`Self::peer_links`].
-    pub async fn ping_members(&self) -> Infallible {
+    pub async fn ping_members(&self) -> ! {
         let Some(member) = self.member() else {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         };
         ping::ping_members(&member.core.peers).await
     }

@@ -6,7 +6,6 @@
 //! it delays no vote and no heartbeat.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use calamus_disk::ids::RaftId;
@@ -34,7 +33,7 @@ struct PingConnection {
 }
 
 /// Pings the other members for ever.
-pub(crate) async fn ping_members(peers: &Peers) -> Infallible {
+pub(crate) async fn ping_members(peers: &Peers) -> ! {
     let mut connections = BTreeMap::new();
     loop {
         connections = ping_round(peers, connections).await;

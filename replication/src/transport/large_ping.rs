@@ -8,7 +8,6 @@
 //! off, or its name cannot be resolved. So a bare TCP connection accompanies each ping. A small call
 //! would not do, because the handshake of TLS has large packets.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -77,7 +76,7 @@ impl LargePings {
     }
 
     /// Until this has its result, that of the connection before still counts.
-    async fn try_connection(&self, address: &str, limit: Duration) -> Infallible {
+    async fn try_connection(&self, address: &str, limit: Duration) -> ! {
         let connection = timeout(limit, TcpStream::connect(address)).await;
         let is_connected = matches!(connection, Ok(Ok(_)));
         drop(connection);

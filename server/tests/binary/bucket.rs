@@ -15,7 +15,7 @@ use calamus_engine::offline::check_directory;
 use calamus_engine::{Database, EngineOptions};
 use calamus_server::backup::object::{BucketStore, PIECE_BYTES, RetryPolicy};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 const QUICK: RetryPolicy = RetryPolicy {
     retries: 8,

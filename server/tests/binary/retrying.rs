@@ -7,7 +7,7 @@ use calamus_client::{Client, Credentials, KeyRange, Op, OpResult, Transaction, T
 use calamus_proto::v1::kv_client::KvClient;
 use calamus_proto::v1::{Operation, ReadCheck, TxnRequest, extension, read_check};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::common::{BackupBed, LIMIT, Node, patient, run_ok};
 

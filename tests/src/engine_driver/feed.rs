@@ -92,8 +92,9 @@ fn value_of(operation: &OperationView, bytes: &[u8]) -> Result<Option<Vec<u8>>, 
                 .get(*offset as usize..)
                 .ok_or("a run beyond the record")?;
             let length = *length as usize;
-            let pages = rest
-                .chunks_exact(PAGE_BYTES)
+            let (whole_pages, _) = rest.as_chunks::<PAGE_BYTES>();
+            let pages = whole_pages
+                .iter()
                 .take(length.div_ceil(PAGE_BYTES - PAGE_HEADER_BYTES));
             let mut value = pages
                 .map(|page| &page[PAGE_HEADER_BYTES..])

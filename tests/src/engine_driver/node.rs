@@ -10,7 +10,7 @@ use calamus_engine::journal::{CHAIN_START, Done, Frame, FrameKind, Payload};
 use calamus_engine::replica::{Applied, Engine, Published, Vote};
 use calamus_engine::{Batch, BatchError, EngineOptions, ReadTxn, StorageError};
 use parking_lot::Mutex;
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 use super::promise::{Promise, check_state, open_checked};
 use super::{Failure, failed, feed, identity, wrong};

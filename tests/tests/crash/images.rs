@@ -6,7 +6,7 @@ use calamus_disk::SimDisk;
 use calamus_disk::sim::PendingOperation;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Limits the images per crash point.
 #[derive(Clone, Copy, Debug)]

@@ -14,7 +14,7 @@ use calamus_tests::engine_driver::{Failure, failed};
 use calamus_tests::oracle::Entry;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const DATA: &str = "/db/g1/data";
 const SECTOR_BYTES: usize = 512;

@@ -9,7 +9,7 @@ use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::oracle::generator::{multi_key, multi_value, on_tree, put_all};
 use calamus_tests::oracle::operation::Change;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Varies the lengths of values randomly by up to a fifth.
 pub struct Sizes(Option<StdRng>);

@@ -32,7 +32,7 @@ use calamus_tests::wait::{LIMIT, until};
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use super::{LOAD_LIMIT, setup};

@@ -12,7 +12,7 @@ use calamus_tests::engine_driver::node::Node;
 use calamus_tests::engine_driver::pair::Pair;
 use calamus_tests::engine_driver::{Failure, caught, env_number, small_options};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 #[test]
 #[ignore = "long"]

@@ -15,7 +15,7 @@ use anyhow::{Result, ensure};
 use calamus_relay::tree::{Address, BEAT, SlotLimits, Standing};
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use self::feeder::Feeder;
 use self::network::{Event, HostId, Network, address_of};
@@ -119,7 +119,7 @@ impl World {
 
     fn kill_half(&mut self, random: &mut SmallRng) {
         let half = self.replicas.len() / 2;
-        let victims = self.replicas.keys().copied().choose_multiple(random, half);
+        let victims = self.replicas.keys().copied().sample(random, half);
         for victim in victims {
             self.replicas.remove(&victim);
         }

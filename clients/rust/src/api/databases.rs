@@ -11,14 +11,14 @@ use calamus_proto::v1::{
     DatabaseState, DropDatabaseRequest, EndConnectionsRequest, ListConnectionsRequest,
     ListDatabasesRequest, MoveDatabaseRequest, RewindDatabaseRequest, UndropDatabaseRequest,
 };
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::RngExt;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use crate::api::client::Client;
 use crate::model::options::{MAX_TIMEOUT, Options, ReadFrom};
 use crate::model::outcome::{Failure, ReadError, TxnError};
+use crate::model::process::fresh_rng;
 use crate::retries::boxed::Call;
 use crate::retries::call::{IfUnknown, rpc};
 use crate::transport::attempt_error::{NO_SUCH_DATABASE, TIMEOUT};
@@ -260,8 +260,7 @@ impl Client {
 }
 
 fn draw_id() -> String {
-    // The thread's generator would give all forked children the same id.
-    let id: [u8; 16] = SmallRng::from_os_rng().random();
+    let id: [u8; 16] = fresh_rng().random();
     hex::encode(id)
 }
 

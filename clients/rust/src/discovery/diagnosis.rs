@@ -27,15 +27,17 @@ impl Discovery {
             return done;
         }
         let diagnose = async {
-            for times in 0_u32.. {
-                Box::pin(self.diagnose(times > 0)).await;
+            let mut is_repeated = false;
+            loop {
+                Box::pin(self.diagnose(is_repeated)).await;
+                is_repeated = true;
                 sleep(DIAGNOSE_EVERY).await;
             }
         };
         tokio::select! {
             biased;
             done = &mut call => done,
-            () = diagnose => unreachable!("the diagnosis repeats until the call ends"),
+            never = diagnose => never,
         }
     }
 

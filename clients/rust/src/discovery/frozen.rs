@@ -16,7 +16,6 @@
 //!
 //! `transport/pulse.rs` has the check that comes before a write.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -84,7 +83,7 @@ impl Discovery {
             let ask_once = async {
                 sleep_until(ask_from).await;
                 self.ask_unless_asked_within(address, LOOK_AFTER);
-                std::future::pending::<Infallible>().await
+                std::future::pending::<!>().await
             };
             let elected = tokio::select! {
                 biased;

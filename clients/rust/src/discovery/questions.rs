@@ -14,7 +14,6 @@
 //! on which many calls were cancelled, and that would end the client's real calls too.
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
@@ -46,7 +45,7 @@ pub(crate) struct Questions {
 
 /// The task that begins the rounds of questions. Dropping this ends it.
 #[derive(Debug)]
-struct Timekeeper(JoinHandle<Infallible>);
+struct Timekeeper(JoinHandle<!>);
 
 impl Drop for Timekeeper {
     fn drop(&mut self) {
@@ -128,7 +127,7 @@ impl Questions {
 
 impl Discovery {
     /// Asks all nodes for their term, round after round, until it is dropped.
-    pub async fn keep_asking(self: &Arc<Self>) -> Infallible {
+    pub async fn keep_asking(self: &Arc<Self>) -> ! {
         let _timekeeper = self.timekeeper();
         std::future::pending().await
     }
@@ -148,7 +147,7 @@ impl Discovery {
         timekeeper
     }
 
-    async fn keep_time(self: Arc<Self>) -> Infallible {
+    async fn keep_time(self: Arc<Self>) -> ! {
         loop {
             let wait = self.questions.pace().wait(Instant::now());
             if !wait.is_zero() {

@@ -6,7 +6,6 @@ use std::time::Duration;
 use calamus_proto::check_database_name;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use rand::SeedableRng;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use crate::discovery::connect_error::ConnectError;
@@ -19,6 +18,7 @@ use crate::discovery::topology::{Topology, TopologyError};
 use crate::discovery::waiting::Diagnostics;
 use crate::discovery::{Discovery, MEMBERS_GRACE, PROBE_TIMEOUT};
 use crate::model::options::Options;
+use crate::model::process::fresh_rng;
 use crate::transport::connections::Pool;
 use crate::transport::credentials::Credentials;
 use crate::transport::endpoint::Endpoint;
@@ -77,7 +77,7 @@ impl Discovery {
     #[calamus_proto::compiled_once]
     async fn find(self: &Arc<Self>, options: &Options) -> Result<(), ConnectError> {
         let begun = Instant::now();
-        let mut rng = rand::rngs::SmallRng::from_os_rng();
+        let mut rng = fresh_rng();
         for failures in 1.. {
             let asked_at = Instant::now();
             let failed = match self.survey().await {

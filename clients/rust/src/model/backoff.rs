@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 /// Exponential backoff between attempts. The upper bound of the delay doubles from `first` to
 /// `most`. Jitter keeps clients that failed together from retrying together.

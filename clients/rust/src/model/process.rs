@@ -4,6 +4,9 @@
 //! number, the cluster would run it once, and report success to both. A child that drops what it
 //! has inherited must also leave the parent's session and locks alone.
 
+use rand::SeedableRng;
+use rand::rngs::{SmallRng, SysRng};
+
 /// The process that has created a value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Process(u32);
@@ -26,4 +29,10 @@ impl Process {
     pub fn is_current(self) -> bool {
         self == Process::current()
     }
+}
+
+/// A generator with a seed from the system. The thread's generator would give all forked children
+/// the same numbers.
+pub(crate) fn fresh_rng() -> SmallRng {
+    SmallRng::try_from_rng(&mut SysRng).expect("the system has random numbers")
 }

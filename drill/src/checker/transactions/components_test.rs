@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::components::components;
 use super::graph::{Edge, Graph, Node, kinds};

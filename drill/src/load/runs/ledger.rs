@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use calamus_client::Outcome;
-use rand::Rng;
+use rand::{Rng, RngExt};
 
 /// So few that most pairs of transfers conflict. Each begins at 0, and may be overdrawn.
 pub(super) const ACCOUNTS: usize = 4;

@@ -22,7 +22,7 @@ use calamus_client::Client;
 use calamus_harness::{Context, Result};
 use futures::TryStreamExt;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 
 use closures::Bank;

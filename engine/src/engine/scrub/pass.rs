@@ -4,6 +4,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber};
+use parking_lot::MutexGuard;
 
 use super::ScrubReport;
 use super::repair::{
@@ -95,7 +96,14 @@ fn pages(
 /// Verifies the piece that starts at `first`. Returns its page count, or `None` at the end of the
 /// file. [`super`] explains the order of the steps.
 fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
-    let _piece = core.scrub.between_pieces();
+    let turn = core.scrub.between_pieces();
+    let count = verify_piece(store, first);
+    // The next piece may follow at once. A checkpoint that waits goes before it.
+    MutexGuard::unlock_fair(turn);
+    count
+}
+
+fn verify_piece(store: &Store, first: PageNumber) -> Option<u32> {
     let reader = store.readers.open();
     let page_count = reader.state().superblock.page_count;
     let count = page_count.saturating_sub(first.0).min(PIECE_PAGES);
@@ -107,9 +115,8 @@ fn piece(core: &Core, store: &Store, first: PageNumber) -> Option<u32> {
     let changed: Vec<bool> = numbers.clone().map(has_version).collect();
     let mut buffer = vec![0; count as usize * PAGE_BYTES];
     let readable = store.data.read_from_disk(first, &mut buffer).is_ok();
-    let images = buffer
-        .chunks_exact(PAGE_BYTES)
-        .map(|bytes| Page::from_ref(bytes.first_chunk().expect("a page")));
+    let (pages, _) = buffer.as_chunks::<PAGE_BYTES>();
+    let images = pages.iter().map(Page::from_ref);
     for ((number, page), is_changed) in numbers.zip(images).zip(changed) {
         if is_changed {
             store.data.note_unscrubbed(number);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use calamus_disk::ids::{DatabaseId, LogIndex, TxnId};
 use calamus_disk::{Disk, SimDisk};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{ChangeKind, FeedError, FeedPosition, FrameChanges};
 use crate::engine::rig_test::{append, commit, contents, frame_of, identity, options};

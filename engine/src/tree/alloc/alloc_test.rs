@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap};
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{
     Allocator, BitmapPages, MAX_RUN_PAGES, PAGES_PER_GROUP, bitmap_page_of, is_bitmap_page,

@@ -3,7 +3,7 @@
 
 use calamus_disk::ids::TxnId;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::node::BODY_BYTES;
 use super::rig_test::TestStore;

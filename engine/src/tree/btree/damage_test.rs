@@ -7,7 +7,7 @@ use std::ops::Bound;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::rig_test::TestStore;
 use super::{

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use calamus_disk::ids::TxnId;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::node::{BODY_BYTES, LEAF_CELL_HEADER_BYTES, SLOT_BYTES};
 use super::rig_test::TestStore;

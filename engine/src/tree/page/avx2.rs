@@ -123,7 +123,7 @@ fn vector([a, b, c, d]: [u64; 4]) -> __m256i {
 mod tests {
     use proptest::prelude::*;
     use rand::rngs::SmallRng;
-    use rand::{RngCore, SeedableRng};
+    use rand::{Rng, SeedableRng};
 
     use super::*;
 

@@ -158,7 +158,7 @@ fn finish(blocks: &Blocks, secret: &[u8; SECRET_BYTES]) -> u64 {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, RngCore, SeedableRng};
+    use rand::{Rng, RngExt, SeedableRng};
 
     use super::*;
 

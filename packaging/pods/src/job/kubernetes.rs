@@ -28,6 +28,7 @@ impl Kubernetes {
             deprecated,
             reason = "rustls warns that `ring` has no post-quantum key exchange"
         )]
+        #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
         let _ = ring::default_provider().install_default();
         let authorities = fs::read(format!("{ACCOUNT}/ca.crt"));
         let authorities = authorities.context("the pod has no service account")?;

@@ -1,7 +1,6 @@
 //! The stream to one child.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -32,7 +31,7 @@ const SILENCE_LIMIT: Duration = Duration::from_secs(10);
 const LARGE_BYTES: usize = 64 << 10;
 
 pub(crate) type Outlet = mpsc::Sender<Result<Down, Status>>;
-type Ended = Result<Infallible, Status>;
+type Ended = Result<!, Status>;
 
 pub(crate) struct Child {
     pub request: FeedRequest,

@@ -82,7 +82,7 @@ pub(super) async fn ask(
 /// The parent's next message. Without a parent, this waits for ever.
 pub(super) async fn next(parent: &mut Option<ParentStream>) -> Result<Down, Trouble> {
     let Some(parent) = parent else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     match parent.down.message().await {
         Ok(Some(message)) => Ok(message),

@@ -1,7 +1,6 @@
 //! What a member does as the top of a tree. It runs two quorum rounds a second while it has
 //! children, however many replicas hang below them.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -37,7 +36,7 @@ pub(super) async fn confirm(node: Node) -> Option<Mark> {
     })
 }
 
-pub(super) async fn send_beacons(node: &Node, feeder: &Feeder) -> Infallible {
+pub(super) async fn send_beacons(node: &Node, feeder: &Feeder) -> ! {
     let mut leadership = node.leadership();
     loop {
         let mut fresh = None;
@@ -106,7 +105,7 @@ pub(super) async fn publish(node: &Node, feeder: &Feeder, fresh: Option<(Mark, I
 }
 
 /// Records the stand-by nodes that this member feeds. The leader forgets those that vote by now.
-pub(super) async fn keep_registry(node: &Node, feeder: &Feeder) -> Infallible {
+pub(super) async fn keep_registry(node: &Node, feeder: &Feeder) -> ! {
     loop {
         // A stand-by should be recorded before it can be promoted, so that this site can ask it.
         tokio::select! {

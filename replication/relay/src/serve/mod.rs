@@ -12,7 +12,6 @@ mod member_test;
 mod promotion_fence;
 mod service;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -127,12 +126,12 @@ impl Relay {
     }
 
     /// The background task.
-    pub async fn run(self: &Arc<Self>) -> Infallible {
+    pub async fn run(self: &Arc<Self>) -> ! {
         if self.follower.is_some() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         if self.is_of_named_database() {
-            return member::send_beacons(&self.node, &self.feeder).await;
+            member::send_beacons(&self.node, &self.feeder).await;
         }
         tokio::select! {
             never = member::send_beacons(&self.node, &self.feeder) => never,

@@ -30,7 +30,6 @@
 //! database, saves the end of its log that it has not applied, and follows no node.
 
 use std::cmp::Ordering;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,7 +63,7 @@ const START_LIMIT: Duration = Duration::from_secs(1);
 const DEPOSED: &str = "a stand-by was promoted by force; this node stops, and becomes a stand-by";
 
 /// The background task of a member: calls the nodes that must be fenced.
-pub(super) async fn tell_old_site(node: &Node) -> Infallible {
+pub(super) async fn tell_old_site(node: &Node) -> ! {
     // The calls overlap, so that a dead machine delays no call to one that has come back.
     let mut calls = FuturesUnordered::new();
     loop {
@@ -85,7 +84,7 @@ pub(super) async fn tell_old_site(node: &Node) -> Infallible {
 }
 
 /// The background task of a member: obeys a promotion that another node knows of.
-pub(super) async fn look_for_promotion(relay: &Arc<Relay>) -> Infallible {
+pub(super) async fn look_for_promotion(relay: &Arc<Relay>) -> ! {
     let node = &relay.node;
     loop {
         let addresses = disk_reads::read(node, nodes_to_ask).await;

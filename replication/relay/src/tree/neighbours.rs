@@ -11,7 +11,7 @@ use std::time::Duration;
 use calamus_proto::relay::v1::gossip_request::Kind;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Action, Address, Standing};
 
@@ -118,7 +118,7 @@ impl Neighbours {
             self.active
                 .keys()
                 .cloned()
-                .choose_multiple(&mut self.random, SHUFFLED_ACTIVE),
+                .sample(&mut self.random, SHUFFLED_ACTIVE),
         );
         addresses.extend(self.sample(SHUFFLED_PASSIVE));
         self.send(
@@ -134,7 +134,7 @@ impl Neighbours {
     /// Some replicas of the reserve.
     pub fn sample(&mut self, count: usize) -> Vec<Address> {
         self.passive
-            .choose_multiple(&mut self.random, count)
+            .sample(&mut self.random, count)
             .cloned()
             .collect()
     }

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::neighbours::{Gossip, Neighbours};
 use super::{Action, Address, BEAT, MAX_DEPTH, Standing};

@@ -24,7 +24,7 @@ use calamus_proto::v1::{
 };
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::test_consensus::{Fate, TestConsensus};
 use super::{Answer, Merger, MergerOptions};

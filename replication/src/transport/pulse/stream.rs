@@ -1,6 +1,5 @@
 //! The stream of pulses to one node, and the count of its answers.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -103,7 +102,7 @@ impl PulseStream {
     }
 
     /// Sends pulses on a new connection until it fails. Each answer resets `failures`.
-    async fn send(&self, failures: &mut u32) -> Result<Infallible, Status> {
+    async fn send(&self, failures: &mut u32) -> Result<!, Status> {
         let VoterRole { lead, raft_id } = self.role.lock().clone();
         let address = (lead.way_to)(raft_id);
         let address = address.ok_or_else(|| Status::unavailable("no address is known"))?;

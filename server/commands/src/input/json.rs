@@ -325,7 +325,7 @@ impl Scanner<'_> {
 #[cfg(test)]
 mod tests {
     use rand::rngs::SmallRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use serde::de::IgnoredAny;
 
     use super::*;

@@ -8,7 +8,6 @@
 //! Writes have priority. The pin is released when it exceeds its limit or the free space, or when
 //! the disk runs low.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use calamus_engine::replica::{Engine, LogIndex, Pin};
@@ -62,14 +61,14 @@ pub(crate) async fn keep(
     site: &Site,
     max_bytes: u64,
     share: Option<&Share>,
-) -> Infallible {
+) -> ! {
     let mut targets = site.targets.clone();
     loop {
         let advancing =
             futures::future::join_all(holds.into_iter().map(|hold| hold.keep(site, share)));
         let mut advancing = std::pin::pin!(async {
             advancing.await;
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         });
         tokio::select! {
             never = &mut advancing => match never {},

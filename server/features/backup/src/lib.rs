@@ -38,7 +38,6 @@ mod service;
 mod share;
 mod site;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -158,12 +157,12 @@ impl Feature for Backups {
     }
 }
 
-async fn keep_schedule(database: Arc<Database>, runs: Runs) -> Infallible {
+async fn keep_schedule(database: Arc<Database>, runs: Runs) -> ! {
     let site = Site::of(&database);
     schedule::keep_current(&site, &database.config.dir, &runs, &database.host.ages).await
 }
 
-async fn keep_holds(database: Arc<Database>, holds: Vec<JournalHold>, runs: Runs) -> Infallible {
+async fn keep_holds(database: Arc<Database>, holds: Vec<JournalHold>, runs: Runs) -> ! {
     let site = Site::of(&database);
     hold::keep(holds, &site, hold_bytes(&database.config), runs.share()).await
 }

@@ -5,7 +5,7 @@ use calamus_client::{Op, Txn};
 use calamus_proto::v1::Counter;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rusqlite::{Connection, Params};
 
 use crate::rig_test::{Site, add, reset};

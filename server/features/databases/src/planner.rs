@@ -5,7 +5,6 @@
 //! nor a former leader that still plans can undo another change. The planner only states goals: a
 //! copy leaves its group when that group's leader can do without it.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -38,10 +37,10 @@ pub const BALANCING_MOVES: usize = 4;
 const NEEDED_MOVES: usize = 16;
 
 /// The background task. It does not wake up while the catalog is empty.
-pub async fn run(database: Arc<Database>) -> Infallible {
+pub async fn run(database: Arc<Database>) -> ! {
     let node = &database.node;
     let Some(named) = database.host.named() else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     let mut versions = named.store().subscribe();
     drop(named);

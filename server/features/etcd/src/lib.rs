@@ -48,7 +48,6 @@ mod visit;
 mod web;
 mod work_metrics;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use calamus_etcd::{Etcd, EtcdLayer, LeaderCounts};
@@ -211,7 +210,7 @@ impl Feature for EtcdFeature {
 
 /// Runs etcd's background work in a task of its own, so that a commit does not wake all other
 /// background work.
-async fn keep_current(etcd: Etcd) -> Infallible {
+async fn keep_current(etcd: Etcd) -> ! {
     let mut task = JoinSet::new();
     task.spawn(async move { etcd.run().await }.in_current_span());
     match task.join_next().await.expect("it was spawned") {
@@ -221,7 +220,6 @@ async fn keep_current(etcd: Etcd) -> Infallible {
 }
 
 /// etcd's metrics have the round trips to the peers, and a change of the members asks who answers.
-async fn ping_members(node: Node) -> Infallible {
-    node.ping_members().await;
-    std::future::pending().await
+async fn ping_members(node: Node) -> ! {
+    node.ping_members().await
 }

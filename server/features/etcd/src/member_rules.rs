@@ -1,6 +1,5 @@
 //! The rules of the membership that a node follows only under etcd's own flags.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -42,7 +41,7 @@ pub fn start(database: &Arc<Database>, running: &mut Running) {
     running.run(exit_when_removed(database.clone()));
 }
 
-async fn exit_when_removed(database: Arc<Database>) -> Infallible {
+async fn exit_when_removed(database: Arc<Database>) -> ! {
     database.node.removed().await;
     // Start scripts search the log for these words of etcd.
     tracing::warn!(

@@ -1,6 +1,5 @@
 //! The lines of etcd's log that scripts, charts and test harnesses wait for.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +14,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 const PROMOTION_LIMIT: Duration = Duration::from_secs(5);
 
 /// Logs the lines once the node takes writes, and the member list has its client URLs.
-pub async fn announce(database: Arc<Database>, etcd: Etcd) -> Infallible {
+pub async fn announce(database: Arc<Database>, etcd: Etcd) -> ! {
     let node = &database.node;
     until(|| database.not_ready.lock().is_none()).await;
     let own_id = node.engine().identity().raft_id.0;

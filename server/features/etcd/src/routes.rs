@@ -3,7 +3,6 @@
 //! Each member publishes those of its addresses whose port the catalog gives to the database. A
 //! member that is down cannot withdraw one, so each list is also checked against the catalog.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use calamus_etcd::Etcd;
@@ -55,18 +54,18 @@ impl Routes {
 }
 
 /// The background task that publishes this node's URLs whenever they change.
-pub async fn keep_published(database: Arc<Database>, etcd: Etcd) -> Infallible {
+pub async fn keep_published(database: Arc<Database>, etcd: Etcd) -> ! {
     let Some(mut routes) = Routes::of(&database) else {
         // A replica publishes nothing, but learns here that it has caught up.
         etcd.publish_url(&None).await;
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     loop {
         let urls = routes.own_urls(&database);
         etcd.publish_url(&urls).await;
         while routes.own_urls(&database) == urls {
             if routes.catalog.changed().await.is_err() {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             }
         }
     }

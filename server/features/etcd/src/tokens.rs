@@ -19,7 +19,6 @@
 //! - Calamus' own API and older nodes know only the signed expiry. They refuse sooner, never later.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::ops::Bound;
 use std::time::Duration;
 
@@ -145,7 +144,7 @@ impl Tokens {
     }
 
     /// The background task that stores the deadlines.
-    pub async fn keep_stored(&self) -> Infallible {
+    pub async fn keep_stored(&self) -> ! {
         let step = self.lifetime.unwrap_or_default() / STEPS;
         loop {
             self.has_unstored.notified().await;

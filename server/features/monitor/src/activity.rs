@@ -1,7 +1,6 @@
 //! What the node is doing now, for the console and `calamus top`.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -93,7 +92,7 @@ fn times_of(database: &Database, traffic: Traffic) -> Distribution {
 impl Samples {
     /// The background task that takes the samples. Like the watchdog, it reads the engine's status on
     /// the node's own tick, so that an idle database wakes no thread.
-    pub async fn keep_current(self, database: Arc<Database>, mut changes: Changes) -> Infallible {
+    pub async fn keep_current(self, database: Arc<Database>, mut changes: Changes) -> ! {
         loop {
             self.take(&database, &mut changes);
             database.node.next_tick(SAMPLE_INTERVAL).await;

@@ -1,6 +1,5 @@
 //! The task of one watcher: it catches up from the journal, then follows the tip.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -305,7 +304,7 @@ impl Watcher {
         let _ = self.outlet.send(last).await;
     }
 
-    async fn follow(&self, start: Start) -> Result<Infallible, StreamEnd> {
+    async fn follow(&self, start: Start) -> Result<!, StreamEnd> {
         self.check_readable().await?;
         let last_applied = self.node.engine().applied().log_id.unwrap_or_default();
         let era = era_of(last_applied.term.0);

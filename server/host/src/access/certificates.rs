@@ -1,7 +1,6 @@
 //! This node's certificate files: the checks at the start, taking up changes, and warnings before
 //! they expire.
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use calamus_engine::replica::Engine;
@@ -72,7 +71,7 @@ pub(super) fn must_require_tls() -> Failure {
 }
 
 /// The background task that takes up changed files, and calls `changed` after each time.
-pub async fn keep_current(ports: &Ports, engine: &Engine, changed: impl Fn()) -> Infallible {
+pub async fn keep_current(ports: &Ports, engine: &Engine, changed: impl Fn()) -> ! {
     // Without --certs, the node takes any certificate as its own. The other side's handshake says
     // if it is wrong.
     let must_fit = match *ports.own {
@@ -87,9 +86,9 @@ pub async fn keep_current(ports: &Ports, engine: &Engine, changed: impl Fn()) ->
 
 /// Follows one set of files. With `must_fit`, it takes up only a certificate that names that node
 /// and its host.
-async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn()) -> Infallible {
+async fn follow(tls: Option<&Tls>, must_fit: Option<&Engine>, changed: &impl Fn()) -> ! {
     let Some(tls) = tls else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     let mut warned_at = None::<Instant>;
     let mut last_error = None;

@@ -34,7 +34,6 @@
 
 mod log;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -279,7 +278,7 @@ impl AgeClock {
         &self,
         node: &Node,
         wall_clock_is_checked: impl Future<Output = ()>,
-    ) -> Infallible {
+    ) -> ! {
         let mut leadership = node.leadership();
         while self.catch_up(node).await.is_err() {
             tokio::select! {

@@ -13,7 +13,6 @@
 //! The hung job stays the copy's only one. So its files are deleted, or opened again after an undrop,
 //! only when that job has ended.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use calamus_disk::FailPoints;
@@ -42,7 +41,7 @@ impl Copies {
     }
 
     /// Runs beside each job, in the same task.
-    pub(super) async fn confirm_drops_if_hung(&self, copy: &LocalCopy) -> Infallible {
+    pub(super) async fn confirm_drops_if_hung(&self, copy: &LocalCopy) -> ! {
         let unconfirmed = || {
             let entry = self.entry_of(copy)?;
             let is_due = self.asks_for(copy, &entry, Job::ConfirmDrop);

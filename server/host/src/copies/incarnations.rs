@@ -19,7 +19,6 @@
 //! A dropped database reserves nothing, because its drop has stopped a quorum already, and has
 //! outlasted the lease in which a remaining leader could append.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use calamus_disk::FailPoints;
@@ -85,7 +84,7 @@ impl Copies {
     }
 
     /// The task of a copy that has opened with the entry `opened`. Only the leader acts.
-    pub(super) async fn release_claims(&self, opened: &Entry, node: &Node) -> Infallible {
+    pub(super) async fn release_claims(&self, opened: &Entry, node: &Node) -> ! {
         let is_reserved = || {
             let catalog = self.store.applied();
             let entry = catalog.get(&opened.id);

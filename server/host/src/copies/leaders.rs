@@ -19,7 +19,7 @@ const TRANSFERS_PER_ROUND: usize = 8;
 
 impl Copies {
     pub(super) async fn keep_leaders_even(&self) {
-        for round in 0.. {
+        for round in 0..=usize::MAX {
             tokio::time::sleep(PAUSE).await;
             let transfer = |(node, to): (Node, String)| async move {
                 if let Err(error) = node.transfer(TransferRequest { to }).await {

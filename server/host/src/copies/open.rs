@@ -1,6 +1,5 @@
 //! Opens a copy: its files, its database (`launch/`), its features and the way of its requests.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use calamus_engine::replica::Engine;
@@ -35,7 +34,7 @@ pub(super) struct Running {
     pub drain: Drain,
     pub health: Health,
     pub targets: watch::Sender<Targets>,
-    pub tasks: Vec<BoxFuture<'static, Infallible>>,
+    pub tasks: Vec<BoxFuture<'static, !>>,
     pub last_work: Vec<BoxFuture<'static, ()>>,
 }
 

@@ -2,7 +2,6 @@
 //! catalog is empty, it only looks at one key each second.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use crate::process::huge_pages;
 
 impl Copies {
     /// The background task.
-    pub(crate) async fn run(self: Arc<Self>) -> Infallible {
+    pub(crate) async fn run(self: Arc<Self>) -> ! {
         // A restore may have emptied the catalog, and its folders must still be reported.
         let folders = self.folder_names().await;
         for name in &folders {
@@ -54,7 +53,7 @@ impl Copies {
         }
     }
 
-    async fn follow_catalog(self: &Arc<Self>) -> Infallible {
+    async fn follow_catalog(self: &Arc<Self>) -> ! {
         let mut tasks = JoinSet::new();
         let mut exchanges: BTreeMap<u64, AbortHandle> = BTreeMap::new();
         let mut seen = Arc::new(Catalog::default());

@@ -3,7 +3,6 @@
 //! To its group, a closed copy is a node that has stopped. So any copy may close at any time, and
 //! the nodes need not agree on it.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -91,7 +90,7 @@ impl Copies {
     ) -> Result<(), Problem> {
         let open = &*running.open;
         let database = &*open.database;
-        let mut tasks: Vec<BoxFuture<'_, Infallible>> = std::mem::take(&mut running.tasks);
+        let mut tasks: Vec<BoxFuture<'_, !>> = std::mem::take(&mut running.tasks);
         tasks.extend([
             self.become_ready(open, entry, &running.health).boxed(),
             self.keep_settled(copy, &database.node).boxed(),
@@ -108,7 +107,7 @@ impl Copies {
         }
     }
 
-    async fn become_ready(&self, open: &Open, entry: &Entry, health: &Health) -> Infallible {
+    async fn become_ready(&self, open: &Open, entry: &Entry, health: &Health) -> ! {
         let Database {
             node,
             access,
@@ -155,7 +154,7 @@ impl Copies {
         }
     }
 
-    async fn follow_targets(&self, entry: &Entry, targets: &watch::Sender<Targets>) -> Infallible {
+    async fn follow_targets(&self, entry: &Entry, targets: &watch::Sender<Targets>) -> ! {
         let mut of_node = self.default.targets.clone();
         while of_node.changed().await.is_ok() {
             let reloaded = self.targets_of(entry);
@@ -168,7 +167,7 @@ impl Copies {
 
     /// On the leader of an idle database: lets its keys age while it is closed. The stamp needs a
     /// quorum of `default`, so [`Self::until_unwanted`] must not wait for it.
-    async fn anchor_lifetimes(&self, copy: &LocalCopy, node: &Node) -> Infallible {
+    async fn anchor_lifetimes(&self, copy: &LocalCopy, node: &Node) -> ! {
         let ages = &self.default.host.ages;
         let count: Arc<dyn ClusterCount> = Arc::new(ages.clone());
         loop {

@@ -4,7 +4,6 @@
 //! alone. So the next leader continues where this one has stopped. No member leaves before all
 //! wanted ones vote, and no copy is deleted before its member has left.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use calamus_proto::DEFAULT_DATABASE;
@@ -83,7 +82,7 @@ fn report(entry: &mut Entry, seen: &Entry) {
 }
 
 impl Copies {
-    pub(super) async fn keep_settled(&self, copy: &LocalCopy, node: &Node) -> Infallible {
+    pub(super) async fn keep_settled(&self, copy: &LocalCopy, node: &Node) -> ! {
         let mut catalogs = self.store.subscribe();
         let mut leadership = node.leadership();
         loop {

@@ -12,7 +12,6 @@
 //!
 //! The applied catalog decides, and it may be old. `incarnations` argues why that is safe.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
@@ -114,10 +113,10 @@ impl Switch {
 
 impl Service<Request<Body>> for Switch {
     type Response = Response<ResponseBody>;
-    type Error = Infallible;
+    type Error = !;
     type Future = <Stack as Service<Request<Body>>>::Future;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.root.poll_ready(cx)
     }
 

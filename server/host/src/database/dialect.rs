@@ -1,6 +1,5 @@
 //! The rules of another system's API, at the places where the host must follow them.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 
 use bytes::Bytes;
@@ -14,7 +13,7 @@ use crate::access::Caller;
 use crate::access::calls::Call;
 
 /// Makes a gRPC call on the port of a page, through that port's admission.
-pub type Grpc = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+pub type Grpc = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 
 /// Changes an error into one that a foreign client understands.
 pub type Rewording = Box<dyn Fn(Status) -> Status + Send>;

@@ -1,6 +1,5 @@
 //! Starts the features of a database, and collects what they serve and run.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -22,7 +21,7 @@ use crate::service::Reply;
 pub struct Running {
     routes: Routes,
     shortcuts: Vec<BoxServer>,
-    tasks: Vec<BoxFuture<'static, Infallible>>,
+    tasks: Vec<BoxFuture<'static, !>>,
     last_work: Vec<BoxFuture<'static, ()>>,
     of_features: OfFeatures,
 }
@@ -68,7 +67,7 @@ impl Running {
     }
 
     /// Runs a task until the node stops. All tasks share one thread, so it must not block.
-    pub fn run(&mut self, task: impl Future<Output = Infallible> + Send + 'static) {
+    pub fn run(&mut self, task: impl Future<Output = !> + Send + 'static) {
         self.tasks.push(task.boxed());
     }
 
@@ -103,7 +102,7 @@ pub struct Assembled {
     pub shortcuts: Vec<BoxServer>,
     /// It starts as NOT_SERVING.
     pub health: Health,
-    pub tasks: Vec<BoxFuture<'static, Infallible>>,
+    pub tasks: Vec<BoxFuture<'static, !>>,
     pub last_work: Vec<BoxFuture<'static, ()>>,
 }
 

@@ -1,7 +1,5 @@
 //! The background tasks that every database has.
 
-use std::convert::Infallible;
-
 use calamus_replication::{Leadership, Node};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
@@ -14,7 +12,7 @@ use crate::failure::Failure;
 /// cannot continue.
 pub(crate) async fn run_tasks<'a>(
     database: &'a Database,
-    further: Vec<BoxFuture<'a, Infallible>>,
+    further: Vec<BoxFuture<'a, !>>,
 ) -> Failure {
     let relay = database.relay().expect("the start has set it");
     let count_leaders = async move {

@@ -18,7 +18,6 @@
 //! If so many nodes have moved that there is no leader, the network layer of `calamus_replication`
 //! first lets them find each other.
 
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -41,7 +40,7 @@ const WARN_FIRST: u32 = 8;
 const WARN_EVERY: u32 = 40;
 
 /// The background task that announces this node's address whenever the membership is out of date.
-pub async fn keep_known(node: &Node) -> Infallible {
+pub async fn keep_known(node: &Node) -> ! {
     let was_current = AtomicBool::new(false);
     tokio::join!(
         announce_changes(node, &was_current),
@@ -73,7 +72,7 @@ async fn check_own_address(node: &Node) {
     }
 }
 
-async fn announce_changes(node: &Node, was_current: &AtomicBool) -> Infallible {
+async fn announce_changes(node: &Node, was_current: &AtomicBool) -> ! {
     let mut rounds = 0;
     loop {
         let other = node

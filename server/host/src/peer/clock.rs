@@ -13,7 +13,6 @@
 //! needs that mark to decide whether the misdated records came before or after that time.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -145,7 +144,7 @@ pub fn describe_offset(shown: u64, right: u64) -> Option<String> {
 }
 
 /// The background task that keeps `clock` in line with the majority.
-pub async fn follow_majority(node: &Node, clock: &AgreedClock) -> Infallible {
+pub async fn follow_majority(node: &Node, clock: &AgreedClock) -> ! {
     let raft_id = node.engine().identity().raft_id.0;
     let mut others = BTreeMap::new();
     let mut was_wrong = false;

@@ -10,7 +10,6 @@
 //! | draining | closed | gets GOAWAY; its calls finish, and `resume.rs` ends those that would last | continues |
 //! | stopped | closed | | gets GOAWAY |
 
-use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -123,7 +122,7 @@ impl Drain {
         service: S,
         incoming: impl Stream<Item = io::Result<Greeted>>,
     ) where
-        S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible>
+        S: Service<Request<Body>, Response = Response<ResponseBody>, Error = !>
             + Clone
             + Send
             + 'static,
@@ -152,7 +151,7 @@ impl Drain {
 
     async fn serve_one<S>(self, server: Server, service: S, greeted: Greeted)
     where
-        S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible>
+        S: Service<Request<Body>, Response = Response<ResponseBody>, Error = !>
             + Clone
             + Send
             + 'static,
@@ -166,8 +165,7 @@ impl Drain {
             _is_open: is_open,
         };
         // The end of this stream would end the connection.
-        let only =
-            futures::stream::iter([Ok::<_, Infallible>(served)]).chain(futures::stream::pending());
+        let only = futures::stream::iter([Ok::<_, !>(served)]).chain(futures::stream::pending());
         let end = async {
             tokio::select! {
                 _ = closed => {}
@@ -196,7 +194,7 @@ struct Served {
     greeted: Greeted,
     mender: Mender,
     /// Dropped with the connection.
-    _is_open: oneshot::Sender<Infallible>,
+    _is_open: oneshot::Sender<!>,
 }
 
 impl Connected for Served {

@@ -14,7 +14,6 @@
 //! - A browser speaks HTTP/2 only over TLS, and plain gRPC needs HTTP/2.
 //! - [`post`] refuses every request of a browser.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -45,24 +44,20 @@ pub struct Front<S> {
     pub gateway: Option<Arc<Gateway>>,
 }
 
-type Answer = Result<Response<ResponseBody>, Infallible>;
+type Answer = Result<Response<ResponseBody>, !>;
 
 impl<S> Service<Request<Body>> for Front<S>
 where
-    S: Service<
-            Request<Body>,
-            Response = Response<ResponseBody>,
-            Error = Infallible,
-            Future: Send + 'static,
-        > + Clone
+    S: Service<Request<Body>, Response = Response<ResponseBody>, Error = !, Future: Send + 'static>
+        + Clone
         + Send
         + 'static,
 {
     type Response = Response<ResponseBody>;
-    type Error = Infallible;
+    type Error = !;
     type Future = Either<S::Future, BoxFuture<'static, Answer>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.grpc.poll_ready(cx)
     }
 
@@ -107,7 +102,7 @@ where
     }
 }
 
-fn forbidden(why: &str) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+fn forbidden(why: &str) -> BoxFuture<'static, Result<Response<Body>, !>> {
     let page = page_response::text(StatusCode::FORBIDDEN, why);
     std::future::ready(Ok(page.map(full))).boxed()
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use calamus_memory::Budget;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::Code;
 
 use super::*;

@@ -11,7 +11,6 @@
 //! Supervisors that kill unhealthy processes should check `liveness` instead: a restart does not
 //! restore a quorum.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -110,7 +109,7 @@ impl Health {
 
     /// The background task of a replica, which serves while it is current. A delayed one never does,
     /// so that no load balancer sends it a reader.
-    pub(crate) async fn monitor_replica(&self, node: &Node, follower: &Follower) -> Infallible {
+    pub(crate) async fn monitor_replica(&self, node: &Node, follower: &Follower) -> ! {
         loop {
             let not_ready = if follower.is_delayed() {
                 Some("this replica lags on purpose")
@@ -129,7 +128,7 @@ impl Health {
 
     /// The background task that keeps the status of a ready node current. `election` is the maximum
     /// election timeout.
-    pub(crate) async fn monitor(&self, node: &Node, election: Duration) -> Infallible {
+    pub(crate) async fn monitor(&self, node: &Node, election: Duration) -> ! {
         let mut outage = Outage::default();
         loop {
             node.next_tick(election / 2).await;

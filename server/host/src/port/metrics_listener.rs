@@ -3,7 +3,6 @@
 //! It answers before the directory is open, so a supervisor can tell a long recovery from a dead
 //! process.
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -132,7 +131,7 @@ async fn serve(socket: Stream, tls: Option<Tls>, probed: Arc<Probed>) {
             Some(database) => pages::metrics(&database, &request).await,
             None => pages::for_machines(probed.stage(), &request).await,
         };
-        Ok::<_, Infallible>(page.map(Full::new))
+        Ok::<_, !>(page.map(Full::new))
     };
     // An error concerns only this client.
     let _ = http1::Builder::new()

@@ -45,7 +45,6 @@ pub(crate) mod routes;
 mod seats;
 pub mod usage;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -126,12 +125,8 @@ impl Servers {
         switch: impl FnOnce(Stack) -> S,
     ) -> Result<JoinHandle<()>, Failure>
     where
-        S: Service<
-                Request<Body>,
-                Response = Response<ResponseBody>,
-                Error = Infallible,
-                Future: Send,
-            > + Clone
+        S: Service<Request<Body>, Response = Response<ResponseBody>, Error = !, Future: Send>
+            + Clone
             + Send
             + 'static,
     {

@@ -7,7 +7,6 @@
 //! to the member at the top of the tree, which feeds replicas and so knows that mark. A client's
 //! certificate cannot be repeated, so its holder is referred to the leader.
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -172,10 +171,10 @@ fn noting_error(body: Body) -> (Body, Arc<OnceLock<Status>>) {
 
 impl Service<Request<Body>> for Passage {
     type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = BoxFuture<Response<Body>, Infallible>;
+    type Error = !;
+    type Future = BoxFuture<Response<Body>, !>;
 
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

@@ -13,8 +13,6 @@
 //! A browser adds the header `Origin` to every POST, and a page cannot remove it. A request with
 //! that header is refused. This also covers a site that points its own name at the node.
 
-use std::convert::Infallible;
-
 use bytes::{Buf, BufMut, Bytes};
 use calamus_memory::message_header;
 use futures::{StreamExt, stream};
@@ -51,7 +49,7 @@ pub(super) async fn answer<S>(
     grpc: S,
 ) -> Response<Body>
 where
-    S: Service<Request<Body>, Response = Response<ResponseBody>, Error = Infallible>,
+    S: Service<Request<Body>, Response = Response<ResponseBody>, Error = !>,
 {
     let request = match to_grpc(call, post, request) {
         Ok(request) => request,
@@ -165,7 +163,7 @@ pub async fn serve<B, F>(
     post: &'static Post,
     request: Request<B>,
     handler: impl Fn(tonic::Request<Posted>) -> F,
-) -> Result<Response<Body>, Infallible>
+) -> Result<Response<Body>, !>
 where
     B: http_body::Body<Error: Into<tower::BoxError> + Send> + Send + 'static,
     F: Future<Output = Reply<Bytes>>,

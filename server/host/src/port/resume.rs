@@ -9,7 +9,6 @@
 //! - A search for the leader may wait for an election. It gets the drain, and answers early.
 //! - The calls of a foreign API end as its clients need, which a [`CallEnding`] describes.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -51,22 +50,17 @@ impl<S> Resumable<S> {
     }
 }
 
-type Answer = Result<Response<ResponseBody>, Infallible>;
+type Answer = Result<Response<ResponseBody>, !>;
 
 impl<S> Service<Request<Body>> for Resumable<S>
 where
-    S: Service<
-            Request<Body>,
-            Response = Response<ResponseBody>,
-            Error = Infallible,
-            Future: Send + 'static,
-        >,
+    S: Service<Request<Body>, Response = Response<ResponseBody>, Error = !, Future: Send + 'static>,
 {
     type Response = Response<ResponseBody>;
-    type Error = Infallible;
+    type Error = !;
     type Future = Either<S::Future, BoxFuture<'static, Answer>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), !>> {
         self.inner.poll_ready(cx)
     }
 

@@ -6,7 +6,6 @@
 //! A call of a named database runs in the span of its copy, so that its log lines name the
 //! database. A service that logs from another task or thread must pass the current span on.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
@@ -20,7 +19,7 @@ use tracing::{Instrument, Span};
 
 use super::pass_on::Passage;
 
-type Answer = BoxFuture<Response<Body>, Infallible>;
+type Answer = BoxFuture<Response<Body>, !>;
 
 /// A server of any type. Through it, the router is compiled once for all features.
 pub struct BoxServer {
@@ -31,7 +30,7 @@ pub struct BoxServer {
 
 /// A server that tonic has generated for a service.
 pub trait GrpcServer:
-    Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>
+    Service<Request<Body>, Response = Response<Body>, Error = !, Future = Answer>
     + NamedService
     + Clone
     + Send
@@ -41,7 +40,7 @@ pub trait GrpcServer:
 }
 
 impl<S> GrpcServer for S where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = Answer>
+    S: Service<Request<Body>, Response = Response<Body>, Error = !, Future = Answer>
         + NamedService
         + Clone
         + Send
@@ -104,11 +103,11 @@ impl Router {
 
 impl Service<Request<Body>> for Router {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     type Future = Answer;
 
     /// Generated servers and tonic's router are always ready.
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), !>> {
         Poll::Ready(Ok(()))
     }
 

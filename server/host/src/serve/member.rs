@@ -1,6 +1,5 @@
 //! Makes the local node a ready member or replica, and restarts it if it stops by itself.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -84,7 +83,7 @@ impl LocalMember<'_> {
         self.monitor().await
     }
 
-    async fn keep_health_current(&self) -> Infallible {
+    async fn keep_health_current(&self) -> ! {
         match self.follower {
             Some(follower) => self.health.monitor_replica(self.node, follower).await,
             None => {
@@ -158,7 +157,7 @@ impl LocalMember<'_> {
         Some(awaited)
     }
 
-    async fn hold_back(&self, awaited: Option<Awaited>) -> Infallible {
+    async fn hold_back(&self, awaited: Option<Awaited>) -> ! {
         if let (Some(copies), Some(awaited)) = (self.copies, awaited) {
             copies.hold_back(awaited, self.health).await;
         }

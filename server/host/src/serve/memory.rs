@@ -15,7 +15,6 @@
 //!
 //! Without a limit nothing kills the node, so its clients lose nothing.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -70,9 +69,9 @@ fn used_bytes() -> u64 {
     anonymous
 }
 
-pub(super) async fn keep_within_limit(node: &Node, limits: &Limits) -> Infallible {
+pub(super) async fn keep_within_limit(node: &Node, limits: &Limits) -> ! {
     let Some(collect) = COLLECTOR.get() else {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     };
     let budget = limits.memory().budget_bytes;
     let marks = Marks::new(budget, cgroup_limit_bytes(Path::new("/")));

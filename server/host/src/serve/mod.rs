@@ -30,7 +30,6 @@ mod reload;
 mod removal;
 mod start;
 
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use calamus_proto::v1::{Consistency, TransferRequest};
@@ -232,7 +231,7 @@ async fn run_until_shutdown(
 
 /// Transfers leadership if this node cannot accept connections. Otherwise its heartbeats would keep
 /// it leader while no write can reach it.
-async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> Infallible {
+async fn lead_only_while_reachable(node: &Node, connections: &Connections) -> ! {
     loop {
         connections.unable_to_accept().await;
         let leads = matches!(*node.leadership().borrow(), Leadership::Leading { .. });

@@ -3,8 +3,6 @@
 //! A file with any error changes nothing. Certificates need no signal: see
 //! `access/certificates.rs`.
 
-use std::convert::Infallible;
-
 use calamus_disk::RealDisk;
 use calamus_proto::v1::Setting;
 use tokio::sync::{Notify, watch};
@@ -49,7 +47,7 @@ pub async fn on_signal(
     database: &Database,
     features: Features,
     targets: &watch::Sender<Targets>,
-) -> Infallible {
+) -> ! {
     let started = &database.config;
     loop {
         signal.notified().await;

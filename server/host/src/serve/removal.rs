@@ -3,7 +3,6 @@
 //! Without it, a node that has applied its removal would look like a new one that waits to be added.
 //! The file holds the raft id in decimal, so it means nothing once the directory has another id.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -15,12 +14,12 @@ use tracing::warn;
 const FILE: &str = "removed";
 
 /// The background task that reads the file at the start, and writes it after a removal.
-pub(super) async fn remember(node: &Node, disk: &Arc<dyn Disk>, dir: &Path) -> Infallible {
+pub(super) async fn remember(node: &Node, disk: &Arc<dyn Disk>, dir: &Path) -> ! {
     let own_id = node.engine().identity().raft_id.0;
     let stored: Option<u64> = small_file::read_json(&**disk, dir, FILE).ok().flatten();
     if stored == Some(own_id) {
         node.recall_removal();
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
 
     node.removed().await;

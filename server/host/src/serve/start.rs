@@ -72,7 +72,7 @@ pub(super) struct Started {
     pub first_start: Option<FirstStart>,
     pub set_targets: watch::Sender<Targets>,
     /// The features' background tasks, and their work before a shutdown.
-    pub tasks: Vec<BoxFuture<'static, std::convert::Infallible>>,
+    pub tasks: Vec<BoxFuture<'static, !>>,
     pub last_work: Vec<BoxFuture<'static, ()>>,
 }
 

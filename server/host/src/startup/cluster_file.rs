@@ -5,7 +5,6 @@
 //! keeps it up to date. A directory from an earlier version has no such file, and stores the
 //! identity only in `node.meta`.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -113,7 +112,7 @@ impl ClusterFile {
 
 /// The background task that keeps the file up to date. It also logs when files set aside by a
 /// refill can be removed.
-pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -> Infallible {
+pub async fn keep_updated(node: &Node, disk: &Arc<dyn Disk>, directory: &Path) -> ! {
     let is_sound = small_file::read_json::<ClusterFile>(&**disk, directory, FILE).is_ok();
     let mut written = if is_sound {
         ClusterFile::read(&**disk, directory)

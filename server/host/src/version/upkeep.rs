@@ -6,7 +6,6 @@
 //!   the newest version once `default` has it. No older member can run by then. So one command also
 //!   covers the databases that are closed, down or dropped at that time.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use calamus_proto::v1::{Consistency, OlderNode};
@@ -57,7 +56,7 @@ impl Upkeep<'_> {
     }
 
     /// The background task. At the newest version, it never wakes.
-    pub(crate) async fn run(self) -> Infallible {
+    pub(crate) async fn run(self) -> ! {
         let node = self.node();
         let mut surveyed = None;
         let mut quiet_until = Instant::now();

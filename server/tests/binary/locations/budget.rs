@@ -1,6 +1,6 @@
 //! A database with a quota cannot fill the location.
 
-use rand::Rng;
+use rand::RngExt;
 use rand::distr::Alphanumeric;
 
 use super::{call, json};

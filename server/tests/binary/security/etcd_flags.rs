@@ -399,7 +399,9 @@ fn get_with_tls(address: &str, path: &str) -> String {
                 .0,
         )
         .unwrap();
-    let builder = ClientConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+    #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
+    let provider = crypto::ring::default_provider();
+    let builder = ClientConfig::builder_with_provider(Arc::new(provider));
     let mut config = builder
         .with_safe_default_protocol_versions()
         .unwrap()

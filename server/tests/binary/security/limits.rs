@@ -1,7 +1,5 @@
 //! A client at its limits is refused and told why, and other clients go on.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use calamus_client::Txn;
 use calamus_harness::{LIMIT, Wait};
@@ -35,7 +33,7 @@ async fn begin(
     bytes: Vec<u8>,
     stalls: bool,
 ) -> tonic::transport::channel::ResponseFuture {
-    let body = stream::iter([Ok::<_, Infallible>(Frame::data(Bytes::from(bytes)))])
+    let body = stream::iter([Ok::<_, !>(Frame::data(Bytes::from(bytes)))])
         .chain(stream::pending().take(stalls.into()));
     let request = http::Request::post(path).header("content-type", "application/grpc");
     std::future::poll_fn(|cx| channel.poll_ready(cx))

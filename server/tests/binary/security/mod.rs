@@ -141,6 +141,7 @@ impl Secure {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(ders(&self.cluster.certs().join("ca.crt")));
         let key = pem::key(dir, &pem::read(&dir.join("tls.key")).unwrap()).unwrap();
+        #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
         let builder =
             ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
         let builder = builder

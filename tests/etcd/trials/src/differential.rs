@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use calamus_harness::{LIMIT, Wait};
 use futures::future::try_join_all;
-use rand::Rng;
+use rand::RngExt;
 use tonic::transport::Channel;
 
 use crate::api::{self, *};

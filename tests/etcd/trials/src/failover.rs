@@ -15,7 +15,7 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use calamus_harness::LIMIT;
 use futures::future::try_join_all;
-use rand::Rng;
+use rand::RngExt;
 use tonic::transport::Channel;
 
 use crate::api::{self, *};

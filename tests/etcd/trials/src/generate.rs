@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::api::compare::{CompareTarget, TargetUnion};
 use crate::api::*;

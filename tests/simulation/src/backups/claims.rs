@@ -4,7 +4,6 @@
 //! content that the location has had since then. It must give a state of this cluster's history, with
 //! all writes that were acknowledged before the moment, and none that began after it.
 
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
@@ -37,7 +36,7 @@ pub fn claim_about<'a>(found: &'a HealthResponse, writer: &Writer) -> Option<&'a
     database.restorable.first()
 }
 
-pub async fn keep_checking(writers: &[Writer]) -> Infallible {
+pub async fn keep_checking(writers: &[Writer]) -> ! {
     loop {
         sleep(time_between(200.0, 2000.0)).await;
         let asked_at = kernel::now();

@@ -1,7 +1,6 @@
 //! The client of one database. It knows between which times each of its writes was committed.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -65,7 +64,7 @@ impl Writer {
         }
     }
 
-    pub async fn keep_writing(&self) -> Infallible {
+    pub async fn keep_writing(&self) -> ! {
         loop {
             sleep(time_between(self.pauses_ms.start, self.pauses_ms.end)).await;
             let _ = self.try_write().await;

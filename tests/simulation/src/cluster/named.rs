@@ -2,7 +2,6 @@
 //! reports.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -209,9 +208,9 @@ impl Register {
 }
 
 /// The probe's task in `default`.
-pub(super) async fn report_catalog(member: &'static Member, default: Arc<Database>) -> Infallible {
+pub(super) async fn report_catalog(member: &'static Member, default: Arc<Database>) -> ! {
     if default.node.is_replica() {
-        return std::future::pending().await;
+        std::future::pending::<!>().await;
     }
     let named = default.host.named().expect("a member has a catalog");
     let mut catalogs = named.store().subscribe();
@@ -269,7 +268,7 @@ pub fn check_folders(member: &Member, disk: &SimDisk) {
 }
 
 /// The probe's task in an open copy.
-pub(super) async fn report_copy(member: &'static Member, named: Named, node: Node) -> Infallible {
+pub(super) async fn report_copy(member: &'static Member, named: Named, node: Node) -> ! {
     let who = format!("{} on {}", label(&named.name, &named.id), member.name);
     let cluster_id = node.engine().identity().cluster_id.to_string();
     if !cluster().register.lock().is_of_other_site(member) {

@@ -1,7 +1,6 @@
 //! A feature that only simulated nodes have. It reports its node's state to the ledger, and does
 //! what the run asks of that node.
 
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -91,7 +90,7 @@ impl Feature for Probe {
     }
 }
 
-async fn report_leadership(member: &'static Member, node: Node) -> Infallible {
+async fn report_leadership(member: &'static Member, node: Node) -> ! {
     let mut leadership = node.leadership();
     loop {
         let leads = match *leadership.borrow_and_update() {
@@ -105,12 +104,12 @@ async fn report_leadership(member: &'static Member, node: Node) -> Infallible {
                 .leads(&member.name, term);
         }
         if leadership.changed().await.is_err() {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
     }
 }
 
-async fn report_state(member: &'static Member, database: Arc<Database>) -> Infallible {
+async fn report_state(member: &'static Member, database: Arc<Database>) -> ! {
     let node = &database.node;
     let mut unreported = LogIndex(0);
     let mut earlier: Option<NodeStatus> = None;
@@ -252,7 +251,7 @@ pub fn backups() -> Backups {
     Backups::new(Arc::new(store), options)
 }
 
-async fn take_backups(member: &'static Member, engine: Engine) -> Infallible {
+async fn take_backups(member: &'static Member, engine: Engine) -> ! {
     loop {
         sleep(POLL).await;
         let is_asked = member.state().is_asked_for_backup;

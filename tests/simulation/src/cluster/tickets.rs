@@ -5,7 +5,6 @@
 //! lost batch and every change of leader.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -69,7 +68,7 @@ pub struct Issued {
     possible: u64,
 }
 
-pub(super) async fn draw_for_ever(node: Node) -> Infallible {
+pub(super) async fn draw_for_ever(node: Node) -> ! {
     while !cluster().is_ending.load(Ordering::Relaxed) {
         draw(&node).await;
         tokio::time::sleep(time_between(300.0, 3000.0)).await;

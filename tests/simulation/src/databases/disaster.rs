@@ -4,7 +4,6 @@
 //! The nodes then have time to act by themselves, and the operator finally drops all databases, as
 //! it must before it restores them. `cluster::last_copy` judges what the nodes do with their files.
 
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -136,7 +135,7 @@ async fn lose_the_cluster(operator: &Operator) {
     let faults_and_healing = async {
         faults.inject().await;
         heal(&mut faults);
-        std::future::pending::<Infallible>().await
+        std::future::pending::<!>().await
     };
     let work = async {
         let tenant = operator.create("red", &draw_nodes(1)).await;
@@ -162,7 +161,7 @@ async fn lose_the_cluster(operator: &Operator) {
 
 /// Backs up `default` on any node after the catalog has changed. It skips most unsettled catalogs,
 /// which would far outnumber the others.
-async fn keep_backing_up() -> Infallible {
+async fn keep_backing_up() -> ! {
     let mut version = 0;
     loop {
         sleep(POLL).await;

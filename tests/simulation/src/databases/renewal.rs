@@ -4,7 +4,6 @@
 //! the loss of any N nodes has at least 2N + 1 copies with data.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -86,7 +85,7 @@ async fn until_ready(member: &Member) {
     .await;
 }
 
-async fn check_claims() -> Infallible {
+async fn check_claims() -> ! {
     loop {
         sleep(time_between(100.0, 1500.0)).await;
         let asked = one_of(&cluster().members());

@@ -29,7 +29,6 @@ use calamus_proto::v1::{
     Member, Range, ReadPoint, WatchBatchesResponse, WatchEnd, WatchNow, WatchOldest, WatchRequest,
     watch_end,
 };
-use rand::SeedableRng;
 use tokio::time::{Instant, sleep, timeout};
 
 use batches::Unpacker;
@@ -45,6 +44,7 @@ use crate::discovery::frozen::LOOK_AFTER;
 use crate::discovery::routing::Purpose;
 use crate::model::options::MAX_TIMEOUT;
 use crate::model::position::Position;
+use crate::model::process::fresh_rng;
 use crate::model::time::millis;
 use crate::transport::attempt_error::AttemptError;
 
@@ -176,7 +176,7 @@ impl Client {
             previous: false,
             connected: None,
             not_held: NotHeldBy::default(),
-            rng: rand::rngs::SmallRng::from_os_rng(),
+            rng: fresh_rng(),
         }
     }
 }

@@ -6,7 +6,7 @@ use std::ops::Range;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{PageNumber, TxnId};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::read::place_of;
 use super::{Keys, ValuesCursor, add, contains, count_values, remove_value};

@@ -4,7 +4,7 @@ use std::io::{self, Cursor, Read};
 
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::input::Text;

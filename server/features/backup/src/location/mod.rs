@@ -26,7 +26,6 @@ pub(crate) mod mounts;
 mod owner;
 mod patrol;
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use calamus_host::backups::location::BackupLocation;
@@ -42,14 +41,14 @@ pub(crate) const QUORUM_LIMIT: Duration = Duration::from_secs(2);
 
 /// The loop of one target. It begins again when a reload changes the location, also if the former
 /// one hangs, and idles while the target has no schedule.
-pub(crate) async fn keep(site: &Site, target: &str) -> Infallible {
+pub(crate) async fn keep(site: &Site, target: &str) -> ! {
     let mut start = owner::Start::of(site, target);
     let mut reloads = site.roots.clone();
     loop {
         let location = scheduled_location(site, target);
         let watching = async {
             let Some(location) = &location else {
-                return std::future::pending().await;
+                std::future::pending::<!>().await;
             };
             tokio::select! {
                 never = owner::keep(site, target, location, &mut start) => never,

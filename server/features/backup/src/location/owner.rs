@@ -18,7 +18,6 @@
 //! before a running original would have, and none takes a scheduled backup before a renewal.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use calamus_host::backups::error::RunError;
@@ -91,7 +90,7 @@ pub(super) async fn keep(
     target: &str,
     location: &BackupLocation,
     start: &mut Start,
-) -> Infallible {
+) -> ! {
     let mut owner = Owner {
         site,
         target,

@@ -10,7 +10,6 @@
 //! restores. For one that rests, a node reads the newest chain in their place.
 
 use std::collections::{HashMap, HashSet};
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,7 +89,7 @@ struct Patrol<'p> {
     visits: HashMap<String, (Instant, Option<u128>)>,
 }
 
-pub(super) async fn keep(site: &Site, target: &str) -> Infallible {
+pub(super) async fn keep(site: &Site, target: &str) -> ! {
     let reads = Reads::default();
     let mut patrol = Patrol {
         site,
@@ -152,7 +151,7 @@ fn round_time(databases: u32, most_copies: u32, interval: Duration) -> Duration 
 }
 
 impl Patrol<'_> {
-    async fn run(&mut self) -> Infallible {
+    async fn run(&mut self) -> ! {
         let mut databases = 0;
         loop {
             let tick = (TICK_PER_DATABASE * databases).clamp(SHORTEST_TICK, LONGEST_TICK);
@@ -328,7 +327,7 @@ fn is_late(state: &BackupState, plan: &Plan, now_micros: u64) -> bool {
 }
 
 /// Reads one chain after the other, and marks the damage that it finds in the location.
-async fn keep_reading(site: &Site, target: &str, reads: &Reads) -> Infallible {
+async fn keep_reading(site: &Site, target: &str, reads: &Reads) -> ! {
     loop {
         reads.added.notified().await;
         let waiting = std::mem::take(&mut *reads.waiting.lock());

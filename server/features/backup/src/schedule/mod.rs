@@ -55,7 +55,6 @@ pub(crate) mod turn;
 pub(crate) mod upkeep;
 
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
@@ -92,12 +91,7 @@ const _: () =
 pub const RETRY: Duration = Duration::from_secs(60);
 
 /// Takes scheduled backups until the node stops.
-pub async fn keep(
-    node: &Node,
-    settings: &BackupSettings,
-    targets: &Targets,
-    runs: &Runs,
-) -> Infallible {
+pub async fn keep(node: &Node, settings: &BackupSettings, targets: &Targets, runs: &Runs) -> ! {
     let mut settings = settings.clone();
     for (name, target) in &mut settings.targets {
         target.url = targets.location(name).unwrap_or(&target.url).clone();
@@ -112,12 +106,7 @@ pub async fn keep(
 }
 
 /// As [`keep`], with targets that may change. `home` is the default directory for test restores.
-pub(crate) async fn keep_current(
-    site: &Site,
-    home: &Path,
-    runs: &Runs,
-    ages: &AgeClock,
-) -> Infallible {
+pub(crate) async fn keep_current(site: &Site, home: &Path, runs: &Runs, ages: &AgeClock) -> ! {
     let node = &site.node;
     upkeep::clear_scratch(node, home);
     let mut started = HashSet::new();
@@ -138,21 +127,15 @@ pub(crate) async fn keep_current(
             loops.push(keep_target(site, home, target.clone(), runs, ages));
         }
         tokio::select! {
-            Some(never) = loops.next() => return never,
+            Some(never) = loops.next() => never,
             Ok(()) = reloads.changed() => {}
-            else => return std::future::pending().await,
+            else => std::future::pending::<!>().await,
         }
     }
 }
 
 /// The loops of one target. They idle while a reload has taken the target's schedule away.
-async fn keep_target(
-    site: &Site,
-    home: &Path,
-    target: String,
-    runs: &Runs,
-    ages: &AgeClock,
-) -> Infallible {
+async fn keep_target(site: &Site, home: &Path, target: String, runs: &Runs, ages: &AgeClock) -> ! {
     let working = async {
         let mut chores = Chores::new(site, &target, home, runs, ages);
         let mut tick = tokio::time::interval(POLL_INTERVAL);

@@ -4,7 +4,6 @@
 //! the new leader if it is certain that the old one has not committed it. A client sees an error
 //! only if that is unknown, or after [`PATIENCE`].
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -178,7 +177,7 @@ impl Etcd {
 
     /// The background task: feeds the watchers, notices a lost quorum, keeps the quota, and tells
     /// the cluster this node's URL.
-    pub async fn run(&self) -> Infallible {
+    pub async fn run(&self) -> ! {
         let publish = async {
             if !self.options().is_named {
                 self.publish_url(&self.options().url).await;

@@ -1,7 +1,6 @@
 //! Notes an event for each change of the node's state.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use calamus_engine::replica::{EngineStatus, SpaceLevel};
@@ -14,7 +13,7 @@ use calamus_replication::Leadership;
 const LASTING_SAMPLES: u32 = 3;
 
 /// The background task that notes the leaders. Samples would miss a short term.
-pub async fn note_leaders(database: Arc<Database>) -> Infallible {
+pub async fn note_leaders(database: Arc<Database>) -> ! {
     let own_name = database.node.engine().identity().name;
     let mut leadership = database.node.leadership();
     let mut noted_term = None;

@@ -174,6 +174,7 @@ impl BucketStore {
         runtime: fn() -> std::io::Result<Arc<StoreRuntime>>,
     ) -> Result<Self, Failure> {
         // This fails only if a provider is already installed, which is fine.
+        #[expect(deprecated, reason = "`ring` has no post-quantum key exchange")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let backoff = BackoffConfig {
             init_backoff: policy.first_wait,

@@ -134,10 +134,10 @@ replace! {
         write_bytes(socket, unsafe { slice::from_raw_parts(buffer, length) })
     }
 
-    fn write(descriptor: c_int, buffer: *const u8, length: usize) -> isize
+    fn write(descriptor: c_int, buffer: *const std::ffi::c_void, length: usize) -> isize
     where (is_simulated(descriptor) || is_output(descriptor)) {
         // SAFETY: the caller passes a buffer and its length.
-        write_bytes(descriptor, unsafe { slice::from_raw_parts(buffer, length) })
+        write_bytes(descriptor, unsafe { slice::from_raw_parts(buffer.cast(), length) })
     }
 
     fn writev(descriptor: c_int, parts: *const iovec, count: c_int) -> isize

@@ -3,7 +3,7 @@
 use std::ffi::{CStr, CString, c_char, c_int, c_uint};
 use std::sync::atomic::Ordering;
 
-use rand::RngCore;
+use rand::Rng;
 
 use super::{replace, returned};
 use crate::fiber::is_fiber;

@@ -13,8 +13,6 @@ mod gateway;
 mod probes;
 mod v2;
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use serde_json::{Value, json};
@@ -29,7 +27,7 @@ pub use self::probes::Probe;
 use crate::front::Etcd;
 
 /// The host's gRPC services, behind its admission.
-pub type Grpc = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+pub type Grpc = BoxCloneSyncService<Request<Body>, Response<Body>, !>;
 
 /// What a node serves over HTTP.
 #[derive(Clone)]

@@ -8,7 +8,7 @@ use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest};
 use calamus_replication::Node;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::Command;
 use super::order_test::{call, layer, start_with, upgrade, write};

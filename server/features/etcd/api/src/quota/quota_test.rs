@@ -2,7 +2,7 @@
 
 use calamus_proto::etcd::etcdserverpb::LeaseGrantRequest;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::count::EMPTY_BYTES;
 use super::*;

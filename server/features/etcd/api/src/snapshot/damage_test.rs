@@ -2,7 +2,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::bolt_writer::BoltWriter;
 use super::files_test::{REAL_GZIP, file_of, history, read, read_file, real, write};

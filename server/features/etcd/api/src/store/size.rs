@@ -124,7 +124,7 @@ mod tests {
     use calamus_proto::etcd::importpb::{Begin, ImportStep, Versions};
     use calamus_proto::etcd::mvccpb::KeyValue;
     use rand::rngs::SmallRng;
-    use rand::{Rng, RngCore, SeedableRng};
+    use rand::{Rng, RngExt, SeedableRng};
 
     use super::*;
     use crate::Options;

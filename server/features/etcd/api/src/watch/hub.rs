@@ -1,7 +1,6 @@
 //! Reads each new change once, and hands it to the watchers that have caught up.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -235,7 +234,7 @@ impl Hub {
         self.moved.subscribe()
     }
 
-    pub async fn run(&self, etcd: &Etcd) -> Infallible {
+    pub async fn run(&self, etcd: &Etcd) -> ! {
         let mut applied = etcd.node().applied();
         loop {
             applied.mark_unchanged();

@@ -13,7 +13,7 @@ use calamus_proto::etcd::mvccpb::KeyValue;
 use futures::StreamExt;
 use futures::channel::mpsc::{UnboundedSender, unbounded};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::stream::Responses;
 use crate::layer::Command;

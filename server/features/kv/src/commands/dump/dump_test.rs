@@ -6,7 +6,7 @@ use std::path::Path;
 use clap::Parser;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::position::Mark;
 use super::*;

@@ -10,7 +10,6 @@
 //! the first unacknowledged batch never waits. Batches get their memory in the same order.
 
 use std::collections::{BTreeMap, HashSet};
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
@@ -163,7 +162,7 @@ impl Sender<'_> {
 }
 
 /// Keeps the sessions from expiring while a pipe is idle.
-async fn keep_alive(sessions: &[Session]) -> Infallible {
+async fn keep_alive(sessions: &[Session]) -> ! {
     loop {
         tokio::time::sleep(SESSION_TTL / 24).await;
         for session in sessions {

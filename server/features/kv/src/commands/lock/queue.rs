@@ -1,7 +1,6 @@
 //! Waiting for the lock, and saying who holds it.
 
 use std::cell::RefCell;
-use std::convert::Infallible;
 use std::io::IsTerminal;
 use std::path::Path;
 use std::pin::pin;
@@ -102,7 +101,7 @@ pub(super) async fn take(
 
 /// Names each holder that keeps this contender waiting. `ahead` is the queue before it, as last
 /// seen.
-async fn report_holders(tree: &Tree, name: &str, ahead: &RefCell<Vec<Contender>>) -> Infallible {
+async fn report_holders(tree: &Tree, name: &str, ahead: &RefCell<Vec<Contender>>) -> ! {
     let pause = if std::io::stderr().is_terminal() {
         QUIET_IN_TERMINAL
     } else {
