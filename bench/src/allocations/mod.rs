@@ -144,10 +144,13 @@ async fn link(library: &Path, dir: &Path) -> Result<PathBuf> {
         .arg("-o")
         .arg(&binary)
         .arg(format!("--extern=calamus_server={}", library.display()));
-    rustc.args(
-        [".", "deps"]
-            .map(|folder| format!("-Ldependency={}", library.with_file_name(folder).display())),
-    );
+    // Cargo keeps each compiled crate in `build/PACKAGE/HASH/out`.
+    for package in std::fs::read_dir(library.with_file_name("build"))? {
+        for unit in std::fs::read_dir(package?.path())? {
+            let folder = unit?.path().join("out");
+            rustc.arg(format!("-Ldependency={}", folder.display()));
+        }
+    }
     output(
         rustc,
         &[

@@ -293,14 +293,13 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     #[ignore = "long"]
     async fn a_short_soak_loses_nothing_and_ends_with_identical_replicas() {
-        let binary = std::env::current_exe()
-            .unwrap()
-            .with_file_name("../calamus");
-        assert!(
-            binary.is_file(),
-            "{} is missing; run `cargo build` first, or use tests/run",
-            binary.display()
-        );
+        // Cargo keeps a test somewhere below the folder of the programs.
+        let test_program = std::env::current_exe().unwrap();
+        let binary = test_program
+            .ancestors()
+            .map(|folder| folder.join("calamus"))
+            .find(|path| path.is_file())
+            .expect("`calamus` is missing; run `cargo build` first, or use tests/run");
         let flags = ["--checkpoint-mib=1", "--retention-mib=4"]
             .map(String::from)
             .into();
