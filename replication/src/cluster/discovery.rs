@@ -11,6 +11,10 @@
 //! A discovered address overrides the membership until that member's entry changes. Once a leader
 //! is elected, each node reports its new address in the usual way.
 //!
+//! A cluster may also have no leader because it is short of processor time. A handshake for each
+//! probe would keep it so. A probe of a member's current address therefore takes the connection that
+//! is open. That connection may be stuck, so a new one is tried before the address is given up.
+//!
 //! # Safety
 //!
 //! - Every message names its cluster and recipient, and any other node rejects it
@@ -38,6 +42,7 @@ use crate::groups::ConsensusGroup;
 use crate::raft::addresses::{is_address, resolve_all};
 use crate::raft::core::Core;
 use crate::raft::peers::Peers;
+use crate::transport::Lane;
 use crate::types;
 
 /// The timeout of a probe.
@@ -64,6 +69,14 @@ struct Met {
     id: RaftId,
     /// The address that the node advertises.
     own: String,
+}
+
+/// The connection that a probe takes.
+#[derive(Clone, Copy)]
+enum Connection {
+    /// The one that carries the votes.
+    Open,
+    New,
 }
 
 /// Chooses the address that overrides a member's listed one, if any. `known` is the previous
@@ -115,14 +128,27 @@ pub(crate) async fn discover(peers: &Peers, own: &str) -> (usize, usize) {
     ask.extend(join_all(configured).await.into_iter().flatten());
     ask.remove(own);
 
-    let mut met = probe_all(peers, own, &ask).await;
+    let in_use: BTreeSet<String> = sought
+        .iter()
+        .filter_map(|member| peers.way_to(member.id))
+        .filter(|address| ask.contains(address))
+        .collect();
+    let others = &ask - &in_use;
+    let (mut met, met_at_others) = tokio::join!(
+        probe_all(peers, own, &in_use, Connection::Open),
+        probe_all(peers, own, &others, Connection::New),
+    );
+    met.extend(met_at_others);
+
     let named: BTreeSet<String> = met
         .iter()
         .map(|met| met.own.clone())
         .filter(|own| is_address(own))
         .collect();
     let not_asked: BTreeSet<String> = named.difference(&ask).cloned().collect();
-    met.extend(probe_all(peers, own, &not_asked).await);
+    met.extend(probe_all(peers, own, &not_asked, Connection::New).await);
+    let to_confirm = silent_addresses_to_leave(peers, &sought, &met);
+    met.extend(probe_all(peers, own, &to_confirm, Connection::New).await);
 
     record_addresses(peers, &sought, &met);
     let reached = sought
@@ -144,6 +170,20 @@ pub(crate) fn adopt_moves(peers: &Peers, group: &ConsensusGroup) {
             peers.address_book.found.lock().insert(id, address.clone());
         }
     }
+}
+
+/// The addresses in use at which nobody has responded, and which these responses would replace.
+fn silent_addresses_to_leave(peers: &Peers, sought: &[Sought], met: &[Met]) -> BTreeSet<String> {
+    let would_move = |member: &&Sought| {
+        let known = peers.address_book.of(member.id);
+        current_address(member, known.as_ref(), met) != known
+    };
+    sought
+        .iter()
+        .filter(would_move)
+        .filter_map(|member| peers.way_to(member.id))
+        .filter(|address| met.iter().all(|met| met.at != *address))
+        .collect()
 }
 
 /// Updates the discovered addresses from the responses of one round.
@@ -176,15 +216,31 @@ fn record_addresses(peers: &Peers, sought: &[Sought], met: &[Met]) {
     }
 }
 
-async fn probe_all(peers: &Peers, own: &str, ask: &BTreeSet<String>) -> Vec<Met> {
+async fn probe_all(
+    peers: &Peers,
+    own: &str,
+    ask: &BTreeSet<String>,
+    connection: Connection,
+) -> Vec<Met> {
     let mut addresses = vec![own.to_owned()];
     addresses.extend(peers.address_book.all());
-    let asked = ask.iter().map(|at| probe(peers, at, addresses.clone()));
+    let asked = ask
+        .iter()
+        .map(|at| probe(peers, at, addresses.clone(), connection));
     join_all(asked).await.into_iter().flatten().collect()
 }
 
-async fn probe(peers: &Peers, at: &str, addresses: Vec<String>) -> Option<Met> {
-    let mut client = peers.route.probing_client(at, LIMIT).ok()?;
+async fn probe(
+    peers: &Peers,
+    at: &str,
+    addresses: Vec<String>,
+    connection: Connection,
+) -> Option<Met> {
+    let client = match connection {
+        Connection::Open => peers.route.client(at, Lane::Control),
+        Connection::New => peers.route.probing_client(at, LIMIT),
+    };
+    let mut client = client.ok()?;
     let request = wire::MeetRequest {
         envelope: peers.envelope(RaftId(0)),
         addresses,
@@ -210,7 +266,8 @@ async fn probe(peers: &Peers, at: &str, addresses: Vec<String>) -> Option<Met> {
 
 /// The advertised address of the member that responds at `at`.
 pub(crate) async fn own_address(peers: &Peers, at: &str) -> Option<String> {
-    probe(peers, at, Vec::new()).await.map(|met| met.own)
+    let met = probe(peers, at, Vec::new(), Connection::New).await?;
+    Some(met.own)
 }
 
 /// Responds to a probe.

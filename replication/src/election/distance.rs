@@ -20,8 +20,11 @@ use crate::raft::core::Core;
 use crate::raft::ping;
 
 /// The trouble has ended after this many of the longest election timeouts without any. Two
-/// measurements are as far apart.
+/// measurements are at least as far apart.
 const CALM_TIMEOUTS: u32 = 3;
+/// How long an explanation stands before the next measurement. Nodes that are short of processor
+/// time answer slowly too, and the handshakes of each measurement would keep them so.
+const EXPLANATION_LIFETIME: Duration = Duration::from_secs(30);
 /// How often the log repeats the explanation.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -56,7 +59,13 @@ pub(super) async fn run(core: Core, leader_contact: LeaderContact, distance: Arc
             }
             in_trouble_for += ticks.period();
             last_trouble = Instant::now();
-            if in_trouble_for < longest || measured_at.is_some_and(|at| at.elapsed() < calm) {
+            let is_explained = distance.0.lock().is_some();
+            let pause = if is_explained {
+                calm.max(EXPLANATION_LIFETIME)
+            } else {
+                calm
+            };
+            if in_trouble_for < longest || measured_at.is_some_and(|at| at.elapsed() < pause) {
                 continue;
             }
 

@@ -15,6 +15,7 @@ use tonic::Code;
 
 use super::cluster::{TIMEOUT, TestCluster, TestNode, retry};
 use super::support::CLUSTER;
+use crate::cluster::discovery::discover;
 use crate::groups::ConsensusGroups;
 use crate::options::{NodeConfig, Reach};
 use crate::transport::CertifiedName;
@@ -130,6 +131,26 @@ fn a_leader_that_is_cut_off_is_replaced_and_a_waiting_read_moves_on() {
         counts.find(|count| *count > 0)
     });
     proxied.close_after_failover(leader);
+}
+
+/// Handshakes would keep a cluster that is short of processor time without a leader.
+#[simulated]
+fn a_node_looks_for_the_members_on_the_connections_that_are_open() {
+    let proxied = Proxied::start();
+    let leader = proxied.wait_for_pulses(Duration::ZERO);
+    let [seeker, other] = [1, 2].map(|step| (leader + step) % 3);
+    let node = &proxied.cluster.nodes[seeker];
+    let core = node.node().core();
+    let look = || node.on(discover(&core.peers, &core.own_address));
+    let link = proxied.mesh.proxy(NAMES[seeker], NAMES[other]);
+
+    assert_eq!(look(), (2, 2));
+    let opened = link.counters().connections;
+    for _ in 0..10 {
+        assert_eq!(look(), (2, 2));
+    }
+    assert_eq!(link.counters().connections, opened);
+    proxied.cluster.close();
 }
 
 /// A pre-vote takes longer than the time between two heartbeats, each of which would abort it.
