@@ -15,6 +15,8 @@ import copy
 import hashlib
 import io
 import json
+import re
+import subprocess
 import sys
 import tarfile
 from pathlib import Path
@@ -68,6 +70,13 @@ class Archive:
         return self.add_blob("manifest.v1+json", json.dumps(manifest).encode())
 
 
+def files_of_etcd(program: str) -> dict[str, bytes]:
+    """The program, and its libraries: it may need some that Calamus does not."""
+    listed = subprocess.run(["ldd", program], capture_output=True, text=True).stdout
+    libraries = {path: Path("/", path).read_bytes() for path in re.findall(r"=> /(\S+)", listed)}
+    return {"usr/local/bin/etcd": Path(program).read_bytes(), **libraries}
+
+
 def main(release: str, pause: str, etcd: str, output: str) -> None:
     archive = Archive(release)
     of_nodes, of_kubeadm = archive.released
@@ -81,7 +90,7 @@ def main(release: str, pause: str, etcd: str, output: str) -> None:
     archive.add("calamus:broken", archive.derive(of_nodes, {"Env": [*variables, "CALAMUS_WORKERS=0"]}))
     archive.add(etcd_name, of_kubeadm)
     archive.add(f"{etcd_name}.1", archive.derive(of_kubeadm, later))
-    archive.add("etcd:original", archive.derive(of_kubeadm, {}, {"usr/local/bin/etcd": Path(etcd).read_bytes()}))
+    archive.add("etcd:original", archive.derive(of_kubeadm, {}, files_of_etcd(etcd)))
     archive.add("pause:1", archive.derive(of_kubeadm, sandbox, {"pause": Path(pause).read_bytes()}, alone=True))
     archive.files["index.json"] = json.dumps({"schemaVersion": 2, "manifests": archive.images}).encode()
     Path(output).write_bytes(to_tar(archive.files))

@@ -5,7 +5,7 @@ set -euo pipefail
 here="$(dirname "$(realpath "${BASH_SOURCE[0]}")")"
 cache="${PODS_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/calamus-pods}"
 dir="${PODS_DIR:-}"
-export PODS_SLOW="${PODS_SLOW:-3}"
+export PODS_SLOW="${PODS_SLOW:-4}"
 kubernetes_version=1.34.3
 # The control plane runs at this address. The guests n1 to n3 have 10.77.0.11 to 10.77.0.13.
 plane=10.77.0.1
