@@ -134,7 +134,7 @@ spec:
           # Without subPath, changed files reach the running node.
           volumeMounts:
             - {name: data, mountPath: /var/lib/calamus}
-            - {name: config, mountPath: /etc/calamus, readOnly: true}
+            - {name: settings, mountPath: /etc/calamus, readOnly: true}
             - {name: certs, mountPath: /etc/calamus-certs, readOnly: true}
             - {name: state, mountPath: /etc/calamus-state, readOnly: true}
             - {name: tmp, mountPath: /tmp}
@@ -145,7 +145,8 @@ spec:
             - {name: backups, mountPath: /var/backups/calamus}
             {{- end }}
       volumes:
-        - name: config
+        {{- /* A stateful set that is taken over from kubernetes.yaml keeps its volume `config`, which has another type. */}}
+        - name: settings
           downwardAPI:
             items:
               - path: calamus.toml
