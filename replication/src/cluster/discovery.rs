@@ -172,7 +172,8 @@ pub(crate) fn adopt_moves(peers: &Peers, group: &ConsensusGroup) {
     }
 }
 
-/// The addresses in use at which nobody has responded, and which these responses would replace.
+/// Returns the current address of each member that seems to have moved, if no node has responded
+/// at that address. The caller probes it again before it switches to the new one.
 fn silent_addresses_to_leave(peers: &Peers, sought: &[Sought], met: &[Met]) -> BTreeSet<String> {
     let would_move = |member: &&Sought| {
         let known = peers.address_book.of(member.id);
