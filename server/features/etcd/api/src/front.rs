@@ -29,7 +29,7 @@ use crate::quorum::{Contact, Quorum};
 use crate::quota::Meter;
 use crate::services::{Lists, MemberCheck};
 use crate::store::{Budget, State, View};
-use crate::watch::Hub;
+use crate::watch::{Hub, Replay};
 
 const READ_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a write is tried again.
@@ -105,6 +105,7 @@ struct Shared {
     ids: ResponseHeader,
     leadership: watch::Receiver<Leadership>,
     hub: Hub,
+    replay: Replay,
     lists: Lists,
     meter: Meter,
     proposals: Proposals,
@@ -167,6 +168,7 @@ impl Etcd {
             ids,
             leadership: node.leadership(),
             hub: Hub::default(),
+            replay: Replay::default(),
             lists: Lists::default(),
             meter: Meter::default(),
             proposals: Proposals::default(),
@@ -185,6 +187,7 @@ impl Etcd {
         };
         tokio::join!(
             self.hub().run(self),
+            self.replay().run(self),
             self.0.quorum.run(),
             self.keep_quota(),
             publish
@@ -206,6 +209,10 @@ impl Etcd {
 
     pub(crate) fn hub(&self) -> &Hub {
         &self.0.hub
+    }
+
+    pub(crate) fn replay(&self) -> &Replay {
+        &self.0.replay
     }
 
     pub(crate) fn lists(&self) -> &Lists {

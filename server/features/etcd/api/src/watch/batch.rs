@@ -8,50 +8,28 @@ use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use calamus_engine::ReadTxn;
-use calamus_memory::Reservation;
+use calamus_memory::{Account, FREE_BYTES, Reservation};
 use calamus_proto::etcd::mvccpb::Event;
 use calamus_replication::layer::LayerError;
-use prost::Message;
 
-use crate::span::Span;
+use super::event::SharedChange;
+use super::subscription::Subscription;
 use crate::store::{Change, Position, State, View};
 
-/// What a cached change takes beyond its bytes.
-const CHANGE_BYTES: usize = 256;
+/// The size of a cache while the client keeps up, and the node has the memory.
+const CACHE_BYTES: usize = 2 << 20;
 /// What an event counts towards a fragment beyond its bytes.
 const FRAGMENT_MARGIN_BYTES: usize = 64;
 
-/// The keys of the length-delimited fields `WatchResponse.events`, `Event.kv`, `Event.prev_kv` and
-/// `KeyValue.value`.
-const EVENTS_KEY: u8 = 11 << 3 | 2;
-const PAIR_KEY: u8 = 2 << 3 | 2;
-const PREVIOUS_KEY: u8 = 3 << 3 | 2;
-const VALUE_KEY: u8 = 5 << 3 | 2;
-
-/// The events that a watcher wants.
-#[derive(Clone)]
-pub(super) struct Selection {
-    pub span: Span,
-    pub wants_puts: bool,
-    pub wants_deletes: bool,
-    /// Only the events of later revisions have their previous values.
-    pub previous_after: i64,
-}
-
-impl Selection {
-    fn wants(&self, change: &Change) -> bool {
-        let wants_kind = if change.new.is_some() {
-            self.wants_puts
-        } else {
-            self.wants_deletes
-        };
-        wants_kind && self.span.contains(&change.key)
-    }
-
-    fn event(&self, change: &Change) -> Event {
-        change.to_event(change.at.revision > self.previous_after)
+/// Makes `memory` cover a cache if that needs no wait, and returns the size that the cache may have.
+pub(super) fn reserve_cache(account: &Account, memory: &mut Reservation) -> usize {
+    // A translated response gets one reservation for all, and must hold no other while it waits for
+    // that.
+    if !account.is_translated() && account.try_cover(memory, CACHE_BYTES) {
+        CACHE_BYTES
+    } else {
+        FREE_BYTES
     }
 }
 
@@ -65,17 +43,17 @@ pub(super) struct Fragment {
 /// The next few changes of a batch, without a gap.
 #[derive(Default)]
 pub(super) struct Cache {
-    changes: VecDeque<Arc<Change>>,
+    changes: VecDeque<Arc<SharedChange>>,
     bytes: usize,
     /// The memory of the first change that did not fit. The cache takes no later one.
     pub missing_bytes: Option<usize>,
 }
 
 impl Cache {
-    fn add(&mut self, change: impl Into<Arc<Change>>, change_bytes: usize, limit_bytes: usize) {
-        let bytes = change_bytes + CHANGE_BYTES;
+    fn add(&mut self, shared: &Arc<SharedChange>, limit_bytes: usize) {
+        let bytes = shared.memory_bytes();
         if self.missing_bytes.is_none() && self.bytes + bytes <= limit_bytes {
-            self.changes.push_back(change.into());
+            self.changes.push_back(shared.clone());
             self.bytes += bytes;
         } else {
             self.missing_bytes.get_or_insert(bytes);
@@ -88,16 +66,17 @@ impl Cache {
 }
 
 pub(super) struct Batch {
-    selection: Selection,
-    /// The size at which a response is split, if the watcher takes fragments.
-    fragment_bytes: Option<usize>,
+    subscription: Arc<Subscription>,
+    /// Only the events of later revisions can have their previous values.
+    oldest: i64,
     /// The watcher has all revisions up to this one once the batch is sent.
     pub through: i64,
     /// The responses before the last.
     pub fragments: Vec<Fragment>,
     pub last: Fragment,
     cache: Cache,
-    memory: Reservation,
+    /// It covers the cache, and perhaps those of the stream's other batches.
+    memory: Option<Arc<Reservation>>,
     /// No unsent event is before this position.
     next: Position,
     /// How much of the next event has been sent.
@@ -105,73 +84,69 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    pub fn new(selection: Selection, fragment_bytes: Option<usize>) -> Batch {
+    pub fn new(subscription: Arc<Subscription>, oldest: i64) -> Batch {
         Batch {
-            selection,
-            fragment_bytes,
+            subscription,
+            oldest,
             through: 0,
             fragments: Vec::new(),
             last: Fragment::default(),
             cache: Cache::default(),
-            memory: Reservation::default(),
+            memory: None,
             next: Position::default(),
             sent_bytes: 0,
         }
-    }
-
-    /// An empty batch for the same watcher.
-    pub fn empty_copy(&self) -> Batch {
-        Batch::new(self.selection.clone(), self.fragment_bytes)
     }
 
     pub fn is_empty(&self) -> bool {
         self.last.events == 0
     }
 
-    /// Adds the next change of the log, and returns whether the watcher wants it. The cache grows
-    /// up to `cache_bytes`.
-    pub fn add<C>(&mut self, change: C, cache_bytes: usize) -> bool
-    where
-        C: std::borrow::Borrow<Change> + Into<Arc<Change>>,
-    {
-        let added: &Change = change.borrow();
-        if !self.selection.wants(added) {
-            return false;
+    pub fn events(&self) -> usize {
+        let earlier: usize = self.fragments.iter().map(|fragment| fragment.events).sum();
+        earlier + self.last.events
+    }
+
+    fn wants_previous(&self, shared: &SharedChange) -> bool {
+        self.subscription.wants_previous && shared.revision() > self.oldest
+    }
+
+    /// Adds the next change of the watcher's span, unless its filters drop that. The cache grows up
+    /// to `cache_bytes`.
+    pub fn add(&mut self, shared: &Arc<SharedChange>, cache_bytes: usize) {
+        if !self.subscription.wants_kind(&shared.change) {
+            return;
         }
         if self.is_empty() {
-            self.next = added.at;
+            self.next = shared.change.at;
         }
-        let size = field_bytes(&self.selection.event(added));
+        let size = shared.encoded_bytes(self.wants_previous(shared));
         let weight =
             self.last.encoded_bytes + size + (self.last.events + 1) * FRAGMENT_MARGIN_BYTES;
-        if self.last.events > 0 && self.fragment_bytes.is_some_and(|limit| weight >= limit) {
+        let limit = self.subscription.fragment_bytes;
+        if self.last.events > 0 && limit.is_some_and(|limit| weight >= limit) {
             self.fragments.push(std::mem::take(&mut self.last));
         }
         self.last.events += 1;
         self.last.encoded_bytes += size;
-        let change_bytes = added.bytes();
-        self.cache.add(change, change_bytes, cache_bytes);
-        true
+        self.cache.add(shared, cache_bytes);
     }
 
-    /// Keeps as much of a reservation as the cache needs.
-    pub fn keep(&mut self, mut memory: Reservation) {
-        memory.shrink(self.cache.bytes);
-        self.memory = memory;
+    /// Keeps a reservation for as long as the cache.
+    pub fn keep(&mut self, memory: Arc<Reservation>) {
+        self.memory = Some(memory);
     }
 
     pub fn drop_cache(&mut self) {
-        self.set_cache(Cache::default(), Reservation::default());
+        self.cache = Cache::default();
+        self.memory = None;
     }
 
-    /// Whether the watcher gets this change.
-    pub fn wants(&self, change: &Change) -> bool {
-        self.selection.wants(change)
-    }
-
-    pub fn set_cache(&mut self, cache: Cache, memory: Reservation) {
+    /// Keeps as much of the reservation as the cache needs.
+    pub fn set_cache(&mut self, cache: Cache, mut memory: Reservation) {
+        memory.shrink(cache.bytes);
         self.cache = cache;
-        self.keep(memory);
+        self.keep(Arc::new(memory));
     }
 
     /// Returns a function that reads the next changes again, up to `limit_bytes`. That gives `None`
@@ -180,7 +155,7 @@ impl Batch {
         &self,
         limit_bytes: usize,
     ) -> impl Fn(&View<'_, ReadTxn>, &State) -> Result<Option<Cache>, LayerError> + use<> {
-        let selection = self.selection.clone();
+        let subscription = self.subscription.clone();
         let next = self.next;
         let through = self.through;
         move |view, state| {
@@ -188,14 +163,13 @@ impl Batch {
                 return Ok(None);
             }
             let mut cache = Cache::default();
-            let wants = |change: &Change| selection.wants(change);
+            let wants = |change: &Change| subscription.wants(change);
             view.changes(next, wants, |change| {
                 if change.at.revision > through || cache.missing_bytes.is_some() {
                     return Ok(ControlFlow::Break(()));
                 }
-                if selection.wants(&change) {
-                    let change_bytes = change.bytes();
-                    cache.add(change, change_bytes, limit_bytes);
+                if subscription.wants(&change) {
+                    cache.add(&Arc::new(SharedChange::new(change)), limit_bytes);
                 }
                 Ok(ControlFlow::Continue(()))
             })?;
@@ -205,7 +179,8 @@ impl Batch {
 
     /// Takes the next event whole, if it is in the cache.
     pub fn pop(&mut self) -> Option<Event> {
-        let event = self.selection.event(self.cache.changes.front()?);
+        let shared = self.cache.changes.front()?;
+        let event = shared.change.to_event(self.wants_previous(shared));
         self.advance();
         Some(event)
     }
@@ -216,9 +191,10 @@ impl Batch {
             .changes
             .pop_front()
             .expect("the caller has seen it");
+        let at = sent.change.at;
         self.next = Position {
-            revision: sent.at.revision,
-            sub: sent.at.sub + 1,
+            revision: at.revision,
+            sub: at.sub + 1,
         };
         self.sent_bytes = 0;
     }
@@ -226,25 +202,17 @@ impl Batch {
     /// Encodes cached events until `piece` has `length` bytes. It may stop within an event.
     pub fn fill(&mut self, piece: &mut Vec<u8>, length: usize) {
         while piece.len() < length
-            && let Some(change) = self.cache.changes.front()
+            && let Some(shared) = self.cache.changes.front()
         {
-            let event = self.selection.event(change);
-            let size = field_bytes(&event);
-            if self.sent_bytes == 0 && piece.len() + size <= length {
-                piece.push(EVENTS_KEY);
-                event
-                    .encode_length_delimited(piece)
-                    .expect("a vector grows");
-                self.advance();
-                continue;
-            }
             let mut skipped = self.sent_bytes;
-            for segment in segments(event) {
+            let mut size = 0;
+            for segment in shared.segments(self.wants_previous(shared)) {
                 let start = skipped.min(segment.len());
                 let count = (segment.len() - start).min(length - piece.len());
                 piece.extend_from_slice(&segment[start..start + count]);
                 skipped -= start;
                 self.sent_bytes += count;
+                size += segment.len();
             }
             if self.sent_bytes == size {
                 self.advance();
@@ -253,47 +221,13 @@ impl Batch {
     }
 }
 
-/// The size of an event as a field of its response.
-fn field_bytes(event: &Event) -> usize {
-    let length = event.encoded_len();
-    1 + prost::length_delimiter_len(length) + length
-}
-
-/// An event as a field of its response, without a copy of its values. Protobuf allows each value to
-/// come last in its pair.
-fn segments(mut event: Event) -> Vec<Bytes> {
-    let begin_field = |head: &mut Vec<u8>, key: u8, length: usize| {
-        head.push(key);
-        prost::encode_length_delimiter(length, head).expect("a vector grows");
-    };
-    let mut segments = Vec::new();
-    let mut head = Vec::new();
-    begin_field(&mut head, EVENTS_KEY, event.encoded_len());
-    let pairs = [
-        (PAIR_KEY, event.kv.take()),
-        (PREVIOUS_KEY, event.prev_kv.take()),
-    ];
-    event.encode(&mut head).expect("a vector grows");
-    for (key, pair) in pairs {
-        let Some(mut pair) = pair else { continue };
-        begin_field(&mut head, key, pair.encoded_len());
-        let value = std::mem::take(&mut pair.value);
-        pair.encode(&mut head).expect("a vector grows");
-        if !value.is_empty() {
-            begin_field(&mut head, VALUE_KEY, value.len());
-            segments.push(std::mem::take(&mut head).into());
-            segments.push(value);
-        }
-    }
-    segments.push(head.into());
-    segments
-}
-
 #[cfg(test)]
 mod tests {
     use calamus_proto::etcd::etcdserverpb::WatchResponse;
+    use prost::Message;
 
     use super::*;
+    use crate::span::Span;
     use crate::store::Record;
 
     #[test]
@@ -309,6 +243,7 @@ mod tests {
             (Some(0), Some(20_000)),
             (None, Some(5)),
             (Some(1), Some(0)),
+            (Some(4), None),
         ];
         let changes = shapes
             .into_iter()
@@ -320,18 +255,19 @@ mod tests {
                 previous: previous.map(record),
             });
         let changes: Vec<Change> = changes.collect();
-        let expected: Vec<Event> = changes.iter().map(|change| change.to_event(true)).collect();
+        let share = |change: &Change| Arc::new(SharedChange::new(change.clone()));
+        let shared: Vec<_> = changes.iter().map(share).collect();
 
-        for piece_bytes in [1, 7, 333, 1 << 20] {
-            let selection = Selection {
-                span: Span::ALL,
-                wants_puts: true,
-                wants_deletes: true,
-                previous_after: 0,
-            };
-            let mut batch = Batch::new(selection, None);
-            for change in &changes {
-                assert!(batch.add(change.clone(), usize::MAX));
+        let sizes = [1, 7, 333, 1 << 20];
+        let cases = sizes.map(|size| [(size, true), (size, false)]);
+        for (piece_bytes, wants_previous) in cases.concat() {
+            let to_event = |change: &Change| change.to_event(wants_previous);
+            let expected: Vec<Event> = changes.iter().map(to_event).collect();
+            let mut subscription = Subscription::new(0, Span::ALL);
+            subscription.wants_previous = wants_previous;
+            let mut batch = Batch::new(Arc::new(subscription), 0);
+            for change in &shared {
+                batch.add(change, usize::MAX);
             }
             let mut encoded = Vec::new();
             while !batch.cache.is_empty() {

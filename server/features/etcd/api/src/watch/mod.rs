@@ -1,16 +1,28 @@
 //! Watches, served by any node from its copy of the log.
 //!
-//! A watcher is *behind* or *joined*. While it is behind, its stream reads the log for it, at the
-//! client's pace. Then it joins the [`Hub`], which reads each new change once for all watchers, and
-//! puts the matching ones into their streams' mailboxes. If a mailbox is full, the hub sets the
-//! watcher behind again. So no client delays another, or a write.
+//! A watcher is *behind* or *joined*. While it is behind, the [`Replay`] reads the log for it and
+//! for others, at its client's pace. Then it joins the [`Hub`], which reads each new change once for
+//! all watchers. Both put the matching changes into the mailbox of the watcher's stream. If a mailbox
+//! is full, the hub sets the watcher behind again. So no client delays another, or a write.
+//!
+//! | file | role |
+//! | --- | --- |
+//! | `stream` | the requests of one stream, its watchers, and the order of its responses |
+//! | `outlet` | sends the responses at the client's pace |
+//! | `replay`, `pass` | the orders of watchers that are behind, and one pass over the log for many |
+//! | `hub` | the new changes, for the joined watchers |
+//! | `mailbox` | what waits for a stream |
+//! | `batch`, `event` | the events of one response, and their encoding |
+//! | `index`, `subscription` | finds the watchers of a key; what a watcher has asked for |
 //!
 //! # Why no event is missed, doubled or out of order
 //!
-//! A watcher has one number, the next revision that it needs, and one source at a time. It joins
-//! only if the hub has not begun that revision, and the hub dismisses it at the start of a
-//! revision, after its earlier events in the same mailbox. Both sources read the same log, and pass
-//! on only whole revisions.
+//! A watcher has one number, the next revision that it needs, and one source at a time. It is in
+//! its stream's list, in an order, or in the hub, and a letter in its mailbox moves it back to the
+//! list. It joins only if the hub has not begun that revision, and the hub's lock puts the replay's
+//! last letter before the hub's first. The hub dismisses it at the start of a revision, after its
+//! earlier events in the same mailbox. Both sources read the same log, and pass on only whole
+//! revisions.
 //!
 //! An import or a restore puts another history into the log. No reader continues into that, so its
 //! watchers end as compacted.
@@ -40,11 +52,25 @@
 //! that is older than a second is dropped too, and its watchers fall behind.
 
 mod batch;
+mod event;
 mod hub;
+#[cfg(test)]
+mod hub_test;
+mod index;
+mod mailbox;
 mod outlet;
+mod pass;
+mod replay;
+#[cfg(test)]
+mod replay_test;
 #[cfg(test)]
 mod revision_test;
 mod stream;
+mod subscription;
 
 pub(crate) use hub::Hub;
+pub(crate) use replay::Replay;
 pub(crate) use stream::{changes_of, start, start_paced};
+
+/// A response holds about this much, unless one revision is larger.
+const RESPONSE_BYTES: usize = 1 << 20;

@@ -12,8 +12,8 @@ use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
-use super::batch::{Batch, Fragment};
-use super::hub::{MAIL_LIFE, Mailbox};
+use super::batch::{Batch, Fragment, reserve_cache};
+use super::mailbox::{MAIL_LIFE, Mailbox};
 use crate::figures::Counted;
 use crate::front::Etcd;
 use crate::services::status_of_shortage;
@@ -24,8 +24,6 @@ const WINDOW_BYTES: usize = 64 << 10;
 const PIECE_BYTES: usize = WINDOW_BYTES / 2;
 /// What a piece takes of the window at least.
 const LEAST_PIECE_BYTES: usize = 128;
-/// The size of a batch's cache while the client keeps up, and the node has the memory.
-const CACHE_BYTES: usize = 2 << 20;
 /// A cache is dropped if the client holds it up for longer.
 const CACHE_LIFE: Duration = Duration::from_millis(250);
 
@@ -96,16 +94,6 @@ impl Outlet {
         }
     }
 
-    /// The memory for a cache that is available at once, and its size in bytes.
-    pub fn cache_memory(&self) -> (Reservation, usize) {
-        let mut memory = Reservation::default();
-        // A translated response gets one reservation for all, and must hold no other while it waits
-        // for that.
-        let is_granted =
-            !self.account.is_translated() && self.account.try_cover(&mut memory, CACHE_BYTES);
-        (memory, if is_granted { CACHE_BYTES } else { FREE_BYTES })
-    }
-
     /// Sends a response without events.
     pub async fn send(&self, response: WatchResponse) -> Result<(), Status> {
         match &self.way {
@@ -127,11 +115,10 @@ impl Outlet {
         mut head: WatchResponse,
         mut batch: Batch,
     ) -> Result<(), Status> {
+        let unsent = &self.mailbox.unsent;
+        unsent.fetch_add(batch.events(), Relaxed);
         let fragments = std::mem::take(&mut batch.fragments);
         let last = batch.last;
-        let unsent = &self.mailbox.unsent;
-        let earlier_events: usize = fragments.iter().map(|fragment| fragment.events).sum();
-        unsent.fetch_add(earlier_events + last.events, Relaxed);
         let mut sending = Sending {
             batch,
             cache_expires: Instant::now() + CACHE_LIFE,
@@ -224,7 +211,8 @@ impl Outlet {
             if let Ok(done) = timeout_at(Instant::now() + MAIL_LIFE, &mut future).await {
                 return done;
             }
-            self.etcd.hub().set_aside_stale(&self.mailbox);
+            let now = std::time::Instant::now();
+            self.etcd.hub().set_aside_stale(&self.mailbox, now);
         }
     }
 
@@ -255,10 +243,11 @@ impl Outlet {
     /// Reads the next changes of a batch from the log.
     async fn refill(&self, sending: &mut Sending) -> Result<(), Status> {
         sending.batch.drop_cache();
-        let (mut memory, mut limit_bytes) = if sending.is_slow {
-            (Reservation::default(), FREE_BYTES)
+        let mut memory = Reservation::default();
+        let mut limit_bytes = if sending.is_slow {
+            FREE_BYTES
         } else {
-            self.cache_memory()
+            reserve_cache(&self.account, &mut memory)
         };
         loop {
             let snapshot = self.etcd.load_applied().await?;

@@ -240,6 +240,47 @@ async fn a_watcher_has_exactly_its_events_up_to_the_revision_of_each_response() 
     }
 }
 
+#[tokio::test]
+async fn streams_that_share_passes_and_have_crowded_rounds_miss_nothing() {
+    for seed in 0..2 {
+        println!("seed {seed}");
+        let rig = start(seed % 2 == 1).await;
+        let mut random = SmallRng::seed_from_u64(seed);
+        let mut clients = [(); 3].map(|()| Client::open(&rig));
+        rig.run(async {
+            let mut watch_id = 0;
+            for _ in 0..12 {
+                let [writer, readers @ ..] = &mut clients;
+                for _ in 0..4 {
+                    let prefix = ["a", "ab", "b"][random.random_range(0..3)];
+                    let value_bytes = [10, 600, 150 << 10][random.random_range(0..3)];
+                    writer.put(&rig, prefix, 2, value_bytes).await;
+                }
+                for reader in readers {
+                    reader.history = writer.history.clone();
+                    reader.revision = writer.revision;
+                }
+                for client in &mut clients {
+                    for _ in 0..3 {
+                        watch_id += 1;
+                        let prefix = ["a", "ab", "b", "c"][random.random_range(0..4)];
+                        let start_revision = random.random_range(0..client.revision + 4);
+                        client.create(watch(watch_id, prefix, start_revision));
+                    }
+                    client.cancel(random.random_range(0..=watch_id));
+                    if random.random_ratio(1, 3) {
+                        client.read_all().await;
+                    }
+                }
+            }
+            for client in &mut clients {
+                client.read_all().await;
+            }
+        })
+        .await;
+    }
+}
+
 /// Imports one key for each of the revisions 2 to 9.
 async fn import(rig: &Rig, compacted: i64, keep_revision: bool) {
     let mut versions = Versions::default();

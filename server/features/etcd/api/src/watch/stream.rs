@@ -1,10 +1,10 @@
 //! One watch stream: its requests, its watchers, and the order of its responses.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::ops::ControlFlow;
+use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use bytes::Bytes;
 use calamus_memory::{Account, OwnBody, Reservation};
@@ -15,27 +15,32 @@ use calamus_proto::etcd::mvccpb::Event;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval_at};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::batch::{Batch, Selection};
-use super::hub::{Mail, Mailbox, Token};
+use super::batch::Batch;
+use super::hub::Candidate;
+use super::mailbox::{Mail, Mailbox, Round, Run};
 use super::outlet::{Outlet, Way};
+use super::pass::{Order, Wanted};
+use super::subscription::{Subscription, Token};
 use crate::error::Refusal;
 use crate::front::Etcd;
 use crate::host::Permit;
 use crate::span::Span;
-use crate::store::Position;
 
-/// A watcher that is behind gets about this much in one response, and reads at most sixteen times
-/// as much for it.
-const RESPONSE_BYTES: usize = 1 << 20;
 /// Up to so many new changes go out as one response for each revision, as etcd sends them. More
 /// share one.
 const SEPARATE_CHANGES: usize = 8;
 /// Larger changes share a response too.
 const SEPARATE_BYTES: usize = 128 << 10;
+/// A round with so many letters is *crowded*. Each response costs the client and the node far more
+/// than an event within it. So such a round has one response for each letter, and the next one waits
+/// a moment, in which its letters grow.
+const CROWDED_LETTERS: usize = 16;
+const PAUSE_PER_LETTER: Duration = Duration::from_micros(100);
+const LONGEST_PAUSE: Duration = Duration::from_millis(20);
 /// A stream lets other tasks run after so many requests, because a client may send thousands at once.
 const REQUESTS_PER_TURN: u64 = 16;
 const MAX_WATCHERS: usize = 100_000;
@@ -101,7 +106,9 @@ fn spawn(out: Outlet, permit: Permit, requires_leader: bool, requests: Requests)
         watcher_bytes: 0,
         watcher_memory: Reservation::default(),
         tokens: HashMap::new(),
-        behind: VecDeque::new(),
+        behind: Vec::new(),
+        has_order: false,
+        paused_until: None,
         next_id: 0,
         handled: 0,
         progress: None,
@@ -151,9 +158,11 @@ pub(crate) fn changes_of(
 }
 
 struct Watcher {
-    request: WatchCreateRequest,
+    subscription: Arc<Subscription>,
     id: i64,
-    span: Span,
+    start_revision: i64,
+    wants_progress: bool,
+    memory_bytes: usize,
     /// It has been sent everything below this revision. While it is joined, the hub may be further.
     next: i64,
     is_joined: bool,
@@ -162,26 +171,9 @@ struct Watcher {
 }
 
 impl Watcher {
-    /// An empty batch for this watcher. Only events after the revision `oldest` have their previous
-    /// values.
-    fn batch(&self, etcd: &Etcd, oldest: i64) -> Batch {
-        let selection = Selection {
-            span: self.span.clone(),
-            wants_puts: !self.request.filters.contains(&FilterType::Noput.into()),
-            wants_deletes: !self.request.filters.contains(&FilterType::Nodelete.into()),
-            previous_after: if self.request.prev_kv {
-                oldest
-            } else {
-                i64::MAX
-            },
-        };
-        let fragment_bytes = etcd.options().max_request_bytes + (512 << 10);
-        Batch::new(selection, self.request.fragment.then_some(fragment_bytes))
-    }
-
     /// Whether progress may name a revision that the hub has completed.
     fn has_reached(&self, revision: i64) -> bool {
-        self.is_joined && self.next - 1 <= revision && self.request.start_revision <= revision
+        self.is_joined && self.next - 1 <= revision && self.start_revision <= revision
     }
 }
 
@@ -198,7 +190,12 @@ struct WatchStream {
     watcher_bytes: usize,
     watcher_memory: Reservation,
     tokens: HashMap<i64, Token>,
-    behind: VecDeque<Token>,
+    /// The watchers for the next order, from the one that has waited longest.
+    behind: Vec<Token>,
+    /// The replay has an order of this stream, or its mail has not all been delivered.
+    has_order: bool,
+    /// The end of the pause after a crowded round.
+    paused_until: Option<Instant>,
     mailbox: Arc<Mailbox>,
     next_id: i64,
     /// The number of requests so far.
@@ -210,8 +207,8 @@ struct WatchStream {
 impl Drop for WatchStream {
     fn drop(&mut self) {
         self.etcd.hub().end_stream(&self.mailbox);
-        for token in self.watchers.keys() {
-            self.etcd.hub().end_watcher(*token);
+        for watcher in self.watchers.values() {
+            self.etcd.hub().end_watcher(&watcher.subscription);
         }
     }
 }
@@ -227,12 +224,12 @@ impl WatchStream {
         loop {
             tokio::select! {
                 Some(request) = requests.next() => self.handle(request?).await?,
-                () = mailbox.arrived.notified() => self.deliver(mailbox.count()).await?,
-                () = tokio::task::yield_now(), if !self.behind.is_empty() => self.catch_up().await?,
+                () = next_round(&mailbox, self.paused_until) => self.deliver_round().await?,
                 _ = ticks.tick() => self.report_idle().await?,
                 Ok(()) = moved.changed(), if self.progress.is_some() => {}
             }
             self.report_progress().await?;
+            self.place_order();
         }
     }
 
@@ -273,10 +270,6 @@ impl WatchStream {
         if request.key.is_empty() {
             request.key = Bytes::from_static(&[0]);
         }
-        request.filters = [0, 1]
-            .into_iter()
-            .filter(|filter| request.filters.contains(filter))
-            .collect();
         // A slice would keep the connection's whole buffer for as long as the watcher lives.
         request.key = Bytes::copy_from_slice(&request.key);
         request.range_end = Bytes::copy_from_slice(&request.range_end);
@@ -299,28 +292,32 @@ impl WatchStream {
                 .expect("the watchers are limited");
             self.next_id = id + 1;
         }
-        let token = self.etcd.hub().new_watcher();
+        let subscription = Arc::new(self.subscribe(&request, span));
+        let token = subscription.token;
         let next = if request.start_revision > 0 {
             request.start_revision
         } else {
             revision + 1
         };
-        let hub = self.etcd.hub();
-        let is_joined = if next > revision {
-            hub.join(token, &span, (revision, next), &self.mailbox)
-        } else {
-            false
+        let candidate = Candidate {
+            subscription: &subscription,
+            mailbox: &self.mailbox,
+            seen: revision,
+            from: next,
         };
+        let is_joined = next > revision && self.etcd.hub().join(candidate, |joined| joined);
         if !is_joined {
-            self.behind.push_back(token);
+            self.behind.push(token);
         }
         self.tokens.insert(id, token);
         self.watchers.insert(
             token,
             Watcher {
-                request,
+                subscription,
                 id,
-                span,
+                start_revision: request.start_revision,
+                wants_progress: request.progress_notify,
+                memory_bytes: memory_of(&request),
                 next,
                 is_joined,
                 is_idle: true,
@@ -331,6 +328,18 @@ impl WatchStream {
             ..self.response(id, revision)
         })
         .await
+    }
+
+    fn subscribe(&self, request: &WatchCreateRequest, span: Span) -> Subscription {
+        let mut subscription = Subscription::new(self.etcd.hub().new_watcher(), span);
+        subscription.wants_puts = !request.filters.contains(&FilterType::Noput.into());
+        subscription.wants_deletes = !request.filters.contains(&FilterType::Nodelete.into());
+        subscription.wants_previous = request.prev_kv;
+        if request.fragment {
+            let fragment_bytes = self.etcd.options().max_request_bytes + (512 << 10);
+            subscription.fragment_bytes = Some(fragment_bytes);
+        }
+        subscription
     }
 
     /// Reserves the memory of a new watcher, or returns the reason with which it is cancelled.
@@ -389,9 +398,9 @@ impl WatchStream {
 
     /// Ends a watcher with its last response.
     async fn end(&mut self, token: Token, response: WatchResponse) -> Result<(), Status> {
-        self.etcd.hub().end_watcher(token);
         if let Some(watcher) = self.watchers.remove(&token) {
-            self.watcher_bytes -= memory_of(&watcher.request);
+            self.etcd.hub().end_watcher(&watcher.subscription);
+            self.watcher_bytes -= watcher.memory_bytes;
             let account = &self.out.account;
             let shrunk = account.cover_lasting(&mut self.watcher_memory, self.watcher_bytes);
             debug_assert!(shrunk.is_ok(), "less always fits");
@@ -404,122 +413,128 @@ impl WatchStream {
         .await
     }
 
-    /// Delivers the oldest `count` letters, or all if some were dropped meanwhile.
-    async fn deliver(&mut self, count: usize) -> Result<(), Status> {
-        for _ in 0..count {
-            let Some((token, mail)) = self.mailbox.pop() else {
-                break;
-            };
-            let Some(watcher) = self.watchers.get_mut(&token) else {
-                continue;
-            };
-            let changes = match mail {
-                Mail::Changes(changes) => changes,
-                Mail::Behind(next) => {
-                    watcher.next = next;
-                    watcher.is_joined = false;
-                    self.behind.push_back(token);
-                    continue;
-                }
-            };
-            // Batches can give their changes up, so only a small mail is split: its later parts
-            // wait here.
-            let is_split = changes.len() <= SEPARATE_CHANGES
-                && changes.iter().map(|change| change.bytes()).sum::<usize>() <= SEPARATE_BYTES;
-            let mut changes = changes.into_iter().peekable();
-            while let Some(first) = changes.peek().map(|change| change.at.revision)
-                && let Some(watcher) = self.watchers.get(&token)
-            {
-                let mut batch = watcher.batch(&self.etcd, 0);
-                while let Some(change) =
-                    changes.next_if(|change| !is_split || change.at.revision == first)
-                {
-                    batch.through = change.at.revision;
-                    batch.add(change, usize::MAX);
-                }
-                self.mailbox.unsent.store(changes.len(), Relaxed);
-                self.send_events(token, batch).await?;
+    /// Asks the replay for the next part of the log, if any watcher is behind.
+    fn place_order(&mut self) {
+        if self.has_order || self.behind.is_empty() {
+            return;
+        }
+        let mut watchers = Vec::new();
+        for token in std::mem::take(&mut self.behind) {
+            if let Some(watcher) = self.watchers.get(&token) {
+                watchers.push(Wanted {
+                    subscription: watcher.subscription.clone(),
+                    from: watcher.next,
+                });
             }
-            self.mailbox.unsent.store(0, Relaxed);
+        }
+        if watchers.is_empty() {
+            return;
+        }
+        self.has_order = true;
+        self.etcd.replay().place(Order {
+            mailbox: self.mailbox.clone(),
+            account: self.out.account.clone(),
+            watchers,
+        });
+    }
+
+    async fn deliver_round(&mut self) -> Result<(), Status> {
+        let round = self.mailbox.round();
+        self.paused_until = None;
+        if round.letters >= CROWDED_LETTERS {
+            let letters = u32::try_from(round.letters).unwrap_or(u32::MAX);
+            let pause = (PAUSE_PER_LETTER * letters).min(LONGEST_PAUSE);
+            self.paused_until = Some(Instant::now() + pause);
+        }
+        self.deliver(round).await
+    }
+
+    async fn deliver(&mut self, round: Round) -> Result<(), Status> {
+        let is_crowded = round.letters >= CROWDED_LETTERS;
+        while let Some(mail) = self.mailbox.pop(round) {
+            match mail {
+                Mail::Changes(token, runs) => self.send_changes(token, runs, is_crowded).await?,
+                Mail::Replayed {
+                    token,
+                    batch,
+                    has_joined,
+                    ..
+                } => {
+                    self.note_place(token, has_joined);
+                    self.send_events(token, *batch).await?;
+                }
+                Mail::Behind(token, next) => {
+                    self.note_place(token, false);
+                    if let Some(watcher) = self.watchers.get_mut(&token) {
+                        watcher.next = next;
+                    }
+                }
+                Mail::Compacted(token, oldest) => self.end_compacted(token, oldest).await?,
+                Mail::OrderEnded(result) => {
+                    result?;
+                    self.has_order = false;
+                }
+            }
         }
         Ok(())
     }
 
-    /// Reads the next part of the log for the watcher whose turn it is.
-    async fn catch_up(&mut self) -> Result<(), Status> {
-        let Some(token) = self.behind.pop_front() else {
-            return Ok(());
+    /// Notes that a watcher is joined, or else that it belongs into the next order.
+    fn note_place(&mut self, token: Token, is_joined: bool) {
+        let Some(watcher) = self.watchers.get_mut(&token) else {
+            return;
         };
+        watcher.is_joined = is_joined;
+        if !is_joined {
+            self.behind.push(token);
+        }
+    }
+
+    async fn end_compacted(&mut self, token: Token, oldest: i64) -> Result<(), Status> {
         let Some(watcher) = self.watchers.get(&token) else {
             return Ok(());
         };
-        let snapshot = self.etcd.snapshot(true).await?;
-        let current = snapshot.state.revision;
-        let oldest = snapshot.state.oldest();
-        if watcher.next < oldest {
-            let response = WatchResponse {
-                compact_revision: oldest,
-                ..self.response(watcher.id, 0)
-            };
-            return self.end(token, response).await;
-        }
-        // The revision before the compacted one is gone, as far as clients know.
-        let empty = watcher.batch(&self.etcd, oldest);
-        let from = watcher.next;
-        let (memory, cache_bytes) = self.out.cache_memory();
-        let mut batch = self
-            .etcd
-            .read(snapshot, move |view, _| {
-                let mut batch = empty.empty_copy();
-                batch.through = current.max(from - 1);
-                let mut bytes = 0;
-                let mut last = 0;
-                let wants = |change: &_| empty.wants(change);
-                view.changes(Position::start_of(from), wants, |change| {
-                    let revision = change.at.revision;
-                    let is_full = revision > last && bytes >= 16 * RESPONSE_BYTES;
-                    if revision > current || is_full {
-                        batch.through = batch.through.min(revision - 1);
-                        return Ok(ControlFlow::Break(()));
-                    }
-                    let size = change.bytes() + 64;
-                    let is_wanted = batch.add(change, cache_bytes);
-                    last = revision;
-                    bytes += if is_wanted { 16 * size } else { size };
-                    Ok(ControlFlow::Continue(()))
-                })?;
-                Ok(batch)
-            })
-            .await?;
-        batch.keep(memory);
-        let through = batch.through;
-        // Join before sending, or a busy hub would always be ahead.
-        let watcher = self.watchers.get_mut(&token).expect("it was found");
-        let hub = self.etcd.hub();
-        watcher.is_joined = if through >= current {
-            hub.join(token, &watcher.span, (current, through + 1), &self.mailbox)
-        } else {
-            false
+        let response = WatchResponse {
+            compact_revision: oldest,
+            ..self.response(watcher.id, 0)
         };
-        if !watcher.is_joined {
-            self.behind.push_back(token);
+        self.end(token, response).await
+    }
+
+    async fn send_changes(
+        &mut self,
+        token: Token,
+        runs: Vec<Run>,
+        is_crowded: bool,
+    ) -> Result<(), Status> {
+        let Some(watcher) = self.watchers.get(&token) else {
+            return Ok(());
+        };
+        // Batches can give their changes up, so only a small mail is split: its later parts wait here.
+        let is_split = !is_crowded && is_small(&runs);
+        let batches = into_batches(&watcher.subscription, runs, is_split);
+        let mut later_events: usize = batches.iter().map(Batch::events).sum();
+        for batch in batches {
+            later_events -= batch.events();
+            self.mailbox.unsent.store(later_events, Relaxed);
+            self.send_events(token, batch).await?;
         }
-        self.send_events(token, batch).await
+        Ok(())
     }
 
     /// Sends a batch, unless the watcher's user has lost the right to it.
     async fn send_events(&mut self, token: Token, batch: Batch) -> Result<(), Status> {
-        let watcher = self
-            .watchers
-            .get_mut(&token)
-            .expect("the caller has found it");
+        let Some(watcher) = self.watchers.get_mut(&token) else {
+            return Ok(());
+        };
         watcher.next = batch.through + 1;
         if batch.is_empty() {
             return Ok(());
         }
         watcher.is_idle = false;
         let id = watcher.id;
-        if let Err(status) = self.permit.check(|rights| rights.reads(&watcher.span)) {
+        let span = &watcher.subscription.span;
+        if let Err(status) = self.permit.check(|rights| rights.reads(span)) {
             // The rights could not be read. A client resumes after an error, but a cancellation
             // is final.
             if status.code() == Code::Unavailable {
@@ -538,8 +553,8 @@ impl WatchStream {
 
     /// Delivers the mail, and returns the revision up to which the joined watchers have everything.
     async fn settle(&mut self) -> Result<i64, Status> {
-        let (count, revision) = self.etcd.hub().settle(&self.mailbox);
-        self.deliver(count).await?;
+        let (round, revision) = self.etcd.hub().settle(&self.mailbox);
+        self.deliver(round).await?;
         Ok(revision)
     }
 
@@ -553,7 +568,7 @@ impl WatchStream {
         } else {
             self.settle().await?
         };
-        let starts_later = |watcher: &Watcher| watcher.request.start_revision > asked.max(revision);
+        let starts_later = |watcher: &Watcher| watcher.start_revision > asked.max(revision);
         if self.watchers.values().any(starts_later) {
             // That could take for ever, so the client must ask again.
             self.progress = None;
@@ -571,7 +586,7 @@ impl WatchStream {
         let revision = self.settle().await?;
         let mut idle = Vec::new();
         for watcher in self.watchers.values_mut() {
-            if !watcher.request.progress_notify {
+            if !watcher.wants_progress {
                 continue;
             }
             if watcher.is_idle && watcher.has_reached(revision) {
@@ -584,6 +599,42 @@ impl WatchStream {
         }
         Ok(())
     }
+}
+
+/// Waits for the end of a pause, and then for mail.
+async fn next_round(mailbox: &Mailbox, paused_until: Option<Instant>) {
+    if let Some(end) = paused_until
+        && Instant::now() < end
+    {
+        sleep_until(end).await;
+    }
+    mailbox.arrived.notified().await;
+}
+
+fn is_small(runs: &[Run]) -> bool {
+    let changes: usize = runs.iter().map(|run| run.len()).sum();
+    if changes > SEPARATE_CHANGES {
+        return false;
+    }
+    let all = runs.iter().flat_map(|run| run.iter());
+    let bytes: usize = all.map(|shared| shared.change.bytes()).sum();
+    bytes <= SEPARATE_BYTES
+}
+
+/// One batch for each revision if the mail `is_split`, and otherwise one for all.
+fn into_batches(subscription: &Arc<Subscription>, runs: Vec<Run>, is_split: bool) -> Vec<Batch> {
+    let mut batches = Vec::new();
+    let mut batch = Batch::new(subscription.clone(), 0);
+    for shared in runs.iter().flat_map(|run| run.iter()) {
+        if is_split && !batch.is_empty() && shared.revision() > batch.through {
+            let next = Batch::new(subscription.clone(), 0);
+            batches.push(std::mem::replace(&mut batch, next));
+        }
+        batch.through = shared.revision();
+        batch.add(shared, usize::MAX);
+    }
+    batches.push(batch);
+    batches
 }
 
 /// An error as Go prints it. etcd's client compares this text to decide whether it signs in again.

@@ -1,0 +1,172 @@
+//! Which watchers one pass serves, and how much it holds for them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use calamus_memory::Account;
+
+use super::RESPONSE_BYTES;
+use super::mailbox::{Mail, Mailbox};
+use super::pass::{Order, Wanted};
+use super::replay::Replay;
+use super::subscription::{Subscription, Token};
+use crate::Options;
+use crate::layer::Command;
+use crate::rig::{Rig, put};
+use crate::span::Span;
+
+#[derive(Debug, PartialEq)]
+enum Got {
+    /// The revisions of its events, and the last one that was read for it.
+    Events(Vec<i64>, i64),
+    Joined(Vec<i64>),
+    Behind(i64),
+    Compacted(i64),
+}
+
+/// The order of one stream.
+struct Placed {
+    mailbox: Arc<Mailbox>,
+    subscriptions: Vec<Arc<Subscription>>,
+}
+
+/// Places an order of watchers, each with a prefix and a revision.
+fn place(rig: &Rig, replay: &Replay, watchers: &[(&str, i64)]) -> Placed {
+    let mailbox = Arc::<Mailbox>::default();
+    let mut subscriptions = Vec::new();
+    let mut wanted = Vec::new();
+    for &(prefix, from) in watchers {
+        let span = Span::new(&prefix.to_owned().into(), &format!("{prefix}~").into());
+        let subscription = Arc::new(Subscription::new(rig.etcd.hub().new_watcher(), span));
+        subscriptions.push(subscription.clone());
+        wanted.push(Wanted { subscription, from });
+    }
+    replay.place(Order {
+        mailbox: mailbox.clone(),
+        account: Account::default(),
+        watchers: wanted,
+    });
+    Placed {
+        mailbox,
+        subscriptions,
+    }
+}
+
+impl Placed {
+    /// What its watchers have got, in their order. `None` while the order waits.
+    fn answer(&self) -> Option<Vec<Got>> {
+        let mut answers = BTreeMap::<Token, Got>::new();
+        let round = self.mailbox.round();
+        loop {
+            let (token, got) = match self.mailbox.pop(round)? {
+                Mail::Replayed {
+                    token,
+                    mut batch,
+                    has_joined,
+                    ..
+                } => {
+                    let events = std::iter::from_fn(|| batch.pop());
+                    let revisions = events.map(|event| event.kv.unwrap().mod_revision).collect();
+                    if has_joined {
+                        (token, Got::Joined(revisions))
+                    } else {
+                        (token, Got::Events(revisions, batch.through))
+                    }
+                }
+                Mail::Behind(token, next) => (token, Got::Behind(next)),
+                Mail::Compacted(token, oldest) => (token, Got::Compacted(oldest)),
+                Mail::Changes(..) => panic!("nothing is written meanwhile"),
+                Mail::OrderEnded(result) => {
+                    result.unwrap();
+                    return Some(answers.into_values().collect());
+                }
+            };
+            assert!(answers.insert(token, got).is_none());
+        }
+    }
+}
+
+/// Puts these keys at the revisions from 2 on.
+async fn put_each(rig: &Rig, keys: &[&str], value_bytes: usize) {
+    for key in keys {
+        rig.call(put(&[key], value_bytes)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn one_pass_serves_the_watchers_of_all_streams_from_their_own_revisions() {
+    let rig = Rig::start(Options::default(), true).await;
+    rig.run(async {
+        put_each(&rig, &["a", "b", "a", "b"], 600).await;
+        let replay = Replay::default();
+        let watchers = [("a", 2), ("b", 4), ("", 3), ("c", 2), ("a", 9)];
+        let streams: Vec<_> = (0..200).map(|_| place(&rig, &replay, &watchers)).collect();
+        assert!(replay.serve_with_one_pass(&rig.etcd).await);
+        let events = [vec![2, 4], vec![5], vec![3, 4, 5], vec![], vec![]];
+        let expected = events.map(Got::Joined);
+        for stream in streams {
+            assert_eq!(stream.answer().unwrap(), expected);
+        }
+        assert_eq!(rig.etcd.hub().behind(), 0);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_watcher_before_the_start_of_a_pass_waits_for_a_later_one() {
+    let rig = Rig::start(Options::default(), false).await;
+    rig.run(async {
+        put_each(&rig, &["a", "a", "a", "a"], 1).await;
+        rig.call(Command::Compact(3)).await.unwrap();
+        let replay = Replay::default();
+        let first = place(&rig, &replay, &[("a", 2), ("a", 5), ("a", 4)]);
+        let second = place(&rig, &replay, &[("a", 3)]);
+
+        replay.serve_with_one_pass(&rig.etcd).await;
+        let expected = [Got::Compacted(3), Got::Joined(vec![5]), Got::Behind(4)];
+        assert_eq!(first.answer().unwrap(), expected);
+        assert_eq!(second.answer(), None);
+
+        let third = place(&rig, &replay, &[("a", 4)]);
+        replay.serve_with_one_pass(&rig.etcd).await;
+        assert_eq!(second.answer().unwrap(), [Got::Joined(vec![3, 4, 5])]);
+        assert_eq!(third.answer().unwrap(), [Got::Joined(vec![4, 5])]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_full_order_closes_between_two_revisions_and_holds_up_no_other() {
+    let rig = Rig::start(Options::default(), false).await;
+    rig.run(async {
+        put_each(&rig, &["a1", "a2", "a3", "b"], RESPONSE_BYTES / 2).await;
+        let replay = Replay::default();
+        // A change counts once for an order, however many of its watchers get it.
+        let full = place(&rig, &replay, &[("a", 2), ("a", 2), ("b", 2), ("a", 4)]);
+        let other = place(&rig, &replay, &[("b", 2)]);
+        replay.serve_with_one_pass(&rig.etcd).await;
+        let expected = [
+            Got::Events(vec![2, 3], 3),
+            Got::Events(vec![2, 3], 3),
+            Got::Events(vec![], 3),
+            Got::Behind(4),
+        ];
+        assert_eq!(full.answer().unwrap(), expected);
+        assert_eq!(other.answer().unwrap(), [Got::Joined(vec![5])]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_watcher_that_has_ended_since_its_order_does_not_join() {
+    let rig = Rig::start(Options::default(), false).await;
+    rig.run(async {
+        put_each(&rig, &["a"], 1).await;
+        let replay = Replay::default();
+        let stream = place(&rig, &replay, &[("a", 2), ("a", 2)]);
+        rig.etcd.hub().end_watcher(&stream.subscriptions[0]);
+        replay.serve_with_one_pass(&rig.etcd).await;
+        assert_eq!(stream.answer().unwrap(), [Got::Joined(vec![2])]);
+    })
+    .await;
+}
