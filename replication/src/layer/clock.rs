@@ -17,7 +17,7 @@
 //!   [not slewed](calamus_disk::clock), and each lease gets a thousandth extra for the error of its
 //!   oscillator.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use calamus_disk::ids::TxnId;
@@ -33,15 +33,21 @@ const RETURNED: usize = 256;
 ///
 /// The layer's trees say which leases exist and how long they live. This may know more leases than
 /// they do, so it needs no repair when staged changes are lost. Each `reading` is the node's
-/// monotonic clock.
+/// monotonic clock. [`LeaseTimes`](super::LeaseTimes) adds what a change of leader needs.
 #[derive(Debug, Default)]
 pub struct LeaseClock {
     /// Time without leaps and pauses.
     now: Duration,
     clock: SteadyClock,
-    leases: HashMap<u64, Times>,
+    /// Not a hash table, which would stop all writes while it grows.
+    leases: BTreeMap<u64, Times>,
     /// Each lease once, at its [`Times::check_at`].
     checks: BTreeSet<(Duration, u64)>,
+    /// How often all leases were given their full time again, and when that last happened.
+    restarts: u64,
+    restarted: Duration,
+    /// Whether the last search has stopped at [`LOOKED_AT`].
+    is_behind: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -54,6 +60,8 @@ struct Times {
     /// The staged transaction that granted or ended it. An earlier state does not tell whether it
     /// exists.
     changed_by: TxnId,
+    /// If the clock has had more restarts, the last of them replaces `renewed` and `inherited`.
+    restarts: u64,
 }
 
 impl LeaseClock {
@@ -61,13 +69,10 @@ impl LeaseClock {
     /// again.
     pub fn restart(&mut self, reading: Duration, stored: impl IntoIterator<Item = u64>) {
         self.advance(reading);
-        // Another leader may have granted an id again, with a shorter time.
-        for times in self.leases.values_mut() {
-            *times = Times::new(self.now, times.changed_by);
-        }
-        self.checks = self.leases.keys().map(|id| (self.now, *id)).collect();
+        self.restarts += 1;
+        self.restarted = self.now;
         for id in stored {
-            self.renew(reading, id);
+            self.adopt(id, Duration::ZERO, Duration::ZERO);
         }
     }
 
@@ -75,27 +80,59 @@ impl LeaseClock {
     /// leaders.
     pub fn inherit(&mut self, idle_times: impl IntoIterator<Item = (u64, Duration)>) {
         for (id, idle) in idle_times {
-            if let Some(times) = self.leases.get_mut(&id) {
-                times.inherited = idle;
+            if self.knows(id) {
+                self.adopt(id, Duration::ZERO, idle);
             }
         }
+    }
+
+    /// Starts the time of a lease at the last restart, when it had been idle for `idle`. Its time to
+    /// live is at least `least_ttl`. It must not have been granted or renewed since that restart.
+    pub(super) fn adopt(&mut self, id: u64, least_ttl: Duration, idle: Duration) {
+        let mut times = Times {
+            renewed: self.restarted,
+            inherited: idle,
+            ..self.starting_now(TxnId(0))
+        };
+        times.check_at = times.deadline(least_ttl);
+        if let Some(earlier) = self.leases.get(&id) {
+            // A staged transaction may have granted the id again, with a shorter time.
+            times.check_at = times.check_at.min(earlier.check_at);
+            times.changed_by = earlier.changed_by;
+        }
+        self.set(id, times);
+    }
+
+    pub(super) fn knows(&self, id: u64) -> bool {
+        self.leases.contains_key(&id)
+    }
+
+    /// Whether the lease was granted, renewed or adopted since the last restart.
+    pub(super) fn is_current(&self, id: u64) -> bool {
+        self.leases
+            .get(&id)
+            .is_some_and(|times| times.restarts == self.restarts)
     }
 
     /// Starts the time of a lease that the transaction `txn` grants.
     pub fn grant(&mut self, reading: Duration, id: u64, txn: TxnId) {
         self.advance(reading);
-        self.set(id, Times::new(self.now, txn));
+        self.set(id, self.starting_now(txn));
     }
 
     /// Restarts the time of a lease.
     pub fn renew(&mut self, reading: Duration, id: u64) {
         self.advance(reading);
         match self.leases.get_mut(&id) {
-            Some(times) => {
+            Some(times) if times.restarts == self.restarts => {
                 times.renewed = self.now;
                 times.inherited = Duration::ZERO;
             }
-            None => self.grant(reading, id, TxnId(0)),
+            // Its next check may be too late, because a load can replace a lease.
+            earlier => {
+                let changed_by = earlier.map_or(TxnId(0), |times| times.changed_by);
+                self.grant(reading, id, changed_by);
+            }
         }
     }
 
@@ -116,7 +153,7 @@ impl LeaseClock {
     /// How much is left of `ttl`.
     pub fn remaining(&mut self, reading: Duration, id: u64, ttl: Duration) -> Duration {
         self.advance(reading);
-        let Some(times) = self.leases.get(&id) else {
+        let Some(times) = self.times(id) else {
             return ttl;
         };
         time_left(ttl, times.inherited).saturating_sub(self.now - times.renewed)
@@ -125,8 +162,7 @@ impl LeaseClock {
     /// Whether a lease with this time to live may be ended now.
     pub fn has_expired(&mut self, reading: Duration, id: u64, ttl: Duration) -> bool {
         self.advance(reading);
-        self.leases
-            .get(&id)
+        self.times(id)
             .is_some_and(|times| times.deadline(ttl) <= self.now)
     }
 
@@ -145,14 +181,15 @@ impl LeaseClock {
         let now = self.now;
         let mut due = Vec::new();
         let soon = now + Duration::from_millis(1);
+        self.is_behind = false;
         for _ in 0..LOOKED_AT {
             let Some(&(at, id)) = self.checks.first() else {
-                break;
+                return Ok(due);
             };
             if at > now || due.len() >= RETURNED {
-                break;
+                return Ok(due);
             }
-            let times = self.leases[&id];
+            let times = self.times(id).expect("each check has its lease");
             let is_settled = times.changed_by <= applied;
             match ttl_of(id)?.map(|ttl| times.deadline(ttl)) {
                 None if is_settled => {
@@ -180,7 +217,13 @@ impl LeaseClock {
                 }
             }
         }
+        self.is_behind = true;
         Ok(due)
+    }
+
+    /// Whether the last call of [`Self::due`] has left leases that it should have looked at.
+    pub(super) fn is_behind(&self) -> bool {
+        self.is_behind
     }
 
     #[cfg(test)]
@@ -192,6 +235,26 @@ impl LeaseClock {
         self.now = self.clock.advance(reading);
     }
 
+    /// The times of a lease, with the effect of the last restart.
+    fn times(&self, id: u64) -> Option<Times> {
+        let mut times = *self.leases.get(&id)?;
+        if times.restarts != self.restarts {
+            times.renewed = self.restarted;
+            times.inherited = Duration::ZERO;
+        }
+        Some(times)
+    }
+
+    fn starting_now(&self, changed_by: TxnId) -> Times {
+        Times {
+            renewed: self.now,
+            inherited: Duration::ZERO,
+            check_at: self.now,
+            changed_by,
+            restarts: self.restarts,
+        }
+    }
+
     fn set(&mut self, id: u64, times: Times) {
         if let Some(old) = self.leases.insert(id, times) {
             self.checks.remove(&(old.check_at, id));
@@ -201,15 +264,6 @@ impl LeaseClock {
 }
 
 impl Times {
-    fn new(now: Duration, changed_by: TxnId) -> Self {
-        Self {
-            renewed: now,
-            inherited: Duration::ZERO,
-            check_at: now,
-            changed_by,
-        }
-    }
-
     fn deadline(&self, ttl: Duration) -> Duration {
         // The extra time counts from the last renewal, also if that was under an earlier leader.
         let inherited = self.inherited.saturating_sub(ttl / 1000);

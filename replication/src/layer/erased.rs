@@ -28,6 +28,7 @@ pub(crate) trait Erased: Send {
     fn follow(&mut self);
     fn forget(&mut self);
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Bytes>, LayerError>;
+    fn is_behind(&self) -> bool;
     fn agenda(&self) -> Option<Agenda>;
     fn reader(&mut self) -> Option<Box<dyn FeedReader>>;
 }
@@ -75,6 +76,10 @@ impl<L: Layer> Erased for L {
             .iter()
             .map(|request| request.encode_to_vec().into())
             .collect())
+    }
+
+    fn is_behind(&self) -> bool {
+        Layer::is_behind(self)
     }
 
     fn agenda(&self) -> Option<Agenda> {

@@ -32,7 +32,7 @@
 //! - **A restore** loses the deletes after the backup. So marks of another timeline are not trusted
 //!   either.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use calamus_disk::ids::{Term, Timeline};
@@ -46,6 +46,8 @@ use super::{LayerError, LayerTxn, LedTime};
 const NOTE_KEY: &[u8] = b"time";
 /// The most marks that one transaction writes. Each may change a page of its own.
 const MARKS_AT_ONCE: usize = 512;
+/// The most leases for which one search asks whether their marks are stored.
+const LOOKED_AT: usize = 2 * MARKS_AT_ONCE;
 /// How long a client gets to find a new leader, even if its time is nearly over.
 const GRACE: Duration = Duration::from_secs(3);
 
@@ -94,15 +96,19 @@ pub struct IdleTimes {
     /// The term for which [`Self::lead`] has succeeded.
     term: Option<Term>,
     led_time: LedTime,
+    /// The led time at which this node last began to lead.
+    began: Duration,
     least_step: Duration,
     /// Whether this leader has taken over the marks of the previous one.
     continues_marks: bool,
+    /// Whether the tree still holds those marks, as far as their leases were not renewed.
+    reads_marks: bool,
     /// False only if the tree does not exist. It saves a lookup for each renewal.
     may_have_marks: bool,
     /// The inherited leases that were not renewed yet, with the led time since which they are idle.
-    idle_since: HashMap<u64, Duration>,
+    idle_since: BTreeMap<u64, Duration>,
     /// The leases whose marks may have yet to be stored.
-    unmarked: Vec<u64>,
+    unmarked: VecDeque<u64>,
 }
 
 impl IdleTimes {
@@ -114,11 +120,13 @@ impl IdleTimes {
             previous_term: None,
             term: None,
             led_time: LedTime::default(),
+            began: Duration::ZERO,
             least_step: LedTime::SHORTEST_STEP,
             continues_marks: false,
+            reads_marks: false,
             may_have_marks: true,
-            idle_since: HashMap::new(),
-            unmarked: Vec::new(),
+            idle_since: BTreeMap::new(),
+            unmarked: VecDeque::new(),
         }
     }
 
@@ -138,23 +146,77 @@ impl IdleTimes {
     ) -> Result<Vec<(u64, Duration)>, LayerError> {
         // Within one term, memory is newer than the state: the delete of a mark may still be on its
         // way.
-        if !self.has_led(term) {
-            self.load(state, reading, ids)?;
-            self.term = Some(term);
-        }
-        let now = self.led_time.now(reading);
-        let mut known = std::mem::take(&mut self.idle_since);
+        let is_new_term = !self.has_led(term);
+        self.begin(term, state, reading)?;
+        let listed: HashSet<u64> = ids.iter().copied().collect();
+        self.idle_since.retain(|id, _| listed.contains(id));
         let mut idle_times = Vec::with_capacity(ids.len());
         for &id in ids {
-            let since = known.remove(&id);
-            if since.is_none() {
-                self.unmarked.push(id);
+            let mut mark = None;
+            if is_new_term {
+                let found = self.earlier_mark(id, |tree, key| state.get(tree, key));
+                mark = found.inspect_err(|_| self.term = None)?;
             }
-            let since = since.unwrap_or(now);
-            self.idle_since.insert(id, since);
-            idle_times.push((id, now.saturating_sub(since)));
+            idle_times.push((id, self.adopt(id, mark)));
         }
         Ok(idle_times)
+    }
+
+    /// For a node that begins to lead: reads the note, and no mark.
+    pub(super) fn begin(
+        &mut self,
+        term: Term,
+        state: &ReadTxn,
+        reading: Duration,
+    ) -> Result<(), LayerError> {
+        let note = self.decode_note(state.get(self.tree, NOTE_KEY)?)?;
+        let entries = state.tree_info(self.tree)?.map(|tree| tree.entries);
+        let timeline = state.view().superblock.timeline;
+        let is_from_previous = self
+            .previous_term
+            .is_some_and(|previous| note.is_from(previous, timeline));
+        if self.has_led(term) {
+            // A load may have replaced the tree.
+            self.reads_marks &= is_from_previous || note.is_from(term, timeline);
+            self.may_have_marks |= entries.is_some();
+        } else {
+            let has_marks = entries.is_some_and(|with_note| with_note > 1);
+            self.continues_marks = is_from_previous && has_marks;
+            self.reads_marks = self.continues_marks;
+            self.may_have_marks = entries.is_some();
+            self.idle_since.clear();
+            self.unmarked.clear();
+            self.led_time = LedTime::resume(note.led_time(), reading);
+            self.term = Some(term);
+        }
+        self.began = self.led_time.now(reading);
+        Ok(())
+    }
+
+    /// The mark that an earlier leader has left, if it can be trusted. `get` reads any state of
+    /// this term. The lease must not have been granted or renewed in this term.
+    pub(super) fn earlier_mark<'a, E: Into<LayerError>>(
+        &self,
+        id: u64,
+        get: impl FnOnce(&str, &[u8]) -> Result<Option<Entry<'a>>, E>,
+    ) -> Result<Option<Duration>, LayerError> {
+        if !self.reads_marks {
+            return Ok(None);
+        }
+        let mark = get(self.tree, &id.to_be_bytes()).map_err(Into::into)?;
+        mark.map(|mark| self.decode_mark(&mark)).transpose()
+    }
+
+    /// Takes over a lease that was not renewed since this node began to lead. Returns how long it
+    /// had been idle at that moment.
+    pub(super) fn adopt(&mut self, id: u64, mark: Option<Duration>) -> Duration {
+        let since = self.idle_since.entry(id).or_insert_with(|| {
+            if mark.is_none() {
+                self.unmarked.push_back(id);
+            }
+            mark.unwrap_or(self.began)
+        });
+        self.began.saturating_sub(*since)
     }
 
     pub(crate) fn has_led(&self, term: Term) -> bool {
@@ -164,29 +226,6 @@ impl IdleTimes {
     /// Stores less often, for things whose time to live is long.
     pub(crate) fn set_least_step(&mut self, step: Duration) {
         self.least_step = step.max(LedTime::SHORTEST_STEP);
-    }
-
-    /// Reads what the previous leader has stored.
-    fn load(&mut self, state: &ReadTxn, reading: Duration, ids: &[u64]) -> Result<(), LayerError> {
-        self.may_have_marks = true;
-        self.idle_since.clear();
-        self.unmarked.clear();
-        let note = self.decode_note(state.get(self.tree, NOTE_KEY)?)?;
-        let timeline = state.view().superblock.timeline;
-        if let Some(previous) = self.previous_term
-            && note.is_from(previous, timeline)
-        {
-            for &id in ids {
-                if let Some(mark) = state.get(self.tree, &id.to_be_bytes())? {
-                    let since = self.decode_mark(&mark)?;
-                    self.idle_since.insert(id, since);
-                }
-            }
-        }
-        self.continues_marks = !self.idle_since.is_empty();
-        self.led_time = LedTime::resume(note.led_time(), reading);
-        self.may_have_marks = state.tree_info(self.tree)?.is_some();
-        Ok(())
     }
 
     /// Ends the idle time of a lease that `txn` renews or ends. This writes only if the lease has a
@@ -223,6 +262,8 @@ impl IdleTimes {
     /// Ends the idle times of all leases.
     pub fn clear_all(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
         self.idle_since.clear();
+        self.reads_marks = false;
+        self.began = self.led_time.now(txn.now());
         txn.drop_tree(self.tree)?;
         Ok(())
     }
@@ -255,13 +296,16 @@ impl IdleTimes {
             // Without a note of this term, the next leader would not trust the marks.
             return Ok(is_worth_storing || self.continues_marks);
         }
-        while let Some(id) = self.unmarked.last() {
+        for _ in 0..LOOKED_AT {
+            let Some(id) = self.unmarked.front() else {
+                break;
+            };
             if self.idle_since.contains_key(id)
                 && applied.get(self.tree, &id.to_be_bytes())?.is_none()
             {
                 return Ok(true);
             }
-            self.unmarked.pop();
+            self.unmarked.pop_front();
         }
         Ok(is_worth_storing)
     }
@@ -280,7 +324,7 @@ impl IdleTimes {
             txn.drop_tree(self.tree)?;
         }
         self.may_have_marks = true;
-        for id in self.unmarked.iter().rev().take(MARKS_AT_ONCE) {
+        for id in self.unmarked.iter().take(MARKS_AT_ONCE) {
             if let Some(since) = self.idle_since.get(id) {
                 txn.put(self.tree, &id.to_be_bytes(), &micros(*since).to_be_bytes())?;
             }

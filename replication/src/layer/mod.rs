@@ -78,7 +78,7 @@
 //! the trees, like a [`LeaseClock`].
 //!
 //! A timer in memory begins again with each leader, and never runs out if leaders change often
-//! enough. [`LedTime`] and [`IdleTimes`] count across leaders.
+//! enough. [`LedTime`], [`IdleTimes`] and [`LeaseTimes`] count across leaders.
 //!
 //! # The disk
 //!
@@ -100,6 +100,7 @@ pub(crate) mod feed;
 mod hook;
 mod idle;
 mod kinds;
+mod lease_times;
 mod led_time;
 mod lost;
 pub(crate) mod previous;
@@ -111,6 +112,8 @@ mod txn;
 mod clock_test;
 #[cfg(test)]
 mod feed_test;
+#[cfg(test)]
+mod lease_times_test;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,6 +136,7 @@ pub use self::kinds::{
     Adopt, HistoryLoss, Omission, OnDump, OnLostWrite, OnRename, StateKind, StateKinds,
     replaced_tree,
 };
+pub use self::lease_times::LeaseTimes;
 pub use self::led_time::LedTime;
 pub use self::lost::{LossReader, LostTxn, note_in};
 pub use self::public::{PublicTree, PublicTrees};
@@ -214,6 +218,12 @@ pub trait Layer: Send + 'static {
         _now: Duration,
     ) -> Result<Vec<Self::Request>, LayerError> {
         Ok(Vec::new())
+    }
+
+    /// Asked after each call of [`Layer::chores`]. If that has stopped its search only to let writes
+    /// pass, return true, and the next call follows after a millisecond.
+    fn is_behind(&self) -> bool {
+        false
     }
 
     /// Called once on every member. Without an agenda, an idle named database closes although

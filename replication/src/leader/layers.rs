@@ -360,29 +360,34 @@ impl Hosted {
     }
 
     /// Asks the idle layers for chores, and passes each to `submit`. It stops at a miss, and the
-    /// caller must then repeat it.
+    /// caller must then repeat it. Returns whether a layer [is behind](Layer::is_behind).
     pub(crate) fn start_chores(
         &mut self,
         state: &ReadTxn,
         now: Duration,
         mut submit: impl FnMut(LayerOperation) -> oneshot::Receiver<Result<TxnResponse, TxnError>>,
-    ) {
+    ) -> bool {
         if self.may_have_loaded
             && let Err(error) = self.notice_load(state)
         {
-            return report(&mut self.load, &error);
+            report(&mut self.load, &error);
+            return false;
         }
+        let mut is_behind = false;
         for slot in self.all().filter(|slot| slot.chores.is_empty()) {
             let led = try_to_lead(slot, state, now);
             if has_missed() {
-                return;
+                return false;
             }
-            let due = led.and_then(|()| slot.reading(|layer| layer.chores(state, now)));
+            let due = led.and_then(|()| {
+                slot.reading(|layer| Ok((layer.chores(state, now)?, layer.is_behind())))
+            });
             if has_missed() {
-                return;
+                return false;
             }
             match due {
-                Ok(requests) => {
+                Ok((requests, has_more)) => {
+                    is_behind |= has_more;
                     for request in requests {
                         let layer = slot.name.to_owned();
                         let answer = submit(LayerOperation { layer, request });
@@ -392,6 +397,7 @@ impl Hosted {
                 Err(error) => report(slot, &error),
             }
         }
+        is_behind
     }
 }
 

@@ -1,11 +1,11 @@
-//! Leases: keys that last only while their client renews them. [`LeaseClock`] decides when one
+//! Leases: keys that last only while their client renews them. [`LeaseTimes`] decides when one
 //! ends.
 //!
 //! | tree | key | value |
 //! | --- | --- | --- |
 //! | `$leases` | id, big endian | [`Stored`] |
 //! | `$leases.keys` | id, and 16 bytes of a hash of tree and key | [`Bound`] |
-//! | `$leases.idle` | see [`IdleTimes`] | |
+//! | `$leases.idle` | see [`IdleTimes`](crate::layer::IdleTimes) | |
 //!
 //! A binding names the version that it was made for. A later write changes the version, and so
 //! releases the key. That is why ordinary puts need not know about leases.
@@ -32,7 +32,7 @@ use prost::{Message, Oneof};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
 use crate::error::{TxnError, reason};
-use crate::layer::{Agenda, IdleTimes, Layer, LayerError, LayerTxn, LeaseClock};
+use crate::layer::{Agenda, Layer, LayerError, LayerTxn, LeaseTimes};
 use crate::version::Capability;
 
 pub(crate) const TREE: &str = "$leases";
@@ -125,9 +125,11 @@ impl Stored {
 
     pub(crate) fn read(entry: Option<Entry<'_>>) -> Result<Option<Self>, LayerError> {
         let Some(entry) = entry else { return Ok(None) };
-        Self::decode(&entry.value.to_vec()?[..])
-            .map(Some)
-            .map_err(|error| LayerError::unreadable(TREE, error))
+        Self::parse(&entry.value.to_vec()?).map(Some)
+    }
+
+    fn parse(value: &[u8]) -> Result<Self, LayerError> {
+        Self::decode(value).map_err(|error| LayerError::unreadable(TREE, error))
     }
 
     /// Whether a client may use it.
@@ -141,15 +143,13 @@ impl Stored {
 }
 
 pub(crate) struct Leases {
-    clock: LeaseClock,
-    idle: IdleTimes,
+    times: LeaseTimes,
 }
 
 impl Default for Leases {
     fn default() -> Self {
         Self {
-            clock: LeaseClock::default(),
-            idle: IdleTimes::new(IDLE),
+            times: LeaseTimes::new(TREE, IDLE, |value| Stored::parse(value).map(Stored::ttl)),
         }
     }
 }
@@ -160,7 +160,6 @@ impl Layer for Leases {
     type Response = Response;
 
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Request) -> Result<Response, LayerError> {
-        let now = txn.now();
         let mut response = Response::default();
         let Some(kind) = request.kind else {
             return Err(LayerError::refused(
@@ -171,12 +170,11 @@ impl Layer for Leases {
             Kind::Grant(lease) => response.state = self.grant(txn, lease)?,
             Kind::Renew(id) => {
                 let lease = living(txn, id)?;
-                self.clock.renew(now, id);
-                self.idle.clear(txn, id)?;
-                response.state = self.state(now, id, lease);
+                self.times.renew(txn, id)?;
+                response.state = self.state(txn, id, lease)?;
             }
             Kind::Describe(id) => {
-                response.state = self.state(now, id, living(txn, id)?);
+                response.state = self.state(txn, id, living(txn, id)?)?;
                 response.state.keys = held_keys(txn, id)?;
             }
             Kind::Revoke(id) => {
@@ -186,34 +184,27 @@ impl Layer for Leases {
             }
             Kind::Expire(id) => {
                 if let Some(lease) = stored(txn, id)?
-                    && self.clock.has_expired(now, id, lease.ttl())
+                    && self.times.has_expired(txn, id, lease.ttl())
                 {
                     self.end(txn, id)?;
                 }
             }
-            Kind::StoreIdleTimes(()) => self.idle.store(txn)?,
+            Kind::StoreIdleTimes(()) => self.times.store(txn)?,
             Kind::Disown(step) => response.next_id = disown(txn, step)?,
         }
         Ok(response)
     }
 
     fn succeed(&mut self, previous_term: Option<Term>) {
-        self.idle.succeed(previous_term);
+        self.times.succeed(previous_term);
     }
 
     fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError> {
-        let mut ids = Vec::new();
-        if let Some(mut cursor) = state.cursor(TREE)? {
-            let mut found = cursor.first()?;
-            while found {
-                ids.push(id_in(cursor.key())?);
-                found = cursor.next()?;
-            }
-        }
-        let idle_times = self.idle.lead(term, state, now, &ids)?;
-        self.clock.restart(now, ids);
-        self.clock.inherit(idle_times);
-        Ok(())
+        self.times.lead(term, state, now)
+    }
+
+    fn is_behind(&self) -> bool {
+        self.times.is_behind()
     }
 
     fn agenda(&self) -> Option<Agenda> {
@@ -223,11 +214,9 @@ impl Layer for Leases {
     }
 
     fn chores(&mut self, state: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
-        let ttl_of =
-            |id: u64| Ok(Stored::read(state.get(TREE, &id.to_be_bytes())?)?.map(Stored::ttl));
-        let due = self.clock.due(now, state.txn_id(), ttl_of)?;
+        let due = self.times.due(state, now)?;
         let mut chores: Vec<Kind> = due.into_iter().map(Kind::Expire).collect();
-        if self.idle.is_due(state, now)? {
+        if self.times.must_store(state, now)? {
             chores.push(Kind::StoreIdleTimes(()));
         }
         Ok(chores
@@ -264,18 +253,23 @@ impl Leases {
             }
         };
         txn.put(TREE, &id.to_be_bytes(), &lease.encode_to_vec())?;
-        self.clock.grant(txn.now(), id, txn.id());
-        Ok(self.state(txn.now(), id, lease))
+        self.times.grant(txn, id)?;
+        self.state(txn, id, lease)
     }
 
-    fn state(&mut self, now: Duration, id: u64, lease: Stored) -> LeaseState {
-        let remaining_ms = self.clock.remaining(now, id, lease.ttl()).as_millis() as u64;
-        LeaseState {
+    fn state(
+        &mut self,
+        txn: &LayerTxn<'_>,
+        id: u64,
+        lease: Stored,
+    ) -> Result<LeaseState, LayerError> {
+        let remaining = self.times.remaining(txn, id, lease.ttl())?;
+        Ok(LeaseState {
             lease_id: id,
             ttl_ms: lease.ttl_millis,
-            remaining_ms,
+            remaining_ms: remaining.as_millis() as u64,
             keys: Vec::new(),
-        }
+        })
     }
 
     fn end(&mut self, txn: &mut LayerTxn<'_>, id: u64) -> Result<RevokeLeaseResponse, LayerError> {
@@ -285,7 +279,7 @@ impl Leases {
         let full = txn.record_bytes_bound() + END_BYTES;
         let mut deleted_keys = 0;
         txn.frees_space();
-        self.clock.end(id, txn.id());
+        self.times.end(txn, id)?;
         for Binding {
             place,
             bound,
@@ -316,7 +310,6 @@ impl Leases {
             txn.delete(KEYS, &place)?;
         }
         txn.delete(TREE, &id.to_be_bytes())?;
-        self.idle.clear(txn, id)?;
         Ok(RevokeLeaseResponse {
             revoked: true,
             deleted_keys,

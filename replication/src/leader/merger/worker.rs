@@ -40,6 +40,8 @@ use crate::leader::sessions::Sessions;
 
 /// How often the layers are asked for chores.
 const CHORE_INTERVAL: Duration = Duration::from_millis(100);
+/// The same while a layer is behind with its search. Writes have the merger in between.
+const CATCH_UP_INTERVAL: Duration = Duration::from_millis(1);
 
 enum Mode {
     /// This node does not lead.
@@ -309,8 +311,12 @@ impl Worker {
         let now = Duration::from_micros(self.uptime_micros());
         let inbox = &self.inbox;
         let state = self.engine.read();
-        self.layers
+        let is_behind = self
+            .layers
             .start_chores(&state, now, |operation| submit_chore(inbox, operation));
+        if is_behind {
+            self.chore_timer = Some(Box::pin(sleep(CATCH_UP_INTERVAL)));
+        }
     }
 
     /// Microseconds since the merger started. Sessions, leases and keys expire by this clock, so no

@@ -5,10 +5,10 @@
 
 use calamus_proto::etcd::importpb::import_step::Step;
 use calamus_proto::etcd::importpb::{Finish, ImportStep, Version};
-use calamus_replication::layer::LayerError;
+use calamus_replication::layer::{LayerError, LeaseTimes};
 
 use super::jump::{jump, measure_distance};
-use super::leases::{self, Clocks};
+use super::leases;
 use super::writer::Writer;
 use crate::error::Refusal;
 use crate::store::layout::key_fits;
@@ -20,7 +20,7 @@ pub(crate) const MAX_REVISION: i64 = 1 << 62;
 
 pub(super) fn run(
     writer: &mut Writer<'_, '_>,
-    clock: &mut Clocks,
+    clock: &mut LeaseTimes,
     step: ImportStep,
 ) -> Result<(), LayerError> {
     writer.txn.may_take_long()?;
@@ -132,7 +132,11 @@ fn replay(
     })
 }
 
-fn finish(writer: &mut Writer<'_, '_>, clock: &mut Clocks, last: Finish) -> Result<(), LayerError> {
+fn finish(
+    writer: &mut Writer<'_, '_>,
+    clock: &mut LeaseTimes,
+    last: Finish,
+) -> Result<(), LayerError> {
     let timeline = writer.txn.timeline().0;
     let wall_micros = writer.txn.wall_micros();
     let state = &mut *writer.state;

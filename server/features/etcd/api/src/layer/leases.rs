@@ -1,20 +1,18 @@
-//! Grants, renewals and expiry. [`LeaseClock`] says why no living lease ends early.
+//! Grants, renewals and expiry. [`LeaseTimes`] says why each lease ends, and no living one early.
 
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use calamus_disk::ids::Term;
-use calamus_engine::ReadTxn;
 use calamus_proto::etcd::etcdserverpb::{
     AlarmType, LeaseGrantRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use calamus_replication::layer::{IdleTimes, LayerError, LayerTxn, LeaseClock};
+use calamus_replication::layer::{LayerError, LeaseTimes};
 
 use super::Revoke;
 use super::counts::LeaderCounts;
 use super::writer::Writer;
 use crate::error::Refusal;
-use crate::store::{Budget, IDLE, LEASES, View};
+use crate::store::{IDLE, LEASES};
 
 /// In seconds, as etcd has them by default.
 const LEAST_TTL: i64 = 2;
@@ -23,47 +21,22 @@ const MOST_TTL: i64 = 9_000_000_000;
 type Lease = LeaseTimeToLiveResponse;
 
 /// The times of all leases.
-pub(super) struct Clocks {
-    /// Under this leader.
-    pub living: LeaseClock,
-    /// Across leaders.
-    pub idle: IdleTimes,
+pub(super) fn times() -> LeaseTimes {
+    LeaseTimes::new(LEASES, IDLE, |value| {
+        let seconds = value
+            .try_into()
+            .map_err(|error| LayerError::unreadable(LEASES, error))?;
+        Ok(duration(i64::from_be_bytes(seconds)))
+    })
 }
 
-impl Clocks {
-    pub fn new() -> Self {
-        Clocks {
-            living: LeaseClock::default(),
-            idle: IdleTimes::new(IDLE),
-        }
-    }
-
-    pub fn lead(&mut self, term: Term, applied: &ReadTxn, now: Duration) -> Result<(), LayerError> {
-        let leases = View::new(applied, 0, &[], &Budget::unlimited()).leases()?;
-        let ids: Vec<u64> = leases
-            .into_iter()
-            .map(|(id, _)| id.cast_unsigned())
-            .collect();
-        let idle_times = self.idle.lead(term, applied, now, &ids)?;
-        self.living.restart(now, ids);
-        self.living.inherit(idle_times);
-        Ok(())
-    }
-
-    /// Gives every lease its full time again.
-    pub fn restart_all(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
-        self.living.restart(txn.now(), []);
-        self.idle.clear_all(txn)
-    }
-}
-
-pub(super) fn duration(seconds: i64) -> Duration {
+fn duration(seconds: i64) -> Duration {
     Duration::from_secs(seconds.unsigned_abs())
 }
 
 pub(super) fn grant(
     writer: &mut Writer<'_, '_>,
-    clock: &mut Clocks,
+    clock: &mut LeaseTimes,
     LeaseGrantRequest { ttl, mut id }: LeaseGrantRequest,
 ) -> Result<Lease, LayerError> {
     if ttl > MOST_TTL {
@@ -93,7 +66,7 @@ pub(super) fn grant(
 /// Writes a lease and starts its time. Returns its time to live.
 pub(super) fn store(
     writer: &mut Writer<'_, '_>,
-    clock: &mut Clocks,
+    clock: &mut LeaseTimes,
     id: i64,
     ttl: i64,
 ) -> Result<i64, LayerError> {
@@ -101,15 +74,13 @@ pub(super) fn store(
     writer
         .txn
         .put(LEASES, &id.to_be_bytes(), &ttl.to_be_bytes())?;
-    clock
-        .living
-        .grant(writer.txn.now(), id.cast_unsigned(), writer.txn.id());
+    clock.grant(writer.txn, id.cast_unsigned())?;
     Ok(ttl)
 }
 
 pub(super) fn revoke(
     writer: &mut Writer<'_, '_>,
-    clock: &mut Clocks,
+    clock: &mut LeaseTimes,
     Revoke { id, keys }: Revoke,
 ) -> Result<(), LayerError> {
     if let Some(checked) = keys {
@@ -123,14 +94,13 @@ pub(super) fn revoke(
         return Err(Refusal::LEASE_NOT_FOUND.into());
     }
     writer.txn.frees_space();
-    clock.living.end(id.cast_unsigned(), writer.txn.id());
-    clock.idle.clear(writer.txn, id.cast_unsigned())?;
+    clock.end(writer.txn, id.cast_unsigned())?;
     writer.delete_leased(id)
 }
 
 pub(super) fn expire(
     writer: &mut Writer<'_, '_>,
-    clock: &mut Clocks,
+    clock: &mut LeaseTimes,
     id: i64,
     counts: &LeaderCounts,
 ) -> Result<(), LayerError> {
@@ -142,11 +112,7 @@ pub(super) fn expire(
         // It is due again later.
         return Ok(());
     }
-    let now = writer.txn.now();
-    if clock
-        .living
-        .has_expired(now, id.cast_unsigned(), duration(ttl))
-    {
+    if clock.has_expired(writer.txn, id.cast_unsigned(), duration(ttl)) {
         revoke(writer, clock, Revoke { id, keys: None })?;
         counts.expired_leases.fetch_add(1, Relaxed);
     }
@@ -167,14 +133,13 @@ fn ttl_of(writer: &Writer<'_, '_>, id: i64) -> Result<Option<i64>, LayerError> {
 
 pub(super) fn renew(
     writer: &mut Writer<'_, '_>,
-    clock: &mut Clocks,
+    clock: &mut LeaseTimes,
     id: i64,
 ) -> Result<Option<Lease>, LayerError> {
     let Some(ttl) = ttl_of(writer, id)? else {
         return Ok(None);
     };
-    clock.living.renew(writer.txn.now(), id.cast_unsigned());
-    clock.idle.clear(writer.txn, id.cast_unsigned())?;
+    clock.renew(writer.txn, id.cast_unsigned())?;
     Ok(Some(Lease {
         id,
         ttl,
@@ -185,7 +150,7 @@ pub(super) fn renew(
 
 pub(super) fn describe(
     writer: &Writer<'_, '_>,
-    clock: &mut Clocks,
+    clock: &mut LeaseTimes,
     LeaseTimeToLiveRequest { id, keys }: LeaseTimeToLiveRequest,
 ) -> Result<Option<Lease>, LayerError> {
     let Some(granted_ttl) = ttl_of(writer, id)? else {
@@ -197,8 +162,7 @@ pub(super) fn describe(
     let most_keys = if keys { usize::MAX } else { 0 };
     let keys = writer.view().leased_keys(id, most_keys)?;
     let ttl = clock
-        .living
-        .remaining(writer.txn.now(), id.cast_unsigned(), duration(granted_ttl))
+        .remaining(writer.txn, id.cast_unsigned(), duration(granted_ttl))?
         .as_secs()
         .cast_signed();
     Ok(Some(Lease {
@@ -211,12 +175,15 @@ pub(super) fn describe(
 }
 
 /// All leases, the one that expires first at the front.
-pub(super) fn list(writer: &Writer<'_, '_>, clock: &mut Clocks) -> Result<Vec<i64>, LayerError> {
-    let mut all = writer.view().leases()?;
-    all.sort_by_cached_key(|(id, ttl)| {
-        clock
-            .living
-            .remaining(writer.txn.now(), id.cast_unsigned(), duration(*ttl))
-    });
+pub(super) fn list(
+    writer: &Writer<'_, '_>,
+    clock: &mut LeaseTimes,
+) -> Result<Vec<i64>, LayerError> {
+    let mut all = Vec::new();
+    for (id, ttl) in writer.view().leases()? {
+        let remaining = clock.remaining(writer.txn, id.cast_unsigned(), duration(ttl))?;
+        all.push((id, remaining));
+    }
+    all.sort_by_key(|(_, remaining)| *remaining);
     Ok(all.into_iter().map(|(id, _)| id).collect())
 }

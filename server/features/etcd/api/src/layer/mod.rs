@@ -60,14 +60,13 @@ use std::time::Duration;
 
 use calamus_disk::ids::Term;
 use calamus_engine::{Batch, ReadTxn};
-use calamus_replication::layer::{Agenda, Layer, LayerError, LayerTxn, PublicTree};
+use calamus_replication::layer::{Agenda, Layer, LayerError, LayerTxn, LeaseTimes, PublicTree};
 use calamus_replication::version::Capability;
 
 pub use self::compaction::Retention;
 use self::compaction::{Compactor, HistorySize, Stopwatch};
 pub use self::counts::LeaderCounts;
 pub(crate) use self::import::MAX_REVISION;
-use self::leases::Clocks;
 pub(crate) use self::request::{Command, Revoke};
 pub use self::request::{Reply, Request};
 use self::writer::Writer;
@@ -83,7 +82,9 @@ const READ_BYTES: usize = 256 << 20;
 pub struct EtcdLayer {
     /// The staged state.
     cached: Option<State>,
-    clock: Clocks,
+    clock: LeaseTimes,
+    /// Whether the last search for chores has left leases to look at.
+    is_behind: bool,
     compactor: Compactor,
     stopwatch: Stopwatch,
     /// `None` between compactions.
@@ -112,7 +113,8 @@ impl EtcdLayer {
     pub fn new(retention: Option<Retention>, policy: (&'static str, &'static [u8])) -> Self {
         Self {
             cached: None,
-            clock: Clocks::new(),
+            clock: leases::times(),
+            is_behind: false,
             compactor: Compactor::new(retention),
             stopwatch: Stopwatch::default(),
             after_last_sweep: None,
@@ -237,7 +239,7 @@ impl EtcdLayer {
             )?;
         }
         if self.upkeep.stores_idle_times {
-            self.clock.idle.store(writer.txn)?;
+            self.clock.store(writer.txn)?;
         }
         if self.upkeep.stores_ages {
             self.compactor.store_ages(writer)?;
@@ -316,7 +318,7 @@ impl Layer for EtcdLayer {
     }
 
     fn succeed(&mut self, previous_term: Option<Term>) {
-        self.clock.idle.succeed(previous_term);
+        self.clock.succeed(previous_term);
     }
 
     fn lead(&mut self, term: Term, applied: &ReadTxn, now: Duration) -> Result<(), LayerError> {
@@ -337,9 +339,8 @@ impl Layer for EtcdLayer {
     }
 
     fn chores(&mut self, applied: &ReadTxn, now: Duration) -> Result<Vec<Request>, LayerError> {
+        self.is_behind = false;
         let state = State::read(applied)?;
-        let budget = Budget::unlimited();
-        let view = View::new(applied, 0, &[], &budget);
         let must_jump = state.must_jump(applied.view().superblock.timeline.0);
         let mut chores = Vec::new();
         if state.format == 0 {
@@ -351,17 +352,15 @@ impl Layer for EtcdLayer {
         if !must_jump && state.check_usable().is_ok() {
             // These reads may miss, so they precede the calls that postpone their next check.
             self.upkeep = Upkeep {
-                stores_idle_times: self.clock.idle.is_due(applied, now)?,
+                stores_idle_times: self.clock.must_store(applied, now)?,
                 stores_ages: self.compactor.must_store_ages(applied, &state, now)?,
                 removes_history: has_compacted_history(applied, &state)?,
             };
-            let ttl_of = |id: u64| Ok(view.lease(id.cast_signed())?.map(leases::duration));
-            let due = if chores.is_empty() {
-                self.clock.living.due(now, applied.txn_id(), ttl_of)?
-            } else {
-                Vec::new()
-            };
-            chores.extend(due.into_iter().map(|id| Command::Expire(id.cast_signed())));
+            if chores.is_empty() {
+                let due = self.clock.due(applied, now)?;
+                chores.extend(due.into_iter().map(|id| Command::Expire(id.cast_signed())));
+                self.is_behind = self.clock.is_behind();
+            }
             if let Some(revision) = self.compactor.due(applied, &state, now)? {
                 chores.push(Command::Compact(revision));
             }
@@ -370,6 +369,10 @@ impl Layer for EtcdLayer {
             }
         }
         Ok(chores.into_iter().map(Request::from).collect())
+    }
+
+    fn is_behind(&self) -> bool {
+        self.is_behind
     }
 }
 
