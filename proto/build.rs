@@ -45,6 +45,11 @@ const ADDED_CALLS: &[(&str, &str, &str)] = &[
         "Beat",
         "tonic::Streaming<super::BeatRequest>",
     ),
+    (
+        "calamus.raft.v1.rs",
+        "ForwardStream",
+        "tonic::Streaming<super::ForwardStreamRequest>",
+    ),
     ("calamus.raft.v1.rs", "Meet", "super::MeetRequest"),
     ("calamus.v1.rs", "AcceptLoss", "super::AcceptLossRequest"),
     ("calamus.v1.rs", "Health", "super::HealthRequest"),

@@ -18,6 +18,12 @@ use crate::transport::large_ping::Echo;
 use crate::transport::outage::Outage;
 use crate::transport::{self, Lane};
 
+/// Each has a connection of its own, so that a large transaction delays no small one.
+pub(crate) struct ForwardingClients {
+    pub for_calls: RaftClient<Channel>,
+    pub for_stream: RaftClient<Channel>,
+}
+
 /// One database's use of a set of connections. They close when their last route is dropped. An
 /// error says why an address is not usable.
 pub(crate) struct Route {
@@ -59,8 +65,12 @@ impl Route {
         self.client_on(channel.clone(), address)
     }
 
-    pub(crate) fn forwarding_client(&self, address: &str) -> Result<RaftClient<Channel>, String> {
-        self.client_on(self.connections_to(address)?.forwards.clone(), address)
+    pub(crate) fn forwarding_clients(&self, address: &str) -> Result<ForwardingClients, String> {
+        let node = self.connections_to(address)?;
+        Ok(ForwardingClients {
+            for_calls: self.client_on(node.forwards.clone(), address)?,
+            for_stream: self.client_on(node.forward_streams.clone(), address)?,
+        })
     }
 
     /// A client with a connection of its own, so that a seeding delays no frames.

@@ -4,42 +4,79 @@
 //! reject a delayed copy. A node that stalls *before* forwarding names the term that it knows when
 //! it resumes; `sessions` covers that case.
 //!
+//! A transaction goes one of two ways, and never both. It takes the stream, which carries many in a
+//! message, if that is open and has room, and if the transaction is small. Otherwise it takes a single
+//! call, on another connection. So it never waits for a stream to open, and a leader of an older
+//! release gets single calls. The success of such a call opens the stream, if there is none that works.
+//!
 //! | error | outcome |
 //! | --- | --- |
 //! | the leader responded with an outcome | that outcome |
-//! | connecting failed, or the leader's copy of the database is closed | not committed, retryable |
+//! | connecting failed, the leader's copy of the database is closed, or the stream ended before it sent the transaction | not committed, retryable |
 //! | anything else: reset, timeout, unrecognised response | unknown |
 //!
 //! A stalled or partitioned leader would hold a forwarded transaction until its timeout. Once a
 //! later term has a leader, the old one can commit nothing more. The sender therefore reports
 //! *unknown* early, so that the client can turn to the new leader.
+//!
+//! | file | role |
+//! | --- | --- |
+//! | `stream` | the follower's end of a stream, and why its outcomes are true |
+//! | `ledger` | the state of each write on a stream |
+//! | `window` | the limits of a stream |
+//! | `outcomes` | the errors |
 
+mod ledger;
+pub(super) mod outcomes;
+mod stream;
+pub(super) mod window;
+
+#[cfg(test)]
+mod ledger_test;
+#[cfg(test)]
+mod rig_test;
+#[cfg(test)]
+mod stream_test;
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, RaftId, Term};
+use calamus_proto::EXTENSION_LAYER;
 use calamus_proto::raft::v1::ForwardRequest;
-use calamus_proto::raft::v1::raft_client::RaftClient;
 use calamus_proto::v1::operation::Kind;
-use calamus_proto::v1::{ErrorDetail, TxnRequest, TxnResponse};
-use calamus_proto::{ERROR_DETAIL_METADATA, EXTENSION_LAYER};
+use calamus_proto::v1::{TxnRequest, TxnResponse};
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
-use tokio::time::timeout;
-use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::transport::Channel;
-use tonic::{Code, Status};
+use tokio::time::{Instant, timeout, timeout_at};
+use tonic::Status;
 
+use self::outcomes::{from_status, replaced, timed_out, to_status};
+use self::stream::ForwardStream;
+use self::window::LARGE_BYTES;
 use crate::consensus::{LeaderInfo, Leadership};
-use crate::error::{Outcome, TxnError, reason};
-use crate::groups::closed::is_closed;
-use crate::groups::route::Route;
+use crate::error::{TxnError, reason};
+use crate::groups::route::{ForwardingClients, Route};
 use crate::leader::merger::Merger;
 use crate::options::Reach;
-use crate::transport::never_sent;
 use crate::types;
 
-/// Sends transactions to the leader over a dedicated connection, so that they do not queue after
+/// What a node has forwarded to its leaders, since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ForwardingStats {
+    /// The transactions that it has given to a stream.
+    pub on_streams: u64,
+    /// The messages that it has sent on those streams.
+    pub stream_messages: u64,
+    /// The transactions for which it has made a single call.
+    pub single_calls: u64,
+}
+
+/// Sends transactions to the leader over dedicated connections, so that they do not queue after
 /// frames.
 pub struct Forwarding {
     cluster: ClusterId,
@@ -47,7 +84,13 @@ pub struct Forwarding {
     connect_limit: Duration,
     default_timeout: Duration,
     reach: Reach,
-    connection: Mutex<Option<(String, RaftClient<Channel>)>>,
+    /// The address that was used last, and its clients.
+    clients: Mutex<Option<(String, Arc<ForwardingClients>)>>,
+    /// The newest stream. It may have ended, or belong to an earlier leader.
+    stream: Mutex<Option<Arc<ForwardStream>>>,
+    on_streams: AtomicU64,
+    stream_messages: Arc<AtomicU64>,
+    single_calls: AtomicU64,
 }
 
 impl Forwarding {
@@ -66,17 +109,21 @@ impl Forwarding {
             connect_limit,
             default_timeout,
             reach,
-            connection: Mutex::new(None),
+            clients: Mutex::default(),
+            stream: Mutex::default(),
+            on_streams: AtomicU64::new(0),
+            stream_messages: Arc::default(),
+            single_calls: AtomicU64::new(0),
         }
     }
 
-    /// Runs a transaction on the leader, in the leader's term.
+    /// Runs a transaction on the leader, in the leader's term. It makes a single call.
     pub async fn forward(
         &self,
         leader: &LeaderInfo,
         txn: TxnRequest,
     ) -> Result<TxnResponse, TxnError> {
-        self.send(leader, txn, false).await
+        self.call(leader, txn, false).await
     }
 
     /// Like [`Self::forward`], for an internal transaction that may access system trees.
@@ -85,20 +132,58 @@ impl Forwarding {
         leader: &LeaderInfo,
         txn: TxnRequest,
     ) -> Result<TxnResponse, TxnError> {
-        self.send(leader, txn, true).await
+        self.call(leader, txn, true).await
     }
 
+    /// Runs a transaction on the leader, by the stream if that takes it. The wait ends early if
+    /// `leadership` shows a later leader.
     pub(super) async fn send(
+        &self,
+        leader: &LeaderInfo,
+        leadership: &watch::Receiver<Leadership>,
+        mut txn: Box<TxnRequest>,
+        system: bool,
+    ) -> Result<TxnResponse, TxnError> {
+        let bytes = txn.encoded_len();
+        if bytes <= LARGE_BYTES
+            && let Some(stream) = self.stream_to(leader)
+        {
+            let wait = self.timeout_of(&txn);
+            let now = Instant::now();
+            match stream.try_send(txn, bytes, system, now) {
+                Ok(write) => {
+                    self.on_streams.fetch_add(1, Relaxed);
+                    let answer = timeout_at(now + wait, write.answer()).await;
+                    return answer.unwrap_or_else(|_| Err(timed_out(leader, wait)));
+                }
+                Err(unsent) => txn = unsent,
+            }
+        }
+        // Boxed, so that the future of a write on the stream stays small.
+        Box::pin(self.call_and_open_stream(leader, leadership, txn, system)).await
+    }
+
+    async fn call_and_open_stream(
+        &self,
+        leader: &LeaderInfo,
+        leadership: &watch::Receiver<Leadership>,
+        txn: Box<TxnRequest>,
+        system: bool,
+    ) -> Result<TxnResponse, TxnError> {
+        let answer = self.call(leader, *txn, system);
+        let response = unless_superseded(leadership.clone(), leader, answer).await?;
+        self.open_stream(leader, leadership);
+        Ok(response)
+    }
+
+    async fn call(
         &self,
         leader: &LeaderInfo,
         txn: TxnRequest,
         system: bool,
     ) -> Result<TxnResponse, TxnError> {
-        let wait = match txn.timeout_ms {
-            0 => self.default_timeout,
-            millis => Duration::from_millis(millis.into()),
-        };
-        let mut client = self.client(leader)?;
+        let wait = self.timeout_of(&txn);
+        let mut client = self.clients(leader)?.for_calls.clone();
         let envelope = Some(types::envelope(self.cluster, self.this, leader.raft_id));
         let request = ForwardRequest {
             envelope,
@@ -106,44 +191,83 @@ impl Forwarding {
             txn: Some(txn),
             system,
         };
+        self.single_calls.fetch_add(1, Relaxed);
         let Ok(result) = timeout(wait, client.forward(request)).await else {
-            let LeaderInfo { name, address, .. } = leader;
-            let millis = wait.as_millis();
-            let text = format!(
-                "the leader {name} at {address} has not answered within {millis} ms; the \
-                 transaction may still be committed: read to find out"
-            );
-            return Err(TxnError::unknown(reason::TIMEOUT, text).with_leader(Some(leader)));
+            return Err(timed_out(leader, wait));
         };
         result
             .map(tonic::Response::into_inner)
             .map_err(|status| from_status(&status, leader))
     }
 
-    fn client(&self, leader: &LeaderInfo) -> Result<RaftClient<Channel>, TxnError> {
+    fn timeout_of(&self, txn: &TxnRequest) -> Duration {
+        match txn.timeout_ms {
+            0 => self.default_timeout,
+            millis => Duration::from_millis(millis.into()),
+        }
+    }
+
+    fn stream_to(&self, leader: &LeaderInfo) -> Option<Arc<ForwardStream>> {
+        let newest = self.stream.lock();
+        let stream = newest.as_ref()?;
+        (stream.leader() == leader).then(|| Arc::clone(stream))
+    }
+
+    /// Begins to open a stream to a leader that has just answered, unless it has one that works.
+    fn open_stream(&self, leader: &LeaderInfo, leadership: &watch::Receiver<Leadership>) {
+        let mut newest = self.stream.lock();
+        if let Some(stream) = &*newest {
+            let is_late_answer = leader.term < stream.leader().term;
+            let is_usable = stream.leader() == leader && !stream.is_spent(Instant::now());
+            if is_late_answer || is_usable {
+                return;
+            }
+        }
+        let Ok(clients) = self.clients(leader) else {
+            return;
+        };
+        let stream = ForwardStream::open(
+            clients.for_stream.clone(),
+            types::envelope(self.cluster, self.this, leader.raft_id),
+            leader.clone(),
+            given_up(leadership.clone(), leader.term),
+            Arc::clone(&self.stream_messages),
+        );
+        *newest = Some(Arc::new(stream));
+    }
+
+    fn clients(&self, leader: &LeaderInfo) -> Result<Arc<ForwardingClients>, TxnError> {
         let wanted = self.reach.address(&leader.name, &leader.address);
-        let mut connection = self.connection.lock();
-        if let Some((address, client)) = &*connection
+        let mut last = self.clients.lock();
+        if let Some((address, clients)) = &*last
             && address == wanted
         {
-            return Ok(client.clone());
+            return Ok(Arc::clone(clients));
         }
-        let client = self.connect(wanted).map_err(|error| {
+        let clients = Arc::new(self.connect(wanted).map_err(|error| {
             let text = format!(
                 "the address {:?} of the leader {} is not usable: {error}",
                 leader.address, leader.name
             );
             TxnError::not_committed(reason::UNREACHABLE, text)
-        })?;
-        *connection = Some((wanted.to_owned(), client.clone()));
-        Ok(client)
+        })?);
+        *last = Some((wanted.to_owned(), Arc::clone(&clients)));
+        Ok(clients)
     }
 
-    fn connect(&self, address: &str) -> Result<RaftClient<Channel>, String> {
+    fn connect(&self, address: &str) -> Result<ForwardingClients, String> {
         let own = self
             .reach
             .connector(self.cluster, self.this, self.connect_limit);
-        Route::new(self.reach.group.as_ref(), own).forwarding_client(address)
+        Route::new(self.reach.group.as_ref(), own).forwarding_clients(address)
+    }
+
+    pub(super) fn stats(&self) -> ForwardingStats {
+        ForwardingStats {
+            on_streams: self.on_streams.load(Relaxed),
+            stream_messages: self.stream_messages.load(Relaxed),
+            single_calls: self.single_calls.load(Relaxed),
+        }
     }
 }
 
@@ -178,46 +302,6 @@ pub async fn serve(merger: &Merger, request: ForwardRequest) -> Result<TxnRespon
         .map_err(|error| to_status(&error))
 }
 
-/// Encodes an error for the forwarding node, which reads only the detail. The status code is a
-/// debugging aid.
-fn to_status(error: &TxnError) -> Status {
-    let code = match error.outcome {
-        Outcome::NotCommitted => Code::FailedPrecondition,
-        Outcome::Unknown => Code::Unknown,
-    };
-    let mut metadata = MetadataMap::new();
-    let detail = MetadataValue::from_bytes(&error.to_detail().encode_to_vec());
-    metadata.insert_bin(ERROR_DETAIL_METADATA, detail);
-    Status::with_metadata(code, error.message.clone(), metadata)
-}
-
-/// Maps a status from the leader or the transport to the transaction's outcome.
-fn from_status(status: &Status, leader: &LeaderInfo) -> TxnError {
-    let detail = status
-        .metadata()
-        .get_bin(ERROR_DETAIL_METADATA)
-        .and_then(|value| value.to_bytes().ok())
-        .and_then(|bytes| ErrorDetail::decode(bytes).ok());
-    if let Some(detail) = detail {
-        return TxnError::from_detail(detail);
-    }
-    let LeaderInfo { name, address, .. } = leader;
-    let code = status.code();
-    let why = status.message();
-    if never_sent(status) || is_closed(status) {
-        let text = format!(
-            "the leader {name} at {address} cannot be reached: {why}; nothing was sent to it, \
-             send the transaction again"
-        );
-        return TxnError::not_committed(reason::UNREACHABLE, text).with_leader(Some(leader));
-    }
-    let text = format!(
-        "the leader {name} at {address} was lost before it answered ({code}: {why}); the \
-         transaction may be committed: read to find out"
-    );
-    TxnError::unknown(reason::LEADER_LOST, text).with_leader(Some(leader))
-}
-
 /// How long to keep waiting for the old leader, which has usually responded if it transferred
 /// leadership. This is several round trips in a data centre.
 const GRACE: Duration = Duration::from_millis(20);
@@ -239,30 +323,25 @@ pub(super) async fn superseded(mut leadership: watch::Receiver<Leadership>, term
     }
 }
 
+/// Resolves when an answer from the leader of `term` is no longer worth waiting for.
+async fn given_up(leadership: watch::Receiver<Leadership>, term: Term) {
+    superseded(leadership, term).await;
+    tokio::time::sleep(GRACE).await;
+}
+
 /// Waits for `answer` from `leader`, unless a later term gets a leader first.
 ///
 /// # Errors
 /// The error of `answer`, or *unknown* if the leader was superseded.
-pub(crate) async fn unless_superseded<T>(
+async fn unless_superseded<T>(
     leadership: watch::Receiver<Leadership>,
     leader: &LeaderInfo,
     answer: impl Future<Output = Result<T, TxnError>>,
 ) -> Result<T, TxnError> {
-    let superseded = async {
-        superseded(leadership, leader.term).await;
-        tokio::time::sleep(GRACE).await;
-    };
     tokio::select! {
         biased;
         answer = answer => answer,
-        () = superseded => Err(TxnError::unknown(
-            reason::LEADER_LOST,
-            format!(
-                "{} at {} was asked as the leader of term {}, has not answered, and another node \
-                 leads now; the transaction may be committed: read to find out",
-                leader.name, leader.address, leader.term
-            ),
-        )),
+        () = given_up(leadership, leader.term) => Err(replaced(leader)),
     }
 }
 
@@ -271,8 +350,10 @@ mod tests {
 
     use tokio::io::AsyncReadExt;
     use tokio::net::TcpListener;
+    use tonic::Code;
 
     use super::*;
+    use crate::error::Outcome;
 
     fn leader(address: String) -> LeaderInfo {
         LeaderInfo {

@@ -1,9 +1,10 @@
 //! Makes a follower forward a backlog of writes a few at a time, while its database has only a share of
 //! the node.
 //!
-//! Forwarding a write costs more than executing it. So a backlog would not wait in the leader's merger,
-//! which [takes turns](crate::Node::set_share), but among the tasks of the follower. Every call of
-//! another database would then wait behind all of it, at each of its steps.
+//! Serving a client's call costs the follower more than executing its write costs the leader, also
+//! when the writes travel in batches. So a backlog would not wait in the leader's merger, which
+//! [takes turns](crate::Node::set_share), but among the tasks of the follower. Every call of another
+//! database would then wait behind all of it, at each of its steps.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;

@@ -2,7 +2,7 @@
 
 use calamus_proto::v1::{Consistency, FreezeResponse, TxnRequest, TxnResponse};
 
-use super::forward::{self, unless_superseded};
+use super::forward::{self, ForwardingStats};
 use super::{Node, status};
 use crate::consensus::Leadership;
 use crate::error::{TxnError, reason};
@@ -43,7 +43,7 @@ impl Node {
         self.find_leader_and_run(request, system).await
     }
 
-    /// Its box also keeps the size of a gRPC call out of the future of every transaction on the leader.
+    /// Its box also keeps the size of forwarding out of the future of every transaction on the leader.
     #[calamus_proto::compiled_once]
     async fn find_leader_and_run(
         &self,
@@ -69,12 +69,13 @@ impl Node {
                 }
                 let links = &member.core.peers.links;
                 links.sent(leader.raft_id, &request);
-                let answer = member
-                    .forwarding
-                    .send(&leader, *request, system || validates_here);
                 let forwards = &member.election.progress.forwards;
                 forwards.note_sent();
-                let answer = unless_superseded(self.leadership(), &leader, answer).await;
+                let leadership = self.leadership();
+                let answer = member
+                    .forwarding
+                    .send(&leader, &leadership, request, system || validates_here)
+                    .await;
                 let has_timed_out = |error: &TxnError| error.reason == reason::TIMEOUT;
                 if !answer.as_ref().is_err_and(has_timed_out) {
                     forwards.settle();
@@ -128,6 +129,15 @@ impl Node {
             return MergerStats::default();
         };
         member.merger.stats()
+    }
+
+    /// What this node has forwarded as a follower.
+    #[must_use]
+    pub fn forwarding_stats(&self) -> ForwardingStats {
+        let Some(member) = self.member() else {
+            return ForwardingStats::default();
+        };
+        member.forwarding.stats()
     }
 
     /// Whether this node leads, and so has applied every commit that it knows of.

@@ -368,6 +368,18 @@ fn copies_close_and_open_alone_and_together() {
 }
 
 #[simulated]
+fn a_stream_of_forwarded_writes_keeps_no_copy_from_closing() {
+    let hosts = start(2);
+    for (group, closing) in [(0, &hosts[0]), (1, &hosts[1])] {
+        until("the follower uses its stream", || {
+            hosts[1].write(group, "forwarded");
+            hosts[1].node(group).forwarding_stats().on_streams > 0
+        });
+        closing.close(group);
+    }
+}
+
+#[simulated]
 fn a_closed_copy_remembers_what_a_peer_has_promised() {
     let hosts = start(1);
     until("the leader has all promises", || {

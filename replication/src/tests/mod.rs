@@ -6,6 +6,7 @@ mod cluster;
 mod damage;
 mod disk;
 mod elections;
+mod forwarding;
 mod full_disk;
 mod groups;
 mod heartbeats;

@@ -1,4 +1,4 @@
-//! A set of connections: at most three to each node. The default database has one set. All named
+//! A set of connections: at most four to each node. The default database has one set. All named
 //! databases share another, which exists only while one of them is open.
 
 use std::collections::BTreeMap;
@@ -46,7 +46,9 @@ impl Connector {
 pub(crate) struct NodeConnections {
     pub control: Channel,
     pub data: Channel,
+    /// For the transactions that are forwarded as single calls, among them all large ones.
     pub forwards: Channel,
+    pub forward_streams: Channel,
     pub beats: Beats,
     pub outage: Outage,
     pub large_pings: LargePings,
@@ -72,6 +74,7 @@ impl Connections {
             control,
             data: connector.connect(address)?,
             forwards: connector.connect(address)?,
+            forward_streams: connector.connect(address)?,
             outage: Outage::default(),
             large_pings: LargePings::default(),
         });

@@ -22,6 +22,7 @@ mod beats;
 mod chain_check;
 mod checks;
 mod copying;
+mod forwards;
 mod introduce;
 mod pulse;
 mod votes;
@@ -191,6 +192,13 @@ impl wire::raft_server::Raft for RaftService {
         let response = (member.forwarder)(message).await?;
         member.core.peers.links.sent(from, &response);
         Ok(Response::new(response))
+    }
+
+    async fn forward_stream(
+        &self,
+        request: Request<Streaming<wire::ForwardStreamRequest>>,
+    ) -> RpcResult<ResponseStream<wire::ForwardStreamResponse>> {
+        forwards::answers(self.member()?, request).map(Response::new)
     }
 
     async fn introduce(

@@ -366,6 +366,7 @@ static HOST_CALLS: &[Call] = &[
     call("/calamus.raft.v1.Raft/FetchFrame", Need::Node),
     call("/calamus.raft.v1.Raft/Append", Need::Node).open_stream(),
     call("/calamus.raft.v1.Raft/Ask", Need::Node).open_stream(),
+    call("/calamus.raft.v1.Raft/ForwardStream", Need::Node).open_stream(),
     call("/calamus.raft.v1.Raft/Pulse", Need::Node).open_stream(),
     call("/calamus.raft.v1.Raft/Beat", Need::Node)
         .open_stream()

@@ -35,6 +35,7 @@ impl Database {
         self.node_metrics(&mut page, &status);
         self.log_metrics(&mut page, &status);
         self.write_metrics(&mut page);
+        self.forwarding_metrics(&mut page);
         let disk_bytes = process::file_system_bytes(&self.config.dir);
         storage_metrics(&mut page, &status, &engine, disk_bytes);
         repair_metrics(&mut page, &status);
@@ -240,6 +241,24 @@ impl Database {
         let help = "How long a batch's oldest transaction waited, the batch ran, and a quorum took \
                     to commit it.";
         page.histograms("calamus_batch_duration_seconds", help, SECONDS, parts);
+    }
+
+    fn forwarding_metrics(&self, page: &mut Page) {
+        let forwarded = self.node.forwarding_stats();
+        let ways = [
+            ("stream", forwarded.on_streams),
+            ("call", forwarded.single_calls),
+        ];
+        page.each(
+            "calamus_forwarded_txns_total",
+            "The transactions that this node has forwarded to a leader, on a stream or as single calls.",
+            ways.map(|(way, count)| (labels(&[("way", way)]), count)),
+        );
+        page.one(
+            "calamus_forward_messages_total",
+            "The messages that this node has sent on its streams of forwarded transactions.",
+            forwarded.stream_messages,
+        );
     }
 
     fn client_metrics(&self, page: &mut Page) {
