@@ -7,10 +7,13 @@ mod network;
 mod switch;
 pub mod wire;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use calamus_client::Credentials;
 use calamus_proto::etcd::etcdserverpb::StatusResponse;
+use calamus_tls::files::{AUTHORITIES, CERTIFICATE, KEY};
+use calamus_tls::pki::{Authority, in_days};
 use tempfile::TempDir;
 
 use crate::cluster::temporary_home;
@@ -21,7 +24,7 @@ use crate::{Context, Error, Node, Result, Wait, caught_up};
 use network::Network;
 
 /// The release of etcd that differential tests and published figures compare with.
-const PEER_RELEASE: &str = "3.6";
+const PEER_RELEASE: &str = "3.7";
 const MUST_BE_INSTALLED: &str = "etcd must be installed (Debian: apt install etcd-server)";
 
 /// A running cluster. Dropping it kills the members and removes their files.
@@ -32,6 +35,10 @@ const MUST_BE_INSTALLED: &str = "etcd must be installed (Debian: apt install etc
 pub struct Etcd {
     /// The initial members. Their address is the one for clients.
     pub members: Vec<Node>,
+    /// The program that members run from their next start. It must take etcd's flags.
+    pub program: PathBuf,
+    /// Present if all connections have TLS.
+    certificate: Option<Certificate>,
     /// The peer URL of each member.
     peers: Vec<String>,
     /// Present if the members reach each other through proxies.
@@ -41,7 +48,39 @@ pub struct Etcd {
     home: TempDir,
 }
 
-/// The version of the `etcd` in the `PATH`, such as `3.6.17`.
+/// The one certificate that all members and clients present.
+struct Certificate {
+    dir: PathBuf,
+    credentials: Credentials,
+}
+
+impl Certificate {
+    fn issue(authority: &Path) -> Result<Certificate> {
+        let expires = in_days(365);
+        let authority = Authority::create(authority, expires).context("there is no authority")?;
+        let issued = authority.issue_node("member", &["127.0.0.1".to_owned()], expires);
+        let dir = issued.context("cannot issue a certificate")?;
+        let credentials = Credentials::from_dir(&dir).context("cannot read a certificate")?;
+        Ok(Certificate { dir, credentials })
+    }
+
+    /// Makes a member require the certificate of its clients and of its peers.
+    fn add_flags(&self, command: &mut Command) {
+        for side in ["--", "--peer-"] {
+            for (flag, file) in [
+                ("cert-file", CERTIFICATE),
+                ("key-file", KEY),
+                ("trusted-ca-file", AUTHORITIES),
+            ] {
+                command.arg(format!("{side}{flag}"));
+                command.arg(self.dir.join(file));
+            }
+            command.arg(format!("{side}client-cert-auth"));
+        }
+    }
+}
+
+/// The version of the `etcd` in the `PATH`, such as `3.7.5`.
 ///
 /// # Errors
 /// If etcd is not installed, or does not print its version.
@@ -60,7 +99,24 @@ pub fn installed_version() -> Result<String> {
 impl Etcd {
     /// Starts `count` members with extra `flags`, and waits until all have caught up.
     pub async fn start(within: Option<&Path>, count: usize, flags: Vec<String>) -> Result<Etcd> {
-        Etcd::new(within, count, flags)?.form().await
+        let mut etcd = Etcd::new(within, flags)?;
+        etcd.add_members(count)?;
+        etcd.form().await
+    }
+
+    /// As [`Etcd::start`], but the members run `program`, and every connection has TLS with a client
+    /// certificate.
+    pub async fn start_secure(
+        program: &Path,
+        within: Option<&Path>,
+        count: usize,
+        flags: Vec<String>,
+    ) -> Result<Etcd> {
+        let mut etcd = Etcd::new(within, flags)?;
+        etcd.program = program.to_owned();
+        etcd.certificate = Some(Certificate::issue(&etcd.home.path().join("certs"))?);
+        etcd.add_members(count)?;
+        etcd.form().await
     }
 
     /// As [`Etcd::start`], but all Raft messages pass through the proxies of [`Etcd::links`].
@@ -70,24 +126,54 @@ impl Etcd {
         count: usize,
         flags: Vec<String>,
     ) -> Result<Etcd> {
-        let mut etcd = Etcd::new(within, count, flags)?;
+        let mut etcd = Etcd::new(within, flags)?;
+        etcd.add_members(count)?;
         etcd.network = Some(Network::start(&etcd.members, &etcd.peers).await?);
         etcd.form().await
     }
 
-    fn new(within: Option<&Path>, count: usize, flags: Vec<String>) -> Result<Etcd> {
-        let mut etcd = Etcd {
+    fn new(within: Option<&Path>, flags: Vec<String>) -> Result<Etcd> {
+        Ok(Etcd {
             members: Vec::new(),
+            program: "etcd".into(),
+            certificate: None,
             peers: Vec::new(),
             network: None,
             flags,
             home: temporary_home(within)?,
-        };
+        })
+    }
+
+    fn add_members(&mut self, count: usize) -> Result<()> {
         for _ in 0..count {
-            etcd.members.push(etcd.next_member()?);
-            etcd.peers.push(format!("http://{}", free_address()?));
+            self.members.push(self.next_member()?);
+            self.peers.push(self.url(&free_address()?));
         }
-        Ok(etcd)
+        Ok(())
+    }
+
+    /// The URL of a member's HOST:PORT.
+    #[must_use]
+    pub fn url(&self, address: &str) -> String {
+        match self.certificate {
+            Some(_) => format!("https://{address}"),
+            None => format!("http://{address}"),
+        }
+    }
+
+    /// With TLS, the directory that has `ca.crt`, `tls.crt` and `tls.key` for clients.
+    #[must_use]
+    pub fn certs(&self) -> Option<&Path> {
+        Some(&self.certificate.as_ref()?.dir)
+    }
+
+    /// The credentials with which clients connect.
+    #[must_use]
+    pub fn credentials(&self) -> Credentials {
+        match &self.certificate {
+            Some(certificate) => certificate.credentials.clone(),
+            None => Credentials::default(),
+        }
     }
 
     async fn form(mut self) -> Result<Etcd> {
@@ -116,7 +202,7 @@ impl Etcd {
         }
     }
 
-    /// Returns the members' version, and fails unless it is one of etcd 3.6.
+    /// Returns the members' version, and fails unless it is one of etcd 3.7.
     pub async fn require_peer_release(&self) -> Result<String> {
         let status = wire::status(self.members[0].channel())
             .await
@@ -132,7 +218,9 @@ impl Etcd {
     }
 
     fn next_member(&self) -> Result<Node> {
-        Node::new(self.home.path(), &format!("e{}", self.members.len() + 1))
+        let mut member = Node::new(self.home.path(), &format!("e{}", self.members.len() + 1))?;
+        member.call_with(self.credentials().dialer())?;
+        Ok(member)
     }
 
     fn command(&self, member: &Node, peer: &str, peers: &[String], state: &str) -> Command {
@@ -140,8 +228,11 @@ impl Etcd {
             .zip(peers)
             .map(|(number, peer)| format!("e{number}={peer}"))
             .collect();
-        let client = format!("http://{}", member.address());
-        let mut command = Command::new("etcd");
+        let client = self.url(member.address());
+        let mut command = Command::new(&self.program);
+        if let Some(certificate) = &self.certificate {
+            certificate.add_flags(&mut command);
+        }
         command
             .args(["--name", member.name(), "--data-dir"])
             .arg(member.directory());
