@@ -52,25 +52,33 @@ pub struct Connections {
 /// Plans three nodes on real disks with the default settings, unless the caller's environment
 /// overrides them.
 pub fn plan(binary: &Path, dir: &Path) -> Plan {
-    let environment = std::env::vars()
-        .filter(|(name, _)| name.starts_with("CALAMUS_"))
-        .collect();
     Plan {
-        environment,
+        environment: inherited_variables(),
         within: Some(dir.to_owned()),
         ..Plan::new(binary, SERVE)
     }
 }
 
+/// The variables of this process that are settings of a node.
+pub fn inherited_variables() -> Vec<(String, String)> {
+    std::env::vars()
+        .filter(|(name, _)| name.starts_with("CALAMUS_"))
+        .collect()
+}
+
 /// Creates the stopped nodes of a plan, and prints each setting that is not the default.
 pub fn new_cluster(plan: Plan) -> anyhow::Result<Cluster> {
-    let mut settings = plan.flags.clone();
+    print_settings(&plan.flags, &plan.environment);
+    Ok(Cluster::new(plan)?)
+}
+
+pub fn print_settings(flags: &[String], environment: &[(String, String)]) {
+    let mut settings = flags.to_vec();
     // The value of a variable may be a secret.
-    settings.extend(plan.environment.iter().map(|(name, _)| format!("${name}")));
+    settings.extend(environment.iter().map(|(name, _)| format!("${name}")));
     if !settings.is_empty() {
         eprintln!("the nodes run with {}", settings.join(" "));
     }
-    Ok(Cluster::new(plan)?)
 }
 
 /// Fails unless `dir` has space for so many nodes, each with a data file of `data_bytes`.
@@ -238,7 +246,8 @@ pub async fn connect(address: &str, count: usize) -> anyhow::Result<Vec<Channel>
     connect_as(&Credentials::default(), address, count).await
 }
 
-async fn connect_as(
+/// As [`connect`], with TLS if the credentials have it.
+pub async fn connect_as(
     credentials: &Credentials,
     address: &str,
     count: usize,

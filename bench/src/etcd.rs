@@ -4,6 +4,8 @@
 //! etcd runs with its defaults: a quorum syncs each commit before the response, and reads are
 //! linearizable. Two settings differ, both in etcd's favour. The 2 GiB quota is raised so that long
 //! runs fit, and only errors are logged.
+//!
+//! Calamus takes etcd's flags too, so the members of a secure cluster may run either program.
 
 use std::path::Path;
 use std::sync::{Arc, RwLock};
@@ -11,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use calamus_client::Credentials;
 use calamus_harness::Node;
 use calamus_harness::ports::free_address;
 use calamus_proto::etcd::etcdserverpb::cluster_client::ClusterClient;
@@ -21,13 +24,15 @@ use calamus_proto::etcd::etcdserverpb::watch_client::WatchClient;
 use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
 use calamus_proto::etcd::etcdserverpb::{
     MemberAddRequest, MemberListRequest, MemberRemoveRequest, PutRequest, RangeRequest, RequestOp,
-    StatusRequest, StatusResponse, TxnRequest, WatchCreateRequest, WatchRequest,
+    StatusRequest, StatusResponse, TxnRequest, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::calamus::{Connections, LEADER_CONNECTIONS, NODE_CONNECTIONS, connect};
+use crate::calamus::{self, Connections, LEADER_CONNECTIONS, NODE_CONNECTIONS, connect_as};
 use crate::watchers::{Inbox, Watchable};
 use crate::workload::Target;
 
@@ -39,6 +44,8 @@ const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// The running cluster.
 pub struct Etcd {
     pub cluster: calamus_harness::etcd::Etcd,
+    /// Whether the members run Calamus.
+    pub is_calamus: bool,
     connections: RwLock<Arc<Connections>>,
 }
 
@@ -56,12 +63,45 @@ impl Etcd {
         count: usize,
         snapshot_count: Option<u64>,
     ) -> anyhow::Result<Etcd> {
-        let mut flags = vec![format!("--quota-backend-bytes={QUOTA_BYTES}")];
+        let mut flags = vec![quota_flag()];
         flags.extend(snapshot_count.map(|count| format!("--snapshot-count={count}")));
         let cluster = calamus_harness::etcd::Etcd::start(Some(dir), count, flags).await?;
-        cluster.require_peer_release().await?;
+        Etcd::connect(cluster, false).await
+    }
+
+    /// Starts `count` members of Calamus, or of etcd if there is no binary. Both get the same flags
+    /// for TLS with client certificates, also between the members.
+    pub async fn start_secure(
+        binary: Option<&Path>,
+        dir: &Path,
+        count: usize,
+    ) -> anyhow::Result<Etcd> {
+        let (program, flags) = match binary {
+            Some(binary) => {
+                calamus::print_settings(&[], &calamus::inherited_variables());
+                // Under this name, Calamus takes etcd's flags. It has no quota by default.
+                let link = dir.join("etcd");
+                if !link.exists() {
+                    std::os::unix::fs::symlink(binary.canonicalize()?, &link)?;
+                }
+                (link, Vec::new())
+            }
+            None => ("etcd".into(), vec![quota_flag()]),
+        };
+        let cluster = calamus_harness::etcd::Etcd::start_secure(&program, Some(dir), count, flags);
+        Etcd::connect(cluster.await?, binary.is_some()).await
+    }
+
+    async fn connect(
+        cluster: calamus_harness::etcd::Etcd,
+        is_calamus: bool,
+    ) -> anyhow::Result<Etcd> {
+        if !is_calamus {
+            cluster.require_peer_release().await?;
+        }
         let etcd = Etcd {
             cluster,
+            is_calamus,
             connections: RwLock::default(),
         };
         etcd.refresh().await?;
@@ -70,10 +110,21 @@ impl Etcd {
 
     /// Adds and starts a member. Also returns the time of the successful request.
     pub async fn add(&self) -> anyhow::Result<(Added, Instant)> {
-        let peer = format!("http://{}", free_address()?);
+        self.add_as(false).await
+    }
+
+    /// Adds and starts a member that does not count for the quorum.
+    pub async fn add_learner(&self) -> anyhow::Result<Added> {
+        // A member may have restarted since the last use of the connections.
+        self.refresh().await?;
+        Ok(self.add_as(true).await?.0)
+    }
+
+    async fn add_as(&self, is_learner: bool) -> anyhow::Result<(Added, Instant)> {
+        let peer = self.cluster.url(&free_address()?);
         let request = MemberAddRequest {
             peer_ur_ls: vec![peer.clone()],
-            is_learner: false,
+            is_learner,
         };
         let (added, began) = self
             .change(async |mut cluster| cluster.member_add(request.clone()).await)
@@ -153,7 +204,7 @@ impl Etcd {
 
     /// Finds the leader and connects.
     pub async fn refresh(&self) -> anyhow::Result<()> {
-        let connections = connect_to(&self.cluster.members).await?;
+        let connections = connect_to(&self.cluster.credentials(), &self.cluster.members).await?;
         *self.connections.write().expect("the lock is not poisoned") = Arc::new(connections);
         Ok(())
     }
@@ -191,12 +242,19 @@ impl Added {
     }
 }
 
+fn quota_flag() -> String {
+    format!("--quota-backend-bytes={QUOTA_BYTES}")
+}
+
 /// Finds the leader among members that speak etcd's API, and connects.
-pub async fn connect_to(members: &[Node]) -> anyhow::Result<Connections> {
+pub async fn connect_to(
+    credentials: &Credentials,
+    members: &[Node],
+) -> anyhow::Result<Connections> {
     let mut all = Vec::new();
     let mut leader = None;
     for member in members {
-        let channels = connect(member.address(), NODE_CONNECTIONS).await?;
+        let channels = connect_as(credentials, member.address(), NODE_CONNECTIONS).await?;
         let status = status(&channels[0]).await?;
         if status.leader != 0
             && status
@@ -207,7 +265,8 @@ pub async fn connect_to(members: &[Node]) -> anyhow::Result<Connections> {
         }
         all.extend(channels);
     }
-    let leader = connect(
+    let leader = connect_as(
+        credentials,
         leader.context("the cluster has no leader")?,
         LEADER_CONNECTIONS,
     )
@@ -283,12 +342,20 @@ impl Watchable for Etcd {
         count: usize,
         inbox: &Inbox,
     ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
-        watch_all(&self.cluster.members, count, inbox, false).await
+        watch_all(
+            &self.cluster.credentials(),
+            &self.cluster.members,
+            count,
+            inbox,
+            false,
+        )
+        .await
     }
 }
 
 /// [`Watchable::watch`] for members that speak etcd's API.
 pub async fn watch_all(
+    credentials: &Credentials,
     members: &[Node],
     count: usize,
     inbox: &Inbox,
@@ -296,7 +363,9 @@ pub async fn watch_all(
 ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
     let mut watchers = JoinSet::new();
     for member in members.iter().cycle().take(count) {
-        let channel = connect(member.address(), 1).await?.remove(0);
+        let channel = connect_as(credentials, member.address(), 1)
+            .await?
+            .remove(0);
         // A watch starts at the member's own state. A linearizable read brings that up to date.
         get(
             channel.clone(),
@@ -312,33 +381,12 @@ pub async fn watch_all(
             prev_kv: with_previous,
             ..WatchCreateRequest::default()
         };
-        let (sender, requests) = tokio::sync::mpsc::channel(1);
-        sender
-            .send(WatchRequest {
-                request_union: Some(RequestUnion::CreateRequest(create)),
-            })
-            .await?;
-        let requests = ReceiverStream::new(requests);
-        let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let mut responses = client.watch(requests).await?.into_inner();
+        let mut watch = Watch::open(channel, vec![create]).await?;
+        ensure!(watch.next().await?.created, "the watch was not created");
         let mut inbox = inbox.clone();
-        ensure!(
-            responses
-                .message()
-                .await?
-                .is_some_and(|first| first.created),
-            "the watch was not created"
-        );
         watchers.spawn(async move {
-            // Open requests keep the watch alive in etcd, where it would slow later rows. They end
-            // with this task.
-            let _sender = sender;
             while !inbox.complete {
-                let response = responses
-                    .message()
-                    .await?
-                    .filter(|response| !response.canceled);
-                let events = response.context("the server ended the watch")?.events;
+                let events = watch.next().await?.events;
                 events
                     .iter()
                     .flat_map(|event| &event.kv)
@@ -348,6 +396,45 @@ pub async fn watch_all(
         });
     }
     Ok(watchers)
+}
+
+/// A stream with watchers. Dropping it ends them.
+pub struct Watch {
+    /// Open requests keep the stream alive in etcd, where it would slow later rounds.
+    _requests: mpsc::Sender<WatchRequest>,
+    responses: Streaming<WatchResponse>,
+}
+
+impl Watch {
+    /// Asks for at least one watcher. The responses begin with the confirmation of the first.
+    pub async fn open(
+        channel: Channel,
+        watchers: Vec<WatchCreateRequest>,
+    ) -> anyhow::Result<Watch> {
+        let (requests, outgoing) = mpsc::channel(watchers.len());
+        for watcher in watchers {
+            let request_union = Some(RequestUnion::CreateRequest(watcher));
+            requests.send(WatchRequest { request_union }).await?;
+        }
+        let mut client = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let responses = client.watch(ReceiverStream::new(outgoing)).await?;
+        Ok(Watch {
+            _requests: requests,
+            responses: responses.into_inner(),
+        })
+    }
+
+    /// Fails if the server ends the stream or one of its watchers.
+    pub async fn next(&mut self) -> anyhow::Result<WatchResponse> {
+        let response = self.responses.message().await?;
+        let response = response.context("the server ended the watch")?;
+        ensure!(
+            !response.canceled,
+            "the server ended a watcher: {}",
+            response.cancel_reason
+        );
+        Ok(response)
+    }
 }
 
 /// Classifies a file as write-ahead log, or as snapshots and store.

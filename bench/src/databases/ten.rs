@@ -94,7 +94,8 @@ async fn etcd_turn(args: &DatabasesArgs, names: &[String]) -> Result<Figures> {
     let mut processes = Vec::new();
     for (name, etcd) in names.iter().zip(&clusters) {
         let members = &etcd.cluster.members;
-        let channel = etcd::connect_to(members).await?.leader.remove(0);
+        let mut connections = etcd::connect_to(&etcd.cluster.credentials(), members).await?;
+        let channel = connections.leader.remove(0);
         all.push(Writers::new(name, Store::EtcdApi(channel)));
         processes.extend(pids(members)?);
     }

@@ -1,11 +1,10 @@
-//! The requests of each workload. Writes and renewals go to the leader, and reads to all nodes. A
-//! lone reader gets the leader, because a follower would cost one system a round trip more than the
-//! other.
+//! The requests of each workload. As with etcd's clients, the calls go to all members in turn, and a
+//! stream stays with the member at which it was opened.
 //!
 //! All keys are written beforehand, so that the faster system does not end up with more of them.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -30,7 +29,6 @@ use tonic_health::pb::health_client::HealthClient;
 
 use super::rows::{Kind, MOST_CLIENTS, Row};
 use super::server::{LEASE_TTL, Server};
-use crate::calamus::Connections;
 use crate::etcd;
 use crate::watchers::{self, Delivery, Inbox, Watchable};
 use crate::workload::{Operation, PUTS, Target, Workload, WorkloadResult, key, values};
@@ -56,7 +54,9 @@ struct Load {
     kind: Kind,
     workload: Workload,
     server: Arc<Server>,
-    connections: Connections,
+    /// Connections to all members.
+    channels: Vec<Channel>,
+    calls: AtomicUsize,
     /// The revision of each key's last write, as the clients know it.
     revisions: Arc<Vec<AtomicI64>>,
     /// The values with which the keys were first written.
@@ -125,9 +125,6 @@ pub async fn run(
         Kind::Txn | Kind::Kubernetes | Kind::WholeValues => {
             load.read_revisions(&workload.prefix(), workload.keys)
                 .await?
-        }
-        Kind::Get | Kind::Page if row.clients == 1 => {
-            load.connections.all.clone_from(&load.connections.leader)
         }
         Kind::Renewal => load.open_renewals(row.clients).await?,
         _ => {}
@@ -207,7 +204,8 @@ impl Load {
             kind,
             workload,
             server: server.clone(),
-            connections: server.connect().await?,
+            channels: server.connect().await?.all,
+            calls: AtomicUsize::new(0),
             revisions: Arc::default(),
             originals: values(workload.value_bytes),
             renewals: Vec::new(),
@@ -233,8 +231,9 @@ impl Load {
         }
     }
 
-    fn leader(&self, client: usize) -> Channel {
-        self.connections.leader[client % self.connections.leader.len()].clone()
+    fn next_channel(&self) -> Channel {
+        let call = self.calls.fetch_add(1, Ordering::Relaxed);
+        self.channels[call % self.channels.len()].clone()
     }
 
     async fn read_revisions(&mut self, prefix: &str, keys: u64) -> anyhow::Result<()> {
@@ -245,7 +244,7 @@ impl Load {
             keys_only: true,
             ..RangeRequest::default()
         };
-        let pairs = KvClient::new(self.leader(0))
+        let pairs = KvClient::new(self.next_channel())
             .range(request)
             .await?
             .into_inner()
@@ -273,7 +272,7 @@ impl Load {
         let mut pace = tokio::time::interval(LIST_PAGE_INTERVAL);
         loop {
             pace.tick().await;
-            let page = KvClient::new(self.leader(0))
+            let page = KvClient::new(self.next_channel())
                 .range(request.clone())
                 .await?
                 .into_inner();
@@ -297,7 +296,7 @@ impl Load {
             // etcd opens the response only with its first message.
             let (requests, outgoing) = mpsc::channel(1);
             requests.send(renewal_of(client)).await?;
-            let responses = LeaseClient::new(self.leader(client))
+            let responses = LeaseClient::new(self.next_channel())
                 .lease_keep_alive(ReceiverStream::new(outgoing))
                 .await?;
             let mut renewal = Renewal {
@@ -312,7 +311,7 @@ impl Load {
 
     /// Updates a key as Kubernetes does. If another client was faster, it tries again, and both
     /// count as one operation.
-    async fn compare_and_put(&self, client: usize, key: Bytes, value: Bytes) -> anyhow::Result<()> {
+    async fn compare_and_put(&self, key: Bytes, value: Bytes) -> anyhow::Result<()> {
         let known = &self.revisions[parts(&key)?.1 as usize];
         loop {
             let target_union = Some(TargetUnion::ModRevision(known.load(Ordering::Relaxed)));
@@ -333,7 +332,7 @@ impl Load {
                 }],
                 ..etcd::all_of([etcd::put(key.clone(), value.clone())])
             };
-            let mut response = KvClient::new(self.leader(client))
+            let mut response = KvClient::new(self.next_channel())
                 .txn(txn)
                 .await?
                 .into_inner();
@@ -366,29 +365,29 @@ impl Target for Load {
             Kind::Kubernetes if key != watchers::LAST_KEY => {
                 let number = parts(&key)?.1 as usize;
                 let object = edited(&self.originals[number % self.originals.len()], &value);
-                self.compare_and_put(client, key, object).await
+                self.compare_and_put(key, object).await
             }
             Kind::WholeValues if key != watchers::LAST_KEY => {
-                self.compare_and_put(client, key, scrambled(&value)).await
+                self.compare_and_put(key, scrambled(&value)).await
             }
-            Kind::Txn => self.compare_and_put(client, key, value).await,
+            Kind::Txn => self.compare_and_put(key, value).await,
             Kind::Renewal => {
                 let mut renewal = self.renewals[client].lock().await;
                 renewal.requests.send(renewal_of(client)).await?;
                 renewal.receive().await
             }
-            Kind::Empty => Ok(HealthClient::new(self.leader(client))
+            Kind::Empty => Ok(HealthClient::new(self.next_channel())
                 .check(HealthCheckRequest::default())
                 .await
                 .map(drop)?),
-            _ => Ok(KvClient::new(self.leader(client))
+            _ => Ok(KvClient::new(self.next_channel())
                 .put(etcd::put(key, value))
                 .await
                 .map(drop)?),
         }
     }
 
-    async fn get(&self, client: usize, first: Bytes) -> anyhow::Result<Option<usize>> {
+    async fn get(&self, _: usize, first: Bytes) -> anyhow::Result<Option<usize>> {
         let mut request = RangeRequest::default();
         let mut expected = 1;
         if self.kind == Kind::Page {
@@ -397,8 +396,7 @@ impl Target for Load {
             (request.range_end, request.limit, expected) =
                 (key(prefix, number + PAGE_KEYS), PAGE_KEYS as i64, PAGE_KEYS);
         }
-        let channel = self.connections.all[client % self.connections.all.len()].clone();
-        let pairs = KvClient::new(channel)
+        let pairs = KvClient::new(self.next_channel())
             .range(RangeRequest {
                 key: first,
                 ..request
@@ -425,6 +423,14 @@ impl Watchable for Load {
         inbox: &Inbox,
     ) -> anyhow::Result<JoinSet<anyhow::Result<Inbox>>> {
         let with_previous = self.kind.has_objects();
-        etcd::watch_all(self.server.nodes(), count, inbox, with_previous).await
+        let credentials = self.server.credentials();
+        etcd::watch_all(
+            &credentials,
+            self.server.nodes(),
+            count,
+            inbox,
+            with_previous,
+        )
+        .await
     }
 }

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use super::server::Server;
+use super::server::{self, Server};
 use crate::cases::Case;
 use crate::process::{disk_usage, rss, rss_anon};
 use crate::report::{Figures, mib};
@@ -26,8 +26,7 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let mut case = Case::new(format!("{keys} keys, {LEASES} leases"), 1);
     for binary in binaries {
-        let name = if binary.is_some() { "calamus" } else { "etcd" };
-        case.add(name, binary);
+        case.add(server::name_of(binary), binary);
     }
     let table = case
         .measure(async |binary, _| measure(*binary, dir, keys, json).await)
@@ -55,7 +54,7 @@ async fn measure(
     keys: u64,
     json: bool,
 ) -> anyhow::Result<Figures> {
-    let server = Server::start(binary, dir, 1).await?;
+    let server = Server::start_secure(binary, dir, 1).await?;
     let began = Instant::now();
     server.grant(LEASES as usize).await?;
     server

@@ -1,14 +1,16 @@
 //! Compares the etcd API of Calamus with etcd. One client drives both, in alternating rounds on
-//! three nodes each.
+//! three nodes each. Both are started by etcd's flags, and have TLS on every connection.
 //!
 //! ```text
-//! rows     the workloads, and their ratios
-//! server   a cluster of either system, and its data
-//! load     the requests of each workload
-//! memory   the memory of one node with many keys
-//! plot     the ratios as bars
+//! rows       the workloads, and their ratios
+//! server     a cluster of either system, and its data
+//! load       the requests of each workload
+//! benchmark  the loads of etcd's own program `benchmark`
+//! memory     the memory of one node with many keys
+//! plot       the ratios as bars
 //! ```
 
+mod benchmark;
 pub mod load;
 mod memory;
 mod plot;
@@ -22,7 +24,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 
 use crate::Common;
-use crate::cases::Case;
+use crate::cases::{Case, Scale};
 use crate::report::{Figures, Ratios, Table};
 use rows::{GROWTH, Row};
 use server::Server;
@@ -42,6 +44,12 @@ pub struct EtcdArgs {
     /// Also draw the ratios into this SVG file.
     #[arg(long, value_name = "FILE")]
     plot: Option<PathBuf>,
+    /// Instead of these workloads, run those of etcd's own program `benchmark`.
+    #[arg(long, conflicts_with_all = ["millis", "plot", "memory"])]
+    benchmark: bool,
+    /// A factor for the numbers of calls and objects of --benchmark.
+    #[arg(long, default_value = "1", requires = "benchmark")]
+    scale: Scale,
     /// Instead of speed, compare the memory of one node with many keys and 1,000 leases.
     #[arg(long, conflicts_with_all = ["millis", "rounds", "only", "plot"])]
     memory: bool,
@@ -59,15 +67,14 @@ pub struct EtcdArgs {
     common: Common,
 }
 
+impl EtcdArgs {
+    fn wants(&self, workload: &str) -> bool {
+        self.only.iter().any(|text| workload.contains(text))
+    }
+}
+
 /// Runs the loads, and prints a table for each, and a summary.
 pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
-    let chosen = |row: &Row| args.only.iter().any(|text| row.name().contains(text));
-    let rows: Vec<Row> = rows::all().filter(chosen).collect();
-    ensure!(
-        !rows.is_empty(),
-        "--only matches none of {:?}",
-        rows::all().map(|row| row.name()).collect::<Vec<_>>()
-    );
     let binary = if args.rival_only {
         None
     } else {
@@ -79,13 +86,22 @@ pub async fn run(args: EtcdArgs) -> anyhow::Result<()> {
     if args.memory {
         return memory::run(binaries, dir.path(), args.keys, args.json).await;
     }
+    if args.benchmark {
+        return benchmark::run(&args, binaries, dir.path()).await;
+    }
+    let rows: Vec<Row> = rows::all().filter(|row| args.wants(&row.name())).collect();
+    ensure!(
+        !rows.is_empty(),
+        "--only matches none of {:?}",
+        rows::all().map(|row| row.name()).collect::<Vec<_>>()
+    );
     if rows.iter().any(|row| row.kind.has_objects()) {
         // Both clusters exist at once, and begin almost empty.
         crate::calamus::require_space(dir.path(), 6, 0)?;
     }
     let mut servers = Vec::new();
     for binary in binaries {
-        let server = Arc::new(Server::start(binary, dir.path(), 3).await?);
+        let server = Arc::new(Server::start_secure(binary, dir.path(), 3).await?);
         load::prepare(&server, &rows).await?;
         servers.push(server);
     }

@@ -1,10 +1,12 @@
 //! A cluster of Calamus or of etcd. Once it runs, only etcd's API is used.
 
-use std::ops::Range;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use calamus_client::Credentials;
+use calamus_harness::process::processor_time;
 use calamus_harness::{Cluster, Node, Plan, Wait};
 use calamus_proto::etcd::etcdserverpb::kv_client::KvClient;
 use calamus_proto::etcd::etcdserverpb::lease_client::LeaseClient;
@@ -19,16 +21,25 @@ use crate::etcd::{self, Etcd};
 use crate::workload::key;
 
 /// The most that etcd allows by default.
-const PUTS_A_TRANSACTION: u64 = 128;
+const PUTS_A_TRANSACTION: usize = 128;
 /// etcd keeps thousands of its last transactions in memory, so larger ones would inflate that.
 const VALUE_BYTES_A_TRANSACTION: usize = 64 << 10;
 const FILLING_CLIENTS: usize = 64;
+/// Each grant is a call of its own, so large batches need many of them in flight.
+const GRANTING_CLIENTS: usize = 512;
 /// In seconds. No lease ends during a run.
 pub const LEASE_TTL: i64 = 86_400;
 
 pub enum Server {
+    /// Nodes of `calamus serve`, without TLS.
     Calamus(Box<Cluster>),
+    /// Members that were started by etcd's flags. With TLS, they may be of either system.
     Etcd(Box<Etcd>),
+}
+
+/// The name of the system that [`Server::start`] starts for this argument.
+pub fn name_of(binary: Option<&Path>) -> &'static str {
+    if binary.is_some() { "calamus" } else { "etcd" }
 }
 
 /// The size of a database at a revision, without its journal or log.
@@ -57,6 +68,16 @@ impl Server {
         Server::form(plan).await
     }
 
+    /// As [`Server::start`], but both systems get etcd's flags, and every connection has TLS.
+    pub async fn start_secure(
+        binary: Option<&Path>,
+        dir: &Path,
+        nodes: usize,
+    ) -> anyhow::Result<Server> {
+        let members = Etcd::start_secure(binary, dir, nodes).await?;
+        Ok(Server::Etcd(Box::new(members)))
+    }
+
     /// Starts the planned nodes of Calamus, with etcd's API.
     pub async fn form(mut plan: Plan) -> anyhow::Result<Server> {
         plan.flags.push("--etcd".to_owned());
@@ -65,10 +86,21 @@ impl Server {
         Ok(Server::Calamus(Box::new(cluster)))
     }
 
-    pub fn name(&self) -> &'static str {
+    pub fn is_calamus(&self) -> bool {
         match self {
-            Server::Calamus(_) => "calamus",
-            Server::Etcd(_) => "etcd",
+            Server::Calamus(_) => true,
+            Server::Etcd(members) => members.is_calamus,
+        }
+    }
+
+    pub fn name(&self) -> &'static str {
+        if self.is_calamus() { "calamus" } else { "etcd" }
+    }
+
+    pub fn credentials(&self) -> Credentials {
+        match self {
+            Server::Calamus(cluster) => cluster.credentials(),
+            Server::Etcd(etcd) => etcd.cluster.credentials(),
         }
     }
 
@@ -104,7 +136,31 @@ impl Server {
 
     /// Connects, once the cluster has a leader.
     pub async fn connect(&self) -> anyhow::Result<Connections> {
-        retry(|| etcd::connect_to(self.nodes())).await
+        let credentials = self.credentials();
+        retry(|| etcd::connect_to(&credentials, self.nodes())).await
+    }
+
+    /// Opens a new connection to one node.
+    pub async fn connect_to(&self, node: &Node) -> anyhow::Result<Channel> {
+        let mut channels = calamus::connect_as(&self.credentials(), node.address(), 1).await?;
+        Ok(channels.remove(0))
+    }
+
+    /// The processor time of all nodes together, since their starts.
+    pub fn processor_seconds(&self) -> anyhow::Result<f64> {
+        let mut seconds = 0.0;
+        for node in self.nodes() {
+            seconds += processor_time(node.running()?.id())?.as_secs_f64();
+        }
+        Ok(seconds)
+    }
+
+    /// Fails if the nodes of `calamus serve` differ. etcd's API has no such check.
+    pub async fn compare_digests(&mut self) -> anyhow::Result<()> {
+        if let Server::Calamus(cluster) = self {
+            cluster.equal_states().await?;
+        }
+        Ok(())
     }
 
     /// The size that the leader reports.
@@ -130,49 +186,62 @@ impl Server {
 
     /// Fails unless each node has all of so many numbered keys.
     pub async fn verify_count(&self, prefix: &str, keys: u64) -> anyhow::Result<()> {
-        let all = RangeRequest {
-            key: key(prefix, 0),
-            range_end: key(prefix, keys),
-            count_only: true,
-            ..RangeRequest::default()
-        };
         for node in self.nodes() {
-            let response = KvClient::new(node.channel()).range(all.clone()).await?;
-            let count = response.into_inner().count;
-            ensure!(
-                count as u64 == keys,
-                "{} holds {count} of {keys} keys",
-                node.name()
-            );
+            verify_count_on(node, prefix, keys, false).await?;
         }
         Ok(())
     }
 
     /// Grants the leases from 1 to `count`.
     pub async fn grant(&self, count: usize) -> anyhow::Result<()> {
-        let leases = LeaseClient::new(self.connect().await?.leader.remove(0));
+        self.grant_for(LEASE_TTL, 1..=count as i64).await
+    }
+
+    /// Grants leases with a time to live of `ttl` seconds.
+    pub async fn grant_for(&self, ttl: i64, ids: RangeInclusive<i64>) -> anyhow::Result<()> {
+        let channels = self.connect().await?.leader;
         let grant = |id| {
-            let mut leases = leases.clone();
+            let mut leases = LeaseClient::new(channels[id as usize % channels.len()].clone());
             async move {
-                leases
-                    .lease_grant(LeaseGrantRequest { id, ttl: LEASE_TTL })
-                    .await
-                    .map(drop)
+                let granted = leases.lease_grant(LeaseGrantRequest { id, ttl }).await;
+                granted.map(drop)
             }
         };
-        Ok(stream::iter(1..=count as i64)
+        Ok(stream::iter(ids)
             .map(grant)
-            .buffer_unordered(FILLING_CLIENTS)
+            .buffer_unordered(GRANTING_CLIENTS)
             .try_collect()
             .await?)
     }
 
-    /// Writes numbered keys by large transactions. The first `leased` keys get one lease
-    /// each. Returns the revision of each key.
+    /// Writes numbered keys by large transactions. A key whose number is below `leased` gets the
+    /// lease with the next number. Returns the revision of each key.
     pub async fn fill(
         &self,
         prefix: &str,
-        numbers: Range<u64>,
+        numbers: impl IntoIterator<Item = u64>,
+        values: &[Bytes],
+        leased: u64,
+    ) -> anyhow::Result<Vec<i64>> {
+        let puts_each = PUTS_A_TRANSACTION.min(VALUE_BYTES_A_TRANSACTION / values[0].len());
+        self.write(puts_each, prefix, numbers, values, leased).await
+    }
+
+    /// As [`Server::fill`], but each key gets a revision of its own, and no lease.
+    pub async fn put_singly(
+        &self,
+        prefix: &str,
+        numbers: impl IntoIterator<Item = u64>,
+        values: &[Bytes],
+    ) -> anyhow::Result<Vec<i64>> {
+        self.write(1, prefix, numbers, values, 0).await
+    }
+
+    async fn write(
+        &self,
+        puts_each: usize,
+        prefix: &str,
+        numbers: impl IntoIterator<Item = u64>,
         values: &[Bytes],
         leased: u64,
     ) -> anyhow::Result<Vec<i64>> {
@@ -191,23 +260,46 @@ impl Server {
                 )
             }
         };
-        let puts_each =
-            PUTS_A_TRANSACTION.min((VALUE_BYTES_A_TRANSACTION / values[0].len()) as u64);
-        let end = numbers.end;
-        let write = |first: u64| {
-            let channel = &channels[(first / puts_each) as usize % channels.len()];
-            let txn = etcd::all_of((first..end.min(first + puts_each)).map(put));
+        let write = |(nth, numbers): (usize, Vec<u64>)| {
+            let channel = &channels[nth % channels.len()];
+            let txn = etcd::all_of(numbers.into_iter().map(put));
             async move {
                 let revision = retry(|| commit(channel.clone(), txn.clone())).await?;
                 anyhow::Ok(vec![revision; txn.success.len()])
             }
         };
-        stream::iter(numbers.step_by(puts_each as usize))
+        stream::iter(numbers)
+            .chunks(puts_each)
+            .enumerate()
             .map(write)
             .buffered(FILLING_CLIENTS)
             .try_concat()
             .await
     }
+}
+
+/// Fails unless the node has all of so many numbered keys.
+pub async fn verify_count_on(
+    node: &Node,
+    prefix: &str,
+    keys: u64,
+    serializable: bool,
+) -> anyhow::Result<()> {
+    let all = RangeRequest {
+        key: key(prefix, 0),
+        range_end: key(prefix, keys),
+        count_only: true,
+        serializable,
+        ..RangeRequest::default()
+    };
+    let response = KvClient::new(node.channel()).range(all).await?;
+    let count = response.into_inner().count;
+    ensure!(
+        count as u64 == keys,
+        "{} holds {count} of {keys} keys",
+        node.name()
+    );
+    Ok(())
 }
 
 /// Returns the transaction's revision.

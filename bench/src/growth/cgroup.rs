@@ -2,7 +2,9 @@
 //! limits still apply.
 
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, Result};
 
@@ -14,12 +16,14 @@ pub struct MemoryCgroup {
 impl MemoryCgroup {
     /// Creates a cgroup whose memory, including the page cache, is limited to `bytes`.
     pub fn create(parent: Option<&Path>, bytes: u64) -> Result<MemoryCgroup> {
+        static CREATED: AtomicU32 = AtomicU32::new(0);
         let own = || own_cgroup(&fs::read_to_string("/proc/self/cgroup").ok()?);
         let parent = parent
             .map(Path::to_owned)
             .or_else(own)
             .context("this process is in no memory cgroup")?;
-        let path = parent.join(format!("calamus-bench-{}", std::process::id()));
+        let number = CREATED.fetch_add(1, Ordering::Relaxed);
+        let path = parent.join(format!("calamus-bench-{}-{number}", std::process::id()));
         fs::create_dir(&path).with_context(|| format!("cannot create {}", path.display()))?;
         let cgroup = MemoryCgroup { path };
         let limits = ["memory.max", "memory.limit_in_bytes"].map(|name| cgroup.path.join(name));
@@ -32,6 +36,28 @@ impl MemoryCgroup {
         })?;
         fs::write(limit, bytes.to_string())?;
         Ok(cgroup)
+    }
+
+    /// Writes a script into `dir` that enters the cgroup, and then becomes `program`. So the program
+    /// finds its limit at its start.
+    pub fn wrap(&self, program: &Path, dir: &Path) -> Result<PathBuf> {
+        let quoted = |path: &Path| format!("'{}'", path.to_string_lossy().replace('\'', r"'\''"));
+        let members = quoted(&self.path.join("cgroup.procs"));
+        let program = quoted(program);
+        let script = dir.join(self.path.file_name().context("the cgroup has no name")?);
+        let text = format!("#!/bin/sh\necho $$ >{members} && exec {program} \"$@\"\n");
+        fs::write(&script, text)?;
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755))?;
+        Ok(script)
+    }
+
+    /// How many of its processes the kernel has killed for lack of memory.
+    pub fn kills(&self) -> Result<u64> {
+        let read = |name| fs::read_to_string(self.path.join(name));
+        let events = read("memory.events").or_else(|_| read("memory.oom_control"))?;
+        let mut lines = events.lines();
+        let count = lines.find_map(|line| line.strip_prefix("oom_kill "));
+        Ok(count.context("the cgroup counts no kills")?.parse()?)
     }
 }
 

@@ -7,7 +7,7 @@
 //! cgroup   limits the memory of a child process
 //! ```
 
-mod cgroup;
+pub mod cgroup;
 mod load;
 mod mixed;
 mod sizes;

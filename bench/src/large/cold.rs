@@ -38,8 +38,7 @@ const CALLS: &str = "calls";
 const LEADER_READS: &str = "reads for a call, by the leader";
 
 pub async fn run(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
-    let library = dir.join("slow_reads.so");
-    compile_preload(include_str!("slow_reads.rs"), &library).await?;
+    let slow_disk = slow_disk(dir).await?;
     let mut entries = Entries::start(args, binary, dir, DATA_MIB).await?;
     entries.fill().await?;
     let mut numbers: Vec<u64> = (1..entries.count / STRIDE)
@@ -54,7 +53,7 @@ pub async fn run(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
         (Kind::StreamedPut, "puts by stream", 3),
     ] {
         let calamus = &mut entries.calamus;
-        restart_with(calamus, &library).await?;
+        restart_with(calamus, &slow_disk).await?;
         let mut case = Case::new(name, 1);
         case.add("cold", version);
         case.add("warm", version + 1);
@@ -80,13 +79,20 @@ pub async fn run(args: &LargeArgs, binary: &Path, dir: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns the environment in which each read of a node's data file takes 1 ms longer.
+pub async fn slow_disk(dir: &Path) -> Result<Vec<(String, String)>> {
+    let library = dir.join("slow_reads.so");
+    compile_preload(include_str!("slow_reads.rs"), &library).await?;
+    let preload = ("LD_PRELOAD".to_owned(), library.display().to_string());
+    Ok(vec![preload])
+}
+
 /// Empties the nodes' memory. After a clean shutdown, they have no journal to replay.
-async fn restart_with(calamus: &mut Calamus, library: &Path) -> Result<()> {
+async fn restart_with(calamus: &mut Calamus, environment: &[(String, String)]) -> Result<()> {
     let cluster = &mut calamus.cluster;
     cluster.shut_down().await?;
     for node in 0..cluster.nodes().len() {
-        let preload = ("LD_PRELOAD".to_owned(), library.display().to_string());
-        cluster.node_mut(node).environment = vec![preload];
+        cluster.node_mut(node).environment = environment.to_vec();
         cluster.restart(node)?;
     }
     cluster.redundant().await?;
@@ -105,7 +111,7 @@ async fn round(args: &LargeArgs, calamus: &mut Calamus, calls: Arc<Calls>) -> Re
     let reads_before = slow_reads(cluster.nodes())?;
     let began = Instant::now();
     let load = Load::start(&calls, CLIENTS, 0..calls.numbers.len() as u64);
-    let beside = time_warm_gets_apart(&calls, &address, Duration::from_secs(args.seconds)).await?;
+    let beside = time_warm_gets_apart(&calls, &address, args.round_length()).await?;
     let count = load.stop().await? as usize;
     let answered = began.elapsed();
     cluster.equal_states().await?;
@@ -162,7 +168,8 @@ async fn time_warm_gets_apart(
     tokio::task::spawn_blocking(on_own_runtime).await?
 }
 
-fn slow_reads(nodes: &[Node]) -> Result<Vec<f64>> {
+/// How many reads each node has made on its [`slow_disk`].
+pub fn slow_reads(nodes: &[Node]) -> Result<Vec<f64>> {
     let of_node = |node: &Node| Ok(preload_count("reads", node.running()?.id())? as f64);
     nodes.iter().map(of_node).collect()
 }

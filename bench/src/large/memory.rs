@@ -7,8 +7,10 @@ use anyhow::Result;
 use calamus_harness::Node;
 
 use crate::backup::memory::Peak;
-use crate::process::{rss, rss_anon};
+use crate::etcd_api::server::Server;
+use crate::process::{disk_usage, rss, rss_anon};
 use crate::report::{Figures, mib};
+use crate::scrape::budget_mib;
 
 const INTERVAL: Duration = Duration::from_millis(100);
 
@@ -41,7 +43,19 @@ impl Memory {
         Ok(())
     }
 
-    fn peak_mib(&self) -> f64 {
+    /// As [`Memory::add_to`], with the size of a node's directory and the budget of Calamus.
+    pub async fn add_usage(&self, server: &Server, figures: &mut Figures) -> Result<()> {
+        let node = &server.nodes()[0];
+        let files = disk_usage(node.directory(), |_| String::new());
+        figures.add("MiB of a node's directory", mib(files.values().sum()));
+        self.add_to(figures)?;
+        if let Server::Calamus(_) = server {
+            figures.add(BUDGET, budget_mib(node).await?);
+        }
+        Ok(())
+    }
+
+    pub fn peak_mib(&self) -> f64 {
         let peaks = self.0.iter().map(|(_, peak)| peak.most());
         mib(peaks.max().unwrap_or(0))
     }

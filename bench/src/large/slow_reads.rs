@@ -14,12 +14,13 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 const DELAY: Duration = Duration::from_millis(1);
+const PAGE_BYTES: usize = 8 << 10;
 const RWF_NOWAIT: i32 = 8;
 const POSIX_FADV_WILLNEED: i32 = 3;
 const EAGAIN: i32 = 11;
 
 static SLOW_READS: AtomicUsize = AtomicUsize::new(0);
-/// When the reads that run in the background have started, by their offset.
+/// When the reads that run in the background have started, by the offset of each page.
 static STARTED: Mutex<BTreeMap<i64, Instant>> = Mutex::new(BTreeMap::new());
 
 #[repr(C)]
@@ -54,13 +55,24 @@ fn is_data_file(descriptor: i32) -> bool {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn posix_fadvise(file: i32, offset: i64, bytes: i64, advice: i32) -> i32 {
     if advice == POSIX_FADV_WILLNEED && is_data_file(file) {
-        STARTED
-            .lock()
-            .expect("no panic")
-            .insert(offset, Instant::now());
+        let now = Instant::now();
+        let pages = (offset..offset + bytes).step_by(PAGE_BYTES);
+        let mut started = STARTED.lock().expect("no panic");
+        started.extend(pages.map(|page| (page, now)));
     }
     // SAFETY: the caller keeps the same contract.
     unsafe { posix_fadvise64(file, offset, bytes, advice) }
+}
+
+/// A read waits for the last of its pages.
+fn remaining_delay(offset: i64, bytes: i64) -> Duration {
+    let mut started = STARTED.lock().expect("no panic");
+    let mut longest = Duration::ZERO;
+    for page in (offset..offset + bytes).step_by(PAGE_BYTES) {
+        let passed = started.remove(&page).map(|started| started.elapsed());
+        longest = longest.max(DELAY.saturating_sub(passed.unwrap_or_default()));
+    }
+    longest
 }
 
 #[unsafe(no_mangle)]
@@ -78,9 +90,10 @@ unsafe extern "C" fn preadv2(
             return -1;
         }
         SLOW_READS.fetch_add(1, Relaxed);
-        let started = STARTED.lock().expect("no panic").remove(&offset);
-        let passed = started.map_or(Duration::ZERO, |started| started.elapsed());
-        std::thread::sleep(DELAY.saturating_sub(passed));
+        // SAFETY: the caller passes so many parts.
+        let buffers = unsafe { std::slice::from_raw_parts(parts, count as usize) };
+        let bytes: usize = buffers.iter().map(|buffer| buffer.bytes).sum();
+        std::thread::sleep(remaining_delay(offset, bytes as i64));
     }
     // SAFETY: the caller keeps the same contract.
     unsafe { preadv64v2(file, parts, count, offset, flags) }
