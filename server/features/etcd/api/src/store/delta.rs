@@ -11,6 +11,8 @@
 //! or the newest record, in at most 32 steps. No change depends on an older one, and compaction
 //! stays a cut at the beginning of the log.
 
+mod aligned;
+
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
@@ -38,7 +40,7 @@ pub(crate) fn encode(change: &Change) -> Option<Vec<u8>> {
     }
     let mut delta = change.clone();
     if let Some(previous) = &mut delta.previous {
-        previous.value = block::compress_prepend_size_with_dict(&previous.value, value).into();
+        previous.value = compress(&previous.value, value).into();
     }
     if !change.has_mark()
         && let Some(new) = &mut delta.new
@@ -143,6 +145,11 @@ impl Passed {
             }
         }
     }
+}
+
+fn compress(previous: &[u8], dictionary: &[u8]) -> Vec<u8> {
+    aligned::compress(previous, dictionary)
+        .unwrap_or_else(|| block::compress_prepend_size_with_dict(previous, dictionary))
 }
 
 fn decompress(delta: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, LayerError> {
