@@ -15,7 +15,8 @@
 //! # Memory
 //!
 //! Cached pages get what the page versions of all databases leave of the capacity. They never make
-//! a writer wait or a reader expire.
+//! a writer wait or a reader expire. The [tails](super::tails) of long values take up to 1/16 of the
+//! capacity, once they are read.
 //!
 //! # Eviction
 //!
@@ -38,7 +39,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed};
 use calamus_disk::ids::PageNumber;
 use parking_lot::{Mutex, RwLock};
 
+use crate::store::tails::{TailCache, TailKey};
 use crate::store::versions::PageHasher;
+use crate::tree::btree::Tail;
 use crate::tree::page::lines::Lines;
 use crate::tree::page::{PAGE_BYTES, Page, PageKind};
 use crate::tree::raw::prefetch_line;
@@ -46,6 +49,8 @@ use crate::tree::raw::prefetch_line;
 const SHARDS: usize = 64;
 /// The small queue has this fraction of the capacity.
 const SMALL_QUEUE_DIVISOR: usize = 16;
+/// The same for the tails. A tail takes 64 bytes, so they stand for eight times the capacity in pages.
+const TAILS_DIVISOR: usize = 16;
 /// The memory of an entry in its shard and its queue, roughly.
 const ENTRY_BYTES: usize = 64;
 /// The most pages that one eviction passes over. This bounds the time for which it holds the lock.
@@ -77,10 +82,11 @@ struct Queues {
 /// The cache of one process. Files use it through a [`FileCache`].
 pub(crate) struct PageCache {
     capacity_bytes: usize,
-    /// The cached pages, their entries, and the page versions of all files.
+    /// The cached pages, their entries, the tails, and the page versions of all files.
     used_bytes: AtomicUsize,
     shards: [RwLock<Shard>; SHARDS],
     queues: Mutex<Queues>,
+    tails: TailCache,
     next_file: AtomicU32,
 }
 
@@ -91,6 +97,7 @@ impl PageCache {
             used_bytes: AtomicUsize::new(0),
             shards: std::array::from_fn(|_| RwLock::default()),
             queues: Mutex::default(),
+            tails: TailCache::new(capacity_bytes / TAILS_DIVISOR),
             next_file: AtomicU32::new(0),
         })
     }
@@ -212,6 +219,17 @@ impl FileCache {
         shard.get(&key).is_some_and(|entry| entry.page.is_some())
     }
 
+    /// Counts as a read of a page, and returns whether it is cached.
+    pub(super) fn note_read(&self, number: PageNumber) -> bool {
+        let key = self.key(number);
+        let shard = self.cache.shard(key).read();
+        let Some(entry) = shard.get(&key).filter(|entry| entry.page.is_some()) else {
+            return false;
+        };
+        entry.was_read.store(true, Relaxed);
+        true
+    }
+
     /// Adds a page that was read from the file and verified.
     pub(crate) fn insert(&self, number: PageNumber, page: Arc<Page>) {
         let is_large_value = page.kind() == Some(PageKind::Overflow);
@@ -255,6 +273,32 @@ impl FileCache {
             self.cache.set_page(entry, None);
             // Whatever changes a page has read it, which does not make it popular.
             entry.was_read.store(false, Relaxed);
+        }
+    }
+
+    #[inline]
+    fn tail_key(&self, number: PageNumber, checksum: u64, end: usize) -> TailKey {
+        TailKey {
+            file: self.file,
+            number,
+            checksum,
+            end,
+        }
+    }
+
+    /// The tail of a value that ends at the offset `end` of a page with this checksum.
+    #[inline]
+    pub(super) fn tail(&self, number: PageNumber, checksum: u64, end: usize) -> Option<Tail> {
+        self.cache.tails.get(self.tail_key(number, checksum, end))
+    }
+
+    /// Adds a tail from a verified page.
+    pub(crate) fn insert_tail(&self, number: PageNumber, checksum: u64, end: usize, tail: &Tail) {
+        let key = self.tail_key(number, checksum, end);
+        let allocated_bytes = self.cache.tails.insert(key, tail);
+        if allocated_bytes > 0 {
+            self.cache.used_bytes.fetch_add(allocated_bytes, Relaxed);
+            self.cache.evict(&mut self.cache.queues.lock());
         }
     }
 

@@ -214,7 +214,18 @@ impl DataFile {
         {
             return Ok(PageRef::Version(page));
         }
-        self.read_first(number)
+        self.read_first(number, self.cache.as_ref())
+    }
+
+    /// Like [`Self::read`], but adds nothing to the page cache.
+    pub(super) fn read_once(&self, number: PageNumber) -> Result<PageRef<'_>, StorageError> {
+        let Some(cache) = &self.cache else {
+            return self.read(number);
+        };
+        match cache.get(number) {
+            Some(page) => Ok(PageRef::Version(page)),
+            None => self.read_first(number, None),
+        }
     }
 
     /// Whether [`Self::read`] needs no read call for this page.
@@ -269,8 +280,13 @@ impl DataFile {
         Some(mapped_page(map, number))
     }
 
+    /// Reads a page from the file, verifies it, and adds it to `cache`.
     #[cold]
-    fn read_first(&self, number: PageNumber) -> Result<PageRef<'_>, StorageError> {
+    fn read_first(
+        &self,
+        number: PageNumber,
+        cache: Option<&FileCache>,
+    ) -> Result<PageRef<'_>, StorageError> {
         if let Some(damage) = self.damage_of(number)
             && !self.retry_unreadable(number)
         {
@@ -304,7 +320,7 @@ impl DataFile {
                 return Ok(PageRef::Mapped(mapped_page(map, number)));
             }
         }
-        if let Some(cache) = &self.cache {
+        if let Some(cache) = cache {
             cache.insert(number, page.clone());
         }
         Ok(PageRef::Version(page))

@@ -15,6 +15,7 @@
 //! | `apply` | staged batches, and applying committed frames |
 //! | `versions`, `patch` | which content of a page each reader sees |
 //! | `cache` | verified pages of the data file, in memory |
+//! | `tails` | the last bytes of long values, in memory |
 //! | `readers` | the registry of open snapshots |
 //! | `data_file`, `page_tables`, `damage` | verified reads and writes of pages |
 //! | `copy_out` | frames and raw pages for peers and backups |
@@ -65,6 +66,7 @@ pub(crate) mod patch;
 mod readers;
 pub mod record;
 pub mod slots;
+mod tails;
 pub mod versions;
 
 #[cfg(test)]
@@ -97,7 +99,7 @@ use crate::journal::{Journal, LogEnd};
 use crate::store::lanes::{AllLanes, Lanes};
 use crate::store::versions::{Image, ReaderInfo, Readers, VersionTable};
 use crate::tree::alloc::{Allocator, Compaction};
-use crate::tree::btree::{PageRef, PageSource, ReadError, SplitPolicy};
+use crate::tree::btree::{PageRef, PageSource, ReadError, SplitPolicy, Tail};
 use crate::tree::page::Page;
 use crate::tree::page::superblock::Superblock;
 
@@ -251,6 +253,29 @@ impl Store {
         }
     }
 
+    /// Like [`Self::page_at`], but adds nothing to the page cache.
+    pub(crate) fn page_once_at(
+        &self,
+        number: PageNumber,
+        snapshot: TxnId,
+    ) -> Result<PageRef<'_>, ReadError> {
+        match self.versions.newest_at(number, snapshot) {
+            Some(image) => Ok(PageRef::Version(image.into_page())),
+            None => Ok(self.data.read_once(number)?),
+        }
+    }
+
+    /// The cached tail of a page that has no version. Every open snapshot then sees the page of the
+    /// file, whose checksum is current: see [`Self::checksum_at`].
+    #[inline]
+    pub(crate) fn cached_tail(&self, number: PageNumber, end: usize) -> Option<Tail> {
+        let cache = self.data.cache()?;
+        if self.versions.has_any(number) {
+            return None;
+        }
+        cache.tail(number, self.data.checksums().get(number)?, end)
+    }
+
     /// The checksum of [`Self::page_at`], or 0 for a free page. Avoids reading the page if its
     /// checksum is known.
     ///
@@ -273,6 +298,15 @@ impl Store {
     /// Whether the newest content of a page needs no read call.
     pub(crate) fn is_in_memory(&self, number: PageNumber) -> bool {
         self.versions.has_any(number) || self.data.is_in_memory(number)
+    }
+
+    /// Like [`Self::is_in_memory`], but counts as a read of a cached page. So the pages that are read
+    /// before it do not evict it.
+    pub(crate) fn keep_in_memory(&self, number: PageNumber) -> bool {
+        match self.data.cache() {
+            Some(cache) => self.versions.has_any(number) || cache.note_read(number),
+            None => self.is_in_memory(number),
+        }
     }
 
     /// Starts to load what a search in a page needs first into the CPU cache. Never reads from disk.

@@ -33,6 +33,7 @@ use parking_lot::RwLock;
 use smallvec::SmallVec;
 
 use crate::store::patch::{Patch, Preview};
+use crate::tree::btree::TAIL_BYTES;
 use crate::tree::page::lines::Lines;
 use crate::tree::page::sums::PageSums;
 use crate::tree::page::{PAGE_BYTES, Page};
@@ -298,6 +299,17 @@ impl VersionTable {
     pub(crate) fn prefetch_for_search(&self, number: PageNumber) {
         if let Some(history) = self.shard(number).read().get(&number) {
             history.prefetch(Lines::FOR_SEARCH);
+        }
+    }
+
+    /// Like [`Self::prefetch`], for the header of a page and the tail that ends at the offset `end`.
+    pub(crate) fn prefetch_tail(&self, number: PageNumber, end: usize) {
+        if self.has_any(number)
+            && let Some(history) = self.shard(number).read().get(&number)
+        {
+            let mut lines = Lines::CHECKSUM;
+            lines.insert(&(end.saturating_sub(TAIL_BYTES)..end));
+            history.prefetch(lines);
         }
     }
 

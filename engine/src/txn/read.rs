@@ -8,12 +8,13 @@ use super::batch::Batch;
 use super::error::BatchError;
 use super::pages::BatchPages;
 use super::trees::{self, TreeInfo};
+use crate::misses::may_wait;
 use crate::store::ReadersStore;
 use crate::store::View;
 use crate::store::versions::Registration;
 use crate::tree::btree::multi::{self, Keys, ValuesCursor};
 use crate::tree::btree::{
-    self, Cursor, Entries, Entry, PageRef, PageSource, Range, ReadError, TreeKind, TreeState,
+    self, Cursor, Entries, Entry, PageRef, PageSource, Range, ReadError, Tail, TreeKind, TreeState,
 };
 use crate::tree::page::Page;
 
@@ -313,6 +314,39 @@ impl PageSource for ReadTxn {
             return Err(ReadError::Expired);
         }
         page
+    }
+
+    fn page_once(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
+        let page = self.store.page_once_at(number, self.txn_id());
+        if self.registration.is_expired() {
+            return Err(ReadError::Expired);
+        }
+        page
+    }
+
+    fn read_ahead(&self, number: PageNumber) {
+        // Starting a read may itself wait, for the file system's metadata or for the disk's queue.
+        if may_wait() && !self.store.keep_in_memory(number) {
+            self.start_read(number);
+        }
+    }
+
+    fn prefetch_tail(&self, number: PageNumber, end: usize) {
+        self.store.versions.prefetch_tail(number, end);
+    }
+
+    fn cached_tail(&self, number: PageNumber, end: usize) -> Option<Tail> {
+        let tail = self.store.cached_tail(number, end);
+        // As in `page`, the check comes after the lookup.
+        tail.filter(|_| !self.registration.is_expired())
+    }
+
+    fn cache_tail(&self, number: PageNumber, checksum: u64, end: usize, tail: &Tail) {
+        if let Some(cache) = self.store.data.cache()
+            && !self.store.versions.has_any(number)
+        {
+            cache.insert_tail(number, checksum, end, tail);
+        }
     }
 
     fn prefetch_for_search(&self, number: PageNumber) {

@@ -8,7 +8,7 @@
 //! leaf. While a cursor steps through one leaf, it therefore prefetches the next, a few cache lines
 //! per entry. It only prefetches pages that are available without I/O.
 
-use std::ops::Range;
+use std::ops::{Bound, Range};
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
@@ -36,6 +36,8 @@ pub struct Cursor<'a, S: PageSource + ?Sized> {
     leaf_entries: usize,
     prefetch: Prefetch<'a>,
     entry: EntryOffsets,
+    /// Whether the leaves that it reads from the file enter the page cache.
+    pub(super) caches_leaves: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,7 +49,7 @@ pub(crate) enum CursorState {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Direction {
+pub(super) enum Direction {
     Forward,
     Back,
 }
@@ -129,6 +131,7 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
             leaf_entries: 0,
             prefetch: Prefetch::default(),
             entry: EntryOffsets::default(),
+            caches_leaves: true,
         }
     }
 
@@ -288,6 +291,70 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
         Err(self.fail(self.steps[self.branches()].page, PageDefect(what)))
     }
 
+    pub(super) fn source(&self) -> &'a S {
+        self.source
+    }
+
+    /// A second cursor at the same entry.
+    pub(super) fn fork(&self) -> Self {
+        Self {
+            leaf: self.leaf.clone(),
+            prefetch: Prefetch::default(),
+            ..*self
+        }
+    }
+
+    /// The current value, whose own pages are read through `source`.
+    #[inline]
+    pub(super) fn value_through<'v>(&'v self, source: &'v impl PageSource) -> Value<'v> {
+        self.entry.value(source, self.current_leaf())
+    }
+
+    pub(super) fn leaf_entries(&self) -> usize {
+        self.leaf_entries
+    }
+
+    #[inline]
+    pub(super) fn step(&mut self, direction: Direction) -> Result<bool, ReadError> {
+        match direction {
+            Direction::Forward => self.next(),
+            Direction::Back => self.previous(),
+        }
+    }
+
+    #[inline]
+    pub(super) fn is_at_end_of_leaf(&self, direction: Direction) -> bool {
+        self.is_at_entry() && adjacent(self.entry.slot, self.leaf_entries, direction).is_none()
+    }
+
+    /// Starts the reads of the next leaves that have the same parent, and may hold keys up to
+    /// `end`. Returns their number, which is at most `most`.
+    pub(super) fn read_leaves_ahead(
+        &self,
+        direction: Direction,
+        end: Bound<&[u8]>,
+        most: usize,
+    ) -> Result<usize, ReadError> {
+        let Some(parent) = self.branches().checked_sub(1) else {
+            return Ok(0);
+        };
+        let Step { page, slot } = self.steps[parent];
+        read_node(self.source, page, BRANCH, |node| {
+            let own = usize::from(slot);
+            let slots = if direction == Direction::Forward {
+                let in_range = node.slots_in(Bound::Unbounded, end)?;
+                own + 1..in_range.end.min(own + 1 + most)
+            } else {
+                let in_range = node.slots_in(end, Bound::Unbounded)?;
+                in_range.start.max(own.saturating_sub(most))..own
+            };
+            for slot in slots.clone() {
+                self.source.read_ahead(node.child(slot)?);
+            }
+            Ok(slots.len())
+        })
+    }
+
     /// The number of branch levels.
     fn branches(&self) -> usize {
         usize::from(self.tree.height) - 1
@@ -341,7 +408,11 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
                 node.child(slot)
             })?;
         }
-        let page = self.source.page(number)?;
+        let page = if self.caches_leaves {
+            self.source.page(number)?
+        } else {
+            self.source.page_once(number)?
+        };
         let count = match Node::leaf(&page) {
             Ok(node) => node.count(),
             Err(damage) => return Err(self.fail(number, damage)),

@@ -29,6 +29,7 @@
 //! | `holding` | the pages and values that an entry owns |
 //! | `overflow`, `value` | the pages of a long value; reading values |
 //! | `cursor`, `range` | traversal of a tree; iterating over, counting and dividing a range |
+//! | `scan` | a traversal that starts many reads together |
 //! | [`multi`] | trees with many values per key |
 //! | `settle` | moving pages towards the start of the file |
 //! | `check` | verification of the invariants |
@@ -47,6 +48,7 @@ pub(crate) mod overflow;
 mod range;
 mod rebalance;
 mod remove;
+mod scan;
 mod search;
 mod settle;
 mod state;
@@ -83,6 +85,7 @@ pub use insert::{Appended, Edge, Put, append, insert, insert_with_last_leaf, res
 pub use range::{Entries, Range, RangePart, count_range, first_part, prefix_end};
 pub(crate) use remove::is_empty_range;
 pub use remove::{destroy, remove, remove_range};
+pub use scan::Scan;
 pub(crate) use search::locate_in_cell;
 pub use search::{Step, ValueLocation, get, locate, locate_at};
 #[doc(hidden)]
@@ -90,7 +93,7 @@ pub use search::{Step, ValueLocation, get, locate, locate_at};
 pub use settle::SettlePosition as SettlePlace;
 pub use settle::{SettleLimits, SettlePosition, Settled, key_after_leaf, settle_leaf};
 pub use state::{TreeKind, TreeState};
-pub use value::{Chunks, Entry, Value, ValueChunk};
+pub use value::{Chunks, Entry, TAIL_BYTES, Tail, Value, ValueChunk};
 #[doc(hidden)]
 #[deprecated(note = "use `insert_with_last_leaf` and `key_after_leaf`")]
 pub use {insert_with_last_leaf as insert_minding, key_after_leaf as key_behind_leaf};
@@ -221,6 +224,27 @@ pub trait PageSource: AsPageSource {
 
     /// Starts to load what a search in a page needs first into the CPU cache. It does no I/O.
     fn prefetch_for_search(&self, _number: PageNumber) {}
+
+    /// Like [`Self::page`], for a page that is not worth a place in the page cache.
+    fn page_once(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
+        self.page(number)
+    }
+
+    /// Lets the disk begin to read a page that the caller will need soon, unless it is in memory or
+    /// this thread must not wait for the disk.
+    fn read_ahead(&self, _number: PageNumber) {}
+
+    /// Starts to load the tail that ends at the offset `end` of a page into the CPU cache. It does
+    /// no I/O.
+    fn prefetch_tail(&self, _number: PageNumber, _end: usize) {}
+
+    /// What [`Self::cache_tail`] got for the current content of a page, if it is still cached.
+    fn cached_tail(&self, _number: PageNumber, _end: usize) -> Option<Tail> {
+        None
+    }
+
+    /// Offers the tail of a value that ends at the offset `end` of a page with this checksum.
+    fn cache_tail(&self, _number: PageNumber, _checksum: u64, _end: usize, _tail: &Tail) {}
 
     /// The file name to report in errors.
     fn file(&self) -> &Path {

@@ -12,8 +12,9 @@
 use calamus_disk::ids::PageNumber;
 
 use super::node::{BODY_BYTES, PageDefect};
-use super::{PageRef, PageSource, PageStore, ReadError, damaged};
-use crate::tree::page::{PAGE_HEADER_BYTES, PageKind};
+use super::value::tail_of;
+use super::{PageRef, PageSource, PageStore, ReadError, Tail, damaged};
+use crate::tree::page::{PAGE_HEADER_BYTES, Page, PageKind};
 
 /// The value bytes that one page of a run holds.
 pub(crate) const OVERFLOW_CAPACITY_BYTES: usize = BODY_BYTES;
@@ -30,16 +31,55 @@ pub(crate) fn run_page<S: PageSource + ?Sized>(
     first: PageNumber,
     index: u32,
 ) -> Result<PageRef<'_>, ReadError> {
-    let Some(number) = first.0.checked_add(index).map(PageNumber) else {
+    let number = number_in_run(source, first, index)?;
+    let page = source.page(number)?;
+    check_kind(source, number, &page)?;
+    Ok(page)
+}
+
+/// The tail of the first `used_bytes` bytes that the page at `index` of a run holds.
+pub(super) fn run_page_tail(
+    source: &dyn PageSource,
+    first: PageNumber,
+    index: u32,
+    used_bytes: usize,
+) -> Result<Tail, ReadError> {
+    let number = number_in_run(source, first, index)?;
+    let end = PAGE_HEADER_BYTES + used_bytes;
+    if let Some(tail) = source.cached_tail(number, end) {
+        return Ok(tail);
+    }
+    let page = source.page_once(number)?;
+    check_kind(source, number, &page)?;
+    let tail = tail_of(&page.bytes()[PAGE_HEADER_BYTES..end]);
+    source.cache_tail(number, page.checksum(), end, &tail);
+    Ok(tail)
+}
+
+#[inline]
+fn number_in_run<S: PageSource + ?Sized>(
+    source: &S,
+    first: PageNumber,
+    index: u32,
+) -> Result<PageNumber, ReadError> {
+    let Some(number) = first.0.checked_add(index) else {
         let defect = PageDefect("an overflow run beyond the last page number");
         return Err(damaged(source, first, defect));
     };
-    let page = source.page(number)?;
+    Ok(PageNumber(number))
+}
+
+#[inline]
+fn check_kind<S: PageSource + ?Sized>(
+    source: &S,
+    number: PageNumber,
+    page: &Page,
+) -> Result<(), ReadError> {
     if page.kind() != Some(PageKind::Overflow) {
         let defect = PageDefect("expected an overflow page");
         return Err(damaged(source, number, defect));
     }
-    Ok(page)
+    Ok(())
 }
 
 /// Allocates a zeroed run for a value.

@@ -8,6 +8,7 @@ use super::cursor::{CursorState, KeyValue};
 use super::holding::{Holding, Owned};
 use super::node::{LEAF, Node, PageDefect};
 use super::overflow::run_pages;
+use super::scan::MAX_READS;
 use super::search::checked_height;
 use super::{Cursor, PageSource, ReadError, TreeKind, TreeState, Value, damaged, is_empty_range};
 
@@ -264,7 +265,7 @@ impl<S: PageSource + ?Sized> DoubleEndedIterator for Entries<'_, S> {
 }
 
 /// Counts the entries between two bounds. Only the two boundary leaves are searched; the leaves
-/// between them contribute their slot counts.
+/// between them contribute their slot counts. The reads of many leaves start together.
 pub fn count_range<S: PageSource + ?Sized>(
     source: &S,
     tree: &TreeState,
@@ -296,6 +297,11 @@ fn count_subtree<S: PageSource + ?Sized>(
     }
     let mut entries = 0;
     for slot in slots.clone() {
+        if (slot - slots.start).is_multiple_of(MAX_READS) {
+            for ahead in slot..slots.end.min(slot + MAX_READS) {
+                source.read_ahead(node.child(ahead).map_err(fail)?);
+            }
+        }
         let start = if slot == slots.start {
             start
         } else {

@@ -4,9 +4,31 @@ use std::ops::Deref;
 
 use calamus_disk::ids::{PageNumber, TxnId};
 
-use super::overflow::{OVERFLOW_CAPACITY_BYTES, run_page, run_pages};
+use super::overflow::{OVERFLOW_CAPACITY_BYTES, run_page, run_page_tail, run_pages};
 use super::{AsPageSource, PageRef, PageSource, ReadError};
 use crate::tree::page::PAGE_HEADER_BYTES;
+
+/// The length of a [`Tail`].
+pub const TAIL_BYTES: usize = 40;
+
+/// The last bytes of a value. A shorter value is preceded by zeros.
+pub type Tail = [u8; TAIL_BYTES];
+
+#[inline]
+pub(super) fn tail_of(bytes: &[u8]) -> Tail {
+    if let Some(tail) = bytes.last_chunk() {
+        return *tail;
+    }
+    let mut tail = [0; TAIL_BYTES];
+    tail[TAIL_BYTES - bytes.len()..].copy_from_slice(bytes);
+    tail
+}
+
+/// The index of the last page of a run, and how many bytes of the value it holds.
+fn last_page(length: usize) -> (u32, usize) {
+    let index = run_pages(length) - 1;
+    (index, length - index as usize * OVERFLOW_CAPACITY_BYTES)
+}
 
 /// The value of a key, and its version.
 #[derive(Clone)]
@@ -141,6 +163,85 @@ impl<'a> Value<'a> {
             to.extend_from_slice(&chunk?);
         }
         Ok(())
+    }
+
+    /// The last bytes of the value. It reads only the pages that hold them. An engine with a page
+    /// cache then keeps these bytes instead of their pages.
+    #[doc(hidden)]
+    #[inline]
+    pub fn tail(&self) -> Result<Tail, ReadError> {
+        let ValueBytes::Run {
+            source,
+            first,
+            length,
+        } = self.0
+        else {
+            return Ok(tail_of(self.as_slice().expect("it is not a run")));
+        };
+        let (last, last_bytes) = last_page(length);
+        let mut tail = run_page_tail(source, first, last, last_bytes)?;
+        if last_bytes < TAIL_BYTES && last > 0 {
+            let earlier = run_page_tail(source, first, last - 1, OVERFLOW_CAPACITY_BYTES)?;
+            tail[..TAIL_BYTES - last_bytes].copy_from_slice(&earlier[last_bytes..]);
+        }
+        Ok(tail)
+    }
+
+    /// Lets the disk begin to read the value's own pages, and returns their number.
+    #[doc(hidden)]
+    pub fn read_ahead(&self) -> usize {
+        let ValueBytes::Run {
+            source,
+            first,
+            length,
+        } = self.0
+        else {
+            return 0;
+        };
+        let pages = run_pages(length);
+        for number in first.0..first.0.saturating_add(pages) {
+            source.read_ahead(PageNumber(number));
+        }
+        pages as usize
+    }
+
+    /// Starts to load the tail into the CPU cache, if the value has pages of its own.
+    #[inline]
+    pub(super) fn prefetch_tail(&self) {
+        if let ValueBytes::Run {
+            source,
+            first,
+            length,
+        } = self.0
+        {
+            let (last, last_bytes) = last_page(length);
+            let number = PageNumber(first.0.saturating_add(last));
+            source.prefetch_tail(number, PAGE_HEADER_BYTES + last_bytes);
+        }
+    }
+
+    /// Like [`Self::read_ahead`], for the last page, unless its tail is cached.
+    pub(super) fn read_tail_ahead(&self) -> usize {
+        let ValueBytes::Run {
+            source,
+            first,
+            length,
+        } = self.0
+        else {
+            return 0;
+        };
+        let (last, last_bytes) = last_page(length);
+        let number = PageNumber(first.0.saturating_add(last));
+        let end = PAGE_HEADER_BYTES + last_bytes;
+        if source.cached_tail(number, end).is_some() {
+            return 0;
+        }
+        source.read_ahead(number);
+        if last_bytes < TAIL_BYTES && last > 0 {
+            source.read_ahead(PageNumber(number.0 - 1));
+            return 2;
+        }
+        1
     }
 }
 

@@ -251,6 +251,13 @@ impl Scan {
             return Ok(entries);
         };
         let mut at_entry = self.seek(&mut cursor)?;
+        let (start, end) = self.range.bounds();
+        let limit = self.left.and_then(|left| usize::try_from(left).ok());
+        let expected_entries = limit.unwrap_or(usize::MAX).saturating_add(1);
+        let mut cursor = cursor.into_scan(if self.reverse { start } else { end }, expected_entries);
+        if self.reverse {
+            cursor.reverse();
+        }
         while at_entry && self.range.contains(cursor.key()) && self.left != Some(0) {
             let value_bytes = if self.keys_only {
                 0
@@ -276,11 +283,7 @@ impl Scan {
                 version: cursor.version().0,
             });
             self.left = self.left.map(|left| left - 1);
-            at_entry = if self.reverse {
-                cursor.previous()?
-            } else {
-                cursor.next()?
-            };
+            at_entry = cursor.next()?;
         }
         if let Some(last) = entries.last() {
             self.last = Some(last.key.clone());
