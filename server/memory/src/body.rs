@@ -75,6 +75,13 @@ impl OwnBody {
         Ok(OwnBody::new(only_item.boxed(), replace, false))
     }
 
+    /// A body of whole messages that are already encoded, each after its [`message_header`].
+    pub fn of_framed(
+        messages: impl Stream<Item = Result<Vec<u8>, Status>> + Send + 'static,
+    ) -> OwnBody {
+        OwnBody::new(messages.boxed(), append_framed, false)
+    }
+
     /// A body whose producer limits the bytes in flight itself.
     pub fn of_pieces(
         pieces: impl Stream<Item = Result<Piece, Status>> + Send + 'static,
@@ -141,6 +148,15 @@ fn append_message<M: Message>(message: M, frame: &mut Filled) -> Result<(), Stat
     frame.bytes.reserve(header.len() + length);
     frame.bytes.extend_from_slice(&header);
     message.encode(&mut frame.bytes).expect("a vector grows");
+    Ok(())
+}
+
+fn append_framed(message: Vec<u8>, frame: &mut Filled) -> Result<(), Status> {
+    if frame.bytes.is_empty() {
+        frame.bytes = message;
+    } else {
+        frame.bytes.extend_from_slice(&message);
+    }
     Ok(())
 }
 

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use calamus_disk::Disk;
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
 use calamus_proto::etcd::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest};
 use calamus_proto::etcd::importpb::Accounts;
 use tonic::Status;
 
 use crate::layer::Command;
-use crate::layer::order_test::{layer, start_with, upgrade, write};
+use crate::layer::order_test::{layer, start_on, start_with, upgrade, write};
 use crate::{Etcd, Host, LeaderCounts, MemberChange, Options, Permit};
 
 pub struct Rig {
@@ -31,6 +32,18 @@ impl Rig {
         Rig {
             etcd: Etcd::new(&node, Arc::new(LoneHost), options),
             counts,
+            _home: home,
+        }
+    }
+
+    /// A rig of the newest format that reads `disk` through a page cache, as a server does.
+    pub async fn start_with_cache(disk: impl Disk, cache_bytes: usize) -> Rig {
+        let home = tempfile::tempdir().unwrap();
+        let node = start_on(Arc::new(disk), Some(cache_bytes), &home, layer()).await;
+        upgrade(&node).await;
+        Rig {
+            etcd: Etcd::new(&node, Arc::new(LoneHost), Options::default()),
+            counts: Arc::default(),
             _home: home,
         }
     }

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use calamus_disk::RealDisk;
 use calamus_disk::ids::{ClusterId, DatabaseId, RaftId};
+use calamus_disk::{Disk, RealDisk};
 use calamus_engine::EngineOptions;
 use calamus_engine::replica::{Engine, NodeIdentity};
 use calamus_proto::etcd::etcdserverpb::request_op::Request as Operation;
@@ -27,6 +27,15 @@ async fn start(temp: &tempfile::TempDir) -> Node {
 }
 
 pub(crate) async fn start_with(temp: &tempfile::TempDir, layer: EtcdLayer) -> Node {
+    start_on(Arc::new(RealDisk::new()), None, temp, layer).await
+}
+
+pub(crate) async fn start_on(
+    disk: Arc<dyn Disk>,
+    page_cache_bytes: Option<usize>,
+    temp: &tempfile::TempDir,
+    layer: EtcdLayer,
+) -> Node {
     let address = || "127.0.0.1:1".to_owned();
     let cluster_id = ClusterId(1);
     let raft_id = RaftId(1);
@@ -40,8 +49,9 @@ pub(crate) async fn start_with(temp: &tempfile::TempDir, layer: EtcdLayer) -> No
     };
     let mut options = EngineOptions::default();
     (options.journal.segment_bytes, options.space.reserve_bytes) = (8 << 20, 4 << 20);
+    options.page_cache_bytes = page_cache_bytes;
     let engine = Engine::create(
-        Arc::new(RealDisk::new()),
+        disk,
         &temp.path().join("n1"),
         &identity,
         DatabaseId(1),

@@ -16,20 +16,21 @@ use calamus_proto::etcd::etcdserverpb::{
     ResponseOp, TxnRequest, TxnResponse, WatchRequest, WatchResponse,
 };
 use calamus_replication::layer::LayerError;
-use futures::StreamExt;
 use futures::stream::BoxStream;
+use futures::{StreamExt, TryStreamExt};
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Answer;
-use super::pages::{PAGE_BYTES, Pages};
+use super::memory::{Encodable, Framed};
+use super::range_stream::Parts;
 use crate::error::Refusal;
 use crate::figures::Counted;
 use crate::front::Etcd;
 use crate::host::Permit;
 use crate::layer::{self, Command, Reply};
 use crate::span::Span;
-use crate::store::{State, Tally, View, has_filter, memory_of, order_by};
+use crate::store::{MESSAGE_HEADER_BYTES, State, Tally, View, has_filter, is_sorted};
 use crate::{check, watch};
 
 /// The largest response of a read, as in etcd.
@@ -37,7 +38,7 @@ const RESPONSE_BYTES: usize = i32::MAX as usize;
 /// How many writes of a transaction the audit log names.
 const AUDITED_WRITES: usize = 16;
 
-/// A larger list is encoded on a thread of its own, so that it holds up no other call.
+/// A larger response is encoded on a thread of its own, so that it holds up no other call.
 const LONG_ENCODING_BYTES: usize = 1 << 20;
 
 #[calamus_proto::service]
@@ -46,10 +47,19 @@ impl Kv for Etcd {
         self.choose_consistency(&mut request).await?;
         let account = Account::of(&request);
         let (permit, request) = self.open(request).await?;
+        let is_list = !request.range_end.is_empty() && !request.count_only;
+        if is_list && !is_sorted(&request) {
+            let message = Box::pin(self.encoded_list(&permit, &account, request)).await?;
+            if !account.is_limited() {
+                return Ok(Response::new(decode_framed(message)));
+            }
+            let body = OwnBody::of_framed(futures::stream::iter([Ok(message)]));
+            return Ok(body.respond(RangeResponse::default()));
+        }
+
         let response = self.list(&permit, &account, request).await?;
         let pairs = response.kvs.iter();
         let bytes: usize = pairs.map(|pair| pair.key.len() + pair.value.len()).sum();
-        // Only the host sends a body of its own, and it gives each call an account.
         if bytes < LONG_ENCODING_BYTES || !account.is_limited() {
             return Ok(Response::new(response));
         }
@@ -78,45 +88,17 @@ impl Kv for Etcd {
                 "RangeStream neither sorts nor filters; use Range",
             ));
         }
-        // The count fixes the revision, and checks it.
-        let count = RangeRequest {
-            count_only: true,
-            ..request.clone()
-        };
-        let counted = self.read_range(&permit, count).await?;
-        let revision = if request.revision > 0 {
-            request.revision
-        } else {
-            counted.header.map_or(0, |header| header.revision)
-        };
-        let limit = if request.count_only {
-            0
-        } else if request.limit > 0 {
-            request.limit
-        } else {
-            i64::MAX
-        };
-        let last = RangeResponse {
-            more: !request.count_only && counted.count > limit,
-            ..counted
-        };
+        let snapshot = Etcd::snapshot(self, request.serializable).await?;
+        permit.check(|rights| rights.reads(&Span::new(&request.key, &request.range_end)))?;
+        snapshot.state.check_revision(request.revision)?;
+        let parts = Parts::new(self, request, snapshot.state);
 
-        let span = Span::new(&request.key, &request.range_end);
-        let pages = Pages::new(span, revision, limit);
-        let etcd = self.clone();
-        let keys_only = request.keys_only;
-        let target = request.sort_target();
-        let parts = futures::stream::try_unfold(pages, move |pages| {
-            next_part(
-                etcd.clone(),
-                account.clone(),
-                pages,
-                last.clone(),
-                keys_only,
-                target,
-            )
-        });
-        Ok(Response::new(self.counted(Counted::RangeParts, parts)))
+        let is_limited = account.is_limited();
+        let messages = self.counted(Counted::RangeParts, parts.into_stream(account));
+        if !is_limited {
+            return Ok(Response::new(messages.map_ok(decode_framed).boxed()));
+        }
+        Ok(OwnBody::of_framed(messages).respond(futures::stream::empty().boxed()))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Answer<PutResponse> {
@@ -237,6 +219,54 @@ impl Etcd {
         account: &Account,
         request: RangeRequest,
     ) -> Result<RangeResponse, Status> {
+        let read =
+            |request: &RangeRequest, view: &View<'_, ReadTxn>, state: &State, tally: &mut Tally| {
+                let mut bytes_left = RESPONSE_BYTES;
+                view.metered_range(request, state.revision, &mut bytes_left, tally)
+            };
+        let (response, revision) = self.answer_range(permit, account, request, read).await?;
+        Ok(RangeResponse {
+            header: self.header(revision),
+            ..response
+        })
+    }
+
+    /// Like [`Self::list`], for pairs in the order of their keys. Returns the gRPC message.
+    async fn encoded_list(
+        &self,
+        permit: &Permit,
+        account: &Account,
+        request: RangeRequest,
+    ) -> Result<Vec<u8>, Status> {
+        let etcd = self.clone();
+        let read = move |request: &RangeRequest,
+                         view: &View<'_, ReadTxn>,
+                         state: &State,
+                         tally: &mut Tally| {
+            let mut bytes_left = RESPONSE_BYTES;
+            let count = etcd.lists().count(request, state);
+            let (pairs, mut rest) =
+                view.encoded_range(request, state.revision, count, &mut bytes_left, tally)?;
+            etcd.lists()
+                .note(request, state, pairs.last_key(), pairs.count(), &rest);
+            rest.header = etcd.header(state.revision);
+            Ok(Framed(pairs.finish(&rest)))
+        };
+        let (Framed(message), _) = self.answer_range(permit, account, request, read).await?;
+        Ok(message)
+    }
+
+    /// Checks a request, its rights and its revision, and runs `read`. Also returns the revision of
+    /// the snapshot.
+    async fn answer_range<T: Encodable + Send + 'static>(
+        &self,
+        permit: &Permit,
+        account: &Account,
+        request: RangeRequest,
+        read: impl Fn(&RangeRequest, &View<'_, ReadTxn>, &State, &mut Tally) -> Result<T, LayerError>
+        + Send
+        + 'static,
+    ) -> Result<(T, i64), Status> {
         check::range(&request)?;
         let RangeRequest {
             key,
@@ -245,27 +275,16 @@ impl Etcd {
             ..
         } = request.clone();
         let check = || permit.check(|rights| rights.reads(&Span::new(&key, &range_end)));
-        let etcd = self.clone();
-        let (response, revision) = self
-            .read_within(
-                account,
-                is_serializable,
-                check,
-                move |view, state, tally| {
-                    state.check_revision(request.revision)?;
-                    let mut bytes_left = RESPONSE_BYTES;
-                    let count = etcd.lists().count(&request, state);
-                    let page =
-                        view.page(&request, state.revision, count, &mut bytes_left, tally)?;
-                    etcd.lists().note(&request, state, &page);
-                    Ok(page)
-                },
-            )
-            .await?;
-        Ok(RangeResponse {
-            header: self.header(revision),
-            ..response
-        })
+        self.read_within(
+            account,
+            is_serializable,
+            check,
+            move |view, state, tally| {
+                state.check_revision(request.revision)?;
+                read(&request, view, state, tally)
+            },
+        )
+        .await
     }
 
     /// Runs a transaction whose response is known to be small.
@@ -438,56 +457,11 @@ fn encoded_len(done: &Done) -> usize {
     }
 }
 
-/// The next part of a `RangeStream`, and the pages after it. The last part is `last` with its
-/// pairs. As in etcd, `target` sorts only within a part.
-async fn next_part(
-    etcd: Etcd,
-    account: Account,
-    mut pages: Pages,
-    last: RangeResponse,
-    keys_only: bool,
-    target: SortTarget,
-) -> Result<Option<(RangeStreamResponse, Pages)>, Status> {
-    if pages.is_done() {
-        return Ok(None);
-    }
-    // The last pair of a page may be the largest that there is.
-    let largest_pair = memory_of(1, etcd.options().max_request_bytes);
-    let mut memory = account.wait_for(PAGE_BYTES + largest_pair).await;
-    let reader = etcd.clone();
-    let read = move || {
-        let page = pages.next(&reader)?;
-        Ok((page, pages))
-    };
-    let (page, pages) = etcd.on_thread(read).await?;
-
-    let mut kvs: Vec<_> = page
-        .into_iter()
-        .map(|(key, record)| record.into_pair(key))
-        .collect();
-    kvs.sort_by(|a, b| order_by(target, a, b));
-    if keys_only {
-        for pair in &mut kvs {
-            pair.value = Bytes::new();
-        }
-    }
-    let rest = if pages.is_done() {
-        last
-    } else {
-        RangeResponse {
-            header: last.header,
-            ..Default::default()
-        }
-    };
-    let pairs = kvs.len();
-    let part = RangeStreamResponse {
-        range_response: Some(RangeResponse { kvs, ..rest }),
-    };
-
-    let encoded_bytes = part.encoded_len();
-    memory.shrink(memory_of(pairs, encoded_bytes));
-    account.queue(memory, || encoded_bytes);
-    Ok(Some((part, pages)))
+/// Only the host sends an [`OwnBody`], and it gives each call an account. Any other caller gets the
+/// decoded message.
+fn decode_framed<M: Message + Default>(framed: Vec<u8>) -> M {
+    let message = Bytes::from(framed).slice(MESSAGE_HEADER_BYTES..);
+    M::decode(message).expect("this node has encoded it")
 }
 
 /// Answers a transaction of ranges, without a header.

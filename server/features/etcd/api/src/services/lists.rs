@@ -7,7 +7,6 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use calamus_proto::etcd::etcdserverpb::range_request::{SortOrder, SortTarget};
 use calamus_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use parking_lot::Mutex;
 
@@ -50,29 +49,30 @@ impl Lists {
         Some(rest.count)
     }
 
-    /// Remembers what is left after a page.
-    pub fn note(&self, request: &RangeRequest, state: &State, page: &RangeResponse) {
-        let has_first_keys = request.sort_target() == SortTarget::Key
-            && request.sort_order() != SortOrder::Descend
-            && !has_filter(request);
-        if !page.more || !has_first_keys || !key_fits(&request.range_end) {
+    /// Remembers what is left after a page of so many `pairs`, in the order of their keys.
+    pub fn note(
+        &self,
+        request: &RangeRequest,
+        state: &State,
+        last_key: &[u8],
+        pairs: usize,
+        page: &RangeResponse,
+    ) {
+        if !page.more || has_filter(request) || !key_fits(&request.range_end) {
             return;
         }
-        let Some(last) = page.kvs.last() else {
-            return;
-        };
         let revision = if request.revision > 0 {
             request.revision
         } else {
             state.revision
         };
         let rest = Rest {
-            key: after(&last.key),
+            key: after(last_key),
             // A slice would keep the whole request in memory.
             range_end: Bytes::copy_from_slice(&request.range_end),
             timeline: state.timeline,
             revision,
-            count: page.count - page.kvs.len() as i64,
+            count: page.count - pairs as i64,
         };
         let mut lists = self.0.lock();
         lists.retain(|earlier| !earlier.is_range_of(request, state));

@@ -18,6 +18,7 @@ use tonic::Status;
 use crate::error::{Refusal, status_of};
 use crate::front::{Etcd, Snapshot};
 use crate::span::Span;
+use crate::store::layout::TRAILER_BYTES;
 use crate::store::{Budget, State, Tally, View, memory_of};
 
 /// The memory of the largest response that passes through the leader: as it is built, forwarded,
@@ -49,6 +50,26 @@ pub fn status_of_shortage(shortage: Shortage, is_read: bool) -> Status {
     }
 }
 
+/// A response that is queued with its memory.
+pub(super) trait Encodable {
+    fn encoded_bytes(&self) -> usize;
+}
+
+impl<M: Message> Encodable for M {
+    fn encoded_bytes(&self) -> usize {
+        self.encoded_len()
+    }
+}
+
+/// An encoded message, after its gRPC header.
+pub(super) struct Framed(pub Vec<u8>);
+
+impl Encodable for Framed {
+    fn encoded_bytes(&self) -> usize {
+        self.0.len()
+    }
+}
+
 impl Etcd {
     /// Builds a response within the memory of `account`, and returns it with the revision of its
     /// snapshot. `check` runs after each snapshot is opened. No snapshot is held while the call
@@ -61,7 +82,7 @@ impl Etcd {
         mut read: R,
     ) -> Result<(T, i64), Status>
     where
-        T: Message + 'static,
+        T: Encodable + Send + 'static,
         R: Fn(&View<'_, ReadTxn>, &State, &mut Tally) -> Result<T, LayerError> + Send + 'static,
     {
         let mut memory = Reservation::default();
@@ -99,7 +120,7 @@ impl Etcd {
                 }
             };
             if !tally.meter.is_short() {
-                account.queue(tally.meter.finish(), || response.encoded_len());
+                account.queue(tally.meter.finish(), || response.encoded_bytes());
                 return Ok((response, revision));
             }
             drop(response);
@@ -279,8 +300,8 @@ fn fit(
     const FRAMING_BYTES: usize = 48;
     let mut bytes = 0;
     for span in spans {
-        view.scan(span, revision, |key, record| {
-            bytes += memory_of(1, key.len() + record.value.len() + FRAMING_BYTES);
+        view.scan_lengths(span, revision, |key, value_bytes| {
+            bytes += memory_of(1, key.len() + value_bytes + FRAMING_BYTES);
             if bytes > limit_bytes {
                 return Ok(ControlFlow::Break(()));
             }
@@ -379,8 +400,8 @@ impl Estimate<'_> {
             return Ok(memory_of(1, span.start.len() + record_bytes));
         }
         let mut bytes = 0;
-        self.view.scan(span, 0, |key, record| {
-            bytes += memory_of(1, key.len() + record.bytes());
+        self.view.scan_lengths(span, 0, |key, value_bytes| {
+            bytes += memory_of(1, key.len() + value_bytes + TRAILER_BYTES);
             Ok(ControlFlow::Continue(()))
         })?;
         Ok(bytes)

@@ -3,6 +3,7 @@
 //! | file | services |
 //! | --- | --- |
 //! | `kv` | `KV` and `Watch` |
+//! | `range_stream` | the parts of `KV.RangeStream` |
 //! | `lease` | `Lease` |
 //! | `queue` | `Lock` and `Election` |
 //! | `members`, `member_check` | `Cluster` |
@@ -27,6 +28,11 @@ mod pages;
 #[cfg(test)]
 mod pages_test;
 mod queue;
+#[cfg(test)]
+mod range_model_test;
+#[cfg(test)]
+mod range_reads_test;
+mod range_stream;
 mod saving;
 mod sorted_keys;
 

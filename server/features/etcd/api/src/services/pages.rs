@@ -11,9 +11,9 @@ use tonic::Status;
 use crate::error::{Refusal, status_of};
 use crate::front::{Etcd, Snapshot};
 use crate::span::Span;
-use crate::store::{Budget, Change, Position, Record, memory_of};
+use crate::store::{Budget, Change, Found, Pairs, Plan, Position, Record, memory_of};
 
-/// A page ends once it takes this much memory, together with its encoded copy.
+/// About the memory of a page, together with its encoded copy.
 pub(super) const PAGE_BYTES: usize = 2 << 20;
 
 /// A read that holds no snapshot between its pages, and so fails if its revision is compacted
@@ -22,8 +22,16 @@ pub(super) struct Pages {
     /// `None` after the last page.
     rest: Option<Span>,
     revision: i64,
-    /// How many keys may still be returned.
-    left: i64,
+    /// The most keys to return.
+    limit: i64,
+    /// The keys of the pages so far.
+    returned: i64,
+    /// The keys after the limit, which the last page counts.
+    beyond_limit: i64,
+    /// The number of keys in the span, if the caller knows it.
+    known_count: Option<i64>,
+    /// The keys of the previous page. The next will have about as many.
+    previous_keys: Option<usize>,
     /// A snapshot to use for as long as the engine keeps it.
     held: Option<Snapshot>,
 }
@@ -33,7 +41,11 @@ impl Pages {
         Pages {
             rest: Some(span),
             revision,
-            left: limit,
+            limit,
+            returned: 0,
+            beyond_limit: 0,
+            known_count: None,
+            previous_keys: None,
             held: None,
         }
     }
@@ -46,48 +58,114 @@ impl Pages {
         }
     }
 
+    /// Spares the last page its count, if the span is known to have so many keys.
+    pub fn with_count(self, known_count: Option<i64>) -> Pages {
+        Pages {
+            known_count,
+            ..self
+        }
+    }
+
     pub fn is_done(&self) -> bool {
         self.rest.is_none()
     }
 
-    /// Blocks. Only the page of an empty range is empty.
-    pub fn next(&mut self, etcd: &Etcd) -> Result<Vec<(Bytes, Record)>, Status> {
-        let Some(span) = self.rest.take() else {
-            return Ok(Vec::new());
-        };
-        let mut held = self.held.take();
-        let page = read_page(etcd, &mut held, |snapshot| self.read(snapshot, &span));
-        self.held = held;
-        page
+    /// The number of keys in the span, once the last page is read.
+    pub fn count(&self) -> i64 {
+        self.returned + self.beyond_limit
     }
 
+    /// Whether a limit above 0 has left keys out, once the last page is read.
+    pub fn has_more(&self) -> bool {
+        self.limit > 0 && self.beyond_limit > 0
+    }
+
+    /// Blocks. Only the page of an empty range is empty.
+    pub fn next(&mut self, etcd: &Etcd) -> Result<Vec<(Bytes, Record)>, Status> {
+        let mut page = Vec::new();
+        self.next_into(etcd, true, &mut page)?;
+        Ok(page)
+    }
+
+    /// Like [`Self::next`], but adds the keys to an empty `page`.
+    pub fn next_into(
+        &mut self,
+        etcd: &Etcd,
+        with_values: bool,
+        page: &mut impl Pairs,
+    ) -> Result<(), Status> {
+        let Some(span) = self.rest.take() else {
+            return Ok(());
+        };
+        let mut held = self.held.take();
+        let read = read_page(etcd, &mut held, |snapshot| {
+            page.discard();
+            self.read(snapshot, &span, with_values, page)
+        });
+        self.held = held;
+        read
+    }
+
+    /// Changes `self` only if it succeeds.
     fn read(
         &mut self,
         snapshot: &Snapshot,
         span: &Span,
-    ) -> Result<Vec<(Bytes, Record)>, LayerError> {
+        with_values: bool,
+        page: &mut impl Pairs,
+    ) -> Result<(), LayerError> {
         snapshot.state.check_revision(self.revision)?;
-        let mut page = Vec::new();
+        let budget = Budget::unlimited();
+        let view = snapshot.view(&budget);
+        let left = usize::try_from(self.limit - self.returned).unwrap_or(usize::MAX);
+        let mut plan = Plan::new(with_values);
+        if let Some(keys) = self.previous_keys {
+            plan = plan.expecting(keys.min(left) + 1);
+            plan.bypasses_cache = true;
+        } else if left < plan.expected_keys {
+            plan = plan.expecting(left + 1);
+        }
+
+        let mut keys = 0;
         let mut bytes = 0;
-        snapshot
-            .view(&Budget::unlimited())
-            .scan(span, self.revision, |key, record| {
-                if page.len() as i64 == self.left {
-                    return Ok(ControlFlow::Break(()));
-                }
-                if bytes >= PAGE_BYTES {
-                    self.rest = Some(Span {
-                        start: key,
-                        end: span.end.clone(),
-                    });
-                    return Ok(ControlFlow::Break(()));
-                }
-                bytes += memory_of(1, key.len() + record.bytes());
-                page.push((key, record));
-                Ok(ControlFlow::Continue(()))
-            })?;
-        self.left -= page.len() as i64;
-        Ok(page)
+        let mut rest = None;
+        view.visit(span, self.revision, plan, &mut |found| {
+            let value_bytes = if with_values { found.value_bytes() } else { 0 };
+            bytes += memory_of(1, found.key().len() + value_bytes);
+            let is_full = bytes > PAGE_BYTES && keys > 0;
+            if keys == left || is_full {
+                rest = Some(Span {
+                    start: Bytes::copy_from_slice(found.key()),
+                    end: span.end.clone(),
+                });
+                return Ok(ControlFlow::Break(()));
+            }
+            page.add(found, with_values)?;
+            keys += 1;
+            Ok(ControlFlow::Continue(()))
+        })?;
+
+        if let Some(beyond_limit) = rest.take_if(|_| keys == left) {
+            self.beyond_limit = match self.known_count {
+                Some(count) => count - self.limit,
+                None => view.count(&beyond_limit, self.revision)?,
+            };
+        }
+        self.rest = rest;
+        self.returned += keys as i64;
+        self.previous_keys = Some(keys);
+        Ok(())
+    }
+}
+
+impl Pairs for Vec<(Bytes, Record)> {
+    fn add(&mut self, found: &mut Found<'_>, _: bool) -> Result<(), LayerError> {
+        self.push((Bytes::copy_from_slice(found.key()), found.record()?));
+        Ok(())
+    }
+
+    fn discard(&mut self) {
+        *self = Vec::new();
     }
 }
 

@@ -12,6 +12,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 use calamus_engine::MAX_KEY_BYTES;
+use calamus_engine::tree::btree::TAIL_BYTES;
 use calamus_proto::etcd::mvccpb::event::EventType;
 use calamus_proto::etcd::mvccpb::{Event, KeyValue};
 use calamus_replication::layer::LayerError;
@@ -20,6 +21,7 @@ use super::{KEYS, LOG, MARKS};
 
 /// The bytes of a record that follow its value.
 pub(crate) const TRAILER_BYTES: usize = 36;
+const _: () = assert!(TRAILER_BYTES <= TAIL_BYTES, "the engine reads it alone");
 pub(super) const CHANGE_HEADER_BYTES: usize = 7;
 /// Of a key's versions, one in so many has a mark.
 pub(super) const MARK_EVERY: i64 = 32;
@@ -90,10 +92,24 @@ impl Record {
         to.put_i64(self.lease);
     }
 
-    pub fn decode(mut value: Bytes) -> Result<Record, LayerError> {
-        let end = value.len().checked_sub(TRAILER_BYTES);
-        let end = end.ok_or_else(|| LayerError::unreadable(KEYS, "a record is too short"))?;
-        let mut trailer = &value[end..];
+    /// The length of the value in a record of `record_bytes`.
+    pub fn value_bytes(record_bytes: usize) -> Result<usize, LayerError> {
+        let bytes = record_bytes.checked_sub(TRAILER_BYTES);
+        bytes.ok_or_else(|| LayerError::unreadable(KEYS, "a record is too short"))
+    }
+
+    pub fn decode(mut bytes: Bytes) -> Result<Record, LayerError> {
+        let trailer = Record::decode_trailer(&bytes)?;
+        bytes.truncate(bytes.len() - TRAILER_BYTES);
+        Ok(Record {
+            value: bytes,
+            ..trailer
+        })
+    }
+
+    /// The record that ends with these bytes, without its value.
+    pub fn decode_trailer(bytes: &[u8]) -> Result<Record, LayerError> {
+        let mut trailer = &bytes[Record::value_bytes(bytes.len())?..];
         let created = trailer.get_i64();
         let at = Position {
             revision: trailer.get_i64(),
@@ -101,9 +117,8 @@ impl Record {
         };
         let version = trailer.get_i64();
         let lease = trailer.get_i64();
-        value.truncate(end);
         Ok(Record {
-            value,
+            value: Bytes::new(),
             created,
             at,
             version,

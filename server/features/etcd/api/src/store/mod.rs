@@ -26,22 +26,30 @@
 //! | `log` | the entries of a change: one, or several parts |
 //! | `state` | the current revision, and work that is under way |
 //! | `view` | the keys at a revision, in a snapshot or in a transaction |
+//! | `scan`, `found` | the keys of a span in order, and as much of each record as a reader needs |
+//! | `pairs` | the pairs of a response, as messages or already encoded |
 //! | `range` | etcd's `Range` and `Compare` on a view |
 //! | `size` | the disk that an import needs |
 //! | `postponed` | the large ranges of a write, which are read after its commit |
 
 mod delta;
+mod found;
 pub(crate) mod layout;
 pub(crate) mod log;
+mod pairs;
 mod postponed;
 mod range;
+mod scan;
 mod size;
 mod state;
 mod view;
 
+pub(crate) use found::Found;
 pub(crate) use layout::{Change, Position, Record};
+pub(crate) use pairs::{EncodedPairs, MESSAGE_HEADER_BYTES, Pairs};
 pub(crate) use postponed::Postponed;
-pub(crate) use range::{Tally, has_filter, memory_of, order_by, satisfies};
+pub(crate) use range::{Tally, has_filter, is_sorted, memory_of, order_by, satisfies};
+pub(crate) use scan::Plan;
 pub(crate) use size::ImportSize;
 pub(crate) use state::{Deferred, FORMAT_WITH_DELTAS, FORMAT_WITH_PARTS, Shortage, State};
 pub(crate) use view::{Budget, Trees, View};

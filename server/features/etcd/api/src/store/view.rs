@@ -6,18 +6,21 @@ use std::ops::{Bound, ControlFlow};
 use bytes::Bytes;
 use calamus_engine::tree::btree::PageSource;
 use calamus_engine::txn::BatchPages;
-use calamus_engine::{Batch, Cursor, ReadTxn};
+use calamus_engine::{Batch, Cursor, ReadTxn, Value};
 use calamus_replication::layer::LayerError;
 
-use super::delta::Passed;
-use super::layout::{TRAILER_BYTES, decode_mark, leased, mark};
-use super::{Change, Deferred, KEYS, LEASED, LEASES, LOG, MARKS, Position, Record, State, log};
+use super::delta::{Passed, Stored};
+use super::layout::{decode_mark, leased, mark};
+use super::{
+    Change, Deferred, KEYS, LEASED, LEASES, LOG, MARKS, Plan, Position, Record, State, log,
+};
 use crate::error::Refusal;
-use crate::span::{Span, after};
+use crate::span::Span;
 
-/// How much a view reads on a thread that it shares with other tasks. An entry counts as 1 KiB, or
-/// its size.
+/// How much a view reads on a thread that it shares with other tasks.
 const SHORT_BYTES: usize = 512 << 10;
+/// An entry counts as the bytes that are read of it, and at least as this many.
+pub(super) const ENTRY_BYTES: usize = 1024;
 /// Counting a key takes about as long as reading this many bytes.
 const COUNTED_KEY_BYTES: usize = 128;
 /// So does sorting a pair, among more than [`FEW_PAIRS`].
@@ -59,14 +62,40 @@ impl Budget {
     pub fn unlimited() -> Budget {
         Budget::new(false, usize::MAX)
     }
+
+    pub(super) fn has(&self, bytes: usize) -> bool {
+        bytes <= self.left.get()
+    }
+
+    #[inline]
+    pub(super) fn take(&self, bytes: usize) -> Result<(), LayerError> {
+        if let Some(left) = self.left.get().checked_sub(bytes) {
+            self.left.set(left);
+            return Ok(());
+        }
+        if self.is_short {
+            return Err(LayerError::TakesLong);
+        }
+        self.left.set(0);
+        Err(Refusal::READS_TOO_MUCH.into())
+    }
 }
 
 /// What snapshots and transactions have in common. A missing tree is empty.
 pub(crate) trait Trees {
     type Pages: PageSource;
     fn cursor(&self, tree: &str) -> Result<Option<Cursor<'_, Self::Pages>>, LayerError>;
-    fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError>;
+    /// The value of a key, still in its pages.
+    fn entry(&self, tree: &str, key: &[u8]) -> Result<Option<Value<'_>>, LayerError>;
     fn count(&self, tree: &str, bounds: (Bound<&[u8]>, Bound<&[u8]>)) -> Result<u64, LayerError>;
+
+    /// A copy of the value of a key.
+    fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError> {
+        let Some(value) = self.entry(tree, key)? else {
+            return Ok(None);
+        };
+        Ok(Some(Bytes::from(value.to_vec()?)))
+    }
 }
 
 impl Trees for ReadTxn {
@@ -76,11 +105,8 @@ impl Trees for ReadTxn {
         Ok(ReadTxn::cursor(self, tree)?)
     }
 
-    fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError> {
-        let Some(entry) = self.get(tree, key)? else {
-            return Ok(None);
-        };
-        Ok(Some(Bytes::from(entry.value.to_vec()?)))
+    fn entry(&self, tree: &str, key: &[u8]) -> Result<Option<Value<'_>>, LayerError> {
+        Ok(self.get(tree, key)?.map(|entry| entry.value))
     }
 
     fn count(
@@ -99,11 +125,8 @@ impl Trees for Batch {
         Ok(Batch::cursor(self, tree)?)
     }
 
-    fn value(&self, tree: &str, key: &[u8]) -> Result<Option<Bytes>, LayerError> {
-        let Some(entry) = self.get(tree, key)? else {
-            return Ok(None);
-        };
-        Ok(Some(Bytes::from(entry.value.to_vec()?)))
+    fn entry(&self, tree: &str, key: &[u8]) -> Result<Option<Value<'_>>, LayerError> {
+        Ok(self.get(tree, key)?.map(|entry| entry.value))
     }
 
     fn count(
@@ -120,13 +143,13 @@ impl Trees for Batch {
 
 /// A reader of keys, changes and leases. It fails once its budget is spent.
 pub(crate) struct View<'a, T> {
-    trees: &'a T,
+    pub(super) trees: &'a T,
     /// The revision of the newest change in the trees. It may be incomplete.
-    newest: i64,
+    pub(super) newest: i64,
     /// The deletes that the open transaction has deferred. Its later operations must not see their
     /// keys.
-    deferred: &'a [Deferred],
-    budget: &'a Budget,
+    pub(super) deferred: &'a [Deferred],
+    pub(super) budget: &'a Budget,
     /// See [`View::before`].
     cut: Option<Position>,
 }
@@ -154,7 +177,7 @@ impl<'a, T: Trees> View<'a, T> {
     }
 
     /// The first change that a read at `revision` does not see.
-    fn first_unseen(&self, revision: i64) -> Position {
+    pub(super) fn first_unseen(&self, revision: i64) -> Position {
         match self.cut {
             Some(cut) if cut.revision == revision => cut,
             _ => Position::start_of(revision + 1),
@@ -170,14 +193,8 @@ impl<'a, T: Trees> View<'a, T> {
         }
     }
 
-    fn spend(&self, bytes: usize) -> Result<(), LayerError> {
-        let Some(left) = self.budget.left.get().checked_sub(bytes.max(1024)) else {
-            self.may_take_long()?;
-            self.budget.left.set(0);
-            return Err(Refusal::READS_TOO_MUCH.into());
-        };
-        self.budget.left.set(left);
-        Ok(())
+    pub(super) fn spend(&self, bytes: usize) -> Result<(), LayerError> {
+        self.budget.take(bytes.max(ENTRY_BYTES))
     }
 
     /// A count visits each leaf. The first may have any size, so that any range can be deleted, and
@@ -230,128 +247,8 @@ impl<'a, T: Trees> View<'a, T> {
             .any(|delete| delete.deletes(self.newest, key, record))
     }
 
-    /// Visits the keys that existed at `revision`, in order.
-    pub fn scan(
-        &self,
-        span: &Span,
-        revision: i64,
-        mut visit: impl FnMut(Bytes, Record) -> Flow,
-    ) -> Result<(), LayerError> {
-        if span.is_empty() {
-            return Ok(());
-        }
-        let unseen = self.first_unseen(revision);
-        if unseen.revision <= self.newest {
-            return self.scan_past(span, unseen, &mut visit);
-        }
-        if span.is_one_key() {
-            return match self.stored(&span.start)? {
-                Some(record) if !self.is_deferred(&span.start, &record) => {
-                    visit(span.start.clone(), record).map(drop)
-                }
-                _ => Ok(()),
-            };
-        }
-        let Some(mut keys) = self.trees.cursor(KEYS)? else {
-            return Ok(());
-        };
-        let mut found = keys.seek(&span.start)?;
-        while found && span.contains(keys.key()) {
-            let record = Record::decode(self.copy(&keys)?)?;
-            if !self.is_deferred(keys.key(), &record) {
-                let flow = visit(Bytes::copy_from_slice(keys.key()), record)?;
-                if flow.is_break() {
-                    break;
-                }
-            }
-            found = keys.next()?;
-        }
-        Ok(())
-    }
-
-    /// Like [`Self::scan`], with only the length of each value. At the newest revision, it reads no
-    /// page of a long value.
-    pub fn scan_lengths(
-        &self,
-        span: &Span,
-        revision: i64,
-        mut visit: impl FnMut(&[u8], usize) -> Flow,
-    ) -> Result<(), LayerError> {
-        let is_past = self.first_unseen(revision).revision <= self.newest;
-        if is_past || !self.deferred.is_empty() {
-            return self.scan(span, revision, |key, record| {
-                visit(&key, record.value.len())
-            });
-        }
-        let Some(mut keys) = self.trees.cursor(KEYS)? else {
-            return Ok(());
-        };
-        let mut found = keys.seek(&span.start)?;
-        while found && span.contains(keys.key()) {
-            self.spend(0)?;
-            let value_bytes = keys.value().len().saturating_sub(TRAILER_BYTES);
-            let flow = visit(keys.key(), value_bytes)?;
-            if flow.is_break() {
-                break;
-            }
-            found = keys.next()?;
-        }
-        Ok(())
-    }
-
-    /// Merges the keys that exist now with those that have a mark from `unseen` on. Any other key
-    /// did not exist then.
-    fn scan_past(
-        &self,
-        span: &Span,
-        unseen: Position,
-        visit: &mut dyn FnMut(Bytes, Record) -> Flow,
-    ) -> Result<(), LayerError> {
-        let Some(mut keys) = self.trees.cursor(KEYS)? else {
-            return Ok(());
-        };
-        let mut found = keys.seek(&span.start)?;
-        let mut marked = self.next_mark(span, &span.start, unseen)?;
-        loop {
-            let existing = if found && span.contains(keys.key()) {
-                Some(Bytes::copy_from_slice(keys.key()))
-            } else {
-                None
-            };
-            // Older marks are passed only up to this key, so that a page does not read all of them.
-            while let Some((key, at)) = &marked
-                && *at < unseen
-                && existing.as_ref().is_none_or(|existing| key <= existing)
-            {
-                marked = self.next_mark(span, key, unseen)?;
-            }
-            let marked_key = marked.as_ref().map(|(key, _)| key);
-            let Some(key) = existing.iter().chain(marked_key).min().cloned() else {
-                return Ok(());
-            };
-            let mut record = match marked.take_if(|(marked, _)| *marked == key) {
-                Some((_, at)) => {
-                    marked = self.next_mark(span, &after(&key), unseen)?;
-                    self.previous(at, None)?
-                }
-                None => Some(Record::decode(self.copy(&keys)?)?),
-            };
-            if existing.as_ref() == Some(&key) {
-                found = keys.next()?;
-            }
-            while let Some(later) = record.take_if(|record| record.at >= unseen) {
-                record = self.previous(later.at, Some(later))?;
-            }
-            if let Some(record) = record
-                && visit(key, record)?.is_break()
-            {
-                return Ok(());
-            }
-        }
-    }
-
     /// The first mark of `key` from a position on, or else the oldest mark of a later key of `span`.
-    fn next_mark(
+    pub(super) fn next_mark(
         &self,
         span: &Span,
         key: &[u8],
@@ -396,22 +293,12 @@ impl<'a, T: Trees> View<'a, T> {
 
     /// The record that a change has replaced. Unless the change has a mark, `written` must be the
     /// record that it has written.
-    fn previous(
+    pub(super) fn previous(
         &self,
         at: Position,
         written: Option<Record>,
     ) -> Result<Option<Record>, LayerError> {
-        let missing = || {
-            LayerError::unreadable(
-                LOG,
-                format_args!("it lacks a change of revision {}", at.revision),
-            )
-        };
-        let mut entries = self.trees.cursor(LOG)?.ok_or_else(missing)?;
-        let change = match log::seek(&mut entries, at)? {
-            Some(stored) if stored.change.at == at => stored.expand(written)?,
-            _ => return Err(missing()),
-        };
+        let change = self.change_at(at)?.expand(written)?;
         self.spend(change.bytes())?;
         let previous = change.previous;
         // A slice would keep the newer value in memory too.
@@ -419,6 +306,21 @@ impl<'a, T: Trees> View<'a, T> {
             value: Bytes::copy_from_slice(&record.value),
             ..record
         }))
+    }
+
+    /// The entry of the log that a record or a mark names.
+    pub(super) fn change_at(&self, at: Position) -> Result<Stored, LayerError> {
+        let missing = || {
+            LayerError::unreadable(
+                LOG,
+                format_args!("it lacks a change of revision {}", at.revision),
+            )
+        };
+        let mut entries = self.trees.cursor(LOG)?.ok_or_else(missing)?;
+        match log::seek(&mut entries, at)? {
+            Some(stored) if stored.change.at == at => Ok(stored),
+            _ => Err(missing()),
+        }
     }
 
     /// Counts the keys that existed at `revision`.
@@ -449,7 +351,8 @@ impl<'a, T: Trees> View<'a, T> {
             }
         }
         let mut count = 0;
-        self.scan(span, revision, |_, _| {
+        let plan = Plan::new(false).expecting(usize::MAX);
+        self.visit(span, revision, plan, &mut |_| {
             count += 1;
             Ok(ControlFlow::Continue(()))
         })?;
