@@ -1,5 +1,6 @@
 //! Misses and prefetches of an engine that has just opened.
 
+use std::ops::Bound;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -11,6 +12,9 @@ use super::{Engine, EngineOptions};
 use crate::journal::{Frame, FrameKind};
 use crate::misses::from_memory;
 use crate::store::meta::NodeIdentity;
+use crate::tree::btree::TAIL_BYTES;
+use crate::tree::page::PAGE_BYTES;
+use crate::{Database, ReadTxn};
 
 const CHANGED_LEAVES: u32 = 16;
 /// Keys that are so far apart share no leaf.
@@ -115,4 +119,93 @@ fn a_checkpoint_reads_the_blocks_that_it_compares_side_by_side() {
     );
     engine.checkpoint().unwrap();
     assert!(disk.most_started() >= CHANGED_LEAVES as usize);
+}
+
+/// The value of this length whose bytes count up from `first`.
+fn counting(first: usize, length: usize) -> Vec<u8> {
+    (first..first + length).map(|byte| byte as u8).collect()
+}
+
+/// Stores a value of each length under that length.
+fn store_lengths(database: &Database, first: usize, lengths: &[usize]) {
+    let stored = database.write(|txn| {
+        txn.create_tree("t")?;
+        for length in lengths {
+            txn.put("t", &length.to_be_bytes(), &counting(first, *length))?;
+        }
+        Ok(())
+    });
+    stored.unwrap();
+}
+
+#[test]
+fn a_tail_is_read_once_and_is_that_of_its_snapshot() {
+    let home = tempfile::tempdir().unwrap();
+    let lengths = [0_usize, 39, 40, 41, 5000, 8176, 8177, 8215, 8216, 8217, 30_000];
+    let open = || Database::open_with(Arc::new(ColdDisk::default()), home.path(), options());
+    let check = |snapshot: &ReadTxn, first| {
+        for length in lengths {
+            let entry = snapshot.get("t", &length.to_be_bytes()).unwrap().unwrap();
+            let padded = [vec![0; TAIL_BYTES], counting(first, length)].concat();
+            assert_eq!(entry.value.tail().unwrap(), padded[length..], "{length}");
+        }
+    };
+    let database = open().unwrap();
+    store_lengths(&database, 1, &lengths);
+    database.engine().checkpoint().unwrap();
+    drop(database);
+
+    let database = open().unwrap();
+    let old = database.read();
+    check(&old, 1);
+    let status = database.engine().status();
+    assert!(status.cached_bytes < 5 * PAGE_BYTES);
+    check(&old, 1);
+    assert_eq!(database.engine().status().page_reads, status.page_reads);
+
+    store_lengths(&database, 2, &lengths);
+    check(&database.read(), 2);
+    check(&old, 1);
+    drop(old);
+    database.engine().checkpoint().unwrap();
+    check(&database.read(), 2);
+}
+
+#[test]
+fn a_scan_in_either_direction_starts_the_reads_of_its_range_and_no_others() {
+    // Leaves of five values, and values with a page each.
+    for (least_length, least_started) in [(1400, 10), (3000, 80)] {
+        let home = tempfile::tempdir().unwrap();
+        let lengths: Vec<usize> = (least_length..least_length + 200).collect();
+        let database = Database::open(home.path()).unwrap();
+        store_lengths(&database, 0, &lengths);
+        database.engine().checkpoint().unwrap();
+        drop(database);
+
+        for is_reversed in [false, true] {
+            let disk = ColdDisk::default();
+            let database = Database::open_with(Arc::new(disk.clone()), home.path(), options());
+            let snapshot = database.as_ref().unwrap().read();
+            let mut expected = lengths[50..150].to_vec();
+            if is_reversed {
+                expected.reverse();
+            }
+            let end = expected[99].to_be_bytes();
+            let cursor = snapshot.cursor("t").unwrap().unwrap();
+            let mut scan = cursor.into_scan(Bound::Included(&end), usize::MAX);
+            if is_reversed {
+                scan.reverse();
+            }
+
+            let mut found = Vec::new();
+            let mut is_at_entry = scan.seek(&expected[0].to_be_bytes()).unwrap();
+            while is_at_entry {
+                found.push(scan.value().to_vec().unwrap().len());
+                is_at_entry = scan.next().unwrap();
+            }
+            assert_eq!(found, expected);
+            assert!(disk.most_started() >= least_started);
+            assert_eq!(disk.held(), 0, "a started read was not used");
+        }
+    }
 }
