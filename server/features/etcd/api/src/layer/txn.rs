@@ -4,23 +4,29 @@
 //! chosen and checked first, and only then does anything run. A `Range` sees the earlier writes of
 //! its transaction.
 
+use calamus_proto::etcd::etcdserverpb::compare::CompareTarget;
 use calamus_proto::etcd::etcdserverpb::request_op::Request;
 use calamus_proto::etcd::etcdserverpb::response_op::Response;
 use calamus_proto::etcd::etcdserverpb::{
-    AlarmType, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    AlarmType, Compare, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
     RequestOp, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
-use calamus_proto::etcd::mvccpb::KeyValue;
 use calamus_replication::layer::LayerError;
 
 use super::writer::Writer;
 use crate::error::Refusal;
 use crate::span::Span;
+use crate::store::{Record, satisfies};
 
 /// An operation whose branches are chosen.
 enum Step {
     Single(Request),
-    Txn { succeeded: bool, steps: Vec<Step> },
+    /// The first operation of a request, with the record that its compare has read.
+    ComparedPut(PutRequest, Option<Record>),
+    Txn {
+        succeeded: bool,
+        steps: Vec<Step>,
+    },
 }
 
 /// Runs an operation that has passed [`crate::check`].
@@ -30,7 +36,7 @@ pub(super) fn run(
 ) -> Result<ResponseOp, LayerError> {
     let mut puts = false;
     let step = match operation.request.ok_or(Refusal::KEY_NOT_FOUND)? {
-        Request::RequestTxn(txn) => choose(writer, txn, &mut puts)?,
+        Request::RequestTxn(txn) => choose_outermost(writer, txn, &mut puts)?,
         single => {
             if let Request::RequestPut(put) = &single {
                 puts = true;
@@ -47,10 +53,51 @@ pub(super) fn run(
     execute(writer, step)
 }
 
+/// Like [`choose`]. Kubernetes compares a key and then puts it, and that takes only one lookup.
+fn choose_outermost(
+    writer: &Writer<'_, '_>,
+    txn: TxnRequest,
+    puts: &mut bool,
+) -> Result<Step, LayerError> {
+    let Some(compare) = guard_of_first_put(&txn) else {
+        return choose(writer, txn, puts);
+    };
+    let previous = writer.view().stored(&compare.key)?;
+    let succeeded = satisfies(compare, previous.as_ref().unwrap_or(&Record::default()));
+    let mut steps = check_branch(writer, txn, succeeded, puts)?;
+    if succeeded && let Step::Single(Request::RequestPut(put)) = &mut steps[0] {
+        steps[0] = Step::ComparedPut(std::mem::take(put), previous);
+    }
+    Ok(Step::Txn { succeeded, steps })
+}
+
+/// The only compare, if it reads a number of the key that the first operation puts.
+fn guard_of_first_put(txn: &TxnRequest) -> Option<&Compare> {
+    let [compare] = &txn.compare[..] else {
+        return None;
+    };
+    let Some(Request::RequestPut(put)) = &txn.success.first()?.request else {
+        return None;
+    };
+    let is_of_that_key = compare.key == put.key && compare.range_end.is_empty();
+    let reads_number = compare.target != CompareTarget::Value as i32;
+    (is_of_that_key && reads_number).then_some(compare)
+}
+
 fn choose(writer: &Writer<'_, '_>, txn: TxnRequest, puts: &mut bool) -> Result<Step, LayerError> {
     let succeeded = writer.view().all_hold(&txn.compare, writer.revision())?;
-    let mut steps = Vec::new();
+    let steps = check_branch(writer, txn, succeeded, puts)?;
+    Ok(Step::Txn { succeeded, steps })
+}
+
+fn check_branch(
+    writer: &Writer<'_, '_>,
+    txn: TxnRequest,
+    succeeded: bool,
+    puts: &mut bool,
+) -> Result<Vec<Step>, LayerError> {
     let branch = if succeeded { txn.success } else { txn.failure };
+    let mut steps = Vec::with_capacity(branch.len());
     for operation in branch {
         let request = operation.request.ok_or(Refusal::KEY_NOT_FOUND)?;
         match &request {
@@ -70,7 +117,7 @@ fn choose(writer: &Writer<'_, '_>, txn: TxnRequest, puts: &mut bool) -> Result<S
             single => Step::Single(single),
         });
     }
-    Ok(Step::Txn { succeeded, steps })
+    Ok(steps)
 }
 
 fn check_lease(writer: &Writer<'_, '_>, put: &PutRequest) -> Result<(), LayerError> {
@@ -80,13 +127,14 @@ fn check_lease(writer: &Writer<'_, '_>, put: &PutRequest) -> Result<(), LayerErr
     Ok(())
 }
 
+fn header(writer: &Writer<'_, '_>) -> Option<ResponseHeader> {
+    Some(ResponseHeader {
+        revision: writer.revision(),
+        ..Default::default()
+    })
+}
+
 fn execute(writer: &mut Writer<'_, '_>, step: Step) -> Result<ResponseOp, LayerError> {
-    let header = |writer: &Writer<'_, '_>| {
-        Some(ResponseHeader {
-            revision: writer.revision(),
-            ..Default::default()
-        })
-    };
     let response = match step {
         Step::Txn { succeeded, steps } => {
             let responses = steps
@@ -107,12 +155,10 @@ fn execute(writer: &mut Writer<'_, '_>, step: Step) -> Result<ResponseOp, LayerE
             })
         }
         Step::Single(Request::RequestPut(request)) => {
-            let prev_kv = put(writer, request)?;
-            Response::ResponsePut(PutResponse {
-                header: header(writer),
-                prev_kv,
-            })
+            let previous = writer.view().stored(&request.key)?;
+            put(writer, request, previous)?
         }
+        Step::ComparedPut(request, previous) => put(writer, request, previous)?,
         Step::Single(Request::RequestDeleteRange(delete)) => {
             let span = Span::new(&delete.key, &delete.range_end);
             let mut prev_kvs = Vec::new();
@@ -141,9 +187,12 @@ fn execute(writer: &mut Writer<'_, '_>, step: Step) -> Result<ResponseOp, LayerE
     })
 }
 
-/// Returns the previous pair, if the request asks for it.
-fn put(writer: &mut Writer<'_, '_>, put: PutRequest) -> Result<Option<KeyValue>, LayerError> {
-    let previous = writer.view().stored(&put.key)?;
+/// `previous` is the key's newest record.
+fn put(
+    writer: &mut Writer<'_, '_>,
+    put: PutRequest,
+    previous: Option<Record>,
+) -> Result<Response, LayerError> {
     // etcd overlooks a put into an open-ended range that the same transaction deletes.
     if let Some(record) = &previous
         && writer.view().is_deferred(&put.key, record)
@@ -166,5 +215,8 @@ fn put(writer: &mut Writer<'_, '_>, put: PutRequest) -> Result<Option<KeyValue>,
         _ => None,
     };
     writer.put(put.key, value, lease, previous)?;
-    Ok(prev_kv)
+    Ok(Response::ResponsePut(PutResponse {
+        header: header(writer),
+        prev_kv,
+    }))
 }
