@@ -263,9 +263,9 @@ impl Auth for EtcdAuth {
     async fn auth_status(&self, request: Request<AuthStatusRequest>) -> Answer<AuthStatusResponse> {
         let (visit, _) = split(request);
         let policy = newest_policy(&self.access).await?;
-        if policy.guards_foreign_api() {
-            // `calamus etcd export` asks, and a snapshot tells the same.
-            visit.check(&|rights| rights.has(Privilege::Users) || rights.has(Privilege::Backup))?;
+        // As in etcd 3.7, a client may ask before it signs in, but a bad token is refused.
+        if policy.guards_foreign_api() && !visit.is_anonymous() {
+            visit.check(&|_| true)?;
         }
         let header = self.etcd.local_header()?;
         Ok(Response::new(AuthStatusResponse {

@@ -96,6 +96,17 @@ const TIMES: [(&str, &str); 4] = [
     ),
 ];
 
+/// The values of the label `type` in `etcd_server_request_duration_seconds`, and their methods.
+const REQUEST_TYPES: [(&str, &str); 7] = [
+    ("Range", "KV/Range"),
+    ("Put", "KV/Put"),
+    ("DeleteRange", "KV/DeleteRange"),
+    ("Txn", "KV/Txn"),
+    ("Compaction", "KV/Compact"),
+    ("LeaseGrant", "Lease/LeaseGrant"),
+    ("LeaseRevoke", "Lease/LeaseRevoke"),
+];
+
 /// Each counts the calls of a method that are under way.
 const RUNNING: [(&str, &str); 2] = [
     ("etcd_debugging_mvcc_watch_stream_total", "Watch/Watch"),
@@ -192,6 +203,16 @@ fn add_calls(database: &Database, page: &mut Page) {
             times,
         );
     }
+    let request_times = REQUEST_TYPES.map(|(kind, method)| {
+        let times = figures_of(database, method).times.read();
+        (labels(&[("type", kind)]), times)
+    });
+    page.histograms(
+        "etcd_server_request_duration_seconds",
+        "The time to answer a call that reads or changes keys or leases.",
+        SECONDS,
+        request_times,
+    );
     for (name, method) in RUNNING {
         let figures = figures_of(database, method);
         let ended: u64 = figures.codes().iter().sum();

@@ -5,8 +5,8 @@
 //! trees. The [`Host`] supplies what is not about keys: who may do what, and changes of the
 //! membership. It also serves `Auth`, because the users are its own.
 //!
-//! A module depends only on the modules listed after it, except that [`Etcd`] holds the hub of
-//! `watch`.
+//! A module depends only on the modules listed after it, except that [`Etcd`] holds the hub and
+//! the replay of `watch`.
 //!
 //! | module | role |
 //! | --- | --- |
@@ -14,7 +14,7 @@
 //! | [`takeover`] | the directory of a stopped member, and the choice among several |
 //! | `figures` | what is counted for the host's metrics |
 //! | `services` | the gRPC services |
-//! | `watch` | watch streams, and the hub that feeds them |
+//! | `watch` | watch streams, and the hub and the replay that feed them |
 //! | `front`, `rights`, `quota` | [`Etcd`]: snapshots, calls of the layer, retries; the rights and the space that they need |
 //! | `quorum`, `wording` | whether this node has a leader; errors after which etcd's Go client continues |
 //! | `copies` | what dumps and other copies do with the trees |
@@ -64,9 +64,10 @@ pub use wording::Wording;
 
 /// The version of etcd whose behaviour this follows. Clients parse it, and choose their features by
 /// it.
-pub const VERSION: &str = "3.6.17";
-/// The same without its patch number, as etcd gives it for the cluster and for its files.
-pub const STORAGE_VERSION: &str = "3.6.0";
+pub const VERSION: &str = "3.7.5";
+/// The same without its patch number, as etcd gives it for the cluster and for its storage. A
+/// snapshot file names an older version, so that etcd 3.6 can restore it.
+pub const STORAGE_VERSION: &str = "3.7.0";
 
 /// What a client of Calamus' own API sees of an entry of `tree`. In [`KEYS`], that is the value
 /// without its revisions.

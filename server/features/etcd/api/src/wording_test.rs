@@ -1,4 +1,4 @@
-//! What etcd's Go client 3.6 does with each error that a node returns.
+//! What etcd's Go client does with each error that a node returns.
 //!
 //! [`GoClient`] restates the rules of `retry_interceptor.go`, `retry.go`, `watch.go`, `lease.go`
 //! and `client.go` in `go.etcd.io/etcd/client/v3`. [`TABLE`] says what they lead to. A new error

@@ -38,7 +38,7 @@ use self::import::{ImportArgs, import};
 /// Moves keys, leases, users and roles from etcd into a cluster, and out again.
 #[derive(Debug, Subcommand)]
 pub enum EtcdCommand {
-    /// Loads a snapshot of etcd 3.4 to 3.6 into a cluster that runs with --etcd and has no keys or
+    /// Loads a snapshot of etcd 3.4 to 3.7 into a cluster that runs with --etcd and has no keys or
     /// leases of etcd yet.
     ///
     /// Stop etcd's clients first: what they write after the snapshot is not moved. Until the import

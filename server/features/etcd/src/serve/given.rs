@@ -96,7 +96,7 @@ pub fn command_line(arguments: &[String]) -> Result<Option<Given>, Failure> {
         }
         let written = format!("--{}", name.escape_debug());
         let (name, kind) = table::find(name)
-            .ok_or_else(|| invalid(&written, "etcd 3.4 to 3.6 have no such flag"))?;
+            .ok_or_else(|| invalid(&written, "etcd 3.4 to 3.7 have no such flag"))?;
         let value = match attached {
             Some(value) => value,
             None if matches!(kind, Kind::Switch | Kind::Obsolete) => "true",

@@ -50,7 +50,7 @@ use crate::member_rules::MemberRules;
 const HELP: &str = "see `calamus etcd serve --help`";
 
 const INTRODUCTION: &str = "\
-Runs one node of Calamus by the flags, the ETCD_* variables or the configuration file of etcd 3.4 to 3.6.
+Runs one node of Calamus by the flags, the ETCD_* variables or the configuration file of etcd 3.4 to 3.7.
 
 Usage: calamus etcd serve [FLAGS]
        etcd [FLAGS]                  through a link of that name

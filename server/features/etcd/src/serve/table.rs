@@ -1,4 +1,4 @@
-//! Every flag of etcd 3.4 to 3.6, and what becomes of it.
+//! Every flag of etcd 3.4 to 3.7, and what becomes of it.
 
 use self::Kind::{Duration, Number, Obsolete, Switch, Text};
 

@@ -1,4 +1,4 @@
-//! The pages that probes ask for, as etcd 3.6 answers them.
+//! The pages that probes ask for, as etcd 3.7 answers them.
 //!
 //! | page | checks | parameters |
 //! | --- | --- | --- |

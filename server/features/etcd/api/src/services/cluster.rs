@@ -140,7 +140,7 @@ impl Maintenance for Etcd {
         let (permit, _) = self.open(request).await?;
         permit.check(|rights| rights.has(Privilege::Membership))?;
         Err(Status::unimplemented(
-            "Calamus has no downgrade; to return to etcd 3.4 to 3.6, restore a file from \
+            "Calamus has no downgrade; to return to etcd 3.4 to 3.7, restore a file from \
              `calamus etcd export`",
         ))
     }

@@ -15,11 +15,11 @@ use tonic::{Request, Response, Status};
 
 use super::Answer;
 use super::saving::{build, scratch_failed};
-use crate::STORAGE_VERSION;
 use crate::error::Refusal;
 use crate::front::Etcd;
 use crate::host::Permit;
 use crate::layer::Command;
+use crate::snapshot::FILE_VERSION;
 
 const BLOB_BYTES: u64 = 256 << 10;
 /// The SHA-256 at the end of the file, which etcd sends as a message of its own.
@@ -118,7 +118,7 @@ pub(super) async fn snapshot(
                     header: None,
                     remaining_bytes,
                     blob: blob.into(),
-                    version: STORAGE_VERSION.to_owned(),
+                    version: FILE_VERSION.to_owned(),
                 };
                 Ok((bytes > 0).then_some((response, (file, left - bytes, memory))))
             };

@@ -41,6 +41,7 @@ pub use self::reader::SnapshotFile;
 pub(crate) use self::reader::Standing;
 pub(crate) use self::streamed::{StreamedSnapshot, VersionSource};
 pub use self::wal::Backlog;
+pub(crate) use self::writer::FILE_VERSION;
 pub use self::writer::SnapshotWriter;
 
 /// Everything in a snapshot but the versions of its keys.

@@ -15,7 +15,11 @@ use super::{Contents, checksum};
 /// bbolt reads it from the file, so it suits every machine.
 pub(super) const PAGE_SIZE: usize = 4096;
 
-/// Writes a snapshot that etcd 3.4 to 3.6 can restore. It holds only a few pages in memory.
+/// The storage version in a snapshot file. etcd 3.6 refuses to start on a file of a later version.
+/// etcd 3.7 has the same schema, and upgrades the number by itself.
+pub(crate) const FILE_VERSION: &str = "3.6.0";
+
+/// Writes a snapshot that etcd 3.4 to 3.7 can restore. It holds only a few pages in memory.
 /// After an error, the file is of no use.
 pub struct SnapshotWriter<F = File> {
     bolt: BoltWriter<F>,
@@ -114,7 +118,7 @@ impl<F: FileExt> SnapshotWriter<F> {
         }
         self.bolt.end_bucket(schema::VERSIONS)?;
 
-        let mut meta = vec![(schema::STORAGE_VERSION, b"3.6.0".to_vec())];
+        let mut meta = vec![(schema::STORAGE_VERSION, FILE_VERSION.as_bytes().to_vec())];
         if *compacted > 0 {
             for key in [schema::COMPACTION_FINISHED, schema::COMPACTION_SCHEDULED] {
                 meta.push((key, Position::start_of(*compacted).encode()));
