@@ -12,6 +12,9 @@ import (
 	"strings"
 	"testing"
 
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+
 	"calamus/tests/cluster"
 )
 
@@ -121,6 +124,15 @@ func (h *host) startServer(endpoints []string, caFile string, client identity, f
 		"--etcd-certfile="+client.certFile,
 		"--etcd-keyfile="+client.keyFile,
 	)...)
+}
+
+// connect returns a client of etcd's API that trusts the authorities in caFile. It is closed with the test.
+func (h *host) connect(endpoints []string, caFile string, client identity) *clientv3.Client {
+	config := clientv3.Config{Endpoints: endpoints, TLS: trusting(h.t, caFile, client), Logger: zap.NewNop()}
+	connected, err := clientv3.New(config)
+	check(h.t, err)
+	h.t.Cleanup(func() { _ = connected.Close() })
+	return connected
 }
 
 // trusting returns the settings of a client that trusts the authorities in caFile.

@@ -12,7 +12,6 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
-	"go.uber.org/zap"
 
 	"calamus/tests/cluster"
 )
@@ -32,14 +31,7 @@ func TestTenantsOfKamajiUseANamedDatabase(t *testing.T) {
 	// A DataStore has one file of authorities. Kamaji signs with the first, and trusts all of them.
 	bundle := filepath.Join(t.TempDir(), "bundle.crt")
 	check(t, os.WriteFile(bundle, slices.Concat(readFile(t, ca.own.certFile), readFile(t, h.caFile())), 0o600))
-	connect := func(client identity) *clientv3.Client {
-		config := clientv3.Config{Endpoints: endpoints, TLS: trusting(t, bundle, client), Logger: zap.NewNop()}
-		connected, err := clientv3.New(config)
-		check(t, err)
-		t.Cleanup(func() { _ = connected.Close() })
-		return connected
-	}
-	kamaji := connect(ca.client("root"))
+	kamaji := h.connect(endpoints, bundle, ca.client("root"))
 	setUpPlane(t, kamaji)
 
 	certificate := ca.issue(planeName, &x509.Certificate{
@@ -50,7 +42,7 @@ func TestTenantsOfKamajiUseANamedDatabase(t *testing.T) {
 	plane.storeSecret(secretOf("green"))
 	plane.server.Kill()
 
-	tenant := connect(certificate)
+	tenant := h.connect(endpoints, bundle, certificate)
 	stored, err := tenant.Get(patiently(t), planePrefix+"secrets/default/password")
 	check(t, err)
 	if stored.Count != 1 {

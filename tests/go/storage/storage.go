@@ -41,7 +41,9 @@ func Start(t testing.TB, config *embed.Config) (*Etcd, error) {
 			"--cert-file="+files.CertFile, "--key-file="+files.KeyFile, "--trusted-ca-file="+files.TrustedCAFile)
 	}
 	options.Flags = func(string) []string { return flags }
-	return &Etcd{Server: Server{cluster.Start(t, options)}, errors: make(chan error)}, nil
+	members := cluster.Start(t, options)
+	t.Cleanup(func() { recordStreams(t, members) })
+	return &Etcd{Server: Server{members}, errors: make(chan error)}, nil
 }
 
 // Close ends the wait for an error. The members end with the test.
