@@ -1,6 +1,6 @@
-//! The only ways in which a server may differ from the model, which follows etcd 3.6.
+//! The only ways in which a server may differ from the model, which follows etcd 3.7.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
 
 use anyhow::bail;
@@ -13,10 +13,11 @@ use crate::show::{brief, difference};
 pub enum Allowance {
     Ties,
     SeveralErrors,
+    NoLease,
 }
 
 /// Each allowance, and its reason.
-const ALL: [(Allowance, &str); 2] = [
+const ALL: [(Allowance, &str); 3] = [
     (
         Allowance::Ties,
         "keys that are equal in the sort target come in any order: etcd's sort is not stable",
@@ -24,6 +25,10 @@ const ALL: [(Allowance, &str); 2] = [
     (
         Allowance::SeveralErrors,
         "a request with several faults may name any: etcd's versions differ in that",
+    ),
+    (
+        Allowance::NoLease,
+        "a range of keys without values may omit the leases: etcd does that since 3.7",
     ),
 ];
 
@@ -36,6 +41,11 @@ pub struct Allowances {
 impl Allowances {
     fn count(&mut self, allowance: Allowance) {
         self.used[allowance as usize] += 1;
+    }
+
+    /// Whether the server has needed this allowance.
+    pub fn has_used(&self, allowance: Allowance) -> bool {
+        self.used[allowance as usize] > 0
     }
 
     /// Compares an answer with the model's, field by field.
@@ -59,6 +69,9 @@ impl Allowances {
             .zip(wanted.ranges_mut())
             .zip(&expected.ranges)
         {
+            if restore_leases(got, sorted) {
+                self.count(Allowance::NoLease);
+            }
             if got.kvs != wanted.kvs && differs_in_ties(got, wanted, sorted) {
                 self.count(Allowance::Ties);
                 got.kvs.clone_from(&wanted.kvs);
@@ -73,6 +86,23 @@ impl Allowances {
         }
         Ok(())
     }
+}
+
+/// Fills in the leases that an answer without values has omitted. Returns whether there were any.
+fn restore_leases(got: &mut RangeResponse, sorted: &Sorted) -> bool {
+    if !sorted.request.keys_only {
+        return false;
+    }
+    let leased = sorted.matches.iter().filter(|found| found.lease != 0);
+    let leases: BTreeMap<_, _> = leased.map(|found| (&found.key, found.lease)).collect();
+    let mut has_restored = false;
+    for pair in got.kvs.iter_mut().filter(|pair| pair.lease == 0) {
+        if let Some(lease) = leases.get(&pair.key) {
+            pair.lease = *lease;
+            has_restored = true;
+        }
+    }
+    has_restored
 }
 
 /// Whether each place holds a distinct match that sorts like the model's.
@@ -101,7 +131,7 @@ impl Display for Allowances {
 mod tests {
     use super::*;
     use crate::api::range_request::{SortOrder, SortTarget};
-    use crate::api::{PutRequest, RangeRequest, Refusal, Span, put};
+    use crate::api::{LeaseGrantRequest, PutRequest, RangeRequest, Refusal, Span, get, put};
     use crate::model::Store;
 
     /// Whether the changed answer passes, in a store where `a` and `b` have version 1 and `c` has
@@ -147,6 +177,30 @@ mod tests {
         assert!(!with(|range| range.count = 2));
         assert!(!with(|range| range.more = true));
         assert!(!with(|range| range.header = crate::api::header(4)));
+    }
+
+    #[test]
+    fn only_a_range_without_values_may_omit_a_lease() {
+        let mut store = Store::default();
+        store.apply(&Request::Grant(LeaseGrantRequest { id: 9, ttl: 60 }));
+        store.apply(&Request::Put(PutRequest {
+            lease: 9,
+            ..put("k", "v")
+        }));
+        let mut passes_with = |keys_only, lease| {
+            let request = Request::Range(RangeRequest {
+                keys_only,
+                ..get("k")
+            });
+            let expected = store.apply(&request);
+            let mut got = expected.answer.clone();
+            got.ranges_mut()[0].kvs[0].lease = lease;
+            let verdict = Allowances::default().check(&request, &expected, got);
+            verdict.is_ok()
+        };
+        assert!(passes_with(true, 0));
+        assert!(!passes_with(true, 8));
+        assert!(!passes_with(false, 0));
     }
 
     #[test]

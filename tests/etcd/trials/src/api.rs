@@ -309,7 +309,40 @@ pub fn is_unknown(status: &Status) -> bool {
 /// Sends a request once. The inner error means that the outcome is unknown, the outer one that the
 /// server hangs.
 pub async fn send(channel: &Channel, request: &Request) -> anyhow::Result<Result<Answer, Status>> {
-    match tokio::time::timeout(LIMIT, call(channel, request.clone())).await {
+    outcome_of(request, call(channel, request.clone())).await
+}
+
+/// As [`send`], but by `RangeStream`. The answer has all parts merged.
+pub async fn stream(
+    channel: &Channel,
+    range: &RangeRequest,
+) -> anyhow::Result<Result<Answer, Status>> {
+    let request = Request::Range(range.clone());
+    outcome_of(&request, merge_parts(channel, range.clone())).await
+}
+
+async fn merge_parts(channel: &Channel, range: RangeRequest) -> Result<Answer, Status> {
+    let mut parts = kv(channel).range_stream(range).await?.into_inner();
+    let mut merged = RangeResponse::default();
+    while let Some(part) = parts.message().await? {
+        if merged.header.is_some() || merged.more || merged.count != 0 {
+            return Err(Status::internal("only the last part may have a summary"));
+        }
+        let mut part = part.range_response.unwrap_or_default();
+        merged.kvs.append(&mut part.kvs);
+        merged = RangeResponse {
+            kvs: merged.kvs,
+            ..part
+        };
+    }
+    Ok(Answer::Range(merged))
+}
+
+async fn outcome_of(
+    request: &Request,
+    call: impl Future<Output = Result<Answer, Status>>,
+) -> anyhow::Result<Result<Answer, Status>> {
+    match tokio::time::timeout(LIMIT, call).await {
         Ok(Ok(answer)) => Ok(Ok(answer.plain())),
         Ok(Err(status)) if is_unknown(&status) => Ok(Err(status)),
         Ok(Err(status)) => Ok(Ok(Answer::Refused(Refusal {

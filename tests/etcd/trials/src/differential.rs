@@ -1,7 +1,8 @@
 //! Sends one random sequence to a real etcd and to Calamus.
 //!
 //! Both must give the model's answers and events, field by field, and so each other's. Where they
-//! may differ from the model is listed in [`crate::allowances`].
+//! may differ from the model is listed in [`crate::allowances`]. Each range is also asked for by
+//! `RangeStream`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -11,11 +12,14 @@ use anyhow::{Context, bail, ensure};
 use calamus_harness::{LIMIT, Wait};
 use futures::future::try_join_all;
 use rand::RngExt;
+use tonic::Code;
 use tonic::transport::Channel;
 
+use crate::allowances::Allowance;
+use crate::api::range_request::{SortOrder, SortTarget};
 use crate::api::{self, *};
 use crate::generate::Generator;
-use crate::model::Store;
+use crate::model::{Expected, Store};
 use crate::servers::Servers;
 use crate::show::{brief, report_progress};
 use crate::watch::{Judge, Ledger, Stream};
@@ -64,7 +68,19 @@ pub async fn run(binary: Option<&Path>, seed: u64, requests: u64) -> anyhow::Res
             side.name, side.judge.counts, side.judge.allowances
         );
     }
+    let omits_leases = trial.sides[1].judge.allowances.has_used(Allowance::NoLease);
+    ensure!(
+        binary.is_none() || !omits_leases,
+        "Calamus has omitted leases, which the clients of etcd before 3.7 expect"
+    );
     Ok(())
+}
+
+fn code_of(answer: &Answer) -> Code {
+    match answer {
+        Answer::Refused(refusal) => refusal.code,
+        _ => Code::Ok,
+    }
 }
 
 impl Side {
@@ -86,6 +102,44 @@ impl Side {
         answer
             .await
             .with_context(|| format!("{} failed at {}", self.name, brief(request)))
+    }
+
+    /// Asks for a range by `RangeStream`, which must agree with `Range` unless it sorts or filters.
+    async fn check_stream(
+        &mut self,
+        range: &RangeRequest,
+        expected: &Expected,
+    ) -> anyhow::Result<()> {
+        let is_by_key = range.sort_target() == SortTarget::Key;
+        let sorts = match range.sort_order() {
+            // This sorts within each part, and servers differ in the size of their parts.
+            SortOrder::None if !is_by_key => return Ok(()),
+            SortOrder::None => false,
+            SortOrder::Ascend => !is_by_key,
+            SortOrder::Descend => true,
+        };
+        let bounds = [
+            range.min_mod_revision,
+            range.max_mod_revision,
+            range.min_create_revision,
+            range.max_create_revision,
+        ];
+        let filters = bounds != [0; 4];
+
+        let request = Request::Range(range.clone());
+        let answer = api::stream(&self.channel, range).await??;
+        self.judge.counts.add("streamed ranges", 1);
+        let is_malformed = code_of(&expected.answer) == Code::InvalidArgument;
+        if is_malformed || !(sorts || filters) {
+            return self.judge.allowances.check(&request, expected, answer);
+        }
+        ensure!(
+            code_of(&answer) == Code::Unimplemented,
+            "{} is not refused as unimplemented: {}",
+            brief(&request),
+            brief(&answer)
+        );
+        Ok(())
     }
 
     /// Checks the next response. Returns whether one came.
@@ -205,6 +259,10 @@ impl Trial {
                 .allowances
                 .check(request, &expected, answer)
                 .with_context(|| side.name.clone())?;
+            if let Request::Range(range) = request {
+                let checked = side.check_stream(range, &expected).await;
+                checked.with_context(|| format!("{}, by RangeStream", side.name))?;
+            }
             while side.receive(&self.store, Duration::ZERO).await? {}
         }
         Ok(())

@@ -46,7 +46,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Send one random sequence to the etcd 3.6 of the PATH and to Calamus, and compare all answers
+    /// Send one random sequence to the etcd 3.7 of the PATH and to Calamus, and compare all answers
     /// and events.
     Differential {
         #[command(flatten)]

@@ -1,4 +1,4 @@
-//! What etcd 3.6 answers, computed in memory. The differential trial holds this model against a
+//! What etcd 3.7 answers, computed in memory. The differential trial holds this model against a
 //! real etcd.
 //!
 //! ```text
