@@ -5,6 +5,7 @@
 //! cluster       puts and gets on three nodes, compared with etcd and PostgreSQL
 //! etcd_api      the etcd API of Calamus, compared with etcd
 //! counts        instructions, system calls, switches and bytes of a put and a get
+//! serial        the cost of an update in each part that cannot spread over cores
 //! distance      a lone put on slow links and disks
 //! replicas      replicas and a planned switch, compared with PostgreSQL's cascading standbys
 //! transactions  transactions that retry, keys that expire, and the Python and Node clients
@@ -59,6 +60,7 @@ mod replicas;
 mod report;
 mod restart;
 mod scrape;
+mod serial;
 mod soak;
 mod space;
 mod transactions;
@@ -90,6 +92,10 @@ enum Command {
     /// Count the instructions, system calls, context switches, and bytes copied and written for a put
     /// and a get, on leader, follower and client. Needs perf, Valgrind and root.
     Counts(counts::CountsArgs),
+    /// Count the instructions and the processor time of Kubernetes' update in each part of a node
+    /// that cannot spread over cores, and those of a put beside idle watchers. Needs perf, Valgrind
+    /// and root.
+    Serial(serial::SerialArgs),
     /// Time a lone put with 1 ms between the nodes and syncs of 2 ms.
     Distance(distance::DistanceArgs),
     /// Measure the lag, cost and repair of a tree of replicas, and a planned switch of sites.
@@ -180,6 +186,7 @@ fn main() -> anyhow::Result<()> {
         Command::Etcd(args) => until_ended(etcd_api::run(args)),
         Command::Counts(args) => until_ended(counts::run(args)),
         Command::CountsClient(args) => counts::run_client(args),
+        Command::Serial(args) => until_ended(serial::run(args)),
         Command::Distance(args) => until_ended(distance::run(args)),
         Command::Replicas(args) => until_ended(replicas::run(args)),
         Command::Transactions(args) => until_ended(transactions::run(args)),

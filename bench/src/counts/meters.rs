@@ -177,7 +177,8 @@ fn count_in(report: &str, event: &str) -> Option<u64> {
     line.split(',').next()?.parse().ok()
 }
 
-async fn tell_callgrind(pid: u32, order: &str) -> Result<String> {
+/// Sends a monitor command to a process that runs under callgrind.
+pub async fn tell_callgrind(pid: u32, order: &str) -> Result<String> {
     output(Command::new("vgdb"), &[&format!("--pid={pid}"), order]).await
 }
 
