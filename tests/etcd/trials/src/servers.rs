@@ -19,13 +19,24 @@ impl Servers {
     /// Starts Calamus on disks that lose unsynced writes in a kill. Without a binary, starts the
     /// `etcd` of the PATH.
     pub async fn start(binary: Option<&Path>, nodes: usize) -> anyhow::Result<Servers> {
+        Servers::start_with(binary, nodes, None).await
+    }
+
+    /// Like [`Self::start`]. Each node of Calamus gets so many `workers`, or else its default.
+    pub async fn start_with(
+        binary: Option<&Path>,
+        nodes: usize,
+        workers: Option<u16>,
+    ) -> anyhow::Result<Servers> {
         let Some(binary) = binary else {
             let etcd = Etcd::start(None, nodes, Vec::new()).await?;
             return Ok(Servers::Etcd(Box::new(etcd)));
         };
+        let mut flags = vec!["--etcd".to_owned()];
+        flags.extend(workers.map(|workers| format!("--workers={workers}")));
         let plan = Plan {
             nodes,
-            flags: vec!["--etcd".to_owned()],
+            flags,
             ..Plan::new(binary, &["drill-node"])
         };
         Ok(Servers::Calamus(Box::new(Cluster::start(plan).await?)))

@@ -46,6 +46,10 @@ pub struct Size {
     /// The number of leaders to kill.
     #[arg(long, default_value_t = 5)]
     kills: u64,
+    /// The worker threads of each Calamus node. Many of them let tasks race that a small machine
+    /// runs in turn.
+    #[arg(long)]
+    workers: Option<u16>,
 }
 
 /// What all tasks share.
@@ -84,7 +88,7 @@ impl World {
 }
 
 pub async fn run(binary: Option<&Path>, seed: u64, size: Size) -> anyhow::Result<()> {
-    let mut servers = Servers::start(binary, 3).await?;
+    let mut servers = Servers::start_with(binary, 3, size.workers).await?;
     let name = servers.identify().await?;
     let world = Arc::new(World {
         channels: servers.channels(),
