@@ -12,7 +12,7 @@ fn it_prints_its_version_and_its_flags_as_etcd() {
     let bed = Bed::new();
     let version = stdout(&bed.etcd().arg("--version").output().unwrap());
     assert!(
-        version.starts_with("etcd Version: 3.6.17\nGit SHA: "),
+        version.starts_with("etcd Version: 3.7.5\nGit SHA: "),
         "{version}"
     );
     assert_eq!(run_ok(&["etcd", "serve", "-version"]), version);

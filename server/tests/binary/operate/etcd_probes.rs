@@ -59,7 +59,7 @@ pub fn every_port_has_all_pages_with_their_parameters(member: &Member) {
         ("/health", r#"{"health":"true","reason":""}"#),
         (
             "/version",
-            r#"{"etcdcluster":"3.6.0","etcdserver":"3.6.17","storage":"3.6.0"}"#,
+            r#"{"etcdcluster":"3.7.0","etcdserver":"3.7.5","storage":"3.7.0"}"#,
         ),
         ("/livez", "alive\n"),
         ("/readyz", "ready\n"),

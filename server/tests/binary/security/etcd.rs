@@ -138,7 +138,7 @@ async fn every_call_checks_its_caller() {
         open_to(secure.channel(0, &secure.anonymous())).await,
         expected
     );
-    expected.extend(["MemberList", "Status"].map(String::from));
+    expected.extend(["AuthStatus", "MemberList", "Status"].map(String::from));
     expected.extend(
         ["Grant", "Revoke", "KeepAlive", "TimeToLive", "Leases"].map(|call| format!("Lease{call}")),
     );

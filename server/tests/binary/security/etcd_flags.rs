@@ -536,16 +536,22 @@ async fn a_certificate_without_a_name_must_sign_in_and_an_unknown_name_has_no_ri
     });
     let refusal = kv.txn(txn).await.unwrap_err();
     assert_eq!(refusal.message(), "etcdserver: user name is empty");
-    members(nameless).await.unwrap_err();
+    members(nameless.clone()).await.unwrap_err();
+    let mut auth = AuthClient::new(nameless);
+    let status = auth.auth_status(pb::AuthStatusRequest {}).await;
+    assert!(status.expect("it needs no user").into_inner().enabled);
 
     let unknown = channel(&server.clients, "api");
     members(unknown.clone()).await.unwrap();
     let refusal = put(unknown.clone()).await.unwrap_err();
     assert_eq!(refusal.code(), Code::PermissionDenied);
-    let mut auth = AuthClient::new(unknown);
-    let refusal = auth
-        .auth_status(pb::AuthStatusRequest {})
-        .await
-        .unwrap_err();
+    let mut auth = AuthClient::new(unknown.clone());
+    auth.auth_status(pb::AuthStatusRequest {}).await.unwrap();
+    let mut kv = KvClient::new(unknown);
+    let compaction = pb::CompactionRequest {
+        revision: 1,
+        physical: false,
+    };
+    let refusal = kv.compact(compaction).await.unwrap_err();
     assert_eq!(refusal.message(), "etcdserver: user name not found");
 }
