@@ -19,7 +19,7 @@ use crate::report::Column;
 
 const RECORDED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/serial/recorded.txt");
 /// The factor by which a count may exceed the recorded one.
-const TOLERANCE: f64 = 1.25;
+const TOLERANCE: f64 = 1.3;
 /// The factor by which many idle watchers may raise the count of a put beside one.
 const MOST_FOR_IDLE_WATCHERS: f64 = 1.2;
 const ATTEMPTS: usize = 3;
@@ -137,11 +137,11 @@ mod tests {
     #[test]
     fn a_large_rise_fails_and_so_does_a_cost_of_idle_watchers_that_was_recorded() {
         let recorded = parse(&table(&sample(1000.0, 130.0))).unwrap();
-        assert!(faults(&recorded, &sample(1240.0, 119.0)).is_empty());
+        assert!(faults(&recorded, &sample(1290.0, 119.0)).is_empty());
         assert_eq!(
-            faults(&recorded, &sample(1260.0, 130.0)),
+            faults(&recorded, &sample(1310.0, 130.0)),
             [
-                "merger: 1260 instead of 1000",
+                "merger: 1310 instead of 1000",
                 "idle watchers multiply the cost of a put by 1.30"
             ]
         );

@@ -20,8 +20,8 @@ use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::Streaming;
 use tonic::transport::Channel;
+use tonic::{Code, Streaming};
 
 use crate::calamus;
 
@@ -58,6 +58,27 @@ fn put(key: Bytes, value: Bytes) -> PutRequest {
         value,
         ..PutRequest::default()
     }
+}
+
+/// Writes until a few writes have succeeded. Valgrind translates code when it first runs, so on a
+/// busy machine the first ones may time out.
+pub async fn warm_up(channel: &Channel) -> Result<()> {
+    let put = put("/warm-up".into(), vec![7; super::LARGE_BYTES].into());
+    let txn = TxnRequest {
+        success: vec![operation(Request::RequestPut(put))],
+        ..TxnRequest::default()
+    };
+    let mut kv = KvClient::new(channel.clone());
+    let mut successes = 0;
+    let mut failures = 0;
+    while successes < 3 {
+        match kv.txn(txn.clone()).await {
+            Ok(_) => successes += 1,
+            Err(status) if status.code() == Code::Unavailable && failures < 10 => failures += 1,
+            Err(status) => return Err(status.into()),
+        }
+    }
+    Ok(())
 }
 
 /// The objects of one size.

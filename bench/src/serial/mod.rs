@@ -22,8 +22,8 @@ use anyhow::{Result, ensure};
 use calamus_harness::{Cluster, Node};
 
 use self::load::{IdleWatchers, Objects, Watcher};
-use self::parts::{PARTS, Role};
-use self::profile::{Profile, Profiler};
+use self::parts::{PARTS, Role, whole_node};
+use self::profile::Profiler;
 use crate::counts::meters::Method;
 use crate::report::{Column, Figures, Ratios, Table};
 use crate::{Common, calamus, scrape};
@@ -234,6 +234,7 @@ impl Bench<'_> {
         let clients = self.scale.clients;
         let to_leader = load::connect(self.leader).await?;
         let to_follower = load::connect(self.follower).await?;
+        load::warm_up(&to_leader).await?;
         let mut objects = Objects::create(&to_leader, value_bytes, keys).await?;
         let mut watcher = Watcher::start(&to_follower, &objects).await?;
         let mut send = async |channel, count| {
@@ -242,6 +243,7 @@ impl Bench<'_> {
         };
         let nodes = [self.leader, self.follower];
         self.profiler.set_counting(&nodes, true).await?;
+        load::warm_up(&to_follower).await?;
         send(&to_leader, updates / 8).await?;
         send(&to_follower, updates / 8).await?;
 
@@ -272,9 +274,9 @@ impl Bench<'_> {
             );
             add(part.name, cost);
         }
-        add(WHOLE_LEADER, on_leader.total);
-        add(WHOLE_LEADER_DIRECT, direct.total);
-        add("whole follower", on_follower.total);
+        add(WHOLE_LEADER, whole_node(&on_leader));
+        add(WHOLE_LEADER_DIRECT, whole_node(&direct));
+        add("whole follower", whole_node(&on_follower));
         if self.scale.unit == Unit::Time {
             let busy_micros = (after.busy_seconds - before.busy_seconds) * 1e6;
             add("the merger's batches, by its own clock", busy_micros);
@@ -303,12 +305,12 @@ impl Bench<'_> {
             }
             watchers.grow_to(count).await?;
             self.profiler.set_counting(&[self.leader], true).await?;
+            load::warm_up(&channel).await?;
             let send = |puts| load::put_between_ranges(&channel, self.scale.idle_watchers, puts);
             send(puts / 4).await?;
             let file = format!("beside-{count}");
-            let [Profile { total, .. }] =
-                self.profiler.run(&file, [self.leader], send(puts)).await?;
-            figures.add(name, total / puts as f64);
+            let [profile] = self.profiler.run(&file, [self.leader], send(puts)).await?;
+            figures.add(name, whole_node(&profile) / puts as f64);
         }
         watchers.verify().await?;
         Ok(figures)

@@ -22,6 +22,8 @@ pub struct Part {
     pub name: &'static str,
     pub role: Role,
     roots: &'static [Root],
+    /// What its roots do by the clock, and not for an update.
+    timed: &'static [Root],
 }
 
 enum Root {
@@ -39,8 +41,15 @@ const APPLY: &[Root] = &[
 const CORE: &[Root] = &[Task("raft_core::RaftCore")];
 const HUB: &[Root] = &[
     Task("calamus_feature_etcd::keep_current"),
-    Task("watch::hub::"),
+    // The loads read nothing else there.
+    Task("read_pool::ReadPool"),
 ];
+const APPEND_STREAM: &[Root] = &[Task("stream_append::stream_append<")];
+const CHORES: &[Root] = &[Function("<calamus_replication::", "Worker>::call_layers")];
+const QUOTA: &[Root] = &[Function(
+    "<calamus_etcd::",
+    "Etcd>::keep_quota::{closure#0}",
+)];
 const JOURNAL: &[Root] = &[
     Function(
         "calamus_replication::raft::",
@@ -60,14 +69,15 @@ const SENDING: &[Root] = &[
 ];
 
 pub const PARTS: &[Part] = &[
-    Part::new("merger", Leader, MERGER),
+    Part::new("merger", Leader, MERGER).without(CHORES),
     Part::new("apply, leader", Leader, APPLY),
     Part::new("apply, follower", Follower, APPLY),
     Part::new("openraft's core, leader", Leader, CORE),
     Part::new("openraft's core, follower", Follower, CORE),
+    Part::new("append stream, follower", Follower, APPEND_STREAM),
     Part::new("journal, leader", Leader, JOURNAL),
     Part::new("journal, follower", Follower, JOURNAL),
-    Part::new("watch hub", Follower, HUB),
+    Part::new("watch hub", Follower, HUB).without(QUOTA),
     Part::new("forwarding connection, leader", Leader, SERVED_CONNECTION),
     Part::new("forwarding stream, leader", Leader, SERVED_STREAM),
     Part::new("forwarding, follower", Follower, SENDING),
@@ -75,19 +85,37 @@ pub const PARTS: &[Part] = &[
 
 impl Part {
     const fn new(name: &'static str, role: Role, roots: &'static [Root]) -> Part {
-        Part { name, role, roots }
+        Part {
+            name,
+            role,
+            roots,
+            timed: &[],
+        }
     }
 
-    /// The cost of all its roots.
-    pub fn cost(&self, profile: &Profile) -> f64 {
-        let mut cost = 0.0;
-        for (function, inclusive) in &profile.functions {
-            if self.roots.iter().any(|root| root.is(function)) {
-                cost += inclusive;
-            }
-        }
-        cost
+    const fn without(self, timed: &'static [Root]) -> Part {
+        Part { timed, ..self }
     }
+
+    /// What the updates have cost this part.
+    pub fn cost(&self, profile: &Profile) -> f64 {
+        cost_of(self.roots, profile) - cost_of(self.timed, profile)
+    }
+}
+
+/// The cost of a whole node, without the largest of the things that it does by the clock.
+pub fn whole_node(profile: &Profile) -> f64 {
+    profile.total - cost_of(CHORES, profile) - cost_of(QUOTA, profile)
+}
+
+fn cost_of(roots: &[Root], profile: &Profile) -> f64 {
+    let mut cost = 0.0;
+    for (function, inclusive) in &profile.functions {
+        if roots.iter().any(|root| root.is(function)) {
+            cost += inclusive;
+        }
+    }
+    cost
 }
 
 impl Root {
