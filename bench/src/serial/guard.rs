@@ -12,8 +12,8 @@ use anyhow::{Context, Result, bail};
 
 use super::parts::PARTS;
 use super::{
-    BESIDE_MANY, BESIDE_NONE, BESIDE_ONE, IDLE_COLUMN, Scale, SerialArgs, Unit, WHOLE_LEADER,
-    WHOLE_LEADER_DIRECT, measure,
+    BESIDE_MANY, BESIDE_NONE, BESIDE_ONE, HUB_BESIDE_MANY, IDLE_COLUMN, Scale, SerialArgs, Unit,
+    WHOLE_LEADER, WHOLE_LEADER_DIRECT, measure,
 };
 use crate::report::Column;
 
@@ -23,7 +23,8 @@ const TOLERANCE: f64 = 1.3;
 /// The factor by which many idle watchers may raise the count of a put beside one.
 const MOST_FOR_IDLE_WATCHERS: f64 = 1.2;
 const ATTEMPTS: usize = 3;
-/// If each change were tested against each of these ranges, a put would cost several times more.
+/// In this profile, openraft's checks of itself hide much in the count of a whole node. So the hub's
+/// own count beside the idle watchers is recorded too.
 const SCALE: Scale = Scale {
     unit: Unit::Instructions,
     clients: 1,
@@ -74,7 +75,7 @@ fn label(column: &str, row: &str) -> String {
 fn counts(columns: &[Column]) -> Counts {
     let mut counts = Counts::new();
     for column in columns {
-        let mut rows = vec![BESIDE_NONE, BESIDE_ONE, BESIDE_MANY];
+        let mut rows = vec![BESIDE_NONE, BESIDE_ONE, BESIDE_MANY, HUB_BESIDE_MANY];
         if column.name != IDLE_COLUMN {
             rows = vec![WHOLE_LEADER, WHOLE_LEADER_DIRECT];
             rows.extend(PARTS.iter().map(|part| part.name));

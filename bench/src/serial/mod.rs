@@ -22,7 +22,7 @@ use anyhow::{Result, ensure};
 use calamus_harness::{Cluster, Node};
 
 use self::load::{IdleWatchers, Objects, Watcher};
-use self::parts::{PARTS, Role, whole_node};
+use self::parts::{PARTS, Role, WATCH_HUB, whole_node};
 use self::profile::Profiler;
 use crate::counts::meters::Method;
 use crate::report::{Column, Figures, Ratios, Table};
@@ -88,6 +88,7 @@ const BATCH_SIZE: &str = "updates in a batch";
 const BESIDE_NONE: &str = "beside no watcher";
 const BESIDE_ONE: &str = "beside one idle watcher";
 const BESIDE_MANY: &str = "beside many idle watchers";
+const HUB_BESIDE_MANY: &str = "of that in the watch hub";
 const IDLE_COLUMN: &str = "a lone put";
 
 /// Prints the costs, or checks them.
@@ -311,6 +312,9 @@ impl Bench<'_> {
             let file = format!("beside-{count}");
             let [profile] = self.profiler.run(&file, [self.leader], send(puts)).await?;
             figures.add(name, whole_node(&profile) / puts as f64);
+            if name == BESIDE_MANY {
+                figures.add(HUB_BESIDE_MANY, WATCH_HUB.cost(&profile) / puts as f64);
+            }
         }
         watchers.verify().await?;
         Ok(figures)

@@ -46,10 +46,7 @@ const HUB: &[Root] = &[
 ];
 const APPEND_STREAM: &[Root] = &[Task("stream_append::stream_append<")];
 const CHORES: &[Root] = &[Function("<calamus_replication::", "Worker>::call_layers")];
-const QUOTA: &[Root] = &[Function(
-    "<calamus_etcd::",
-    "Etcd>::keep_quota::{closure#0}",
-)];
+const QUORUM: &[Root] = &[Function("<calamus_etcd::", "Quorum>::run::{closure#0}")];
 const JOURNAL: &[Root] = &[
     Function(
         "calamus_replication::raft::",
@@ -68,6 +65,7 @@ const SENDING: &[Root] = &[
     Task("node::forward::stream::"),
 ];
 
+pub const WATCH_HUB: Part = Part::new("watch hub", Follower, HUB).without(QUORUM);
 pub const PARTS: &[Part] = &[
     Part::new("merger", Leader, MERGER).without(CHORES),
     Part::new("apply, leader", Leader, APPLY),
@@ -77,7 +75,7 @@ pub const PARTS: &[Part] = &[
     Part::new("append stream, follower", Follower, APPEND_STREAM),
     Part::new("journal, leader", Leader, JOURNAL),
     Part::new("journal, follower", Follower, JOURNAL),
-    Part::new("watch hub", Follower, HUB).without(QUOTA),
+    WATCH_HUB,
     Part::new("forwarding connection, leader", Leader, SERVED_CONNECTION),
     Part::new("forwarding stream, leader", Leader, SERVED_STREAM),
     Part::new("forwarding, follower", Follower, SENDING),
@@ -105,7 +103,7 @@ impl Part {
 
 /// The cost of a whole node, without the largest of the things that it does by the clock.
 pub fn whole_node(profile: &Profile) -> f64 {
-    profile.total - cost_of(CHORES, profile) - cost_of(QUOTA, profile)
+    profile.total - cost_of(CHORES, profile) - cost_of(QUORUM, profile)
 }
 
 fn cost_of(roots: &[Root], profile: &Profile) -> f64 {
