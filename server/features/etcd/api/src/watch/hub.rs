@@ -149,6 +149,12 @@ impl Hub {
         then(true)
     }
 
+    /// Whether it would refuse a watcher that needs this revision next.
+    pub(super) fn has_begun(&self, revision: i64) -> bool {
+        let watchers = self.watchers.lock();
+        !watchers.all.is_empty() && watchers.has_begun(revision)
+    }
+
     /// With the mail of the returned round, the joined watchers of a mailbox have all changes up to
     /// the returned revision, and none after it.
     pub(super) fn settle(&self, mailbox: &Mailbox) -> (Round, i64) {

@@ -3,7 +3,7 @@
 //! A watcher is *behind* or *joined*. While it is behind, the [`Replay`] reads the log for it and
 //! for others, at its client's pace. Then it joins the [`Hub`], which reads each new change once for
 //! all watchers. Both put the matching changes into the mailbox of the watcher's stream. If a mailbox
-//! is full, the hub sets the watcher behind again. So no client delays another, or a write.
+//! is full, the hub sets the watcher behind again. So no slow client delays another, or a write.
 //!
 //! | file | role |
 //! | --- | --- |

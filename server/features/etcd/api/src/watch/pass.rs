@@ -3,6 +3,8 @@
 //! A watcher *boards* when the pass reaches the revision that it needs, and then gets each matching
 //! change. An order *closes* before a revision for which it has no space. So the batch of each
 //! watcher holds whole revisions without a gap, from its own revision to the last one of its order.
+//!
+//! A pass can continue in a later snapshot, or after a read that has failed.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;
@@ -30,6 +32,9 @@ const CHANGE_BYTES: usize = 64;
 const WATCHER_BYTES: usize = 2 << 10;
 /// The work and the memory for adding a change to one more batch.
 const REFERENCE_BYTES: usize = 16;
+/// A pass cannot end within a revision. So each time that it has added so many changes to batches
+/// within one, half of their watchers leave it, and wait for a later pass.
+pub(super) const REFERENCES_PER_REVISION: usize = PASS_BYTES / REFERENCE_BYTES;
 
 /// The watchers of one stream that are behind.
 pub(super) struct Order {
@@ -46,7 +51,7 @@ pub(super) struct Wanted {
 
 pub(super) enum Outcome {
     Read(Box<Batch>),
-    /// The pass has begun after the watcher's revision, or has ended before it.
+    /// The pass has begun after the watcher's revision, has ended before it, or had no time for it.
     NotReached,
     Compacted {
         oldest: i64,
@@ -55,16 +60,8 @@ pub(super) enum Outcome {
     Ended,
 }
 
-pub(super) struct Passed {
-    /// For each order, the outcomes of its watchers. `None` if the pass has reached none of them.
-    pub outcomes: Vec<Option<Vec<Outcome>>>,
-    /// The revision of the snapshot.
-    pub seen: i64,
-    pub has_reached_present: bool,
-}
-
 /// A watcher, by its place among the orders.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Seat {
     order: usize,
     watcher: usize,
@@ -84,70 +81,34 @@ struct Load {
     through: Option<i64>,
 }
 
-struct Pass<'a> {
-    orders: &'a [Arc<Order>],
+pub(super) struct Pass {
+    orders: Arc<[Arc<Order>]>,
     loads: Vec<Load>,
     oldest: i64,
+    /// The next change to read.
+    next: Position,
+    /// The revision of the last change that was read, or 0.
+    revision: i64,
+    /// The revision of the last snapshot.
+    present: i64,
     /// The watchers that have yet to board, with their revisions. The next one is last.
     waiting: Vec<(i64, Seat)>,
-    /// The members of `index`, by their numbers.
+    /// The watchers that have boarded, by their numbers in `index`.
     boarded: Vec<Seat>,
     index: SpanIndex,
     /// The orders that have a watcher on board, and have not closed.
     open_orders: usize,
-    /// The watchers that want the change at which the pass is.
-    matching: Vec<Seat>,
+    /// The numbers of the watchers that want the change at which the pass is.
+    matching: Vec<u64>,
     work_bytes: usize,
+    /// The changes that were added to batches within this revision, since watchers last left.
+    references: usize,
 }
 
-/// Reads from the revision of the first watcher that is not compacted.
-pub(super) fn read(
-    view: &View<'_, ReadTxn>,
-    state: &State,
-    orders: &[Arc<Order>],
-) -> Result<Passed, LayerError> {
-    let watchers: usize = orders.iter().map(|order| order.watchers.len()).sum();
-    if watchers * WATCHER_BYTES > SHORT_PASS_BYTES {
-        view.may_take_long()?;
-    }
-    let present = state.revision;
-    let pass = RefCell::new(Pass::new(orders, state.oldest()));
-    let first = pass.borrow().waiting.last().map(|(from, _)| *from);
-    let mut through = present;
-    if let Some(first) = first {
-        let mut revision = 0;
-        let needs_values = |change: &Change| pass.borrow_mut().find_watchers(change);
-        view.changes(Position::start_of(first), needs_values, |change| {
-            let pass = &mut *pass.borrow_mut();
-            // Each pass reads at least one revision.
-            let may_end = revision > 0 && change.at.revision > revision;
-            revision = change.at.revision;
-            if revision > present || (may_end && pass.is_done()) {
-                through = present.min(revision - 1);
-                return Ok(ControlFlow::Break(()));
-            }
-            pass.hand_out(change);
-            if pass.work_bytes > SHORT_PASS_BYTES {
-                view.may_take_long()?;
-            }
-            Ok(ControlFlow::Continue(()))
-        })?;
-    }
-
-    let mut pass = pass.into_inner();
-    let has_reached_present = through == present;
-    if has_reached_present {
-        pass.board_up_to(i64::MAX);
-    }
-    Ok(Passed {
-        outcomes: pass.finish(through, present),
-        seen: present,
-        has_reached_present,
-    })
-}
-
-impl<'a> Pass<'a> {
-    fn new(orders: &'a [Arc<Order>], oldest: i64) -> Pass<'a> {
+impl Pass {
+    /// A pass from the revision of the first watcher that is not compacted.
+    pub fn new(orders: Arc<[Arc<Order>]>, state: &State) -> Pass {
+        let oldest = state.oldest();
         let mut loads = Vec::with_capacity(orders.len());
         let mut waiting = Vec::new();
         let mut first = None;
@@ -170,27 +131,77 @@ impl<'a> Pass<'a> {
             }
             loads.push(load);
         }
-        waiting.sort_by_key(|(from, _)| Reverse(*from));
+        waiting.sort_unstable_by_key(|waiter| Reverse(*waiter));
         Pass {
             orders,
             loads,
             oldest,
+            next: Position::start_of(first.unwrap_or(state.revision + 1)),
+            revision: 0,
+            present: state.revision,
             waiting,
             boarded: Vec::new(),
             index: SpanIndex::default(),
             open_orders: 0,
             matching: Vec::new(),
             work_bytes: 0,
+            references: 0,
         }
     }
 
-    fn subscription(&self, seat: Seat) -> &'a Arc<Subscription> {
-        &self.orders[seat.order].watchers[seat.watcher].subscription
+    /// The revision of the last snapshot that it has read.
+    pub fn present(&self) -> i64 {
+        self.present
+    }
+
+    pub fn has_reached_present(&self) -> bool {
+        self.next.revision > self.present
+    }
+
+    /// Reads on, up to the revision of `state` or until the pass is full. After an error, it must be
+    /// called again before [`Self::finish`].
+    pub fn advance(&mut self, view: &View<'_, ReadTxn>, state: &State) -> Result<(), LayerError> {
+        let from = self.next;
+        if !view.has_changes_from(state, from)? {
+            // Only a later snapshot can lack them. The next pass tells the watchers.
+            return Ok(());
+        }
+        let has_many_to_board = self.waiting.len() * WATCHER_BYTES > SHORT_PASS_BYTES;
+        if self.boarded.is_empty() && has_many_to_board {
+            view.may_take_long()?;
+        }
+        self.present = state.revision;
+        let short_until_bytes = self.work_bytes + SHORT_PASS_BYTES;
+        let mut end = state.revision + 1;
+        let pass = RefCell::new(&mut *self);
+        let needs_values = |change: &Change| pass.borrow_mut().find_watchers(change);
+        view.changes(from, needs_values, |change| {
+            let mut pass = pass.borrow_mut();
+            let revision = change.at.revision;
+            if revision >= end || pass.ends_before(revision) {
+                end = end.min(revision);
+                return Ok(ControlFlow::Break(()));
+            }
+            pass.hand_out(change);
+            if pass.work_bytes > short_until_bytes {
+                view.may_take_long()?;
+            }
+            Ok(ControlFlow::Continue(()))
+        })?;
+        self.next = self.next.max(Position::start_of(end));
+        Ok(())
+    }
+
+    /// Each pass reads at least one revision.
+    fn ends_before(&self, revision: i64) -> bool {
+        let is_between_revisions = self.revision > 0 && revision > self.revision;
+        let is_full = self.open_orders == 0 || self.work_bytes >= PASS_BYTES;
+        is_between_revisions && is_full
     }
 
     fn board_up_to(&mut self, revision: i64) {
         while let Some((_, seat)) = self.waiting.pop_if(|(from, _)| *from <= revision) {
-            let subscription = self.subscription(seat);
+            let subscription = subscription_of(&self.orders, seat);
             let load = &mut self.loads[seat.order];
             if load.through.is_some() {
                 continue;
@@ -212,55 +223,97 @@ impl<'a> Pass<'a> {
     fn find_watchers(&mut self, change: &Change) -> bool {
         self.board_up_to(change.at.revision);
         self.matching.clear();
+        let mut closed = Vec::new();
         for group in self.index.groups_with(&change.key) {
             for member in self.index.members_of(group) {
                 let seat = self.boarded[member as usize];
                 self.work_bytes += REFERENCE_BYTES;
-                let is_open = self.loads[seat.order].through.is_none();
-                if is_open && self.subscription(seat).wants_kind(change) {
-                    self.matching.push(seat);
+                if self.loads[seat.order].through.is_some() {
+                    closed.push(member);
+                } else if subscription_of(&self.orders, seat).wants_kind(change) {
+                    self.matching.push(member);
                 }
             }
+        }
+        for member in closed {
+            self.unlist(member);
         }
         !self.matching.is_empty()
     }
 
-    fn is_done(&self) -> bool {
-        self.open_orders == 0 || self.work_bytes >= PASS_BYTES
+    fn unlist(&mut self, member: u64) {
+        let subscription = subscription_of(&self.orders, self.boarded[member as usize]);
+        self.index.remove(&subscription.span, member);
     }
 
     /// Gives the change of the last [`Self::find_watchers`] to its watchers.
     fn hand_out(&mut self, change: Change) {
+        let at = change.at;
+        if at.revision > self.revision {
+            self.revision = at.revision;
+            self.references = 0;
+        }
+        self.next = Position {
+            revision: at.revision,
+            sub: at.sub + 1,
+        };
         self.work_bytes += change.bytes() + CHANGE_BYTES;
         if self.matching.is_empty() {
             return;
         }
+        if self.references >= REFERENCES_PER_REVISION {
+            self.leave_half_behind();
+        }
+        self.references += self.matching.len();
+
         let shared = Arc::new(SharedChange::new(change));
-        for seat in &self.matching {
+        for member in &self.matching {
+            let seat = self.boarded[*member as usize];
             let load = &mut self.loads[seat.order];
             if load.through.is_some() {
                 continue;
             }
             let Some(is_cached) = load.make_space(&shared, &self.orders[seat.order].account) else {
-                load.through = Some(shared.revision() - 1);
+                load.through = Some(at.revision - 1);
                 self.open_orders -= 1;
                 continue;
             };
             let Outcome::Read(batch) = &mut load.outcomes[seat.watcher] else {
-                unreachable!("the watcher has boarded");
+                unreachable!("the watcher is on board");
             };
             let cache_bytes = if is_cached { usize::MAX } else { 0 };
             batch.add(&shared, cache_bytes);
         }
     }
 
-    /// The pass has read all changes up to the revision `through`.
-    fn finish(self, through: i64, present: i64) -> Vec<Option<Vec<Outcome>>> {
-        let loads = self.loads.into_iter().zip(self.orders);
+    /// Drops the batches of the matching watchers that have boarded last. The first one always stays.
+    fn leave_half_behind(&mut self) {
+        self.references = 0;
+        self.matching.sort_unstable();
+        let staying = self.matching.len().div_ceil(2);
+        for member in self.matching.split_off(staying) {
+            self.unlist(member);
+            let seat = self.boarded[member as usize];
+            self.loads[seat.order].outcomes[seat.watcher] = Outcome::NotReached;
+        }
+    }
+
+    /// For each order, the outcomes of its watchers. `None` if the pass has reached none of them.
+    pub fn finish(mut self) -> Vec<Option<Vec<Outcome>>> {
+        if self.has_reached_present() {
+            self.board_up_to(i64::MAX);
+        }
+        let present = self.present;
+        let through = present.min(self.next.revision - 1);
+        let loads = self.loads.into_iter().zip(self.orders.iter());
         loads
             .map(|(load, order)| load.finish(order, through, present))
             .collect()
     }
+}
+
+fn subscription_of(orders: &[Arc<Order>], seat: Seat) -> &Arc<Subscription> {
+    &orders[seat.order].watchers[seat.watcher].subscription
 }
 
 impl Load {

@@ -1,13 +1,15 @@
 //! Which watchers one pass serves, and how much it holds for them.
 
 use std::collections::BTreeMap;
+use std::pin::pin;
 use std::sync::Arc;
 
 use calamus_memory::Account;
+use futures::FutureExt;
 
 use super::RESPONSE_BYTES;
 use super::mailbox::{Mail, Mailbox};
-use super::pass::{Order, Wanted};
+use super::pass::{Order, REFERENCES_PER_REVISION, Wanted};
 use super::replay::Replay;
 use super::subscription::{Subscription, Token};
 use crate::Options;
@@ -167,6 +169,66 @@ async fn a_watcher_that_has_ended_since_its_order_does_not_join() {
         rig.etcd.hub().end_watcher(&stream.subscriptions[0]);
         replay.serve_with_one_pass(&rig.etcd).await;
         assert_eq!(stream.answer().unwrap(), [Got::Joined(vec![2])]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_long_pass_that_the_hub_has_overtaken_continues_and_joins() {
+    let rig = Rig::start(Options::default(), false).await;
+    rig.run(async {
+        let hub = rig.etcd.hub();
+        let replay = Replay::default();
+        // This watcher keeps the hub reading.
+        let _idle = place(&rig, &replay, &[("idle", 2)]);
+        replay.serve_with_one_pass(&rig.etcd).await;
+        loop {
+            let first = rig.call(put(&["a"], 1)).await.unwrap();
+            let stream = place(&rig, &replay, &[("a", first); 1000]);
+            let mut serving = pin!(replay.serve_with_one_pass(&rig.etcd));
+            if serving.as_mut().now_or_never().is_some() {
+                // The pass' thread was quicker than this one.
+                continue;
+            }
+            let mut moved = hub.moved();
+            let second = rig.call(put(&["a"], 1)).await.unwrap();
+            while hub.settle(&Mailbox::default()).1 < second {
+                moved.changed().await.unwrap();
+            }
+            serving.await;
+            let answer = stream.answer().unwrap();
+            let expected = Got::Joined(vec![first, second]);
+            assert_eq!(answer.iter().find(|got| **got != expected), None);
+            return;
+        }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_pass_leaves_watchers_of_a_large_revision_to_later_ones() {
+    const KEYS: usize = 550;
+    const WATCHERS: usize = REFERENCES_PER_REVISION / 512;
+    let rig = Rig::start(Options::default(), false).await;
+    rig.run(async {
+        let keys: Vec<String> = (0..KEYS).map(|number| format!("a{number}")).collect();
+        rig.call(put(&keys, 1)).await.unwrap();
+        let replay = Replay::default();
+        let crowd = place(&rig, &replay, &[("a", 2); WATCHERS]);
+        let modest = place(&rig, &replay, &[("a99", 2)]);
+        replay.serve_with_one_pass(&rig.etcd).await;
+
+        let mut behind = 0;
+        let round = crowd.mailbox.round();
+        while let Some(mail) = crowd.mailbox.pop(round) {
+            match mail {
+                Mail::Behind(_, 2) => behind += 1,
+                Mail::Replayed { batch, .. } => assert_eq!(batch.events(), KEYS),
+                mail => assert!(matches!(mail, Mail::OrderEnded(Ok(())))),
+            }
+        }
+        assert_eq!(behind, WATCHERS / 2);
+        assert_eq!(modest.answer().unwrap(), [Got::Joined(vec![2])]);
     })
     .await;
 }
