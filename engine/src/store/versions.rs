@@ -150,12 +150,19 @@ struct History {
 }
 
 impl History {
+    /// The page of the newest version, perhaps without its patch.
+    #[inline]
+    fn newest_page(&self) -> Option<&Arc<Page>> {
+        match &self.versions.last()?.content.image {
+            Image::Page(page) => Some(page),
+            Image::Free => None,
+        }
+    }
+
     /// Starts to load lines of the newest version, and its reference count.
     #[inline]
     fn prefetch(&self, lines: Lines) {
-        if let Some(version) = self.versions.last()
-            && let Image::Page(page) = &version.content.image
-        {
+        if let Some(page) = self.newest_page() {
             // The processor itself follows a longer run.
             for line in lines.iter().take(16) {
                 raw::prefetch_line(page, line);
@@ -302,14 +309,32 @@ impl VersionTable {
         }
     }
 
-    /// Like [`Self::prefetch`], for the header of a page and the tail that ends at the offset `end`.
-    pub(crate) fn prefetch_tail(&self, number: PageNumber, end: usize) {
-        if self.has_any(number)
-            && let Some(history) = self.shard(number).read().get(&number)
-        {
+    /// Like [`Self::prefetch`], for the headers and tails of some pages. Each tail is named by its
+    /// page, and by the offset at which it ends.
+    ///
+    /// Taking or releasing a lock waits for all earlier loads. So this takes all locks first, and the
+    /// cache misses of the lookups overlap. It waits for no lock, and so cannot deadlock.
+    pub(crate) fn prefetch_tails(&self, tails: &[(PageNumber, usize)]) {
+        let mut locked = SmallVec::<_, PREFETCH_PAGES>::new();
+        for &(number, end) in tails {
+            if self.has_any(number)
+                && let Some(shard) = self.shard(number).try_read()
+            {
+                locked.push((shard, number, end));
+            }
+        }
+        let mut found = SmallVec::<_, PREFETCH_PAGES>::new();
+        for (shard, number, end) in &locked {
+            if let Some(page) = shard.get(number).and_then(History::newest_page) {
+                found.push((page, *end));
+            }
+        }
+        for (page, end) in found {
             let mut lines = Lines::CHECKSUM;
             lines.insert(&(end.saturating_sub(TAIL_BYTES)..end));
-            history.prefetch(lines);
+            for line in lines.iter() {
+                raw::prefetch_line(page, line);
+            }
         }
     }
 

@@ -331,8 +331,8 @@ impl PageSource for ReadTxn {
         }
     }
 
-    fn prefetch_tail(&self, number: PageNumber, end: usize) {
-        self.store.versions.prefetch_tail(number, end);
+    fn prefetch_tails(&self, tails: &[(PageNumber, usize)]) {
+        self.store.versions.prefetch_tails(tails);
     }
 
     fn cached_tail(&self, number: PageNumber, end: usize) -> Option<Tail> {

@@ -234,9 +234,9 @@ pub trait PageSource: AsPageSource {
     /// this thread must not wait for the disk.
     fn read_ahead(&self, _number: PageNumber) {}
 
-    /// Starts to load the tail that ends at the offset `end` of a page into the CPU cache. It does
-    /// no I/O.
-    fn prefetch_tail(&self, _number: PageNumber, _end: usize) {}
+    /// Starts to load some tails into the CPU cache. Each is named by its page, and by the offset at
+    /// which it ends. It does no I/O.
+    fn prefetch_tails(&self, _tails: &[(PageNumber, usize)]) {}
 
     /// What [`Self::cache_tail`] got for the current content of a page, if it is still cached.
     fn cached_tail(&self, _number: PageNumber, _end: usize) -> Option<Tail> {

@@ -18,6 +18,7 @@ use std::ops::Bound;
 use std::path::Path;
 
 use calamus_disk::ids::{PageNumber, TxnId};
+use smallvec::SmallVec;
 
 use super::cursor::Direction;
 use super::{Cursor, PageRef, PageSource, ReadError, Tail, Value};
@@ -166,17 +167,19 @@ impl<S: PageSource + ?Sized> Scan<'_, S> {
     }
 
     /// Prefetches the tail of the current entry, and of the next ones in its leaf.
-    fn prefetch_tails(&self) {
+    fn prefetch_next_tails(&self) {
         let mut ahead = self.cursor.fork();
+        let mut tails = SmallVec::<_, PREFETCHED_TAILS>::new();
         let mut count = 0;
         loop {
-            ahead.value().prefetch_tail();
+            tails.extend(ahead.value().place_of_tail());
             count += 1;
             let has_enough = count == PREFETCHED_TAILS || ahead.is_at_end_of_leaf(self.direction);
             if has_enough || !ahead.step(self.direction).unwrap_or(false) {
                 break;
             }
         }
+        self.cursor.source().prefetch_tails(&tails);
         self.tails_prefetched.set(self.passed + count);
     }
 
@@ -237,7 +240,7 @@ impl<S: PageSource + ?Sized> PageSource for Scan<'_, S> {
     /// Only the read of a tail calls this.
     fn page_once(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         if self.passed >= self.tails_prefetched.get() {
-            self.prefetch_tails();
+            self.prefetch_next_tails();
         }
         let read = || self.cursor.source().page_once(number);
         self.read_with_next(&self.tails_started, |value| value.read_tail_ahead(), read)

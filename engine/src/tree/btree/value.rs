@@ -205,19 +205,15 @@ impl<'a> Value<'a> {
         pages as usize
     }
 
-    /// Starts to load the tail into the CPU cache, if the value has pages of its own.
+    /// The page of the tail and the offset at which that ends, if the value has pages of its own.
     #[inline]
-    pub(super) fn prefetch_tail(&self) {
-        if let ValueBytes::Run {
-            source,
-            first,
-            length,
-        } = self.0
-        {
-            let (last, last_bytes) = last_page(length);
-            let number = PageNumber(first.0.saturating_add(last));
-            source.prefetch_tail(number, PAGE_HEADER_BYTES + last_bytes);
-        }
+    pub(super) fn place_of_tail(&self) -> Option<(PageNumber, usize)> {
+        let ValueBytes::Run { first, length, .. } = self.0 else {
+            return None;
+        };
+        let (last, last_bytes) = last_page(length);
+        let number = PageNumber(first.0.saturating_add(last));
+        Some((number, PAGE_HEADER_BYTES + last_bytes))
     }
 
     /// Like [`Self::read_ahead`], for the last page, unless its tail is cached.
