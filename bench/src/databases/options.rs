@@ -61,7 +61,7 @@ pub enum Phase {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Rival {
-    /// A cluster of etcd 3.6 for each database, in `ten` and `ten-etcd-api`
+    /// A cluster of etcd 3.7 for each database, in `ten` and `ten-etcd-api`
     Etcd,
 }
 

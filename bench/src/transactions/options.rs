@@ -26,7 +26,7 @@ pub enum CaseName {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Rival {
-    /// In all cases but `expiry`. Needs Go, and etcd 3.6 as from tests/go/with-etcd
+    /// In all cases but `expiry`. Needs Go, and etcd 3.7 as from tests/go/with-etcd
     Etcd,
     /// In `transfers` and `contended`
     Postgres,
