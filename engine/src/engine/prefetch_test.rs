@@ -141,7 +141,9 @@ fn store_lengths(database: &Database, first: usize, lengths: &[usize]) {
 #[test]
 fn a_tail_is_read_once_and_is_that_of_its_snapshot() {
     let home = tempfile::tempdir().unwrap();
-    let lengths = [0_usize, 39, 40, 41, 5000, 8176, 8177, 8215, 8216, 8217, 30_000];
+    let lengths = [
+        0_usize, 39, 40, 41, 5000, 8176, 8177, 8215, 8216, 8217, 30_000,
+    ];
     let open = || Database::open_with(Arc::new(ColdDisk::default()), home.path(), options());
     let check = |snapshot: &ReadTxn, first| {
         for length in lengths {
