@@ -118,8 +118,10 @@ fn expected(request: &RangeRequest, keys: &Keys) -> RangeResponse {
     });
     let more = kvs.len() > limit;
     kvs.truncate(limit);
-    for pair in kvs.iter_mut().filter(|_| request.keys_only) {
-        pair.value.clear();
+    if request.keys_only {
+        for pair in &mut kvs {
+            pair.value.clear();
+        }
     }
     RangeResponse {
         header: None,

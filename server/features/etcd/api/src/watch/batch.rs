@@ -17,6 +17,8 @@ use super::event::SharedChange;
 use super::subscription::Subscription;
 use crate::store::{Change, Position, State, View};
 
+/// A response holds about this much, unless one revision is larger.
+pub(super) const RESPONSE_BYTES: usize = 1 << 20;
 /// The size of a cache while the client keeps up, and the node has the memory.
 const CACHE_BYTES: usize = 2 << 20;
 /// What an event counts towards a fragment beyond its bytes.

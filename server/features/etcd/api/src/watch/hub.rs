@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tonic::Status;
 
-use super::RESPONSE_BYTES;
+use super::batch::RESPONSE_BYTES;
 use super::event::SharedChange;
 use super::index::{Group, SpanIndex};
 use super::mailbox::{Mail, Mailbox, Round, Run};

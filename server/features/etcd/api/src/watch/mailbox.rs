@@ -9,8 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::Status;
 
-use super::RESPONSE_BYTES;
-use super::batch::Batch;
+use super::batch::{Batch, RESPONSE_BYTES};
 use super::event::SharedChange;
 use super::subscription::Token;
 

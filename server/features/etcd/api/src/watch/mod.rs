@@ -71,6 +71,3 @@ mod subscription;
 pub(crate) use hub::Hub;
 pub(crate) use replay::Replay;
 pub(crate) use stream::{changes_of, start, start_paced};
-
-/// A response holds about this much, unless one revision is larger.
-const RESPONSE_BYTES: usize = 1 << 20;

@@ -15,8 +15,7 @@ use calamus_engine::ReadTxn;
 use calamus_memory::{Account, FREE_BYTES, Reservation};
 use calamus_replication::layer::LayerError;
 
-use super::RESPONSE_BYTES;
-use super::batch::{Batch, reserve_cache};
+use super::batch::{Batch, RESPONSE_BYTES, reserve_cache};
 use super::event::SharedChange;
 use super::index::SpanIndex;
 use super::mailbox::Mailbox;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use calamus_memory::Account;
 use futures::FutureExt;
 
-use super::RESPONSE_BYTES;
+use super::batch::RESPONSE_BYTES;
 use super::mailbox::{Mail, Mailbox};
 use super::pass::{Order, REFERENCES_PER_REVISION, Wanted};
 use super::replay::Replay;
