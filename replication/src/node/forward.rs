@@ -7,7 +7,7 @@
 //! A transaction goes one of two ways, and never both. It takes the stream, which carries many in a
 //! message, if that is open and has room, and if the transaction is small. Otherwise it takes a single
 //! call, on another connection. So it never waits for a stream to open, and a leader of an older
-//! release gets single calls. The success of such a call opens the stream, if there is none that works.
+//! release gets single calls. The success of such a call opens the stream, unless one already works.
 //!
 //! | error | outcome |
 //! | --- | --- |
