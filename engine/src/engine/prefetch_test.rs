@@ -146,10 +146,15 @@ fn a_tail_is_read_once_and_is_that_of_its_snapshot() {
     ];
     let open = || Database::open_with(Arc::new(ColdDisk::default()), home.path(), options());
     let check = |snapshot: &ReadTxn, first| {
+        let cursor = snapshot.cursor("t").unwrap().unwrap();
+        let mut scan = cursor.into_scan(Bound::Unbounded, lengths.len());
         for length in lengths {
             let entry = snapshot.get("t", &length.to_be_bytes()).unwrap().unwrap();
             let padded = [vec![0; TAIL_BYTES], counting(first, length)].concat();
             assert_eq!(entry.value.tail().unwrap(), padded[length..], "{length}");
+
+            assert!(scan.next().unwrap());
+            assert_eq!(scan.value().tail().unwrap(), padded[length..], "{length}");
         }
     };
     let database = open().unwrap();
@@ -166,11 +171,14 @@ fn a_tail_is_read_once_and_is_that_of_its_snapshot() {
     assert_eq!(database.engine().status().page_reads, status.page_reads);
 
     store_lengths(&database, 2, &lengths);
-    check(&database.read(), 2);
+    let newer = database.read();
+    store_lengths(&database, 3, &lengths);
+    check(&database.read(), 3);
+    check(&newer, 2);
     check(&old, 1);
-    drop(old);
+    drop((old, newer));
     database.engine().checkpoint().unwrap();
-    check(&database.read(), 2);
+    check(&database.read(), 3);
 }
 
 #[test]

@@ -319,6 +319,19 @@ impl Store {
         }
     }
 
+    /// Like [`Self::prefetch_for_search`], for pages that a batch will then change.
+    pub(crate) fn prefetch_for_changes(&self, numbers: &[PageNumber]) {
+        self.versions.prefetch_for_changes(numbers);
+        let Some(cache) = self.data.cache() else {
+            return;
+        };
+        for number in numbers {
+            if !self.versions.has_any(*number) {
+                cache.prefetch_for_search(*number);
+            }
+        }
+    }
+
     /// The mapped page, if it is verified and has no versions. Never reads from disk.
     pub(crate) fn cached_page(&self, number: PageNumber) -> Option<&Page> {
         if self.versions.has_any(number) {

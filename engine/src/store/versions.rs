@@ -33,7 +33,7 @@ use parking_lot::RwLock;
 use smallvec::SmallVec;
 
 use crate::store::patch::{Patch, Preview};
-use crate::tree::btree::TAIL_BYTES;
+use crate::tree::btree::WantedTail;
 use crate::tree::page::lines::Lines;
 use crate::tree::page::sums::PageSums;
 use crate::tree::page::{PAGE_BYTES, Page};
@@ -46,6 +46,10 @@ const SHARDS: usize = 64;
 
 /// Prefetching this many pages in a row lets their cache misses overlap.
 pub(super) const PREFETCH_PAGES: usize = 16;
+
+/// So many pages are looked up under their locks together.
+const GROUP_PAGES: usize = 32;
+type Group<T> = SmallVec<T, GROUP_PAGES>;
 
 /// The pages to prefetch before the work on `pages[place]`: mostly none. The pages of a small batch
 /// are still in the CPU cache.
@@ -156,6 +160,16 @@ impl History {
         match &self.versions.last()?.content.image {
             Image::Page(page) => Some(page),
             Image::Free => None,
+        }
+    }
+
+    /// The page of the newest version at or below `snapshot`, unless that is free or still a patch.
+    #[inline]
+    fn whole_page_at(&self, snapshot: TxnId) -> Option<&Page> {
+        let content = &self.versions[self.place_at(snapshot)?].content;
+        match (&content.image, &content.patch) {
+            (Image::Page(page), None) => Some(page),
+            _ => None,
         }
     }
 
@@ -309,33 +323,66 @@ impl VersionTable {
         }
     }
 
-    /// Like [`Self::prefetch`], for the headers and tails of some pages. Each tail is named by its
-    /// page, and by the offset at which it ends.
+    /// Like [`Self::prefetch_for_search`], for pages that a batch will then change.
+    pub(super) fn prefetch_for_changes(&self, numbers: &[PageNumber]) {
+        for group in numbers.chunks(GROUP_PAGES) {
+            self.with_group(group.iter().copied(), |histories| {
+                for history in histories.iter().flatten() {
+                    history.prefetch(Lines::FOR_SEARCH);
+                    if let Some(sums) = &history.sums {
+                        sums.prefetch();
+                    }
+                }
+            });
+        }
+    }
+
+    /// Copies each tail whose page has a version at `snapshot`. It may leave out any.
+    pub(crate) fn copy_tails(&self, tails: &mut [WantedTail], snapshot: TxnId) {
+        for group in tails.chunks_mut(GROUP_PAGES) {
+            let numbers: Group<_> = group.iter().map(|wanted| wanted.number).collect();
+            self.with_group(numbers.into_iter(), |histories| {
+                let mut pages = Group::new();
+                for (wanted, history) in group.iter().zip(histories) {
+                    let page = history.and_then(|history| history.whole_page_at(snapshot));
+                    if let Some(page) = page {
+                        wanted.prefetch(page);
+                    }
+                    pages.push(page);
+                }
+                for (wanted, page) in group.iter_mut().zip(pages) {
+                    if let Some(page) = page {
+                        wanted.copy_from(page);
+                    }
+                }
+            });
+        }
+    }
+
+    /// Calls `work` with the history of each page of a group. That of a locked shard is left out.
     ///
     /// Taking or releasing a lock waits for all earlier loads. So this takes all locks first, and the
     /// cache misses of the lookups overlap. It waits for no lock, and so cannot deadlock.
-    pub(crate) fn prefetch_tails(&self, tails: &[(PageNumber, usize)]) {
-        let mut locked = SmallVec::<_, PREFETCH_PAGES>::new();
-        for &(number, end) in tails {
-            if self.has_any(number)
-                && let Some(shard) = self.shard(number).try_read()
-            {
-                locked.push((shard, number, end));
-            }
+    #[inline]
+    fn with_group(
+        &self,
+        numbers: impl Iterator<Item = PageNumber>,
+        work: impl FnOnce(&[Option<&History>]),
+    ) {
+        let mut locked = Group::new();
+        for number in numbers {
+            let shard = if self.has_any(number) {
+                self.shard(number).try_read()
+            } else {
+                None
+            };
+            locked.push((number, shard));
         }
-        let mut found = SmallVec::<_, PREFETCH_PAGES>::new();
-        for (shard, number, end) in &locked {
-            if let Some(page) = shard.get(number).and_then(History::newest_page) {
-                found.push((page, *end));
-            }
+        let mut histories = Group::new();
+        for (number, shard) in &locked {
+            histories.push(shard.as_ref().and_then(|shard| shard.get(number)));
         }
-        for (page, end) in found {
-            let mut lines = Lines::CHECKSUM;
-            lines.insert(&(end.saturating_sub(TAIL_BYTES)..end));
-            for line in lines.iter() {
-                raw::prefetch_line(page, line);
-            }
-        }
+        work(&histories);
     }
 
     /// Like [`Self::prefetch`], for [`Self::prune`].

@@ -19,6 +19,7 @@ use parking_lot::ArcMutexGuard;
 use super::error::BatchError;
 use super::operations::{Pending, PendingValue, PutIndex};
 use super::pages::{BatchPages, PagesMark};
+use super::prefetched::Prefetched;
 use super::trees::{OpenTrees, TreeNames, TreesMark};
 use crate::journal::MAX_PAYLOAD_BYTES;
 use crate::space::Footprint;
@@ -49,6 +50,7 @@ pub struct Batch {
     pub(super) operations: Vec<Pending>,
     pub(super) names: TreeNames,
     pub(super) puts: PutIndex,
+    pub(super) prefetched: Prefetched,
     /// The operations whose values the open transaction copied out of the tree, oldest first.
     /// Needed for rollback.
     pub(super) kept: Vec<usize>,
@@ -85,6 +87,7 @@ impl Batch {
             operations: Vec::new(),
             names: TreeNames::default(),
             puts: PutIndex::default(),
+            prefetched: Prefetched::default(),
             kept: Vec::new(),
             operation_bytes: 0,
             record_limit: 0,
@@ -147,6 +150,17 @@ impl Batch {
     /// Lowers the limit of the record to `bytes`, and leaves the limit of memory as it is.
     pub fn lower_record_limit(&mut self, bytes: usize) {
         self.record_limit = self.record_limit.min(bytes);
+    }
+
+    /// Allocates the lists for so many small transactions, so that they need not grow.
+    #[doc(hidden)]
+    pub fn reserve(&mut self, txns: usize) {
+        /// A layer usually changes a key, and records that in a tree of its own.
+        const OPERATIONS_PER_TXN: usize = 2;
+        let operations = OPERATIONS_PER_TXN * txns;
+        self.operations.reserve(operations);
+        self.puts.reserve(&self.operations, operations);
+        self.pages.copies.dirty.reserve(txns);
     }
 
     /// The maximum size of the record, in bytes.

@@ -135,6 +135,16 @@ impl Dirty {
         &mut self.copy_mut().bytes_mut()[part]
     }
 
+    /// Like [`Self::part_mut`], for two disjoint parts. They never become a patch.
+    #[inline]
+    pub(super) fn parts_mut(&mut self, parts: [Range<usize>; 2]) -> [&mut [u8]; 2] {
+        for part in &parts {
+            self.written.insert(part);
+        }
+        let parts = self.copy_mut().bytes_mut().get_disjoint_mut(parts);
+        parts.expect("the parts are disjoint")
+    }
+
     /// Replaces the content with zeros. The old checksum stays.
     pub(super) fn clear(&mut self) {
         let checksum = self.page().checksum();

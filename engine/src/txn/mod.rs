@@ -7,6 +7,7 @@
 //! | `write`, `in_place` | the operations that change trees; write cursors and reserved values |
 //! | `pages`, `dirty` | the changed pages and their undo log; one such page, as a copy or a patch |
 //! | `trees` | the tree of trees, and the trees that a batch has opened |
+//! | `prefetched` | where the keys of the next transactions are |
 //! | `operations` | the operations that the record will list |
 //! | `seal` | turning a batch into a record and staged page versions |
 //! | `format` | the format version, which shuts older programs out |
@@ -24,6 +25,7 @@ mod in_place;
 mod indexed;
 mod operations;
 mod pages;
+mod prefetched;
 mod read;
 mod seal;
 mod trees;
@@ -37,6 +39,8 @@ mod multi_test;
 mod part_test;
 #[cfg(test)]
 mod patch_test;
+#[cfg(test)]
+mod prefetched_test;
 #[cfg(test)]
 mod savepoint_test;
 #[cfg(test)]

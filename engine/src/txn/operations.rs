@@ -58,6 +58,12 @@ fn hash_of(operation: &Pending) -> u64 {
 }
 
 impl PutIndex {
+    /// Makes room for so many more puts.
+    pub(super) fn reserve(&mut self, operations: &[Pending], puts: usize) {
+        self.places
+            .reserve(puts, |place| hash_of(&operations[*place]));
+    }
+
     /// Indexes the operations that were added since the last lookup.
     fn catch_up(&mut self, operations: &[Pending]) {
         let first = std::mem::replace(&mut self.indexed, operations.len());

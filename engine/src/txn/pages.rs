@@ -6,10 +6,11 @@
 //! caller rolls back a transaction that exceeds it. Freed pages are not copied, but each becomes a
 //! page version on every node, so they have their own limit.
 //!
-//! A put that keeps the size of its cell borrows only that part of the leaf. The undo log then
-//! saves only those bytes, and sealing compares only their lines. This misses no change, because
-//! the caller gets no access to the rest of the page, and every other write marks all lines. A
-//! rollback undoes parts and whole pages in reverse order.
+//! A put that keeps the size of its cell borrows only that part of the leaf, and most inserts borrow
+//! only the slots and the new cell. The undo log then saves only those bytes, and sealing compares
+//! only their lines. This misses no change, because the caller gets no access to the rest of the
+//! page, and every other write marks all lines. A rollback undoes parts and whole pages in reverse
+//! order.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasherDefault;
@@ -189,6 +190,21 @@ impl Copies {
             self.undo.push(Undo::Part(number, part));
         }
         bytes
+    }
+
+    /// Like [`Self::part_mut`], for two disjoint parts.
+    #[inline]
+    fn parts_mut(&mut self, number: PageNumber, parts: [Range<usize>; 2]) -> [&mut [u8]; 2] {
+        let dirty = self.dirty.get_mut(&number).expect("a dirty page");
+        let must_save = dirty.is_unsaved_in(self.undo_epoch);
+        let borrowed = dirty.parts_mut(parts.clone());
+        if must_save {
+            for (part, bytes) in parts.into_iter().zip(&borrowed) {
+                self.saved_parts.extend_from_slice(bytes);
+                self.undo.push(Undo::Part(number, part));
+            }
+        }
+        borrowed
     }
 
     fn insert_fresh(&mut self, number: PageNumber) {
@@ -386,6 +402,18 @@ impl BatchPages {
         Ok(())
     }
 
+    /// Precedes a write to parts of a page that [needs a copy](Copies::needs_copy).
+    fn prepare_parts(&mut self, number: PageNumber) -> Result<(), ReadError> {
+        self.check_memory(1)?;
+        self.prepare_write(number)?;
+        // A part is saved at every write, a page only once. This bounds the log when the same
+        // cells keep changing.
+        if self.copies.saved_parts.len() > self.copies.dirty.len() * PAGE_BYTES / 4 {
+            self.copies.save(number);
+        }
+        Ok(())
+    }
+
     /// Marks the current state. A rollback to a mark invalidates all later marks.
     pub(super) fn mark(&mut self) -> PagesMark {
         let undo = self.copies.undo.len();
@@ -438,6 +466,10 @@ impl PageSource for BatchPages {
     fn page(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         PageSource::page(&self.copies, number)
     }
+
+    fn prefetch_for_searches(&self, numbers: &[PageNumber]) {
+        self.copies.store.prefetch_for_changes(numbers);
+    }
 }
 
 impl PageStore for BatchPages {
@@ -452,15 +484,21 @@ impl PageStore for BatchPages {
 
     fn part_mut(&mut self, number: PageNumber, part: Range<usize>) -> Result<&mut [u8], ReadError> {
         if self.copies.needs_copy(number) {
-            self.check_memory(1)?;
-            self.prepare_write(number)?;
-            // A part is saved at every write, a page only once. This bounds the log when the same
-            // cells keep changing.
-            if self.copies.saved_parts.len() > self.copies.dirty.len() * PAGE_BYTES / 4 {
-                self.copies.save(number);
-            }
+            self.prepare_parts(number)?;
         }
         Ok(self.copies.part_mut(number, part))
+    }
+
+    #[inline]
+    fn parts_mut(
+        &mut self,
+        number: PageNumber,
+        parts: [Range<usize>; 2],
+    ) -> Result<[&mut [u8]; 2], ReadError> {
+        if self.copies.needs_copy(number) {
+            self.prepare_parts(number)?;
+        }
+        Ok(self.copies.parts_mut(number, parts))
     }
 
     fn prepare_write(&mut self, number: PageNumber) -> Result<(), ReadError> {

@@ -15,6 +15,7 @@ use crate::store::versions::Registration;
 use crate::tree::btree::multi::{self, Keys, ValuesCursor};
 use crate::tree::btree::{
     self, Cursor, Entries, Entry, PageRef, PageSource, Range, ReadError, Tail, TreeKind, TreeState,
+    WantedTail,
 };
 use crate::tree::page::Page;
 
@@ -298,6 +299,14 @@ impl ReadTxn {
         btree::count_range(self, &state, start, end).map(Some)
     }
 
+    /// [`Tree::get`], or `None` if the tree does not exist.
+    pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, ReadError> {
+        match self.find_tree(tree)? {
+            Some(tree) => tree.get(key),
+            None => Ok(None),
+        }
+    }
+
     /// Lets the disk begin to read a page of the data file.
     pub(crate) fn start_read(&self, number: PageNumber) {
         self.store.data.start_read(number);
@@ -331,14 +340,22 @@ impl PageSource for ReadTxn {
         }
     }
 
-    fn prefetch_tails(&self, tails: &[(PageNumber, usize)]) {
-        self.store.versions.prefetch_tails(tails);
+    fn copy_tails(&self, tails: &mut [WantedTail]) {
+        self.store.versions.copy_tails(tails, self.txn_id());
+        // As in `page`, the check comes after the lookup.
+        if self.registration.is_expired() {
+            for wanted in tails {
+                wanted.tail = None;
+            }
+        }
     }
 
     fn cached_tail(&self, number: PageNumber, end: usize) -> Option<Tail> {
         let tail = self.store.cached_tail(number, end);
-        // As in `page`, the check comes after the lookup.
-        tail.filter(|_| !self.registration.is_expired())
+        if self.registration.is_expired() {
+            return None;
+        }
+        tail
     }
 
     fn cache_tail(&self, number: PageNumber, checksum: u64, end: usize, tail: &Tail) {
@@ -381,6 +398,19 @@ impl Batch {
         Ok(self.trees.get(&self.pages, tree)?.is_some())
     }
 
+    /// [`Tree::get`], or `None` if the tree does not exist.
+    pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, BatchError> {
+        let Some(tree) = self.find_tree(tree)? else {
+            return Ok(None);
+        };
+        if let Some(place) = self.prefetched_place(&tree.state, key)
+            && let Some(entry) = btree::get_at(&self.pages, place, key)?
+        {
+            return Ok(Some(entry));
+        }
+        Ok(tree.get(key)?)
+    }
+
     /// All trees, sorted by name.
     pub fn list_trees(&self) -> Result<Vec<TreeInfo>, BatchError> {
         let trees = self.trees.list(&self.pages)?;
@@ -416,14 +446,6 @@ macro_rules! reads_by_name {
                 Ok(self
                     .find_tree(tree)?
                     .map(|found| TreeInfo::new(tree.to_owned(), &found.state)))
-            }
-
-            /// [`Tree::get`], or `None` if the tree does not exist.
-            pub fn get(&self, tree: &str, key: &[u8]) -> Result<Option<Entry<'_>>, $error> {
-                match self.find_tree(tree)? {
-                    Some(tree) => Ok(tree.get(key)?),
-                    None => Ok(None),
-                }
             }
 
             /// [`Tree::cursor`], or `None` if the tree does not exist.

@@ -12,6 +12,9 @@ use super::pages::BatchPages;
 use super::{MAX_NAME_BYTES, MAX_NAMES};
 use crate::tree::btree::{self, Cursor, Edge, PageSource, ReadError, TreeKind, TreeState};
 
+/// Among so few names, comparing them all is faster than a map.
+const FEW_NAMES: usize = 8;
+
 /// Looks up a tree in the tree of trees.
 pub fn find<S: PageSource + ?Sized>(
     source: &S,
@@ -160,14 +163,23 @@ impl OpenTrees {
         self.open.len()
     }
 
+    /// The position of a tree that is open.
+    #[inline]
+    fn place_of(&self, name: &str) -> Option<usize> {
+        if self.open.len() <= FEW_NAMES {
+            return self.open.iter().position(|tree| *tree.name == *name);
+        }
+        self.places.get(name).copied()
+    }
+
     /// The current state of a tree, for reading.
     pub(super) fn get(
         &self,
         pages: &BatchPages,
         name: &str,
     ) -> Result<Option<TreeState>, ReadError> {
-        match self.places.get(name) {
-            Some(place) => Ok(self.open[*place].state),
+        match self.place_of(name) {
+            Some(place) => Ok(self.open[place].state),
             None => find(pages, &self.root, name),
         }
     }
@@ -210,8 +222,8 @@ impl OpenTrees {
         pages: &BatchPages,
         name: &str,
     ) -> Result<(&mut Option<TreeState>, &mut Edge), BatchError> {
-        let place = match self.places.get(name) {
-            Some(place) => *place,
+        let place = match self.place_of(name) {
+            Some(place) => place,
             None => self.load(pages, name)?,
         };
         let open = &mut self.open[place];
@@ -327,6 +339,10 @@ impl TreeNames {
 
     /// The index of a name, if an operation has used it.
     pub(super) fn find(&self, name: &str) -> Option<u16> {
+        if self.in_order.len() <= FEW_NAMES {
+            let index = self.in_order.iter().position(|known| **known == *name)?;
+            return Some(index as u16);
+        }
         // Most operations use the same tree as the previous one.
         match self.in_order.get(usize::from(self.last)) {
             Some(last) if **last == *name => Some(self.last),

@@ -135,7 +135,16 @@ impl Batch {
         let appended = btree::append(&mut self.pages, state, edge, key, value, version)?;
         // A key above all others is new, so there is no earlier value to save.
         if appended == Appended::NotAtEdge {
+            let state = *state;
             self.keep_value(tree, key)?;
+            if let Some(place) = self.prefetched_place(&state, key)
+                && let Some(previous) =
+                    btree::overwrite_at(&mut self.pages, place, key, value, version)?
+            {
+                let logged = PendingValue::InTree(Some(place));
+                self.log(OperationKind::Put, tree, key, logged)?;
+                return Ok(Some(previous));
+            }
         }
         let (previous, place) = if let Appended::Done(place) = appended {
             (None, Some(place))

@@ -10,8 +10,8 @@ use std::hint::black_box;
 use calamus_disk::ids::PageNumber;
 
 use super::key_order::compare;
-use super::node::{BRANCH, CellPayload, LEAF, Node, PageDefect, head_of};
-use super::search::{checked_height, entry_of};
+use super::node::{BRANCH, CellPayload, LEAF, LeafCell, Node, PageDefect, head_of};
+use super::search::{Step, checked_height, entry_of};
 use super::{Entry, PageRef, PageSource, ReadError, TreeKind, TreeState, damaged};
 use crate::tree::raw::{CACHE_LINE_BYTES, prefetch};
 
@@ -24,6 +24,27 @@ pub(super) fn get_many<'a>(
     tree: &TreeState,
     keys: &[&[u8]],
 ) -> Result<Vec<Option<Entry<'a>>>, ReadError> {
+    find_many(source, tree, keys, |_, leaf, cell| {
+        entry_of(source, leaf, cell)
+    })
+}
+
+/// The position of each key's entry, in the order of `keys`.
+pub(crate) fn place_many(
+    source: &dyn PageSource,
+    tree: &TreeState,
+    keys: &[&[u8]],
+) -> Result<Vec<Option<Step>>, ReadError> {
+    find_many(source, tree, keys, |place, _, _| place)
+}
+
+/// Calls `take` with the position, the leaf and the cell of each key that exists.
+fn find_many<'a, T: Clone>(
+    source: &'a dyn PageSource,
+    tree: &TreeState,
+    keys: &[&[u8]],
+    take: impl Fn(Step, &PageRef<'a>, &LeafCell<'_>) -> T,
+) -> Result<Vec<Option<T>>, ReadError> {
     tree.kind.require(TreeKind::Plain)?;
     let Some(root) = tree.root else {
         return Ok(vec![None; keys.len()]);
@@ -50,7 +71,11 @@ pub(super) fn get_many<'a>(
         if let CellPayload::Inline(value) = cell.payload {
             prefetch_value(value);
         }
-        entries.push(Some(entry_of(source, &search.visit.page, &cell)));
+        let place = Step {
+            page: search.visit.number,
+            slot: search.slot as u16,
+        };
+        entries.push(Some(take(place, &search.visit.page, &cell)));
     }
     Ok(entries)
 }
@@ -66,10 +91,10 @@ fn fetch<'a>(
     source: &'a dyn PageSource,
     numbers: &[PageNumber],
 ) -> Result<Vec<Visit<'a>>, ReadError> {
-    for same in numbers.chunk_by(PageNumber::eq) {
-        source.prefetch_for_search(same[0]);
-    }
-    let mut visits = Vec::with_capacity(numbers.len());
+    let mut distinct = numbers.to_vec();
+    distinct.dedup();
+    source.prefetch_for_searches(&distinct);
+    let mut visits = Vec::with_capacity(distinct.len());
     for same in numbers.chunk_by(PageNumber::eq) {
         visits.push(Visit {
             number: same[0],

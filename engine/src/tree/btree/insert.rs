@@ -10,11 +10,12 @@ use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::holding::{Owned, read_holding};
 use super::node::{
-    self, BODY_BYTES, BRANCH, Cell, CellPayload, LEAF, MAX_INLINE_CELL_BYTES, Node, PageDefect,
-    SLOT_BYTES, overflows, separator,
+    self, BODY_BYTES, BRANCH, Cell, CellPayload, LEAF, LEAF_CELL_HEADER_BYTES,
+    MAX_INLINE_CELL_BYTES, Node, PageDefect, SLOT_BYTES, overflows, separator,
 };
 use super::overflow::{fill_run, reserve_run, reuse_run, run_pages};
 use super::rebalance::{Reach, rebalance, spill_to_sibling};
+use super::room::Room;
 use super::search::{Path, Step, checked_height, descend, descend_branches};
 use super::{
     MAX_HEIGHT, PageStore, ReadError, TreeKind, TreeState, change, check_entry, damaged, read_node,
@@ -235,14 +236,16 @@ fn put_in_leaf<S: PageStore + ?Sized>(
 ) -> Result<(), ReadError> {
     let Step { page: leaf, slot } = path.leaf();
     let path = path.steps();
-    let inserted = change(store, leaf, |page| {
-        node::insert(page, usize::from(slot), cell)
+    let room = read_node(store, leaf, LEAF, |node| {
+        Ok(Room::for_cell(&node, cell.len()))
     })?;
+    let inserted = fill_room(store, leaf, room, usize::from(slot), cell)?;
     if inserted {
         return Ok(());
     }
     if rightmost {
-        return put(store, tree, path, slot, cell, true);
+        let halves = split(store, tree, leaf, LEAF, usize::from(slot), cell, true)?;
+        return add_to_parent(store, tree, path, &halves, true);
     }
     let spilled = spill_to_sibling(store, path)?;
     if !spilled {
@@ -252,6 +255,25 @@ fn put_in_leaf<S: PageStore + ?Sized>(
     let root = tree.root.expect("the tree has a leaf");
     let (path, _) = descend(store, root, tree, cell.key())?;
     put(store, tree, path.steps(), path.leaf().slot, cell, false)
+}
+
+/// Inserts a cell into a leaf that has this room for it. Returns `false` if it does not fit.
+#[inline]
+fn fill_room<S: PageStore + ?Sized>(
+    store: &mut S,
+    leaf: PageNumber,
+    room: Room,
+    slot: usize,
+    cell: &Cell<'_>,
+) -> Result<bool, ReadError> {
+    match room {
+        Room::Gap(gap) => {
+            gap.fill(store.parts_mut(leaf, gap.parts())?, slot, cell);
+            Ok(true)
+        }
+        Room::Scattered => change(store, leaf, |page| node::insert(page, slot, cell)),
+        Room::None => Ok(false),
+    }
 }
 
 /// Allocates and formats an empty page.
@@ -419,19 +441,20 @@ pub fn append<S: PageStore + ?Sized>(
     let Some(leaf) = edge.0 else {
         return Ok(Appended::NotAtEdge);
     };
+    let cell_bytes = LEAF_CELL_HEADER_BYTES + key.len() + value.len();
     let place = read_node(store, leaf, LEAF, |node| {
         let count = node.count();
         let is_new_maximum = count > 0 && node.key(count - 1)? < key;
-        Ok(is_new_maximum.then_some(count))
+        Ok(is_new_maximum.then(|| (count, Room::for_cell(&node, cell_bytes))))
     })?;
-    let Some(slot) = place else {
+    let Some((slot, room)) = place else {
         return Ok(Appended::NotAtEdge);
     };
     if overflows(key.len(), value.len()) {
         return Ok(Appended::NoRoom);
     }
     let cell = Cell::leaf(key, version, CellPayload::Inline(value));
-    let inserted = change(store, leaf, |page| node::insert(page, slot, &cell))?;
+    let inserted = fill_room(store, leaf, room, slot, &cell)?;
     if !inserted {
         return Ok(Appended::NoRoom);
     }

@@ -23,11 +23,14 @@
 //! | `node` | the page layout; reading and changing one page |
 //! | `search` | descent, `get`, `locate` |
 //! | `get_many` | lookups of many keys, whose cache misses overlap |
+//! | `known_place` | reading and overwriting an entry where it was last seen |
 //! | `insert` | insertion, ordered appends, page splits |
+//! | `room` | where a new cell fits into a leaf |
 //! | `remove` | removal of an entry, a range or a whole tree |
 //! | `rebalance` | merging siblings, and moving cells between them |
 //! | `holding` | the pages and values that an entry owns |
 //! | `overflow`, `value` | the pages of a long value; reading values |
+//! | `tail` | the last bytes of a value |
 //! | `cursor`, `range` | traversal of a tree; iterating over, counting and dividing a range |
 //! | `scan` | a traversal that starts many reads together |
 //! | [`multi`] | trees with many values per key |
@@ -42,16 +45,19 @@ mod get_many;
 mod holding;
 mod insert;
 mod key_order;
+mod known_place;
 pub mod multi;
 pub(crate) mod node;
 pub(crate) mod overflow;
 mod range;
 mod rebalance;
 mod remove;
+mod room;
 mod scan;
 mod search;
 mod settle;
 mod state;
+mod tail;
 mod value;
 
 #[cfg(test)]
@@ -80,8 +86,10 @@ use std::sync::Arc;
 pub(crate) use check::{TreeVisitor, check_tree};
 pub(crate) use cursor::CursorState;
 pub use cursor::{Cursor, KeyValue};
+pub(crate) use get_many::place_many;
 pub(crate) use insert::split_last_leaf_early;
 pub use insert::{Appended, Edge, Put, append, insert, insert_with_last_leaf, reserve};
+pub(crate) use known_place::{get_at, overwrite_at};
 pub use range::{Entries, Range, RangePart, count_range, first_part, prefix_end};
 pub(crate) use remove::is_empty_range;
 pub use remove::{destroy, remove, remove_range};
@@ -93,7 +101,8 @@ pub use search::{Step, ValueLocation, get, locate, locate_at};
 pub use settle::SettlePosition as SettlePlace;
 pub use settle::{SettleLimits, SettlePosition, Settled, key_after_leaf, settle_leaf};
 pub use state::{TreeKind, TreeState};
-pub use value::{Chunks, Entry, TAIL_BYTES, Tail, Value, ValueChunk};
+pub use tail::{TAIL_BYTES, Tail, WantedTail};
+pub use value::{Chunks, Entry, Value, ValueChunk};
 #[doc(hidden)]
 #[deprecated(note = "use `insert_with_last_leaf` and `key_after_leaf`")]
 pub use {insert_with_last_leaf as insert_minding, key_after_leaf as key_behind_leaf};
@@ -225,6 +234,13 @@ pub trait PageSource: AsPageSource {
     /// Starts to load what a search in a page needs first into the CPU cache. It does no I/O.
     fn prefetch_for_search(&self, _number: PageNumber) {}
 
+    /// Like [`Self::prefetch_for_search`], for several pages.
+    fn prefetch_for_searches(&self, numbers: &[PageNumber]) {
+        for number in numbers {
+            self.prefetch_for_search(*number);
+        }
+    }
+
     /// Like [`Self::page`], for a page that is not worth a place in the page cache.
     fn page_once(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
         self.page(number)
@@ -234,9 +250,9 @@ pub trait PageSource: AsPageSource {
     /// this thread must not wait for the disk.
     fn read_ahead(&self, _number: PageNumber) {}
 
-    /// Starts to load some tails into the CPU cache. Each is named by its page, and by the offset at
-    /// which it ends. It does no I/O.
-    fn prefetch_tails(&self, _tails: &[(PageNumber, usize)]) {}
+    /// Copies the tails of pages that no checkpoint has written yet, so that their misses of the CPU
+    /// cache overlap. It may leave out any, and does no I/O.
+    fn copy_tails(&self, _tails: &mut [WantedTail]) {}
 
     /// What [`Self::cache_tail`] got for the current content of a page, if it is still cached.
     fn cached_tail(&self, _number: PageNumber, _end: usize) -> Option<Tail> {
@@ -276,6 +292,15 @@ pub trait PageStore: PageSource {
         part: std::ops::Range<usize>,
     ) -> Result<&mut [u8], ReadError> {
         Ok(&mut self.page_mut(number)?.bytes_mut()[part])
+    }
+    /// Like [`Self::part_mut`], for two parts that do not overlap.
+    fn parts_mut(
+        &mut self,
+        number: PageNumber,
+        parts: [std::ops::Range<usize>; 2],
+    ) -> Result<[&mut [u8]; 2], ReadError> {
+        let parts = self.page_mut(number)?.bytes_mut().get_disjoint_mut(parts);
+        Ok(parts.expect("the parts are disjoint"))
     }
     /// Announces a write to a page, so that the store can fetch it once, before the caller reads
     /// it.

@@ -558,7 +558,8 @@ impl<'c> Cell<'c> {
     }
 }
 
-fn short(value: usize) -> u16 {
+#[inline]
+pub(super) fn short(value: usize) -> u16 {
     u16::try_from(value).expect("bounded by the page")
 }
 
@@ -572,7 +573,8 @@ fn node(page: &Page) -> Result<Node<'_>, PageDefect> {
     Node::at_level(page, u8::from(page.kind() == Some(PageKind::Branch)))
 }
 
-fn slot_start(slot: usize) -> usize {
+#[inline]
+pub(super) fn slot_start(slot: usize) -> usize {
     PAGE_HEADER_BYTES + slot * SLOT_BYTES
 }
 

@@ -12,7 +12,7 @@
 use calamus_disk::ids::PageNumber;
 
 use super::node::{BODY_BYTES, PageDefect};
-use super::value::tail_of;
+use super::tail::tail_of;
 use super::{PageRef, PageSource, PageStore, ReadError, Tail, damaged};
 use crate::tree::page::{PAGE_HEADER_BYTES, Page, PageKind};
 
@@ -21,6 +21,7 @@ pub(crate) const OVERFLOW_CAPACITY_BYTES: usize = BODY_BYTES;
 
 /// The number of pages that a value needs.
 #[must_use]
+#[inline]
 pub(crate) fn run_pages(length_bytes: usize) -> u32 {
     u32::try_from(length_bytes.div_ceil(OVERFLOW_CAPACITY_BYTES)).expect("a value is at most 8 MiB")
 }

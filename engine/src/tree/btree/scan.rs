@@ -10,26 +10,25 @@
 //! Both stop at the end of the range, and at the number of entries that the caller expects. Both are
 //! hints, so they ignore errors: the scan meets those again.
 //!
-//! A tail in a page that is in memory costs two misses of the CPU cache. A scan of such tails prefetches
-//! a group of them, so that their misses overlap.
+//! A tail in a page that is in memory costs two misses of the CPU cache. A scan of such tails copies
+//! a group of them at once, so that their misses overlap.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::ops::Bound;
 use std::path::Path;
 
 use calamus_disk::ids::{PageNumber, TxnId};
-use smallvec::SmallVec;
 
 use super::cursor::Direction;
-use super::{Cursor, PageRef, PageSource, ReadError, Tail, Value};
+use super::{Cursor, PageRef, PageSource, ReadError, Tail, Value, WantedTail};
 use crate::misses::{from_memory, may_wait};
 
 /// The most reads that a scan or a count starts together, besides the rest of one value.
 pub(super) const MAX_READS: usize = 128;
 /// The most leaves in which a scan looks for the next long values.
 const MAX_LEAVES_AHEAD: usize = 16;
-/// The tails that are prefetched together.
-const PREFETCHED_TAILS: usize = 16;
+/// The most entries whose tails are copied together.
+const COPIED_TAILS: usize = 32;
 /// A scan caches only so many pages of values. The cache would drop more before the next scan.
 const CACHED_VALUE_PAGES: usize = 1024;
 
@@ -46,8 +45,10 @@ pub struct Scan<'a, S: PageSource + ?Sized> {
     values_started: Cell<usize>,
     /// The same for the tail.
     tails_started: Cell<usize>,
-    /// The first entry whose tail was not prefetched.
-    tails_prefetched: Cell<usize>,
+    /// The first entry whose tail the scan has not tried to copy.
+    tails_tried: Cell<usize>,
+    /// The tails of the entries before that one, from the last to the first.
+    copied_tails: RefCell<Vec<WantedTail>>,
     /// How many of the next leaves are in memory, or on their way.
     leaves_ready: usize,
     value_pages_read: Cell<usize>,
@@ -67,7 +68,8 @@ impl<'a, S: PageSource + ?Sized> Cursor<'a, S> {
             expected: expected_entries.max(1),
             values_started: Cell::new(0),
             tails_started: Cell::new(0),
-            tails_prefetched: Cell::new(0),
+            tails_tried: Cell::new(0),
+            copied_tails: RefCell::default(),
             leaves_ready: 0,
             value_pages_read: Cell::new(0),
         }
@@ -91,7 +93,7 @@ impl<S: PageSource + ?Sized> Scan<'_, S> {
     pub fn seek(&mut self, key: &[u8]) -> Result<bool, ReadError> {
         self.values_started.set(0);
         self.tails_started.set(0);
-        self.tails_prefetched.set(0);
+        self.tails_tried.set(0);
         self.leaves_ready = 0;
         Ok(self.cursor.seek(key)? && self.is_before_end(self.cursor.key()))
     }
@@ -166,21 +168,34 @@ impl<S: PageSource + ?Sized> Scan<'_, S> {
         self.leaves_ready = self.leaves_ready.saturating_sub(1);
     }
 
-    /// Prefetches the tail of the current entry, and of the next ones in its leaf.
-    fn prefetch_next_tails(&self) {
+    /// Tries to copy the tail of the current entry, and of the next ones in its leaf.
+    fn copy_next_tails(&self) {
         let mut ahead = self.cursor.fork();
-        let mut tails = SmallVec::<_, PREFETCHED_TAILS>::new();
+        let mut tails = self.copied_tails.borrow_mut();
+        tails.clear();
+        let most = (self.expected - self.passed).min(COPIED_TAILS);
         let mut count = 0;
         loop {
-            tails.extend(ahead.value().place_of_tail());
+            tails.extend(ahead.value().wanted_tail());
             count += 1;
-            let has_enough = count == PREFETCHED_TAILS || ahead.is_at_end_of_leaf(self.direction);
+            let has_enough = count == most || ahead.is_at_end_of_leaf(self.direction);
             if has_enough || !ahead.step(self.direction).unwrap_or(false) {
                 break;
             }
         }
-        self.cursor.source().prefetch_tails(&tails);
-        self.tails_prefetched.set(self.passed + count);
+        self.cursor.source().copy_tails(&mut tails);
+        tails.reverse();
+        self.tails_tried.set(self.passed + count);
+    }
+
+    /// Returns a copied tail, and drops those that the scan has passed.
+    #[inline]
+    fn copied_tail(&self, number: PageNumber, end: usize) -> Option<Tail> {
+        let mut tails = self.copied_tails.borrow_mut();
+        let is_it = |wanted: &WantedTail| wanted.number == number && wanted.end == end;
+        let place = tails.iter().rposition(is_it)?;
+        tails.truncate(place + 1);
+        tails[place].tail
     }
 
     /// Runs `read` for the current entry. If it has to wait, first calls `start` for this value and
@@ -239,15 +254,21 @@ impl<S: PageSource + ?Sized> PageSource for Scan<'_, S> {
 
     /// Only the read of a tail calls this.
     fn page_once(&self, number: PageNumber) -> Result<PageRef<'_>, ReadError> {
-        if self.passed >= self.tails_prefetched.get() {
-            self.prefetch_next_tails();
-        }
         let read = || self.cursor.source().page_once(number);
         self.read_with_next(&self.tails_started, |value| value.read_tail_ahead(), read)
     }
 
     fn cached_tail(&self, number: PageNumber, end: usize) -> Option<Tail> {
-        self.cursor.source().cached_tail(number, end)
+        let has_tried = self.passed < self.tails_tried.get();
+        if has_tried && let Some(tail) = self.copied_tail(number, end) {
+            return Some(tail);
+        }
+        let cached = self.cursor.source().cached_tail(number, end);
+        if cached.is_some() || has_tried {
+            return cached;
+        }
+        self.copy_next_tails();
+        self.copied_tail(number, end)
     }
 
     fn cache_tail(&self, number: PageNumber, checksum: u64, end: usize, tail: &Tail) {

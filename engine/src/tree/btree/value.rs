@@ -5,26 +5,12 @@ use std::ops::Deref;
 use calamus_disk::ids::{PageNumber, TxnId};
 
 use super::overflow::{OVERFLOW_CAPACITY_BYTES, run_page, run_page_tail, run_pages};
+use super::tail::{TAIL_BYTES, Tail, WantedTail, tail_of};
 use super::{AsPageSource, PageRef, PageSource, ReadError};
 use crate::tree::page::PAGE_HEADER_BYTES;
 
-/// The length of a [`Tail`].
-pub const TAIL_BYTES: usize = 40;
-
-/// The last bytes of a value. A shorter value is preceded by zeros.
-pub type Tail = [u8; TAIL_BYTES];
-
-#[inline]
-pub(super) fn tail_of(bytes: &[u8]) -> Tail {
-    if let Some(tail) = bytes.last_chunk() {
-        return *tail;
-    }
-    let mut tail = [0; TAIL_BYTES];
-    tail[TAIL_BYTES - bytes.len()..].copy_from_slice(bytes);
-    tail
-}
-
 /// The index of the last page of a run, and how many bytes of the value it holds.
+#[inline]
 fn last_page(length: usize) -> (u32, usize) {
     let index = run_pages(length) - 1;
     (index, length - index as usize * OVERFLOW_CAPACITY_BYTES)
@@ -205,35 +191,32 @@ impl<'a> Value<'a> {
         pages as usize
     }
 
-    /// The page of the tail and the offset at which that ends, if the value has pages of its own.
+    /// Where the tail is, if the value has pages of its own.
     #[inline]
-    pub(super) fn place_of_tail(&self) -> Option<(PageNumber, usize)> {
+    pub(super) fn wanted_tail(&self) -> Option<WantedTail> {
         let ValueBytes::Run { first, length, .. } = self.0 else {
             return None;
         };
         let (last, last_bytes) = last_page(length);
-        let number = PageNumber(first.0.saturating_add(last));
-        Some((number, PAGE_HEADER_BYTES + last_bytes))
+        Some(WantedTail {
+            number: PageNumber(first.0.saturating_add(last)),
+            end: PAGE_HEADER_BYTES + last_bytes,
+            tail: None,
+        })
     }
 
     /// Like [`Self::read_ahead`], for the last page, unless its tail is cached.
     pub(super) fn read_tail_ahead(&self) -> usize {
-        let ValueBytes::Run {
-            source,
-            first,
-            length,
-        } = self.0
-        else {
+        let ValueBytes::Run { source, first, .. } = self.0 else {
             return 0;
         };
-        let (last, last_bytes) = last_page(length);
-        let number = PageNumber(first.0.saturating_add(last));
-        let end = PAGE_HEADER_BYTES + last_bytes;
+        let WantedTail { number, end, .. } = self.wanted_tail().expect("it is a run");
         if source.cached_tail(number, end).is_some() {
             return 0;
         }
         source.read_ahead(number);
-        if last_bytes < TAIL_BYTES && last > 0 {
+        let begins_in_earlier_page = end < PAGE_HEADER_BYTES + TAIL_BYTES && number != first;
+        if begins_in_earlier_page {
             source.read_ahead(PageNumber(number.0 - 1));
             return 2;
         }

@@ -1,0 +1,51 @@
+//! The last bytes of a value, which a reader may get without the rest.
+
+use calamus_disk::ids::PageNumber;
+
+use crate::tree::page::lines::Lines;
+use crate::tree::page::{PAGE_HEADER_BYTES, Page, PageKind};
+use crate::tree::raw::prefetch_line;
+
+/// The length of a [`Tail`].
+pub const TAIL_BYTES: usize = 40;
+
+/// The last bytes of a value. A shorter value is preceded by zeros.
+pub type Tail = [u8; TAIL_BYTES];
+
+#[inline]
+pub(super) fn tail_of(bytes: &[u8]) -> Tail {
+    if let Some(tail) = bytes.last_chunk() {
+        return *tail;
+    }
+    let mut tail = [0; TAIL_BYTES];
+    tail[TAIL_BYTES - bytes.len()..].copy_from_slice(bytes);
+    tail
+}
+
+/// The tail in the last page of a long value, which a scan will need soon.
+pub struct WantedTail {
+    pub(crate) number: PageNumber,
+    /// The offset in the page at which the value ends.
+    pub(super) end: usize,
+    pub(crate) tail: Option<Tail>,
+}
+
+impl WantedTail {
+    /// Starts to load what [`Self::copy_from`] reads into the CPU cache.
+    #[inline]
+    pub(crate) fn prefetch(&self, page: &Page) {
+        let mut lines = Lines::CHECKSUM;
+        lines.insert(&(self.end.saturating_sub(TAIL_BYTES)..self.end));
+        for line in lines.iter() {
+            prefetch_line(page, line);
+        }
+    }
+
+    /// Takes the tail from its page. A page of a wrong kind is left to the read that reports it.
+    #[inline]
+    pub(crate) fn copy_from(&mut self, page: &Page) {
+        if page.kind() == Some(PageKind::Overflow) {
+            self.tail = Some(tail_of(&page.bytes()[PAGE_HEADER_BYTES..self.end]));
+        }
+    }
+}
