@@ -22,6 +22,7 @@ use crate::error::{TxnError, reason};
 pub(crate) trait Erased: Send {
     fn run(&mut self, txn: &mut LayerTxn<'_>, request: Bytes) -> Result<Bytes, LayerError>;
     fn read_ahead(&self, state: &Batch, request: Bytes);
+    fn first_key<'r>(&self, request: &'r [u8]) -> Option<(&'static str, &'r [u8])>;
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError>;
     fn succeed(&mut self, previous_term: Option<Term>);
     fn lead(&mut self, term: Term, state: &ReadTxn, now: Duration) -> Result<(), LayerError>;
@@ -49,6 +50,10 @@ impl<L: Layer> Erased for L {
         if let Ok(request) = L::Request::decode(request) {
             <L as Layer>::read_ahead(state, request);
         }
+    }
+
+    fn first_key<'r>(&self, request: &'r [u8]) -> Option<(&'static str, &'r [u8])> {
+        <L as Layer>::first_key(request)
     }
 
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {

@@ -178,6 +178,13 @@ pub trait Layer: Send + 'static {
     /// layer's requests wait for one page at a time.
     fn read_ahead(_state: &Batch, _request: Self::Request) {}
 
+    /// The tree and the key that an encoded request will probably look up first. The leader looks
+    /// up those of many queued requests together, so that their misses of the CPU cache overlap. A
+    /// wrong answer costs only time.
+    fn first_key(_request: &[u8]) -> Option<(&'static str, &[u8])> {
+        None
+    }
+
     /// Called on every node at its start, with the state that recovery has found.
     ///
     /// # Errors

@@ -242,6 +242,17 @@ impl Hosted {
         }
     }
 
+    /// As [`Layer::first_key`].
+    pub(super) fn first_key<'r>(
+        &mut self,
+        operation: &'r LayerOperation,
+    ) -> Option<(&'static str, &'r [u8])> {
+        let mut slots = self.others.0.iter_mut();
+        let slot = slots.find(|slot| slot.name == operation.layer)?;
+        let found = slot.guarded(|layer| Ok(layer.first_key(&operation.request)));
+        found.ok()?
+    }
+
     /// Sessions are older than layers, and nodes still forward their requests in a form of their
     /// own.
     pub(crate) fn run_session(

@@ -39,6 +39,7 @@
 //! | `worker` | the event loop and its counters |
 //! | `stage` | one batch, from the queue to the proposal |
 //! | `loading` | loads the missing pages of queued transactions side by side |
+//! | `prefetch` | looks up the keys of several queued transactions together |
 //! | `chain` | batches in flight, and read-only answers that await confirmation |
 //! | `record_space` | limits a record to the space of this node and of a quorum |
 //! | `quota` | the limits of a named database |
@@ -49,6 +50,7 @@
 mod chain;
 mod loading;
 mod options;
+mod prefetch;
 mod quota;
 mod read_ahead;
 mod record_space;

@@ -17,6 +17,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::chain::{BatchNumber, Held, InFlight};
+use super::prefetch::GROUP_TXNS;
 use super::times::Moments;
 use super::worker::Worker;
 use super::{Answer, Reply, Waiting, other_term};
@@ -268,13 +269,22 @@ impl Worker {
         } else {
             usize::MAX
         };
+        let expected = self.queue.len().min(SHORT_BATCH_STEPS);
+        if expected > 1 {
+            batch.reserve(expected);
+            answers.ran.reserve(expected);
+        }
+
         let mut taken = 0;
         let mut steps = 0;
         let mut is_turn_over = false;
-        while !is_turn_over
-            && taken < most
-            && let Some(waiting) = self.queue.pop_front()
-        {
+        while !is_turn_over && taken < most {
+            if taken % GROUP_TXNS == 0 {
+                self.prefetch_group(batch);
+            }
+            let Some(waiting) = self.queue.pop_front() else {
+                break;
+            };
             taken += 1;
             steps += execute::steps(&waiting.request);
             is_turn_over = self.turns.is_over(steps, answers.bytes() + waiting.bytes);
@@ -663,7 +673,7 @@ impl Worker {
         saw: Option<BatchNumber>,
         answers: BatchAnswers,
     ) -> Vec<(Reply, TxnResponse)> {
-        let mut changed = Vec::new();
+        let mut changed = Vec::with_capacity(answers.ran.len());
         let mut unchanged = Vec::new();
         let mut held_bytes = 0;
         let skip_confirmation = self

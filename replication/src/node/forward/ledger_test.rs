@@ -49,7 +49,8 @@ fn the_end_tells_the_writes_that_the_transport_has_taken_from_the_others() {
     let writes: Vec<_> = writes.collect();
     assert_eq!(ledger.take_message().writes.len(), per_message);
 
-    let (of_sent, of_unsent) = (lost(&leader(), "reset"), not_run(&leader(), "reset"));
+    let of_sent = lost(&leader(), "reset");
+    let of_unsent = not_run(&leader(), "reset");
     ledger.fail(&of_sent, &of_unsent);
     for (place, (_, mut reply)) in writes.into_iter().enumerate() {
         let expected = if place < per_message {

@@ -26,6 +26,7 @@
 //! | `writer` | the changes of one revision |
 //! | `txn` | `Txn`, and the single operations |
 //! | `read_ahead` | the keys that a queued request will need |
+//! | `first_key` | the first of them, without decoding the request |
 //! | `leases` | grants, renewals, expiry |
 //! | `alarms` | raising and clearing alarms |
 //! | `compaction` | when history is given up, and its removal |
@@ -38,6 +39,7 @@ mod ages;
 mod alarms;
 mod compaction;
 mod counts;
+mod first_key;
 mod import;
 mod jump;
 mod leases;
@@ -307,6 +309,10 @@ impl Layer for EtcdLayer {
         if let Some(command) = &request.command {
             read_ahead::command(state, command);
         }
+    }
+
+    fn first_key(request: &[u8]) -> Option<(&'static str, &[u8])> {
+        Some((KEYS, first_key::first_key(request)?))
     }
 
     fn recover(&mut self, state: &ReadTxn) -> Result<(), LayerError> {
