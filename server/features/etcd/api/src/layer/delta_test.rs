@@ -36,7 +36,8 @@ fn operations(seed: u64) -> Vec<Operation> {
             .or_insert_with(|| (0..4096).map(|_| random.random()).collect());
         object.insert(random.random_range(0..4096), random.random());
         let length = if random.random_ratio(1, 70) {
-            10
+            // The second is long enough for a delta, but not for a search of its matches.
+            [10, 300][random.random_range(0..2)]
         } else {
             object.len()
         };

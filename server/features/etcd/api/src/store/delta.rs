@@ -1,7 +1,7 @@
 //! Changes that hold only what differs between two values.
 //!
-//! Kubernetes' objects have a few KiB, and an update changes a few bytes. Such a change is stored
-//! as a *delta*:
+//! Kubernetes' objects have from a few hundred bytes to many KiB, and an update changes a few bytes.
+//! Such a change is stored as a *delta*:
 //! - The previous value is a block of LZ4, with the new value as its dictionary. Its length precedes
 //!   it, in 4 little-endian bytes.
 //! - The new value is left out, unless the change has a mark. It is either the key's newest value,
@@ -26,28 +26,23 @@ use super::{Change, LOG, Position, Record};
 const FLAG: u8 = 2;
 /// The sizes of new values that get a delta. A shorter one gains too little, and LZ4 looks back no
 /// further.
-pub(super) const VALUE_BYTES: RangeInclusive<usize> = 512..=60_000;
+pub(super) const VALUE_BYTES: RangeInclusive<usize> = 256..=60_000;
+/// Below this size, the library's search costs more than the bytes that it could save.
+const SEARCHED_BYTES: usize = 512;
 
 /// Encodes a change as a delta, if that suits its values.
 pub(crate) fn encode(change: &Change) -> Option<Vec<u8>> {
-    let value = &change.new.as_ref()?.value;
-    let previous_bytes = change
-        .previous
-        .as_ref()
-        .map_or(0, |record| record.value.len());
-    if !VALUE_BYTES.contains(&value.len()) || previous_bytes > *VALUE_BYTES.end() {
+    let value = change.new_value();
+    let previous = change.previous_value();
+    if !VALUE_BYTES.contains(&value.len()) || previous.len() > *VALUE_BYTES.end() {
         return None;
     }
-    let mut delta = change.clone();
-    if let Some(previous) = &mut delta.previous {
-        previous.value = compress(&previous.value, value).into();
-    }
-    if !change.has_mark()
-        && let Some(new) = &mut delta.new
-    {
-        new.value.clear();
-    }
-    let mut bytes = delta.encode();
+    let block = match change.previous {
+        Some(_) => compress(previous, value),
+        None => Vec::new(),
+    };
+    let kept_value = if change.has_mark() { value } else { &[] };
+    let mut bytes = change.encode_with(kept_value, &block);
     bytes[0] |= FLAG;
     Some(bytes)
 }
@@ -148,8 +143,13 @@ impl Passed {
 }
 
 fn compress(previous: &[u8], dictionary: &[u8]) -> Vec<u8> {
-    aligned::compress(previous, dictionary)
-        .unwrap_or_else(|| block::compress_prepend_size_with_dict(previous, dictionary))
+    if let Some(block) = aligned::compress(previous, dictionary) {
+        return block;
+    }
+    if dictionary.len() < SEARCHED_BYTES {
+        return aligned::without_matches(previous);
+    }
+    block::compress_prepend_size_with_dict(previous, dictionary)
 }
 
 fn decompress(delta: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, LayerError> {
@@ -166,6 +166,24 @@ fn decompress(delta: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, LayerError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_value_returns_from_its_delta_to_an_unrelated_one() {
+        for new_bytes in [*VALUE_BYTES.start(), SEARCHED_BYTES] {
+            let new = vec![7; new_bytes];
+            for previous_bytes in [0, 1, 14, 15, 16, 269, 270, 271, *VALUE_BYTES.end()] {
+                let previous: Vec<u8> = (0..previous_bytes).map(|place| place as u8).collect();
+                let delta = compress(&previous, &new);
+                assert_eq!(decompress(&delta, &new).unwrap(), previous);
+            }
+        }
+    }
+
+    #[test]
+    fn a_block_without_matches_has_the_bytes_that_the_format_gives_it() {
+        assert_eq!(aligned::without_matches(b"wren"), b"\x04\0\0\0\x40wren");
+        assert_eq!(aligned::without_matches(b""), [0; 5]);
+    }
 
     /// Stored data must stay readable, so these bytes never change.
     #[test]

@@ -73,7 +73,7 @@ impl InTree<'_> {
         if self.buffer.is_empty() {
             Record::decode(self.stored.to_vec()?.into())
         } else {
-            Record::decode(Bytes::copy_from_slice(self.buffer))
+            Record::copied_from(self.buffer)
         }
     }
 }

@@ -85,7 +85,12 @@ impl Record {
     }
 
     pub fn encode(&self, to: &mut Vec<u8>) {
-        to.put_slice(&self.value);
+        self.encode_with(&self.value, to);
+    }
+
+    /// Like [`Self::encode`], with other bytes in place of its value.
+    fn encode_with(&self, value: &[u8], to: &mut Vec<u8>) {
+        to.put_slice(value);
         to.put_i64(self.created);
         to.put_slice(&self.at.encode());
         to.put_i64(self.version);
@@ -103,6 +108,16 @@ impl Record {
         bytes.truncate(bytes.len() - TRAILER_BYTES);
         Ok(Record {
             value: bytes,
+            ..trailer
+        })
+    }
+
+    /// Like [`Self::decode`], for bytes that it must copy.
+    pub fn copied_from(bytes: &[u8]) -> Result<Record, LayerError> {
+        let trailer = Record::decode_trailer(bytes)?;
+        let value = &bytes[..bytes.len() - TRAILER_BYTES];
+        Ok(Record {
+            value: Bytes::copy_from_slice(value),
             ..trailer
         })
     }
@@ -167,15 +182,36 @@ impl Change {
             .is_none_or(|new| new.version % MARK_EVERY == 0)
     }
 
+    pub fn new_value(&self) -> &[u8] {
+        self.new.as_ref().map_or(&[], |record| &record.value)
+    }
+
+    pub fn previous_value(&self) -> &[u8] {
+        self.previous.as_ref().map_or(&[], |record| &record.value)
+    }
+
     pub fn encode(&self) -> Vec<u8> {
-        let mut to = Vec::with_capacity(self.bytes());
-        let new_bytes = self.new.as_ref().map_or(0, Record::bytes);
+        self.encode_with(self.new_value(), self.previous_value())
+    }
+
+    /// Like [`Self::encode`], with other bytes in place of the values of its records.
+    pub(super) fn encode_with(&self, new_value: &[u8], previous_value: &[u8]) -> Vec<u8> {
+        let new_bytes = match self.new {
+            Some(_) => new_value.len() + TRAILER_BYTES,
+            None => 0,
+        };
+        let most_previous_bytes = previous_value.len() + TRAILER_BYTES;
+        let most_bytes = CHANGE_HEADER_BYTES + self.key.len() + new_bytes + most_previous_bytes;
+        let mut to = Vec::with_capacity(most_bytes);
         to.put_u8(self.has_mark().into());
         to.put_u16(u16::try_from(self.key.len()).expect("the key fits"));
         to.put_u32(u32::try_from(new_bytes).expect("a value fits a message"));
         to.put_slice(&self.key);
-        for record in self.new.iter().chain(&self.previous) {
-            record.encode(&mut to);
+        if let Some(new) = &self.new {
+            new.encode_with(new_value, &mut to);
+        }
+        if let Some(previous) = &self.previous {
+            previous.encode_with(previous_value, &mut to);
         }
         to
     }

@@ -223,12 +223,16 @@ impl<'a, T: Trees> View<'a, T> {
 
     /// The newest record of a key, even if a deferred delete will remove it.
     pub fn stored(&self, key: &[u8]) -> Result<Option<Record>, LayerError> {
-        let record = match self.trees.value(KEYS, key)? {
-            Some(bytes) => Some(Record::decode(bytes)?),
-            None => None,
+        let Some(stored) = self.trees.entry(KEYS, key)? else {
+            self.spend(0)?;
+            return Ok(None);
         };
-        self.spend(record.as_ref().map_or(0, Record::bytes))?;
-        Ok(record)
+        self.spend(stored.len())?;
+        let record = match stored.as_slice() {
+            Some(bytes) => Record::copied_from(bytes)?,
+            None => Record::decode(stored.to_vec()?.into())?,
+        };
+        Ok(Some(record))
     }
 
     /// The size of a key's newest record, or 0. It copies nothing.

@@ -58,6 +58,15 @@ pub(super) fn compress(previous: &[u8], new: &[u8]) -> Option<Vec<u8>> {
     Some(block)
 }
 
+/// Like [`compress`], with all of `previous` as literals.
+pub(super) fn without_matches(previous: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(previous.len()).expect("a value fits a message");
+    let mut block = Vec::with_capacity(previous.len() + 16);
+    block.extend(length.to_le_bytes());
+    put_literals(&mut block, previous, 0);
+    block
+}
+
 /// Finds a match of at least [`ANCHOR_BYTES`] soon after `last`.
 fn next_match(previous: &[u8], new: &[u8], last: Match, slack: usize) -> Option<Match> {
     let done = last.in_previous + last.length;
