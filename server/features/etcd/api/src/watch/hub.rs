@@ -165,7 +165,7 @@ impl Hub {
     /// Gives up the changes in a mailbox whose client does not keep up.
     pub(super) fn set_aside_stale(&self, mailbox: &Mailbox, now: Instant) {
         if mailbox.has_stale_changes(now) {
-            self.watchers.lock().set_aside(mailbox);
+            self.watchers.lock().set_aside(mailbox, now);
         }
     }
 
@@ -344,7 +344,7 @@ impl Watchers {
     fn needed_part(&mut self, token: Token, run: &Run, now: Instant) -> Option<Run> {
         let mailbox = &self.all.get(&token)?.mailbox;
         if mailbox.has_stale_changes(now) {
-            self.set_aside(&mailbox.clone());
+            self.set_aside(&mailbox.clone(), now);
         }
         let from = self.all.get(&token)?.from;
         match run.partition_point(|shared| shared.revision() < from) {
@@ -375,8 +375,8 @@ impl Watchers {
         }
     }
 
-    fn set_aside(&mut self, mailbox: &Mailbox) {
-        for token in mailbox.set_aside() {
+    fn set_aside(&mut self, mailbox: &Mailbox, now: Instant) {
+        for token in mailbox.set_aside(now) {
             self.remove(token);
         }
     }

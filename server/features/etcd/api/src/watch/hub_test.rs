@@ -171,6 +171,21 @@ fn a_watcher_whose_mail_is_set_aside_continues_at_its_first_undelivered_revision
     assert_eq!(bed.hub.behind(), 1);
 }
 
+#[test]
+fn mail_is_set_aside_at_most_once_in_its_life() {
+    let bed = Bed::default();
+    bed.join(key("k"));
+    bed.join(key("other"));
+    bed.delete_k(2);
+    let later = Instant::now() + MAIL_LIFE;
+    bed.hub.set_aside_stale(&bed.mailbox, later);
+
+    bed.try_join(key("k"), 3).unwrap();
+    bed.delete_k(3);
+    assert!(!bed.mailbox.has_stale_changes(later));
+    assert!(bed.mailbox.has_stale_changes(later + MAIL_LIFE));
+}
+
 #[tokio::test]
 async fn a_read_keeps_only_the_changes_that_are_watched() {
     let rig = Rig::start(Options::default(), true).await;

@@ -204,10 +204,14 @@ impl Mailbox {
 
     /// Gives up all changes, and returns their watchers, which must leave the hub. The first letter of
     /// each then says where it continues, and its others are dropped.
-    pub fn set_aside(&self) -> HashSet<Token> {
+    ///
+    /// The letters that stay count as sent `now`. Otherwise the next change would be stale at once, and
+    /// each further watcher of the stream would cost another look at all letters.
+    pub fn set_aside(&self, now: Instant) -> HashSet<Token> {
         let letters = &mut *self.letters.lock();
         let mut behind = HashSet::new();
         letters.queue.retain_mut(|letter| {
+            letter.sent = now;
             if let Mail::Behind(token, _) = &letter.mail {
                 return !behind.contains(token);
             }

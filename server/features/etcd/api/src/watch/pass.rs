@@ -31,8 +31,8 @@ const CHANGE_BYTES: usize = 64;
 const WATCHER_BYTES: usize = 2 << 10;
 /// The work and the memory for adding a change to one more batch.
 const REFERENCE_BYTES: usize = 16;
-/// A pass cannot end within a revision. So each time that it has added so many changes to batches
-/// within one, half of their watchers leave it, and wait for a later pass.
+/// A pass cannot end within a revision. So each time that it has visited so many watchers of changes
+/// within one, half of the watchers of a change leave it, and wait for a later pass.
 pub(super) const REFERENCES_PER_REVISION: usize = PASS_BYTES / REFERENCE_BYTES;
 
 /// The watchers of one stream that are behind.
@@ -76,6 +76,8 @@ struct Load {
     /// The newest change that it has got, and whether its batches cache that.
     newest: Option<(Position, bool)>,
     has_boarded: bool,
+    /// Whether a watcher has left the pass within a revision.
+    has_left: bool,
     /// The last revision that it gets, once it has closed.
     through: Option<i64>,
 }
@@ -99,8 +101,10 @@ pub(super) struct Pass {
     open_orders: usize,
     /// The numbers of the watchers that want the change at which the pass is.
     matching: Vec<u64>,
+    /// Those of the watchers whose filters leave that change out.
+    filtering: Vec<u64>,
     work_bytes: usize,
-    /// The changes that were added to batches within this revision, since watchers last left.
+    /// The visits of watchers within this revision, since watchers last left.
     references: usize,
 }
 
@@ -143,6 +147,7 @@ impl Pass {
             index: SpanIndex::default(),
             open_orders: 0,
             matching: Vec::new(),
+            filtering: Vec::new(),
             work_bytes: 0,
             references: 0,
         }
@@ -222,6 +227,7 @@ impl Pass {
     fn find_watchers(&mut self, change: &Change) -> bool {
         self.board_up_to(change.at.revision);
         self.matching.clear();
+        self.filtering.clear();
         let mut closed = Vec::new();
         for group in self.index.groups_with(&change.key) {
             for member in self.index.members_of(group) {
@@ -231,6 +237,8 @@ impl Pass {
                     closed.push(member);
                 } else if subscription_of(&self.orders, seat).wants_kind(change) {
                     self.matching.push(member);
+                } else {
+                    self.filtering.push(member);
                 }
             }
         }
@@ -257,13 +265,14 @@ impl Pass {
             sub: at.sub + 1,
         };
         self.work_bytes += change.bytes() + CHANGE_BYTES;
+        let visited = self.matching.len() + self.filtering.len();
+        if visited > 1 && self.references >= REFERENCES_PER_REVISION {
+            self.leave_half_behind();
+        }
+        self.references += visited;
         if self.matching.is_empty() {
             return;
         }
-        if self.references >= REFERENCES_PER_REVISION {
-            self.leave_half_behind();
-        }
-        self.references += self.matching.len();
 
         let shared = Arc::new(SharedChange::new(change));
         for member in &self.matching {
@@ -285,19 +294,24 @@ impl Pass {
         }
     }
 
-    /// Drops the batches of the matching watchers that have boarded last. The first one always stays.
+    /// Drops the batches of this change's watchers that have boarded last. The first one always stays.
     fn leave_half_behind(&mut self) {
         self.references = 0;
-        self.matching.sort_unstable();
-        let staying = self.matching.len().div_ceil(2);
-        for member in self.matching.split_off(staying) {
+        let mut visited = [self.matching.as_slice(), &self.filtering].concat();
+        visited.sort_unstable();
+        let leaving = visited.split_off(visited.len().div_ceil(2));
+        self.matching.retain(|member| *member < leaving[0]);
+        for member in leaving {
             self.unlist(member);
             let seat = self.boarded[member as usize];
-            self.loads[seat.order].outcomes[seat.watcher] = Outcome::NotReached;
+            let load = &mut self.loads[seat.order];
+            load.outcomes[seat.watcher] = Outcome::NotReached;
+            load.has_left = true;
         }
     }
 
-    /// For each order, the outcomes of its watchers. `None` if the pass has reached none of them.
+    /// For each order, the outcomes of its watchers. `None` if the pass has reached none of them, so
+    /// that the order keeps its place. An order that was too much for the pass gives way to the others.
     pub fn finish(mut self) -> Vec<Option<Vec<Outcome>>> {
         if self.has_reached_present() {
             self.board_up_to(i64::MAX);
@@ -364,7 +378,7 @@ impl Load {
             batch.keep(memory.clone());
         }
         let is_not_reached = |outcome: &Outcome| matches!(outcome, Outcome::NotReached);
-        if self.outcomes.iter().all(is_not_reached) {
+        if !self.has_left && self.outcomes.iter().all(is_not_reached) {
             return None;
         }
         Some(self.outcomes)

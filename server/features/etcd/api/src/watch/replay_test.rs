@@ -34,12 +34,23 @@ struct Placed {
 
 /// Places an order of watchers, each with a prefix and a revision.
 fn place(rig: &Rig, replay: &Replay, watchers: &[(&str, i64)]) -> Placed {
+    place_filtered(rig, replay, watchers, true)
+}
+
+fn place_filtered(
+    rig: &Rig,
+    replay: &Replay,
+    watchers: &[(&str, i64)],
+    wants_puts: bool,
+) -> Placed {
     let mailbox = Arc::<Mailbox>::default();
     let mut subscriptions = Vec::new();
     let mut wanted = Vec::new();
     for &(prefix, from) in watchers {
         let span = Span::new(&prefix.to_owned().into(), &format!("{prefix}~").into());
-        let subscription = Arc::new(Subscription::new(rig.etcd.hub().new_watcher(), span));
+        let mut subscription = Subscription::new(rig.etcd.hub().new_watcher(), span);
+        subscription.wants_puts = wants_puts;
+        let subscription = Arc::new(subscription);
         subscriptions.push(subscription.clone());
         wanted.push(Wanted { subscription, from });
     }
@@ -205,16 +216,22 @@ async fn a_long_pass_that_the_hub_has_overtaken_continues_and_joins() {
     .await;
 }
 
+/// A pass halves a crowd of [`CROWD`] watchers once within a revision of so many keys.
+const KEYS: usize = 550;
+const CROWD: usize = REFERENCES_PER_REVISION / 512;
+
+async fn put_large_revision(rig: &Rig) {
+    let keys: Vec<String> = (0..KEYS).map(|number| format!("a{number}")).collect();
+    rig.call(put(&keys, 1)).await.unwrap();
+}
+
 #[tokio::test]
 async fn a_pass_leaves_watchers_of_a_large_revision_to_later_ones() {
-    const KEYS: usize = 550;
-    const WATCHERS: usize = REFERENCES_PER_REVISION / 512;
     let rig = Rig::start(Options::default(), false).await;
     rig.run(async {
-        let keys: Vec<String> = (0..KEYS).map(|number| format!("a{number}")).collect();
-        rig.call(put(&keys, 1)).await.unwrap();
+        put_large_revision(&rig).await;
         let replay = Replay::default();
-        let crowd = place(&rig, &replay, &[("a", 2); WATCHERS]);
+        let crowd = place(&rig, &replay, &[("a", 2); CROWD]);
         let modest = place(&rig, &replay, &[("a99", 2)]);
         replay.serve_with_one_pass(&rig.etcd).await;
 
@@ -227,8 +244,31 @@ async fn a_pass_leaves_watchers_of_a_large_revision_to_later_ones() {
                 mail => assert!(matches!(mail, Mail::OrderEnded(Ok(())))),
             }
         }
-        assert_eq!(behind, WATCHERS / 2);
+        assert_eq!(behind, CROWD / 2);
         assert_eq!(modest.answer().unwrap(), [Got::Joined(vec![2])]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn orders_that_leave_a_pass_lose_their_places_even_if_they_filter_all_its_changes() {
+    let rig = Rig::start(Options::default(), false).await;
+    rig.run(async {
+        put_large_revision(&rig).await;
+        let replay = Replay::default();
+        let mut crowd = Vec::new();
+        for _ in 0..CROWD {
+            crowd.push(place_filtered(&rig, &replay, &[("a", 2)], false));
+        }
+        replay.serve_with_one_pass(&rig.etcd).await;
+
+        let (staying, leaving) = crowd.split_at(CROWD / 2);
+        for stream in staying {
+            assert_eq!(stream.answer().unwrap(), [Got::Joined(vec![])]);
+        }
+        for stream in leaving {
+            assert_eq!(stream.answer().unwrap(), [Got::Behind(2)]);
+        }
     })
     .await;
 }
