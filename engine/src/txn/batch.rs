@@ -4,8 +4,9 @@
 //!
 //! The start of a transaction and each savepoint are a [`BatchMark`]: positions in the undo logs of
 //! the pages and of the open trees. A page is logged at most once between two marks, by cloning its
-//! `Arc`; the next write then copies it. A put that keeps the size of its cell logs only that cell.
-//! Logged pages and cells count towards the batch's memory until the transaction ends.
+//! `Arc`; the next write then copies it. A put that keeps the size of its cell logs only that cell,
+//! and the first insert into a leaf usually logs only its slots and the new cell. Logged pages and
+//! parts count towards the batch's memory until the transaction ends.
 //!
 //! A rollback leaves no trace: the record is byte for byte the same as if the undone operations had
 //! never run. Only the mutation counter is not restored, because it counts executed work.

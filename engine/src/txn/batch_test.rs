@@ -15,7 +15,7 @@ use crate::engine::{Engine, EngineOptions};
 use crate::journal::FRAME_HEADER_BYTES;
 use crate::journal::JournalOptions;
 use crate::store::record::{OperationKind, OperationView, ValueAt};
-use crate::tree::btree::TreeState;
+use crate::tree::btree::{PageSource, TreeState};
 use crate::tree::page::PAGE_BYTES;
 
 /// An engine whose journal segments hold the largest possible record.
@@ -195,6 +195,34 @@ fn rewriting_a_cell_keeps_the_undo_log_bounded() {
         let entry = batch.get("t", b"k").expect("readable").expect("exists");
         assert_eq!(entry.value.to_vec().expect("inline"), [1; 100]);
     });
+}
+
+#[test]
+fn inserts_into_one_leaf_save_their_parts_once_and_then_the_page() {
+    let engine = engine_with_leaves(200);
+    let mut batch = engine.begin_batch().expect("memory");
+    batch.begin_txn();
+    for number in 0..200 {
+        batch.put("t", &small_key(number), &[1; 8]).expect("fits");
+    }
+    batch.create_tree("short").expect("works");
+    batch.put("short", b"k", b"").expect("fits");
+    batch.commit_txn();
+    let before = batch.memory_bytes();
+    let root = batch.tree("short").expect("exists").state.root;
+    let leaf = |batch: &Batch| *batch.page(root.expect("a leaf")).expect("dirty").bytes();
+    let leaf_before = leaf(&batch);
+
+    for inserts in [1, 200] {
+        batch.begin_txn();
+        for byte in 0..inserts {
+            batch.put("short", &[b'a', byte], b"new").expect("fits");
+        }
+        let pages_saved = (batch.memory_bytes() - before) / PAGE_BYTES;
+        assert_eq!(pages_saved, usize::from(inserts > 1));
+        batch.rollback_txn();
+        assert!(leaf(&batch) == leaf_before, "{inserts} inserts");
+    }
 }
 
 #[test]

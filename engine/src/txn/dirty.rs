@@ -30,6 +30,8 @@ pub(super) struct Dirty {
     pub(super) written: Lines,
     /// The undo epoch in which the page was last saved.
     pub(super) saved_in: u64,
+    /// The undo epoch in which an insert last saved its parts of the page, or 0.
+    pub(super) insert_saved_in: u64,
 }
 
 impl Dirty {
@@ -47,6 +49,7 @@ impl Dirty {
             reallocated: false,
             written: Lines::CHECKSUM,
             saved_in: epoch,
+            insert_saved_in: 0,
         }
     }
 
@@ -60,6 +63,7 @@ impl Dirty {
             reallocated: false,
             written: Lines::ALL,
             saved_in: epoch,
+            insert_saved_in: 0,
         }
     }
 

@@ -192,11 +192,19 @@ impl Copies {
         bytes
     }
 
-    /// Like [`Self::part_mut`], for two disjoint parts.
+    /// Whether an insert has saved its parts of this dirty page since the last mark.
+    fn has_saved_insert(&self, number: PageNumber) -> bool {
+        self.undo_epoch == Some(self.dirty[&number].insert_saved_in)
+    }
+
+    /// Like [`Self::part_mut`], for the two disjoint parts of an insert.
     #[inline]
     fn parts_mut(&mut self, number: PageNumber, parts: [Range<usize>; 2]) -> [&mut [u8]; 2] {
         let dirty = self.dirty.get_mut(&number).expect("a dirty page");
         let must_save = dirty.is_unsaved_in(self.undo_epoch);
+        if must_save {
+            dirty.insert_saved_in = self.last_epoch;
+        }
         let borrowed = dirty.parts_mut(parts.clone());
         if must_save {
             for (part, bytes) in parts.into_iter().zip(&borrowed) {
@@ -497,6 +505,10 @@ impl PageStore for BatchPages {
     ) -> Result<[&mut [u8]; 2], ReadError> {
         if self.copies.needs_copy(number) {
             self.prepare_parts(number)?;
+            // Each further insert would save all slots again.
+            if self.copies.has_saved_insert(number) {
+                self.copies.save(number);
+            }
         }
         Ok(self.copies.parts_mut(number, parts))
     }

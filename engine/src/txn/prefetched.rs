@@ -37,6 +37,7 @@ impl Batch {
     #[doc(hidden)]
     pub fn prefetch(&mut self, tree: &str, keys: &[&[u8]]) {
         assert!(self.open.is_none(), "a transaction is open");
+        self.prefetched.places.clear();
         let found = from_memory(|| {
             let state = self.trees.get(&self.pages, tree).ok()??;
             if state.pages < LEAST_PAGES {
@@ -49,7 +50,6 @@ impl Batch {
             return;
         };
         self.prefetched.root = root;
-        self.prefetched.places.clear();
         self.prefetched.places.reserve(keys.len());
         for (key, place) in keys.iter().zip(places) {
             if let Some(place) = place {

@@ -1,4 +1,4 @@
-//! A batch that prefetches gives the same results and the same record as one that does not.
+//! The gets and puts of a batch that prefetches give the same results and the same record as without.
 
 use std::ops::Bound;
 use std::path::Path;
