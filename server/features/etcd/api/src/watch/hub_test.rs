@@ -172,7 +172,7 @@ fn a_watcher_whose_mail_is_set_aside_continues_at_its_first_undelivered_revision
 }
 
 #[test]
-fn mail_is_set_aside_at_most_once_in_its_life() {
+fn a_mailbox_that_was_set_aside_is_not_stale_again_at_once() {
     let bed = Bed::default();
     bed.join(key("k"));
     bed.join(key("other"));
