@@ -13,9 +13,8 @@
 use calamus_disk::ids::PageNumber;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::batch::Batch;
-use crate::misses::from_memory;
-use crate::tree::btree::{self, Step, TreeState};
+use super::pages::BatchPages;
+use crate::tree::btree::{self, ReadError, Step, TreeState};
 
 /// A smaller tree stays in the CPU cache, and has few levels.
 const LEAST_PAGES: u64 = 128;
@@ -28,45 +27,34 @@ pub(super) struct Prefetched {
     places: Vec<(u64, Step)>,
 }
 
-impl Batch {
-    /// Prepares gets and puts of a few dozen keys, in place of those of the last call. It changes no
-    /// result, never waits for the disk, and ignores errors: the operations meet those again.
-    ///
-    /// # Panics
-    /// If a transaction is open.
-    #[doc(hidden)]
-    pub fn prefetch(&mut self, tree: &str, keys: &[&[u8]]) {
-        assert!(self.open.is_none(), "a transaction is open");
-        self.prefetched.places.clear();
-        let found = from_memory(|| {
-            let state = self.trees.get(&self.pages, tree).ok()??;
-            if state.pages < LEAST_PAGES {
-                return None;
-            }
-            let places = btree::place_many(&self.pages, &state, keys).ok()?;
-            Some((state.root, places))
-        });
-        let Some((root, places)) = found.flatten() else {
-            return;
-        };
-        self.prefetched.root = root;
-        self.prefetched.places.reserve(keys.len());
-        for (key, place) in keys.iter().zip(places) {
+impl Prefetched {
+    /// Looks the keys up. No transaction may be open.
+    pub(super) fn find(
+        pages: &BatchPages,
+        tree: &TreeState,
+        keys: &[&[u8]],
+    ) -> Result<Self, ReadError> {
+        if tree.pages < LEAST_PAGES {
+            return Ok(Self::default());
+        }
+        let mut places = Vec::with_capacity(keys.len());
+        for (key, place) in keys.iter().zip(btree::place_many(pages, tree, keys)?) {
             if let Some(place) = place {
-                self.prefetched.places.push((xxh3_64(key), place));
+                places.push((xxh3_64(key), place));
             }
         }
+        let root = tree.root;
+        Ok(Self { root, places })
     }
 
     /// A place in a leaf of this tree, at which `key` probably is.
     #[inline]
-    pub(super) fn prefetched_place(&self, tree: &TreeState, key: &[u8]) -> Option<Step> {
-        let Prefetched { root, places } = &self.prefetched;
-        if places.is_empty() || *root != tree.root || self.pages.copies.has_freed {
+    pub(super) fn place(&self, pages: &BatchPages, tree: &TreeState, key: &[u8]) -> Option<Step> {
+        if self.places.is_empty() || self.root != tree.root || pages.copies.has_freed {
             return None;
         }
         let wanted = xxh3_64(key);
-        let (_, place) = places.iter().find(|(hash, _)| *hash == wanted)?;
+        let (_, place) = self.places.iter().find(|(hash, _)| *hash == wanted)?;
         Some(*place)
     }
 }

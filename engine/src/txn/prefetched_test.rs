@@ -87,7 +87,8 @@ fn run(engine: &Engine, seed: u64, prefetches: bool) -> (Vec<(TxnId, Vec<u8>)>, 
         change(&mut batch, &mut random, tree, number);
         for key in &keys {
             let state = batch.tree(tree).unwrap().state;
-            known += usize::from(batch.prefetched_place(&state, key).is_some());
+            let place = batch.prefetched.place(&batch.pages, &state, key);
+            known += usize::from(place.is_some());
             if let Some(entry) = batch.get(tree, key).unwrap() {
                 found.push((entry.version, entry.value.to_vec().unwrap()));
             }

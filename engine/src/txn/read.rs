@@ -7,8 +7,9 @@ use calamus_disk::ids::{PageNumber, TxnId};
 use super::batch::Batch;
 use super::error::BatchError;
 use super::pages::BatchPages;
+use super::prefetched::Prefetched;
 use super::trees::{self, TreeInfo};
-use crate::misses::may_wait;
+use crate::misses::{from_memory, may_wait};
 use crate::store::ReadersStore;
 use crate::store::View;
 use crate::store::versions::Registration;
@@ -403,12 +404,27 @@ impl Batch {
         let Some(tree) = self.find_tree(tree)? else {
             return Ok(None);
         };
-        if let Some(place) = self.prefetched_place(&tree.state, key)
+        if let Some(place) = self.prefetched.place(&self.pages, &tree.state, key)
             && let Some(entry) = btree::get_at(&self.pages, place, key)?
         {
             return Ok(Some(entry));
         }
         Ok(tree.get(key)?)
+    }
+
+    /// Prepares gets and puts of a few dozen keys, in place of those of the last call. It changes no
+    /// result, never waits for the disk, and ignores errors: the operations meet those again.
+    ///
+    /// # Panics
+    /// If a transaction is open.
+    #[doc(hidden)]
+    pub fn prefetch(&mut self, tree: &str, keys: &[&[u8]]) {
+        assert!(self.open.is_none(), "a transaction is open");
+        let found = from_memory(|| {
+            let tree = self.tree(tree).ok()?;
+            Prefetched::find(&self.pages, &tree.state, keys).ok()
+        });
+        self.prefetched = found.flatten().unwrap_or_default();
     }
 
     /// All trees, sorted by name.

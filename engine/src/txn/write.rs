@@ -137,7 +137,7 @@ impl Batch {
         if appended == Appended::NotAtEdge {
             let state = *state;
             self.keep_value(tree, key)?;
-            if let Some(place) = self.prefetched_place(&state, key)
+            if let Some(place) = self.prefetched.place(&self.pages, &state, key)
                 && let Some(previous) =
                     btree::overwrite_at(&mut self.pages, place, key, value, version)?
             {
