@@ -36,7 +36,7 @@ use crate::store::patch::{Patch, Preview};
 use crate::tree::btree::WantedTail;
 use crate::tree::page::lines::Lines;
 use crate::tree::page::sums::PageSums;
-use crate::tree::page::{PAGE_BYTES, Page};
+use crate::tree::page::{PAGE_BYTES, Page, PageKind};
 use crate::tree::raw;
 
 pub use crate::store::page_tables::PageBits;
@@ -105,11 +105,22 @@ pub(crate) struct Content {
     image: Image,
     /// The change that `image` still lacks.
     patch: Option<Patch>,
+    /// Whether it was an overflow page without a patch from the start. So a reader of a tail need not
+    /// load the page's header.
+    is_whole_overflow: bool,
 }
 
 impl From<Image> for Content {
     fn from(image: Image) -> Self {
-        Self { image, patch: None }
+        let is_whole_overflow = match &image {
+            Image::Page(page) => page.kind() == Some(PageKind::Overflow),
+            Image::Free => false,
+        };
+        Self {
+            image,
+            patch: None,
+            is_whole_overflow,
+        }
     }
 }
 
@@ -119,6 +130,7 @@ impl Content {
         Self {
             image: Image::Page(base),
             patch: Some(patch),
+            is_whole_overflow: false,
         }
     }
 
@@ -163,12 +175,12 @@ impl History {
         }
     }
 
-    /// The page of the newest version at or below `snapshot`, unless that is free or still a patch.
+    /// The page of the newest version at or below `snapshot`, if that is a whole overflow page.
     #[inline]
-    fn whole_page_at(&self, snapshot: TxnId) -> Option<&Page> {
+    fn overflow_page_at(&self, snapshot: TxnId) -> Option<&Page> {
         let content = &self.versions[self.place_at(snapshot)?].content;
-        match (&content.image, &content.patch) {
-            (Image::Page(page), None) => Some(page),
+        match &content.image {
+            Image::Page(page) if content.is_whole_overflow => Some(page),
             _ => None,
         }
     }
@@ -344,7 +356,7 @@ impl VersionTable {
             self.with_group(numbers.into_iter(), |histories| {
                 let mut pages = Group::new();
                 for (wanted, history) in group.iter().zip(histories) {
-                    let page = history.and_then(|history| history.whole_page_at(snapshot));
+                    let page = history.and_then(|history| history.overflow_page_at(snapshot));
                     if let Some(page) = page {
                         wanted.prefetch(page);
                     }

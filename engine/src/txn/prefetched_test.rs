@@ -67,8 +67,15 @@ fn change(batch: &mut Batch, random: &mut SmallRng, tree: &str, number: u32) {
     batch.put(tree, &key, &value).unwrap();
 }
 
-/// Returns what the gets have found, the record, and how many gets had a prefetched place.
-fn run(engine: &Engine, seed: u64, prefetches: bool) -> (Vec<(TxnId, Vec<u8>)>, Vec<u8>, usize) {
+struct Ran {
+    /// What the gets have returned.
+    found: Vec<(TxnId, Vec<u8>)>,
+    record: Vec<u8>,
+    /// How many gets had a prefetched place.
+    known: usize,
+}
+
+fn run(engine: &Engine, seed: u64, prefetches: bool) -> Ran {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut batch = engine.begin_batch().unwrap();
     let mut found = Vec::new();
@@ -101,7 +108,12 @@ fn run(engine: &Engine, seed: u64, prefetches: bool) -> (Vec<(TxnId, Vec<u8>)>, 
     }
     let staged = batch.seal(1).unwrap().unwrap();
     engine.drop_staged();
-    (found, staged.payload.bytes().to_vec(), known)
+    let record = staged.payload.bytes().to_vec();
+    Ran {
+        found,
+        record,
+        known,
+    }
 }
 
 #[test]
@@ -109,11 +121,11 @@ fn prefetching_changes_no_result_through_splits_deletes_renames_and_rollbacks() 
     let engine = filled();
     let mut all_known = 0;
     for seed in 0..60 {
-        let (expected, expected_record, _) = run(&engine, seed, false);
-        let (found, record, known) = run(&engine, seed, true);
-        assert!(found == expected, "seed {seed}");
-        assert!(record == expected_record, "seed {seed}");
-        all_known += known;
+        let expected = run(&engine, seed, false);
+        let ran = run(&engine, seed, true);
+        assert!(ran.found == expected.found, "seed {seed}");
+        assert!(ran.record == expected.record, "seed {seed}");
+        all_known += ran.known;
     }
     assert!(all_known > 1000, "only {all_known} gets had a place");
 }

@@ -2,9 +2,8 @@
 
 use calamus_disk::ids::PageNumber;
 
-use crate::tree::page::lines::Lines;
-use crate::tree::page::{PAGE_HEADER_BYTES, Page, PageKind};
-use crate::tree::raw::prefetch_line;
+use crate::tree::page::{PAGE_HEADER_BYTES, Page};
+use crate::tree::raw::prefetch;
 
 /// The length of a [`Tail`].
 pub const TAIL_BYTES: usize = 40;
@@ -34,18 +33,13 @@ impl WantedTail {
     /// Starts to load what [`Self::copy_from`] reads into the CPU cache.
     #[inline]
     pub(crate) fn prefetch(&self, page: &Page) {
-        let mut lines = Lines::CHECKSUM;
-        lines.insert(&(self.end.saturating_sub(TAIL_BYTES)..self.end));
-        for line in lines.iter() {
-            prefetch_line(page, line);
-        }
+        prefetch(&page.bytes()[self.end.saturating_sub(TAIL_BYTES)]);
+        prefetch(&page.bytes()[self.end - 1]);
     }
 
-    /// Takes the tail from its page. A page of a wrong kind is left to the read that reports it.
+    /// Takes the tail from its page, which the caller knows to be an overflow page.
     #[inline]
     pub(crate) fn copy_from(&mut self, page: &Page) {
-        if page.kind() == Some(PageKind::Overflow) {
-            self.tail = Some(tail_of(&page.bytes()[PAGE_HEADER_BYTES..self.end]));
-        }
+        self.tail = Some(tail_of(&page.bytes()[PAGE_HEADER_BYTES..self.end]));
     }
 }

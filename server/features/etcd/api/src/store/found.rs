@@ -48,6 +48,7 @@ impl InTree<'_> {
         Ok(())
     }
 
+    #[inline]
     fn trailer(&mut self) -> Result<Record, LayerError> {
         self.spend_up_to(self.stored.len().min(TRAILER_COST_BYTES))?;
         if self.buffer.is_empty() {
@@ -80,6 +81,7 @@ impl InTree<'_> {
 
 impl<'a> Found<'a> {
     /// An entry of the tree of the keys.
+    #[inline]
     pub(super) fn in_tree(
         key: &'a [u8],
         stored: Value<'a>,
@@ -135,6 +137,7 @@ impl<'a> Found<'a> {
     }
 
     /// The record, whose value may be left out.
+    #[inline]
     pub fn trailer(&mut self) -> Result<&Record, LayerError> {
         if self.record.is_none()
             && let Source::Tree(in_tree) = &mut self.source
