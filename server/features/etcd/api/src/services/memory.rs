@@ -245,23 +245,36 @@ impl Etcd {
     }
 
     /// Measures the response to `request`. If that takes long or fails, it counts as the largest.
-    async fn estimate<R: Clone + Send + Sync + 'static>(
+    pub(super) async fn estimate<R: Clone + Send + Sync + 'static>(
         &self,
         request: &R,
-        measure: impl Fn(&View<'_, ReadTxn>, &R) -> Result<usize, LayerError> + Send + 'static,
+        measure: impl Fn(&View<'_, ReadTxn>, &R) -> Result<usize, LayerError> + Send + Sync + 'static,
     ) -> usize {
         let txn = self.node().engine().read();
-        let bytes_of = move |request: &R| {
+        let bytes_of = move |txn: &ReadTxn, request: &R| {
             let budget = Budget::new(true, 0);
             // Revision 0 is the newest of this view, so it reads the keys as they are stored.
-            let measured = measure(&View::new(&txn, 0, &[], &budget), request);
+            let measured = measure(&View::new(txn, 0, &[], &budget), request);
             measured.unwrap_or(usize::MAX).min(LARGEST_WRITE_BYTES)
         };
-        if let Some(bytes) = from_memory(|| bytes_of(request)) {
+        if let Some(bytes) = from_memory(|| bytes_of(&txn, request)) {
+            return bytes;
+        }
+
+        // Linux usually starts the read that it could not answer at once. On a busy node with a fast
+        // disk, that ends while the other tasks run, and then no thread is needed.
+        tokio::task::yield_now().await;
+        let misses = match without_disk(|| bytes_of(&txn, request)) {
+            (bytes, None) => return bytes,
+            (_, Some(misses)) => misses,
+        };
+        self.node().load_missed(&txn, misses).await;
+        if let Some(bytes) = from_memory(|| bytes_of(&txn, request)) {
             return bytes;
         }
         let request = request.clone();
-        self.node().read_from_disk(move || bytes_of(&request)).await
+        let read = move || bytes_of(&txn, &request);
+        self.node().read_from_disk(read).await
     }
 }
 

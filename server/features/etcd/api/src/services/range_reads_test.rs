@@ -1,4 +1,4 @@
-//! What lists read from a disk of which the kernel caches nothing.
+//! What lists and the estimates of writes read from a disk of which the kernel caches nothing.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tonic::Request;
 
 use crate::rig::{Rig, put};
+use crate::store::layout::TRAILER_BYTES;
 
 const PAGE_BYTES: usize = 8 << 10;
 const KEYS: usize = 600;
@@ -264,5 +265,27 @@ async fn a_stream_counts_no_leaf_before_its_first_part_and_caches_none_after_it(
     let known = bed.rig.etcd.lists().count(&next, &state);
     assert_eq!(known, Some(SMALL_KEYS as i64 - 9));
     bed.stream(next, SMALL_KEYS - 9).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn the_estimates_of_concurrent_writes_wait_for_their_leaves_together() {
+    const INLINE_BYTES: usize = 1900;
+    const WRITES: usize = 16;
+    let bed = Bed::with_keys(2 * KEYS, INLINE_BYTES).await;
+    let estimate = async |number: usize| {
+        let key = format!("k{number:05}");
+        let etcd = &bed.rig.etcd;
+        let bytes = etcd.estimate(&key, |view, key| view.stored_bytes(key.as_bytes()));
+        assert_eq!(bytes.await, INLINE_BYTES + TRAILER_BYTES);
+    };
+    // These load the branches.
+    estimate(0).await;
+    estimate(10 * WRITES + 10).await;
+    bed.reads();
+
+    futures::future::join_all((1..=WRITES).map(|write| estimate(10 * write))).await;
+    let reads = bed.reads();
+    assert_eq!((reads.pages, reads.waits), (WRITES, 1));
     bed.stop().await;
 }
