@@ -1,10 +1,11 @@
 //! A database with a quota cannot fill the location.
 
+use calamus_host::backups::marker::MARKER;
 use rand::RngExt;
 use rand::distr::Alphanumeric;
 
 use super::{call, json};
-use crate::common::{BackupBed, content, stderr};
+use crate::common::{BackupBed, content, stderr, wait_for};
 
 #[test]
 #[ignore = "long"]
@@ -18,6 +19,10 @@ fn backups_by_command_end_at_the_budget_of_their_database_only() {
         let value: String = letters.map(char::from).collect();
         call(&node, &format!("put t {key} {value} --database small"));
     }
+    // Backups from before the marker do not count.
+    wait_for("the location has its marker", || {
+        bed.dir("backups").join(MARKER).exists().then_some(())
+    });
     let back_up = |database| {
         bed.command(&format!(
             "backup full --target near --node {} --database {database} --json",
