@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
 
 use crate::request::{Links, Relay};
-use crate::sockets::{self, Ports};
+use crate::sockets::{self, Ends};
 
 const BUFFER_BYTES: usize = 64 << 10;
 
@@ -31,7 +31,7 @@ pub struct Network {
     pub process_ids: BTreeMap<String, u32>,
     /// The processes that have a relay.
     relayed: BTreeSet<String>,
-    connections: BTreeMap<Ports, Connection>,
+    connections: BTreeMap<Ends, Connection>,
     cuts: BTreeSet<Pair>,
 }
 
@@ -107,39 +107,38 @@ impl Network {
     }
 
     fn look_up_callers(&mut self) -> io::Result<()> {
-        let mut unknown = Vec::new();
-        for (ports, connection) in &mut self.connections {
-            if connection.caller == Caller::NotLookedUp {
-                connection.caller = Caller::Stranger;
-                unknown.push(*ports);
+        for (ends, connection) in &mut self.connections {
+            if connection.caller != Caller::NotLookedUp {
+                continue;
             }
-        }
-        for (ports, inode) in sockets::inodes(&unknown)? {
+            connection.caller = Caller::Stranger;
+            let Some(inode) = sockets::inode(*ends)? else {
+                continue;
+            };
             let mut processes = self.process_ids.iter();
             if let Some((name, _)) = processes.find(|(_, id)| sockets::holds(**id, inode)) {
-                let connection = self.connections.get_mut(&ports).expect("listed above");
                 connection.caller = Caller::Process(name.clone());
             }
         }
         Ok(())
     }
 
-    async fn add(&mut self, ports: Ports, callee: &str, proxy: FaultProxy) -> io::Result<()> {
+    async fn add(&mut self, ends: Ends, callee: &str, proxy: FaultProxy) -> io::Result<()> {
         let connection = Connection {
             caller: Caller::NotLookedUp,
             callee: callee.to_owned(),
             proxy,
             has_ended: false,
         };
-        self.connections.insert(ports, connection);
+        self.connections.insert(ends, connection);
         if self.cuts.is_empty() {
             return Ok(());
         }
         self.apply_cuts().await
     }
 
-    fn end(&mut self, ports: Ports) {
-        if let Some(connection) = self.connections.get_mut(&ports) {
+    fn end(&mut self, ends: Ends) {
+        if let Some(connection) = self.connections.get_mut(&ends) {
             connection.has_ended = true;
         }
         self.drop_ended();
@@ -173,12 +172,12 @@ async fn serve(
     network: Arc<Mutex<Network>>,
     relay: Arc<Relay>,
 ) -> io::Result<()> {
-    let ports = (incoming.peer_addr()?.port(), incoming.local_addr()?.port());
+    let ends = (incoming.peer_addr()?, incoming.local_addr()?);
     let proxy = FaultProxy::start(&relay.target).await?;
     let address = proxy.address();
-    network.lock().await.add(ports, &relay.name, proxy).await?;
+    network.lock().await.add(ends, &relay.name, proxy).await?;
     let passed = pass_on(&mut incoming, address).await;
-    network.lock().await.end(ports);
+    network.lock().await.end(ends);
     passed
 }
 
