@@ -5,22 +5,20 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"fmt"
 	"os"
-	"strings"
 	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
-
-	"calamus/tests/testbed"
 )
 
 const (
-	size = 3
+	founderCount = 3
 	// Patience limits every wait. It is long because test machines are busy.
 	Patience     = 60 * time.Second
 	pollInterval = 20 * time.Millisecond
@@ -29,6 +27,10 @@ const (
 
 // Options describe a cluster. The zero value has no TLS, and etcd's defaults.
 type Options struct {
+	// Program is a link named etcd that the members run in place of ETCD_UNDER_TEST.
+	Program string
+	// Folder returns the folder that gets the data directory of the member of this name.
+	Folder func(name string) string
 	// Flags returns further flags for the member of this name.
 	Flags func(name string) []string
 	// Environment returns its variables, for the settings that only Calamus has.
@@ -37,11 +39,15 @@ type Options struct {
 	ClientTLS *tls.Config
 	// PeerTLS makes the peer URLs begin with https.
 	PeerTLS bool
+	// CommandFlags are those with which [Cluster.Calamus] is let in at the peer URLs.
+	CommandFlags []string
 }
 
-// Cluster is three running members. They end with the test.
+// Cluster begins as three running members. They end with the test.
 type Cluster struct {
 	Members []*Member
+	// named counts the members that it has ever had.
+	named   int
 	bed     bed
 	options Options
 	t       testing.TB
@@ -50,51 +56,22 @@ type Cluster struct {
 // Start starts the members at the same time, and returns once all of them vote and serve.
 func Start(t testing.TB, options Options) *Cluster {
 	t.Helper()
-	program := os.Getenv("ETCD_UNDER_TEST")
-	if program == "" {
+	options.Program = cmp.Or(options.Program, os.Getenv("ETCD_UNDER_TEST"))
+	if options.Program == "" {
 		t.Fatal("ETCD_UNDER_TEST names no program: run these tests by tests/go/run")
 	}
 	cluster := &Cluster{bed: bedOf(t), options: options, t: t}
-	home := t.TempDir()
-	var founders []string
-	for number := 1; number <= size; number++ {
-		member := cluster.newMember(home, fmt.Sprintf("n%d", number))
-		cluster.Members = append(cluster.Members, member)
-		founders = append(founders, member.Name+"="+member.peerURL)
+	for range founderCount {
+		cluster.Members = append(cluster.Members, cluster.newMember())
 	}
 	for _, member := range cluster.Members {
-		arguments := append(cluster.flags(member), "--initial-cluster="+strings.Join(founders, ","))
-		member.Process = NewProcess(t, member.Name, program, arguments)
-		if options.Environment != nil {
-			member.environment = options.Environment(member.Name)
-		}
-		relay := testbed.Fields{"name": member.id, "address": member.relayAddress, "target": member.peerListenAddress}
-		cluster.bed.do("relay", relay)
+		cluster.prepare(member)
 	}
 	for _, member := range cluster.Members {
 		member.Start()
 	}
-	for _, member := range cluster.Members {
-		member.client = cluster.connect([]string{member.ClientURL})
-	}
 	cluster.AwaitHealth()
 	return cluster
-}
-
-func (c *Cluster) flags(member *Member) []string {
-	flags := []string{
-		"--name=" + member.Name,
-		"--data-dir=" + member.dataDir,
-		"--listen-client-urls=" + member.ClientURL,
-		"--advertise-client-urls=" + member.ClientURL,
-		"--listen-peer-urls=" + url(c.options.PeerTLS, member.peerListenAddress),
-		"--initial-advertise-peer-urls=" + member.peerURL,
-		"--listen-metrics-urls=" + member.MetricsURL,
-	}
-	if c.options.Flags != nil {
-		flags = append(flags, c.options.Flags(member.Name)...)
-	}
-	return flags
 }
 
 // ClientURLs returns the address of each member for clients.
@@ -108,10 +85,11 @@ func (c *Cluster) ClientURLs() []string {
 
 // Client returns a new client of all members. It is closed with the test.
 func (c *Cluster) Client() *clientv3.Client {
-	return c.connect(c.ClientURLs())
+	return c.Connect(c.ClientURLs())
 }
 
-func (c *Cluster) connect(endpoints []string) *clientv3.Client {
+// Connect returns a new client of these endpoints. It is closed with the test.
+func (c *Cluster) Connect(endpoints []string) *clientv3.Client {
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints:   endpoints,
 		TLS:         c.options.ClientTLS,
@@ -130,7 +108,7 @@ func (c *Cluster) AwaitHealth() {
 	c.t.Helper()
 	for _, member := range c.Members {
 		Eventually(c.t, member.Name+" serves", member.read)
-		Eventually(c.t, member.Name+" knows three voters", member.knowsAllVoters)
+		Eventually(c.t, member.Name+" knows all voters", member.knowsVoters(len(c.Members)))
 	}
 }
 
@@ -159,7 +137,8 @@ func (c *Cluster) leaderAmong(members []*Member) *Member {
 	return leader
 }
 
-func (c *Cluster) without(absent *Member) []*Member {
+// Without returns the other members.
+func (c *Cluster) Without(absent *Member) []*Member {
 	var others []*Member
 	for _, member := range c.Members {
 		if member != absent {
@@ -181,9 +160,15 @@ func ids(members ...*Member) []string {
 // Eventually repeats an attempt until it succeeds, and fails the test after [Patience].
 func Eventually(t testing.TB, what string, attempt func(context.Context) error) {
 	t.Helper()
+	eventually(t, what, callTimeout, attempt)
+}
+
+// eventually gives each attempt this much time.
+func eventually(t testing.TB, what string, timeout time.Duration, attempt func(context.Context) error) {
+	t.Helper()
 	deadline := time.Now().Add(Patience)
 	for {
-		ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+		ctx, cancel := context.WithTimeout(context.Background(), timeout)
 		err := attempt(ctx)
 		cancel()
 		if err == nil {

@@ -3,9 +3,9 @@ package cluster
 import (
 	"context"
 	"encoding/json"
-	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 )
 
@@ -19,7 +19,7 @@ type Database struct {
 // Calamus runs a command against the cluster, and returns the JSON that it prints.
 func (c *Cluster) Calamus(arguments ...string) map[string]any {
 	c.t.Helper()
-	program, err := filepath.EvalSymlinks(os.Getenv("ETCD_UNDER_TEST"))
+	program, err := filepath.EvalSymlinks(c.options.Program)
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -29,7 +29,7 @@ func (c *Cluster) Calamus(arguments ...string) map[string]any {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), Patience)
 	defer cancel()
-	command := exec.CommandContext(ctx, program, append(arguments, "--json")...)
+	command := exec.CommandContext(ctx, program, slices.Concat(arguments, c.options.CommandFlags, []string{"--json"})...)
 	command.Env = []string{"CALAMUS_ENDPOINTS=" + strings.Join(endpoints, ",")}
 	var complaints strings.Builder
 	command.Stderr = &complaints
@@ -49,12 +49,12 @@ func (m *Member) Address() string {
 	return m.relayAddress
 }
 
-// AwaitCopies returns once each member has served a linearizable read of the database, and knows three voters.
+// AwaitCopies returns once each member has served a linearizable read of the database, and knows all its voters.
 func (c *Cluster) AwaitCopies(database Database) {
 	c.t.Helper()
 	for _, url := range database.URLs {
-		holder := Member{client: c.connect([]string{url})}
-		Eventually(c.t, url+" knows three voters", holder.knowsAllVoters)
+		holder := Member{client: c.Connect([]string{url})}
+		Eventually(c.t, url+" knows all voters", holder.knowsVoters(len(database.URLs)))
 		Eventually(c.t, url+" serves", holder.read)
 	}
 }

@@ -36,8 +36,16 @@ func (c *Cluster) Failover(fault Fault) {
 // BreakFollower does the same to a follower.
 func (c *Cluster) BreakFollower(fault Fault) {
 	c.t.Helper()
-	fault.run(c, c.without(c.Leader())[0])
+	fault.run(c, c.Without(c.Leader())[0])
 	c.AwaitHealth()
+}
+
+// Cut holds the bytes from each member of one list to each of the other, until heal is called.
+func (c *Cluster) Cut(from, to []*Member) (heal func()) {
+	c.t.Helper()
+	links := testbed.Fields{"from": ids(from...), "to": ids(to...)}
+	c.bed.do("cut", links)
+	return func() { c.bed.do("heal", links) }
 }
 
 func (c *Cluster) kill(victim *Member) {
@@ -47,30 +55,28 @@ func (c *Cluster) kill(victim *Member) {
 }
 
 func (c *Cluster) restart(victim *Member) {
-	c.bed.do("stop", testbed.Fields{"names": ids(victim), "signal": "term"})
+	victim.Stop()
 	victim.Start()
 }
 
 func (c *Cluster) freeze(victim *Member) {
-	c.bed.do("freeze", testbed.Fields{"name": victim.id})
-	defer c.bed.do("thaw", testbed.Fields{"name": victim.id})
+	thaw := victim.Freeze()
+	defer thaw()
 	c.awaitQuorumWithout(victim)
 	time.Sleep(outage)
 }
 
 // cut separates the victim from its peers. Clients still reach it.
 func (c *Cluster) cut(victim *Member) {
-	outwards := testbed.Fields{"from": ids(victim), "to": ids(c.Members...)}
-	c.bed.do("cut", outwards)
-	defer c.bed.do("heal", outwards)
+	heal := c.Cut([]*Member{victim}, c.Members)
+	defer heal()
 	c.deafen(victim)
 }
 
 // deafen keeps the victim from hearing its peers, which still hear it. Clients still reach it.
 func (c *Cluster) deafen(victim *Member) {
-	inwards := testbed.Fields{"from": ids(c.Members...), "to": ids(victim)}
-	c.bed.do("cut", inwards)
-	defer c.bed.do("heal", inwards)
+	heal := c.Cut(c.Members, []*Member{victim})
+	defer heal()
 	c.awaitQuorumWithout(victim)
 	time.Sleep(outage)
 }
@@ -79,7 +85,7 @@ func (c *Cluster) deafen(victim *Member) {
 func (c *Cluster) transfer(victim *Member) {
 	successor := victim
 	if victim == c.Leader() {
-		successor = c.without(victim)[0]
+		successor = c.Without(victim)[0]
 	}
 	Eventually(c.t, successor.Name+" takes the lead", func(ctx context.Context) error {
 		status, err := successor.status(ctx)
@@ -93,6 +99,6 @@ func (c *Cluster) transfer(victim *Member) {
 
 func (c *Cluster) awaitQuorumWithout(victim *Member) {
 	c.t.Helper()
-	leader := c.leaderAmong(c.without(victim))
+	leader := c.leaderAmong(c.Without(victim))
 	Eventually(c.t, leader.Name+" serves without "+victim.Name, leader.read)
 }

@@ -55,6 +55,29 @@ func (p *Process) Kill() {
 	}
 }
 
+// Discard ends the program as Kill does, but lets it have ended by itself.
+func (p *Process) Discard() {
+	_ = p.bed.Do("kill", testbed.Fields{"name": p.id})
+}
+
+// Exit returns an error with the exit status if the program has ended by itself.
+func (p *Process) Exit() error {
+	return p.bed.Do("check", testbed.Fields{"name": p.id})
+}
+
+// Stop sends SIGTERM, and waits until the program has ended.
+func (p *Process) Stop() {
+	p.bed.t.Helper()
+	p.bed.do("stop", testbed.Fields{"names": []string{p.id}, "signal": "term"})
+}
+
+// Freeze suspends the program until thaw is called.
+func (p *Process) Freeze() (thaw func()) {
+	p.bed.t.Helper()
+	p.bed.do("freeze", testbed.Fields{"name": p.id})
+	return func() { p.bed.do("thaw", testbed.Fields{"name": p.id}) }
+}
+
 // Log returns all that the program has written.
 func (p *Process) Log() string {
 	return p.bed.Log(p.id)
