@@ -29,6 +29,14 @@ var (
 	workloads = []workload{etcdHigh, etcdLeases, kubernetesHigh, kubernetesLow, etcdDeletes, kubernetesDeletes}
 )
 
+// withFewClients leaves one client of each kind for each member. Slow programs then still answer in time. And to refute
+// a history, Porcupine must try all orders of its overlapping calls, which takes too long with more.
+func (w workload) withFewClients() workload {
+	w.rate.MemberClientCount, w.rate.ClusterClientCount = 3, 0
+	w.watch.MemberClientCount, w.watch.ClusterClientCount = 3, 0
+	return w
+}
+
 // A plan says what happens in one history.
 type plan struct {
 	// isNamed sends the traffic to a named database instead of `default`.
@@ -36,8 +44,8 @@ type plan struct {
 	workload workload
 	// faults happen one after the other.
 	faults []fault
-	// hasSmallJournal makes checkpoints, purges and seedings happen even in a short history.
-	hasSmallJournal bool
+	// hasCheckpoints adds large values, so that the members write a checkpoint about every second.
+	hasCheckpoints bool
 	// failPoints are planted in all members.
 	failPoints string
 }
@@ -46,10 +54,10 @@ type plan struct {
 func planOf(seed uint64, faultCount uint) plan {
 	random := rand.New(rand.NewPCG(seed, 0))
 	drawn := plan{
-		isNamed:         seed%2 == 1,
-		workload:        workloads[random.IntN(len(workloads))],
-		faults:          []fault{faults[seed/2%uint64(len(faults))]},
-		hasSmallJournal: random.IntN(3) > 0,
+		isNamed:        seed%2 == 1,
+		workload:       workloads[random.IntN(len(workloads))],
+		faults:         []fault{faults[seed/2%uint64(len(faults))]},
+		hasCheckpoints: random.IntN(2) == 0,
 	}
 	for uint(len(drawn.faults)) < faultCount {
 		drawn.faults = append(drawn.faults, faults[random.IntN(len(faults))])
@@ -61,6 +69,9 @@ func (p plan) String() string {
 	words := []string{"default", p.workload.name}
 	if p.isNamed {
 		words[0] = "named"
+	}
+	if p.hasCheckpoints {
+		words = append(words, "checkpoints")
 	}
 	for _, each := range p.faults {
 		words = append(words, each.name)

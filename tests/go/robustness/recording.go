@@ -2,6 +2,7 @@ package robustness
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"sync"
 	"testing"
@@ -26,6 +27,10 @@ const (
 	keyPrefix = "key"
 	// The key that marks the end of the traffic.
 	lastKey = "last"
+
+	// etcd's values have a few bytes, and would not fill the MiB after which a checkpoint begins.
+	ballastBytes    = 256 << 10
+	ballastInterval = 250 * time.Millisecond
 )
 
 // A recording is etcd's traffic on a stage.
@@ -160,6 +165,30 @@ func (r *recording) renewClients() {
 		Logger:     zap.NewNop(),
 	}
 	check(r.t, traffic.SimulateWatchTraffic(ctx, &r.traffic, &watches.Config, r.endpoints(), r.clients, workload.kind, watches))
+	if r.plan.hasCheckpoints {
+		writer := r.newClient(r.endpoints()...)
+		r.traffic.Go(func() { writeBallast(ctx, finish, writer) })
+	}
+}
+
+func writeBallast(ctx context.Context, finish <-chan struct{}, writer *client.RecordingClient) {
+	value := make([]byte, ballastBytes)
+	pause := ballastInterval
+	for {
+		select {
+		case <-finish:
+			return
+		case <-time.After(pause):
+		}
+		rand.Read(value)
+		began := time.Now()
+		call, cancel := context.WithTimeout(ctx, traffic.RequestTimeout)
+		// The client records the outcome.
+		_, _ = writer.Put(call, "ballast", string(value))
+		cancel()
+		// A slow cluster keeps most of its time for etcd's traffic.
+		pause = max(ballastInterval, 3*time.Since(began))
+	}
 }
 
 func (r *recording) newClient(endpoints ...string) *client.RecordingClient {

@@ -22,8 +22,8 @@ var (
 
 // shortPlans replace the drawn ones with -short.
 var shortPlans = []plan{
-	{workload: etcdLeases, faults: []fault{cutLeader, replaceLeader}},
-	{workload: kubernetesLow, faults: []fault{killLeader, unplugAll}, isNamed: true, hasSmallJournal: true},
+	{workload: etcdLeases.withFewClients(), faults: []fault{cutLeader, replaceLeader}},
+	{workload: kubernetesLow.withFewClients(), faults: []fault{killLeader, unplugAll}, isNamed: true, hasCheckpoints: true},
 }
 
 func TestMain(m *testing.M) {
@@ -46,9 +46,12 @@ func TestHistoriesPassValidation(t *testing.T) {
 	planned := 0
 	t.Cleanup(func() { t.Logf("%d of %d histories have passed, with %v", passed.histories, planned, passed) })
 	run := func(name string, plan plan) {
-		planned++
 		t.Run(name, func(t *testing.T) {
-			t.Parallel()
+			planned++
+			// Two clusters of slow programs would starve each other.
+			if !testing.Short() {
+				t.Parallel()
+			}
 			recorded := record(t, plan)
 			var own tally
 			own.add(recorded)
@@ -76,26 +79,15 @@ func TestHistoriesPassValidation(t *testing.T) {
 	}
 }
 
-// fewClients is etcd's traffic with one client of each kind for each member. To refute a history, Porcupine must try
-// all orders of its overlapping calls, which takes too long with more.
-func fewClients() workload {
-	few := etcdHigh
-	few.rate.MemberClientCount, few.rate.ClusterClientCount = 3, 0
-	few.watch.MemberClientCount, few.watch.ClusterClientCount = 3, 0
-	return few
-}
-
 func TestValidationFindsStaleReads(t *testing.T) {
-	t.Parallel()
-	findFailPoint(t, plan{workload: fewClients(), faults: []fault{cutLeader}, failPoints: "read_index_without_quorum"})
+	findFailPoint(t, plan{workload: etcdHigh.withFewClients(), faults: []fault{cutLeader}, failPoints: "read_index_without_quorum"})
 }
 
 func TestValidationFindsLostWrites(t *testing.T) {
 	if testing.Short() {
 		t.Skip("it is long")
 	}
-	t.Parallel()
-	findFailPoint(t, plan{workload: fewClients(), faults: []fault{unplugAll}, failPoints: "acknowledge_before_sync"})
+	findFailPoint(t, plan{workload: etcdHigh.withFewClients(), faults: []fault{unplugAll}, failPoints: "acknowledge_before_sync"})
 }
 
 // findFailPoint repeats a plan until a history is not linearizable, because a bug need not show in each.

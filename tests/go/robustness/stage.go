@@ -86,7 +86,7 @@ func (s *stage) environment(name string) map[string]string {
 		s.namedAddresses[name] = cluster.FreeAddress(s.t)
 		environment["CALAMUS_ETCD_DATABASES_LISTEN"] = s.namedAddresses[name]
 	}
-	if s.plan.hasSmallJournal {
+	if s.plan.hasCheckpoints {
 		environment["CALAMUS_CHECKPOINT_MIB"] = "1"
 		environment["CALAMUS_RETENTION_MIB"] = "0"
 	}
