@@ -15,11 +15,14 @@ import (
 	"calamus/tests/cluster"
 )
 
-var failovers = flag.Int("failovers", 20, "failovers of each kind")
+var (
+	failovers     = flag.Int("failovers", 20, "failovers of each kind")
+	writeInterval = flag.Duration("write-interval", 50*time.Millisecond, "the pause between two objects of a kind")
+)
 
 const (
-	writeInterval = 50 * time.Millisecond
-	writeTimeout  = 2 * time.Second
+	defaultEventTTL = time.Hour
+	writeTimeout    = 2 * time.Second
 	// Each watch of events is a watch of etcd's API. Several of them are likely to cover all members.
 	watchesOfEachKind = 6
 )
@@ -29,16 +32,18 @@ type resource struct {
 	path string
 	// fields is the JSON of an object besides its name.
 	fields string
+	// lifetime is that of the leases of its objects, or zero if they have none.
+	lifetime time.Duration
 	// created is the number of objects so far. They are named by their number, from 1.
 	created atomic.Int64
 }
 
-func newResources() []*resource {
+func newResources(eventTTL time.Duration) []*resource {
 	return []*resource{
 		// These are watched through kube-apiserver's cache.
 		{path: "/api/v1/namespaces/default/configmaps", fields: `"data": {"key": "value"}`},
 		// These have no cache, and they have leases.
-		{path: "/api/v1/namespaces/default/events", fields: `"involvedObject": {"namespace": "default"}`},
+		{path: "/api/v1/namespaces/default/events", fields: `"involvedObject": {"namespace": "default"}`, lifetime: eventTTL},
 	}
 }
 
@@ -46,6 +51,8 @@ func newResources() []*resource {
 type watch struct {
 	resource *resource
 	received atomic.Int64
+	// expired counts the deletions of objects with leases.
+	expired atomic.Int64
 	// ended holds the reason once the watch is over.
 	ended atomic.Pointer[error]
 }
@@ -55,7 +62,7 @@ func TestWatchesLiveThroughFailovers(t *testing.T) {
 	for _, member := range plane.members.Members {
 		passesKubeadmsProbes(t, member)
 	}
-	resources := newResources()
+	resources := newResources(defaultEventTTL)
 	var watches []*watch
 	for _, each := range resources {
 		for range watchesOfEachKind {
@@ -107,7 +114,7 @@ func (p *plane) write(resources []*resource) func() {
 	var writers sync.WaitGroup
 	for _, each := range resources {
 		writers.Go(func() {
-			pace := time.NewTicker(writeInterval)
+			pace := time.NewTicker(*writeInterval)
 			defer pace.Stop()
 			for stop.Err() == nil {
 				<-pace.C
@@ -155,13 +162,21 @@ func (w *watch) read(stream *json.Decoder) error {
 		var event struct {
 			Type   string
 			Object struct {
-				Metadata struct{ Name string }
+				Metadata struct {
+					Name              string
+					CreationTimestamp time.Time
+				}
 				// Message is the reason in an event of the type ERROR.
 				Message string
 			}
 		}
 		if err := stream.Decode(&event); err != nil {
 			return err
+		}
+		isOldEnough := time.Since(event.Object.Metadata.CreationTimestamp) >= w.resource.lifetime
+		if event.Type == "DELETED" && w.resource.lifetime > 0 && isOldEnough {
+			w.expired.Add(1)
+			continue
 		}
 		expected := fmt.Sprint(w.received.Load() + 1)
 		if event.Type != "ADDED" || event.Object.Metadata.Name != expected {

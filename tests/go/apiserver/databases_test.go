@@ -29,9 +29,9 @@ type tenant struct {
 // All tenants create objects of the same names, so each watch also shows that nothing crosses over.
 func TestDatabasesServeThreeControlPlanes(t *testing.T) {
 	tenants := []*tenant{{name: "red"}, {name: "green"}, {name: "blue"}}
-	members := startSharedCluster(t, tenants)
+	members := startSharedCluster(t, tenants, fmt.Sprintf("url = %q\nfull_every = \"1h\"\n", t.TempDir()))
 	for _, each := range tenants {
-		each.start(t, members)
+		each.start(t, members, defaultEventTTL)
 	}
 	for _, each := range tenants {
 		each.listsAtStart = each.lists()
@@ -49,7 +49,10 @@ func TestDatabasesServeThreeControlPlanes(t *testing.T) {
 	}
 	tenants[0].undoMistake()
 	keepTheirWatches(t, tenants[1:])
+	stopAndCompare(members, tenants)
+}
 
+func stopAndCompare(members *cluster.Cluster, tenants []*tenant) {
 	var databases []cluster.Database
 	for _, each := range tenants {
 		each.stopWriting()
@@ -59,10 +62,10 @@ func TestDatabasesServeThreeControlPlanes(t *testing.T) {
 	members.CompareReplicas(databases...)
 }
 
-// startSharedCluster gives each member a backup target, and a port for each tenant.
-func startSharedCluster(t *testing.T, tenants []*tenant) *cluster.Cluster {
+// startSharedCluster gives each member a backup target with these settings, and a port for each tenant.
+func startSharedCluster(t *testing.T, tenants []*tenant, target string) *cluster.Cluster {
 	config := filepath.Join(t.TempDir(), "node.toml")
-	check(t, os.WriteFile(config, fmt.Appendf(nil, "[backup.targets.cold]\nurl = %q\nfull_every = \"1h\"\n", t.TempDir()), 0o600))
+	check(t, os.WriteFile(config, []byte("[backup.targets.cold]\n"+target), 0o600))
 	environment := func(string) map[string]string {
 		var addresses []string
 		for _, each := range tenants {
@@ -81,11 +84,11 @@ func (n *tenant) route() string {
 	return "--etcd-port=" + strings.Join(n.ports, ",")
 }
 
-func (n *tenant) start(t *testing.T, members *cluster.Cluster) {
+func (n *tenant) start(t *testing.T, members *cluster.Cluster, eventTTL time.Duration) {
 	n.database.ID = members.Calamus("database", "create", n.name, n.route())["id"].(string)
 	members.AwaitCopies(n.database)
-	n.plane = startServer(t, members, "--etcd-servers="+strings.Join(n.database.URLs, ","))
-	resources := newResources()
+	n.plane = startServer(t, members, "--etcd-servers="+strings.Join(n.database.URLs, ","), "--event-ttl="+eventTTL.String())
+	resources := newResources(eventTTL)
 	for _, each := range resources {
 		for range watchesOfEachKind {
 			n.watches = append(n.watches, n.watch(each))
