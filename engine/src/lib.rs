@@ -75,7 +75,8 @@
 //! It does not cover:
 //! - other items and module paths, which are for tools and tests;
 //! - bounds on unlisted traits such as [`tree::btree::PageSource`], and implementations of them;
-//! - other hidden items, the feature `mutants`, the wording of errors and logs, and default values.
+//! - other hidden items, the features `mutants` and `shuttle`, the wording of errors and logs, and
+//!   default values.
 //!
 //! Errors, and types that may grow, are `non_exhaustive`: create options with `default` and set
 //! their fields, and give each `match` a wildcard arm. An exhaustive enum documents why it is
@@ -92,6 +93,7 @@
 //! | module | role |
 //! | --- | --- |
 //! | crate `calamus-disk` | the [`Disk`] trait, real and simulated disks, ids, storage errors |
+//! | `sync` | locks, atomics and threads, which a test can replace |
 //! | `small_file` | the files that a server or a replica keeps beside the engine's |
 //! | `pool` | the threads for background work |
 //! | `misses` | reads on a thread that must not wait for the disk |
@@ -142,6 +144,11 @@ pub mod small_file;
 pub mod space;
 #[doc(hidden)]
 pub mod store;
+#[cfg(not(feature = "shuttle"))]
+mod sync;
+#[cfg(feature = "shuttle")]
+#[doc(hidden)]
+pub mod sync;
 pub mod tree;
 pub mod txn;
 

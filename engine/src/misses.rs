@@ -18,6 +18,8 @@ use std::path::Path;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
 
+use crate::sync::thread_local;
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     MayWait,

@@ -21,10 +21,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, OnceLock};
-use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use crate::sync::thread::ThreadId;
+use crate::sync::{Condvar, Mutex, MutexGuard, thread};
 
 /// How long an idle worker waits for a task. A write every few seconds thus starts no thread.
 const LINGER: Duration = Duration::from_millis(if cfg!(test) { 500 } else { 5000 });
@@ -159,7 +159,7 @@ impl Pool {
 
     fn spawn(self: &Arc<Self>, name: &str, body: fn(&Arc<Self>)) -> std::io::Result<()> {
         let pool = self.clone();
-        let builder = std::thread::Builder::new().name(name.into());
+        let builder = thread::Builder::new().name(name.into());
         builder.spawn(move || body(&pool)).map(drop)
     }
 
@@ -320,7 +320,7 @@ impl Pool {
         let entry = state.tasks.get_mut(&id)?;
         entry.is_woken = false;
         let step = entry.step.clone();
-        state.running.insert(id, std::thread::current().id());
+        state.running.insert(id, thread::current().id());
         // A step that panics stops its own engine, and must stop no other.
         let run = || std::panic::catch_unwind(AssertUnwindSafe(&*step));
         let outcome = MutexGuard::unlocked(state, run);
@@ -388,7 +388,7 @@ impl TaskSlot {
         let Some(Task { pool, id }) = self.0.get() else {
             return;
         };
-        let this_thread = std::thread::current().id();
+        let this_thread = thread::current().id();
         let mut state = pool.state.lock();
         pool.remove(&mut state, *id);
         pool.step_ended.wait_while(&mut state, |state| {

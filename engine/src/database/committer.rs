@@ -49,18 +49,18 @@
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, TxnId};
-use parking_lot::{Condvar, Mutex};
 
 use super::turn::Turn;
 use super::{Durability, WriteError};
 use crate::engine::Engine;
 use crate::journal::completion;
 use crate::journal::{Frame, FrameKind};
+use crate::sync::atomic::{AtomicUsize, Ordering};
+use crate::sync::{Condvar, Mutex, thread_local};
 use crate::txn::{Batch, BatchError, has_indexed_format};
 
 type Outcome = Result<(), WriteError>;

@@ -5,7 +5,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use parking_lot::MutexGuard;
+use crate::sync::MutexGuard;
 
 pub(super) struct Turn<'a, T> {
     /// `Some` until the turn is dropped.

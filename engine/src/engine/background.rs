@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::LogId;
-use parking_lot::{Condvar, Mutex};
 
 use super::checkpoint::Speed;
 use super::log::journal_distance;
@@ -16,6 +15,7 @@ use crate::pool::TaskSlot;
 use crate::space::retry::Shortage;
 use crate::space::sizes::LEAST_CHECKPOINT_BYTES;
 use crate::store::Store;
+use crate::sync::{Condvar, Mutex};
 
 /// The delay before a checkpoint that ran out of space is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -70,7 +70,6 @@ mod space_test;
 mod tail_test;
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -78,7 +77,6 @@ use calamus_disk::error::StorageError;
 use calamus_disk::histogram::Distribution;
 use calamus_disk::ids::{DatabaseId, Generation, LogId, RaftId, Timeline};
 use calamus_disk::{Disk, WriteQueue};
-use parking_lot::{Mutex, MutexGuard, RecursiveRwLock, ReentrantMutex};
 
 pub use checkpoint::CheckpointReport;
 pub use driver::JournalDriver;
@@ -111,6 +109,8 @@ use crate::store::meta::{NodeIdentity, NodeMeta};
 use crate::store::slots::SlotFile;
 use crate::store::versions::ReaderInfo;
 use crate::store::{AppliedState, Counters, PageCache, Store};
+use crate::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use crate::sync::{Mutex, MutexGuard, RecursiveRwLock, ReentrantMutex};
 use crate::txn::ReadTxn;
 
 /// An open directory. Handles are cheap to clone, and dropping the last one closes the directory.

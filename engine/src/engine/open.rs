@@ -2,14 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{DatabaseId, Digest, Generation, LogId, PageNumber, Timeline, TxnId};
 use calamus_disk::{Disk, OpenMode, create_dir_durable};
-use parking_lot::{Mutex, ReentrantMutex};
 
 use super::background::BackgroundTasks;
 use super::log::{StoredVote, VOTE_SLOT_BYTES};
@@ -29,6 +27,8 @@ use crate::store::damage::FoundBy;
 use crate::store::meta::{NodeIdentity, NodeMeta, SLOT_BYTES};
 use crate::store::slots::{SlotDamage, SlotFile};
 use crate::store::{AppliedState, Counters, DataFile, Home, PageCache, Store, StoreLimits, View};
+use crate::sync::atomic::AtomicBool;
+use crate::sync::{Mutex, ReentrantMutex};
 use crate::tree::alloc::{Allocator, BitmapPages};
 use crate::tree::btree::{PageRef, ReadError, TreeState};
 use crate::tree::page::superblock::Superblock;

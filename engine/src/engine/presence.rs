@@ -16,11 +16,11 @@ use std::time::Duration;
 
 use calamus_disk::DiskFile;
 use calamus_disk::error::StorageError;
-use parking_lot::Mutex;
 
 use super::{Core, Engine, Paths};
 use crate::store::Store;
 use crate::store::slots::SlotFile;
+use crate::sync::Mutex;
 
 impl Engine {
     /// How often a node calls [`Self::check_files`].

@@ -17,12 +17,12 @@ use std::sync::atomic::Ordering;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{Generation, LogId, LogIndex};
-use parking_lot::Mutex;
 
 use super::log::journal_distance;
 use super::{Core, Engine};
 use crate::space::SpaceLevel;
 use crate::store::{AppliedState, Store};
+use crate::sync::Mutex;
 
 /// Describes a pin. See [`Engine::pins`].
 #[derive(Clone, PartialEq, Eq, Debug)]

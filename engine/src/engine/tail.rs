@@ -10,7 +10,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
@@ -19,6 +18,7 @@ use calamus_disk::ids::LogIndex;
 use super::{Core, Engine};
 use crate::journal::Frame;
 use crate::journal::{Journal, WaitOutcome};
+use crate::sync::atomic::{AtomicBool, Ordering};
 
 /// Bytes of frames per read.
 const READ_BYTES: usize = 1 << 20;

@@ -9,7 +9,6 @@ use calamus_disk::error::StorageError;
 use calamus_disk::histogram::Distribution;
 use calamus_disk::ids::{JournalPosition, LogId, LogIndex};
 use calamus_disk::{Disk, DiskFile};
-use parking_lot::{Condvar, Mutex};
 
 use crate::journal::format::{FRAME_HEADER_BYTES, Frame, LogEnd, MAX_PAYLOAD_BYTES, span};
 use crate::journal::shared::{Shared, Signal};
@@ -19,6 +18,7 @@ use crate::journal::{JournalMode, JournalOptions, reader, spare, tasks};
 use crate::pool::Pool;
 use crate::space::Reserve;
 use crate::space::retry::{Retrier, Shortage};
+use crate::sync::{Condvar, Mutex, thread};
 
 /// Which thread drains the queue in threaded mode.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -434,7 +434,7 @@ impl Journal {
 impl JournalOwner {
     fn close(&self) {
         let shared = &self.shared;
-        let this_thread = std::thread::current().id();
+        let this_thread = thread::current().id();
         let within_callback = {
             let mut state = shared.state.lock();
             let is_open = !state.closing && state.poisoned.is_none();

@@ -43,9 +43,9 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, NEVER_REACHED};
 use calamus_disk::le::{u16_at, u32_at, u64_at};
 use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, OpenMode};
-use parking_lot::Mutex;
 
 use crate::journal::format::LogEnd;
+use crate::sync::Mutex;
 
 const FILE: &str = "high-water";
 const MAGIC: [u8; 4] = *b"CHWM";

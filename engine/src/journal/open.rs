@@ -25,6 +25,7 @@ use crate::journal::walk::{JournalDamage, UncertainEnd, Walker};
 use crate::journal::writer::SegmentWriter;
 use crate::journal::{Journal, JournalMode, JournalOptions};
 use crate::pool::Pool;
+use crate::sync::thread;
 
 /// What opening a journal found.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -320,7 +321,7 @@ fn await_earlier_writes(disk: &dyn Disk, directory: &Path) -> Result<(), Storage
                 what.to_owned(),
             ));
         }
-        std::thread::sleep(PAUSE);
+        thread::sleep(PAUSE);
     }
     Ok(())
 }

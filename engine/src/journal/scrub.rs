@@ -20,7 +20,6 @@
 
 use std::io::IoSlice;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use calamus_disk::error::{DamagedPart, StorageError};
@@ -36,6 +35,7 @@ use crate::journal::rebuild::{self, BlockId, Unit};
 use crate::journal::shared::Shared;
 use crate::journal::state::{IndexEntry, JournalState};
 use crate::journal::{Drainer, Journal};
+use crate::sync::atomic::{AtomicBool, Ordering};
 
 /// The result of scrubbing one run of frames.
 pub(crate) struct ScrubbedRun {

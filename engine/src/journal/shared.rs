@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
-use parking_lot::{Condvar, Mutex, MutexGuard, WaitTimeoutResult};
 
 use crate::journal::JournalOptions;
 use crate::journal::format::Geometry;
@@ -15,6 +14,7 @@ use crate::journal::state::{Completions, JournalState, panicked};
 use crate::journal::writer::SegmentWriter;
 use crate::pool::TaskSlot;
 use crate::space::retry::Retrier;
+use crate::sync::{Condvar, Mutex, MutexGuard, WaitTimeoutResult};
 
 /// The data that the journal's handles and tasks share.
 pub(super) struct Shared {

@@ -35,7 +35,6 @@ use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, OpenMode};
-use parking_lot::MutexGuard;
 
 use crate::journal::JournalMode;
 use crate::journal::allocation::AllocationSizes;
@@ -43,6 +42,7 @@ use crate::journal::format::{segment_path, spare_number, spare_path};
 use crate::journal::shared::Shared;
 use crate::journal::state::JournalState;
 use crate::space::retry::{Retrier, Shortage};
+use crate::sync::MutexGuard;
 
 /// The most spares to keep. It matches what one checkpoint purges: four segments, plus those
 /// started meanwhile.

@@ -14,7 +14,6 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::thread::ThreadId;
 use std::time::{Duration, Instant};
 
 use calamus_disk::DiskFile;
@@ -26,6 +25,8 @@ use crate::journal::allocation;
 use crate::journal::format::{Frame, Geometry, LogEnd, SEGMENT_HEADER_BYTES, span};
 use crate::journal::high_water::HighWater;
 use crate::journal::spare::{Retired, Spares};
+use crate::sync::mpsc;
+use crate::sync::thread::ThreadId;
 
 /// A job that runs in queue order, on the thread that drains the queue.
 pub type InOrder = Box<dyn FnOnce() -> Result<(), StorageError> + Send>;
@@ -610,7 +611,7 @@ pub type Done = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 /// Returns a callback, and a function that blocks until the callback has run and returns its
 /// result.
 pub(crate) fn completion() -> (Done, impl FnOnce() -> Result<(), StorageError>) {
-    let (sender, receiver) = std::sync::mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let done: Done = Box::new(move |result| drop(sender.send(result)));
     let wait = move || receiver.recv().unwrap_or_else(|_| Err(panicked()));
     (done, wait)

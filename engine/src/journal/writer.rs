@@ -58,6 +58,7 @@ use crate::journal::shared::{PoisonOnPanic, Shared};
 use crate::journal::state::{Completions, Segment, TruncationPoint, Work, Written};
 use crate::journal::{JournalMode, JournalOptions, spare};
 use crate::space::retry::Retrier;
+use crate::sync::thread;
 
 impl Shared {
     /// Whether a test has set the fail point that runs a group's callbacks before its sync.
@@ -75,7 +76,7 @@ impl Shared {
             state.drain_wanted = true;
             return false;
         }
-        state.drainer = Some(std::thread::current().id());
+        state.drainer = Some(thread::current().id());
         state.drain_wanted = false;
         true
     }
@@ -123,7 +124,8 @@ impl Shared {
                 while step(self, &mut writer) {}
             }
             let mut state = self.state.lock();
-            if !state.has_work() {
+            let fail_points = self.options.fail_points;
+            if !state.has_work() || fail_points.is_set("journal.queue_not_rechecked") {
                 state.drainer = None;
                 if state.closing {
                     // The closing thread waits for this.

@@ -61,11 +61,12 @@ mod space_test;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, OpenMode};
-use parking_lot::Mutex;
+
+use crate::sync::Mutex;
+use crate::sync::atomic::{AtomicU64, Ordering};
 
 pub use sizes::{Fitted, LEAST_ORDINARY_FRAME_BYTES};
 

@@ -26,14 +26,14 @@
 //! - A failed sync is never retried, because the state of the disk is then unknown.
 
 use std::io::ErrorKind;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use calamus_disk::error::StorageError;
-use parking_lot::{Condvar, Mutex};
 
 use crate::space::Reserve;
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::{Condvar, Mutex};
 
 /// The delay between attempts.
 const PAUSE: Duration = Duration::from_millis(if cfg!(test) { 5 } else { 200 });

@@ -29,13 +29,13 @@ use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{Digest, LogId, PageNumber, TxnId};
-use parking_lot::MutexGuard;
 
 use crate::journal::format::{Frame, FrameKind, Payload};
 use crate::store::patch::{self, MAX_PATCH_BYTES, Patch};
 use crate::store::record::{Listing, PageDiff, Record, RecordError};
 use crate::store::versions::{Content, Image, PREFETCH_PAGES, next_group};
 use crate::store::{AppliedState, Counters, Mark, Store, View};
+use crate::sync::MutexGuard;
 use crate::tree::alloc::Allocator;
 use crate::tree::btree::{PageRef, ReadError};
 use crate::tree::page::superblock::Superblock;

@@ -34,19 +34,19 @@
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasherDefault;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed};
 
 use calamus_disk::ids::PageNumber;
-use parking_lot::{Mutex, RwLock};
 
 use crate::store::tails::{TailCache, TailKey};
 use crate::store::versions::PageHasher;
+use crate::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed};
+use crate::sync::{Mutex, RwLock, shards};
 use crate::tree::btree::Tail;
 use crate::tree::page::lines::Lines;
 use crate::tree::page::{PAGE_BYTES, Page, PageKind};
 use crate::tree::raw::prefetch_line;
 
-const SHARDS: usize = 64;
+const SHARDS: usize = shards(64);
 /// The small queue has this fraction of the capacity.
 const SMALL_QUEUE_DIVISOR: usize = 16;
 /// The same for the tails. A tail takes 64 bytes, so they stand for eight times the capacity in pages.

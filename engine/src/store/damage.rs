@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 use std::time::SystemTime;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
-use parking_lot::Mutex;
 
+use crate::sync::Mutex;
+use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering, fence};
 use crate::tree::page::Page;
 
 pub use calamus_disk::error::DamagedPart;

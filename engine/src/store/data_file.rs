@@ -51,19 +51,19 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::PageNumber;
 use calamus_disk::{BLOCK_BYTES, Disk, DiskFile, FileMap, OpenMode};
-use parking_lot::{Mutex, MutexGuard};
 
 use crate::misses;
 use crate::store::cache::{FileCache, PageCache};
 use crate::store::damage::{Damage, DamagedPart, FoundBy, Offers, Register};
 use crate::store::page_tables::{PageBits, PageChecksums};
+use crate::sync::atomic::{AtomicU32, AtomicU64, Ordering, fence};
+use crate::sync::{Mutex, MutexGuard, thread_local};
 use crate::tree::alloc;
 use crate::tree::btree::PageRef;
 use crate::tree::page::{PAGE_BYTES, Page, PageKind, checksum};

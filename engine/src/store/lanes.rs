@@ -4,13 +4,12 @@
 //! operations lock all lanes in order, which is as exclusive as a single lock.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use crate::sync::{Mutex, MutexGuard, number_thread, shards, thread_local};
 
 /// More than the concurrent readers on most machines. Threads that share a lane merely contend for
 /// its lock.
-const LANES: usize = 16;
+const LANES: usize = shards(16);
 
 /// One lane, aligned to two cache lines because processors fetch them in pairs.
 #[repr(align(128))]
@@ -25,8 +24,7 @@ impl<T> Lane<T> {
 pub struct Lanes<T>([Arc<Lane<T>>; LANES]);
 
 fn my_number() -> usize {
-    static NEXT: AtomicUsize = AtomicUsize::new(0);
-    thread_local!(static MINE: usize = NEXT.fetch_add(1, Ordering::Relaxed) % LANES);
+    thread_local!(static MINE: usize = number_thread() % LANES);
     MINE.with(|number| *number)
 }
 

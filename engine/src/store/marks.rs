@@ -8,10 +8,10 @@
 use std::collections::BTreeMap;
 
 use calamus_disk::ids::{Digest, LogIndex, TxnId};
-use parking_lot::Mutex;
 
 use crate::journal::LogEnd;
 use crate::store::AppliedState;
+use crate::sync::Mutex;
 
 const MARK_EVERY_BYTES: u64 = 1 << 20;
 

@@ -88,16 +88,16 @@ mod versions_test;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use calamus_disk::Disk;
 use calamus_disk::ids::{Digest, Generation, LogId, PageNumber, TxnId};
-use parking_lot::{Condvar, Mutex};
 
 use crate::journal::{Journal, LogEnd};
 use crate::store::lanes::{AllLanes, Lanes};
 use crate::store::versions::{Image, ReaderInfo, Readers, VersionTable};
+use crate::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use crate::sync::{Condvar, Mutex};
 use crate::tree::alloc::{Allocator, Compaction};
 use crate::tree::btree::{PageRef, PageSource, ReadError, SplitPolicy, Tail};
 use crate::tree::page::Page;

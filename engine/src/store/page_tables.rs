@@ -1,9 +1,10 @@
 //! Lock-free tables indexed by page number: expected checksums, and sets of pages.
 
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use calamus_disk::ids::{Digest, PageNumber};
+
+use crate::sync::atomic::{AtomicU64, Ordering};
 
 /// Entries per leaf, and leaves per branch.
 const WIDTH: usize = 1 << 10;

@@ -11,13 +11,13 @@
 
 use std::panic::Location;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use calamus_disk::ids::TxnId;
-use parking_lot::Mutex;
 
 use crate::store::lanes::{AllLanes, Lane, Lanes};
+use crate::sync::Mutex;
+use crate::sync::atomic::{AtomicBool, Ordering};
 
 /// The registry of open readers. `S` is the state that a snapshot sees.
 pub struct Readers<S> {

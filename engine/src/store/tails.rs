@@ -16,8 +16,8 @@
 //! longer than the table still finds a part of its tails the next time.
 
 use calamus_disk::ids::PageNumber;
-use parking_lot::RwLock;
 
+use crate::sync::RwLock;
 use crate::tree::btree::{TAIL_BYTES, Tail};
 
 const SLOTS_PER_SET: usize = 4;

@@ -26,13 +26,13 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
 use calamus_disk::ids::{PageNumber, TxnId};
-use parking_lot::RwLock;
 use smallvec::SmallVec;
 
 use crate::store::patch::{Patch, Preview};
+use crate::sync::atomic::{AtomicUsize, Ordering};
+use crate::sync::{RwLock, shards};
 use crate::tree::btree::WantedTail;
 use crate::tree::page::lines::Lines;
 use crate::tree::page::sums::PageSums;
@@ -42,7 +42,7 @@ use crate::tree::raw;
 pub use crate::store::page_tables::PageBits;
 pub use crate::store::readers::{ReaderInfo, Readers, Registration};
 
-const SHARDS: usize = 64;
+const SHARDS: usize = shards(64);
 
 /// Prefetching this many pages in a row lets their cache misses overlap.
 pub(super) const PREFETCH_PAGES: usize = 16;

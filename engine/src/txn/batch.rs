@@ -15,7 +15,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use calamus_disk::ids::{Digest, PageNumber, Timeline, TxnId};
-use parking_lot::ArcMutexGuard;
 
 use super::error::BatchError;
 use super::operations::{Pending, PendingValue, PutIndex};
@@ -26,6 +25,7 @@ use crate::journal::MAX_PAYLOAD_BYTES;
 use crate::space::Footprint;
 use crate::store::Store;
 use crate::store::record::RECORD_HEADER_BYTES;
+use crate::sync::{ArcMutexGuard, RawMutex};
 use crate::tree::btree::{PageRef, PageSource, ReadError};
 use crate::tree::page::PAGE_BYTES;
 use crate::tree::page::superblock::Superblock;
@@ -66,7 +66,7 @@ pub struct Batch {
     /// The first forbidden method that was called while the batch was lent.
     pub(super) misused: Option<&'static str>,
     /// The batch lock. Declared last, so that it is released last.
-    pub(super) exclusive: ArcMutexGuard<parking_lot::RawMutex, ()>,
+    pub(super) exclusive: ArcMutexGuard<RawMutex, ()>,
 }
 
 impl Batch {

@@ -227,6 +227,9 @@ impl Core {
         store.data.written(&pages);
         store.data.truncated_to(view.superblock.page_count);
         for (number, _) in &pages {
+            if fail_points.is_set("checkpoint.cache_updated_late") {
+                store.versions.drop_up_to(*number, target.txn_id);
+            }
             store.mark_clean(*number, target.txn_id);
         }
         self.report_use();

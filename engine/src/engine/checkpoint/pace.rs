@@ -25,6 +25,7 @@ use super::PagesWritten;
 use super::brake::Brake;
 use crate::engine::Core;
 use crate::store::Store;
+use crate::sync::thread;
 
 /// The share of the checkpoint interval that a checkpoint may use.
 const SHARE_PERMILLE: u64 = 750;
@@ -235,7 +236,7 @@ impl<'a> WriteThrottle<'a> {
                 }
             }
             // Concurrent page writes halve the journal's sync rate.
-            None if self.store.journal.pending_bytes() > 0 => std::thread::sleep(SHORT_PAUSE),
+            None if self.store.journal.pending_bytes() > 0 => thread::sleep(SHORT_PAUSE),
             None => {}
         }
     }

@@ -86,10 +86,10 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use calamus_disk::error::StorageError;
-use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::{Core, Engine};
 use crate::pool::TaskSlot;
+use crate::sync::{Condvar, Mutex, MutexGuard};
 use pace::{ScrubPace, ScrubSample};
 use pass::PassError;
 pub(super) use pass::note_repaired_slot;

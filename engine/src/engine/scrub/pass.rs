@@ -4,7 +4,6 @@ use std::time::{Duration, Instant, SystemTime};
 
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogIndex, PageNumber};
-use parking_lot::MutexGuard;
 
 use super::ScrubReport;
 use super::repair::{
@@ -14,6 +13,7 @@ use crate::engine::Core;
 use crate::store::Store;
 use crate::store::damage::{Damage, DamagedPart, FoundBy};
 use crate::store::slots::SlotDamage;
+use crate::sync::MutexGuard;
 use crate::tree::page::{PAGE_BYTES, Page};
 
 /// Pages per read, 1 MiB.

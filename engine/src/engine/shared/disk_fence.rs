@@ -18,9 +18,9 @@ use std::sync::Arc;
 
 use calamus_disk::error::StorageError;
 use calamus_disk::{Disk, DiskFile, FileMap, LockMode, OpenMode};
-use parking_lot::{Mutex, RwLock};
 
 use crate::engine::Core;
+use crate::sync::{Mutex, RwLock};
 
 type Lock = Box<dyn Send + Sync>;
 

@@ -27,13 +27,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
-
 use super::SharedState;
 use crate::engine::Core;
 use crate::engine::background::{CheckpointWakeup, POLL_INTERVAL};
 use crate::space::SpaceLevel;
 use crate::store::Counters;
+use crate::sync::Mutex;
 
 /// The charges are computed again when an engine's versions change by this fraction of the limit.
 const GRAINS_PER_LIMIT: usize = 4096;

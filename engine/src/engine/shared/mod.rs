@@ -20,14 +20,12 @@ mod shared_test;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use calamus_disk::Disk;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::DatabaseId;
-use parking_lot::Mutex;
 
 use super::{Core, Engine, EngineOptions, OpenError, RecoveryReport};
 use crate::pool::Pool;
@@ -35,6 +33,8 @@ use crate::space::sizes::Sizes;
 use crate::space::{Fitted, Reserve};
 use crate::store::PageCache;
 use crate::store::meta::NodeIdentity;
+use crate::sync::atomic::{AtomicBool, Ordering};
+use crate::sync::{Mutex, thread};
 use disk_fence::DiskFence;
 use ledger::Ledger;
 pub(super) use ledger::LedgerMember;
@@ -175,7 +175,7 @@ impl SharedResources {
                 secondary,
             ) {
                 Err(OpenError::Locked(_)) if began.elapsed() < LOCK_PATIENCE => {
-                    std::thread::sleep(LOCK_PAUSE);
+                    thread::sleep(LOCK_PAUSE);
                 }
                 opened => break opened?,
             }

@@ -6,7 +6,6 @@
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use calamus_disk::error::StorageError;
@@ -23,6 +22,7 @@ use crate::store::{
     AppliedState, DataFile, DigestError, NewPages, Store, SyncSink, digest_of_file,
     verified_checksum,
 };
+use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::tree::page::{PAGE_BYTES, Page};
 
 /// Free space is checked again after this many bytes of frames. The smallest segment holds them.
