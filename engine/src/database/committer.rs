@@ -44,7 +44,8 @@
 //!
 //! The order is `open`, then `state`. The open group holds the store's batch lock. The leader locks
 //! `open` to take its group, and again to clean up after it has published a failure. A thread that
-//! holds `open` may therefore wait for an outcome, but not for the leader to finish.
+//! holds `open` may therefore wait for the outcome of an earlier group. It must wait neither for
+//! that of the open group, which may have a leader already, nor for a leader to finish.
 
 use std::ops::{Deref, DerefMut};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -288,13 +289,15 @@ impl Committer {
         }
     }
 
-    /// Waits for the outcome of the group that the open group builds on. The caller holds `open`,
-    /// so no leader can take the open group meanwhile.
-    pub(super) fn wait_for_led(&self) -> Result<(), WriteError> {
+    /// Waits for the outcome of the group that `open` builds on. The caller holds its lock, so no
+    /// leader can take it meanwhile.
+    pub(super) fn wait_for_led(&self, open: &OpenCommitGroup) -> Result<(), WriteError> {
         let mut state = self.state.lock();
         while let Some(led) = state.led.clone() {
             let is_settled = led.outcome.lock().is_some();
-            if is_settled {
+            // The leader of the open group waits for the caller. All earlier groups are settled.
+            let is_open = Arc::ptr_eq(&led, &open.group);
+            if is_settled || is_open {
                 break;
             }
             led.settled.wait(&mut state);
@@ -363,6 +366,11 @@ impl Committer {
             return Err(WriteError::Unknown(error));
         }
         Ok(txn_id)
+    }
+
+    #[cfg(test)]
+    pub(super) fn has_leader(&self) -> bool {
+        self.state.lock().leading
     }
 
     pub(super) fn check(&self) -> Result<(), WriteError> {

@@ -269,6 +269,24 @@ fn begin_write_waits_for_earlier_commits() {
 }
 
 #[test]
+fn begin_write_does_not_wait_for_the_leader_of_its_own_group() {
+    let database = new(&SimDisk::new(1));
+    let committer = &database.committer;
+    // A transaction that changes nothing leaves the batch empty, so a `WriteTxn` may share it.
+    let unchanged = committer.enter(|_| true).expect("begins");
+    let (_, group) = unchanged.keep(Durability::EachCommit);
+    let open = committer.enter(|open| open.batch.is_empty());
+    let open = open.expect("begins");
+    std::thread::scope(|scope| {
+        let member = scope.spawn(|| committer.settle(&group));
+        until("the member leads", || committer.has_leader());
+        committer.wait_for_led(&open).expect("nothing has failed");
+        open.abort();
+        member.join().expect("no panic").expect("committed");
+    });
+}
+
+#[test]
 fn a_failed_sync_does_not_deadlock_and_fails_the_open_group() {
     let disk = SimDisk::new(1);
     let database = new(&disk);

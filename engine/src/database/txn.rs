@@ -208,7 +208,7 @@ impl<'a> WriteTxn<'a> {
             open: Some(open),
             durability,
         };
-        committer.wait_for_led()?;
+        committer.wait_for_led(txn.open.as_ref().expect("the transaction is open"))?;
         Ok(txn)
     }
 
