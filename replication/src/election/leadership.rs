@@ -62,6 +62,10 @@ pub(crate) async fn run(core: Core, leadership: watch::Sender<Leadership>) {
             if !confirmed || core.role() != (RaftRole::Elected { term }) {
                 continue;
             }
+            debug_assert!(
+                has_applied_or_left(&core, term),
+                "a node leads term {term} only once it has applied an entry of it"
+            );
             publish(&leadership, Leadership::Leading { term });
         }
         pause = FIRST_PAUSE;
@@ -99,10 +103,36 @@ async fn decided(
     }
 }
 
+/// Whether this node has applied an entry of `term`, or has a later vote that its role does not show yet.
+fn has_applied_or_left(core: &Core, term: Term) -> bool {
+    let applied = *core.applied.borrow();
+    applied.is_some_and(|applied| applied.term == term) || core.saved_term() > Some(term)
+}
+
+/// The merger drops its staged state on these changes, so none may be skipped or reversed.
+fn check_change(shown: &Leadership, wanted: &Leadership) {
+    let is_legal = match (shown, wanted) {
+        (Leadership::Stopped { .. }, _)
+        | (Leadership::Leading { .. }, Leadership::Leading { .. }) => false,
+        (_, Leadership::Stopped { .. }) => true,
+        (Leadership::Following { term: before, .. }, Leadership::Leading { term }) => {
+            term == before
+        }
+        (
+            Leadership::Following { term: before, .. } | Leadership::Leading { term: before },
+            Leadership::Following { term, .. },
+        ) => term >= before,
+    };
+    debug_assert!(
+        is_legal,
+        "terms never go back, and each is confirmed before it is led: {wanted:?} follows {shown:?}"
+    );
+}
 fn publish(leadership: &watch::Sender<Leadership>, wanted: Leadership) {
     leadership.send_if_modified(|shown| {
         let changes = *shown != wanted;
         if changes {
+            check_change(shown, &wanted);
             match &wanted {
                 Leadership::Leading { term } => tracing::info!(term = term.0, "this node leads"),
                 Leadership::Following {

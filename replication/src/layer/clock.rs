@@ -163,7 +163,7 @@ impl LeaseClock {
     pub fn has_expired(&mut self, reading: Duration, id: u64, ttl: Duration) -> bool {
         self.advance(reading);
         self.times(id)
-            .is_some_and(|times| times.deadline(ttl) <= self.now)
+            .is_some_and(|times| times.has_expired(ttl, self.now))
     }
 
     /// Returns leases that have expired. `ttl_of` reads a lease in the state after the transaction
@@ -260,10 +260,26 @@ impl LeaseClock {
             self.checks.remove(&(old.check_at, id));
         }
         self.checks.insert((times.check_at, id));
+        assert_eq!(
+            self.checks.len(),
+            self.leases.len(),
+            "each lease has exactly one check"
+        );
     }
 }
 
 impl Times {
+    fn has_expired(&self, ttl: Duration, now: Duration) -> bool {
+        if now < self.deadline(ttl) {
+            return false;
+        }
+        let idle = self.inherited.saturating_add(now - self.renewed);
+        assert!(
+            idle >= ttl.saturating_add(ttl / 1000),
+            "a lease of {ttl:?} and its extra time are not over after {idle:?}"
+        );
+        true
+    }
     fn deadline(&self, ttl: Duration) -> Duration {
         // The extra time counts from the last renewal, also if that was under an earlier leader.
         let inherited = self.inherited.saturating_sub(ttl / 1000);

@@ -100,7 +100,11 @@ impl Hosted {
         state: &ReadTxn,
         now: Duration,
     ) {
-        self.term = Some(term);
+        let before = self.term.replace(term);
+        debug_assert!(
+            before <= Some(term),
+            "a node never leads an earlier term: {term} follows {before:?}"
+        );
         let noticed = self.notice_load(state);
         if has_missed() {
             return;
@@ -187,6 +191,10 @@ impl Hosted {
             self.forget();
             self.builds_on = Some(batch.builds_on());
         }
+        debug_assert!(
+            !self.is_involved,
+            "the layers hear of the end of each transaction before the next batch"
+        );
     }
 
     /// Sets what the layers learn about the open batch.

@@ -25,7 +25,11 @@ impl Ceiling {
     }
 
     pub(crate) fn set(&self, ceiling: Option<LogId>) {
-        *self.0.lock() = ceiling;
+        let before = std::mem::replace(&mut *self.0.lock(), ceiling);
+        assert!(
+            before.is_none() || ceiling <= before,
+            "a ceiling only falls: {ceiling:?} follows {before:?}"
+        );
     }
 
     /// Whether this node may help to elect a candidate whose log ends at `last`.

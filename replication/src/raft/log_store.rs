@@ -59,8 +59,8 @@ use super::vote_saves::VoteSaves;
 use crate::disk_reads;
 use crate::timings::Timings;
 use crate::types::{
-    Entry, EntryBody, RaftLogId, RaftVote, TypeConfig, to_log_id, to_raft_log_id, to_raft_vote,
-    to_vote,
+    Entry, EntryBody, NO_NODE, RaftLogId, RaftVote, TypeConfig, to_log_id, to_raft_log_id,
+    to_raft_vote, to_vote,
 };
 
 /// Wraps an engine error for openraft, which treats every storage error as fatal.
@@ -185,6 +185,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
+        if let Some(saved) = self.engine.vote().map(to_raft_vote) {
+            assert!(
+                may_follow(vote, &saved),
+                "a vote never goes back: {vote} follows {saved}"
+            );
+        }
         if self.fail_points.is_set("vote_not_synced") {
             return self
                 .engine
@@ -196,7 +202,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<RaftLogId>) -> Result<(), io::Error> {
-        *self.committed.lock() = committed.as_ref().map(to_log_id);
+        let committed = committed.as_ref().map(to_log_id);
+        let before = std::mem::replace(&mut *self.committed.lock(), committed);
+        assert!(
+            committed.map(|log_id| log_id.index) >= before.map(|log_id| log_id.index),
+            "the commit index never goes back: {committed:?} follows {before:?}"
+        );
         Ok(())
     }
 
@@ -257,6 +268,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         if keep.map(|log_id| log_id.index) >= last.map(|log_id| log_id.index) {
             return Ok(());
         }
+        // Only a leader that lacks a committed entry could ask for this.
+        debug_assert!(
+            keep.map(|log_id| log_id.index) >= self.committed.lock().map(|log_id| log_id.index),
+            "a truncation after {keep:?} removes no committed entry"
+        );
         durable(|done| self.engine.cut_after(keep, done)).await
     }
 
@@ -265,6 +281,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 }
 
+/// Whether a node that has saved one vote may save `next`. Within a term, it turns to another node
+/// only when it learns that this one was elected.
+fn may_follow(next: &RaftVote, saved: &RaftVote) -> bool {
+    if next.leader_id.term != saved.leader_id.term {
+        return next.leader_id.term > saved.leader_id.term;
+    }
+    let is_same_node = next.leader_id.voted_for == saved.leader_id.voted_for;
+    let is_first_vote = saved.leader_id.voted_for == NO_NODE;
+    is_same_node || is_first_vote || next.committed
+}
 /// Queues a journal operation and waits until it is durable.
 async fn durable(queue: impl FnOnce(Done) -> Result<(), StorageError>) -> Result<(), io::Error> {
     let (sender, receiver) = oneshot::channel();

@@ -81,6 +81,7 @@ impl Core {
     ) -> Result<LogId, ReadIndexError> {
         let not_leading = || ReadIndexError::NotLeading { leader: None };
         let this = self.id;
+        let applied = *self.applied.borrow();
         let leading = self
             .read_state(move |state| LeaderState::of(state, this))
             .await;
@@ -108,7 +109,16 @@ impl Core {
                 .await
                 .map_err(|Deposed| not_leading())?;
         }
-        Ok(point.expect("a leader has at least its own first entry"))
+        let point = point.expect("a leader has at least its own first entry");
+        debug_assert_eq!(
+            point.term.0, vote.leader_id.term,
+            "a read index is of its leader's term, and so follows all commits of earlier ones"
+        );
+        assert!(
+            applied.is_none_or(|applied| applied.index <= point.index),
+            "the read index {point} includes {applied:?}, which was applied before the read"
+        );
+        Ok(point)
     }
 
     /// Asks the leader for a read index.

@@ -138,6 +138,10 @@ impl<P: Probe> Rounds<P> {
         voter_sets: &[BTreeSet<u64>],
         deadline: Instant,
     ) -> Result<(), Deposed> {
+        assert!(
+            !voter_sets.is_empty(),
+            "without a set of voters, no answer would be needed"
+        );
         let (round, spare) = {
             let mut state = self.state.lock();
             state.begun += 1;
@@ -247,7 +251,11 @@ impl<P: Probe> Rounds<P> {
                 let mut state = self.state.lock();
                 let asked = state.nodes.get_mut(&id).expect("`probe` added the peer");
                 if accepts {
-                    asked.accepted = Some(round);
+                    let before = asked.accepted.replace(round);
+                    assert!(
+                        before.is_none_or(|(_, number)| number < round.1),
+                        "a peer gets one probe at a time, each for a later round"
+                    );
                 } else {
                     asked.refused = Some(round.0);
                 }

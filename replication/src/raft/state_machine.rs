@@ -236,7 +236,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             let began = Instant::now();
             let outcome = self.apply_repaired(&frame).await?;
             self.timings.applied(log_id, began);
-            self.applied.send_replace(Some(log_id));
+            let before = self.applied.send_replace(Some(log_id));
+            assert!(
+                before.is_none_or(|before| before.index < log_id.index),
+                "entries are applied once and in order: {log_id} follows {before:?}"
+            );
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
@@ -273,6 +277,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         match &result {
             Ok(()) => {
+                let applied = self.engine.applied().log_id;
+                assert!(
+                    applied.is_some_and(|applied| applied.index >= target.index),
+                    "a snapshot up to {target} is installed only once it is applied, not at {applied:?}"
+                );
                 self.installed = Some(meta.clone());
                 self.gate.done();
             }

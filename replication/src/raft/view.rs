@@ -101,6 +101,10 @@ impl Core {
         Term(server.vote.leader_id.term)
     }
 
+    /// The term of the vote that was saved last, which [`Self::term`] may not show yet.
+    pub(crate) fn saved_term(&self) -> Option<Term> {
+        Some(self.engine.vote()?.term)
+    }
     /// Waits for a change of role, vote, leader or membership. Returns `false` if openraft has shut
     /// down.
     pub(crate) async fn changed(&self, seen: &mut ServerWatch) -> bool {

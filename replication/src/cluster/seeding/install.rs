@@ -206,6 +206,17 @@ impl Job {
     async fn install(&self, seeded: Seeded) -> Result<wire::InstallSnapshotResponse, Status> {
         let bytes = seeded.bytes;
         let last = seeded.meta.last_log_id;
+        let end = last.as_ref().map(types::to_log_id);
+        assert!(
+            end.is_some_and(|end| end.index >= self.at_least.index),
+            "a generation that ends at {end:?} is installed only if it reaches {}",
+            self.at_least
+        );
+        assert!(
+            end.is_some_and(|end| end.term.0 <= self.vote.leader_id.term),
+            "a generation that ends at {end:?} is not installed for the earlier leader {}",
+            self.vote
+        );
         let snapshot: SnapshotOf<TypeConfig, Ticket> = openraft::Snapshot {
             meta: seeded.meta.clone(),
             snapshot: Ticket::Seeded(Box::new(seeded)),

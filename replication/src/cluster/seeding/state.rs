@@ -131,6 +131,10 @@ impl Running {
                 return;
             }
             kept.count += 1;
+            assert!(
+                kept.filling.is_none(),
+                "a seeding takes the kept data before it receives any"
+            );
             kept.filling = Some(filling);
             kept.count
         };

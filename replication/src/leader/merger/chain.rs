@@ -99,8 +99,12 @@ impl Chain {
             .filter(move |batch| batch.term == term)
     }
 
-    /// Begins a chain on the applied state. Its first batch is proposed alone.
-    pub(super) fn begin(&mut self) {
+    /// Begins a chain of `term` on the applied state. Its first batch is proposed alone.
+    pub(super) fn begin(&mut self, term: Term) {
+        assert!(
+            self.newest(term).is_none(),
+            "a chain begins only once each batch of its term has an outcome"
+        );
         self.on_probation = true;
     }
 
@@ -120,6 +124,10 @@ impl Chain {
             .back()
             .is_none_or(|last| last.number < batch.number && last.term <= batch.term);
         assert!(in_order, "batches are proposed in order");
+        assert!(
+            !self.on_probation || self.newest(batch.term).is_none(),
+            "the first batch of a chain is proposed alone"
+        );
         self.in_flight.push_back(batch);
     }
 
@@ -320,6 +328,18 @@ impl HeldAnswers {
         }
     }
 
+    /// A violation would confirm an answer by a round that has not ended, or stop the staging for good.
+    fn check_invariants(&self) {
+        let ended = self.begun - u64::from(self.running.is_some());
+        assert!(
+            self.succeeded <= ended,
+            "only a round that has ended has succeeded"
+        );
+        assert!(
+            !self.is_empty() || self.held_bytes == 0,
+            "each held answer returns its bytes"
+        );
+    }
     /// Sends the confirmed answers and returns their number.
     pub(super) fn send_ready(&mut self) -> usize {
         let mut sent = 0;
@@ -333,6 +353,7 @@ impl HeldAnswers {
             }
         }
         self.batches.retain(|batch| !is_ready(batch));
+        self.check_invariants();
         sent
     }
 }

@@ -482,6 +482,10 @@ impl Inbox {
 
     fn release(&self, bytes: usize) {
         self.capacity.add_permits(self.permits(bytes) as usize);
+        debug_assert!(
+            self.capacity.available_permits() <= self.capacity_bytes,
+            "the bytes of a transaction are released once"
+        );
     }
 
     /// Queues a transaction whose bytes are reserved. Releases them on failure.

@@ -207,6 +207,11 @@ impl Worker {
     pub(super) fn stage_batch(&mut self, term: Term, runs_on: RunsOn) {
         let fail_points = self.options.fail_points();
         assert!(!fail_points.is_set("merger_panics"), "an injected fault");
+        assert_eq!(
+            self.staging_term(),
+            Some(term),
+            "only a confirmed leader with an unbroken chain stages"
+        );
         let is_head_long = std::mem::take(&mut self.found_long);
         let has_thread = runs_on == RunsOn::BlockingThread;
         let (begun, misses) = attempt(has_thread, || self.engine.try_begin_boxed_batch());
@@ -303,6 +308,10 @@ impl Worker {
             let (later, misses) =
                 attempt(may_wait, || self.execute(batch, waiting, runs_on, answers));
             if let Some(later) = later {
+                debug_assert!(
+                    misses.is_some() || self.found_long || !batch.is_empty(),
+                    "a transaction that returns to the queue has a better chance in the next batch"
+                );
                 self.queue.push_front(later);
                 if let Some(misses) = misses {
                     self.note_misses(misses);
@@ -618,7 +627,14 @@ impl Worker {
                 let bytes = staged.payload.bytes().len();
                 let moments = answers.moments();
                 let outcome = self.consensus.propose(term, staged.payload);
-                let changed = self.hold_unchanged(Some(number), answers);
+                let changed = self.hold_unchanged(Some(number), last_txn, answers);
+                debug_assert!(
+                    changed.is_sorted_by(|(_, one), (_, next)| one.txn_id < next.txn_id)
+                        && changed
+                            .last()
+                            .is_none_or(|(_, last)| last.txn_id <= last_txn.0),
+                    "the commits of a batch have rising txn ids, up to its last"
+                );
                 self.chain.push(InFlight {
                     number,
                     term,
@@ -631,7 +647,7 @@ impl Worker {
                 self.counters.record_bytes.add(bytes);
             }
             Ok(None) => {
-                let changed = self.hold_unchanged(self.chain.newest(term), answers);
+                let changed = self.hold_unchanged(self.chain.newest(term), last_txn, answers);
                 assert!(
                     changed.is_empty(),
                     "a batch without a record has changed nothing"
@@ -667,10 +683,12 @@ impl Worker {
         }
     }
 
-    /// Holds the read-only answers for confirmation, and returns the others.
+    /// Holds the read-only answers for confirmation, and returns the others. They may have seen
+    /// the transactions up to `last_txn`.
     fn hold_unchanged(
         &mut self,
         saw: Option<BatchNumber>,
+        last_txn: TxnId,
         answers: BatchAnswers,
     ) -> Vec<(Reply, TxnResponse)> {
         let mut changed = Vec::with_capacity(answers.ran.len());
@@ -706,6 +724,16 @@ impl Worker {
                 }
             }
         }
+        debug_assert!(
+            saw.is_some()
+                || unchanged.is_empty()
+                || self.has_applied(last_txn)
+                || self
+                    .options
+                    .fail_points()
+                    .is_set("staged_kept_after_refusal"),
+            "an answer that waits for no batch has seen only applied transactions"
+        );
         self.confirm.hold(saw, held_bytes, unchanged);
         changed
     }

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use calamus_disk::clock::unslewed;
-use calamus_disk::ids::{LogIndex, Term};
+use calamus_disk::ids::{LogIndex, Term, TxnId};
 use calamus_engine::misses::from_memory;
 use calamus_engine::replica::Engine;
 use calamus_engine::txn::BatchError;
@@ -398,16 +398,19 @@ impl Worker {
             // This node led the same term before, and some of those batches have no outcome yet.
             self.mode = Mode::Settling { confirmed: None };
         } else {
-            self.begin_chain();
+            self.begin_chain(term);
         }
     }
 
     /// Starts staging from the applied state.
-    fn begin_chain(&mut self) {
-        self.chain.begin();
+    fn begin_chain(&mut self, term: Term) {
+        self.chain.begin(term);
         self.mode = Mode::Staging;
     }
 
+    pub(super) fn has_applied(&self, txn: TxnId) -> bool {
+        self.engine.applied().txn_id >= txn
+    }
     /// Handles the outcome of a batch and answers its clients.
     fn decided(&mut self, batch: InFlight, outcome: Proposed) {
         let sync_time = || match outcome {
@@ -419,6 +422,13 @@ impl Worker {
 
         let error = match outcome {
             Proposed::Applied { void: false, .. } => {
+                debug_assert!(
+                    batch
+                        .answers
+                        .last()
+                        .is_none_or(|(_, last)| self.has_applied(TxnId(last.txn_id))),
+                    "a commit is reported only once it is applied"
+                );
                 self.chain.end_probation();
                 self.confirm.applied(batch.number);
                 self.counters.committed.add(batch.answers.len());
@@ -502,7 +512,7 @@ impl Worker {
         if confirmed.as_mut().poll(cx).is_pending() {
             return false;
         }
-        self.begin_chain();
+        self.begin_chain(term);
         true
     }
 
@@ -659,6 +669,10 @@ impl Counter {
         self.0.fetch_add(amount as u64, Ordering::Relaxed);
     }
 
+    #[cfg(test)]
+    pub(super) fn get(&self) -> u64 {
+        self.0.load(Ordering::Relaxed)
+    }
     pub(super) fn set(&self, value: usize) {
         self.0.store(value as u64, Ordering::Relaxed);
     }

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 use std::time::Duration;
 
-use calamus_disk::ids::Term;
+use calamus_disk::ids::{Term, Timeline};
 use calamus_engine::ReadTxn;
 use calamus_engine::txn::{Batch, BatchError};
 use calamus_proto::v1::session_operation::Kind as SessionKind;
@@ -17,6 +17,7 @@ use tokio::time::Instant;
 use super::decide::{already_answered, no_such_session};
 use super::layout::{COUNTER_KEY, Final, SessionId, SessionRecord, StoredOutcome, TREE};
 use super::oversight::{Request, Response};
+use super::room::PROTECTED_IDLE_TIME;
 use super::table::{
     Permit, SessionTxn, Sessions, StagedSession, Stored, limit_results, unreadable,
 };
@@ -151,6 +152,15 @@ impl Sessions {
     ) -> Result<(), BatchError> {
         let id = permit.copy.session;
         let sequence = permit.copy.sequence;
+        assert!(
+            (self.stored(id).floor..=sequence).contains(&permit.floor),
+            "the floor of a session never falls, and no sequence below it runs"
+        );
+        // The decision has trusted the cache, and this asks the tree.
+        debug_assert!(
+            !in_this_batch || !matches!(batch.get(TREE, &id.outcome_key(sequence)), Ok(Some(_))),
+            "sequence {sequence} of a session runs only if it has no outcome"
+        );
         self.drop_answered(batch, id, permit.floor)?;
         let outcome = StoredOutcome {
             lowest_unanswered: permit.floor,
@@ -323,12 +333,21 @@ impl Sessions {
         expired
     }
 
+    /// What is promised of each session that [`Self::due_to_end`] returns.
+    fn may_end(&self, id: SessionId, timeline: Timeline, now_micros: u64) -> bool {
+        let ttl = Duration::from_millis(self.known[&id].ttl_millis);
+        !id.is_of(timeline) || self.idle_time(id, now_micros) >= ttl.min(PROTECTED_IDLE_TIME)
+    }
     fn expire(&mut self, txn: &mut LayerTxn<'_>) -> Result<(), LayerError> {
         txn.may_take_long()?;
         self.list(txn)?;
         let mut expired = self.due_to_end(micros(txn.now()));
         expired.truncate(EXPIRED_AT_ONCE);
         for id in &expired {
+            assert!(
+                self.may_end(*id, txn.timeline(), micros(txn.now())),
+                "a session ends by itself only after its time to live, or an idle hour"
+            );
             self.remove(txn, *id)?;
         }
         self.idle.store_if_due(txn)?;

@@ -16,7 +16,7 @@ use super::table::Sessions;
 use crate::error::{TxnError, reason};
 
 /// A session that was used more recently never ends early. This is the default time to live.
-const PROTECTED_IDLE_TIME: Duration = Duration::from_secs(3_600);
+pub(super) const PROTECTED_IDLE_TIME: Duration = Duration::from_secs(3_600);
 const SHARES_PER_LIMIT: usize = 10;
 /// The leader tries to keep this fraction of the limit free.
 const MARGINS_PER_LIMIT: usize = 100;
@@ -39,6 +39,9 @@ impl OwnerCounts {
         }
     }
 
+    pub(super) fn total(&self) -> usize {
+        self.0.values().sum()
+    }
     fn of(&self, owner: u64) -> usize {
         self.0.get(&owner).copied().unwrap_or(0)
     }

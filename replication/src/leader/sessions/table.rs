@@ -327,6 +327,24 @@ impl Sessions {
         for (_, memory) in gone {
             self.remembered -= memory.answers.len();
         }
+        self.check_invariants();
+    }
+
+    /// Requires a complete cache. It visits every session.
+    fn check_invariants(&self) {
+        debug_assert_eq!(
+            self.owner_counts.total(),
+            self.known.len(),
+            "each session counts for one owner"
+        );
+        debug_assert_eq!(
+            self.memory
+                .values()
+                .map(|memory| memory.answers.len())
+                .sum::<usize>(),
+            self.remembered,
+            "each remembered answer counts once"
+        );
     }
 
     /// How long a session has been idle at least, under this and earlier leaders.

@@ -132,6 +132,7 @@ impl Ledger {
 
     /// Takes the next message, without its envelope and term. Its writes count as sent from now on.
     pub fn take_message(&mut self) -> ForwardStreamRequest {
+        self.check_invariants();
         let mut message = ForwardStreamRequest::default();
         message.abandoned = std::mem::take(&mut self.abandoned);
         let most_writes = self.unsent.len().min(MESSAGE_WRITES);
@@ -205,6 +206,7 @@ impl Ledger {
 
     /// Ends the stream, and fails each unanswered write with the error for its kind.
     pub fn fail(&mut self, of_sent: &TxnError, of_unsent: &TxnError) {
+        self.check_invariants();
         self.close();
         let first_unsent = self.first_unsent();
         self.unsent.clear();
@@ -220,6 +222,26 @@ impl Ledger {
         }
     }
 
+    /// [`Self::fail`] relies on these to tell the sent writes from the others.
+    fn check_invariants(&self) {
+        if self.phase == Phase::Ended {
+            return;
+        }
+        assert_eq!(
+            self.window.writes(),
+            self.unanswered.len(),
+            "the window counts exactly the unanswered writes"
+        );
+        assert!(
+            self.phase == Phase::Open || self.last_number == 0,
+            "a stream takes no write before the leader has accepted it"
+        );
+        debug_assert_eq!(
+            self.unanswered.range(self.first_unsent()..).count(),
+            self.unsent.len(),
+            "the unsent writes are the unanswered ones with the highest numbers"
+        );
+    }
     fn first_unsent(&self) -> u64 {
         match self.unsent.front() {
             Some((write, _)) => write.number,

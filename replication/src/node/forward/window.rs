@@ -42,6 +42,14 @@ impl Window {
     pub fn leave(&mut self, bytes: usize) {
         self.writes -= 1;
         self.bytes -= bytes;
+        assert!(
+            self.writes > 0 || self.bytes == 0,
+            "a write leaves with the bytes with which it has entered"
+        );
+    }
+
+    pub fn writes(&self) -> usize {
+        self.writes
     }
 }
 

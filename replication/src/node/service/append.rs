@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::task::Poll;
 
-use calamus_disk::ids::Term;
+use calamus_disk::ids::{LogId, Term};
 use calamus_engine::journal::{Frame, FrameKind};
 use calamus_engine::replica::{Record, Space, SpaceLevel};
 use calamus_proto::raft::v1 as wire;
@@ -311,7 +311,26 @@ impl MemberService {
         response
     }
 
+    /// Whether the journal holds this entry, and has yet to sync it.
+    fn is_unsynced(&self, log_id: LogId) -> bool {
+        let durable = self.engine.log_state().durable;
+        // A truncation lowers `durable`, so the entry is looked up afterwards.
+        durable.is_none_or(|durable| durable.index < log_id.index)
+            && self.engine.log_id(log_id.index) == Some(log_id)
+    }
+
     pub(super) fn stream_response(&self, result: AppendResult<TypeConfig>) -> wire::AppendResponse {
+        if let Ok(Some(matching)) = &result {
+            debug_assert!(
+                !self.is_unsynced(types::to_log_id(matching))
+                    || self
+                        .core
+                        .config
+                        .fail_points()
+                        .is_set("acknowledge_before_sync"),
+                "entry {matching} is acknowledged only once it is durable"
+            );
+        }
         self.append_response(match result {
             Ok(matching) => append_response::Result::Matching(wire::Matching {
                 log_id: matching.as_ref().map(types::log_id_to_wire),

@@ -124,6 +124,11 @@ impl ServedStream {
             // While started writes delay the end, later ones must not wait for their refusal.
             let reads = has_requests && (self.service.is_ok() || !running.is_empty());
             if !reads && !has_answers && running.is_empty() {
+                assert_eq!(
+                    self.window.writes(),
+                    0,
+                    "a stream ends in order only once it has answered each write that it has started"
+                );
                 return self.service.map(drop).map_err(with_rest_not_run);
             }
             tokio::select! {
@@ -251,6 +256,11 @@ impl ServedStream {
 
     /// The small answers that fit a message, and one part of a large one.
     fn take_message(&mut self) -> ForwardStreamResponse {
+        assert_eq!(
+            self.window.writes(),
+            self.running.len() + self.small.len() + self.large.len(),
+            "each write of the window is running, or has one answer waiting"
+        );
         let mut message = ForwardStreamResponse::default();
         message.answers.reserve(self.small.len());
         let mut message_bytes = 0;

@@ -27,12 +27,21 @@ impl MemberService {
             let followed = self.core.read_state(|state| *state.vote_ref()).await;
             request.leadership_transfer_from = Some(followed.map_err(fatal)?);
         }
-        self.core
-            .raft
-            .vote(request)
-            .await
-            .map(vote_response)
-            .map_err(fatal)
+        let term = request.vote.leader_id.term;
+        let candidates_end = request.last_log_id.as_ref().map(types::to_log_id);
+        let applied = *self.core.applied.borrow();
+        let response = self.core.raft.vote(request).await.map_err(fatal)?;
+        if response.vote_granted {
+            assert!(
+                self.engine.vote().is_some_and(|saved| saved.term.0 >= term),
+                "a vote in term {term} is saved before it is granted"
+            );
+            assert!(
+                candidates_end >= applied,
+                "a log that ends at {candidates_end:?} gets no vote of a node that has applied {applied:?}"
+            );
+        }
+        Ok(vote_response(response))
     }
 
     pub(super) async fn pre_vote(
