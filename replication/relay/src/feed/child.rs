@@ -222,6 +222,11 @@ impl ChildSlot {
                 ));
             }
             next += frames.len() as u64;
+            assert_eq!(
+                entries(frames.last().map(Frame::log_id)),
+                next,
+                "a child gets each frame once, without a gap"
+            );
             self.send_together(&frames).await?;
         }
     }

@@ -73,7 +73,11 @@ impl Questions {
             return None;
         }
         let sent_at = state.open_since.take()?;
-        self.answered.send_replace(answer);
+        let before = self.answered.send_replace(answer);
+        assert!(
+            before.question < state.asked,
+            "each question has one answer, and a repeated one has a new number"
+        );
         Some(sent_at)
     }
 

@@ -196,6 +196,11 @@ impl Intake {
             if !is_due(frame) {
                 break;
             }
+            debug_assert_eq!(
+                frame.log_id().index.0,
+                entries(engine.applied().log_id),
+                "the intake starts over after each copy and each cut of the log"
+            );
             apply_frame(engine, frame).await?;
             self.follower.applied.send_replace(Some(frame.log_id()));
             let bytes = frame.frame_bytes();

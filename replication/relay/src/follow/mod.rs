@@ -267,6 +267,7 @@ impl Follower {
         if memory == *self.memory.borrow() {
             return Ok(());
         }
+        self.memory.borrow().check_change(&memory);
         let directory = self.directory.clone();
         let engine = self.engine.clone();
         let role = Role::Replica(memory.clone());

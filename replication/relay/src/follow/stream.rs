@@ -186,6 +186,10 @@ impl Driver {
     }
 
     fn note_mark(&mut self, mark: Mark, current_at: Instant) {
+        assert!(
+            current_at <= Instant::now(),
+            "no proof makes the data newer than the present"
+        );
         self.stream().marks.add(mark, current_at);
         self.intake.cluster_time = Some((mark.wall_micros, Instant::now()));
         self.follower.progress.lock().newest_txn = mark.txn_id;

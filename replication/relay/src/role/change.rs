@@ -144,6 +144,7 @@ impl Directory {
         engine: &Engine,
         public: &PublicTrees,
     ) -> Result<(), ChangeError> {
+        let former_id = engine.identity().raft_id.0;
         let role = match change {
             Change::Join => {
                 renew_raft_id(engine)?;
@@ -187,6 +188,7 @@ impl Directory {
                 Role::Member
             }
         };
+        check_outcome(&role, engine, former_id);
         self.set_role(&role)?;
         Ok(small_file::remove(&*self.disk, &self.path, NEXT_ROLE_FILE)?)
     }
@@ -206,6 +208,12 @@ impl Directory {
             apply_whole_log(engine)?;
         }
         let promotion = Promotion::of(engine, Term((era + 1) * TERMS_PER_ERA), ordered_at_micros);
+        let last_term = engine.log_state().last.map(|last| last.term.0);
+        let voted_term = engine.vote().map(|vote| vote.term.0);
+        assert!(
+            Some(promotion.term) > last_term.max(voted_term),
+            "a promotion begins a term above all that this node knows"
+        );
         self.set_next_role(&Change::Promote {
             ordered_at_micros,
             promotion: Some(promotion),
@@ -214,6 +222,42 @@ impl Directory {
     }
 }
 
+/// What the file `role` may rely on, once a change has ended.
+fn check_outcome(role: &Role, engine: &Engine, former_id: u64) {
+    let own = engine.identity().raft_id;
+    let log = engine.log_state();
+    assert_eq!(
+        own.0 & RAFT_ID_LINEAGE,
+        former_id & RAFT_ID_LINEAGE,
+        "a fence recognises a node in any role"
+    );
+    debug_assert!(
+        history::entries(log.durable) >= history::entries(log.last),
+        "the log is durable before its role is"
+    );
+    match role {
+        Role::Member => {
+            let last_term = log.last.unwrap_or_default().term;
+            assert!(
+                engine
+                    .vote()
+                    .is_some_and(|vote| vote.term >= last_term && !vote.committed),
+                "a new member has a vote that is not older than its log, and no leader"
+            );
+        }
+        Role::Replica(_) => {
+            assert!(
+                own.0 != former_id && engine.vote().is_none(),
+                "a former member keeps neither its raft id nor its vote"
+            );
+            debug_assert_eq!(
+                history::entries(log.last),
+                history::entries(engine.applied().log_id),
+                "a replica holds only committed frames"
+            );
+        }
+    }
+}
 /// Appends the first record of the new timeline, and then a membership of this node alone.
 fn promote(subject: Subject, engine: &Engine, promotion: Promotion) -> Result<(), ChangeError> {
     let term = Term(promotion.term);

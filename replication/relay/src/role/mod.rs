@@ -91,6 +91,17 @@ impl Memory {
         Ok(())
     }
 
+    /// Panics unless a running replica may remember `next` in the place of this.
+    pub(crate) fn check_change(&self, next: &Memory) {
+        assert!(
+            next.cluster_id == self.cluster_id && next.is_standby == self.is_standby,
+            "a running replica keeps its cluster and its role"
+        );
+        assert!(
+            next.fork.last_era >= self.fork.last_era,
+            "a replica never returns to the history of an earlier promotion"
+        );
+    }
     /// Makes `dialer` reach the database that it follows.
     pub fn direct(&self, dialer: Dialer) -> Dialer {
         match &self.database {
