@@ -191,6 +191,13 @@ impl Runs {
             });
         }
 
+        assert!(
+            state
+                .now
+                .iter()
+                .all(|running| running.status.target != target),
+            "a target has one run at a time, which is found by its name"
+        );
         let target = target.to_owned();
         let status = BackupRun {
             target: target.clone(),
@@ -493,6 +500,7 @@ impl BackupJob<'_> {
                 continue;
             };
             let mut saves = 0;
+            let mut saved_txn = 0;
             loop {
                 self.check_standing()?;
                 if !self.run.should_continue() {
@@ -500,6 +508,11 @@ impl BackupJob<'_> {
                 }
                 match follower.step(CANCEL_CHECK_INTERVAL.min(every))? {
                     Followed::Saved(at) => {
+                        debug_assert!(
+                            at.txn_id >= saved_txn,
+                            "the saved position of a chain never goes back"
+                        );
+                        saved_txn = at.txn_id;
                         let saved = BackupSaved {
                             position: describe::log_id(at.log_id()),
                             txn_id: at.txn_id,

@@ -181,6 +181,10 @@ pub fn next_change(
     let Some(mut moved) = next_move(catalog, nodes, now) else {
         return Change::Nothing;
     };
+    assert!(
+        moved.wanted().next().is_some(),
+        "no move lets the last copy leave"
+    );
     moved.is_settled = false;
     moved.moved_micros = now;
     Change::Put(Box::new(moved))

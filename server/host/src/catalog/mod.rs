@@ -9,6 +9,7 @@
 //! | `entry` | what an entry means |
 //! | `claims` | how an entry gives up its name or a route |
 //! | `store` | reading and changing the tree |
+//! | `transitions` | the changes that an entry may go through |
 //! | `neighbours` | the other members, and whether they answer |
 //! | `copy_state` | the words for the state of a copy |
 //! | `draining` | moving the databases off a node before it leaves |
@@ -23,6 +24,7 @@ mod neighbours;
 pub mod on_disk;
 pub mod recovery;
 mod store;
+mod transitions;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;

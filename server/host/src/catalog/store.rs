@@ -38,7 +38,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::watch;
 
-use super::{Catalog, Entry, EntryRules, Holder};
+use super::{Catalog, Entry, EntryRules, Holder, transitions};
 
 pub const TREE: &str = calamus_replication::consensus::CATALOG_TREE;
 const ENTRY: &str = "entry/";
@@ -70,6 +70,24 @@ pub enum Change {
     },
 }
 
+impl Change {
+    /// Panics if [`transitions`] forbids this change.
+    fn check(&self, catalog: &Catalog) {
+        match self {
+            Change::Put(after) => {
+                if let Some(before) = catalog.get(&after.id) {
+                    transitions::check_change(before, after);
+                }
+            }
+            Change::Remove(id) => {
+                if let Some(entry) = catalog.get(id) {
+                    transitions::check_removal(entry);
+                }
+            }
+            Change::Nothing | Change::Drain { .. } | Change::StandBy { .. } => {}
+        }
+    }
+}
 /// The catalog of one node.
 pub struct Store {
     /// The node of `default`.
@@ -142,7 +160,9 @@ impl Store {
     ) -> Result<Arc<Catalog>, TxnError> {
         for _ in 0..ATTEMPTS {
             let catalog = self.current().await?;
-            let Some(request) = transaction(&catalog, decide(&catalog)?)? else {
+            let change = decide(&catalog)?;
+            change.check(&catalog);
+            let Some(request) = transaction(&catalog, change)? else {
                 return Ok(catalog);
             };
             if self.node.system_txn(request).await?.guards_held {

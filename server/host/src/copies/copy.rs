@@ -136,6 +136,10 @@ impl LocalCopy {
         self.state().demand.is_needed()
     }
 
+    /// Whether it is neither open, nor opening or closing.
+    pub fn is_at_rest(&self) -> bool {
+        matches!(*self.phase.borrow(), Phase::Closed | Phase::Failed(_))
+    }
     pub fn has_failed(&self) -> bool {
         matches!(*self.phase.borrow(), Phase::Failed(_))
     }

@@ -103,6 +103,10 @@ impl Copies {
 
     async fn work(self: Arc<Self>, copy: Arc<LocalCopy>) {
         while let Some((job, entry)) = self.take_job(&copy) {
+            assert!(
+                copy.is_at_rest(),
+                "{job:?} begins only once the copy has closed"
+            );
             let doing = match job {
                 Job::Inspect => self.inspections.take(self.inspect(&copy)).boxed(),
                 // A caller waits for a creation.

@@ -47,6 +47,10 @@ impl Copies {
         copy: &Arc<LocalCopy>,
         entry: &Arc<Entry>,
     ) -> Result<(), Problem> {
+        assert!(
+            self.runs(entry),
+            "only a listed holder of a live group opens its copy"
+        );
         let _slot = self.open_slots.try_acquire().map_err(|_| {
             let text = "it has as many open databases as --open-databases allows; try again, or raise that limit";
             TxnError::not_committed(reason::OVERLOADED, text)
@@ -309,6 +313,7 @@ impl Copies {
         {
             copy.state().set_roster(roster);
         }
+        assert!(!database.node.leads(), "a closed copy leads no term");
         self.passed(CopyStep::Stopped);
         note_position(copy, &database.node);
 

@@ -135,6 +135,10 @@ impl VersionedRecord {
         if !response.guards_held {
             return Ok(None);
         }
+        debug_assert!(
+            response.txn_id > self.version,
+            "each change of a record gives it a later version"
+        );
         Ok(Some(Self {
             record,
             version: response.txn_id,

@@ -218,6 +218,7 @@ impl<'t> Turn<'t> {
 
     /// Renews the claim. Returns whether the run may continue.
     async fn renew(&mut self) -> bool {
+        self.assert_is_holder();
         let asked_at = Instant::now();
         let mut record = self.known.record.clone();
         let Some(running) = &mut record.running else {
@@ -240,6 +241,22 @@ impl<'t> Turn<'t> {
         }
     }
 
+    /// Each write is guarded by the version of `known`, so it would otherwise renew or release
+    /// another node's claim.
+    fn assert_is_holder(&self) {
+        let holder = self
+            .known
+            .record
+            .running
+            .as_ref()
+            .map(|claim| claim.raft_id);
+        let own = self.node.engine().identity().raft_id.0;
+        assert_eq!(
+            holder,
+            Some(own),
+            "a turn changes only a record with its own claim"
+        );
+    }
     /// Reads the record again after a version conflict.
     async fn is_still_ours(&mut self) -> bool {
         let own = self.node.engine().identity().raft_id.0;
@@ -258,6 +275,7 @@ impl<'t> Turn<'t> {
     pub(crate) async fn release(&mut self, note: impl Fn(&mut Record)) {
         let until = Instant::now() + RELEASE_TIMEOUT;
         loop {
+            self.assert_is_holder();
             let mut record = Record {
                 running: None,
                 ..self.known.record.clone()

@@ -219,6 +219,14 @@ pub fn move_database(
             holder.set_stage(Stage::Leaving);
         }
     }
+    let is_wanted = |node: &String| entry.wanted().any(|holder| holder.node == *node);
+    assert!(
+        request.nodes.iter().all(is_wanted)
+            && entry
+                .wanted()
+                .all(|holder| request.nodes.contains(&holder.node)),
+        "a move wants exactly the chosen nodes"
+    );
     if entry.holders != before.holders {
         entry.is_settled = false;
         entry.moved_micros = now;
@@ -318,6 +326,10 @@ pub fn set_copies(entry: &mut Entry, copies: u32, nodes: &Nodes, now: u64) -> Re
     for holder in staying.into_iter().skip(wanted) {
         holder.set_stage(Stage::Leaving);
     }
+    assert!(
+        entry.wanted().count() <= wanted,
+        "the copies beyond the wanted number leave"
+    );
     if entry.holders != holders_before {
         entry.is_settled = false;
         entry.moved_micros = now;

@@ -147,6 +147,36 @@ pub enum WhyDeleted {
 
 /// Follows the table above.
 pub fn decide(case: &Case<'_>) -> Decision {
+    let decision = by_request(case);
+    assert!(
+        is_safe(case, decision) || case.fail_points.is_set("copies.unlisted_displaced"),
+        "the last copy of a database never leaves its place: {decision:?} for {:?}",
+        case.request
+    );
+    decision
+}
+
+/// What holds for every row of the table, whatever their order is.
+fn is_safe(case: &Case<'_>, decision: Decision) -> bool {
+    let is_proven = case.proof == Proof::GroupWorks;
+    match decision {
+        Decision::Keep(_) => true,
+        Decision::AskGroup => !is_proven,
+        Decision::StandBy | Decision::SetAside | Decision::KeepWhole(_) => is_proven,
+        Decision::Delete(WhyDeleted::Missing) => !case.observed.exists,
+        Decision::Delete(WhyDeleted::NeverRan) => {
+            !case.is_listed() && !case.observed.records.may_have_run()
+        }
+        Decision::Delete(WhyDeleted::Dropped) => {
+            matches!(case.entry.state(), State::Unspecified | State::Deleting)
+        }
+        Decision::Delete(
+            WhyDeleted::Outdated | WhyDeleted::FailedRefill | WhyDeleted::Moved | WhyDeleted::Spare,
+        ) => is_proven && !case.has_other_cluster_id() && !case.is_of_unknown_group(),
+    }
+}
+
+fn by_request(case: &Case<'_>) -> Decision {
     match case.request {
         Request::NewCopy { has_log } => for_new_copy(case, has_log),
         Request::Deletion { catalog } => for_deletion(case, catalog),
