@@ -108,6 +108,33 @@ struct Upkeep {
     removes_history: bool,
 }
 
+/// The two ends of the history.
+#[derive(Clone, Copy, Debug)]
+struct Bounds {
+    oldest: i64,
+    revision: i64,
+}
+
+impl Bounds {
+    fn of(state: &State) -> Bounds {
+        Bounds {
+            oldest: state.oldest(),
+            revision: state.revision,
+        }
+    }
+
+    /// Panics unless one request may lead to `after`. Only an import or a jump does more.
+    fn check_step_to(self, after: Bounds) {
+        assert!(
+            matches!(after.revision.checked_sub(self.revision), Some(0 | 1)),
+            "no revision is repeated or skipped: {after:?} follows {self:?}"
+        );
+        assert!(
+            after.oldest == self.oldest || (self.oldest..=after.revision).contains(&after.oldest),
+            "a compaction neither goes back nor passes the newest revision: {after:?} follows {self:?}"
+        );
+    }
+}
 impl EtcdLayer {
     /// `policy` is the tree and key under which the host stores its users; see
     /// [`Visitor::check`](crate::Visitor::check).
@@ -294,8 +321,21 @@ impl Layer for EtcdLayer {
             }
             jump::after_restore(&mut writer)?;
         }
+        let before = Bounds::of(writer.state);
+        let is_import = matches!(command, Command::Import(_));
+        let is_frequent = matches!(command, Command::Write(_) | Command::Renew(_));
         let reply = self.dispatch(&mut writer, command)?;
         let is_deferred = writer.finish()?;
+        if !is_import {
+            before.check_step_to(Bounds::of(&state));
+        }
+        debug_assert!(
+            is_frequent
+                || State::read(&**txn)
+                    .ok()
+                    .is_none_or(|stored| stored == state),
+            "the next leader reads the state that this one keeps in memory"
+        );
         let revision = state.revision + i64::from(is_deferred);
         self.cached = Some(state);
         Ok(Reply {

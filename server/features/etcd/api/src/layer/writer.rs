@@ -168,6 +168,10 @@ impl<'a, 'b> Writer<'a, 'b> {
         previous: Option<Record>,
     ) -> Result<(), LayerError> {
         let at = self.reserve(1)?;
+        debug_assert!(
+            previous.as_ref().is_none_or(|record| record.at < at),
+            "no revision is given out again"
+        );
         let created = previous
             .as_ref()
             .map_or(at.revision, |record| record.created);
@@ -321,6 +325,10 @@ impl<'a, 'b> Writer<'a, 'b> {
 
     /// Ends the revision, if there is one. Returns whether a part of it is deferred.
     pub fn finish(self) -> Result<bool, LayerError> {
+        assert!(
+            self.subs == 0 || (self.state.deferred.is_empty() && self.state.importing.is_none()),
+            "no revision is written during a deferred delete or an import"
+        );
         let is_deferred = !self.deferred.is_empty();
         if is_deferred {
             self.state.deferred = self.deferred;

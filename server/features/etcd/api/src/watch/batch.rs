@@ -81,6 +81,8 @@ pub(super) struct Batch {
     memory: Option<Arc<Reservation>>,
     /// No unsent event is before this position.
     next: Position,
+    /// The position of the last event, unless the batch is empty.
+    newest: Position,
     /// How much of the next event has been sent.
     sent_bytes: usize,
 }
@@ -96,6 +98,7 @@ impl Batch {
             cache: Cache::default(),
             memory: None,
             next: Position::default(),
+            newest: Position::default(),
             sent_bytes: 0,
         }
     }
@@ -119,6 +122,11 @@ impl Batch {
         if !self.subscription.wants_kind(&shared.change) {
             return;
         }
+        debug_assert!(
+            self.is_empty() || self.newest < shared.change.at,
+            "events are in the order of the log"
+        );
+        self.newest = shared.change.at;
         if self.is_empty() {
             self.next = shared.change.at;
         }
@@ -134,6 +142,19 @@ impl Batch {
         self.cache.add(shared, cache_bytes);
     }
 
+    /// Whether a watcher that needs the revision `from` next would get no event twice from this
+    /// unsent batch, and none beyond [`Self::through`].
+    pub fn continues_at(&self, from: i64) -> bool {
+        if self.is_empty() {
+            return self.through >= from - 1;
+        }
+        from <= self.next.revision && self.newest.revision <= self.through
+    }
+
+    /// Whether exactly the events that were added have been taken.
+    pub fn is_sent(&self) -> bool {
+        self.cache.is_empty() && (self.is_empty() || self.next > self.newest)
+    }
     /// Keeps a reservation for as long as the cache.
     pub fn keep(&mut self, memory: Arc<Reservation>) {
         self.memory = Some(memory);

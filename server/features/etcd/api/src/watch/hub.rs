@@ -123,6 +123,10 @@ impl Hub {
     /// Takes over a watcher, unless the hub has begun the revision that it needs. `then` learns
     /// whether it has joined, and runs before the hub can send it any mail.
     pub(super) fn join<T>(&self, candidate: Candidate<'_>, then: impl FnOnce(bool) -> T) -> T {
+        assert!(
+            candidate.from > candidate.seen,
+            "a watcher joins only once it has all of its snapshot"
+        );
         let mut watchers = self.watchers.lock();
         if candidate.subscription.has_ended() {
             return then(false);
@@ -288,9 +292,9 @@ impl Hub {
     pub(super) fn hand_out(&self, read: Read) {
         let watchers = &mut *self.watchers.lock();
         // All may have left meanwhile, and another may have joined.
-        if watchers.reading_through.take().is_none() {
+        let Some(through) = watchers.reading_through.take() else {
             return;
-        }
+        };
         let Read::Changes {
             changes,
             next,
@@ -302,6 +306,21 @@ impl Hub {
         };
 
         let now = Instant::now();
+        debug_assert!(
+            watchers.next <= next && next <= Position::start_of(through + 1),
+            "the hub never goes back, and reads no revision for which a watcher may have joined meanwhile"
+        );
+        debug_assert!(
+            changes
+                .first()
+                .is_none_or(|first| first.at >= watchers.next)
+                && changes.last().is_none_or(|last| last.at < next),
+            "the hub hands out each change once"
+        );
+        debug_assert!(
+            is_part || (watchers.next.sub == 0 && next.sub == 0),
+            "the hub hands out only whole revisions"
+        );
         for (group, changes) in watchers.by_group(changes) {
             let run = Run::from(changes);
             let bytes = run.iter().map(|shared| shared.change.bytes() + 64).sum();

@@ -160,6 +160,10 @@ impl Mailbox {
             letters.unsealed.remove(token);
         }
         if letters.queue.is_empty() {
+            assert!(
+                letters.bytes == 0 && letters.unsealed.is_empty(),
+                "an empty mailbox counts no letter"
+            );
             letters.queue.shrink_to(KEPT_LETTERS);
             letters.unsealed.shrink_to(KEPT_LETTERS);
         }

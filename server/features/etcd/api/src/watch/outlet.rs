@@ -132,6 +132,10 @@ impl Outlet {
         head.fragment = false;
         self.send_fragment(&head, last, &mut sending).await?;
         unsent.fetch_sub(last.events, Relaxed);
+        debug_assert!(
+            sending.batch.is_sent(),
+            "a batch that is read again has the same events"
+        );
         Ok(())
     }
 

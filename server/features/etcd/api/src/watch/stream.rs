@@ -406,6 +406,15 @@ impl WatchStream {
             debug_assert!(shrunk.is_ok(), "less always fits");
         }
         self.tokens.remove(&response.watch_id);
+        assert_eq!(
+            self.tokens.len(),
+            self.watchers.len(),
+            "each watcher has one id"
+        );
+        assert!(
+            !self.watchers.is_empty() || self.watcher_bytes == 0,
+            "each watcher returns its memory"
+        );
         self.send(WatchResponse {
             canceled: true,
             ..response
@@ -456,16 +465,21 @@ impl WatchStream {
                 Mail::Changes(token, runs) => self.send_changes(token, runs, is_crowded).await?,
                 Mail::Replayed {
                     token,
+                    from,
                     batch,
                     has_joined,
-                    ..
                 } => {
+                    self.assert_is_ordered_from(token, from);
                     self.note_place(token, has_joined);
                     self.send_events(token, *batch).await?;
                 }
                 Mail::Behind(token, next) => {
                     self.note_place(token, false);
                     if let Some(watcher) = self.watchers.get_mut(&token) {
+                        debug_assert!(
+                            next >= watcher.next,
+                            "a watcher that falls behind gets no revision again"
+                        );
                         watcher.next = next;
                     }
                 }
@@ -479,6 +493,17 @@ impl WatchStream {
         Ok(())
     }
 
+    /// A result for any other revision would leave a gap, or repeat events.
+    fn assert_is_ordered_from(&self, token: Token, from: i64) {
+        let Some(watcher) = self.watchers.get(&token) else {
+            return;
+        };
+        assert!(
+            self.has_order && !watcher.is_joined,
+            "a watcher has one source at a time"
+        );
+        assert_eq!(from, watcher.next, "a replay begins where its watcher is");
+    }
     /// Notes that a watcher is joined, or else that it belongs into the next order.
     fn note_place(&mut self, token: Token, is_joined: bool) {
         let Some(watcher) = self.watchers.get_mut(&token) else {
@@ -494,6 +519,10 @@ impl WatchStream {
         let Some(watcher) = self.watchers.get(&token) else {
             return Ok(());
         };
+        assert!(
+            watcher.next < oldest,
+            "a watcher ends as compacted only if it needs such a revision"
+        );
         let response = WatchResponse {
             compact_revision: oldest,
             ..self.response(watcher.id, 0)
@@ -510,6 +539,10 @@ impl WatchStream {
         let Some(watcher) = self.watchers.get(&token) else {
             return Ok(());
         };
+        assert!(
+            watcher.is_joined,
+            "only a joined watcher gets changes from the hub"
+        );
         // Batches can give their changes up, so only a small mail is split: its later parts wait here.
         let is_split = !is_crowded && is_small(&runs);
         let batches = into_batches(&watcher.subscription, runs, is_split);
@@ -527,6 +560,10 @@ impl WatchStream {
         let Some(watcher) = self.watchers.get_mut(&token) else {
             return Ok(());
         };
+        debug_assert!(
+            batch.continues_at(watcher.next),
+            "a watcher gets each revision once, and no header is below its events"
+        );
         watcher.next = batch.through + 1;
         if batch.is_empty() {
             return Ok(());
