@@ -11,6 +11,7 @@ use calamus_proto::v1::{LayerOperation, TxnRequest};
 use parking_lot::Mutex;
 use prost::Message;
 
+use super::prefetch::GROUP_TXNS;
 use super::session_rig_test::options;
 use super::test_consensus::{Fate, TestConsensus};
 use super::{Answer, Merger};
@@ -18,6 +19,7 @@ use crate::error::reason;
 use crate::layer::{Layer, LayerError, LayerTxn, Layers};
 use crate::test_requests::{op, put, txn, until};
 
+const PANICS_IN_FIRST_KEY: &str = "no first key";
 /// Counts in its tree and in a cache. The request says what else it does.
 struct Counter {
     cached: Option<u64>,
@@ -43,12 +45,19 @@ impl Layer for Counter {
             "panic" => panic!("a planted fault"),
             "refuse" => return Err(LayerError::refused("no")),
             "long" => txn.may_take_long()?,
-            "" => {}
+            "" | PANICS_IN_FIRST_KEY => {}
             tree => txn.put(tree, b"k", b"v")?,
         }
         Ok(count)
     }
 
+    fn first_key(request: &[u8]) -> Option<(&'static str, &[u8])> {
+        assert!(
+            !request.ends_with(PANICS_IN_FIRST_KEY.as_bytes()),
+            "a planted fault"
+        );
+        Some(("$counter", b"n".as_slice()))
+    }
     fn lead(&mut self, _: Term, _: &ReadTxn, _: Duration) -> Result<(), LayerError> {
         self.told.lock().push("lead");
         Ok(())
@@ -110,6 +119,14 @@ impl Rig {
         }
     }
 
+    /// Queues all requests before the merger runs.
+    async fn call_together(&self, all: &[&str]) -> Vec<Result<u64, &'static str>> {
+        let calls = all
+            .iter()
+            .map(|then| self.merger.submit_system(request("counter", then), None));
+        let answers = self.consensus.pump(futures::future::join_all(calls)).await;
+        answers.into_iter().map(count).collect()
+    }
     async fn call(&self, then: &str) -> Result<u64, &'static str> {
         count(
             self.consensus
@@ -122,15 +139,9 @@ impl Rig {
 #[tokio::test]
 async fn a_failure_spoils_only_its_own_transaction() {
     let rig = Rig::new();
-    let all = ["", "panic", "", "refuse", "long", ""]
-        .map(|then| rig.merger.submit_system(request("counter", then), None));
-    let answers: Vec<_> = rig
-        .consensus
-        .pump(futures::future::join_all(all))
-        .await
-        .into_iter()
-        .map(count)
-        .collect();
+    let answers = rig
+        .call_together(&["", "panic", "", "refuse", "long", ""])
+        .await;
     assert_eq!(
         answers,
         [
@@ -148,6 +159,29 @@ async fn a_failure_spoils_only_its_own_transaction() {
     );
 }
 
+#[tokio::test]
+async fn the_keys_of_each_group_of_a_queue_are_prefetched() {
+    const QUEUED: usize = GROUP_TXNS + GROUP_TXNS / 2;
+    let rig = Rig::new();
+    assert_eq!(rig.call("").await, Ok(1));
+    let prefetched = &rig.merger.counters.prefetched_keys;
+    assert_eq!(prefetched.get(), 0, "one key is not worth it");
+
+    let answers = rig.call_together(&[""; QUEUED]).await;
+    assert_eq!(answers.last(), Some(&Ok(1 + QUEUED as u64)));
+    assert_eq!(prefetched.get(), QUEUED as u64);
+}
+
+#[tokio::test]
+async fn a_panic_in_first_key_costs_only_the_prefetch_of_that_key() {
+    let rig = Rig::new();
+    assert_eq!(rig.call("").await, Ok(1));
+    let answers = rig
+        .call_together(&["", "", PANICS_IN_FIRST_KEY, "", ""])
+        .await;
+    assert_eq!(answers, [2, 3, 4, 5, 6].map(Ok));
+    assert_eq!(rig.merger.counters.prefetched_keys.get(), 4);
+}
 #[tokio::test]
 async fn a_layer_writes_no_other_system_tree_and_clients_reach_no_layer() {
     let rig = Rig::new();

@@ -36,6 +36,8 @@ impl Worker {
             && keys.len() >= LEAST_KEYS
         {
             batch.prefetch(tree, &keys);
+            #[cfg(test)]
+            self.counters.prefetched_keys.add(keys.len());
         }
     }
 }

@@ -618,6 +618,8 @@ macro_rules! counters {
         pub(super) struct Counters {
             $(pub(super) $name: Counter,)*
             pub(super) times: BatchTimes,
+            #[cfg(test)]
+            pub(super) prefetched_keys: Counter,
         }
 
         impl Counters {
