@@ -310,8 +310,9 @@ impl Pass {
         }
     }
 
-    /// For each order, the outcomes of its watchers. `None` if the pass has reached none of them, so
-    /// that the order keeps its place. An order that was too much for the pass gives way to the others.
+    /// For each order, the outcomes of its watchers. `None` if the pass has not reached the one
+    /// that has waited longest, so that the order keeps its place. An order that was too much for
+    /// the pass gives way to the others.
     pub fn finish(mut self) -> Vec<Option<Vec<Outcome>>> {
         if self.has_reached_present() {
             self.board_up_to(i64::MAX);
@@ -377,8 +378,10 @@ impl Load {
             batch.through = through.max(wanted.from - 1);
             batch.keep(memory.clone());
         }
-        let is_not_reached = |outcome: &Outcome| matches!(outcome, Outcome::NotReached);
-        if !self.has_left && self.outcomes.iter().all(is_not_reached) {
+        let can_be_read =
+            |outcome: &&Outcome| matches!(outcome, Outcome::Read(_) | Outcome::NotReached);
+        let first = self.outcomes.iter().find(can_be_read);
+        if !self.has_left && matches!(first, Some(Outcome::NotReached)) {
             return None;
         }
         Some(self.outcomes)

@@ -5,7 +5,8 @@
 //! and a slow one delays no other.
 //!
 //! A pass begins where the first watcher of the oldest order needs it, so no order waits for ever.
-//! It also serves each other order that it reaches.
+//! It also serves each other order whose first watcher it reaches. Any other order keeps its
+//! place: if it were answered for its newer watchers, the first could be passed over for ever.
 //!
 //! A busy hub moves on while a long pass runs on another thread, and would refuse its watchers. So
 //! that pass continues with the few changes since. It does so on the task that also runs the hub,

@@ -149,6 +149,26 @@ async fn a_watcher_before_the_start_of_a_pass_waits_for_a_later_one() {
 }
 
 #[tokio::test]
+async fn new_watchers_of_its_stream_do_not_cost_an_old_watcher_its_place() {
+    let rig = Rig::start(Options::default(), false).await;
+    rig.run(async {
+        put_each(&rig, &["a", "a", "a", "a"], 1).await;
+        let replay = Replay::default();
+        let _earlier = place(&rig, &replay, &[("a", 5)]);
+        let shared = place(&rig, &replay, &[("a", 2), ("a", 5)]);
+        replay.serve_with_one_pass(&rig.etcd).await;
+        assert_eq!(shared.answer(), None);
+
+        let later = place(&rig, &replay, &[("a", 5)]);
+        replay.serve_with_one_pass(&rig.etcd).await;
+        let expected = [Got::Joined(vec![2, 3, 4, 5]), Got::Joined(vec![5])];
+        assert_eq!(shared.answer().unwrap(), expected);
+        assert_eq!(later.answer().unwrap(), [Got::Joined(vec![5])]);
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn a_full_order_closes_between_two_revisions_and_holds_up_no_other() {
     let rig = Rig::start(Options::default(), false).await;
     rig.run(async {
