@@ -12,6 +12,7 @@ use calamus_disk::ids::LogIndex;
 use calamus_engine::replica::SpaceLevel;
 use openraft::metrics::RaftMetrics;
 use openraft::type_config::TypeConfigExt;
+use openraft::type_config::alias::InstantOf;
 
 use super::progress::ping_large;
 use crate::error::NodeError;
@@ -49,10 +50,8 @@ impl Core {
         if self.raft.trigger().heartbeat().await.is_err() {
             return false;
         }
-        let has_answered = |metrics: &RaftMetrics<TypeConfig>| {
-            let sent = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
-            sent.is_some_and(|sent| *sent >= asked)
-        };
+        let has_answered =
+            |metrics: &RaftMetrics<TypeConfig>| has_answered_since(metrics, id, asked);
         let wait = self.raft.wait(Some(self.config.election_timeout.end));
         wait.metrics(has_answered, "a new response").await.is_ok()
     }
@@ -95,6 +94,34 @@ impl Core {
         self.best_voter(|_, _| true)
     }
 
+    /// Like [`Self::successor`], but prefers a voter that accepts a new heartbeat. One that has
+    /// just stopped still looks responsive, and a transfer to it would cost an election timeout.
+    ///
+    /// It waits for one that has as long a log as the best, but only while that may still answer.
+    async fn live_successor(&self) -> Option<u64> {
+        let best = self.successor()?;
+        let longest = self.progress(best).matched;
+        let membership = self.membership();
+        let equals: Vec<u64> = membership
+            .voter_ids()
+            .filter(|id| *id != self.peers.this().0 && self.progress(*id).matched >= longest)
+            .collect();
+
+        let asked = TypeConfig::now();
+        self.raft.trigger().heartbeat().await.ok()?;
+        let has_answer = |metrics: &RaftMetrics<TypeConfig>| {
+            equals
+                .iter()
+                .any(|id| has_answered_since(metrics, *id, asked))
+        };
+        let wait = self.raft.wait(Some(self.response_limit(best)));
+        // After a timeout, a voter with a shorter log may have answered.
+        let _ = wait.metrics(has_answer, "a successor's response").await;
+
+        let metrics = self.metrics();
+        let live = self.best_voter(|id, _| has_answered_since(&metrics, id, asked));
+        Some(live.unwrap_or(best))
+    }
     /// The best voter to transfer leadership to, apart from `excluded`.
     pub(crate) fn successor_except(&self, excluded: &BTreeSet<u64>) -> Option<u64> {
         self.best_voter(|id, _| !excluded.contains(&id))
@@ -129,6 +156,15 @@ impl Core {
     }
 }
 
+/// Whether member `id` has accepted a request that was sent at `asked` or later.
+fn has_answered_since(
+    metrics: &RaftMetrics<TypeConfig>,
+    id: u64,
+    asked: InstantOf<TypeConfig>,
+) -> bool {
+    let sent = metrics.heartbeat.as_ref().and_then(|all| *all.get(&id)?);
+    sent.is_some_and(|sent| *sent >= asked)
+}
 /// Transfers leadership to the voter named `to`, or to the best successor if `to` is empty. Returns
 /// the voter's name.
 pub(crate) async fn to_named(core: &Core, to: &str) -> Result<String, NodeError> {
@@ -139,7 +175,8 @@ pub(crate) async fn to_named(core: &Core, to: &str) -> Result<String, NodeError>
     }
     let members = members(core.metrics().committed_membership_config.membership());
     let target = if to.is_empty() {
-        core.successor()
+        core.live_successor()
+            .await
             .ok_or_else(|| NodeError::Refused("no other voter answers".to_owned()))?
     } else {
         let named = members
@@ -206,7 +243,7 @@ pub(crate) async fn hand_over(core: &Core) {
         return;
     }
     core.refuse_proposals(true);
-    if let Some(successor) = core.successor() {
+    if let Some(successor) = core.live_successor().await {
         core.clone().try_transfer(successor).await;
     }
 }

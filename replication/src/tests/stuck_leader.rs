@@ -86,6 +86,28 @@ fn a_transfer_does_not_trust_a_response_from_before_the_death_of_its_target() {
     cluster.close();
 }
 
+/// Equal logs are ordered by raft id, so the last node would be the first choice.
+#[simulated]
+fn a_stopping_leader_passes_over_a_voter_that_has_just_stopped() {
+    let mut cluster = TestCluster::start(5);
+    let core = cluster.nodes[0].node().core().clone();
+    retry("the leader knows that all logs are equal", || {
+        let is_equal = |id| core.progress(id).matched == core.last_log_index();
+        (102..=105).all(is_equal).then_some(())
+    });
+    cluster.nodes[4].kill();
+    assert_eq!(core.successor(), Some(105), "it still looks responsive");
+
+    let began = Instant::now();
+    cluster.nodes[0].on(transfer::hand_over(&core));
+    assert!(
+        began.elapsed() < core.config.election_timeout.start,
+        "the transfer was lost"
+    );
+    cluster.led_by(|leader| leader != 0);
+    drop(core);
+    cluster.close();
+}
 #[simulated]
 fn a_successor_that_has_just_restarted_takes_over() {
     // No timer sends a heartbeat or starts an election in time.
