@@ -98,6 +98,7 @@
 //! | `pool` | the threads for background work |
 //! | `misses` | reads on a thread that must not wait for the disk |
 //! | `machine` | the memory that the process can get |
+//! | `limits` | lets the simulation lower the limits that are constants |
 //! | [`space`] | free disk space and the reserve |
 //! | [`tree`] | the bytes of one state: pages, allocation bitmaps, B+trees |
 //! | [`journal`] | frames on disk, in order |
@@ -132,6 +133,8 @@ mod compat;
 pub mod database;
 pub mod engine;
 pub mod journal;
+#[doc(hidden)]
+pub mod limits;
 #[doc(hidden)]
 pub mod machine;
 #[doc(hidden)]

@@ -2,8 +2,8 @@
 //!
 //! Every [`DiskInFront`] is a [`Disk`], and every [`FileInFront`] is a [`DiskFile`]. By default,
 //! zeroing and direct writes go through the wrapper's own `write_at`, so overriding that method
-//! intercepts all writes. A wrapped file never reads without waiting, so no read passes by the
-//! wrapper either.
+//! intercepts all writes. By default, a wrapped file never reads without waiting, so no read passes
+//! by the wrapper either.
 
 use std::io::IoSlice;
 use std::path::Path;
@@ -89,6 +89,12 @@ pub trait FileInFront: Send + Sync + 'static {
         fn allocated_bytes() -> Result<Option<u64>>;
     }
 
+    /// Returns `false`, so that each read passes through [`Self::read_at`].
+    fn read_without_waiting(&self, buffer: &mut [u8], offset: u64) -> bool {
+        let _ = (buffer, offset);
+        false
+    }
+
     /// Calls [`Self::write_at`] for each folio.
     fn write_past_cache(&self, bytes: &[u8], offset: u64) -> Result<()> {
         write_in_folios(bytes, offset, |parts, at| self.write_at(parts, at))
@@ -115,6 +121,7 @@ impl<F: FileInFront> DiskFile for F {
     }
     forward! { via FileInFront;
         fn read_at(buffer: &mut [u8], offset: u64) -> Result<usize>;
+        fn read_without_waiting(buffer: &mut [u8], offset: u64) -> bool;
         fn start_read(offset: u64, length: u64) -> ();
         fn read_past_cache(buffer: &mut [u8], offset: u64) -> Result<usize>;
         fn write_at(parts: &[IoSlice<'_>], offset: u64) -> Result<()>;

@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 use calamus_disk::ids::{Digest, LogIndex, TxnId};
 
 use crate::journal::LogEnd;
+use crate::limits::tuned;
 use crate::store::AppliedState;
 use crate::sync::Mutex;
 
-const MARK_EVERY_BYTES: u64 = 1 << 20;
+const MARK_EVERY_BYTES: usize = 1 << 20;
 
 /// An applied state and its position in the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,7 +52,7 @@ impl Marks {
     pub(super) fn note(&self, frame_bytes: usize, state: impl FnOnce() -> (Mark, LogIndex)) {
         let mut inner = self.0.lock();
         inner.bytes_since += frame_bytes as u64;
-        if inner.bytes_since >= MARK_EVERY_BYTES {
+        if inner.bytes_since >= tuned("feed.mark_bytes", MARK_EVERY_BYTES) as u64 {
             inner.bytes_since = 0;
             let (mark, first) = state();
             inner.by_next = inner.by_next.split_off(&first);

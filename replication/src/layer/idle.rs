@@ -37,6 +37,7 @@ use std::time::Duration;
 
 use calamus_disk::ids::{Term, Timeline};
 use calamus_engine::ReadTxn;
+use calamus_engine::limits::tuned;
 use calamus_engine::tree::btree::Entry;
 use calamus_engine::txn::Batch;
 use prost::Message;
@@ -324,7 +325,8 @@ impl IdleTimes {
             txn.drop_tree(self.tree)?;
         }
         self.may_have_marks = true;
-        for id in self.unmarked.iter().take(MARKS_AT_ONCE) {
+        let most_marks = tuned("leases.marks", MARKS_AT_ONCE);
+        for id in self.unmarked.iter().take(most_marks) {
             if let Some(since) = self.idle_since.get(id) {
                 txn.put(self.tree, &id.to_be_bytes(), &micros(*since).to_be_bytes())?;
             }

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use calamus_disk::ids::Term;
 use calamus_engine::ReadTxn;
+use calamus_engine::limits::tuned;
 use calamus_engine::tree::btree::Entry;
 
 use super::{IdleTimes, LayerError, LayerTxn, LeaseClock};
@@ -174,7 +175,7 @@ impl LeaseTimes {
                     .map(u64::from_be_bytes)
                     .map_err(|error| LayerError::unreadable(self.tree, error))?;
                 self.walk = Some(id);
-                if taken == ADOPTED_AT_ONCE {
+                if taken == tuned("leases.adopted", ADOPTED_AT_ONCE) {
                     return Ok(());
                 }
                 let ttl = (self.ttl_in)(&cursor.value().to_vec()?)?;

@@ -44,6 +44,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use calamus_disk::ids::{ClusterId, RaftId, Term};
+use calamus_engine::limits::tuned;
 use calamus_proto::EXTENSION_LAYER;
 use calamus_proto::raft::v1::ForwardRequest;
 use calamus_proto::v1::operation::Kind;
@@ -145,7 +146,7 @@ impl Forwarding {
         system: bool,
     ) -> Result<TxnResponse, TxnError> {
         let bytes = txn.encoded_len();
-        if bytes <= LARGE_BYTES
+        if bytes <= tuned("forward.large_bytes", LARGE_BYTES)
             && let Some(stream) = self.stream_to(leader)
         {
             let wait = self.timeout_of(&txn);

@@ -47,6 +47,7 @@ use std::time::Duration;
 use calamus_disk::error::StorageError;
 use calamus_disk::ids::{LogId, LogIndex};
 use calamus_engine::journal::{Done, Frame};
+use calamus_engine::limits::tuned;
 use calamus_engine::replica::{Engine, FailPoints};
 use futures::{Stream, TryStreamExt, stream};
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -354,7 +355,8 @@ impl LogReader {
             return Ok(Vec::new());
         }
         let is_start = |frame: &Frame| frame.log_id().index == start;
-        let frames = match self.engine.read_frames(start, end, READ_BYTES) {
+        let read_bytes = tuned("raft.read_bytes", READ_BYTES);
+        let frames = match self.engine.read_frames(start, end, read_bytes) {
             Ok(frames) if frames.first().is_some_and(is_start) => frames,
             _ if !self.holds(start) => return Ok(Vec::new()),
             Ok(frames) => {

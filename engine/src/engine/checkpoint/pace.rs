@@ -24,6 +24,7 @@ use calamus_disk::error::StorageError;
 use super::PagesWritten;
 use super::brake::Brake;
 use crate::engine::Core;
+use crate::limits::tuned;
 use crate::store::Store;
 use crate::sync::thread;
 
@@ -208,6 +209,7 @@ impl<'a> WriteThrottle<'a> {
         } else {
             PAGES_PER_SYNC
         };
+        let pages_per_sync = tuned("checkpoint.pages_per_sync", pages_per_sync);
         let sync_is_due = progress.written - self.synced.get() >= pages_per_sync;
         let fail_points = &self.core.options.fail_points;
         if sync_is_due && !fail_points.is_set("checkpoint.no_data_sync") {

@@ -15,6 +15,7 @@ use calamus_disk::ids::{LogIndex, PageNumber, Timeline};
 use super::in_place::{PutError, put_in_place};
 use crate::journal::Journal;
 use crate::journal::{Frame, FrameKind, ReadFrom};
+use crate::limits::tuned;
 use crate::store::record::{Record, RecordError};
 use crate::store::versions::Image;
 use crate::store::{AppliedState, DataFile, View, offset_of};
@@ -34,7 +35,8 @@ pub(crate) fn for_each_frame<E: From<StorageError>>(
 ) -> Result<(), E> {
     let mut at = from;
     while at < until {
-        let frames = journal.read_from(source, LogIndex(at), LogIndex(until), READ_BYTES)?;
+        let read_bytes = tuned("recovery.read_bytes", READ_BYTES);
+        let frames = journal.read_from(source, LogIndex(at), LogIndex(until), read_bytes)?;
         assert!(!frames.is_empty(), "the journal must hold frame {at}");
         for frame in &frames {
             each(frame)?;
@@ -122,7 +124,7 @@ impl<'d> BlindReplay<'d> {
         if fail_points.is_set("recovery.full_images_skip_zeros") {
             keep_stale_bytes(self.data, &mut self.images, record)?;
         }
-        if self.images.len() > MAX_IMAGES {
+        if self.images.len() > tuned("recovery.images", MAX_IMAGES) {
             self.flush()?;
         }
         Ok(())

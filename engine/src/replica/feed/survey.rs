@@ -16,11 +16,12 @@ use calamus_disk::error::StorageError;
 use calamus_disk::ids::LogIndex;
 
 use crate::journal::FrameKind;
+use crate::limits::tuned;
 use crate::store::record::{Record, RecordHeader};
 use crate::store::{Mark, Store};
 
 /// The number of frames in one step.
-const STEP_FRAMES: u64 = 2048;
+const STEP_FRAMES: usize = 2048;
 /// How much of the journal is read at a time, in bytes.
 const READ_BYTES: usize = 4 << 20;
 
@@ -32,7 +33,8 @@ pub(super) fn add_earlier_mark(
     oldest: Mark,
 ) -> Result<(), StorageError> {
     let until = oldest.end.next_index();
-    let from = first.max(LogIndex(until.0.saturating_sub(STEP_FRAMES)));
+    let step_frames = tuned("feed.survey_frames", STEP_FRAMES) as u64;
+    let from = first.max(LogIndex(until.0.saturating_sub(step_frames)));
     let end = store.journal.end_before(from);
     let headers = match read_headers(store, from, until) {
         Ok(headers) => headers,

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use calamus_disk::ids::{LogId, LogIndex, RaftId};
+use calamus_engine::limits::tuned;
 use calamus_engine::replica::seed::{SeedError, SeedSource};
 use calamus_engine::replica::{Engine, Pin};
 use calamus_proto::raft::v1 as wire;
@@ -250,7 +251,7 @@ fn pump(
     sender: &mpsc::Sender<Result<wire::SeedChunk, Status>>,
 ) -> Result<(), Status> {
     let chunk_bytes = match request.chunk_bytes as usize {
-        0 => CHUNK_BYTES,
+        0 => tuned("seeding.chunk_bytes", CHUNK_BYTES),
         preferred => preferred.clamp(64 << 10, 4 << 20),
     };
     throttle.pace.begins();

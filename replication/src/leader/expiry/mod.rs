@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_disk::ids::Term;
+use calamus_engine::limits::tuned;
 use calamus_engine::txn::{Batch, BatchError};
 use calamus_engine::{ReadTxn, TreeKind};
 use prost::Message;
@@ -321,7 +322,7 @@ fn due(txn: &LayerTxn<'_>, now: Duration) -> Result<Vec<(Vec<u8>, TreeKey)>, Lay
     let mut at_entry = cursor.first()?;
     while at_entry && found.len() < MANY_KEYS {
         let sweep = sweep_of(cursor.key())?;
-        let has_few = found.len() < FEW_KEYS;
+        let has_few = found.len() < tuned("expiry.keys", FEW_KEYS);
         let wanted_from = if has_few { sweep } else { sweep + OVERDUE };
         if now < wanted_from {
             break;

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use calamus_disk::ids::{Term, Timeline};
+use calamus_engine::replica::FailPoints;
 use calamus_engine::txn::Batch;
 use calamus_proto::v1::{TxnResponse, TxnSession};
 use prost::Message;
@@ -257,7 +258,10 @@ impl Sessions {
     /// floor.
     pub(super) fn used(&mut self, id: SessionId, lowest: u64, now_micros: u64) -> u64 {
         self.began_micros.get_or_insert(now_micros);
-        let stored = self.stored(id).floor;
+        let mut stored = self.stored(id).floor;
+        if FailPoints::from_environment().is_set("sessions.stored_floor_ignored") {
+            stored = 0;
+        }
         let memory = self.memory.entry(id).or_default();
         memory.last_used_micros = memory.last_used_micros.max(now_micros);
         memory.floor = memory.floor.max(stored).max(lowest);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use calamus_engine::limits::tuned;
 use calamus_proto::MAX_MESSAGE_BYTES;
 use calamus_proto::raft::v1::forwarded_answer::Result as Answer;
 use calamus_proto::raft::v1::{ForwardStreamRequest, ForwardedAnswer, ForwardedWrite};
@@ -135,7 +136,10 @@ impl Ledger {
         self.check_invariants();
         let mut message = ForwardStreamRequest::default();
         message.abandoned = std::mem::take(&mut self.abandoned);
-        let most_writes = self.unsent.len().min(MESSAGE_WRITES);
+        let most_writes = self
+            .unsent
+            .len()
+            .min(tuned("forward.message_writes", MESSAGE_WRITES));
         message.writes.reserve(most_writes);
         let mut message_bytes = 0;
         while message.writes.len() < most_writes

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use calamus_disk::ids::RaftId;
+use calamus_engine::limits::tuned;
 use calamus_proto::raft::v1::forwarded_answer::Result as Answer;
 use calamus_proto::raft::v1::{
     ForwardRequest, ForwardStreamRequest, ForwardStreamResponse, ForwardedAnswer,
@@ -246,7 +247,9 @@ impl ServedStream {
     fn queue(&mut self, ticket: Ticket, answer: Option<Answer>) {
         let bytes = answer.as_ref().map_or(0, Answer::encoded_len);
         match answer {
-            Some(Answer::Response(response)) if bytes > LARGE_BYTES => {
+            Some(Answer::Response(response))
+                if bytes > tuned("forward.part_bytes", LARGE_BYTES) =>
+            {
                 let encoded = Bytes::from(response.encode_to_vec());
                 self.large.push_back((ticket, encoded));
             }
@@ -264,7 +267,7 @@ impl ServedStream {
         let mut message = ForwardStreamResponse::default();
         message.answers.reserve(self.small.len());
         let mut message_bytes = 0;
-        while message_bytes < MESSAGE_BYTES
+        while message_bytes < tuned("forward.answer_bytes", MESSAGE_BYTES)
             && let Some((ticket, answer, bytes)) = self.small.pop_front()
         {
             message_bytes += bytes;
@@ -273,7 +276,7 @@ impl ServedStream {
         }
 
         if let Some((ticket, mut rest)) = self.large.pop_front() {
-            let part = rest.split_to(rest.len().min(LARGE_BYTES));
+            let part = rest.split_to(rest.len().min(tuned("forward.part_bytes", LARGE_BYTES)));
             let answer = if rest.is_empty() {
                 self.window.leave(ticket.request_bytes);
                 Answer::LastPart(part)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use calamus_engine::TxnId;
+use calamus_engine::limits::tuned;
 use calamus_engine::replica::feed::{FeedError, FeedPosition, FrameChanges};
 use calamus_engine::replica::{Engine, Timeline};
 use calamus_host::status::of_txn_error;
@@ -476,7 +477,7 @@ impl Watcher {
             };
             let mut bytes = 0;
             let mut too_large = None;
-            while bytes < READ_BYTES
+            while bytes < tuned("watch.list_bytes", READ_BYTES)
                 && let Some(frame) = frames.next()
             {
                 let new = cursor.take(&frame.changes).map_err(ended)?.len();
@@ -486,7 +487,7 @@ impl Watcher {
                 let Some(batch) = batch else {
                     continue;
                 };
-                if batch.bytes.len() > MAX_BATCH_BYTES {
+                if batch.bytes.len() > tuned("watch.batch_bytes", MAX_BATCH_BYTES) {
                     too_large = Some((frame, new));
                     break;
                 }
@@ -633,7 +634,7 @@ fn resolve_start(engine: &Engine, start: &Start) -> Result<FeedPosition, StreamE
 /// Reads and decodes frames from the journal.
 fn read(engine: &Engine, from: &FeedPosition) -> Result<Vec<Arc<SharedFrame>>, StreamEnd> {
     let frames = engine
-        .committed_frames(from, READ_BYTES)
+        .committed_frames(from, tuned("watch.read_bytes", READ_BYTES))
         .map_err(|error| of_feed(engine, error))?;
     let decoded = frames
         .into_iter()

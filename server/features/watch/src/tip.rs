@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use calamus_engine::limits::tuned;
 use calamus_engine::replica::feed::FrameChanges;
 use calamus_engine::replica::{Engine, JournalTail, LogId, LogIndex, TailCloser, TailError};
 use parking_lot::Mutex;
@@ -207,12 +208,13 @@ impl Tip {
         let mut ring = self.ring.lock();
         ring.bytes += changes.frame().frame_bytes();
         ring.fresh_bytes += changes.frame().frame_bytes();
-        if ring.fresh_bytes > TIP_BYTES / 3 {
+        let tip_bytes = tuned("watch.tip_bytes", TIP_BYTES);
+        if ring.fresh_bytes > tip_bytes / 3 {
             ring.fresh_bytes = 0;
             self.turned.notify_waiters();
         }
         ring.frames.push_back(SharedFrame::new(changes));
-        while ring.bytes > TIP_BYTES && ring.frames.len() > 1 {
+        while ring.bytes > tip_bytes && ring.frames.len() > 1 {
             let evicted = ring.frames.pop_front().expect("the ring is not empty");
             ring.bytes -= evicted.bytes();
         }

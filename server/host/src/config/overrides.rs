@@ -6,10 +6,14 @@ use std::sync::Arc;
 
 use calamus_disk::Disk;
 use calamus_engine::EngineOptions;
+use calamus_replication::NodeConfig;
 use tokio::sync::Notify;
 
 /// Changes the options that the flags have given the engine.
 pub type AdjustEngine = Arc<dyn Fn(&mut EngineOptions) + Send + Sync>;
+
+/// The same for the consensus of a database.
+pub type AdjustConsensus = Arc<dyn Fn(&mut NodeConfig) + Send + Sync>;
 
 /// What a node has just done with its copy of a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -62,6 +66,8 @@ pub struct Overrides {
     pub backup_disk: Option<Arc<dyn Disk>>,
     /// Can set sizes far below those that the flags allow.
     pub adjust_engine: Option<AdjustEngine>,
+    /// Can set the limits of batches and sessions, which have no flags.
+    pub adjust_consensus: Option<AdjustConsensus>,
     /// Stops this node as SIGUSR1 would. A signal would reach all nodes of the process.
     pub stop: Arc<Notify>,
     /// Is called after each step, and may crash the node.

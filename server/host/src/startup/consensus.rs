@@ -19,7 +19,7 @@ pub fn options(
     members_at: Vec<String>,
 ) -> Result<NodeConfig, Failure> {
     let defaults = NodeConfig::default();
-    Ok(NodeConfig {
+    let mut options = NodeConfig {
         election_timeout: config.election_timeout(),
         heartbeat_interval: config.heartbeat_interval(),
         // Connecting takes a round trip, which may be nearly as long as the election timeout.
@@ -35,7 +35,11 @@ pub fn options(
             ..MergerOptions::default()
         },
         ..defaults
-    })
+    };
+    if let Some(adjust) = &config.overrides.adjust_consensus {
+        adjust(&mut options);
+    }
+    Ok(options)
 }
 
 pub fn relay_of(

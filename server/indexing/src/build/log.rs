@@ -7,6 +7,7 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use calamus_engine::replica::FailPoints;
 use calamus_replication::layer::{LayerError, LayerTxn};
 use prost::Message;
 
@@ -40,7 +41,8 @@ impl<K: Kind> Index<K> {
         key: &[u8],
         entry: &[u8],
     ) -> Result<(), LayerError> {
-        if self.is_pending(key, entry) {
+        let is_broken = FailPoints::from_environment().is_set("index.delete_not_logged");
+        if self.is_pending(key, entry) && !is_broken {
             append(txn, &self.log_tree(), entry, None)?;
         }
         // After a lost run, the home may have a pending entry too.

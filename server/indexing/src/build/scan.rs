@@ -1,5 +1,6 @@
 //! Reads the documents of one step, and moves the cursor past them.
 
+use calamus_engine::limits::tuned;
 use calamus_replication::layer::{LayerError, LayerTxn};
 
 use crate::{Definition, Index, Kind, json};
@@ -39,6 +40,7 @@ pub fn next_documents<K: Kind>(
             let key = cursor.key();
             key.clone_into(&mut end);
             if weight * shrink >= K::STEP_WEIGHT
+                || documents.len() >= tuned("index.step_documents", K::STEP_WEIGHT)
                 || bytes * shrink >= STEP_BYTES
                 || steps >= PARSING_STEPS
             {

@@ -38,6 +38,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use calamus_engine::limits::tuned;
 use calamus_replication::layer::{LayerError, LayerTxn, State};
 use calamus_replication::version::Capability;
 
@@ -101,7 +102,7 @@ impl Runs {
 
         let mut run = kept.unwrap_or_default();
         let changes = log::take(txn, &log)?;
-        let step_entries = STEP_ENTRIES + changes.len();
+        let step_entries = tuned("index.step_entries", STEP_ENTRIES) + changes.len();
         run.add(changes);
 
         let mut stored = match index.stored.run.clone() {
@@ -167,7 +168,8 @@ impl Runs {
         // There must be space for another such step, and for the changes during the inserts.
         let after_next_step = run.bytes + (run.bytes - bytes_before);
         let wanted_bytes = after_next_step + after_next_step / 2;
-        let most_bytes = RUN_BYTES.checked_shr(index.stored.lost_runs).unwrap_or(0);
+        let run_bytes = tuned("index.run_bytes", RUN_BYTES);
+        let most_bytes = run_bytes.checked_shr(index.stored.lost_runs).unwrap_or(0);
         run.is_read = scanned.is_last
             || run.bytes >= most_bytes
             || !txn.allows(Capability::SortedRuns)?

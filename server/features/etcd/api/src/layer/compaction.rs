@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use calamus_engine::ReadTxn;
+use calamus_engine::limits::tuned;
 use calamus_engine::misses::has_missed;
 use calamus_engine::tree::page::PAGE_BYTES;
 use calamus_replication::layer::{LayerError, LedTime};
@@ -294,6 +295,7 @@ pub(super) fn sweep(
     writer.txn.frees_space();
     let began = Instant::now();
     let pages = HistorySize::of(writer)?.pages_to_sweep(*after_last_sweep) as usize;
+    let pages = tuned("etcd.swept_pages", pages);
     let mut changes = 0;
     let mut end = Position::start_of(writer.state.oldest().max(0));
     let mut marks = Vec::new();

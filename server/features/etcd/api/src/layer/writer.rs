@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use calamus_engine::Batch;
+use calamus_engine::limits::tuned;
 use calamus_proto::etcd::etcdserverpb::{RangeRequest, RangeResponse};
 use calamus_replication::layer::{LayerError, LayerTxn};
 
@@ -24,6 +25,10 @@ const SHORT_CHANGES: u32 = 64;
 const RESPONSE_BYTES: usize = 15 << 20;
 /// The budget of a transaction's ranges, about 8,000 keys or 8 MiB. Further ones are postponed.
 const RANGE_BYTES: usize = 8 << 20;
+
+fn part_keys() -> usize {
+    tuned("etcd.delete_keys", PART_KEYS)
+}
 
 pub(super) struct Writer<'a, 'b> {
     pub txn: &'a mut LayerTxn<'b>,
@@ -52,7 +57,8 @@ struct Part {
 impl Part {
     /// Counts a key, unless the part is full.
     fn take(&mut self, key: &[u8], record: &Record) -> bool {
-        let has_space = self.keys < PART_KEYS && self.bytes < PART_BYTES;
+        let has_space =
+            self.keys < part_keys() && self.bytes < tuned("etcd.delete_bytes", PART_BYTES);
         if has_space {
             self.keys += 1;
             self.bytes += key.len() + record.bytes();
@@ -70,13 +76,14 @@ impl<'a, 'b> Writer<'a, 'b> {
     ) -> Self {
         let is_short = txn.may_take_long().is_err();
         let budget = Budget::new(is_short, read_bytes);
+        let range_bytes = tuned("etcd.range_bytes", RANGE_BYTES);
         Writer {
             txn,
             state,
             bytes_left: RESPONSE_BYTES,
             singles: 0,
             postponed: Vec::new(),
-            range_budget: may_postpone.then(|| Budget::strict(is_short, RANGE_BYTES)),
+            range_budget: may_postpone.then(|| Budget::strict(is_short, range_bytes)),
             subs: 0,
             deferred: Vec::new(),
             part: Part::default(),
@@ -244,7 +251,7 @@ impl<'a, 'b> Writer<'a, 'b> {
         let view = self.view();
         let mut part = Part::default();
         let mut found = Vec::new();
-        for key in view.leased_keys(lease, PART_KEYS + 1)? {
+        for key in view.leased_keys(lease, part_keys() + 1)? {
             let record = view
                 .stored(&key)?
                 .ok_or_else(|| LayerError::unreadable(LEASED, "it names a missing key"))?;

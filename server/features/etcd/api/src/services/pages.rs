@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use calamus_engine::limits::tuned;
 use calamus_engine::{BatchError, ReadError};
 use calamus_proto::etcd::importpb::Version;
 use calamus_replication::layer::LayerError;
@@ -132,7 +133,7 @@ impl Pages {
         view.visit(span, self.revision, plan, &mut |found| {
             let value_bytes = if with_values { found.value_bytes() } else { 0 };
             bytes += memory_of(1, found.key().len() + value_bytes);
-            let is_full = bytes > PAGE_BYTES && keys > 0;
+            let is_full = bytes > tuned("etcd.page_bytes", PAGE_BYTES) && keys > 0;
             if keys == left || is_full {
                 rest = Some(Span {
                     start: Bytes::copy_from_slice(found.key()),

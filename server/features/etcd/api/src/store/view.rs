@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::ops::{Bound, ControlFlow};
 
 use bytes::Bytes;
+use calamus_engine::limits::tuned;
 use calamus_engine::tree::btree::PageSource;
 use calamus_engine::txn::BatchPages;
 use calamus_engine::{Batch, Cursor, ReadTxn, Value};
@@ -39,7 +40,11 @@ impl Budget {
     /// A short one ends with [`LayerError::TakesLong`], and any other after `bytes`.
     pub fn new(is_short: bool, bytes: usize) -> Budget {
         Budget {
-            left: Cell::new(if is_short { SHORT_BYTES } else { bytes }),
+            left: Cell::new(if is_short {
+                tuned("etcd.short_bytes", SHORT_BYTES)
+            } else {
+                bytes
+            }),
             is_short,
             has_counted: Cell::new(false),
             is_strict: false,

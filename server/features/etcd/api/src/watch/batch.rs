@@ -9,6 +9,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use calamus_engine::ReadTxn;
+use calamus_engine::limits::tuned;
 use calamus_memory::{Account, FREE_BYTES, Reservation};
 use calamus_proto::etcd::mvccpb::Event;
 use calamus_replication::layer::LayerError;
@@ -29,7 +30,7 @@ pub(super) fn reserve_cache(account: &Account, memory: &mut Reservation) -> usiz
     // A translated response gets one reservation for all, and must hold no other while it waits for
     // that.
     if !account.is_translated() && account.try_cover(memory, CACHE_BYTES) {
-        CACHE_BYTES
+        tuned("etcd.cache_bytes", CACHE_BYTES)
     } else {
         FREE_BYTES
     }

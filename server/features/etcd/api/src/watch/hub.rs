@@ -10,7 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use calamus_disk::FailPoints;
 use calamus_engine::ReadTxn;
+use calamus_engine::limits::tuned;
 use calamus_replication::layer::LayerError;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -255,6 +257,7 @@ impl Hub {
         }
         let mut changes = Vec::<Change>::new();
         let mut bytes = 0;
+        let read_bytes = tuned("etcd.hub_bytes", READ_BYTES);
         let mut next = Position::start_of(state.revision + 1);
         let is_watched = Cell::new(false);
         let needs_values = |change: &Change| {
@@ -263,9 +266,9 @@ impl Hub {
         };
         view.changes(from, needs_values, |change| {
             let is_full = if change.at.sub == 0 {
-                bytes >= READ_BYTES || from.sub > 0
+                bytes >= read_bytes || from.sub > 0
             } else {
-                bytes >= 4 * READ_BYTES
+                bytes >= 4 * read_bytes
             };
             if is_full || change.at.revision > state.revision {
                 next = next.min(change.at);
@@ -277,9 +280,10 @@ impl Hub {
             }
             Ok(ControlFlow::Continue(()))
         })?;
+        let is_broken = FailPoints::from_environment().is_set("etcd.hub_splits_revision");
         if next.sub > 0 && next.revision > from.revision {
             next.sub = 0;
-            changes.retain(|change| change.at < next);
+            changes.retain(|change| change.at < next || is_broken);
         }
         Ok(Read::Changes {
             changes,

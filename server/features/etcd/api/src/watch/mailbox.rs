@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use calamus_engine::limits::tuned;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tonic::Status;
@@ -182,7 +183,7 @@ impl Mailbox {
     /// Adds new changes of a watcher. Returns `false`, and keeps nothing, if the mailbox is full.
     pub fn put_changes(&self, token: Token, run: Run, bytes: usize, now: Instant) -> bool {
         let letters = &mut *self.letters.lock();
-        if letters.bytes >= MAILBOX_BYTES {
+        if letters.bytes >= tuned("etcd.mailbox_bytes", MAILBOX_BYTES) {
             return false;
         }
         if let Some(letter) = letters.unsealed_letter(token)

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use calamus_engine::limits::tuned;
 use calamus_memory::{Account, FREE_BYTES, OwnBody, Piece, Reservation, Shortage, message_header};
 use calamus_proto::etcd::etcdserverpb::WatchResponse;
 use prost::Message;
@@ -27,6 +28,10 @@ const LEAST_PIECE_BYTES: usize = 128;
 /// A cache is dropped if the client holds it up for longer.
 const CACHE_LIFE: Duration = Duration::from_millis(250);
 
+fn window_bytes() -> usize {
+    tuned("etcd.window_bytes", WINDOW_BYTES)
+}
+
 /// Where the responses go.
 #[derive(Clone)]
 pub(super) enum Way {
@@ -44,7 +49,7 @@ impl Way {
         let (pieces, receiver) = mpsc::unbounded_channel();
         let way = Way::Paced {
             pieces,
-            window: Arc::new(Semaphore::new(WINDOW_BYTES)),
+            window: Arc::new(Semaphore::new(window_bytes())),
         };
         (
             way,
@@ -166,7 +171,7 @@ impl Outlet {
         let mut piece = begin_message(head, fragment.encoded_bytes)?;
         let mut left_bytes = piece.len() + fragment.encoded_bytes;
         while left_bytes > 0 {
-            let length = left_bytes.min(PIECE_BYTES);
+            let length = left_bytes.min(window_bytes() / 2);
             let permit = self.wait_for_window(window, length, Some(sending)).await;
             piece.reserve_exact(length - piece.len());
             sending.batch.fill(&mut piece, length);
@@ -188,7 +193,7 @@ impl Outlet {
         bytes: usize,
         sending: Option<&mut Sending>,
     ) -> OwnedSemaphorePermit {
-        let permits = bytes.clamp(LEAST_PIECE_BYTES, WINDOW_BYTES) as u32;
+        let permits = bytes.clamp(LEAST_PIECE_BYTES, window_bytes()) as u32;
         if let Ok(permit) = window.clone().try_acquire_many_owned(permits) {
             return permit;
         }

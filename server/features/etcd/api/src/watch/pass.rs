@@ -12,6 +12,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use calamus_engine::ReadTxn;
+use calamus_engine::limits::tuned;
 use calamus_memory::{Account, FREE_BYTES, Reservation};
 use calamus_replication::layer::LayerError;
 
@@ -199,7 +200,8 @@ impl Pass {
     /// Each pass reads at least one revision.
     fn ends_before(&self, revision: i64) -> bool {
         let is_between_revisions = self.revision > 0 && revision > self.revision;
-        let is_full = self.open_orders == 0 || self.work_bytes >= PASS_BYTES;
+        let is_full =
+            self.open_orders == 0 || self.work_bytes >= tuned("etcd.pass_bytes", PASS_BYTES);
         is_between_revisions && is_full
     }
 
@@ -266,7 +268,7 @@ impl Pass {
         };
         self.work_bytes += change.bytes() + CHANGE_BYTES;
         let visited = self.matching.len() + self.filtering.len();
-        if visited > 1 && self.references >= REFERENCES_PER_REVISION {
+        if visited > 1 && self.references >= tuned("etcd.references", REFERENCES_PER_REVISION) {
             self.leave_half_behind();
         }
         self.references += visited;
@@ -348,7 +350,8 @@ impl Load {
         let has_earlier_revision = self
             .newest
             .is_some_and(|(newest, _)| newest.revision < at.revision);
-        if has_earlier_revision && (!fits || self.bytes >= RESPONSE_BYTES) {
+        let is_full = self.bytes >= tuned("etcd.response_bytes", RESPONSE_BYTES);
+        if has_earlier_revision && (!fits || is_full) {
             return None;
         }
         if fits {

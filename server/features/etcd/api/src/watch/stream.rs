@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use bytes::Bytes;
+use calamus_engine::limits::tuned;
 use calamus_memory::{Account, OwnBody, Reservation};
 use calamus_proto::etcd::etcdserverpb::watch_create_request::FilterType;
 use calamus_proto::etcd::etcdserverpb::watch_request::RequestUnion;
@@ -337,7 +338,7 @@ impl WatchStream {
         subscription.wants_previous = request.prev_kv;
         if request.fragment {
             let fragment_bytes = self.etcd.options().max_request_bytes + (512 << 10);
-            subscription.fragment_bytes = Some(fragment_bytes);
+            subscription.fragment_bytes = Some(tuned("etcd.fragment_bytes", fragment_bytes));
         }
         subscription
     }
