@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use calamus_disk::FailPoints;
+
 /// The most time that passes between two readings. The leader takes one ten times a second.
 const MAX_STEP: Duration = Duration::from_millis(500);
 
@@ -16,7 +18,12 @@ impl SteadyClock {
     /// The time since the first reading.
     pub fn advance(&mut self, reading: Duration) -> Duration {
         let last = self.last_reading.unwrap_or(reading);
-        self.now += reading.saturating_sub(last).min(MAX_STEP);
+        let mut step = reading.saturating_sub(last);
+        // The simulated year needs this fail point, because it skips the idle time of all machines.
+        if step > MAX_STEP && !FailPoints::from_environment().is_set("clock.leaps_counted") {
+            step = MAX_STEP;
+        }
+        self.now += step;
         self.last_reading = Some(last.max(reading));
         self.now
     }

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | `scenarios` | tests of whole nodes, with chosen faults |
 //! | `search` | runs many seeds, each in a process |
+//! | `year` | a run with `--year` |
 //! | `run` | the phases of one run |
 //! | `sites` | the replicas and the stand-by site of a run with `--replicas` |
 //! | `backups` | the location, the clone and the checks of a run with `--backups` |
@@ -40,6 +41,7 @@ mod scenarios;
 mod search;
 mod sites;
 mod trace;
+mod year;
 
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
@@ -138,6 +140,9 @@ struct Arguments {
     /// clone, and restore what health reports.
     #[arg(long, conflicts_with_all = ["voters", "layers", "replicas", "databases", "fault"])]
     backups: bool,
+    /// Run a secure cluster for a year with a light load, and skip the idle time of each day.
+    #[arg(long, conflicts_with_all = ["voters", "layers", "replicas", "databases", "backups", "fault"])]
+    year: bool,
     /// Use indexes, text, counters and series in each run. By default, every tenth seed does.
     #[arg(long)]
     layers: bool,
@@ -185,6 +190,9 @@ impl Arguments {
         if self.backups {
             flags.push("--backups".to_owned());
         }
+        if self.year {
+            flags.push("--year".to_owned());
+        }
         if self.layers {
             flags.push("--layers".to_owned());
         }
@@ -208,13 +216,20 @@ impl Arguments {
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     FailPoints::obey_environment();
-    if arguments.plant.is_some() && !FailPoints::obeys_environment() {
-        eprintln!("cannot plant a bug: this build has no fail points; use `--profile simulation`");
+    let needs_fail_points = arguments.plant.is_some() || arguments.year;
+    if needs_fail_points && !FailPoints::obeys_environment() {
+        eprintln!(
+            "--plant and --year need fail points, and this build has none; use `--profile simulation`"
+        );
         return ExitCode::from(2);
     }
     if arguments.in_this_process {
         let log = arguments.log.parse().expect("clap has checked it");
         let planted = arguments.plant.unwrap_or_default();
+        if arguments.year {
+            let whole_year = move || year::run(planted);
+            run::simulate_with(arguments.seed, log, arguments.lent_heap, whole_year);
+        }
         let given = plan::Given {
             voters: arguments.voters,
             fault: arguments.fault,

@@ -196,7 +196,6 @@ impl Plan {
     }
 
     /// Three voters with the default timeouts, on a fast network, and without faults.
-    #[cfg(test)]
     pub fn calm() -> Plan {
         Plan {
             voters: 3,

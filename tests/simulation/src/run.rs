@@ -39,8 +39,25 @@ const RUN_LIMIT: Duration = Duration::from_secs(300);
 const SEED_WITH_ROLLBACK: u64 = 7;
 
 /// Simulates one seed, prints its trace and its report, and ends the program.
-#[expect(unsafe_code, reason = "it changes the allocator")]
 pub fn simulate(seed: u64, given: Given, planted: String, log: Targets, has_lent_heap: bool) -> ! {
+    simulate_with(seed, log, has_lent_heap, async move || {
+        let ended = timeout(RUN_LIMIT, direct(seed, given, planted)).await;
+        require!(
+            ended.is_ok(),
+            "the run does not end{}",
+            cluster().describe()
+        );
+    })
+}
+
+/// The same for a run that `director` leads, on the machine of the clients.
+#[expect(unsafe_code, reason = "it changes the allocator")]
+pub fn simulate_with(
+    seed: u64,
+    log: Targets,
+    has_lent_heap: bool,
+    director: impl AsyncFnOnce() + 'static,
+) -> ! {
     trace::capture(log);
     let threads = std::fs::read_dir("/proc/self/task").expect("/proc is mounted");
     assert_eq!(threads.count(), 1, "a simulation needs a program to itself");
@@ -50,13 +67,7 @@ pub fn simulate(seed: u64, given: Given, planted: String, log: Targets, has_lent
     kernel::run(seed, &machine_names(), move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
         let runtime = runtime.enable_all().build().expect("a runtime can start");
-        let ended =
-            runtime.block_on(async { timeout(RUN_LIMIT, direct(seed, given, planted)).await });
-        require!(
-            ended.is_ok(),
-            "the run does not end{}",
-            cluster().describe()
-        );
+        runtime.block_on(director());
         trace::finish(None)
     });
     trace::fail("all threads wait for ever")

@@ -5,18 +5,24 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
 use crate::trace::Report;
 use crate::{Arguments, heap};
 
-/// A run that takes this much real time has a thread that never waits.
-const REAL_TIME_LIMIT: Duration = Duration::from_secs(300);
+/// A run that uses this many seconds of a real processor has a thread that never waits. A limit on
+/// the clock would also end a sound run on a busy machine.
+const PROCESSOR_SECONDS: u64 = 300;
+const PROCESSOR_SECONDS_OF_A_YEAR: u64 = 3000;
+/// A run that takes this long has blocked in a call that is not simulated.
+const REAL_TIME_LIMIT: Duration = Duration::from_secs(3600);
 /// How many lines of its trace a failure shows.
 const LAST_LINES: usize = 40;
 /// With fewer seeds for each job, memory to lend costs more time than it saves.
@@ -101,13 +107,25 @@ fn run_child(arguments: &Arguments, seed: u64, memory: Option<&File>) -> io::Res
         Some(memory) => command.arg("--lent-heap").stdin(memory.try_clone()?),
         None => command.stdin(Stdio::null()),
     };
+    let real_folder = tempfile::tempdir()?;
     let mut child = command
+        .current_dir(real_folder.path())
         .arg("--in-this-process")
         .args(arguments.flags_for(seed))
         .env_clear()
         .env("GLIBC_TUNABLES", calamus_kernel::ALLOCATOR_SETTINGS)
         .stdout(Stdio::piped())
         .spawn()?;
+    let seconds = if arguments.year {
+        PROCESSOR_SECONDS_OF_A_YEAR
+    } else {
+        PROCESSOR_SECONDS
+    };
+    let limit = Rlimit {
+        current: Some(seconds),
+        maximum: Some(seconds + 1),
+    };
+    prlimit(Some(Pid::from_child(&child)), Resource::Cpu, limit)?;
     let mut pipe = child.stdout.take().expect("it is piped");
     let (done, is_done) = mpsc::channel();
     let reader = std::thread::spawn(move || {
@@ -132,6 +150,8 @@ fn run_child(arguments: &Arguments, seed: u64, memory: Option<&File>) -> io::Res
         Err(_) => Report {
             violation: Some(if has_hung {
                 format!("the run has not ended after {REAL_TIME_LIMIT:?} of real time")
+            } else if status.signal() == Some(libc::SIGXCPU) {
+                format!("the run has not ended after {seconds} s of processor time")
             } else {
                 format!("the run has ended without a report, with {status}")
             }),

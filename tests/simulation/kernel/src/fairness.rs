@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-const LONGER_THAN_ANY_RUN: Duration = Duration::from_secs(1_000_000);
+const LONGER_THAN_ANY_RUN: Duration = Duration::from_secs(100_000_000);
 
 thread_local! {
     static CLOCK_ERROR: Cell<Duration> = const { Cell::new(Duration::ZERO) };

@@ -62,6 +62,8 @@ use self::sockets::Descriptors;
 
 /// The directory of a node, on every machine.
 pub const DIRECTORY: &CStr = c"/simulated-node";
+/// Paths that begin with this lead to real files, which all machines share.
+pub const REAL_FOLDER: &str = "/proc/self/cwd/";
 /// The value of `GLIBC_TUNABLES`. Otherwise the C library would map an arena for each simulated thread.
 pub const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1";
 
@@ -69,6 +71,8 @@ pub const ALLOCATOR_SETTINGS: &str = "glibc.malloc.arena_max=1";
 static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
 /// The simulated time since the start, in nanoseconds.
 static NOW: AtomicU64 = AtomicU64::new(0);
+/// The skipped time that the wall clocks and the raw clocks do not show yet, in nanoseconds.
+static HIDDEN: AtomicU64 = AtomicU64::new(0);
 
 thread_local! {
     /// Only the carrier has one.
@@ -95,6 +99,16 @@ pub struct Kernel {
 /// The simulated time since the start.
 pub fn now() -> Duration {
     Duration::from_nanos(NOW.load(Ordering::Relaxed))
+}
+
+/// The same by the wall clocks and the raw clocks.
+fn shown_now() -> Duration {
+    now() - Duration::from_nanos(HIDDEN.load(Ordering::Relaxed))
+}
+
+/// Lets the wall clocks and the raw clocks follow the leap of [`Kernel::skip_when_idle`].
+pub fn show_skipped_time() {
+    HIDDEN.store(0, Ordering::Relaxed);
 }
 
 /// The name of the calling thread's machine; empty outside a simulated thread.

@@ -5,7 +5,7 @@ use std::ffi::CString;
 use std::time::Duration;
 
 use super::scheduler::{self, Signal, ThreadId};
-use super::{Kernel, MachineId, call, now};
+use super::{Kernel, MachineId, call, shown_now};
 
 /// What every wall clock shows at the start: the first of January 2030.
 const WALL_CLOCK_AT_START: Duration = Duration::from_secs(1_893_456_000);
@@ -44,7 +44,7 @@ impl Machine {
     }
 
     pub fn wall_clock(&self) -> Duration {
-        self.wall_clock_offset + now()
+        self.wall_clock_offset + shown_now()
     }
 }
 

@@ -9,13 +9,15 @@ use rand::RngExt;
 
 use super::fiber::{self, Fiber};
 use super::network::Flow;
-use super::{Kernel, MACHINE_NAME, NOW, ProcessId, ProcessState, call, fairness, now};
+use super::{HIDDEN, Kernel, MACHINE_NAME, NOW, ProcessId, ProcessState, call, fairness, now};
 use crate::trace;
 
 /// The most time that one turn of a thread takes. Even a thread that never waits moves time on.
 const LONGEST_TURN: Duration = Duration::from_micros(20);
 /// On a busy machine, one in this many threads that wake up has to wait for a processor.
 const LATE_ONE_IN: u32 = 16;
+/// If nothing is due for this long, no packet is on its way, and no healthy disk is working.
+const SHORTEST_IDLE_TIME: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ThreadId(usize);
@@ -65,6 +67,8 @@ pub struct Scheduler {
     waiters: BTreeMap<Signal, Vec<ThreadId>>,
     events: BTreeMap<EventKey, Event>,
     events_so_far: u64,
+    /// The time that passes at once, as soon as all machines are idle.
+    time_to_skip: Duration,
 }
 
 /// Makes the calling thread wait for `signal`, at most until `deadline`. Returns whether the signal
@@ -89,6 +93,12 @@ impl Kernel {
     /// The process of the calling thread.
     pub fn current_process(&self) -> ProcessId {
         self.scheduler.threads[self.scheduler.current.0].process
+    }
+
+    /// Lets `time` pass at the next moment at which all machines are idle. The timers that were due
+    /// meanwhile fire late. Only the monotonic clocks leap, until [`show_skipped_time`](crate::show_skipped_time).
+    pub fn skip_when_idle(&mut self, time: Duration) {
+        self.scheduler.time_to_skip = time;
     }
 
     pub(super) fn has_ended(&self, id: ThreadId) -> bool {
@@ -190,7 +200,11 @@ impl Kernel {
                 continue;
             }
             let ((next, _), _) = self.scheduler.events.first_key_value()?;
-            advance_to(*next);
+            let next = *next;
+            if next >= now() + SHORTEST_IDLE_TIME {
+                skip(std::mem::take(&mut self.scheduler.time_to_skip));
+            }
+            advance_to(next);
         }
     }
 
@@ -236,6 +250,12 @@ impl Kernel {
         }
         None
     }
+}
+
+fn skip(time: Duration) {
+    let nanos = u64::try_from(time.as_nanos()).expect("it is less than centuries");
+    NOW.fetch_add(nanos, Ordering::Relaxed);
+    HIDDEN.fetch_add(nanos, Ordering::Relaxed);
 }
 
 fn advance_to(time: Duration) {

@@ -8,7 +8,7 @@ use rand::Rng;
 use super::{replace, returned};
 use crate::fiber::is_fiber;
 use crate::processes::is_test;
-use crate::{DIRECTORY, HAS_BEGUN, ProcessState, Variables, call, exit};
+use crate::{DIRECTORY, HAS_BEGUN, ProcessState, REAL_FOLDER, Variables, call, exit};
 
 /// The number of processors of every machine.
 const PROCESSORS: usize = 2;
@@ -61,14 +61,16 @@ replace! {
     }
 
     /// A node's files are on its simulated disk. It asks the real file system only for the identity
-    /// of its directory, so that is the only path which exists here.
+    /// of its directory, so that is the only path which exists here, apart from [`REAL_FOLDER`].
     fn statx(
         directory: c_int,
         path: *const c_char,
         flags: c_int,
         mask: c_uint,
         found: *mut libc::statx,
-    ) -> c_int where (directory == libc::AT_FDCWD && !is_test()) {
+    ) -> c_int
+    // SAFETY: the caller passes a C string.
+    where (directory == libc::AT_FDCWD && !is_test() && unsafe { !is_real(path) }) {
         // SAFETY: the caller passes a C string, and a place for the result. All of the result's
         // fields are numbers.
         unsafe {
@@ -98,6 +100,14 @@ replace! {
         });
         exit()
     }
+}
+
+/// # Safety
+/// `path` must be a C string.
+unsafe fn is_real(path: *const c_char) -> bool {
+    // SAFETY: the caller vouches for it.
+    let path = unsafe { CStr::from_ptr(path) };
+    path.to_bytes().starts_with(REAL_FOLDER.as_bytes())
 }
 
 /// Fills a buffer from the seed, and returns its length.

@@ -9,7 +9,7 @@ use super::process::fill_at_random;
 use super::{duration_of, replace, returned};
 use crate::scheduler::{self, Signal};
 use crate::sockets::Outcome;
-use crate::{call, fairness, now};
+use crate::{call, fairness, now, shown_now};
 
 /// What the monotonic clock shows at the start. Programs subtract from it.
 const UPTIME_AT_START: Duration = Duration::from_secs(1_000_000);
@@ -48,6 +48,7 @@ replace! {
             libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE => {
                 call(|kernel| kernel.machine_of(kernel.current_process()).wall_clock())
             }
+            libc::CLOCK_MONOTONIC_RAW => UPTIME_AT_START + shown_now(),
             _ => UPTIME_AT_START + now() + fairness::clock_error(),
         };
         let shown = timespec {
