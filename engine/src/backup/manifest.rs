@@ -270,6 +270,11 @@ impl Manifest {
         if !self.start.is_valid() || !self.end.is_valid() {
             return false;
         }
+        // A listing compares the parts with the store, so sums of this size cannot overflow.
+        let part_bytes: u128 = self.parts.iter().map(|part| u128::from(part.bytes)).sum();
+        if part_bytes != u128::from(self.stored_bytes) {
+            return false;
+        }
         let first = self.start.next_index().0;
         let end = self.end.next_index().0;
         end.checked_sub(first) == Some(self.frames)

@@ -102,11 +102,10 @@ pub(super) fn replay(
                     };
                     if until.is_some_and(|until| record.header.last_txn > until) {
                         // The pages of a full backup are consistent only after all of its frames.
-                        assert_eq!(
-                            manifest.kind,
-                            BackupKind::Incremental,
-                            "the full backup ends by the restore point"
-                        );
+                        if manifest.kind == BackupKind::Full {
+                            let what = "its frames go beyond the transaction at which it ends";
+                            return Err(damaged(what.to_owned()));
+                        }
                         tracker.state = before;
                         return Ok(Break(()));
                     }
