@@ -2,7 +2,10 @@
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Settings contain no NUL character,
 /// so the position of a zero byte reveals the UTF-16 byte order.
-pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
+pub fn decode_text(mut bytes: &[u8]) -> Result<String, String> {
+    while let Some(rest) = bytes.strip_prefix(b"\xef\xbb\xbf") {
+        bytes = rest;
+    }
     let units = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let units: Vec<u16> = bytes
             .chunks(2)
@@ -12,7 +15,6 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
             .map_err(|_| "the file is invalid UTF-16; save it as UTF-8".to_owned())
     };
     match bytes {
-        [0xef, 0xbb, 0xbf, rest @ ..] => decode_text(rest),
         [0xff, 0xfe, rest @ ..] => units(rest, u16::from_le_bytes),
         [0xfe, 0xff, rest @ ..] => units(rest, u16::from_be_bytes),
         [1..=255, 0, ..] => units(bytes, u16::from_le_bytes),
@@ -24,5 +26,16 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
                 "line {line} has a character that is not saved as UTF-8; save the file as UTF-8"
             )
         }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_full_of_byte_order_marks_does_not_overflow_the_stack() {
+        let text = "\u{feff}".repeat(300_000) + "a";
+        assert_eq!(decode_text(text.as_bytes()).as_deref(), Ok("a"));
     }
 }
