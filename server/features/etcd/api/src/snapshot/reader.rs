@@ -4,6 +4,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
+use calamus_disk::ids::NEVER_REACHED;
 use calamus_proto::etcd::etcdserverpb::{AlarmMember, AlarmType};
 use calamus_proto::etcd::{authpb, importpb, mvccpb};
 use prost::Message;
@@ -267,7 +268,7 @@ fn version(
         };
     } else if kv.mod_revision != revision
         || !(1..=revision).contains(&kv.create_revision)
-        || kv.version < 1
+        || !(1..NEVER_REACHED.cast_signed()).contains(&kv.version)
     {
         return Err(bad());
     }

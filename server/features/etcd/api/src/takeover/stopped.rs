@@ -89,6 +89,10 @@ impl StoppedMember {
         let contents = file.contents()?;
         let requests = replay::requests(log.unsaved_requests(), &standing, &contents.accounts)
             .map_err(ReadError::Unsettled)?;
+        // Each request may take a revision.
+        if contents.revision >= MAX_REVISION - requests.len() as i64 {
+            return Err(ReadError::Unsettled("its revision is 2^62 or more"));
+        }
         let mut replay = Replay::new(contents, requests);
         let mut hash = Context::new(&SHA256);
         let mut size = ImportSize::default();
@@ -104,9 +108,6 @@ impl StoppedMember {
         }
         let (contents, replayed) = replay.run();
         replayed.iter().for_each(visit);
-        if contents.revision >= MAX_REVISION {
-            return Err(ReadError::Unsettled("its revision is 2^62 or more"));
-        }
 
         Ok(StoppedMember {
             cluster_id: log.ids.cluster,
