@@ -226,6 +226,9 @@ impl<'a> Visitor<'a> for Elements {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
+    use serde_json::Value;
+
     use super::*;
 
     #[test]
@@ -269,5 +272,42 @@ mod tests {
             fields(long.as_bytes(), ["a"]),
             Err(Flaw::Field(_))
         ));
+    }
+
+    /// The values at a path, from a document in memory.
+    fn reference<'a>(value: &'a Value, names: &[Cow<'_, str>]) -> Vec<&'a Value> {
+        let Some((name, rest)) = names.split_first() else {
+            return vec![value];
+        };
+        let elements = match value.get(&**name) {
+            Some(Value::Array(elements)) => elements.iter().collect(),
+            member => Vec::from_iter(member),
+        };
+        elements
+            .into_iter()
+            .flat_map(|one| reference(one, rest))
+            .collect()
+    }
+
+    /// The parts are a path and a document.
+    #[test]
+    fn fuzz_index_path() {
+        let samples = [
+            r#"a.b<|>{"a": 0, "\u0061": [{"b": [1, [2], "é"]}, 7, {"b": null}, {}]}"#,
+            r#"a\.b.\\<|> {"a.b": {"\\": 1.50}}"#,
+        ];
+        Fuzz::new(samples).max_bytes(8192).run_on_text(|input| {
+            let [path, document] = calamus_fuzz::split_text(input).try_into().ok()?;
+            validate_paths([path]).ok()?;
+            let found = fields(document.as_bytes(), [path]);
+            let whole = serde_json::from_str(document)
+                .ok()
+                .filter(Value::is_object)?;
+            let found = found.expect("it is an object").remove(0);
+            let parse = |json: &str| serde_json::from_str::<Value>(json).unwrap();
+            let found: Vec<_> = found.into_iter().map(parse).collect();
+            assert!(found.iter().eq(reference(&whole, &names_of(path))));
+            Some(())
+        });
     }
 }

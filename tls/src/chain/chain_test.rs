@@ -1,5 +1,6 @@
 //! One case for each reason. `tests/go/chains` compares many more with Go.
 
+use calamus_fuzz::Fuzz;
 use rcgen::{
     BasicConstraints, CertificateParams, CustomExtension, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints,
@@ -156,4 +157,93 @@ fn a_constraint_that_cannot_be_read_is_not_skipped() {
         &[10, 0, 0, 0, 255, 0, 255, 0]
     )));
     assert!(!is_trusted_with(&wrap(SEQUENCE, &[])));
+}
+
+/// A chain with each kind of name, constraint and policy. It is the same in every run.
+fn elaborate_chain() -> Vec<Vec<u8>> {
+    const POLICY: &[u8] = &[0x30, 7, 0x30, 5, 0x06, 3, 0x88, 0x37, 1];
+    const MAPPING: &[u8] = &[0x30, 12, 0x30, 10, 6, 3, 0x88, 0x37, 1, 6, 3, 0x88, 0x37, 1];
+    const REQUIRE_AT_ONCE: &[u8] = &[0x30, 3, 0x80, 1, 0];
+    /// PKCS #8 for Ed25519, whose signatures need no random numbers.
+    const KEY_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    use crate::der::{SEQUENCE, wrap};
+    let subtree = |kind, base: &[u8]| wrap(SEQUENCE, &wrap(kind, base));
+    let permitted = [
+        subtree(0x81, b"example.org"),
+        subtree(0x82, b"example.org"),
+        subtree(0x86, b".example.org"),
+        subtree(0x87, &[10, 0, 0, 0, 255, 0, 0, 0]),
+    ];
+    let excluded = subtree(0x82, b"other.example.org");
+    let constraints = [wrap(0xa0, &permitted.concat()), wrap(0xa1, &excluded)].concat();
+
+    let mut chain = Vec::new();
+    let mut issuer = None;
+    for (number, name) in [(1, "root"), (2, "middle"), (3, "holder")] {
+        let mut params =
+            CertificateParams::new(["*.a.example.org", "10.0.0.1"].map(String::from)).unwrap();
+        params.distinguished_name.push(DnType::CommonName, name);
+        add_critical(&mut params, 32, POLICY);
+        if name == "holder" {
+            params
+                .distinguished_name
+                .push(DnType::OrganizationalUnitName, "calamus-database:a");
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+            params.subject_alt_names.extend([
+                rcgen::SanType::Rfc822Name("ann@example.org".try_into().unwrap()),
+                rcgen::SanType::URI("spiffe://u@a.example.org:1/p".try_into().unwrap()),
+            ]);
+        } else {
+            params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
+            params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+            add_critical(&mut params, 30, &wrap(SEQUENCE, &constraints));
+            add_critical(&mut params, 33, MAPPING);
+            add_critical(&mut params, 36, REQUIRE_AT_ONCE);
+        }
+        let key = KeyPair::try_from([KEY_PREFIX, &[number; 32]].concat()).unwrap();
+        let signed = match &issuer {
+            Some(issuer) => params.signed_by(&key, issuer),
+            None => params.self_signed(&key),
+        };
+        chain.insert(0, signed.unwrap().der().to_vec());
+        issuer = Some(Issuer::new(params, key));
+    }
+    chain
+}
+
+/// Each part is a certificate that a caller presents. Only an issued one is trusted.
+#[test]
+fn fuzz_certificates() {
+    let issued = elaborate_chain();
+    let anchors = [Anchor::new(&issued[2][..].into()).unwrap()];
+    let now = SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1_800_000_000);
+    let signed_part = |der: &[u8]| {
+        let (_, parsed) = x509_parser::parse_x509_certificate(der).unwrap();
+        parsed.tbs_certificate.as_ref().to_vec()
+    };
+    let signed_parts: Vec<_> = issued.iter().map(|der| signed_part(der)).collect();
+    let fuzz = Fuzz::new([calamus_fuzz::join(&issued[..2])]).words(["*.", "@", "://"]);
+    fuzz.mutations(300).run(|input| {
+        let parts = calamus_fuzz::split(input).into_iter();
+        let presented: Vec<CertificateDer<'_>> = parts.map(Into::into).collect();
+        let holder = Certificate::parse(&presented[0])?;
+        assert!(holder.expiry().starts_with("expire"));
+        crate::host_name::is_valid_for_host(&presented[0], "b.a.example.org");
+
+        // A fuzzer cannot sign, so the checks of a whole path are also called by themselves.
+        let links: Vec<_> = presented
+            .iter()
+            .filter_map(|der| Link::parse(der))
+            .collect();
+        let path: Vec<_> = links.iter().collect();
+        let _ = names::check(&path, &mut { MAX_COMPARISONS });
+        if !path.is_empty() {
+            policies::are_met(&path);
+        }
+
+        let verdict = check(&presented[0], &presented[1..], &anchors, Side::Client, now);
+        verdict.map_err(|why| why.explain(&holder)).ok()?;
+        assert!(signed_parts.contains(&signed_part(&presented[0])));
+        Some(())
+    });
 }

@@ -154,13 +154,13 @@ impl Buffer {
             before + before.min(MAX_GROWTH_BYTES)
         };
         while !self.ended && self.bytes.len() < enough {
-            let length = self.bytes.len();
-            self.bytes.resize(length + CHUNK_BYTES, 0);
-            let read = self.input.read(&mut self.bytes[length..]);
-            self.bytes
-                .truncate(length + read.as_ref().copied().unwrap_or(0));
-            match read {
-                Ok(count) => self.ended = count == 0,
+            // Without optimisation, `resize` would take milliseconds for each chunk.
+            let mut chunk = vec![0; CHUNK_BYTES];
+            match self.input.read(&mut chunk) {
+                Ok(count) => {
+                    self.bytes.extend_from_slice(&chunk[..count]);
+                    self.ended = count == 0;
+                }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
                     return Err(InputError::Io {

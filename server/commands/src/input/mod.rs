@@ -18,6 +18,8 @@ pub mod csv;
 mod diagnosis;
 mod documents;
 mod formats;
+#[cfg(test)]
+mod fuzz_test;
 pub mod json;
 mod pipe;
 mod utf16;

@@ -181,6 +181,8 @@ fn quote(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
+
     use super::*;
 
     #[test]
@@ -205,5 +207,22 @@ mod tests {
             let name = format!("{character}a{character}");
             assert_eq!(shlex::split(&quote(&name)), Some(vec![name]));
         }
+    }
+
+    /// A completed last word is the word that the shell then reads.
+    #[test]
+    fn fuzz_shell_line() {
+        let samples = ["calamus get t 'a b' --hex \"it's é", "put t a\\ b\tc # d"];
+        Fuzz::new(samples)
+            .words(["\\", "\""])
+            .max_bytes(512)
+            .run_on_text(|line| {
+                let start = start_of_last_word(line);
+                let begun = unquote(&line[start..]);
+                if !begun.is_empty() && !begun.contains(char::is_control) {
+                    assert_eq!(shlex::split(&quote(&begun)), Some(vec![begun]));
+                }
+                split(&line[..start]).map(drop)
+            });
     }
 }

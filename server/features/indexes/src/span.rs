@@ -137,3 +137,56 @@ fn after_all(mut prefix: Vec<u8>) -> Vec<u8> {
     }
     vec![255]
 }
+
+#[cfg(test)]
+mod tests {
+    use calamus_fuzz::Fuzz;
+
+    use super::*;
+
+    /// The order of two values of one type, where floats can tell it.
+    fn order_of(one: &str, other: &str) -> Option<std::cmp::Ordering> {
+        if let (Ok(one), Ok(other)) = (one.parse::<f64>(), other.parse::<f64>()) {
+            return one.partial_cmp(&other).filter(|order| order.is_ne());
+        }
+        let text = |json| serde_json::from_str::<String>(json).ok();
+        Some(text(one)?.cmp(&text(other)?))
+    }
+
+    /// The parts are the lower bound of a query, and the value of an entry.
+    #[test]
+    fn fuzz_index_condition() {
+        let samples = [
+            "-10.50e+1<|>0.001E-2",
+            r#""a\u0000"<|>"\ud83d\ude00""#,
+            "null<|>true",
+        ];
+        Fuzz::new(samples)
+            .words(["-", "e32767", "0"])
+            .run_on_text(|input| {
+                let [bound, value] = calamus_fuzz::split_text(input).try_into().ok()?;
+                let mut lower = IndexBound::default();
+                lower.value = bound.to_owned();
+                let mut query = IndexQuery::default();
+                query.lower = Some(lower);
+                for descending in [false, true] {
+                    let mut field = IndexField::default();
+                    field.descending = descending;
+                    let mut entry = encode(&field, value).ok()?;
+                    if descending {
+                        encoding::invert(&mut entry);
+                    }
+                    entry.extend(b"key");
+                    assert_eq!(encoding::skip(&entry), Some(&b"key"[..]));
+
+                    let mut definition = IndexDefinition::default();
+                    definition.fields = vec![field];
+                    let span = Span::of(&definition, &query).ok()?;
+                    if let Some(order) = order_of(bound, value) {
+                        assert_eq!(span.contains(&entry), order.is_le());
+                    }
+                }
+                Some(())
+            });
+    }
+}

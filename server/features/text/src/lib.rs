@@ -31,6 +31,8 @@ mod write;
 #[cfg(test)]
 mod format_test;
 #[cfg(test)]
+mod fuzz_test;
+#[cfg(test)]
 mod limits_test;
 #[cfg(test)]
 mod model_test;

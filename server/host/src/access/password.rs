@@ -133,6 +133,8 @@ pub struct Token {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
+
     use super::*;
 
     #[test]
@@ -181,5 +183,36 @@ mod tests {
             hex::encode(verifier.derive("open sesame").unwrap().public_key()),
             "d9e0e6b6f080cef363ea52cfad6e46e0258360fa9bab84977a2fcda52816d092"
         );
+    }
+
+    #[test]
+    fn fuzz_token() {
+        let cluster = ClusterId(7);
+        let issued = Claims {
+            user: "ann".to_owned(),
+            expires_micros: 5,
+        };
+        let verifier = Verifier {
+            salt: vec![1; 16],
+            ..Verifier::matching_nothing()
+        };
+        let verifier = Verifier {
+            public_key: verifier
+                .derive("word")
+                .unwrap()
+                .public_key()
+                .as_ref()
+                .to_vec(),
+            ..verifier
+        };
+        let sample = verifier.sign_in("word", &issued, cluster).unwrap();
+        Fuzz::new([&sample]).run(|token| {
+            let (claims, signature) = Claims::parse(token)?;
+            let again = hex::encode([&signature[..], &claims.encode()].concat());
+            assert!(again.as_bytes().eq_ignore_ascii_case(token));
+            let is_signed = verifier.has_signed(&claims, cluster, &signature);
+            assert_eq!(is_signed, again == sample);
+            Some(())
+        });
     }
 }

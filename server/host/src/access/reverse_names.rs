@@ -77,8 +77,12 @@ fn ask(server: SocketAddr, address: IpAddr) -> Option<Vec<String>> {
     socket.send(&query.build_bytes_vec().ok()?).ok()?;
     let mut buffer = [0; ANSWER_BYTES as usize];
     let length = socket.recv(&mut buffer).ok()?;
+    names_in_answer(&buffer[..length], id)
+}
 
-    let answer = Packet::parse(&buffer[..length]).ok()?;
+/// `None` unless the datagram answers the query `id` with some names.
+fn names_in_answer(datagram: &[u8], id: u16) -> Option<Vec<String>> {
+    let answer = Packet::parse(datagram).ok()?;
     if answer.id() != id {
         return None;
     }
@@ -108,6 +112,7 @@ fn pointer_name(address: IpAddr) -> String {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
     use simple_dns::ResourceRecord;
 
     use super::*;
@@ -145,5 +150,23 @@ mod tests {
 
         let v6 = pointer_name("2001:db8::1".parse().unwrap());
         assert!(v6.starts_with("1.0.0.0.") && v6.ends_with(".8.b.d.0.1.0.0.2.ip6.arpa"));
+    }
+
+    #[test]
+    fn fuzz_dns_answer() {
+        const ID: u16 = 7;
+        let asked = Name::new("1.0.0.10.in-addr.arpa").unwrap();
+        let mut reply = Packet::new_reply(ID);
+        for name in ["a.peers.svc", "b.peers.svc"] {
+            let data = RData::PTR(Name::new(name).unwrap().into());
+            let record = ResourceRecord::new(asked.clone(), CLASS::IN, 30, data);
+            reply.answers.push(record);
+        }
+        let fuzz = Fuzz::new([reply.build_bytes_vec_compressed().unwrap()]);
+        fuzz.max_bytes(ANSWER_BYTES.into()).run(|datagram| {
+            names_in_answer(datagram, ID)?;
+            assert!(datagram.starts_with(&ID.to_be_bytes()));
+            Some(())
+        });
     }
 }

@@ -275,6 +275,7 @@ impl ObjectWriter for Sealer {
 mod tests {
     use calamus_engine::RealDisk;
     use calamus_engine::backup::DirectoryStore;
+    use calamus_fuzz::Fuzz;
 
     use super::*;
 
@@ -390,5 +391,31 @@ mod tests {
             )
             .unwrap();
         assert_eq!(open(&dir, &[1]).read("b/manifest", 0, 100).unwrap(), b"{}");
+    }
+
+    /// The input is a stored object, whose header gets a valid checksum. Only a written one is read.
+    #[test]
+    fn fuzz_encrypted_object() {
+        const LENGTHS: [usize; 3] = [0, 100, CHUNK_BYTES + 1];
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(&dir, &[2, 1]);
+        let path = dir.path().join("part");
+        let written = LENGTHS.map(content);
+        let samples = written.each_ref().map(|content| {
+            store.put("part", content).unwrap();
+            std::fs::read(&path).unwrap()
+        });
+        let fuzz = Fuzz::new(samples).max_bytes(2 * SEALED_BYTES);
+        fuzz.mutations(300).run(|input| {
+            let mut object = input.to_vec();
+            if object.len() >= HEADER_BYTES && object.starts_with(MAGIC) {
+                object.splice(..HEADER_BYTES, header(&input[8..16], &input[16..48]));
+            }
+            std::fs::write(&path, object).unwrap();
+            let listed_bytes = store.list("").unwrap()[0].bytes;
+            let read = store.read("part", 0, listed_bytes as usize).ok()?;
+            assert!(written.contains(&read));
+            Some(())
+        });
     }
 }

@@ -133,6 +133,8 @@ fn parse(bytes: &[u8]) -> Result<Vec<Key>, String> {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
+
     use super::*;
 
     #[test]
@@ -166,5 +168,18 @@ mod tests {
             let error = load(command).unwrap_err().to_string();
             assert!(error.contains(why) && !error.contains("sesame"), "{error}");
         }
+    }
+
+    #[test]
+    fn fuzz_key_file() {
+        let text = format!("\u{feff}{} # new\r\n\n{}", "0A".repeat(32), "0b".repeat(32));
+        let as_utf_16 =
+            |text: &str| -> Vec<u8> { text.encode_utf16().flat_map(u16::to_be_bytes).collect() };
+        Fuzz::new([as_utf_16(&text), text.into_bytes()]).run(|bytes| {
+            let keys = parse(bytes).ok()?;
+            let text = format!("\u{feff}{}", decode_text(bytes).unwrap());
+            assert_eq!(parse(&as_utf_16(&text)), Ok(keys));
+            Some(())
+        });
     }
 }

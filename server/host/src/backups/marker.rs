@@ -132,6 +132,8 @@ fn unusable(verb: &str, location: &BackupLocation, error: &StoreError) -> Failur
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
+
     use super::*;
 
     #[test]
@@ -156,5 +158,26 @@ mod tests {
         );
         let refusal = read_refusal(&location).unwrap().intact().unwrap();
         assert_eq!(refusal.address, "host:1");
+    }
+
+    #[test]
+    fn fuzz_backup_marker() {
+        let dir = tempfile::tempdir().unwrap();
+        let location: BackupLocation = dir.path().to_str().unwrap().parse().unwrap();
+        let store = |bytes: &[u8]| std::fs::write(dir.path().join(MARKER), bytes).unwrap();
+        let sample = Marker {
+            rewound: [("red".to_owned(), "id".to_owned())].into(),
+            ..Marker::default()
+        };
+        let fuzz = Fuzz::new([serde_json::to_vec(&sample).unwrap()]);
+        fuzz.mutations(300).run(|bytes| {
+            store(bytes);
+            let marker = read_marker(&location)
+                .expect("damage is no error")
+                .intact()?;
+            store(&serde_json::to_vec(&marker).unwrap());
+            assert_eq!(read_marker(&location), Ok(Stored::Intact(marker)));
+            Some(())
+        });
     }
 }

@@ -267,6 +267,8 @@ fn hint(line: &str) -> &'static str {
 mod tests {
     use std::time::Duration;
 
+    use calamus_fuzz::Fuzz;
+
     use super::*;
     use crate::backups::settings::ScheduleSettings;
 
@@ -404,5 +406,34 @@ mod tests {
                 "{text}: {why}"
             );
         }
+    }
+
+    #[test]
+    fn fuzz_config_file() {
+        const SAMPLE: &str = r#"dir = "/var/lib/calamus"
+checkpoint_mib = 512
+listen = "127.0.0.1:7001"
+
+[backup.targets.cold]
+url = "s3://cold/calamus"
+key_file = "/etc/calamus/backup.key"
+full_every = "1week"
+incremental_every = "1h"
+limit_mib_s = 50
+keep_chains = 4
+
+[backup.targets.near]
+url = "file:///var/backups/calamus"
+"#;
+        let declared = crate::config::flags::of_host();
+        let flags = declared.get_arguments().filter_map(clap::Arg::get_long);
+        let words = flags.map(|flag| format!("\n{} = ", flag.replace('-', "_")));
+        let fuzz = Fuzz::new([SAMPLE]).words(words).words(["[]", "{}", "true"]);
+        fuzz.mutations(300).max_bytes(8192).run_on_text(|text| {
+            let file = ConfigFile::parse(Some(&declared), text).ok()?;
+            let without_flags = ConfigFile::parse(None, text).expect("it has less to check");
+            assert_eq!(without_flags.settings, file.settings);
+            Some(())
+        });
     }
 }

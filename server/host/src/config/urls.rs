@@ -191,6 +191,8 @@ impl fmt::Display for Url {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
+
     use super::*;
 
     #[test]
@@ -223,5 +225,21 @@ mod tests {
         for bad in ["", " , ", "https://a", "unix://", "a:1,b"] {
             assert!(bad.parse::<Urls>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn fuzz_urls() {
+        let samples = [" HTTPS://a:1/, http://[::1]:2,b:3", "unixs:///a"];
+        let fuzz = Fuzz::new(samples).words(["-9", "unix://", "%2"]);
+        fuzz.max_bytes(4096).run_on_text(|text| {
+            if let Ok(Urls(urls)) = Urls::with_ranges(text) {
+                assert!(urls.len() <= MOST_ADDRESSES);
+            }
+            let Urls(urls) = text.parse().ok()?;
+            for url in urls {
+                assert_eq!(url.to_string().parse(), Ok(url));
+            }
+            Some(())
+        });
     }
 }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
+use calamus_fuzz::Fuzz;
+use futures::FutureExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::super::hpack::put_integer;
 use super::*;
@@ -261,4 +263,87 @@ fn no_bytes_make_it_panic() {
             let _ = filtered(&bytes, 1 + place / 2);
         }
     }
+}
+
+/// Header blocks that fill the table, refer to it, and shrink it.
+fn sample_blocks() -> [Vec<u8>; 4] {
+    const SHRINK_TO_64: &[u8] = &[0x3f, 0x21];
+    const NEWEST_TWO: &[u8] = &[0xbe, 0xbf];
+    const AUTHORITY_NOT_STORED: &[u8] = b"\x01\x03a:1";
+    let marks = [stored("mark", b"a", true), stored("other", b"b", false)].concat();
+    [
+        [START, AUTHORITY_NOT_STORED, &marks].concat(),
+        [START, &stored(":authority", b"a:1,b:2", true)].concat(),
+        [START, NEWEST_TWO].concat(),
+        [SHRINK_TO_64, START, &stored("mark", b"c", true), &[0xbe]].concat(),
+    ]
+}
+
+/// The requests that `h2` accepts; `None` if it ends the connection.
+fn requests_in(bytes: &[u8]) -> Option<Vec<String>> {
+    // At the end of its input, `h2` would drop the requests.
+    let (_client, silent) = tokio::io::duplex(1);
+    let socket = tokio::io::join(AsyncReadExt::chain(bytes, silent), tokio::io::sink());
+    let mut server = h2::server::handshake(socket).now_or_never()?.ok()?;
+    let mut requests = Vec::new();
+    let mut responders = Vec::new();
+    while let Some(next) = server.accept().now_or_never() {
+        let (request, responder) = next?.ok()?;
+        requests.push(format!(
+            "{:?} {:?}",
+            responder.stream_id(),
+            request.map(drop)
+        ));
+        responders.push(responder);
+    }
+    Some(requests)
+}
+
+/// Each part is a header block. The reference is the decoder of `h2`.
+#[test]
+fn fuzz_hpack() {
+    const EMPTY_AUTHORITY: u8 = 0x81;
+    /// No shorter input can exceed [`MAX_BLOCK_BYTES`] by references to the table.
+    const SHORT_BYTES: usize = 300;
+    let fuzz = Fuzz::new([calamus_fuzz::join(sample_blocks())]).words([START]);
+    fuzz.mutations(300).max_bytes(4096).run(|input| {
+        // From this request on, the filter writes each block again.
+        let mut bytes = connection(&[vec![EMPTY_AUTHORITY]]);
+        for (stream, block) in (3..).step_by(2).zip(calamus_fuzz::split(input)) {
+            bytes.extend(frame(HEADERS, END_HEADERS | END_STREAM, stream, block));
+        }
+        let output = filtered(&bytes, bytes.len());
+        let expected = requests_in(&bytes)?;
+        assert!(output.is_ok() || input.len() > SHORT_BYTES, "h2 takes it");
+        if input.len() <= SHORT_BYTES {
+            let found = requests_in(&output.ok()?).expect("h2 takes the original");
+            for request in expected {
+                assert!(found.contains(&request), "{request} is not in {found:?}");
+            }
+        }
+        Some(())
+    });
+}
+
+/// The input is a whole connection. The result does not depend on how its bytes arrive.
+#[test]
+fn fuzz_http2_frames() {
+    let [first, second, third, _] = sample_blocks();
+    let padded = [&[2], &[0; PRIORITY_BYTES][..], &second[..4], &[0; 2]].concat();
+    let sample = [
+        connection(&[]),
+        frame(HEADERS, END_HEADERS, 1, &first),
+        frame(0, END_STREAM, 1, b"data"),
+        frame(HEADERS, PADDED | PRIORITY, 3, &padded),
+        frame(CONTINUATION, END_HEADERS, 3, &second[4..]),
+        frame(HEADERS, END_HEADERS, 5, &third),
+    ];
+    let fuzz = Fuzz::new([&sample.concat()[..], b"GET / HTTP/1.1\r\n\r\n"]);
+    fuzz.max_bytes(8192).run(|bytes| {
+        let at_once = filtered(bytes, bytes.len().max(1)).ok();
+        for read_bytes in [1, 13] {
+            assert_eq!(filtered(bytes, read_bytes).ok(), at_once);
+        }
+        at_once.map(drop)
+    });
 }

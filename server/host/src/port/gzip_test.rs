@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use calamus_fuzz::Fuzz;
 use calamus_memory::Budget;
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -117,4 +118,48 @@ fn another_method_is_refused_with_those_that_work() {
     let status = is_used(&headers).unwrap_err();
     assert_eq!(status.code(), Code::Unimplemented);
     assert!(status.metadata().contains_key("grpc-accept-encoding"));
+}
+
+/// The same messages without compression, by flate2's reader.
+fn plain_messages(mut wire: &[u8]) -> Option<Vec<u8>> {
+    let mut plain = Vec::new();
+    while !wire.is_empty() {
+        let flag = wire.try_get_u8().ok()?;
+        let length = wire.try_get_u32().ok()?;
+        let content = wire.split_off(..length as usize)?;
+        if flag != COMPRESSED {
+            plain.extend(framed(flag, content));
+            continue;
+        }
+        let mut expanded = Vec::new();
+        io::copy(&mut flate2::read::GzDecoder::new(content), &mut expanded).ok()?;
+        plain.extend(framed(PLAIN, &expanded));
+    }
+    Some(plain)
+}
+
+#[test]
+fn fuzz_gzip_messages() {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .build()
+        .unwrap();
+    let samples = [
+        [
+            compressed(&[7; 300]),
+            framed(PLAIN, b"plain"),
+            compressed(b""),
+        ]
+        .concat(),
+        compressed(&noise(STEP_BYTES + 100)),
+    ];
+    let fuzz = Fuzz::new(samples).memory_bytes(2 * MAX_MESSAGE_BYTES);
+    fuzz.mutations(300).max_bytes(8192).run(|wire| {
+        let (passed, code) = runtime.block_on(pass(wire, 1 << 20));
+        let in_pieces = runtime.block_on(pass(wire, 61));
+        assert_eq!(in_pieces.1, code);
+        (code == Code::Ok).then(|| {
+            assert_eq!(in_pieces.0, passed);
+            assert_eq!(plain_messages(wire), Some(passed));
+        })
+    });
 }

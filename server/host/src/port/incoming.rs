@@ -294,8 +294,10 @@ impl Incoming {
 #[cfg(test)]
 mod tests {
     use calamus_client::Txn;
+    use calamus_fuzz::Fuzz;
     use calamus_proto::v1::{StreamCall, TxnStreamRequest, stream_call};
     use prost::Message;
+    use prost::encoding::{WireType, decode_key, decode_varint, skip_field};
 
     use super::*;
     use crate::access::calls::FLAT;
@@ -375,5 +377,49 @@ mod tests {
                 .collect();
             assert!(entries_of(&NESTED_TXN, &message) <= WALKED_BYTES);
         }
+    }
+
+    /// Counts with prost's functions. `None` if the message is malformed, or has a group.
+    fn reference_count(shape: &Shape, mut message: &[u8], depth: usize) -> Option<usize> {
+        let mut entries = 0;
+        while !message.is_empty() {
+            let (number, wire_type) = decode_key(&mut message).ok()?;
+            if wire_type == WireType::StartGroup || depth == DEEPEST {
+                return None;
+            }
+            if wire_type != WireType::LengthDelimited {
+                skip_field(wire_type, number, &mut message, Default::default()).ok()?;
+                continue;
+            }
+            let length = decode_varint(&mut message).ok()?;
+            let content = message.split_off(..length as usize)?;
+            entries += usize::from(shape.has_entries);
+            if let Some(inner) = (shape.of_field)(number.into()) {
+                entries += reference_count(inner, content, depth + 1)?;
+            }
+        }
+        Some(entries)
+    }
+
+    #[test]
+    fn fuzz_entry_count() {
+        let nested =
+            b"\x12\x0a\x22\x08\x1a\x02\x12\x00\x0a\x02\x08\x01\x08\x96\x01\x0d1234\x0912345678";
+        Fuzz::new([nested]).max_bytes(8192).run(|message| {
+            let [at_once, bytewise] = [message.len().max(1), 1].map(|step| {
+                // `Walk::new` would not count a message as short as this.
+                let mut walk = Walk {
+                    length: message.len(),
+                    open: vec![(&NESTED_TXN, message.len())],
+                    ..Walk::default()
+                };
+                message.chunks(step).for_each(|chunk| walk.pass(chunk));
+                assert_eq!(walk.offset, message.len());
+                walk.entries
+            });
+            assert_eq!(at_once, bytewise);
+            assert_eq!(reference_count(&NESTED_TXN, message, 0)?, at_once);
+            Some(())
+        });
     }
 }

@@ -138,6 +138,8 @@ fn copy_failed(error: io::Error) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
+
     use super::*;
 
     const GOLDEN: &str = r#"{"name":"é","value":"2","cells":[{"site":"9c","sequence":2,"total":"7","reset_sequence":1,"reset_total":"5"}]}"#;
@@ -183,5 +185,24 @@ mod tests {
             let failure = read(text).err().unwrap();
             assert!(failure.why.contains(words), "{failure}");
         }
+    }
+
+    #[test]
+    fn fuzz_counter_export() {
+        let cell = |site: &str, total| {
+            let mut cell = CounterCell::default();
+            cell.site = site.to_owned();
+            cell.sequence = 2;
+            cell.total = total;
+            cell
+        };
+        let mut sample = Counter::default();
+        sample.name = "home".to_owned();
+        sample.cells = vec![cell("9c", 7), cell("a0", -(10_i128.pow(34)))];
+        Fuzz::new([line(&sample)]).max_bytes(8192).run(|text| {
+            let counter = parse(text).ok()?;
+            assert_eq!(parse(line(&counter).as_bytes()), Ok(counter));
+            Some(())
+        });
     }
 }

@@ -482,3 +482,32 @@ fn at_least_txn_requires_local() {
         );
     }
 }
+
+/// Whitespace around a transaction changes nothing.
+#[test]
+fn fuzz_txn_json() {
+    const SAMPLE: &str = r#"{"guards": [{"tree":"t","key":7,"value":"v"}, {"tree":"t","key_hex":"00","version":{"less":3}}],
+        "operations": [{"put":{"tree":"t","key":"k","value":-1}}, {"delete_range":{"tree":"t","prefix":"p"}},
+        {"scan":{"tree":"t","start":"a","end":"b","limit":3}}, {"add":{"tree":"t","key":"k","amount":-1}}],
+        "otherwise": [{"get":{"tree":"t","key":"k"}}]}"#;
+    let words = [
+        "delete",
+        "put_next",
+        "create_tree",
+        "drop_tree",
+        "rename_tree",
+        "new_name",
+        "exists",
+        "has_value",
+        "lacks_value",
+        "true",
+        "null",
+    ];
+    let fuzz = calamus_fuzz::Fuzz::new([SAMPLE]).words(words);
+    fuzz.max_bytes(8192).run(|text| {
+        let parsed = txn::parse("x", text).ok()?;
+        let spaced = txn::parse("x", &[b"\n ", text, b"\r\n"].concat()).unwrap();
+        assert_eq!(spaced.request(), parsed.request());
+        Some(())
+    });
+}

@@ -12,6 +12,8 @@
 
 mod change;
 mod collections;
+#[cfg(test)]
+mod fuzz_test;
 mod import;
 mod older_nodes;
 mod read;

@@ -106,3 +106,34 @@ fn a_short_pattern_pays_for_its_many_states() {
     assert!(budget.is_spent());
     assert_eq!(pattern.matches(&value, &mut budget), Err(TOO_SLOW));
 }
+
+/// Whether the text avoids all that Go and the crate `regex` read differently.
+fn is_in_both_dialects(text: &str) -> bool {
+    let is_plain = |c: char| "aAcCi123.*+?|()[]^$-{},:\\dDwW".contains(c);
+    let odd_escapes = [r"\a", r"\A", r"\1", r"\2", r"\3", "--"];
+    text.chars().all(is_plain)
+        && text.matches('[').count() <= 1
+        && !odd_escapes.iter().any(|odd| text.contains(odd))
+}
+
+/// The parts are a pattern and a label. The reference is the parser of the crate `regex`.
+#[test]
+fn fuzz_label_pattern() {
+    let samples = [
+        r"(?i:a|c1)+?[^a-c\d]{1,3}\w*.$<|>AC1-x_",
+        r"^(?P<n>\x{41}\101\Q.*\E|\b[[:^alpha:]\pL-]{2,})(?ms-U)\P{^Greek}\z<|>AA.*α",
+    ];
+    let fuzz = calamus_fuzz::Fuzz::new(samples).words(["(?", "{1000}", r"\p", "[:"]);
+    let fuzz = fuzz.memory_bytes(16 * MAX_REGEX_BYTES).max_bytes(2048);
+    fuzz.mutations(200).run_on_text(|input| {
+        let [text, label] = calamus_fuzz::split_text(input).try_into().ok()?;
+        let [of_go, of_rust] = [Prometheus3, Rust].map(|dialect| {
+            let mut pattern = compile(dialect, text).ok()?;
+            pattern.matches(label, &mut Budget(0)).ok()
+        });
+        if is_in_both_dialects(text) && label.is_ascii() && of_rust.is_some() {
+            assert!(of_go.is_none() || of_go == of_rust);
+        }
+        of_go.map(drop)
+    });
+}

@@ -8,6 +8,8 @@
 //! | `write`, `read` | the two calls |
 //! | `tally` | the metrics |
 
+#[cfg(test)]
+mod fuzz_test;
 mod http;
 mod read;
 mod received;

@@ -231,6 +231,7 @@ fn join(all: &mut Vec<wire::Series>, series: Series) {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
     use calamus_memory::Reservation;
 
     use super::*;
@@ -258,5 +259,40 @@ mod tests {
         drop(is_waiting);
         builder.body(&state, &queries).unwrap_err();
         assert_eq!(builder.pages, 1);
+    }
+
+    /// The input is a decompressed request. Each accepted query has a span of valid times.
+    #[test]
+    fn fuzz_remote_read() {
+        let matcher = |operator| wire::Matcher {
+            operator,
+            name: "host".to_owned(),
+            value: "a.*".to_owned(),
+        };
+        let sample = wire::ReadRequest {
+            queries: vec![wire::Query {
+                first_ms: 1,
+                last_ms: i64::MAX,
+                matchers: (0..4).map(matcher).collect(),
+            }],
+            accepted_answers: vec![1, wire::SAMPLES_ANSWER],
+        };
+        let fuzz = Fuzz::new([sample.encode_to_vec()]).max_bytes(4096);
+        let fuzz = fuzz.memory_bytes(16 * crate::limits::MAX_REGEX_BYTES);
+        fuzz.mutations(300).run(|request| {
+            let body = snap::raw::Encoder::new().compress_vec(request).unwrap();
+            let posted = Posted {
+                name: "metrics".to_owned(),
+                body: body.into(),
+            };
+            for query in queries_of(&posted).ok()? {
+                let times = Selection::new(Some(&query), Dialect::Prometheus2)
+                    .ok()?
+                    .times;
+                let all = crate::time::ALL_TIMES;
+                assert!([all.start, times.start, times.end, all.end].is_sorted());
+            }
+            Some(())
+        });
     }
 }

@@ -235,3 +235,42 @@ impl<S: State> Blocks<'_, S> {
         Block::read(first, cursor.value().to_vec()?).map(Some)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use calamus_fuzz::Fuzz;
+
+    use super::*;
+
+    /// The samples of a readable block are read again from new blocks.
+    #[test]
+    fn fuzz_series_block() {
+        let series = |time_of: fn(i64) -> i64, value_of: fn(f64) -> f64| {
+            let sample = |number| Sample {
+                time: time_of(number),
+                value: value_of(number as f64),
+            };
+            let samples: Vec<_> = (0..40).map(sample).collect();
+            Block::compress(&samples).to_bytes()
+        };
+        let samples = [
+            series(|n| n, |_| 1.0),
+            series(|n| n * n, |n| n / 10.0),
+            series(|n| n, f64::sqrt),
+        ];
+        let bits = |sample: &Sample| (sample.time, sample.value.to_bits());
+        Fuzz::new(samples)
+            .mutations(300)
+            .max_bytes(INLINE_BYTES)
+            .run(|bytes| {
+                let samples = Block::read(0, bytes.to_vec()).ok()?.samples().ok()?;
+                let blocks = Block::pack(&samples, None);
+                let again: Vec<_> = blocks
+                    .iter()
+                    .flat_map(|block| block.samples().unwrap())
+                    .collect();
+                assert!(again.iter().map(bits).eq(samples.iter().map(bits)));
+                Some(())
+            });
+    }
+}

@@ -306,6 +306,8 @@ impl Decoder for DynamicCodec {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
+
     use super::*;
 
     #[test]
@@ -347,5 +349,27 @@ mod tests {
                 Code::InvalidArgument
             );
         }
+    }
+
+    /// The parts are a path and a body. A parsed message is rendered as JSON that means the same.
+    #[test]
+    fn fuzz_etcd_gateway() {
+        let samples = [
+            r#"/v3/kv/txn<|>{"compare":[{"key":"YQ==","target":"MOD","mod_revision":"7"}],
+            "success":[{"requestTxn":{"failure":[{"request_put":{"key":"YQ","lease":1}}]}}]}"#,
+            r#"/v3/watch<|>{"create_request":{"key":"YQ==","filters":["NOPUT",1]}} {"cancel_request":{}}"#,
+            r#"/v3beta/auth/user/add<|>{"name":"ann","options":{"no_password":true}}"#,
+        ];
+        let paths = PATHS.iter().flat_map(|(_, methods)| methods.iter());
+        let fuzz = Fuzz::new(samples).words(paths.map(|(path, _)| path));
+        fuzz.words(["null", "1e2"]).run_on_text(|input| {
+            let [path, body] = calamus_fuzz::split_text(input).try_into().ok()?;
+            let descriptor = method_at(path)?.input();
+            for message in parse(body.as_bytes(), &descriptor, MAX_MESSAGES).ok()? {
+                let again = parse(&render(&message).unwrap(), &descriptor, 1).unwrap();
+                assert_eq!(again[0].encode_to_vec(), message.encode_to_vec());
+            }
+            Some(())
+        });
     }
 }

@@ -582,3 +582,23 @@ fn change(action: &str, new: Value, previous: Option<&KeyValue>) -> Value {
     }
     answer
 }
+
+#[cfg(test)]
+mod tests {
+    use calamus_fuzz::Fuzz;
+
+    use super::*;
+
+    #[test]
+    fn fuzz_etcd_v2_path() {
+        let fuzz = Fuzz::new(["/v2/keys/a//b%2F%ff/", "/v2/keys"]);
+        fuzz.max_bytes(8192).run_on_text(|path| {
+            let key = key_of(path)?;
+            assert!(!key.ends_with(b"/") && !key.windows(2).any(|pair| pair == b"//"));
+            let escaped =
+                percent_encoding::percent_encode(&key, percent_encoding::NON_ALPHANUMERIC);
+            assert_eq!(key_of(&format!("/v2/keys/{escaped}")), Some(key));
+            Some(())
+        });
+    }
+}

@@ -63,3 +63,5 @@ pub struct Contents {
 mod damage_test;
 #[cfg(test)]
 mod files_test;
+#[cfg(test)]
+mod fuzz_test;

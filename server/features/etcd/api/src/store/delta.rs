@@ -165,6 +165,8 @@ fn decompress(delta: &[u8], dictionary: &[u8]) -> Result<Vec<u8>, LayerError> {
 
 #[cfg(test)]
 mod tests {
+    use calamus_fuzz::Fuzz;
+
     use super::*;
 
     #[test]
@@ -226,5 +228,44 @@ mod tests {
             ..written
         };
         assert!(stored().expand(Some(later)).is_err() && stored().expand(None).is_err());
+    }
+
+    /// The parts are a stored change, and the value that it has written.
+    #[test]
+    fn fuzz_etcd_change() {
+        let at = Position::start_of(5);
+        let record = |value: &[u8], version| Record {
+            value: Bytes::copy_from_slice(value),
+            created: 2,
+            at,
+            version,
+            lease: 0,
+        };
+        let new: Vec<u8> = (0..600).map(|place| (place % 251) as u8).collect();
+        let samples = [2, super::super::layout::MARK_EVERY].map(|version| {
+            let change = Change {
+                at,
+                key: "key".into(),
+                new: Some(record(&new, version)),
+                previous: Some(record(&[&new[..200], b"old", &new[210..]].concat(), 1)),
+            };
+            calamus_fuzz::join([&encode(&change).unwrap(), &new])
+        });
+        Fuzz::new(samples).max_bytes(8192).run(|input| {
+            let [bytes, value] = calamus_fuzz::split(input).try_into().ok()?;
+            let delta = compress(bytes, value);
+            assert_eq!(decompress(&delta, value).unwrap(), bytes);
+
+            let stored = Stored::decode(at, Bytes::copy_from_slice(bytes)).ok()?;
+            let announced_bytes = stored.previous_value_bytes().ok()?;
+            let change = stored.expand(Some(record(value, 2))).ok()?;
+            assert_eq!(change.previous_value().len(), announced_bytes);
+            let again = encode(&change).unwrap_or_else(|| change.encode());
+            let stored = Stored::decode(at, again.into()).unwrap();
+            let written = change.new.clone().map(|new| Record { at, ..new });
+            let again = stored.expand(written).unwrap();
+            assert_eq!((again.key, again.previous), (change.key, change.previous));
+            Some(())
+        });
     }
 }

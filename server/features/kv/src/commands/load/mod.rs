@@ -16,6 +16,8 @@ mod batches;
 mod beginning;
 mod document;
 mod entries;
+#[cfg(test)]
+mod fuzz_test;
 mod keys;
 #[cfg(test)]
 mod load_test;
